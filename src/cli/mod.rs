@@ -309,7 +309,10 @@ fn requested_format(arguments: &[OsString]) -> Format {
 
 fn in_runtime(cli: Cli) -> Outcome<u8> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = if matches!(cli.command, Command::Batch(Batch::Executor(_)) | Command::Slurm(_)) {
+    let runtime = if matches!(
+        cli.command,
+        Command::Batch(Batch::Executor(_)) | Command::Slurm(_)
+    ) {
         // It does one thing at a time: a second thread would only be woken for each.
         Builder::new_current_thread().enable_all().build()
     } else {

@@ -206,13 +206,19 @@ impl Daemon for Batch {
         let default = names.default_partition.iter();
         let default = default.filter(|name| !names.partitions.contains_key(*name));
         let roles = (default.map(|role| ("slurm.default_partition", role)))
-            .chain(names.partitions.values().map(|role| ("slurm.partitions", role)))
+            .chain(
+                names
+                    .partitions
+                    .values()
+                    .map(|role| ("slurm.partitions", role)),
+            )
             .chain(names.accounts.values().map(|role| ("slurm.accounts", role)));
         for (key, role) in roles {
             if let Err(fault) = (ROLE.read)(role) {
                 faults.push((key, fault));
             } else if !names.all && !self.roles.contains(role) {
-                let fault = format!("role '{role}' is not served; add it with --role or --all-roles");
+                let fault =
+                    format!("role '{role}' is not served; add it with --role or --all-roles");
                 faults.push((key, fault));
             }
         }

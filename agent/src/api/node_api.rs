@@ -295,7 +295,8 @@ impl NodeService for NodeApi {
             api: self.clone(),
             key,
             run,
-            start_discarded: reader.position().is_none() && directory.join(logs::DISCARDED).exists(),
+            start_discarded: reader.position().is_none()
+                && directory.join(logs::DISCARDED).exists(),
             reader,
             request,
             sender,

@@ -115,7 +115,10 @@ fn load_cached(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     let mut last = LAST.lock();
     match &*last {
         Some((same, loaded)) if same == program => loaded.try_clone(),
-        Some(_) | None => last.insert((program.to_vec(), load(name, program)?)).1.try_clone(),
+        Some(_) | None => last
+            .insert((program.to_vec(), load(name, program)?))
+            .1
+            .try_clone(),
     }
 }
 

@@ -59,7 +59,9 @@ impl CgroupFiles for KernelFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
         // `take` hides the file, for which std would ask for a size that control files lack.
         let mut text = String::with_capacity(1000);
-        std::fs::File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
+        std::fs::File::open(path)?
+            .take(u64::MAX)
+            .read_to_string(&mut text)?;
         Ok(text)
     }
 

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use super::pod::PodRoot;
 use super::registry::Registry;
 use super::{
-    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, DeviceRule, Difference, Hierarchies,
-    Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup, V1, V2,
-    check_name, delegation, numa, slices,
+    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, DeviceRule, Difference,
+    Hierarchies, Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup,
+    V1, V2, check_name, delegation, numa, slices,
 };
 
 const MAX_ATTEMPTS: usize = 5;

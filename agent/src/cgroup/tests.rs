@@ -278,18 +278,36 @@ fn a_v1_kill_always_ends_thawed() {
 #[test]
 fn tasks_with_only_the_common_devices_share_a_cgroup_that_is_repaired() {
     let (fake, isolation) = open(&["cpuacct", "devices"], Some("memory"));
-    let rule = |minor| DeviceRule { block: false, major: 10, minor: Some(minor), read: true, write: true, make: false };
-    let with = |devices| Limits { devices, ..Limits::default() };
+    let rule = |minor| DeviceRule {
+        block: false,
+        major: 10,
+        minor: Some(minor),
+        read: true,
+        write: true,
+        make: false,
+    };
+    let with = |devices| Limits {
+        devices,
+        ..Limits::default()
+    };
     isolation.share_devices(&[rule(229)]);
 
-    let common = isolation.create(NAME, &with(vec![rule(229)])).expect("created");
-    let granted = isolation.create(OTHER, &with(vec![rule(1), rule(229)])).expect("created");
+    let common = isolation
+        .create(NAME, &with(vec![rule(229)]))
+        .expect("created");
+    let granted = isolation
+        .create(OTHER, &with(vec![rule(1), rule(229)]))
+        .expect("created");
 
     assert!(common.owned_v1().is_empty(), "{common:?}");
     assert!(granted.v1[&Controller::Devices].owned);
     let shared = &common.v1[&Controller::Devices].directory;
-    fake.write(&shared.join("devices.allow"), "c 10:1 rw").expect("written");
+    fake.write(&shared.join("devices.allow"), "c 10:1 rw")
+        .expect("written");
     isolation.reconcile();
     let list = fake.read(&shared.join("devices.list")).expect("read");
-    assert!(list.contains("c 10:229 rw") && !list.contains("c 10:1 "), "{list}");
+    assert!(
+        list.contains("c 10:229 rw") && !list.contains("c 10:1 "),
+        "{list}"
+    );
 }

@@ -14,8 +14,9 @@ use super::files::{self, CgroupFiles, path_down};
 use super::limits::{self, Setting};
 use super::pages::PageSize;
 use super::{
-    CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, DeviceRule, Difference, Home,
-    IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above, pod,
+    CgroupName, CgroupStats, CgroupV1, Cgroups, CommonCpus, Controller, DeviceRule, Difference,
+    Home, IsolateError, Limits, PartLimits, TaskCgroup, check_name, cpuset, devices, group_above,
+    pod,
 };
 use crate::cpu_list::{format_list, parse_list};
 
@@ -70,7 +71,11 @@ impl V1 {
 
     /// Creates or repairs the devices cgroup of the tasks that have only the common devices. Its
     /// name depends on the rules, so an agent with other rules leaves adopted tasks as they are.
-    fn common_devices_cgroup(&self, top: &Path, common: &[DeviceRule]) -> Result<PathBuf, IsolateError> {
+    fn common_devices_cgroup(
+        &self,
+        top: &Path,
+        common: &[DeviceRule],
+    ) -> Result<PathBuf, IsolateError> {
         // The first write denies everything, so no other launch may repeat it later.
         static FILLING: Mutex<()> = Mutex::new(());
         let rules = devices::rules(common);
@@ -280,9 +285,18 @@ impl V1 {
         if controllers == [Controller::Cpuacct] && self.v2_counts_cpu {
             return Ok(());
         }
-        if controllers == [Controller::Devices] && !limits.devices.is_empty() && self.common_devices.get() == Some(&limits.devices) {
+        if controllers == [Controller::Devices]
+            && !limits.devices.is_empty()
+            && self.common_devices.get() == Some(&limits.devices)
+        {
             let directory = self.common_devices_cgroup(top, &limits.devices)?;
-            cgroup.v1.insert(Controller::Devices, CgroupV1 { directory, owned: false });
+            cgroup.v1.insert(
+                Controller::Devices,
+                CgroupV1 {
+                    directory,
+                    owned: false,
+                },
+            );
             return Ok(());
         }
         let cpuset = controllers.contains(&Controller::Cpuset);
@@ -295,7 +309,11 @@ impl V1 {
                 owned: false,
             };
             // Removed from outside, it is made again by the caller before anything is launched.
-            let probe = if cpuset { "cpuset.cpus" } else { "devices.list" };
+            let probe = if cpuset {
+                "cpuset.cpus"
+            } else {
+                "devices.list"
+            };
             files::read(&*self.files, &shared.directory.join(probe))?;
             for controller in controllers {
                 cgroup.v1.insert(controller, shared.clone());

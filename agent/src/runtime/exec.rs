@@ -5,7 +5,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::Path;
 
-use mete_proto::exec::{Exec, OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS, TaskFile};
+use mete_proto::exec::{
+    Exec, OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS, TaskFile,
+};
 
 use super::Launch;
 use crate::cgroup::{Controller, TaskCgroup};
@@ -63,7 +65,10 @@ fn add_slurm_commands(launch: &mut Launch) -> io::Result<()> {
         }
     }
     let steps = bin.with_file_name("steps");
-    DirBuilder::new().recursive(true).mode(0o700).create(&steps)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&steps)?;
     if let Some(user) = &launch.user {
         lchown(&steps, Some(user.uid), Some(user.gid))?;
     }

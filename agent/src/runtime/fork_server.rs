@@ -15,7 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvFlags, Shutdown, SocketFlags, SocketType, recvmsg, shutdown, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvFlags, Shutdown, SocketFlags, SocketType, recvmsg,
+    shutdown, socketpair,
 };
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
@@ -68,7 +69,13 @@ impl ForkServer {
     }
 
     /// Executes a shim for one run, without the server, and returns its pidfd.
-    pub(crate) fn execute(&self, directory: &Path, errors: &File, [connection, lock]: [BorrowedFd<'_>; 2], cgroup: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+    pub(crate) fn execute(
+        &self,
+        directory: &Path,
+        errors: &File,
+        [connection, lock]: [BorrowedFd<'_>; 2],
+        cgroup: Option<BorrowedFd<'_>>,
+    ) -> io::Result<OwnedFd> {
         let last = directory.as_os_str().as_bytes();
         let start = Detached {
             program: &self.program,
@@ -90,7 +97,12 @@ fn arguments(own: &[OsString], last: &[u8]) -> io::Result<Vec<CString>> {
 }
 
 fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
+    Ok(socketpair(
+        AddressFamily::UNIX,
+        SocketType::SEQPACKET,
+        SocketFlags::CLOEXEC,
+        None,
+    )?)
 }
 
 /// A server; ended when it is dropped.

@@ -222,7 +222,11 @@ fn in_directory(
     }
     let shim = context.shims.assign(&run, isolation.shims().as_deref());
     let shim = shim.map_err(at("start the shim"))?;
-    Ok(StartedShim { shim, cgroup: std::mem::take(cgroup), connection })
+    Ok(StartedShim {
+        shim,
+        cgroup: std::mem::take(cgroup),
+        connection,
+    })
 }
 
 /// Removes an ended run's `/tmp` and resctrl group.

@@ -111,7 +111,10 @@ impl ProcessRuntime {
             context: LaunchContext {
                 run_directory: config.run_directory,
                 boot_id: config.boot_id,
-                shims: ShimPool::new(ForkServer::new(config.shim_program, config.shim_arguments), handle.clone()),
+                shims: ShimPool::new(
+                    ForkServer::new(config.shim_program, config.shim_arguments),
+                    handle.clone(),
+                ),
                 oom_score: own_oom_score(),
                 contact_file: contact.path(),
                 own_view: config.own_view,

@@ -53,7 +53,12 @@ pub(crate) struct ShimPool {
 
 impl ShimPool {
     pub(crate) fn new(fork_server: ForkServer, runtime: Handle) -> Self {
-        Self { fork_server, idle: Arc::default(), releases: AtomicU64::new(0), runtime }
+        Self {
+            fork_server,
+            idle: Arc::default(),
+            releases: AtomicU64::new(0),
+            runtime,
+        }
     }
 
     /// Gives the run to an idle shim, or to a new one in the v2 cgroup `cgroup`.
@@ -65,11 +70,27 @@ impl ShimPool {
         let cgroup = cgroup.map(File::open).transpose()?;
         let cgroup = cgroup.as_ref().map(AsFd::as_fd);
         let forked = self.fork_server.fork(cgroup);
-        if let Some(shim) = forked.and_then(|(pidfd, channel)| self.send(Shim { pidfd, channel: Some(channel) }, run)) {
+        if let Some(shim) = forked.and_then(|(pidfd, channel)| {
+            self.send(
+                Shim {
+                    pidfd,
+                    channel: Some(channel),
+                },
+                run,
+            )
+        }) {
             return Ok(shim);
         }
-        let pidfd = self.fork_server.execute(run.directory, run.errors, [run.connection, run.lock], cgroup)?;
-        Ok(Shim { pidfd, channel: None })
+        let pidfd = self.fork_server.execute(
+            run.directory,
+            run.errors,
+            [run.connection, run.lock],
+            cgroup,
+        )?;
+        Ok(Shim {
+            pidfd,
+            channel: None,
+        })
     }
 
     /// `None` if the shim has died.
@@ -86,13 +107,18 @@ impl ShimPool {
     /// Waits until the shim of an ended run is idle or has exited.
     pub(crate) async fn release(&self, shim: Shim) {
         let is_idle = match &shim.channel {
-            Some(channel) => readable(channel).await && rustix::io::read(channel, &mut [0]) == Ok(1),
+            Some(channel) => {
+                readable(channel).await && rustix::io::read(channel, &mut [0]) == Ok(1)
+            }
             None => false,
         };
         if !is_idle {
             return retire(shim).await;
         }
-        let (idle, key) = (Arc::clone(&self.idle), self.releases.fetch_add(1, Ordering::Relaxed));
+        let (idle, key) = (
+            Arc::clone(&self.idle),
+            self.releases.fetch_add(1, Ordering::Relaxed),
+        );
         idle.lock().insert(key, shim);
         self.runtime.spawn(async move {
             tokio::time::sleep(IDLE_TIMEOUT).await;
@@ -108,7 +134,10 @@ async fn retire(Shim { pidfd, channel }: Shim) {
     drop(channel);
     if readable(&pidfd).await {
         // An adopted shim is not this process's child.
-        let _not_ours = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
+        let _not_ours = waitid(
+            WaitId::PidFd(pidfd.as_fd()),
+            WaitIdOptions::EXITED | WaitIdOptions::NOHANG,
+        );
     }
 }
 

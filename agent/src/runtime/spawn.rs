@@ -81,7 +81,8 @@ pub unsafe fn fork_sibling(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked>
 }
 
 /// The clone flags for a run's namespaces.
-pub(crate) const NAMESPACES: libc::c_int = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
+pub(crate) const NAMESPACES: libc::c_int =
+    libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
 unsafe fn clone3(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
@@ -239,10 +240,14 @@ unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Resul
     let mut memory: Vec<u128> = Vec::with_capacity(Stack::SIZE / size_of::<u128>());
     let (stack, pid) = (Stack(memory.as_mut_ptr() as u64), AtomicU32::new(0));
     // SAFETY: the caller's promise is passed on, and this thread waits while the stack is in use.
-    let vfork = |cgroup| unsafe { clone_sharing_memory(libc::CLONE_VFORK, cgroup, stack, &pid, child, exec) };
+    let vfork = |cgroup| unsafe {
+        clone_sharing_memory(libc::CLONE_VFORK, cgroup, stack, &pid, child, exec)
+    };
     match vfork(cgroup) {
         // Kernels before 5.7 know the call but not the cgroup.
-        Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => vfork(None)?,
+        Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => {
+            vfork(None)?
+        }
         other => other?,
     }
     let pid = pid.into_inner();
@@ -287,7 +292,14 @@ pub(crate) const SHARES_MEMORY: bool = cfg!(target_arch = "x86_64");
 
 #[cfg(not(target_arch = "x86_64"))]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-pub(crate) unsafe fn clone_sharing_memory<T>(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>, Stack(_unused): Stack, pid: &AtomicU32, main: extern "C" fn(&T) -> !, argument: &T) -> io::Result<()> {
+pub(crate) unsafe fn clone_sharing_memory<T>(
+    flags: libc::c_int,
+    cgroup: Option<BorrowedFd<'_>>,
+    Stack(_unused): Stack,
+    pid: &AtomicU32,
+    main: extern "C" fn(&T) -> !,
+    argument: &T,
+) -> io::Result<()> {
     // SAFETY: the caller's promise is passed on.
     match unsafe { clone3(flags, cgroup)? } {
         Forked::Child { .. } => main(argument),
@@ -304,10 +316,18 @@ pub(crate) unsafe fn clone_sharing_memory<T>(flags: libc::c_int, cgroup: Option<
 /// time. The stack and the argument must be reserved for as long as the child uses them.
 #[cfg(target_arch = "x86_64")]
 #[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-pub(crate) unsafe fn clone_sharing_memory<T>(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>, stack: Stack, pid: &AtomicU32, main: extern "C" fn(&T) -> !, argument: &T) -> io::Result<()> {
+pub(crate) unsafe fn clone_sharing_memory<T>(
+    flags: libc::c_int,
+    cgroup: Option<BorrowedFd<'_>>,
+    stack: Stack,
+    pid: &AtomicU32,
+    main: extern "C" fn(&T) -> !,
+    argument: &T,
+) -> io::Result<()> {
     // SAFETY: all-zero is the neutral value of this plain C structure.
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    arguments.flags = u64::try_from(flags | libc::CLONE_VM | libc::CLONE_PARENT_SETTID).unwrap_or(0);
+    arguments.flags =
+        u64::try_from(flags | libc::CLONE_VM | libc::CLONE_PARENT_SETTID).unwrap_or(0);
     arguments.parent_tid = pid.as_ptr() as u64;
     arguments.exit_signal = u64::try_from(libc::SIGCHLD).unwrap_or(0);
     arguments.stack = stack.0;

@@ -97,7 +97,10 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
         .await;
     let ended = match state {
         Some(FoundState::Alive) => {
-            run.shim = run.open_shim().await.map(|pidfd| Shim { pidfd, channel: None });
+            run.shim = run.open_shim().await.map(|pidfd| Shim {
+                pidfd,
+                channel: None,
+            });
             run.follow(None).await
         }
         Some(FoundState::Ended(ended)) => ended,
@@ -363,7 +366,8 @@ impl Run {
             self.kill_shim_at = None;
             if let Some(shim) = &self.shim {
                 // Its child dies with it, and what is left is found by the rules for lost runs.
-                let _gone = rustix::process::pidfd_send_signal(&shim.pidfd, rustix::process::Signal::KILL);
+                let _gone =
+                    rustix::process::pidfd_send_signal(&shim.pidfd, rustix::process::Signal::KILL);
             }
         }
     }
@@ -551,7 +555,11 @@ impl Run {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
             let known = self.cgroup.clone();
             let removed = self
-                .blocking(move || shared.isolation.remove(&known.unwrap_or_else(|| cgroup(&directory))))
+                .blocking(move || {
+                    shared
+                        .isolation
+                        .remove(&known.unwrap_or_else(|| cgroup(&directory)))
+                })
                 .await;
             match removed {
                 Some(Ok(())) | None => return None,

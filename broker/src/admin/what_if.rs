@@ -211,11 +211,12 @@ impl WhatIf {
         let previews = previews.await.map_err(|_panicked| failed())?;
         let (revision, previews) = previews.ok_or_else(failed)?;
         let mut waiting = previews.iter().filter_map(|it| it.waiting.as_ref());
-        let mut preemptions = if !request.skip_preemption && waiting.any(|it| preemption::may_resolve(it.reason)) {
-            self.preemptions(framework, claims.clone()).await
-        } else {
-            BTreeMap::new()
-        };
+        let mut preemptions =
+            if !request.skip_preemption && waiting.any(|it| preemption::may_resolve(it.reason)) {
+                self.preemptions(framework, claims.clone()).await
+            } else {
+                BTreeMap::new()
+            };
         let state = self.handle.state();
         Ok(wire::PreviewResponse {
             revision,

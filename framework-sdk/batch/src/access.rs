@@ -150,9 +150,15 @@ impl Access<'_> {
 
 /// Refuses a system account that the run-as list does not name. Agents refuse its tasks too, but
 /// only after the job has preempted others. An account that this host does not know passes.
-pub(crate) async fn refuse_system_account(caller: &Caller, profile: Option<&Profile>, user: &str) -> Result<(), Status> {
+pub(crate) async fn refuse_system_account(
+    caller: &Caller,
+    profile: Option<&Profile>,
+    user: &str,
+) -> Result<(), Status> {
     let user = user.to_owned();
-    if caller.rights().is_none() || profile.is_some_and(|it| it.privileged || it.run_as.contains(&user)) {
+    if caller.rights().is_none()
+        || profile.is_some_and(|it| it.privileged || it.run_as.contains(&user))
+    {
         return Ok(());
     }
     let lookup = move || uzers::get_user_by_name(&user).is_some_and(|it| is_system_user(it.uid()));

@@ -37,7 +37,11 @@ pub(crate) fn among(nodes: &[String]) -> Option<String> {
 }
 
 /// Validates one of a job's claims, and keeps it away from agents that cannot run the job.
-pub(crate) fn checked(job: &Job, mut claim: types::Claim, has_old_agents: bool) -> Result<Claim, Faults> {
+pub(crate) fn checked(
+    job: &Job,
+    mut claim: types::Claim,
+    has_old_agents: bool,
+) -> Result<Claim, Faults> {
     if has_old_agents && needs_exec(&job.spec) {
         let terms = claim.terms.get_or_insert_default();
         let constraints = terms.constraints.get_or_insert_default();
@@ -92,7 +96,11 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
     terms.constraints.clone_from(&job.spec.constraints);
     let request = job.spec.slurm.as_ref().filter(|_| !job.is_planned());
     if let Some(required) = request.and_then(|it| among(&it.required_nodes)) {
-        terms.constraints.get_or_insert_default().nodes.push(required);
+        terms
+            .constraints
+            .get_or_insert_default()
+            .nodes
+            .push(required);
     }
     if job.spec.containers.is_some() {
         let constraints = terms.constraints.get_or_insert_default();

@@ -277,7 +277,10 @@ impl EventLoop {
         let useless = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(useless);
         let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
-        if jobs.iter().any(|job| job.spec.slurm.is_some() && !job.is_over()) {
+        if jobs
+            .iter()
+            .any(|job| job.spec.slurm.is_some() && !job.is_over())
+        {
             // Launches look up GPU numbers in it, but can do without.
             drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
         }
@@ -329,11 +332,17 @@ impl EventLoop {
         let unusable = self.claims_on_old_agents(&offers);
         let mut offers = Offers::new(&self.session, offers);
         let claims = offers.claims();
-        let jobs: BTreeSet<&str> = claims.iter().map(|it| allocations::job_of(it.as_str())).collect();
+        let jobs: BTreeSet<&str> = claims
+            .iter()
+            .map(|it| allocations::job_of(it.as_str()))
+            .collect();
         let mut is_outdated = false;
         for job in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
             let Some(plan) = self.plan(job) else { continue };
-            if self.shared.read(|queue| queue.find(job).is_ok_and(Job::is_planned)) {
+            if self
+                .shared
+                .read(|queue| queue.find(job).is_ok_and(Job::is_planned))
+            {
                 is_outdated |= self.fill_allocation(&mut offers, job, &plan).is_none();
             } else {
                 self.fill(&mut offers, job, &plan);
@@ -523,7 +532,9 @@ impl EventLoop {
             None => {
                 self.maybe_stored.clear();
                 let updates: Vec<_> = self.shared.read(|queue| {
-                    self.unacknowledged.extract_if(.., |(run, _)| !queue.awaits_companions(run)).collect()
+                    self.unacknowledged
+                        .extract_if(.., |(run, _)| !queue.awaits_companions(run))
+                        .collect()
                 });
                 self.session.acknowledge_all(updates);
                 self.dispatch();

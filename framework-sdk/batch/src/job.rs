@@ -411,9 +411,14 @@ impl Job {
     /// The distinct nodes of the running elements, or those of an ended single job or gang.
     pub(crate) fn nodes(&self) -> Vec<String> {
         let shows_ended = self.is_over() && (!self.is_array() || self.spec.gang);
-        let shown = if shows_ended { usize::MAX } else { self.counts.running as usize };
+        let shown = if shows_ended {
+            usize::MAX
+        } else {
+            self.counts.running as usize
+        };
         let elements = self.elements.touched().iter().rev();
-        let elements = elements.filter(|it| shows_ended || matches!(it.state, State::Running | State::Cancelling));
+        let elements = elements
+            .filter(|it| shows_ended || matches!(it.state, State::Running | State::Cancelling));
         let attempts = elements.take(shown).filter_map(|it| it.present.as_deref());
         let names = attempts.flat_map(|it| it.nodes.iter().map(|it| &it.node).chain([&it.node]));
         let names: BTreeSet<&String> = names.filter(|it| !it.is_empty()).collect();

@@ -78,7 +78,12 @@ fn assign(environment: &mut BTreeMap<String, String>, variables: Variables) {
 /// The command of a run that only holds its node.
 fn idle_command(has_steps: bool) -> Vec<String> {
     let arguments = launcher::IDLE.map(str::to_owned).to_vec();
-    Exec { arguments, slurm: has_steps, ..Exec::default() }.encode()
+    Exec {
+        arguments,
+        slurm: has_steps,
+        ..Exec::default()
+    }
+    .encode()
 }
 
 impl LaunchTemplate {
@@ -87,10 +92,14 @@ impl LaunchTemplate {
         let (request, node) = (job.spec.slurm.clone(), job.fixed_node());
         let mut slurm = job.spec.slurm_names.then(|| variables::of_job(job));
         if let Some(own) = &mut slurm {
-            spec.environment.retain(|name, _| !name.starts_with("SLURM_STEP"));
+            spec.environment
+                .retain(|name, _| !name.starts_with("SLURM_STEP"));
             if request.is_some() {
                 // Launches then carry only the values that differ from these.
-                let sample = AllocatedNode { gpus: 0, ..node.clone() };
+                let sample = AllocatedNode {
+                    gpus: 0,
+                    ..node.clone()
+                };
                 own.extend(variables::of_run(&Names::default(), Some(&sample)));
                 own.extend(variables::of_allocation(request.as_ref(), &[sample]));
                 assign(&mut spec.environment, std::mem::take(own));
@@ -140,7 +149,11 @@ impl LaunchTemplate {
             set("METE_INDEX", start.index.to_string());
         }
         let names = self.names(start, node);
-        if let Some((name, pattern)) = self.spec.environment.get_key_value(crate::slurm::script::INPUT) {
+        if let Some((name, pattern)) = self
+            .spec
+            .environment
+            .get_key_value(crate::slurm::script::INPUT)
+        {
             set(name, names.fill(pattern));
         }
         for (name, pattern) in [(OUTPUT, &self.files.output), (ERROR, &self.files.error)] {
@@ -148,14 +161,21 @@ impl LaunchTemplate {
                 _ if pattern.is_empty() => {}
                 Some(_) => set(name, names.fill(pattern)),
                 None => {
-                    let names = Names { node_id: start.rank, task: start.rank, ..names };
+                    let names = Names {
+                        node_id: start.rank,
+                        task: start.rank,
+                        ..names
+                    };
                     set(name, names.fill_native(pattern, start.index));
                 }
             }
         }
         if let Some(mut all) = self.slurm.clone() {
             if names.node_id == 0 && self.files != OutputFiles::default() {
-                set(STOP_NOTICE, format!("slurmstepd: error: *** JOB {} ON {node}", start.id));
+                set(
+                    STOP_NOTICE,
+                    format!("slurmstepd: error: *** JOB {} ON {node}", start.id),
+                );
             }
             let amounts = self.request.as_ref().map(|_| &self.node);
             all.extend(variables::of_run(&names, amounts));
@@ -189,26 +209,44 @@ impl LaunchTemplate {
         if self.slurm.is_none() {
             return Vec::new();
         }
-        let nodes = names.into_iter().map(|name| AllocatedNode { node: name.to_owned(), ..self.node.clone() });
+        let nodes = names.into_iter().map(|name| AllocatedNode {
+            node: name.to_owned(),
+            ..self.node.clone()
+        });
         variables::of_allocation(self.request.as_ref(), &nodes.collect::<Vec<_>>())
     }
 
     /// Sets `SLURM_JOB_GPUS`.
     pub(crate) fn name_gpus(&self, launch: &mut Launch, slot: &Slot, inventory: &Inventory) {
-        let numbers = self.slurm.as_ref().map(|_| inventory.gpu_numbers(slot).join(","));
+        let numbers = self
+            .slurm
+            .as_ref()
+            .map(|_| inventory.gpu_numbers(slot).join(","));
         let numbers = numbers.filter(|it| !it.is_empty());
-        launch.environment.extend(numbers.map(|it| ("SLURM_JOB_GPUS".to_owned(), it)));
+        launch
+            .environment
+            .extend(numbers.map(|it| ("SLURM_JOB_GPUS".to_owned(), it)));
     }
 
     /// The launches of one element on `nodes`, the first of which is `slot`.
-    pub(crate) fn launch_allocation(&self, start: &Start, slot: &Slot, nodes: &[AllocatedNode], now: Timestamp) -> Vec<Launch> {
+    pub(crate) fn launch_allocation(
+        &self,
+        start: &Start,
+        slot: &Slot,
+        nodes: &[AllocatedNode],
+        now: Timestamp,
+    ) -> Vec<Launch> {
         let mut first = self.launch_in(start, slot, now);
         let shared = variables::of_allocation(self.request.as_ref(), nodes);
-        first.environment.retain(|name, _| shared.iter().all(|it| it.0 != name));
+        first
+            .environment
+            .retain(|name, _| shared.iter().all(|it| it.0 != name));
         let spec = Arc::make_mut(&mut first.spec);
         assign(&mut spec.environment, shared);
         if nodes.len() > 1 {
-            spec.partition.replace_after.get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
+            spec.partition
+                .replace_after
+                .get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
         }
         let idle = Arc::new(TaskSpec {
             command: idle_command(true),
@@ -220,12 +258,22 @@ impl LaunchTemplate {
         let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
             let mut launch = first.clone();
             if rank > 0 {
-                (launch.run, launch.spec) = (allocation::run_at(&start.run, rank)?, Arc::clone(&idle));
+                (launch.run, launch.spec) =
+                    (allocation::run_at(&start.run, rank)?, Arc::clone(&idle));
                 launch.environment.remove(STOP_NOTICE);
             }
-            let names = Names { node_id: rank, ..self.names(start, &node.node) };
-            assign(&mut launch.environment, variables::of_run(&names, Some(node)));
-            launch.labels.insert(allocation::LABEL.to_owned(), allocation::write_label(nodes.len(), node));
+            let names = Names {
+                node_id: rank,
+                ..self.names(start, &node.node)
+            };
+            assign(
+                &mut launch.environment,
+                variables::of_run(&names, Some(node)),
+            );
+            launch.labels.insert(
+                allocation::LABEL.to_owned(),
+                allocation::write_label(nodes.len(), node),
+            );
             Some(launch)
         });
         launches.collect()

@@ -214,7 +214,12 @@ where
     if config.steps_down {
         watchdog.spawn(standby::watchdog(shared.clone()));
     }
-    let shell = EventLoop::new(session.clone(), shared.clone(), config.clock, config.lost_nodes);
+    let shell = EventLoop::new(
+        session.clone(),
+        shared.clone(),
+        config.clock,
+        config.lost_nodes,
+    );
     let opened = session.clone();
     let running = async move {
         let _registrations = registrations;

@@ -40,7 +40,11 @@ pub(crate) fn page(
     for job in queue.jobs().skip_while(|job| job.number < from.0) {
         let is_own = caller.acts_for(&job.spec.user);
         // The filter must not reveal a name that the response hides.
-        let name = if is_own { job.full_name() } else { &job.spec.name };
+        let name = if is_own {
+            job.full_name()
+        } else {
+            &job.spec.name
+        };
         let last_id = job.id(job.elements.len().saturating_sub(1)).max(job.number);
         let matches = (users.is_empty() || users.contains(job.spec.user.as_str()))
             && (names.is_empty() || names.contains(name))
@@ -52,7 +56,11 @@ pub(crate) fn page(
         let is_whole = ids.is_empty() || ids.contains(&job.number);
         // One unused executor stands for a session in which none runs.
         let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
-        let unused = job.spec.session.filter(|_| job.counts().running == 0).and_then(|_| job.elements.iter().position(is_unused));
+        let unused = job
+            .spec
+            .session
+            .filter(|_| job.counts().running == 0)
+            .and_then(|_| job.elements.iter().position(is_unused));
         let first = if job.number == from.0 { from.1 } else { 0 };
         let elements = job.elements.iter().enumerate().skip(first);
         let elements = elements.filter(|(at, element)| {
@@ -132,12 +140,31 @@ fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
         };
     }
     only!(
-        name, full_name, role, user, working_directory, shape, time_limit_ms, time_min_ms, priority,
-        conditions, ends, files, constraints, slurm, element_ids
+        name,
+        full_name,
+        role,
+        user,
+        working_directory,
+        shape,
+        time_limit_ms,
+        time_min_ms,
+        priority,
+        conditions,
+        ends,
+        files,
+        constraints,
+        slurm,
+        element_ids
     )
 }
 
-fn allocation(job: &Job, at: usize, element: &Element, requested: Totals, framework: &str) -> wire::JobAllocation {
+fn allocation(
+    job: &Job,
+    at: usize,
+    element: &Element,
+    requested: Totals,
+    framework: &str,
+) -> wire::JobAllocation {
     let mut first = job.element(at, framework).unwrap_or_default();
     let mut own_limit = element.present.as_ref().map(|it| it.limit_ms);
     if element.state == State::Pending {
@@ -159,7 +186,9 @@ fn allocation(job: &Job, at: usize, element: &Element, requested: Totals, framew
         memory_bytes: requested.memory_bytes,
         gpu_milli: requested.gpu_milli,
         usage: first.usage,
-        time_limit_ms: own_limit.filter(|ms| *ms > 0).unwrap_or(job.spec.time_limit_ms),
+        time_limit_ms: own_limit
+            .filter(|ms| *ms > 0)
+            .unwrap_or(job.spec.time_limit_ms),
         ..wire::JobAllocation::default()
     };
     if !first.nodes.is_empty() {

@@ -95,7 +95,8 @@ impl Refused {
 
 fn check_full_name(name: &str) -> Result<(), Refused> {
     if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
-        let detail = format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
+        let detail =
+            format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
         return Err(Refused::field("spec.full_name", detail));
     }
     Ok(())
@@ -463,7 +464,9 @@ impl Queue {
     /// Answers a preemption notice that suggests these victims.
     pub(crate) fn answer(&self, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
         // The broker knows the sizes of these runs and which of them belong together.
-        let mut attempts = victims.iter().filter_map(|run| self.live_attempt(&split_run(run).0));
+        let mut attempts = victims
+            .iter()
+            .filter_map(|run| self.live_attempt(&split_run(run).0));
         if attempts.any(|it| !it.nodes.is_empty()) {
             return ReclaimAnswer::Accept;
         }

@@ -56,7 +56,10 @@ impl Roles {
     /// Also adds the previous process's roles to the session's settings.
     pub(crate) fn new(config: &mut Config) -> Self {
         let fixed = config.session.roles.clone();
-        let added = config.previous_roles.iter().filter(|it| !fixed.contains(it));
+        let added = config
+            .previous_roles
+            .iter()
+            .filter(|it| !fixed.contains(it));
         let added: BTreeMap<_, _> = added.map(|it| (it.clone(), Instant::now())).collect();
         config.session.roles.extend(added.keys().cloned());
         Self {
@@ -89,7 +92,10 @@ impl Roles {
     }
 
     fn default_partition(&self) -> Option<&String> {
-        self.settings.default_partition.as_ref().or(self.fixed.first())
+        self.settings
+            .default_partition
+            .as_ref()
+            .or(self.fixed.first())
     }
 
     pub(crate) async fn partitions(&self, shared: &Shared) -> Result<PartitionsResponse, Refused> {
@@ -185,9 +191,14 @@ impl Roles {
         }
         let mut added = self.added.lock().await;
         if !added.contains_key(role) {
-            self.update(shared, added.keys().chain([role]).collect()).await?;
+            self.update(shared, added.keys().chain([role]).collect())
+                .await?;
             // Wakes the loop, which then retries the claims of a requeued job.
-            drop(shared.commands().try_send(Command::Ping(oneshot::channel().0)));
+            drop(
+                shared
+                    .commands()
+                    .try_send(Command::Ping(oneshot::channel().0)),
+            );
         }
         added.insert(role.clone(), Instant::now());
         Ok(())
@@ -207,7 +218,13 @@ impl Roles {
         if !self.settings.all {
             return std::future::pending().await;
         }
-        drop(shared.ready.subscribe().wait_for(|is_loaded| *is_loaded).await);
+        drop(
+            shared
+                .ready
+                .subscribe()
+                .wait_for(|is_loaded| *is_loaded)
+                .await,
+        );
         loop {
             if let Err(refused) = self.reconcile(shared).await {
                 tracing::warn!(error = refused.detail, "cannot update roles; will retry");

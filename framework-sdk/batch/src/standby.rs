@@ -70,7 +70,10 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
             Ok(None) => return Ok(()),
             Ok(Some(row)) => {
                 let roles = &config.session.roles;
-                if !is_known && !config.roles.all && let Some(role) = row.roles.iter().find(|it| !roles.contains(it)) {
+                if !is_known
+                    && !config.roles.all
+                    && let Some(role) = row.roles.iter().find(|it| !roles.contains(it))
+                {
                     tracing::warn!(
                         role,
                         "the framework has a role that this standby would not serve"

@@ -50,7 +50,11 @@ pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Resu
             .send(Command::TimeLimit(changed, limit_ms))
             .await;
     }
-    let companion_limit = if limit_ms == 0 { 0 } else { limit_ms.saturating_add(COMPANION_MARGIN_MS) };
+    let companion_limit = if limit_ms == 0 {
+        0
+    } else {
+        limit_ms.saturating_add(COMPANION_MARGIN_MS)
+    };
     for runs in shared.read(|queue| queue.companions(&runs)).chunks(BATCH) {
         change(session, runs, companion_limit, &mut missed).await;
     }

@@ -465,10 +465,17 @@ mod tests {
 
     #[test]
     fn reads_unambiguous_clock_durations() {
-        for (text, minutes) in [("01:30:00", 90), ("1-12:00:00", 2160), ("2-0", 2880), ("0-1:30", 90)] {
+        for (text, minutes) in [
+            ("01:30:00", 90),
+            ("1-12:00:00", 2160),
+            ("2-0", 2880),
+            ("0-1:30", 90),
+        ] {
             assert_eq!(some_time(text), Ok(Span::minutes(minutes)));
         }
-        for bad in ["30", "1:30", "0:0:0", "1:2:3:4", "-1:00:00", "1-", "1::0", "1-+2"] {
+        for bad in [
+            "30", "1:30", "0:0:0", "1:2:3:4", "-1:00:00", "1-", "1::0", "1-+2",
+        ] {
             assert!(some_time(bad).is_err(), "{bad}");
         }
     }

@@ -12,7 +12,11 @@ use crate::client::explain;
 use crate::error::{Outcome, exit};
 use crate::output::{View, note};
 
-pub(crate) async fn forecast(client: &Client, answer: &SubmitResponse, skip_preemption: bool) -> Outcome<PreviewResponse> {
+pub(crate) async fn forecast(
+    client: &Client,
+    answer: &SubmitResponse,
+    skip_preemption: bool,
+) -> Outcome<PreviewResponse> {
     let request = PreviewRequest {
         framework: answer.framework_id.clone(),
         claims: answer.claim.iter().cloned().collect(),
@@ -24,11 +28,16 @@ pub(crate) async fn forecast(client: &Client, answer: &SubmitResponse, skip_pree
 
 /// Warns if a submitted job would not fit even an idle cluster. Without a forecast it is silent.
 pub async fn warn_if_infeasible(client: &Client, answer: &SubmitResponse) {
-    let claims = forecast(client, answer, true).await.unwrap_or_default().claims;
+    let claims = forecast(client, answer, true)
+        .await
+        .unwrap_or_default()
+        .claims;
     let never = claims.into_iter().find(|it| it.outlook() == Outlook::Never);
     if let Some(reason) = never.and_then(|it| it.reason) {
         let (job, detail) = (&answer.job, reason.detail);
-        note(&format!("warning: {job} cannot run on the current nodes: {detail}"));
+        note(&format!(
+            "warning: {job} cannot run on the current nodes: {detail}"
+        ));
     }
 }
 

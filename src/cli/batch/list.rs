@@ -242,7 +242,11 @@ fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
             .column("COMMAND", command);
     }
     table
-        .column("LIMIT", |job| non_zero(job.time_limit_ms).map(display::span).unwrap_or_default())
+        .column("LIMIT", |job| {
+            non_zero(job.time_limit_ms)
+                .map(display::span)
+                .unwrap_or_default()
+        })
         .column("NODES", nodes)
         .problem(|job| problem(job.state(), &reason(job)))
         .finish(None)
@@ -254,7 +258,9 @@ fn nodes(row: &JobRow) -> String {
     nodes.sort_by_key(|node| hostlist::sort_key(node));
     let all = hostlist::compress(&nodes);
     match nodes.split_first() {
-        Some((first, rest @ [_, ..])) if all.len() > MAX_NODES_WIDTH => format!("{first},+{}", rest.len()),
+        Some((first, rest @ [_, ..])) if all.len() > MAX_NODES_WIDTH => {
+            format!("{first},+{}", rest.len())
+        }
         Some(_) | None => all,
     }
 }
@@ -341,7 +347,10 @@ mod tests {
         let waits = Waits::from([("train-41".to_owned(), why)]);
         let listing = listing(&[row], &waits, false);
         let text = listing.text(&Style::default()).expect("a table");
-        assert!(text.contains("NO_CAPACITY") && !text.contains("EXIT_CODE"), "{text}");
+        assert!(
+            text.contains("NO_CAPACITY") && !text.contains("EXIT_CODE"),
+            "{text}"
+        );
     }
 
     #[test]

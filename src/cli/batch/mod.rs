@@ -127,7 +127,9 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Show(flags) => show::show(&client()?, &flags.job).await.map(done),
         Batch::Logs(flags) => logs::logs(&client()?, flags).await,
         Batch::Wait(flags) => wait::wait(&client()?.with_default_timeout(), flags).await,
-        Batch::Cancel(flags) => cancel::cancel(&client()?, flags.jobs, flags.user).await.map(done),
+        Batch::Cancel(flags) => cancel::cancel(&client()?, flags.jobs, flags.user)
+            .await
+            .map(done),
         Batch::Hold(flags) => alter::hold(&client()?, flags.jobs).await.map(done),
         Batch::Release(flags) => alter::release(&client()?, flags).await.map(done),
         Batch::Requeue(flags) => alter::requeue(&client()?, flags.jobs).await.map(done),

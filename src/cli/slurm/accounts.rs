@@ -20,7 +20,10 @@ const SACCTMGR: Syntax = Syntax {
         (flag("noheader", 'n'), "Leave out the header"),
         (flag("parsable", 'p'), "End each value with |"),
         (flag("parsable2", 'P'), "Separate values by |"),
-        (flag("associations", 's'), "No effect: accounts are always listed"),
+        (
+            flag("associations", 's'),
+            "No effect: accounts are always listed",
+        ),
     ],
     variables: &[],
 };
@@ -49,8 +52,18 @@ pub(super) async fn sacctmgr(globals: &Globals, words: &[String]) -> Outcome<u8>
     let Some(options) = SACCTMGR.parse(words)? else {
         return Ok(0);
     };
-    let unsupported = |what: &str| usage(format!("'{what}' is not supported; use {}", SACCTMGR.operands)).fact("`mete quota` manages accounts, which are roles");
-    let command = options.operands.get(..2).unwrap_or(&options.operands).join(" ");
+    let unsupported = |what: &str| {
+        usage(format!(
+            "'{what}' is not supported; use {}",
+            SACCTMGR.operands
+        ))
+        .fact("`mete quota` manages accounts, which are roles")
+    };
+    let command = options
+        .operands
+        .get(..2)
+        .unwrap_or(&options.operands)
+        .join(" ");
     let mut format = match command.to_lowercase().trim_end_matches('s').split_once(' ') {
         Some(("list" | "show", "account")) => "Account",
         Some(("list" | "show", "user")) => "User,Account",
@@ -58,7 +71,12 @@ pub(super) async fn sacctmgr(globals: &Globals, words: &[String]) -> Outcome<u8>
         _ => return Err(unsupported(&command)),
     };
     let (is_about_user, mut user) = (format.starts_with("User"), None);
-    for word in options.operands.iter().skip(2).filter(|it| !["where", "withassoc"].contains(&&*it.to_lowercase())) {
+    for word in options
+        .operands
+        .iter()
+        .skip(2)
+        .filter(|it| !["where", "withassoc"].contains(&&*it.to_lowercase()))
+    {
         let (key, value) = word.split_once('=').unwrap_or(("name", word));
         match key.to_lowercase().as_str() {
             "format" => format = value,
@@ -74,10 +92,21 @@ pub(super) async fn sshare(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let Some(options) = SSHARE.parse(words)? else {
         return Ok(0);
     };
-    list(globals, &options, options.get("format").unwrap_or("Account%-20,User"), None).await
+    list(
+        globals,
+        &options,
+        options.get("format").unwrap_or("Account%-20,User"),
+        None,
+    )
+    .await
 }
 
-async fn list(globals: &Globals, options: &Parsed, format: &str, user: Option<&str>) -> Outcome<u8> {
+async fn list(
+    globals: &Globals,
+    options: &Parsed,
+    format: &str,
+    user: Option<&str>,
+) -> Outcome<u8> {
     let table = accounting_table(options, FIELDS, format)?;
     let client = Client::new(globals)?;
     let user = match user {

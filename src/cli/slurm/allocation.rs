@@ -37,7 +37,13 @@ pub(super) struct Allocation<'a> {
 
 impl<'a> Allocation<'a> {
     /// Submits the job for `caller`, which is `srun` or `salloc`, and waits until it runs.
-    pub(super) async fn new(client: &'a Client, caller: &'a str, options: &Options, environment: &Environment, command: &[String]) -> Outcome<Self> {
+    pub(super) async fn new(
+        client: &'a Client,
+        caller: &'a str,
+        options: &Options,
+        environment: &Environment,
+        command: &[String],
+    ) -> Outcome<Self> {
         let mut spec = request::job(options, environment).map_err(usage)?;
         let immediate = Settings::immediate(options).map_err(usage)?;
         if spec.name.is_empty() {
@@ -50,13 +56,17 @@ impl<'a> Allocation<'a> {
             [&HOLD.map(str::to_owned)[..], command].concat()
         };
         // Steps bring their own variables.
-        spec.environment.retain(|name, _| name.starts_with("SLURM_"));
+        spec.environment
+            .retain(|name, _| name.starts_with("SLURM_"));
         spec.ends.get_or_insert_default().no_requeue = true;
         let failed = |error: CliError| CliError {
             message: format!("Unable to allocate resources: {}", error.message),
             ..error
         };
-        let job = Box::pin(sbatch::submit(client, spec)).await.map_err(failed)?.job;
+        let job = Box::pin(sbatch::submit(client, spec))
+            .await
+            .map_err(failed)?
+            .job;
         let id = job.rsplit('-').next().unwrap_or_default();
         let watchdog = Watchdog::start(client, id)
             .map_err(|error| usage(format!("cannot start the watchdog of job {id}: {error}")))?;
@@ -77,7 +87,13 @@ impl<'a> Allocation<'a> {
         }
         let nodes = JobNodes::find(client, id).await?;
         let link = nodes.connect(0).await?;
-        Ok(Self { nodes, client, caller, link, watchdog })
+        Ok(Self {
+            nodes,
+            client,
+            caller,
+            link,
+            watchdog,
+        })
     }
 
     pub(super) async fn variables(&mut self) -> Outcome<Environment> {
@@ -89,14 +105,21 @@ impl<'a> Allocation<'a> {
         loop {
             self.link.hold().await;
             sleep(RECONNECT_INTERVAL).await;
-            if self.reconnect().await.is_err_and(|error| error.is(Code::AlreadyTerminal)) {
+            if self
+                .reconnect()
+                .await
+                .is_err_and(|error| error.is(Code::AlreadyTerminal))
+            {
                 return;
             }
         }
     }
 
     async fn reconnect(&mut self) -> Outcome {
-        self.link = JobNodes::find(self.client, &self.nodes.id).await?.connect(0).await?;
+        self.link = JobNodes::find(self.client, &self.nodes.id)
+            .await?
+            .connect(0)
+            .await?;
         Ok(())
     }
 
@@ -110,7 +133,10 @@ impl<'a> Allocation<'a> {
                 state = change.row.map_or(state, |row| row.state());
             }
             if !matches!(state, JobState::Completed | JobState::Failed) {
-                note(&format!("{caller}: job {job} ended as {}", state_name(state)));
+                note(&format!(
+                    "{caller}: job {job} ended as {}",
+                    state_name(state)
+                ));
             }
             Outcome::Ok(())
         };
@@ -150,7 +176,10 @@ async fn wait_for_start(client: &Client, job: &str) -> Outcome {
         }
     }
     let id = job.rsplit('-').next().unwrap_or_default();
-    Err(usage(format!("Job allocation {id} has been revoked: {}", reason.trim_end())))
+    Err(usage(format!(
+        "Job allocation {id} has been revoked: {}",
+        reason.trim_end()
+    )))
 }
 
 /// The variable that makes a child process use the same cluster.
@@ -167,11 +196,16 @@ struct Watchdog(Child);
 impl Watchdog {
     fn start(client: &Client, id: &str) -> std::io::Result<Self> {
         Command::new("/bin/sh")
-            .args(["-c", r#"trap '' HUP TERM; read -r _ || exec "$0" slurm scancel "$1""#])
+            .args([
+                "-c",
+                r#"trap '' HUP TERM; read -r _ || exec "$0" slurm scancel "$1""#,
+            ])
             .arg(std::env::current_exe()?)
             .arg(id)
             .env_clear()
-            .envs(std::env::vars_os().filter(|(name, _)| name != "METE_CONTEXT" && !name.as_encoded_bytes().starts_with(b"SCANCEL_")))
+            .envs(std::env::vars_os().filter(|(name, _)| {
+                name != "METE_CONTEXT" && !name.as_encoded_bytes().starts_with(b"SCANCEL_")
+            }))
             .envs([cluster_variable(client)])
             .process_group(0)
             .stdin(Stdio::piped())

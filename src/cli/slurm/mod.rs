@@ -3,20 +3,20 @@
 //! They parse their own arguments by Slurm's rules, and report errors as Slurm does:
 //! `NAME: error: …` and exit code 1.
 
+mod accounts;
 mod allocation;
 mod job_nodes;
 mod link;
-mod salloc;
-mod sbatch;
-mod accounts;
 mod query;
 mod sacct;
+mod salloc;
+mod sbatch;
 mod scancel;
 mod scontrol;
 mod sinfo;
 mod squeue;
-mod syntax;
 mod srun;
+mod syntax;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -107,9 +107,18 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Scancel(it) => ("scancel", Box::pin(scancel::run(globals, &it.words)).await),
         Command::Sacct(it) => ("sacct", Box::pin(sacct::run(globals, &it.words)).await),
         Command::Sinfo(it) => ("sinfo", Box::pin(sinfo::run(globals, &it.words)).await),
-        Command::Scontrol(it) => ("scontrol", Box::pin(scontrol::run(globals, &it.words)).await),
-        Command::Sacctmgr(it) => ("sacctmgr", Box::pin(accounts::sacctmgr(globals, &it.words)).await),
-        Command::Sshare(it) => ("sshare", Box::pin(accounts::sshare(globals, &it.words)).await),
+        Command::Scontrol(it) => (
+            "scontrol",
+            Box::pin(scontrol::run(globals, &it.words)).await,
+        ),
+        Command::Sacctmgr(it) => (
+            "sacctmgr",
+            Box::pin(accounts::sacctmgr(globals, &it.words)).await,
+        ),
+        Command::Sshare(it) => (
+            "sshare",
+            Box::pin(accounts::sshare(globals, &it.words)).await,
+        ),
     };
     Ok(outcome.unwrap_or_else(|error| {
         report(name, &error);

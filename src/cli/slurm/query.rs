@@ -61,17 +61,30 @@ fn explain_old_release(status: Status) -> Status {
 }
 
 pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
-    let call = client.cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await.map_err(explain_old_release) });
+    let call = client.cluster.ask_batch(|mut batch| async move {
+        batch
+            .partitions(PartitionsRequest {})
+            .await
+            .map_err(explain_old_release)
+    });
     Box::pin(call).await
 }
 
 /// The matching jobs in the order of their ids, without those that ended before `ended_after_ms`.
-pub(super) async fn jobs(client: &Client, filter: &Filter, ended_after_ms: u64) -> Outcome<Vec<Row>> {
+pub(super) async fn jobs(
+    client: &Client,
+    filter: &Filter,
+    ended_after_ms: u64,
+) -> Outcome<Vec<Row>> {
     let mut request = filter.request(ended_after_ms);
     let call = client.cluster.ask_batch(|mut batch| async move {
         let mut pages = Vec::new();
         while pages.is_empty() || !request.page_token.is_empty() {
-            let page = batch.query(request.clone()).await.map_err(explain_old_release)?.into_inner();
+            let page = batch
+                .query(request.clone())
+                .await
+                .map_err(explain_old_release)?
+                .into_inner();
             request.page_token.clone_from(&page.next_page_token);
             pages.push(page);
         }
@@ -84,10 +97,15 @@ pub(super) async fn jobs(client: &Client, filter: &Filter, ended_after_ms: u64) 
 
 /// Adds the masters' reasons to the rows that wait for resources.
 pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
-    let waiting = rows.iter().filter(|it| it.is_pending() && it.job.summary.waits.is_empty());
+    let waiting = rows
+        .iter()
+        .filter(|it| it.is_pending() && it.job.summary.waits.is_empty());
     let jobs: BTreeMap<_, _> = waiting.map(|it| (it.job.number, &it.job.summary)).collect();
     // An array waits even while some of its elements run.
-    let as_pending = |job: &JobRow| JobRow { state: JobState::Pending.into(), ..job.clone() };
+    let as_pending = |job: &JobRow| JobRow {
+        state: JobState::Pending.into(),
+        ..job.clone()
+    };
     let jobs: Vec<JobRow> = jobs.into_values().map(as_pending).collect();
     let reasons = Box::pin(waits(client, &jobs)).await?;
     for row in rows {
@@ -109,22 +127,42 @@ pub(super) async fn steps(filter: &Filter, mut jobs: Vec<Row>) -> Vec<Row> {
 
 async fn steps_of(row: Row) -> Vec<Row> {
     let reference = row.element.run.clone().unwrap_or_default();
-    let run = reference.run.and_then(|it| Some(RunId::new(TaskId::new(&it.task).ok()?, it.attempt)));
+    let run = reference
+        .run
+        .and_then(|it| Some(RunId::new(TaskId::new(&it.task).ok()?, it.attempt)));
     let mut steps = Vec::new();
     if let Some(run) = run.filter(|_| row.job.spec.slurm.is_some() && !row.job.summary.redacted) {
         let node = NodeClient::new(mete_client::dialer(), &row.element.node_address);
-        let listed = tokio::time::timeout(STEP_TIMEOUT, step::list(&node, &reference.framework_id, &run));
+        let listed = tokio::time::timeout(
+            STEP_TIMEOUT,
+            step::list(&node, &reference.framework_id, &run),
+        );
         match listed.await.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(listed) => steps = listed,
-            Err(why) => note(&format!("warning: cannot list the steps of job {}: {why:?}", row.id())),
+            Err(why) => note(&format!(
+                "warning: cannot list the steps of job {}: {why:?}",
+                row.id()
+            )),
         }
     }
-    let steps = steps.into_iter().map(|it| row.step(&it.id.to_string(), &it.name, it.started_ms, it.tasks, it.nodes));
+    let steps = steps.into_iter().map(|it| {
+        row.step(
+            &it.id.to_string(),
+            &it.name,
+            it.started_ms,
+            it.tasks,
+            it.nodes,
+        )
+    });
     steps.chain(row.batch_step()).collect()
 }
 
 /// The nodes in the order of their names: all, or those among `names`.
-pub(super) async fn nodes(client: &Client, names: Option<&[String]>, with_topology: bool) -> Outcome<Vec<Arc<Node>>> {
+pub(super) async fn nodes(
+    client: &Client,
+    names: Option<&[String]>,
+    with_topology: bool,
+) -> Outcome<Vec<Arc<Node>>> {
     let (_, objects) = Box::pin(client.cluster.list(Kind::Node, admin::Filter::default())).await?;
     let mut nodes: Vec<Node> = objects.into_iter().filter_map(node::of).collect();
     nodes.retain(|it| it.state != "gone" && names.is_none_or(|names| names.contains(&it.name)));
@@ -135,15 +173,29 @@ pub(super) async fn nodes(client: &Client, names: Option<&[String]>, with_topolo
         }
         Ok(Arc::new(listed))
     };
-    stream::iter(nodes).map(complete).buffered(CONCURRENT_CALLS).try_collect().await
+    stream::iter(nodes)
+        .map(complete)
+        .buffered(CONCURRENT_CALLS)
+        .try_collect()
+        .await
 }
 
 /// The nodes of a host list, all of which must exist.
-pub(super) async fn named_nodes(client: &Client, list: &str, with_topology: bool) -> Outcome<Vec<Arc<Node>>> {
+pub(super) async fn named_nodes(
+    client: &Client,
+    list: &str,
+    with_topology: bool,
+) -> Outcome<Vec<Arc<Node>>> {
     let names = hostlist::expand(list).map_err(usage)?;
     let nodes = nodes(client, Some(&names), with_topology).await?;
-    match names.iter().find(|name| nodes.iter().all(|it| it.name != **name)) {
-        Some(name) => Err(CliError::new(Code::NotFound, format!("Node {name} not found"))),
+    match names
+        .iter()
+        .find(|name| nodes.iter().all(|it| it.name != **name))
+    {
+        Some(name) => Err(CliError::new(
+            Code::NotFound,
+            format!("Node {name} not found"),
+        )),
         None if names.is_empty() => Err(usage("host list is empty")),
         None => Ok(nodes),
     }
@@ -152,11 +204,20 @@ pub(super) async fn named_nodes(client: &Client, list: &str, with_topology: bool
 /// Every partition, each with all of `nodes`.
 pub(super) async fn partition_groups(client: &Client, nodes: &[Arc<Node>]) -> Outcome<Vec<Group>> {
     let all = partitions(client).await?.partitions.into_iter().enumerate();
-    Ok(all.map(|(at, it)| Group { partition: it.name, is_default: at == 0, nodes: nodes.to_vec() }).collect())
+    Ok(all
+        .map(|(at, it)| Group {
+            partition: it.name,
+            is_default: at == 0,
+            nodes: nodes.to_vec(),
+        })
+        .collect())
 }
 
 /// Prints a report once, or repeatedly with `--iterate`.
-pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(options: &Parsed, report: impl Fn() -> F) -> Outcome<u8> {
+pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(
+    options: &Parsed,
+    report: impl Fn() -> F,
+) -> Outcome<u8> {
     let seconds = options.get("iterate").map(|text| {
         let seconds = text.parse().ok().filter(|it: &u64| *it > 0);
         seconds.ok_or_else(|| usage(format!("--iterate={text}: expected a number of seconds")))

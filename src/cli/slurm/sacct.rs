@@ -83,8 +83,15 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut rows = Vec::new();
     for mut job in jobs {
         job.unit = unit;
-        let step = (!options.has("allocations")).then(|| job.batch_step()).flatten();
-        rows.extend([job].into_iter().chain(step).filter(|it| filter.allows_step(it)));
+        let step = (!options.has("allocations"))
+            .then(|| job.batch_step())
+            .flatten();
+        rows.extend(
+            [job]
+                .into_iter()
+                .chain(step)
+                .filter(|it| filter.allows_step(it)),
+        );
     }
     out(&table.render(&rows, !options.has("noheader"))).map(|()| 0)
 }
@@ -92,17 +99,29 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 /// `--format`, `--brief` and `--long` add up.
 fn columns(options: &Parsed) -> String {
     let sets = [("brief", "JobID,State,ExitCode"), ("long", LONG)].into_iter();
-    let sets = sets.filter(|it| options.has(it.0)).map(|it| it.1.to_owned());
-    let given = joined(options, "format").into_iter().chain(sets).reduce(|all, next| all + "," + &next);
-    given.or_else(|| std::env::var("SACCT_FORMAT").ok()).unwrap_or_else(|| DEFAULT.to_owned())
+    let sets = sets
+        .filter(|it| options.has(it.0))
+        .map(|it| it.1.to_owned());
+    let given = joined(options, "format")
+        .into_iter()
+        .chain(sets)
+        .reduce(|all, next| all + "," + &next);
+    given
+        .or_else(|| std::env::var("SACCT_FORMAT").ok())
+        .unwrap_or_else(|| DEFAULT.to_owned())
 }
 
 fn unit(options: &Parsed) -> Outcome<Option<char>> {
     let Some(given) = options.get("units") else {
         return Ok(options.has("noconvert").then_some('M'));
     };
-    let unit = given.to_uppercase().chars().next().filter(|it| "KMGTP".contains(*it));
-    unit.map(Some).ok_or_else(|| usage(format!("--units={given}: expected K, M, G, T or P")))
+    let unit = given
+        .to_uppercase()
+        .chars()
+        .next()
+        .filter(|it| "KMGTP".contains(*it));
+    unit.map(Some)
+        .ok_or_else(|| usage(format!("--units={given}: expected K, M, G, T or P")))
 }
 
 /// The first and last millisecond. `now` is later than any time, because this host's clock may be
@@ -110,7 +129,8 @@ fn unit(options: &Parsed) -> Outcome<Option<char>> {
 fn period(options: &Parsed) -> Outcome<(u64, u64)> {
     let read = |text: &str| match text {
         "now" => Ok(query::ACTIVE),
-        _ => past_moment(text, &ZonedDateTime::now()).ok_or_else(|| usage(format!("Invalid time specification: {text}"))),
+        _ => past_moment(text, &ZonedDateTime::now())
+            .ok_or_else(|| usage(format!("Invalid time specification: {text}"))),
     };
     let start = options.get("starttime");
     let from = match start {
@@ -119,7 +139,9 @@ fn period(options: &Parsed) -> Outcome<(u64, u64)> {
         None if options.has("states") => read("now")?,
         None => read("midnight")?,
     };
-    let end = options.get("endtime").or(start.filter(|_| options.has("states")));
+    let end = options
+        .get("endtime")
+        .or(start.filter(|_| options.has("states")));
     let to = read(end.unwrap_or("now"))?.saturating_add(999);
     if from > to && (from != query::ACTIVE || to < display::now().0) {
         return Err(usage("the start time is after the end time"));

@@ -30,10 +30,22 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     });
     let on_revoke = on_revoke.transpose()?;
     if command.is_empty() {
-        command.push(environment.get("SHELL").map_or("/bin/sh", String::as_str).to_owned());
+        command.push(
+            environment
+                .get("SHELL")
+                .map_or("/bin/sh", String::as_str)
+                .to_owned(),
+        );
     }
     let client = Client::new(globals)?;
-    let mut allocation = Box::pin(Allocation::new(&client, "salloc", &options, &environment, &command)).await?;
+    let mut allocation = Box::pin(Allocation::new(
+        &client,
+        "salloc",
+        &options,
+        &environment,
+        &command,
+    ))
+    .await?;
     let id = allocation.nodes.id.clone();
     let info = |what: &str| {
         if !options.has("quiet") {
@@ -46,26 +58,52 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Ok(0);
     }
     // The command is not inside the new job's run, even if salloc is inside another's.
-    environment.retain(|name, _| !name.starts_with("SLURM") && name != STEPS && name != "METE_CONTEXT");
+    environment
+        .retain(|name, _| !name.starts_with("SLURM") && name != STEPS && name != "METE_CONTEXT");
     environment.extend(allocation.variables().await?);
     // Slurm sets these only on the nodes.
-    environment.retain(|name, _| !matches!(name.as_str(), "SLURM_JOB_UID" | "SLURM_JOB_GID" | "SLURM_JOB_USER"));
+    environment.retain(|name, _| {
+        !matches!(
+            name.as_str(),
+            "SLURM_JOB_UID" | "SLURM_JOB_GID" | "SLURM_JOB_USER"
+        )
+    });
     let (name, cluster) = cluster_variable(&client);
     environment.insert(name.to_owned(), cluster);
     let outcome = Box::pin(supervise(&mut allocation, &command, environment, on_revoke)).await;
     info("Relinquishing");
     Box::pin(allocation.release(*outcome.as_ref().unwrap_or(&exit::FAILED))).await;
-    outcome.map_err(|error| usage(format!("Unable to exec command \"{}\": {error}", command.join(" "))))
+    outcome.map_err(|error| {
+        usage(format!(
+            "Unable to exec command \"{}\": {error}",
+            command.join(" ")
+        ))
+    })
 }
 
 /// Runs the command until it exits or `salloc` is terminated, and returns the exit code.
-async fn supervise(allocation: &mut Allocation<'_>, command: &[String], mut environment: Environment, on_revoke: Option<Signal>) -> io::Result<u8> {
+async fn supervise(
+    allocation: &mut Allocation<'_>,
+    command: &[String],
+    mut environment: Environment,
+    on_revoke: Option<Signal>,
+) -> io::Result<u8> {
     // The terminal sends these to the command too.
-    let _ignored = (signal(SignalKind::interrupt())?, signal(SignalKind::quit())?);
-    let (mut hangup, mut terminate) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
+    let _ignored = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::quit())?,
+    );
+    let (mut hangup, mut terminate) = (
+        signal(SignalKind::hangup())?,
+        signal(SignalKind::terminate())?,
+    );
     let _links = put_commands_on_path(&mut environment)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut child = tokio::process::Command::new(program).args(arguments).env_clear().envs(environment).spawn()?;
+    let mut child = tokio::process::Command::new(program)
+        .args(arguments)
+        .env_clear()
+        .envs(environment)
+        .spawn()?;
     let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
     let send = |signal: Signal| {
         let _gone = pid.map(|pid| kill_process(pid, signal));
@@ -73,7 +111,10 @@ async fn supervise(allocation: &mut Allocation<'_>, command: &[String], mut envi
     };
     let hold = async {
         allocation.hold().await;
-        note(&format!("salloc: Job allocation {} has been revoked.", allocation.nodes.id));
+        note(&format!(
+            "salloc: Job allocation {} has been revoked.",
+            allocation.nodes.id
+        ));
         let _code = on_revoke.map(send);
         std::future::pending().await
     };
@@ -89,8 +130,11 @@ async fn supervise(allocation: &mut Allocation<'_>, command: &[String], mut envi
 /// Adds a temporary directory of links, unless `srun` is this binary already.
 fn put_commands_on_path(environment: &mut Environment) -> io::Result<Option<TempDir>> {
     let binary = std::env::current_exe()?;
-    let path = environment.entry("PATH".to_owned()).or_insert_with(|| "/usr/bin:/bin".to_owned());
-    let found = std::env::split_paths(path.as_str()).find_map(|it| it.join("srun").canonicalize().ok());
+    let path = environment
+        .entry("PATH".to_owned())
+        .or_insert_with(|| "/usr/bin:/bin".to_owned());
+    let found =
+        std::env::split_paths(path.as_str()).find_map(|it| it.join("srun").canonicalize().ok());
     if found.as_ref() == Some(&binary) {
         return Ok(None);
     }

@@ -51,13 +51,19 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.has("test-only") {
         return Box::pin(forecast(&client, spec)).await.map(|()| 0);
     }
-    let answer = Box::pin(submit(&client, spec)).await.map_err(|error| CliError {
-        message: format!("Batch job submission failed: {}", error.message),
-        ..error
-    })?;
+    let answer = Box::pin(submit(&client, spec))
+        .await
+        .map_err(|error| CliError {
+            message: format!("Batch job submission failed: {}", error.message),
+            ..error
+        })?;
     let id = answer.job.rsplit('-').next().unwrap_or_default();
     if !is_quiet {
-        let words = if options.has("parsable") { "" } else { "Submitted batch job " };
+        let words = if options.has("parsable") {
+            ""
+        } else {
+            "Submitted batch job "
+        };
         out(&format!("{words}{id}\n"))
             .map_err(|error| error.fact(format!("job {id} was submitted anyway")))?;
     }
@@ -77,8 +83,17 @@ fn bad_options(errors: &str) -> u8 {
 /// Submits a job that has a Slurm request.
 pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
     add_umask(&mut spec);
-    let has_licences = spec.slurm.iter().flat_map(|it| &it.extra).any(|it| !it.counted.is_empty());
-    if has_licences || spec.conditions.as_ref().is_some_and(|it| it.deadline_ms > 0) {
+    let has_licences = spec
+        .slurm
+        .iter()
+        .flat_map(|it| &it.extra)
+        .any(|it| !it.counted.is_empty());
+    if has_licences
+        || spec
+            .conditions
+            .as_ref()
+            .is_some_and(|it| it.deadline_ms > 0)
+    {
         Box::pin(trial(client, spec.clone())).await?;
     }
     Box::pin(send(client, spec, false)).await
@@ -87,12 +102,19 @@ pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<Submit
 /// A dry run that fails if the job can never start. The framework itself checks only the nodes.
 async fn trial(client: &Client, spec: JobSpec) -> Outcome<(SubmitResponse, ClaimPreview)> {
     let answer = Box::pin(send(client, spec, true)).await?;
-    let preview = dry_run::forecast(client, &answer, true).await?.claims.pop().unwrap_or_default();
+    let preview = dry_run::forecast(client, &answer, true)
+        .await?
+        .claims
+        .pop()
+        .unwrap_or_default();
     if answer.waits == Code::Deadline.as_str() {
         return Err(CliError::new(Code::Deadline, answer.waits_detail));
     }
     if preview.outlook() == Outlook::Never {
-        return Err(CliError::new(Code::Infeasible, preview.reason.unwrap_or_default().detail));
+        return Err(CliError::new(
+            Code::Infeasible,
+            preview.reason.unwrap_or_default().detail,
+        ));
     }
     Ok((answer, preview))
 }
@@ -109,12 +131,26 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
     let shape = claim.shape.clone().unwrap_or_default();
     let cpus = (u64::from(shape.cores) + shape.cpu_milli / 1000) * u64::from(claim.count);
     // The claim of an uneven layout is rounded down.
-    let tasks = if asked.overcommit { 0 } else { u64::from(asked.tasks) };
+    let tasks = if asked.overcommit {
+        0
+    } else {
+        u64::from(asked.tasks)
+    };
     let cpus = cpus.max(tasks * u64::from(asked.cpus_per_task.max(1)));
     let cluster = &client.cluster;
-    let call = cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
-    let default = call.await?.partitions.into_iter().next().unwrap_or_default();
-    let partition = asked.partition.split_terminator(',').next().unwrap_or(&default.name);
+    let call =
+        cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
+    let default = call
+        .await?
+        .partitions
+        .into_iter()
+        .next()
+        .unwrap_or_default();
+    let partition = asked
+        .partition
+        .split_terminator(',')
+        .next()
+        .unwrap_or(&default.name);
     let outlook = if !answer.waits.is_empty() {
         format!("would wait ({})", answer.waits_detail)
     } else if let Some(reason) = preview.reason.filter(|_| preview.starting == 0) {
@@ -138,5 +174,8 @@ async fn wait(client: &Client, job: &str) -> Outcome<u8> {
             return Ok(code.max(u8::from(row.state() != JobState::Completed)));
         }
     }
-    Err(CliError::new(Code::NotFound, format!("job {job} is no longer in the queue")))
+    Err(CliError::new(
+        Code::NotFound,
+        format!("job {job} is no longer in the queue"),
+    ))
 }

@@ -73,7 +73,8 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         options.options.push(("jobs", options.operands.join(",")));
     }
     let signal = options.get("signal").unwrap_or("KILL");
-    let signal = signal_number(signal).map_err(|_| usage(format!("Unknown job signal: {signal}")))?;
+    let signal =
+        signal_number(signal).map_err(|_| usage(format!("Unknown job signal: {signal}")))?;
     let client = Client::new(globals)?;
     let mut filter = query::filter(&client, &options).await?;
     // Unlike squeue's, this option is one name, which may contain commas.
@@ -86,10 +87,15 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut has_failed = false;
     let mut report = |id: &JobId, why: &str, is_gone: bool| {
         // Cancelling a job that has ended is not an error.
-        let is_harmless = is_gone && (options.has("quiet") || (signal == SIGKILL && id.step.is_none()));
+        let is_harmless =
+            is_gone && (options.has("quiet") || (signal == SIGKILL && id.step.is_none()));
         has_failed |= !is_harmless;
         if !is_harmless || options.has("verbose") {
-            note(&format!("scancel: error: Kill job error on job id {}: {}", id.text, escape(why)));
+            note(&format!(
+                "scancel: error: Kill job error on job id {}: {}",
+                id.text,
+                escape(why)
+            ));
         }
     };
     for id in missing.iter().filter(|_| !has_filter) {
@@ -101,7 +107,10 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             for (target, verdict) in targets.iter().zip(verdicts) {
                 match verdict.code.as_str() {
                     "OK" if verdict.detail.is_empty() => {}
-                    "OK" => note(&format!("scancel: job {}: {}", target.id.text, verdict.detail)),
+                    "OK" => note(&format!(
+                        "scancel: job {}: {}",
+                        target.id.text, verdict.detail
+                    )),
                     "NOT_FOUND" | "ALREADY_TERMINAL" => report(&target.id, query::INVALID_ID, true),
                     "DENIED" => report(&target.id, "Access/permission denied", false),
                     _ => report(&target.id, &verdict.detail, false),
@@ -113,15 +122,27 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 }
 
 /// Groups the targets by what to do with them.
-async fn plan<'a>(options: &Parsed, targets: &'a [Target], signal: u8) -> Outcome<BTreeMap<Action, Vec<&'a Target>>> {
+async fn plan<'a>(
+    options: &Parsed,
+    targets: &'a [Target],
+    signal: u8,
+) -> Outcome<BTreeMap<Action, Vec<&'a Target>>> {
     let mut plan: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let verb = if signal == SIGKILL { "Cancel" } else { "Signal" };
+    let verb = if signal == SIGKILL {
+        "Cancel"
+    } else {
+        "Signal"
+    };
     for target in targets {
         if options.has("interactive") && !is_confirmed(verb, target).await? {
             continue;
         }
         if options.has("verbose") {
-            let what = if signal == SIGKILL { "Terminating".to_owned() } else { format!("Signal {signal} to") };
+            let what = if signal == SIGKILL {
+                "Terminating".to_owned()
+            } else {
+                format!("Signal {signal} to")
+            };
             note(&format!("scancel: {what} job {}", target.id.text));
         }
         let steps = |which: &str| Action::SignalSteps(which.to_owned());
@@ -144,22 +165,41 @@ async fn plan<'a>(options: &Parsed, targets: &'a [Target], signal: u8) -> Outcom
 }
 
 async fn is_confirmed(verb: &str, target: &Target) -> Outcome<bool> {
-    out(&format!("{verb} job_id={} name={} [y/n]? ", target.id.text, escape(target.job.name())))?;
+    out(&format!(
+        "{verb} job_id={} name={} [y/n]? ",
+        target.id.text,
+        escape(target.job.name())
+    ))?;
     // The runtime must keep the connections alive meanwhile.
     let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
     Ok(matches!(answer, Ok(Some(Ok(line))) if line.starts_with(['y', 'Y'])))
 }
 
-async fn send(client: &Client, action: &Action, targets: &[&Target], signal: u8) -> Outcome<Vec<Verdict>> {
+async fn send(
+    client: &Client,
+    action: &Action,
+    targets: &[&Target],
+    signal: u8,
+) -> Outcome<Vec<Verdict>> {
     let jobs = targets.iter().map(|it| it.selector.clone()).collect();
     let dry_run = client.globals.dry_run;
     let call = client.cluster.ask_batch(|mut batch| async move {
         let steps = match action {
-            Action::Cancel => return Ok(batch.cancel(CancelRequest { jobs, dry_run }).await?.map(|it| it.jobs)),
+            Action::Cancel => {
+                return Ok(batch
+                    .cancel(CancelRequest { jobs, dry_run })
+                    .await?
+                    .map(|it| it.jobs));
+            }
             Action::SignalSteps(which) => which.clone(),
             Action::SignalScript => String::new(),
         };
-        let request = SignalRequest { jobs, signal: signal.into(), dry_run, steps };
+        let request = SignalRequest {
+            jobs,
+            signal: signal.into(),
+            dry_run,
+            steps,
+        };
         Ok(batch.signal(request).await?.map(|it| it.jobs))
     });
     call.await

@@ -40,7 +40,13 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(usage("a command is required; `scontrol --help` lists them"));
     };
     let client = || Client::new(globals);
-    match (keyword(command, "show update hold uhold release requeue ping version")?, rest) {
+    match (
+        keyword(
+            command,
+            "show update hold uhold release requeue ping version",
+        )?,
+        rest,
+    ) {
         ("version", []) => version(),
         ("ping", []) => show::ping(&client()?).await,
         ("version" | "ping", _) => Err(usage(format!("too many arguments for keyword:{command}"))),
@@ -55,6 +61,11 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 /// The first of the `known` words that starts with `given`, in any case.
 fn keyword(given: &str, known: &'static str) -> Outcome<&'static str> {
     let lower = given.to_lowercase();
-    let found = known.split(' ').find(|it| lower.len() >= 3 && it.to_lowercase().starts_with(&lower));
-    found.ok_or_else(|| usage(format!("invalid or unsupported keyword: {given}")).fact(format!("supported here: {known}")))
+    let found = known
+        .split(' ')
+        .find(|it| lower.len() >= 3 && it.to_lowercase().starts_with(&lower));
+    found.ok_or_else(|| {
+        usage(format!("invalid or unsupported keyword: {given}"))
+            .fact(format!("supported here: {known}"))
+    })
 }

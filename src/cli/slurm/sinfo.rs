@@ -66,21 +66,47 @@ fn default_format(options: &Parsed, p: usize, n: usize) -> String {
 }
 
 async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
-    let with_topology = table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
-    let names = options.get("nodes").map(hostlist::expand).transpose().map_err(usage)?;
+    let with_topology =
+        table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
+    let names = options
+        .get("nodes")
+        .map(hostlist::expand)
+        .transpose()
+        .map_err(usage)?;
     let mut nodes = query::nodes(client, names.as_deref(), with_topology).await?;
-    if let Some(states) = options.get("states").or(options.has("list-reasons").then_some("down,drain")) {
+    if let Some(states) = options
+        .get("states")
+        .or(options.has("list-reasons").then_some("down,drain"))
+    {
         retain_states(&mut nodes, states).map_err(usage)?;
     }
-    nodes.retain(|it| !options.has(if it.state == "unreachable" { "responding" } else { "dead" }));
+    nodes.retain(|it| {
+        !options.has(if it.state == "unreachable" {
+            "responding"
+        } else {
+            "dead"
+        })
+    });
     let mut partitions = query::partition_groups(client, &nodes).await?;
     if let Some(wanted) = options.get("partitions") {
         partitions.retain(|it| wanted.split(',').any(|name| name == it.partition));
     }
-    let partition_width = partitions.iter().map(|it| it.partition.len() + usize::from(it.is_default)).fold(9, usize::max);
+    let partition_width = partitions
+        .iter()
+        .map(|it| it.partition.len() + usize::from(it.is_default))
+        .fold(9, usize::max);
     let node_width = nodes.iter().map(|it| it.name.len() + 1).fold(9, usize::max);
-    let table = table(options, NODE, &default_format(options, partition_width, node_width))?;
-    let mut lines = lines(&partitions, &table, options.has("exact"), options.has("Node"));
+    let table = table(
+        options,
+        NODE,
+        &default_format(options, partition_width, node_width),
+    )?;
+    let mut lines = lines(
+        &partitions,
+        &table,
+        options.has("exact"),
+        options.has("Node"),
+    );
     format::sort(NODE, options.get("sort").unwrap_or_default(), &mut lines).map_err(usage)?;
     Ok(table.render(&lines, !options.has("noheader")))
 }

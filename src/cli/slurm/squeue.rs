@@ -63,7 +63,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(usage(format!("Unrecognized option: {word}")));
     }
     ids.extend(joined(&options, "steps").filter(|it| !it.is_empty()));
-    options.options.extend(ids.into_iter().map(|it| ("jobs", it)));
+    options
+        .options
+        .extend(ids.into_iter().map(|it| ("jobs", it)));
     let client = Client::new(globals)?;
     let mut filter = query::filter(&client, &options).await?;
     if options.has("start") {
@@ -84,7 +86,11 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     } else if options.has("start") {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R", "S")
     } else if options.has("long") {
-        (JOB, "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R", "P,t,-p")
+        (
+            JOB,
+            "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
+            "P,t,-p",
+        )
     } else {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", "P,t,-p")
     };
@@ -98,7 +104,10 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     // A single id is an error if the job does not exist, but not if a filter hides it.
     if rows.is_empty() && filter.id_count() == 1 {
         let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).map_err(usage)?;
-        if query::jobs(client, &Filter::default().with_ids(&ids), 0).await?.is_empty() {
+        if query::jobs(client, &Filter::default().with_ids(&ids), 0)
+            .await?
+            .is_empty()
+        {
             return Err(usage(query::INVALID_ID));
         }
     }

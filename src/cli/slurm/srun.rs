@@ -25,12 +25,30 @@ const MAX_CONCURRENT_CONNECTS: usize = 32;
 
 /// The options that a new job has already satisfied, and that must not narrow its step.
 const JOB_OPTIONS: [&str; 11] = [
-    "nodes", "nodelist", "exclusive", "time", "mem", "mem-per-cpu", "mem-per-gpu", "gres", "gpus", "gpus-per-node", "cpus-per-gpu",
+    "nodes",
+    "nodelist",
+    "exclusive",
+    "time",
+    "mem",
+    "mem-per-cpu",
+    "mem-per-gpu",
+    "gres",
+    "gpus",
+    "gpus-per-node",
+    "cpus-per-gpu",
 ];
 
 /// Parses the arguments of `srun` or `salloc`. The inner `Err` is an exit code to return at once.
-pub(super) fn parse(command: Command, words: &[String], environment: &Environment) -> Outcome<Result<(Options, Vec<String>), u8>> {
-    let name = if command == Command::Srun { "srun" } else { "salloc" };
+pub(super) fn parse(
+    command: Command,
+    words: &[String],
+    environment: &Environment,
+) -> Outcome<Result<(Options, Vec<String>), u8>> {
+    let name = if command == Command::Srun {
+        "srun"
+    } else {
+        "salloc"
+    };
     let (options, operands) = match Options::parse(command, words, environment) {
         Ok(parsed) => parsed,
         Err(error) => {
@@ -49,7 +67,10 @@ pub(super) fn parse(command: Command, words: &[String], environment: &Environmen
     }
     let shown = options.names().filter(|_| options.has("verbose"));
     let shown = shown.map(|it| format!("{it:20}: {}", options.get(it).unwrap_or_default()));
-    for line in shown.chain(options.notes()).filter(|_| !options.has("quiet")) {
+    for line in shown
+        .chain(options.notes())
+        .filter(|_| !options.has("quiet"))
+    {
         note(&format!("{name}: {line}"));
     }
     Ok(Ok((options, operands)))
@@ -66,14 +87,35 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         note("srun: error: Not using a pseudo-terminal, disregarding --pty option");
     }
     let client = Client::new(globals)?;
-    let current = environment.get("SLURM_JOB_ID").or(environment.get("SLURM_JOBID")).cloned();
-    let Some(id) = options.get("jobid").or(current.as_deref()).filter(|id| !id.is_empty()) else {
-        let mut allocation = Box::pin(Allocation::new(&client, "srun", &options, &environment, &command)).await?;
+    let current = environment
+        .get("SLURM_JOB_ID")
+        .or(environment.get("SLURM_JOBID"))
+        .cloned();
+    let Some(id) = options
+        .get("jobid")
+        .or(current.as_deref())
+        .filter(|id| !id.is_empty())
+    else {
+        let mut allocation = Box::pin(Allocation::new(
+            &client,
+            "srun",
+            &options,
+            &environment,
+            &command,
+        ))
+        .await?;
         environment.extend(allocation.variables().await?);
         // Slurm sets these only in the jobs of sbatch and salloc.
-        environment.retain(|name, _| !matches!(name.as_str(), "SLURM_MEM_PER_NODE" | "SLURM_NODE_ALIASES"));
+        environment.retain(|name, _| {
+            !matches!(name.as_str(), "SLURM_MEM_PER_NODE" | "SLURM_NODE_ALIASES")
+        });
         let id = allocation.nodes.id.clone();
-        let job = Job { client: &client, id: &id, local: None, nodes: OnceCell::new() };
+        let job = Job {
+            client: &client,
+            id: &id,
+            local: None,
+            nodes: OnceCell::new(),
+        };
         let step = async {
             let settings = settings_in_job(words, &environment, &JOB_OPTIONS)?;
             job.run(settings, environment, job.connect(0).await?).await
@@ -88,7 +130,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     let is_current = current.as_deref() == Some(id);
     let local = local_node(&environment).filter(|_| is_current);
-    let job = Job { client: &client, id, local, nodes: OnceCell::new() };
+    let job = Job {
+        client: &client,
+        id,
+        local,
+        nodes: OnceCell::new(),
+    };
     let mut first = job.connect(0).await?;
     if local.is_none() {
         let mut variables = first.job_variables().await.map_err(usage)?;
@@ -106,13 +153,22 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 /// The caller's own job says nothing about a step in another.
 fn without_layout(environment: &Environment) -> Environment {
     let mut rest = environment.clone();
-    rest.retain(|name, _| !["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU"].iter().any(|it| name.starts_with(it)));
+    rest.retain(|name, _| {
+        !["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU"]
+            .iter()
+            .any(|it| name.starts_with(it))
+    });
     rest
 }
 
 /// Parses the arguments again, because the job's variables supply defaults.
-fn settings_in_job(words: &[String], environment: &Environment, ignored: &[&str]) -> Outcome<Settings> {
-    let (mut options, command) = Options::parse(Command::Srun, words, environment).map_err(usage)?;
+fn settings_in_job(
+    words: &[String],
+    environment: &Environment,
+    ignored: &[&str],
+) -> Outcome<Settings> {
+    let (mut options, command) =
+        Options::parse(Command::Srun, words, environment).map_err(usage)?;
     ignored.iter().for_each(|name| options.remove(name));
     Settings::new(options, command).map_err(usage)
 }
@@ -128,17 +184,30 @@ struct Job<'a> {
 impl Job<'_> {
     async fn connect(&self, node: usize) -> Outcome<Link> {
         if self.local == Some(node) {
-            return Link::local().map_err(|error| usage(format!("cannot start the step helper: {error}")));
+            return Link::local()
+                .map_err(|error| usage(format!("cannot start the step helper: {error}")));
         }
-        let nodes = self.nodes.get_or_try_init(|| JobNodes::find(self.client, self.id));
+        let nodes = self
+            .nodes
+            .get_or_try_init(|| JobNodes::find(self.client, self.id));
         nodes.await?.connect(node).await
     }
 
-    async fn run(&self, settings: Settings, environment: Environment, mut first: Link) -> Outcome<u8> {
+    async fn run(
+        &self,
+        settings: Settings,
+        environment: Environment,
+        mut first: Link,
+    ) -> Outcome<u8> {
         let has_terminal = settings.has_terminal();
-        let mut step = Step::create(settings, environment, &mut first).await.map_err(usage)?;
+        let mut step = Step::create(settings, environment, &mut first)
+            .await
+            .map_err(usage)?;
         let others = stream::iter(step.other_nodes()).map(|node| self.connect(node));
-        let others = others.buffered(MAX_CONCURRENT_CONNECTS).try_collect().await?;
+        let others = others
+            .buffered(MAX_CONCURRENT_CONNECTS)
+            .try_collect()
+            .await?;
         if let Some(address) = self.own_address().await {
             step.set_launch_address(address);
         }
@@ -149,9 +218,17 @@ impl Job<'_> {
     /// This host's address on the route to the job's nodes, or else to a master. Sends nothing.
     async fn own_address(&self) -> Option<IpAddr> {
         let node = self.nodes.get().and_then(|nodes| nodes.runs.last());
-        let peer = node.map(|run| &run.node_address).or(self.client.chosen.masters.first())?;
+        let peer = node
+            .map(|run| &run.node_address)
+            .or(self.client.chosen.masters.first())?;
         let peer = lookup_host(peer).await.ok()?.next()?;
-        let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await.ok()?;
+        let socket = UdpSocket::bind(if peer.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        })
+        .await
+        .ok()?;
         socket.connect(peer).await.ok()?;
         Some(socket.local_addr().ok()?.ip())
     }

@@ -33,11 +33,18 @@ impl Syntax {
     /// Parses the arguments. Returns `None` after it has answered `--help` or `--version`.
     pub(super) fn parse(&self, words: &[String]) -> Outcome<Option<Parsed>> {
         let table: Vec<Opt> = self.all().map(|it| it.0).collect();
-        let mistake = |text| usage(text).fact(format!("`{} --help` lists the supported options", self.name));
+        let mistake = |text| {
+            usage(text).fact(format!(
+                "`{} --help` lists the supported options",
+                self.name
+            ))
+        };
         let mut parsed = getopt::parse(&table, words).map_err(mistake)?;
         for (name, _) in &mut parsed.options {
             let described = self.all().find(|it| it.0.long == *name);
-            *name = described.and_then(|it| it.1.strip_prefix("--")).unwrap_or(*name);
+            *name = described
+                .and_then(|it| it.1.strip_prefix("--"))
+                .unwrap_or(*name);
         }
         if parsed.has("help") {
             return out(&self.help()).map(|()| None);
@@ -50,12 +57,19 @@ impl Syntax {
         }
         let mut clusters = parsed.get("clusters").unwrap_or(CLUSTER).split(',');
         if let Some(name) = clusters.find(|it| ![CLUSTER, "all"].contains(it)) {
-            return Err(usage(format!("--clusters: unknown cluster '{name}'; the only one is '{CLUSTER}'")));
+            return Err(usage(format!(
+                "--clusters: unknown cluster '{name}'; the only one is '{CLUSTER}'"
+            )));
         }
         for &(variable, long) in self.variables {
-            let is_flag = table.iter().any(|it| it.long == long && it.takes == Takes::Nothing);
-            let is_on = |it: &String| !(is_flag && ["", "0", "f", "false"].contains(&&*it.to_lowercase()));
-            if let Some(value) = std::env::var(variable).ok().filter(is_on) && !parsed.has(long) {
+            let is_flag = table
+                .iter()
+                .any(|it| it.long == long && it.takes == Takes::Nothing);
+            let is_on =
+                |it: &String| !(is_flag && ["", "0", "f", "false"].contains(&&*it.to_lowercase()));
+            if let Some(value) = std::env::var(variable).ok().filter(is_on)
+                && !parsed.has(long)
+            {
                 parsed.options.insert(0, (long, value));
             }
         }
@@ -73,11 +87,12 @@ impl Syntax {
                 ' ' => String::new(),
                 letter => format!("-{letter},"),
             };
-            let long = option.long.to_owned() + match option.takes {
-                Takes::Nothing => "",
-                Takes::OptionalValue => "[=VALUE]",
-                Takes::Value => "=VALUE",
-            };
+            let long = option.long.to_owned()
+                + match option.takes {
+                    Takes::Nothing => "",
+                    Takes::OptionalValue => "[=VALUE]",
+                    Takes::Value => "=VALUE",
+                };
             text += &format!("  {short:3} --{long:18} {help}\n");
         }
         text
@@ -85,8 +100,16 @@ impl Syntax {
 }
 
 /// The table of the last `--format` or `--Format`, or else of the letters in `default`.
-pub(super) fn table<T>(options: &Parsed, fields: &'static [Field<T>], default: &str) -> Outcome<Table<'static, T>> {
-    let table = match options.options.iter().rfind(|it| it.0.eq_ignore_ascii_case("format")) {
+pub(super) fn table<T>(
+    options: &Parsed,
+    fields: &'static [Field<T>],
+    default: &str,
+) -> Outcome<Table<'static, T>> {
+    let table = match options
+        .options
+        .iter()
+        .rfind(|it| it.0.eq_ignore_ascii_case("format"))
+    {
         Some(("Format", names)) => Table::from_names(fields, names),
         Some((_, letters)) => Table::from_letters(fields, letters),
         None => Table::from_letters(fields, default),
@@ -95,10 +118,22 @@ pub(super) fn table<T>(options: &Parsed, fields: &'static [Field<T>], default: &
 }
 
 /// A table in `sacct`'s format, with `--parsable`, `--parsable2` and `--delimiter` applied.
-pub(super) fn accounting_table<T>(options: &Parsed, fields: &'static [Field<T>], format: &str) -> Outcome<Table<'static, T>> {
+pub(super) fn accounting_table<T>(
+    options: &Parsed,
+    fields: &'static [Field<T>],
+    format: &str,
+) -> Outcome<Table<'static, T>> {
     let table = Table::from_accounting(fields, format).map_err(usage)?;
-    Ok(match options.options.iter().rfind(|it| it.0.starts_with("parsable")) {
-        Some((kind, _)) => table.delimited(options.get("delimiter").unwrap_or("|"), *kind == "parsable"),
-        None => table,
-    })
+    Ok(
+        match options
+            .options
+            .iter()
+            .rfind(|it| it.0.starts_with("parsable"))
+        {
+            Some((kind, _)) => {
+                table.delimited(options.get("delimiter").unwrap_or("|"), *kind == "parsable")
+            }
+            None => table,
+        },
+    )
 }

@@ -154,7 +154,9 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
                 Ok(Some(LogChunk::End(end))) => {
                     if logs.start_discarded() && how.reading.tail.or(since_ms).is_none() {
                         let label = &source.label;
-                        note(&format!("warning: log rotation deleted the oldest output of {label}"));
+                        note(&format!(
+                            "warning: log rotation deleted the oldest output of {label}"
+                        ));
                     }
                     return logs.incomplete().map_or(Ok(end), |why| {
                         let sentence = format!("the log of {} is incomplete: {why}", source.label);

@@ -76,7 +76,10 @@ fn a_reader_that_follows_loses_and_repeats_nothing_across_rotations() {
     read.extend(all(&mut reader));
 
     assert_eq!(String::from_utf8(read).expect("text"), wrote);
-    assert_eq!(names(directory.path()), ["discarded", "log", "log.1", "log.2", "log.3"]);
+    assert_eq!(
+        names(directory.path()),
+        ["discarded", "log", "log.1", "log.2", "log.3"]
+    );
 }
 
 #[test]

@@ -14,12 +14,15 @@ pub(super) const PROPAGATE: &str = "METE_PROPAGATE";
 /// Applies the settings that the batch framework passes in the task's variables.
 pub(super) fn prepare(environment: &BTreeMap<String, String>) -> io::Result<()> {
     if let Some(path) = environment.get("METE_STDIN_FILE") {
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("input '{path}': {error}"));
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("input '{path}': {error}"));
         rustix::stdio::dup2_stdin(File::open(path).map_err(named)?)?;
     }
     let settings = environment.get(PROPAGATE).map_or("", String::as_str);
     for (name, value) in settings.split(',').filter_map(|it| it.split_once('=')) {
-        if let (Some(resource), Ok(soft)) = (super::resource(&name.to_lowercase()), value.parse::<u64>()) {
+        if let (Some(resource), Ok(soft)) =
+            (super::resource(&name.to_lowercase()), value.parse::<u64>())
+        {
             let maximum = getrlimit(resource).maximum;
             let current = Some(soft.min(maximum.unwrap_or(u64::MAX)));
             setrlimit(resource, Rlimit { current, maximum })?;

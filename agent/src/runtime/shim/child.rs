@@ -17,7 +17,10 @@ use prost::Message;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Resource, Rlimit, Signal, Uid};
 use rustix::pty::OpenptFlags;
-use rustix::thread::{CapabilitySet, ThreadNameSpaceType, move_into_thread_name_spaces, remove_capability_from_bounding_set};
+use rustix::thread::{
+    CapabilitySet, ThreadNameSpaceType, move_into_thread_name_spaces,
+    remove_capability_from_bounding_set,
+};
 
 use super::plan::{Plan, Program};
 use super::system;
@@ -78,15 +81,35 @@ struct Failed<'a> {
 }
 
 fn at<E: Into<io::Error>>(stage: &'static str) -> impl FnOnce(E) -> Failed<'static> {
-    move |error| Failed { stage, subject: &[], error: error.into() }
+    move |error| Failed {
+        stage,
+        subject: &[],
+        error: error.into(),
+    }
 }
 
 impl Child {
-    pub(super) fn new(plan: Plan, ends: &Ends, shims_gate: Option<&OwnedFd>, init: Option<&OwnedFd>) -> Self {
+    pub(super) fn new(
+        plan: Plan,
+        ends: &Ends,
+        shims_gate: Option<&OwnedFd>,
+        init: Option<&OwnedFd>,
+    ) -> Self {
         let raw = OwnedFd::as_raw_fd;
         let streams = match &ends.streams {
-            Streams::Pipes { stdin, stdout, stderr } => Streams::Pipes { stdin: stdin.as_ref().map(raw), stdout: raw(stdout), stderr: raw(stderr) },
-            Streams::Terminal { size, to } => Streams::Terminal { size: *size, to: raw(to) },
+            Streams::Pipes {
+                stdin,
+                stdout,
+                stderr,
+            } => Streams::Pipes {
+                stdin: stdin.as_ref().map(raw),
+                stdout: raw(stdout),
+                stderr: raw(stderr),
+            },
+            Streams::Terminal { size, to } => Streams::Terminal {
+                size: *size,
+                to: raw(to),
+            },
         };
         Self {
             plan: Arc::new(plan),
@@ -100,19 +123,38 @@ impl Child {
     /// Whether it needs its own memory: for a terminal, output files or variables from the gate.
     pub(super) fn allocates(&self) -> bool {
         let spec = &self.plan.spec;
-        matches!(self.streams, Streams::Terminal { .. }) || spec.redirect_stdout || spec.redirect_stderr || !spec.go_at_once
+        matches!(self.streams, Streams::Terminal { .. })
+            || spec.redirect_stdout
+            || spec.redirect_stderr
+            || !spec.go_at_once
     }
 
     /// Executes the command, or reports why that failed.
     pub(super) fn become_command(&self, in_cgroup: bool) -> ! {
-        let Failed { stage, subject, error } = match self.prepare(in_cgroup).and_then(|()| self.wait_for_go()).and_then(|go| self.program(go)) {
+        let Failed {
+            stage,
+            subject,
+            error,
+        } = match self
+            .prepare(in_cgroup)
+            .and_then(|()| self.wait_for_go())
+            .and_then(|go| self.program(go))
+        {
             Ok(changed) => at("execve")(changed.as_ref().unwrap_or(&self.plan.program).execute()),
             Err(failed) => failed,
         };
         let errno = error.raw_os_error().unwrap_or(0).to_le_bytes();
         // Only a child that may allocate has errors with a message.
         let message = error.get_ref().map(ToString::to_string).unwrap_or_default();
-        let parts: [&[u8]; 7] = [&[FAILED], &errno, stage.as_bytes(), &[0], subject, &[0], message.as_bytes()];
+        let parts: [&[u8]; 7] = [
+            &[FAILED],
+            &errno,
+            stage.as_bytes(),
+            &[0],
+            subject,
+            &[0],
+            message.as_bytes(),
+        ];
         let _shim_gone = rustix::io::writev(borrow(self.report), &parts.map(IoSlice::new));
         spawn::leave(127)
     }
@@ -121,12 +163,26 @@ impl Child {
         let (plan, spec) = (&*self.plan, &self.plan.spec);
         rustix::process::setsid().map_err(at("call setsid"))?;
         system::reset_signals().map_err(at("reset signals"))?;
-        if let Streams::Pipes { stdin, stdout, stderr } = self.streams {
-            connect(stdin.map(borrow), borrow(stdout), borrow(stderr)).map_err(at("connect the output"))?;
+        if let Streams::Pipes {
+            stdin,
+            stdout,
+            stderr,
+        } = self.streams
+        {
+            connect(stdin.map(borrow), borrow(stdout), borrow(stderr))
+                .map_err(at("connect the output"))?;
         }
         system::normal_scheduling().map_err(at("set the scheduling policy"))?;
-        for path in plan.v1_tasks.iter().chain(plan.v2_procs.iter().filter(|_| !in_cgroup)) {
-            write(path, "0").map_err(|error| Failed { stage: "enter cgroup", subject: path.as_bytes(), error })?;
+        for path in plan
+            .v1_tasks
+            .iter()
+            .chain(plan.v2_procs.iter().filter(|_| !in_cgroup))
+        {
+            write(path, "0").map_err(|error| Failed {
+                stage: "enter cgroup",
+                subject: path.as_bytes(),
+                error,
+            })?;
         }
         if let Some(path) = &plan.resctrl_tasks {
             write(path, "0").map_err(at("join the resctrl group"))?;
@@ -138,8 +194,10 @@ impl Child {
             rustix::thread::sched_setaffinity(None, cpus).map_err(at("set the CPU affinity"))?;
         }
         if let Some(init) = self.init {
-            let parts = ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-            move_into_thread_name_spaces(borrow(init), parts).map_err(at("enter the task's namespaces"))?;
+            let parts =
+                ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
+            move_into_thread_name_spaces(borrow(init), parts)
+                .map_err(at("enter the task's namespaces"))?;
         }
         rustix::process::umask(plan.umask);
         let _refused = rustix::process::setpriority_process(None, 0);
@@ -148,18 +206,22 @@ impl Child {
             terminal(size, borrow(to)).map_err(at("create a terminal"))?;
         }
         rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
-        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(at("change directory"))?;
+        rustix::process::chdir(plan.working_directory.as_c_str())
+            .map_err(at("change directory"))?;
         // As the task's user, and before the gate: no member of a gang truncates what another wrote.
         redirect(spec).map_err(at("open the output file"))?;
         // After the change of user, which would clear it.
-        rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(at("set the parent-death signal"))?;
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
+            .map_err(at("set the parent-death signal"))?;
         if self.init.is_none() && std::os::unix::process::parent_id() != plan.shim_pid {
             // The shim died before the signal was set. Inside a PID namespace the shim has no pid,
             // and its death closes the gate instead.
             spawn::leave(127);
         }
         spawn::close_on_exec_from(3);
-        rustix::io::write(borrow(self.report), &[READY]).map(drop).map_err(at("report"))
+        rustix::io::write(borrow(self.report), &[READY])
+            .map(drop)
+            .map_err(at("report"))
     }
 
     /// Blocks until the gate opens, and exits if it closes instead. Returns the variables that
@@ -182,13 +244,18 @@ impl Child {
         // SAFETY: nothing else in this process uses or closes it. A duplicate could exceed `nofile`.
         let mut gate = unsafe { File::from_raw_fd(gate) };
         gate.read_to_end(&mut bytes).map_err(at(STAGE))?;
-        ShimGo::decode(bytes.as_slice()).map(Some).map_err(at(STAGE))
+        ShimGo::decode(bytes.as_slice())
+            .map(Some)
+            .map_err(at(STAGE))
     }
 
     /// The program, if it has variables that the plan could not know.
     fn program(&self, go: Option<ShimGo>) -> Result<Option<Program>, Failed<'static>> {
         let spec = &self.plan.spec;
-        let is_script = spec.redirect_stdout && spec.environment.contains_key(super::batch_script::PROPAGATE);
+        let is_script = spec.redirect_stdout
+            && spec
+                .environment
+                .contains_key(super::batch_script::PROPAGATE);
         if go.is_none() && !is_script {
             return Ok(None);
         }
@@ -197,7 +264,9 @@ impl Child {
         if is_script {
             environment.insert("SLURM_TASK_PID".to_owned(), std::process::id().to_string());
         }
-        Program::new(&spec.command, &environment).map(Some).map_err(at("execve"))
+        Program::new(&spec.command, &environment)
+            .map(Some)
+            .map_err(at("execve"))
     }
 }
 
@@ -303,7 +372,11 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed<'_>> {
             wanted.current = least(wanted.current, wanted.maximum);
             rustix::process::setrlimit(resource, wanted)
                 .map_err(io::Error::from)
-                .map_err(|error| Failed { stage: "set a resource limit", subject: limit.name.as_bytes(), error })?;
+                .map_err(|error| Failed {
+                    stage: "set a resource limit",
+                    subject: limit.name.as_bytes(),
+                    error,
+                })?;
         }
     }
     Ok(())

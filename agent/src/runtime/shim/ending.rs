@@ -19,10 +19,7 @@ impl MainEnd {
     /// What the kernel says of a process that was waited for.
     pub(super) fn of(status: ExitStatus) -> Option<Self> {
         let number = |number: Option<i32>| number.and_then(|number| u32::try_from(number).ok());
-        match (
-            number(status.code()),
-            number(status.signal()),
-        ) {
+        match (number(status.code()), number(status.signal())) {
             (Some(code), _) => Some(Self::Code(code)),
             (None, Some(signal)) => Some(Self::Signal(signal)),
             (None, None) => None,
@@ -61,7 +58,10 @@ impl Ending {
         dropped: u64,
     ) -> ExitRecord {
         // Without cgroup counters, fall back to the rusage of the reaped children.
-        let Usage { cpu_ns, memory_bytes } = self.usage;
+        let Usage {
+            cpu_ns,
+            memory_bytes,
+        } = self.usage;
         if facts.cpu_ns == 0 {
             facts.cpu_ns = cpu_ns;
         }

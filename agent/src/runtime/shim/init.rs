@@ -64,7 +64,9 @@ impl NamespaceInit {
         while poll(&mut closed, None) != Ok(1) {}
 
         let (pid, mut text) = (pid.into_inner(), [0_u8; libc::PIPE_BUF]);
-        let (Ok(length @ 1..), Ok(handle)) = (File::from(report).read(&mut text), spawn::open_child(pid)) else {
+        let (Ok(length @ 1..), Ok(handle)) =
+            (File::from(report).read(&mut text), spawn::open_child(pid))
+        else {
             // It may have been killed in the middle of an allocation.
             super::log_error("the init process exited without reporting an error");
             spawn::leave(1);
@@ -99,7 +101,10 @@ fn waitid_of(handle: &OwnedFd) -> io::Result<()> {
 #[expect(unsafe_code, reason = "closes a descriptor that nothing owns")]
 extern "C" fn main(&(view, report): &(&ShimView, RawFd)) -> ! {
     let bound = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    if bound.and_then(|()| rustix::stdio::dup2_stdin(borrow(report))).is_err() {
+    if bound
+        .and_then(|()| rustix::stdio::dup2_stdin(borrow(report)))
+        .is_err()
+    {
         spawn::leave(1);
     }
     // Holding the shim's pipes, sockets or lock would keep others waiting.

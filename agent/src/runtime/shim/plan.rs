@@ -36,7 +36,10 @@ pub(super) struct Plan {
 }
 
 fn invalid(stage: &str, text: &str) -> Failed {
-    (stage.to_owned(), io::Error::new(io::ErrorKind::InvalidInput, text))
+    (
+        stage.to_owned(),
+        io::Error::new(io::ErrorKind::InvalidInput, text),
+    )
 }
 
 fn c_path(stage: &str, path: PathBuf) -> Result<CString, Failed> {
@@ -48,24 +51,37 @@ impl Plan {
     pub(super) fn new(spec: ShimSpec, cgroup: &TaskCgroup) -> Result<Self, Failed> {
         let mut limits = spec.limits.iter().map(|limit| &limit.name);
         if let Some(name) = limits.find(|name| *name != DISK && resource(name).is_none()) {
-            return Err(invalid(&format!("set limit {name}"), "unknown resource limit"));
+            return Err(invalid(
+                &format!("set limit {name}"),
+                "unknown resource limit",
+            ));
         }
         let file = |group: &Path, name| c_path("enter cgroup", group.join(name));
-        let resctrl = (!spec.cache_group.is_empty()).then(|| file(spec.cache_group.as_ref(), "tasks"));
+        let resctrl =
+            (!spec.cache_group.is_empty()).then(|| file(spec.cache_group.as_ref(), "tasks"));
         let umask = spec.environment.get(mete_client::security::UMASK_VARIABLE);
         let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
         let groups = spec.user.iter().flat_map(|user| &user.groups);
         Ok(Self {
             shim_pid: std::process::id(),
-            v1_tasks: cgroup.entered_v1().into_iter().map(|at| file(at, "tasks")).collect::<Result<_, _>>()?,
-            v2_procs: cgroup.v2.as_deref().map(|at| file(at, "cgroup.procs")).transpose()?,
+            v1_tasks: cgroup
+                .entered_v1()
+                .into_iter()
+                .map(|at| file(at, "tasks"))
+                .collect::<Result<_, _>>()?,
+            v2_procs: cgroup
+                .v2
+                .as_deref()
+                .map(|at| file(at, "cgroup.procs"))
+                .transpose()?,
             resctrl_tasks: resctrl.transpose()?,
             oom_score: spec.oom_score_adjust.to_string(),
             affinity: affinity(&spec.cores)?,
             umask: Mode::from_raw_mode(umask.unwrap_or(0o022)),
             groups: groups.copied().map(Gid::from_raw).collect(),
             working_directory: c_path("change directory", (&spec.working_directory).into())?,
-            program: Program::new(&spec.command, &spec.environment).map_err(|error| ("execve".to_owned(), error))?,
+            program: Program::new(&spec.command, &spec.environment)
+                .map_err(|error| ("execve".to_owned(), error))?,
             spec,
         })
     }
@@ -74,7 +90,9 @@ impl Plan {
 fn affinity(cores: &[u32]) -> Result<Option<CpuSet>, Failed> {
     let mut set = None;
     for core in cores {
-        let core = usize::try_from(*core).ok().filter(|core| *core < CpuSet::MAX_CPU);
+        let core = usize::try_from(*core)
+            .ok()
+            .filter(|core| *core < CpuSet::MAX_CPU);
         let core = core.ok_or_else(|| invalid("set the CPU affinity", "no such CPU"))?;
         set.get_or_insert_with(CpuSet::new).set(core);
     }
@@ -92,9 +110,13 @@ struct StringArray {
 impl StringArray {
     fn new(strings: impl IntoIterator<Item = String>) -> io::Result<Self> {
         let strings: Result<Vec<_>, _> = strings.into_iter().map(CString::new).collect();
-        let strings = strings.map_err(|_| io::Error::other("an argument or variable contains a NUL byte"))?;
+        let strings =
+            strings.map_err(|_| io::Error::other("an argument or variable contains a NUL byte"))?;
         let addresses = strings.iter().map(|it| it.as_ptr().expose_provenance());
-        Ok(Self { addresses: addresses.chain([0]).collect(), strings })
+        Ok(Self {
+            addresses: addresses.chain([0]).collect(),
+            strings,
+        })
     }
 
     fn as_ptr(&self) -> *const *const libc::c_char {
@@ -111,23 +133,39 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub(super) fn new(command: &[String], environment: &BTreeMap<String, String>) -> io::Result<Self> {
+    pub(super) fn new(
+        command: &[String],
+        environment: &BTreeMap<String, String>,
+    ) -> io::Result<Self> {
         let name = command.first().map_or("", String::as_str);
         let path = environment.get("PATH").map_or("", String::as_str);
         Ok(Self {
             candidates: StringArray::new(candidates(name, path))?,
             arguments: StringArray::new(command.iter().cloned())?,
-            variables: StringArray::new(environment.iter().map(|(name, value)| format!("{name}={value}")))?,
+            variables: StringArray::new(
+                environment
+                    .iter()
+                    .map(|(name, value)| format!("{name}={value}")),
+            )?,
         })
     }
 
     /// Returns only if no candidate can be executed. Does not allocate.
-    #[expect(unsafe_code, reason = "std's exec would search with this process's own PATH")]
+    #[expect(
+        unsafe_code,
+        reason = "std's exec would search with this process's own PATH"
+    )]
     pub(super) fn execute(&self) -> io::Error {
         let mut reason = None;
         for path in &self.candidates.strings {
             // SAFETY: NUL-terminated strings in NULL-terminated arrays that outlive the call.
-            unsafe { libc::execve(path.as_ptr(), self.arguments.as_ptr(), self.variables.as_ptr()) };
+            unsafe {
+                libc::execve(
+                    path.as_ptr(),
+                    self.arguments.as_ptr(),
+                    self.variables.as_ptr(),
+                )
+            };
             let error = io::Error::last_os_error();
             match error.raw_os_error() {
                 Some(libc::ENOENT | libc::ENOTDIR) if reason.is_some() => {}

@@ -88,5 +88,14 @@ fn vfork(child: &Child, cgroup: Option<RawFd>, stack: Stack) -> io::Result<()> {
     }
     // SAFETY: the child does not allocate, and this thread is suspended while the child uses its
     // thread-local storage, the stack and the request.
-    unsafe { clone_sharing_memory(libc::CLONE_VFORK, cgroup.map(borrow), stack, &PID, main, child) }
+    unsafe {
+        clone_sharing_memory(
+            libc::CLONE_VFORK,
+            cgroup.map(borrow),
+            stack,
+            &PID,
+            main,
+            child,
+        )
+    }
 }

@@ -110,21 +110,25 @@ fn event(what: shim_event::What) -> ShimEvent {
 
 /// Protects this process from the OOM killer and keeps it off exclusive cores.
 fn place_shim(spec: &ShimSpec) {
-        // The shim should be the last to go. Refused without root, and then it shares the risk.
-        let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
-        let place = cgroup_from_wire(&ShimCgroups {
-            v2_directory: String::new(),
-            v1: spec.shim_cgroups.clone(),
-        });
-        if let Err(error) = Isolation::detached().enter_v1(&place) {
-            // It then runs where the agent does, maybe on a task's own core.
-            super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
-        }
+    // The shim should be the last to go. Refused without root, and then it shares the risk.
+    let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
+    let place = cgroup_from_wire(&ShimCgroups {
+        v2_directory: String::new(),
+        v1: spec.shim_cgroups.clone(),
+    });
+    if let Err(error) = Isolation::detached().enter_v1(&place) {
+        // It then runs where the agent does, maybe on a task's own core.
+        super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
+    }
 }
 
 impl Supervisor {
     /// Becomes a subreaper and opens the control socket.
-    pub(super) fn new(directory: RunDirectory, spec: ShimSpec, agent: Option<UnixStream>) -> io::Result<Self> {
+    pub(super) fn new(
+        directory: RunDirectory,
+        spec: ShimSpec,
+        agent: Option<UnixStream>,
+    ) -> io::Result<Self> {
         static PLACED: Once = Once::new();
         let control = Control::open(&directory, agent)?;
         let lease = LeaseTimer::of(&spec)?;

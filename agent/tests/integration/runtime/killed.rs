@@ -148,7 +148,11 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
     until(&leader, "the first run ends", all_ended).await;
     let parent = format!("PPid:\t{}", agent.0.id());
     wait_for("only the fork server is left", || {
-        processes_with("mete-shim").into_iter().filter(|pid| has_status(*pid, &parent)).count() == 1
+        processes_with("mete-shim")
+            .into_iter()
+            .filter(|pid| has_status(*pid, &parent))
+            .count()
+            == 1
     })
     .await;
     let held_up = HeldUp::new(fork_server(&agent)).await;

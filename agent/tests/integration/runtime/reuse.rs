@@ -23,7 +23,9 @@ fn a_reused_shim_carries_nothing_over() {
             for launch in [&mut dirty, &mut clean] {
                 launch.environment.insert("VIEW".to_owned(), view.clone());
             }
-            dirty.environment.insert("SECRET".to_owned(), "1".to_owned());
+            dirty
+                .environment
+                .insert("SECRET".to_owned(), "1".to_owned());
             // A gated process is forked, while the other one shares the shim's memory.
             dirty.gate = Gate::Wait;
             let run = node.prepare(dirty);
@@ -33,13 +35,20 @@ fn a_reused_shim_carries_nothing_over() {
 
             let clean = node.finish(clean).await;
             assert_eq!(clean.ending, Ending::Code(0), "{}", node.output(&second));
-            assert!(clean.facts.cpu_ns < dirty.facts.cpu_ns, "{clean:?} {dirty:?}");
+            assert!(
+                clean.facts.cpu_ns < dirty.facts.cpu_ns,
+                "{clean:?} {dirty:?}"
+            );
             if shim_of(&first) == shim_of(&second) {
                 let shim = shim_of(&second);
                 kill(shim);
                 let stat = || ProcessStat::read("/proc".as_ref(), shim);
-                let threads = || std::fs::read_dir(format!("/proc/{shim}/task")).map_or(0, Iterator::count);
-                wait_for("the idle shim dies", || threads() <= 1 && stat().is_none_or(|it| it.state == 'Z')).await;
+                let threads =
+                    || std::fs::read_dir(format!("/proc/{shim}/task")).map_or(0, Iterator::count);
+                wait_for("the idle shim dies", || {
+                    threads() <= 1 && stat().is_none_or(|it| it.state == 'Z')
+                })
+                .await;
                 return assert_eq!(node.run("next", "exit 3").await.ending, Ending::Code(3));
             }
         }

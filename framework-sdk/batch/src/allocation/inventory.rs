@@ -68,16 +68,27 @@ pub(crate) struct Inventory {
 
 impl Inventory {
     pub(crate) fn new(session: Session, credentials: Option<Credentials>) -> Self {
-        Self { session, dialer: Dialer::new(credentials), cluster: Mutex::default(), last: Mutex::default() }
+        Self {
+            session,
+            dialer: Dialer::new(credentials),
+            cluster: Mutex::default(),
+            last: Mutex::default(),
+        }
     }
 
     /// A client of the master that the session last used, which may not be a configured one.
     fn client(&self) -> Option<Cluster> {
         let mut cluster = self.cluster.lock();
         if let Connection::Connected { address } = &*self.session.connection().borrow()
-            && cluster.as_ref().is_none_or(|it| !it.masters().contains(address))
+            && cluster
+                .as_ref()
+                .is_none_or(|it| !it.masters().contains(address))
         {
-            *cluster = Some(Cluster::with_dialer(vec![address.clone()], TIMEOUT, self.dialer.clone()));
+            *cluster = Some(Cluster::with_dialer(
+                vec![address.clone()],
+                TIMEOUT,
+                self.dialer.clone(),
+            ));
         }
         cluster.clone()
     }
@@ -89,15 +100,23 @@ impl Inventory {
 
     pub(crate) async fn refresh(&self) -> Result<Nodes, Refused> {
         let failed = |why: &str| Refused::new(Code::NoLeader, format!("cannot list nodes: {why}"));
-        let cluster = self.client().ok_or_else(|| failed("not connected to a master"))?;
+        let cluster = self
+            .client()
+            .ok_or_else(|| failed("not connected to a master"))?;
         let listed = Box::pin(cluster.list(Kind::Node, Filter::default())).await;
         let (_, rows) = listed.map_err(|error| failed(&error.to_string()))?;
         let nodes = rows.into_iter().filter_map(|row| {
-            let Object::Node(row) = row.object? else { return None };
-            Some(row).filter(|it| it.state != "gone").and_then(Node::read)
+            let Object::Node(row) = row.object? else {
+                return None;
+            };
+            Some(row)
+                .filter(|it| it.state != "gone")
+                .and_then(Node::read)
         });
         let mut nodes: Vec<Node> = nodes.collect();
-        nodes.sort_by(|a, b| (sort_key(&a.name), !a.is_ready).cmp(&(sort_key(&b.name), !b.is_ready)));
+        nodes.sort_by(|a, b| {
+            (sort_key(&a.name), !a.is_ready).cmp(&(sort_key(&b.name), !b.is_ready))
+        });
         nodes.dedup_by(|a, b| a.name == b.name);
         let nodes = Nodes::from(nodes);
         *self.last.lock() = Some((Instant::now(), Arc::clone(&nodes)));
@@ -106,10 +125,17 @@ impl Inventory {
 
     /// The numbers that a slot's GPUs have on their node, or else their ids.
     pub(crate) fn gpu_numbers(&self, slot: &Slot) -> Vec<String> {
-        let gpus = slot.resources.devices.iter().filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
+        let gpus = slot
+            .resources
+            .devices
+            .iter()
+            .filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
         let numbers = gpus.map(|gpu| {
             let last = self.last.lock();
-            let node = last.iter().flat_map(|it| it.1.iter()).find(|it| it.name == slot.node);
+            let node = last
+                .iter()
+                .flat_map(|it| it.1.iter())
+                .find(|it| it.name == slot.node);
             let device = node.and_then(|node| node.devices.iter().find(|it| it.id == gpu.id));
             let index = device.and_then(|it| it.attributes.get("index").cloned());
             index.unwrap_or_else(|| gpu.id.to_string())

@@ -51,7 +51,8 @@ impl Group {
     /// Whether offered resources have the group's amounts.
     pub(crate) fn matches(&self, offered: &Resources) -> bool {
         let devices: u32 = self.shape.devices.iter().map(|it| it.count).sum();
-        (offered.cpu.0, offered.memory.0, offered.devices.len()) == (self.size.cpu_milli, self.size.memory, devices as usize)
+        (offered.cpu.0, offered.memory.0, offered.devices.len())
+            == (self.size.cpu_milli, self.size.memory, devices as usize)
     }
 }
 
@@ -65,7 +66,11 @@ struct Divided {
 
 impl Divided {
     fn new(total: u32, per_node: Option<u32>) -> Self {
-        Self { total, min_each: per_node.unwrap_or(total.min(1)), max_each: per_node.unwrap_or(total) }
+        Self {
+            total,
+            min_each: per_node.unwrap_or(total.min(1)),
+            max_each: per_node.unwrap_or(total),
+        }
     }
 
     /// The largest amount for one node that `fits`, by binary search.
@@ -73,16 +78,27 @@ impl Divided {
         let (mut low, mut high) = (self.min_each, self.max_each);
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            (low, high) = if fits(middle) { (middle, high) } else { (low, middle - 1) };
+            (low, high) = if fits(middle) {
+                (middle, high)
+            } else {
+                (low, middle - 1)
+            };
         }
         low
     }
 
     /// Gives every node its minimum, and then the rest, evenly or to the first that have room.
     fn deal(self, capacities: impl Iterator<Item = u32> + Clone, evenly: bool) -> Vec<u32> {
-        let up_to = |level: u32| capacities.clone().map(|it| u64::from(it.min(level))).sum::<u64>();
+        let up_to = |level: u32| {
+            capacities
+                .clone()
+                .map(|it| u64::from(it.min(level)))
+                .sum::<u64>()
+        };
         let level = self.capacity(|level| evenly && up_to(level) <= self.total.into());
-        let mut rest = self.total.saturating_sub(u32::try_from(up_to(level)).unwrap_or(u32::MAX));
+        let mut rest = self
+            .total
+            .saturating_sub(u32::try_from(up_to(level)).unwrap_or(u32::MAX));
         let step = if evenly { 1 } else { u32::MAX };
         let amounts = capacities.map(|capacity| {
             let more = capacity.saturating_sub(level).min(rest).min(step);
@@ -107,12 +123,17 @@ fn room(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
     let mut left = request.constraints.suitable(resources, &node.devices);
     if request.extra != Shape::default() {
         // Only the masters know the topology.
-        let extra = Shape { layout: Default::default(), ..request.extra.clone() };
+        let extra = Shape {
+            layout: Default::default(),
+            ..request.extra.clone()
+        };
         let taken = fit_on(&extra, &left, None).ok()?;
         left.to_mut().saturating_subtract(&taken);
     }
     let devices = left.devices_together();
-    let gpus = devices.iter().filter(|it| it.milli == 1000 && it.class.is_within(&request.gpu_class));
+    let gpus = devices
+        .iter()
+        .filter(|it| it.milli == 1000 && it.class.is_within(&request.gpu_class));
     Some(Size {
         gpus: u32::try_from(gpus.count()).ok()?,
         cpu_milli: left.cpu.0,
@@ -121,40 +142,73 @@ fn room(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
 }
 
 /// The nodes that could hold a part of the request, the best first. Those without room come last.
-fn candidates<'a>(request: &Request, nodes: &'a [Node], basis: Basis, [tasks, gpus]: [Divided; 2]) -> Vec<Candidate<'a>> {
+fn candidates<'a>(
+    request: &Request,
+    nodes: &'a [Node],
+    basis: Basis,
+    [tasks, gpus]: [Divided; 2],
+) -> Vec<Candidate<'a>> {
     let min = request.need(tasks.min_each, gpus.min_each);
-    let admitted = nodes.iter().filter(|node| request.constraints.admit(&node.labels));
+    let admitted = nodes
+        .iter()
+        .filter(|node| request.constraints.admit(&node.labels));
     let candidates = admitted.filter_map(|node| {
         let total = room(request, node, &node.total).filter(|it| it.holds(min))?;
         let available = match basis {
-            Basis::Immediate | Basis::Free => room(request, node, &node.free).filter(|_| node.is_ready),
+            Basis::Immediate | Basis::Free => {
+                room(request, node, &node.free).filter(|_| node.is_ready)
+            }
             Basis::Ready => node.is_ready.then_some(total),
             Basis::All => Some(total),
         };
-        let fits = |need| available.is_some_and(|it| it.holds(need) && it.holds(request.take(need, total)));
+        let fits = |need| {
+            available.is_some_and(|it| it.holds(need) && it.holds(request.take(need, total)))
+        };
         let has_room = u32::from(fits(min));
         Some(Candidate {
             node,
             total,
-            is_required: request.given.required_nodes.binary_search(&node.name).is_ok(),
+            is_required: request
+                .given
+                .required_nodes
+                .binary_search(&node.name)
+                .is_ok(),
             tasks: has_room * tasks.capacity(|it| fits(request.need(it, gpus.min_each))),
             gpus: has_room * gpus.capacity(|it| fits(request.need(tasks.min_each, it))),
         })
     });
     let mut candidates: Vec<_> = candidates.collect();
-    candidates.sort_by_key(|it| (!it.is_required, Reverse((it.gpus, it.tasks)), it.total.gpus, it.total.cpu_milli));
+    candidates.sort_by_key(|it| {
+        (
+            !it.is_required,
+            Reverse((it.gpus, it.tasks)),
+            it.total.gpus,
+            it.total.cpu_milli,
+        )
+    });
     candidates
 }
 
 /// How many of the first candidates the request takes.
-fn count_nodes(request: &Request, candidates: &[Candidate<'_>], [tasks, gpus]: [Divided; 2], prefers_more: bool) -> Option<usize> {
+fn count_nodes(
+    request: &Request,
+    candidates: &[Candidate<'_>],
+    [tasks, gpus]: [Divided; 2],
+    prefers_more: bool,
+) -> Option<usize> {
     let (mut tasks, mut gpus) = (tasks.total, gpus.total);
-    let usable = (1..=request.max_nodes).zip(candidates).take_while(|(_, it)| it.tasks > 0);
+    let usable = (1..=request.max_nodes)
+        .zip(candidates)
+        .take_while(|(_, it)| it.tasks > 0);
     let mut enough = usable.filter_map(|(count, it)| {
         (tasks, gpus) = (tasks.saturating_sub(it.tasks), gpus.saturating_sub(it.gpus));
         (count >= request.min_nodes && tasks == 0 && gpus == 0).then_some(count as usize)
     });
-    if prefers_more { enough.last() } else { enough.next() }
+    if prefers_more {
+        enough.last()
+    } else {
+        enough.next()
+    }
 }
 
 fn without_licences(shape: &Shape) -> Option<Shape> {
@@ -169,7 +223,11 @@ impl Layout {
         let given = &request.given;
         let (total, per_node) = (request::tasks(given), request::tasks_per_node(given));
         // GPUs that belong to tasks go where the tasks go.
-        let gpus = if given.gpus_per_task > 0 || given.tasks_per_gpu > 0 { 0 } else { given.gpus };
+        let gpus = if given.gpus_per_task > 0 || given.tasks_per_gpu > 0 {
+            0
+        } else {
+            given.gpus
+        };
         let divided @ [tasks, gpus] = [
             Divided::new(total.unwrap_or(1), per_node),
             Divided::new(gpus, Some(given.gpus_per_node).filter(|it| *it > 0)),
@@ -183,9 +241,14 @@ impl Layout {
             candidates.sort_by_key(|it| (!it.is_required, Reverse(it.tasks)));
             count_nodes(request, &candidates, divided, prefers_more)
         })?;
-        let can_pin = candidates.iter().all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);
+        let can_pin = candidates
+            .iter()
+            .all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);
         let (chosen, spare) = candidates.split_at(count);
-        let tasks = tasks.deal(chosen.iter().map(|it| it.tasks), given.exclusive || given.overcommit);
+        let tasks = tasks.deal(
+            chosen.iter().map(|it| it.tasks),
+            given.exclusive || given.overcommit,
+        );
         let gpus = gpus.deal(chosen.iter().map(|it| it.gpus), given.min_nodes > 0);
         let mut groups: Vec<Group> = Vec::new();
         for ((candidate, tasks), gpus) in chosen.iter().zip(tasks).zip(gpus) {
@@ -196,12 +259,21 @@ impl Layout {
             }
             let (name, is_required) = (candidate.node.name.clone(), candidate.is_required);
             let tasks = total.or(per_node).map(|_| tasks);
-            match groups.iter_mut().find(|it| it.shape == shape && it.is_required == is_required) {
+            match groups
+                .iter_mut()
+                .find(|it| it.shape == shape && it.is_required == is_required)
+            {
                 Some(group) => {
                     group.tasks.push(tasks);
                     group.nodes.push(name);
                 }
-                None => groups.push(Group { shape, tasks: vec![tasks], nodes: vec![name], size, is_required }),
+                None => groups.push(Group {
+                    shape,
+                    tasks: vec![tasks],
+                    nodes: vec![name],
+                    size,
+                    is_required,
+                }),
             }
         }
         if groups.len() > MAX_GROUPS {
@@ -219,7 +291,9 @@ impl Layout {
         let mut uses_all = self.groups.len() == 1 && request.given.required_nodes.is_empty();
         for candidate in spare {
             let suitable = self.groups.iter_mut().filter(|it| {
-                !it.is_required && candidate.total.holds(it.size) && request.take(it.size, candidate.total) == it.size
+                !it.is_required
+                    && candidate.total.holds(it.size)
+                    && request.take(it.size, candidate.total) == it.size
             });
             match suitable.min_by_key(|it| it.nodes.len() / it.tasks.len()) {
                 Some(group) => group.nodes.push(candidate.node.name.clone()),

@@ -70,22 +70,35 @@ impl Request {
         };
         let invalid = |detail: String| Refused::field(FIELD, detail);
         // A shape is valid only with some CPU.
-        let extra = types::Shape { cpu_milli: 0, cores: 1, memory_bytes: 0, ..given.extra.take().unwrap_or_default() };
-        let terms = types::ClaimTerms { constraints: spec.constraints.clone(), ..Default::default() };
+        let extra = types::Shape {
+            cpu_milli: 0,
+            cores: 1,
+            memory_bytes: 0,
+            ..given.extra.take().unwrap_or_default()
+        };
+        let terms = types::ClaimTerms {
+            constraints: spec.constraints.clone(),
+            ..Default::default()
+        };
         let (extra, terms) = whole(|faults| {
             let extra = read_shape(Some(extra), At::root("spec.slurm.extra"), faults);
             extra.zip(read_terms(Some(terms), At::root("spec"), faults))
         })
         .map_err(|faults| invalid(faults.to_string()))?;
         let class = format!("gpu/{}", given.gpu_type);
-        let gpu_class = ClassPath::new(class.trim_end_matches('/')).map_err(|it| invalid(it.to_string()))?;
+        let gpu_class =
+            ClassPath::new(class.trim_end_matches('/')).map_err(|it| invalid(it.to_string()))?;
         given.required_nodes.sort_unstable();
         given.required_nodes.dedup();
         let required = u32::try_from(given.required_nodes.len()).unwrap_or(u32::MAX);
         // Every node gets at least one of the tasks, and one of the GPUs.
         let tasks = tasks(&given).unwrap_or(u32::MAX);
         let min_nodes = given.min_nodes.clamp(1, tasks).max(required);
-        let limits = [first_set([given.max_nodes, given.min_nodes]), Some(tasks), first_set([given.gpus])];
+        let limits = [
+            first_set([given.max_nodes, given.min_nodes]),
+            Some(tasks),
+            first_set([given.gpus]),
+        ];
         let max_nodes = limits.into_iter().flatten().fold(MAX_NODES, u32::min);
         if min_nodes > max_nodes {
             return Err(invalid(format!(
@@ -119,13 +132,22 @@ impl Request {
             .max(given.min_cpus_per_node)
             .max(gpus.saturating_mul(given.cpus_per_gpu));
         let cpu_milli = u64::from(cpus) * 1000;
-        Size { gpus, cpu_milli, memory: self.memory(cpu_milli, gpus) }
+        Size {
+            gpus,
+            cpu_milli,
+            memory: self.memory(cpu_milli, gpus),
+        }
     }
 
     fn memory(&self, cpu_milli: u64, gpus: u32) -> u64 {
-        let for_cpus = self.given.memory_per_cpu_bytes.saturating_mul(cpu_milli / 1000);
+        let for_cpus = self
+            .given
+            .memory_per_cpu_bytes
+            .saturating_mul(cpu_milli / 1000);
         let for_gpus = self.given.memory_per_gpu_bytes.saturating_mul(gpus.into());
-        self.given.memory_per_node_bytes.unwrap_or(for_cpus.max(for_gpus))
+        self.given
+            .memory_per_node_bytes
+            .unwrap_or(for_cpus.max(for_gpus))
     }
 
     /// What the job takes of a node of size `total` in order to get `need`.
@@ -136,7 +158,10 @@ impl Request {
         let mut size = need;
         if self.given.exclusive {
             let memory = self.memory(total.cpu_milli, total.gpus).min(all_memory);
-            size = Size { memory: memory.max(need.memory), ..total };
+            size = Size {
+                memory: memory.max(need.memory),
+                ..total
+            };
         }
         if self.given.memory_per_node_bytes == Some(0) {
             size.memory = all_memory;
@@ -147,7 +172,10 @@ impl Request {
     /// CPUs are exclusive cores if `can_pin`, because programs count the CPUs that they may use. The
     /// default of one CPU is shared.
     pub(super) fn shape(&self, size: Size, can_pin: bool) -> Shape {
-        let mut shape = Shape { memory: Bytes(size.memory), ..self.extra.clone() };
+        let mut shape = Shape {
+            memory: Bytes(size.memory),
+            ..self.extra.clone()
+        };
         if can_pin && (size.cpu_milli > 1000 || self.given.cpus_per_task > 0) {
             shape.cores = super::whole_units(size.cpu_milli);
         } else {
@@ -166,22 +194,39 @@ impl Request {
     pub(super) fn nominal_shape(&self) -> Shape {
         let even = tasks(&self.given).unwrap_or(1).div_ceil(self.min_nodes);
         let tasks = tasks_per_node(&self.given).unwrap_or(even);
-        self.shape(self.need(tasks, self.given.gpus.div_ceil(self.min_nodes)), false)
+        self.shape(
+            self.need(tasks, self.given.gpus.div_ceil(self.min_nodes)),
+            false,
+        )
     }
 
     /// Estimates the totals from the amounts of the first node.
     pub(super) fn totals(&self, first: Totals) -> Totals {
         let (total, per_node) = (tasks(&self.given), tasks_per_node(&self.given));
         let all = self.need(total.unwrap_or(1), self.given.gpus);
-        let by_cpus = u32::try_from(all.cpu_milli.div_ceil(first.cpu_milli.max(1))).unwrap_or(u32::MAX);
-        let by_gpus = all.gpus.div_ceil(super::whole_units(first.gpu_milli).max(1));
+        let by_cpus =
+            u32::try_from(all.cpu_milli.div_ceil(first.cpu_milli.max(1))).unwrap_or(u32::MAX);
+        let by_gpus = all
+            .gpus
+            .div_ceil(super::whole_units(first.gpu_milli).max(1));
         let nodes = by_cpus.max(by_gpus).clamp(self.min_nodes, self.max_nodes);
         let tasks = total.unwrap_or(nodes.saturating_mul(per_node.unwrap_or(1)));
-        let all = self.need(tasks, self.given.gpus.max(nodes.saturating_mul(self.given.gpus_per_node)));
+        let all = self.need(
+            tasks,
+            self.given
+                .gpus
+                .max(nodes.saturating_mul(self.given.gpus_per_node)),
+        );
         let memory_bytes = match self.given.memory_per_node_bytes {
             Some(_) => first.memory_bytes.saturating_mul(nodes.into()),
             None => all.memory,
         };
-        Totals { nodes, tasks, cpu_milli: all.cpu_milli, memory_bytes, gpu_milli: u64::from(all.gpus) * 1000 }
+        Totals {
+            nodes,
+            tasks,
+            cpu_milli: all.cpu_milli,
+            memory_bytes,
+            gpu_milli: u64::from(all.gpus) * 1000,
+        }
     }
 }

@@ -68,30 +68,56 @@ fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
         ([(1, failed), (0, killed)], JobState::Failed),
     ] {
         let mut queue = Queue::new();
-        queue.submit(spec(SlurmRequest::default()), String::new(), Timestamp(0)).expect("a job");
-        let place = Attempt { nodes: vec![AllocatedNode::default(); 2], ..Attempt::default() };
+        queue
+            .submit(spec(SlurmRequest::default()), String::new(), Timestamp(0))
+            .expect("a job");
+        let place = Attempt {
+            nodes: vec![AllocatedNode::default(); 2],
+            ..Attempt::default()
+        };
         let first = queue.start_next("sim-1", place).expect("a start").run;
         for (at, (rank, (phase, reason))) in (1..).zip(ends) {
             assert_eq!(queue.find("1").expect("the job").state(), JobState::Running);
             let run = run_at(&first, rank).expect("a run");
             let update = TaskUpdate {
-                task: run.task.clone(), attempt: 1, sequence: 1, phase, reason, message: String::new(),
-                source: StatusSource::Agent, at: Timestamp(at), exit: None, usage: None, coalesced: false, agent: None, claim: None,
+                task: run.task.clone(),
+                attempt: 1,
+                sequence: 1,
+                phase,
+                reason,
+                message: String::new(),
+                source: StatusSource::Agent,
+                at: Timestamp(at),
+                exit: None,
+                usage: None,
+                coalesced: false,
+                agent: None,
+                claim: None,
             };
             queue.update(&update, update.at);
             assert_eq!(queue.awaits_companions(&run), at == 1);
         }
-        assert_eq!(queue.take_kills(), Vec::from_iter(run_at(&first, ends[1].0)));
+        assert_eq!(
+            queue.take_kills(),
+            Vec::from_iter(run_at(&first, ends[1].0))
+        );
         assert_eq!(queue.find("1").expect("the job").state(), state, "{ends:?}");
     }
 }
 
 #[test]
 fn a_release_that_ignores_the_request_finds_no_shape_to_launch() {
-    let spec = JobSpec { shape: Some(Shape::default()), ..spec(SlurmRequest::default()) };
+    let spec = JobSpec {
+        shape: Some(Shape::default()),
+        ..spec(SlurmRequest::default())
+    };
     let job = Job::new(1, spec, String::new(), Timestamp(0)).expect("a job");
     let stored = records::job(&job);
-    let record: mete_proto::batch::v1::JobRecord = prost::Message::decode(&stored.1[..]).expect("a record");
+    let record: mete_proto::batch::v1::JobRecord =
+        prost::Message::decode(&stored.1[..]).expect("a record");
     assert_eq!(record.spec.expect("a spec").shape, None);
-    assert_eq!(records::read(&[stored]).expect("readable")[0].spec, job.spec);
+    assert_eq!(
+        records::read(&[stored]).expect("readable")[0].spec,
+        job.spec
+    );
 }

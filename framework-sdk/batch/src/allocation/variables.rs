@@ -30,7 +30,11 @@ fn counts(values: impl Iterator<Item = u32>) -> Option<String> {
 
 pub(crate) fn of_job(job: &Job) -> Variables {
     let in_array = |value: Option<String>| value.filter(|_| job.is_array() && !job.spec.gang);
-    let step = job.spec.array.split(['%', ',']).find_map(|it| it.split_once(':'));
+    let step = job
+        .spec
+        .array
+        .split(['%', ','])
+        .find_map(|it| it.split_once(':'));
     // Without a request, a list such as `2,4,6` has a step too.
     let step = match (&job.spec.slurm, job.indices.first(), job.indices.get(1)) {
         (None, Some(first), Some(second)) => text(second.saturating_sub(*first)),
@@ -41,8 +45,14 @@ pub(crate) fn of_job(job: &Job) -> Variables {
         ("SLURM_JOB_USER", text(&job.spec.user)),
         ("SLURM_LOCALID", text(0)),
         ("SLURM_ARRAY_JOB_ID", in_array(text(job.number))),
-        ("SLURM_ARRAY_TASK_MIN", in_array(job.indices.first().and_then(text))),
-        ("SLURM_ARRAY_TASK_MAX", in_array(job.indices.last().and_then(text))),
+        (
+            "SLURM_ARRAY_TASK_MIN",
+            in_array(job.indices.first().and_then(text)),
+        ),
+        (
+            "SLURM_ARRAY_TASK_MAX",
+            in_array(job.indices.last().and_then(text)),
+        ),
         ("SLURM_ARRAY_TASK_STEP", in_array(step)),
         ("SLURM_ARRAY_TASK_COUNT", in_array(text(job.indices.len()))),
     ];
@@ -56,9 +66,18 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_NTASKS_PER_GPU", positive(given.tasks_per_gpu)),
             ("SLURM_CPUS_PER_TASK", positive(given.cpus_per_task)),
             ("SLURM_CPUS_PER_GPU", positive(given.cpus_per_gpu)),
-            ("SLURM_MEM_PER_NODE", positive(given.memory_per_node_bytes() >> 20)),
-            ("SLURM_MEM_PER_CPU", positive(given.memory_per_cpu_bytes >> 20)),
-            ("SLURM_MEM_PER_GPU", positive(given.memory_per_gpu_bytes >> 20)),
+            (
+                "SLURM_MEM_PER_NODE",
+                positive(given.memory_per_node_bytes() >> 20),
+            ),
+            (
+                "SLURM_MEM_PER_CPU",
+                positive(given.memory_per_cpu_bytes >> 20),
+            ),
+            (
+                "SLURM_MEM_PER_GPU",
+                positive(given.memory_per_gpu_bytes >> 20),
+            ),
             ("SLURM_OVERCOMMIT", positive(given.overcommit)),
             ("SLURM_GTIDS", text(0)),
             ("SLURM_PRIO_PROCESS", text(0)),
@@ -74,13 +93,24 @@ pub(crate) fn of_job(job: &Job) -> Variables {
 /// Without a request, the submitter has set the variables that count tasks and CPUs.
 pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode]) -> Variables {
     let names = compress(&nodes.iter().map(|it| &it.node).collect::<Vec<_>>());
-    let amounts = nodes.iter().map(|it| format!("{}:{}:{}:{}", it.node, it.cpus, it.memory_bytes >> 20, it.gpus));
+    let amounts = nodes.iter().map(|it| {
+        format!(
+            "{}:{}:{}:{}",
+            it.node,
+            it.cpus,
+            it.memory_bytes >> 20,
+            it.gpus
+        )
+    });
     let mut all = vec![
         ("SLURM_JOB_NODELIST", text(&names)),
         ("SLURM_NODELIST", Some(names)),
         ("SLURM_JOB_NUM_NODES", text(nodes.len())),
         ("SLURM_NNODES", text(nodes.len())),
-        ("METE_ALLOCATION", Some(amounts.collect::<Vec<_>>().join(","))),
+        (
+            "METE_ALLOCATION",
+            Some(amounts.collect::<Vec<_>>().join(",")),
+        ),
     ];
     if let Some(given) = given {
         let each = nodes.iter().map(|it| it.tasks);
@@ -90,7 +120,10 @@ pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode
             ("SLURM_NTASKS", tasks.clone()),
             ("SLURM_NPROCS", tasks),
             ("SLURM_TASKS_PER_NODE", counts(each)),
-            ("SLURM_JOB_CPUS_PER_NODE", counts(nodes.iter().map(|it| it.cpus))),
+            (
+                "SLURM_JOB_CPUS_PER_NODE",
+                counts(nodes.iter().map(|it| it.cpus)),
+            ),
         ]);
     }
     all
@@ -108,7 +141,10 @@ pub(crate) fn of_run(names: &Names<'_>, node: Option<&AllocatedNode>) -> Variabl
         ("SLURM_JOB_ID", text(&id)),
         ("SLURM_JOBID", Some(id)),
         ("SLURM_ARRAY_TASK_ID", names.index.and_then(text)),
-        ("SLURM_RESTART_COUNT", text(restarts).filter(|_| restarts > 0 || node.is_none())),
+        (
+            "SLURM_RESTART_COUNT",
+            text(restarts).filter(|_| restarts > 0 || node.is_none()),
+        ),
         ("SLURM_NODEID", text(names.node_id)),
         ("SLURM_PROCID", text(names.task)),
         ("SLURMD_NODENAME", text(names.node)),

@@ -82,7 +82,11 @@ impl Waiting {
         let waited = job.started.map_or(0, |started| self.since.since(started).0);
         let priority = priority.saturating_add(i32::try_from(waited / AGING_STEP_MS).unwrap_or(0));
         let claims = ids.iter().enumerate().map(|(at, id)| {
-            let mut claim = types::Claim { id: id.clone(), priority, ..demand::wire_claim(job, 1) };
+            let mut claim = types::Claim {
+                id: id.clone(),
+                priority,
+                ..demand::wire_claim(job, 1)
+            };
             let terms = claim.terms.get_or_insert_default();
             let constraints = terms.constraints.get_or_insert_default();
             let Some(group) = groups.get(at) else {
@@ -106,9 +110,17 @@ impl Waiting {
 impl EventLoop {
     /// Takes over the claims of an earlier process.
     pub(super) fn recall_claims(&mut self) {
-        let ids = self.session.claims().into_iter().map(|it| it.claim.id.to_string());
+        let ids = self
+            .session
+            .claims()
+            .into_iter()
+            .map(|it| it.claim.id.to_string());
         for id in ids.filter(|id| run_of(id).is_some()) {
-            self.allocations.declared.entry(job_of(&id).to_owned()).or_default().insert(id);
+            self.allocations
+                .declared
+                .entry(job_of(&id).to_owned())
+                .or_default()
+                .insert(id);
         }
     }
 
@@ -126,13 +138,29 @@ impl EventLoop {
 
     /// The claims of a job to declare, and those to remove. A running element keeps its claims, so
     /// that preemption treats its nodes as a gang.
-    pub(super) fn allocation_claims(&mut self, name: &str) -> (BTreeMap<String, Claim>, Vec<String>) {
-        let Allocations { waiting, declared, hurry, .. } = &mut self.allocations;
+    pub(super) fn allocation_claims(
+        &mut self,
+        name: &str,
+    ) -> (BTreeMap<String, Claim>, Vec<String>) {
+        let Allocations {
+            waiting,
+            declared,
+            hurry,
+            ..
+        } = &mut self.allocations;
         self.shared.read(|queue| {
             match queue.next_run(name) {
                 Some(run) if waiting.get(name).is_some_and(|it| it.run == run) => {}
                 Some(run) => {
-                    waiting.insert(name.to_owned(), Waiting { run, since: (self.now)(), planned: None, layout: None });
+                    waiting.insert(
+                        name.to_owned(),
+                        Waiting {
+                            run,
+                            since: (self.now)(),
+                            planned: None,
+                            layout: None,
+                        },
+                    );
                     hurry.notify_one();
                 }
                 None => drop(waiting.remove(name)),
@@ -142,16 +170,23 @@ impl EventLoop {
                 for mut claim in next.claims(job, queue.priority(job)) {
                     let id = claim.id.clone();
                     claim.count += self.session.claim(&id).map_or(0, |it| it.launched);
-                    declared.entry(name.to_owned()).or_default().insert(id.clone());
-                    claims.extend(demand::checked(job, claim, self.has_old_agents).map(|it| (id, it)));
+                    declared
+                        .entry(name.to_owned())
+                        .or_default()
+                        .insert(id.clone());
+                    claims.extend(
+                        demand::checked(job, claim, self.has_old_agents).map(|it| (id, it)),
+                    );
                 }
             }
             // After a restart, a claim keeps its place in the queue until it is planned again.
             let is_kept = |run: RunId| {
-                queue.live_attempt(&run).is_some() || next.is_some_and(|it| it.run == run && it.planned.is_none())
+                queue.live_attempt(&run).is_some()
+                    || next.is_some_and(|it| it.run == run && it.planned.is_none())
             };
             let ids = declared.get(name).into_iter().flatten();
-            let stale = ids.filter(|id| !claims.contains_key(*id) && !run_of(id).is_some_and(is_kept));
+            let stale =
+                ids.filter(|id| !claims.contains_key(*id) && !run_of(id).is_some_and(is_kept));
             let stale = stale.cloned().collect();
             (claims, stale)
         })
@@ -162,12 +197,18 @@ impl EventLoop {
         if self.allocations.waiting.is_empty() || !self.allocations.listing.is_empty() {
             return;
         }
-        let (shared, hurry) = (Arc::clone(&self.shared), Arc::clone(&self.allocations.hurry));
+        let (shared, hurry) = (
+            Arc::clone(&self.shared),
+            Arc::clone(&self.allocations.hurry),
+        );
         self.allocations.listing.spawn(async move {
             let _elapsed = tokio::time::timeout(PLAN_INTERVAL, hurry.notified()).await;
             let nodes = shared.inventory.refresh().await;
             if let Err(refused) = &nodes {
-                tracing::warn!(detail = refused.detail, "cannot plan job layouts; will retry");
+                tracing::warn!(
+                    detail = refused.detail,
+                    "cannot plan job layouts; will retry"
+                );
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             nodes.ok()
@@ -178,14 +219,29 @@ impl EventLoop {
         let now = (self.now)();
         let mut turns: Vec<_> = self.allocations.waiting.iter_mut().collect();
         turns.sort_by_key(|(_, it)| (it.planned, it.since));
-        if turns.get(MAX_PLANS).is_some_and(|(_, it)| it.planned.is_none()) {
+        if turns
+            .get(MAX_PLANS)
+            .is_some_and(|(_, it)| it.planned.is_none())
+        {
             self.allocations.hurry.notify_one();
         }
         for (name, next) in turns.into_iter().take(MAX_PLANS) {
-            let request = self.shared.read(|queue| Request::of(&queue.find(name).ok()?.spec).ok()?);
+            let request = self
+                .shared
+                .read(|queue| Request::of(&queue.find(name).ok()?.spec).ok()?);
             let is_new = now.since(next.since) < PREFERENCE_TIMEOUT;
-            let bases = [if is_new { Basis::Immediate } else { Basis::Free }, Basis::Ready, Basis::All];
-            let layout = bases.into_iter().find_map(|it| Layout::plan(request.as_ref()?, nodes, it));
+            let bases = [
+                if is_new {
+                    Basis::Immediate
+                } else {
+                    Basis::Free
+                },
+                Basis::Ready,
+                Basis::All,
+            ];
+            let layout = bases
+                .into_iter()
+                .find_map(|it| Layout::plan(request.as_ref()?, nodes, it));
             if next.planned.replace(now).is_none() || next.layout != layout {
                 next.layout = layout;
                 self.shared.change(|queue| queue.touch_demand(name));
@@ -194,19 +250,31 @@ impl EventLoop {
     }
 
     /// Launches a job's next element in one accept, if the offers match its layout.
-    pub(super) fn fill_allocation(&mut self, offers: &mut Offers, name: &str, plan: &LaunchTemplate) -> Option<()> {
+    pub(super) fn fill_allocation(
+        &mut self,
+        offers: &mut Offers,
+        name: &str,
+        plan: &LaunchTemplate,
+    ) -> Option<()> {
         let next = self.allocations.waiting.get(name)?;
         let mut places = Vec::new();
         self.shared.read(|queue| {
-            let job = queue.find(name).ok().filter(|_| queue.next_run(name).as_ref() == Some(&next.run))?;
+            let job = queue
+                .find(name)
+                .ok()
+                .filter(|_| queue.next_run(name).as_ref() == Some(&next.run))?;
             for (at, group) in next.layout.as_ref()?.groups.iter().enumerate() {
                 // The offers may be for an earlier layout.
                 let id = claim_id(&next.run, at);
                 let mut slots = offers.take_gang(&id);
-                slots.retain(|it| group.nodes.is_empty() || group.nodes.binary_search(&it.node).is_ok());
+                slots.retain(|it| {
+                    group.nodes.is_empty() || group.nodes.binary_search(&it.node).is_ok()
+                });
                 slots.sort_by(|a, b| sort_key(&a.node).cmp(&sort_key(&b.node)));
                 slots.dedup_by(|a, b| a.node == b.node);
-                if slots.len() != group.tasks.len() || !slots.iter().all(|it| group.matches(&it.resources)) {
+                if slots.len() != group.tasks.len()
+                    || !slots.iter().all(|it| group.matches(&it.resources))
+                {
                     return None;
                 }
                 let shape = write_shape(&group.shape);
@@ -227,7 +295,10 @@ impl EventLoop {
         let window = slots.iter().filter_map(|it| it.longest).min();
         let first = slots.first_mut()?;
         first.longest = window;
-        let place = Attempt { nodes: nodes.clone(), ..place_of(first) };
+        let place = Attempt {
+            nodes: nodes.clone(),
+            ..place_of(first)
+        };
         let start = self.shared.change(|queue| queue.start_next(name, place))?;
         let launches = plan.launch_allocation(&start, first, &nodes, (self.now)());
         for (slot, mut launch) in slots.into_iter().zip(launches) {

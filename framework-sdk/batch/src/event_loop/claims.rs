@@ -50,7 +50,9 @@ impl EventLoop {
                 self.ask_again_in(RETRY_INTERVAL);
                 continue;
             }
-            let is_planned = self.shared.read(|queue| queue.find(&name).is_ok_and(Job::is_planned));
+            let is_planned = self
+                .shared
+                .read(|queue| queue.find(&name).is_ok_and(Job::is_planned));
             if is_planned {
                 let (claims, stale) = self.allocation_claims(&name);
                 upsert.extend(claims);

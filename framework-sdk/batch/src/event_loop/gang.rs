@@ -129,7 +129,9 @@ impl EventLoop {
         let map = self.shared.read(|queue| RankMap::of(queue, name, granted));
         let launched = u32::try_from(starts.len()).unwrap_or(u32::MAX);
         let slurm = plan.node_variables(map.nodes.split(','));
-        let slurm = slurm.iter().filter_map(|(name, value)| Some((*name, value.clone()?)));
+        let slurm = slurm
+            .iter()
+            .filter_map(|(name, value)| Some((*name, value.clone()?)));
         let mut starts = starts.iter();
         for slot in slots {
             let Some(start) = starts.next() else {

@@ -34,8 +34,13 @@ impl Suspects {
         }
         let mut batches: BTreeMap<_, Vec<Offer>> = BTreeMap::new();
         for offer in offers {
-            let claim = offer.claim.as_ref().map(|it| allocations::job_of(it.as_str()));
-            let suspect = claim.filter(|it| self.0.contains_key(*it)).map(str::to_owned);
+            let claim = offer
+                .claim
+                .as_ref()
+                .map(|it| allocations::job_of(it.as_str()));
+            let suspect = claim
+                .filter(|it| self.0.contains_key(*it))
+                .map(str::to_owned);
             batches.entry(suspect).or_default().push(offer);
         }
         batches.into_values().collect()

@@ -185,7 +185,10 @@ impl Queue {
             return Err(Refused::field("changes.time_limit_ms", detail));
         }
         if changes.comment.is_some() && job.spec.slurm.is_none() {
-            return Err(Refused::field("changes.comment", "only a Slurm job has a comment"));
+            return Err(Refused::field(
+                "changes.comment",
+                "only a Slurm job has a comment",
+            ));
         }
         let spec = changed(&job.spec, changes);
         super::check_full_name(&spec.full_name)?;

@@ -30,7 +30,8 @@ fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Op
     let was_killed = |it: &TaskUpdate| it.reason == Some(Code::KilledByFramework);
     let has_failed = first.phase == TaskPhase::Failed && first.reason != Some(Code::TimeLimit);
     let causes = ends.into_iter().filter(|(_, it)| {
-        let is_loss = it.phase == TaskPhase::Lost || matches!(it.reason, Some(Code::SupervisorLost | Code::Evicted));
+        let is_loss = it.phase == TaskPhase::Lost
+            || matches!(it.reason, Some(Code::SupervisorLost | Code::Evicted));
         !was_killed(it) && (was_killed(&first) || it.at < first.at || (is_loss && has_failed))
     });
     if let Some((rank, cause)) = causes.min_by_key(|(_, it)| it.at) {
@@ -47,13 +48,18 @@ impl Queue {
         let (number, at) = self.jobs.locate(run)?;
         let element = self.jobs.get(&number)?.elements.get(at)?;
         let is_live = matches!(element.state, State::Running | State::Cancelling);
-        element.present.as_deref().filter(|_| is_live && element.attempt() == run.attempt)
+        element
+            .present
+            .as_deref()
+            .filter(|_| is_live && element.attempt() == run.attempt)
     }
 
     /// The companions of these runs.
     pub(crate) fn companions(&self, runs: &[RunId]) -> Vec<RunId> {
         let ranks = |run| 1..self.live_attempt(run).map_or(0, |it| it.nodes.len());
-        runs.iter().flat_map(|run| ranks(run).filter_map(|rank| run_at(run, rank))).collect()
+        runs.iter()
+            .flat_map(|run| ranks(run).filter_map(|rank| run_at(run, rank)))
+            .collect()
     }
 
     /// Whether a run's statuses must stay unacknowledged.
@@ -77,12 +83,18 @@ impl Queue {
         }
         let ends = self.endings.entry(first.clone()).or_default();
         if ends.is_empty() {
-            self.outbox.kill((0..count).filter(|it| *it != rank).filter_map(|it| run_at(&first, it)));
+            self.outbox.kill(
+                (0..count)
+                    .filter(|it| *it != rank)
+                    .filter_map(|it| run_at(&first, it)),
+            );
         }
         ends.entry(rank).or_insert_with(|| update.clone());
         if ends.len() == count
             && let Some(ends) = self.endings.remove(&first)
-            && let Some(whole) = self.live_attempt(&first).and_then(|it| combine(ends, &it.nodes))
+            && let Some(whole) = self
+                .live_attempt(&first)
+                .and_then(|it| combine(ends, &it.nodes))
         {
             self.apply(&whole, now);
         }
@@ -98,9 +110,11 @@ impl Queue {
             };
             let (first, rank) = split_run(&info.run);
             let place = self.live_attempt(&first).and(self.jobs.locate(&first));
-            let element = place.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
+            let element =
+                place.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
             let Some(present) = element.and_then(|it| it.present.as_mut()) else {
-                self.outbox.kill((rank > 0 && !info.phase.is_terminal()).then(|| info.run.clone()));
+                self.outbox
+                    .kill((rank > 0 && !info.phase.is_terminal()).then(|| info.run.clone()));
                 continue;
             };
             present.nodes.resize_with(count, AllocatedNode::default);
@@ -115,9 +129,16 @@ impl Queue {
             firsts.extend((rank == 0).then_some(first));
         }
         let known: BTreeSet<&RunId> = runs.iter().map(|it| &it.run).collect();
-        for run in self.companions(&firsts).iter().filter(|it| !known.contains(it)) {
+        for run in self
+            .companions(&firsts)
+            .iter()
+            .filter(|it| !known.contains(it))
+        {
             let text = "the masters do not know its run".to_owned();
-            self.update(&framework_status(run, TaskPhase::Lost, Some(Code::NotFound), text, now), now);
+            self.update(
+                &framework_status(run, TaskPhase::Lost, Some(Code::NotFound), text, now),
+                now,
+            );
         }
     }
 }

@@ -255,7 +255,10 @@ pub(crate) fn resolve(jobs: &JobTable, job: &mut Job) -> Result<(), Refused> {
         let parent = jobs.named(name)?;
         if let Some((_, index)) = jobs.element(name) {
             if elements.is_some() || *after == After::Corresponding {
-                return Err(Refused::field(FIELD, format!("{name} is an element, not an array")));
+                return Err(Refused::field(
+                    FIELD,
+                    format!("{name} is an element, not an array"),
+                ));
             }
             *elements = Some((index, index));
         }

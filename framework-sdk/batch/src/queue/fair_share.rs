@@ -46,14 +46,23 @@ fn who(spec: &JobSpec) -> (String, String) {
 
 impl FairShare {
     /// Charges an attempt that ran for `ran` milliseconds.
-    pub(super) fn charge(&mut self, spec: &JobSpec, nodes: &[AllocatedNode], ran: u64, now: Timestamp) {
+    pub(super) fn charge(
+        &mut self,
+        spec: &JobSpec,
+        nodes: &[AllocatedNode],
+        ran: u64,
+        now: Timestamp,
+    ) {
         let shape = spec.shape.as_ref();
         let milli = shape.map_or(0, |shape| {
             shape
                 .cpu_milli
                 .max(u64::from(shape.cores).saturating_mul(1000))
         });
-        let planned = nodes.iter().map(|it| u64::from(it.cpus) * 1000).reduce(u64::saturating_add);
+        let planned = nodes
+            .iter()
+            .map(|it| u64::from(it.cpus) * 1000)
+            .reduce(u64::saturating_add);
         let more = planned.unwrap_or(milli).saturating_mul(ran) / 1000;
         if more == 0 {
             return;

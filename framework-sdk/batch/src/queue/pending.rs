@@ -47,7 +47,11 @@ impl Pending {
 
     pub(super) fn first_ready(&self, number: u64) -> Option<usize> {
         let ready = self.ready.get(&number)?;
-        ready.single.first().copied().or_else(|| ready.rest.clone().next())
+        ready
+            .single
+            .first()
+            .copied()
+            .or_else(|| ready.rest.clone().next())
     }
 
     pub(super) fn pop_ready(&mut self, number: u64) -> Option<usize> {

@@ -165,7 +165,8 @@ fn candidates<'a>(
     let jobs = jobs.values();
     let jobs = jobs.filter(|job| roles.contains(job.spec.role.as_str()));
     // Tasks of a session hold nothing: their executors do.
-    let jobs = jobs.filter(|job| job.counts().running > 0 && !job.is_in_session() && !job.is_planned());
+    let jobs =
+        jobs.filter(|job| job.counts().running > 0 && !job.is_in_session() && !job.is_planned());
     jobs.flat_map(move |job| {
         let charge = demand::shape(&job.spec)
             .map_or_else(|_| Charge::default(), |shape| Charge::of_shape(&shape));

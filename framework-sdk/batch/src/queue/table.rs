@@ -59,7 +59,9 @@ impl JobTable {
     }
 
     pub(super) fn insert(&mut self, job: Job) {
-        self.last_number = self.last_number.max(job.id(job.elements.len().saturating_sub(1)));
+        self.last_number = self
+            .last_number
+            .max(job.id(job.elements.len().saturating_sub(1)));
         self.by_name.insert(job.name.clone(), job.number);
         if !job.key.is_empty() {
             self.by_key.insert(scoped_key(&job), job.number);
@@ -133,14 +135,21 @@ impl JobTable {
     /// The array and the index that an element's numeric id stands for.
     pub(super) fn element(&self, id: &str) -> Option<(&Job, u32)> {
         let id = read_number(id)?;
-        let (number, job) = self.jobs.range(..=id).next_back().filter(|it| it.1.spec.element_ids)?;
+        let (number, job) = self
+            .jobs
+            .range(..=id)
+            .next_back()
+            .filter(|it| it.1.spec.element_ids)?;
         let at = usize::try_from((id - number).checked_sub(1)?).ok()?;
         Some((job, *job.indices.get(at)?))
     }
 
     /// Rewrites an element's numeric id as `train-41/7`.
     pub(crate) fn spell_out(&self, selector: &str) -> String {
-        self.element(selector).map_or_else(|| selector.to_owned(), |(job, index)| format!("{}/{index}", job.name))
+        self.element(selector).map_or_else(
+            || selector.to_owned(),
+            |(job, index)| format!("{}/{index}", job.name),
+        )
     }
 
     /// Whether `name` could be the id or number of a job that the queue no longer holds.

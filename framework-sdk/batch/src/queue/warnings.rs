@@ -11,11 +11,11 @@ use super::Refused;
 use super::dirty::DirtyRecords;
 use super::table::JobTable;
 use crate::argv::has_steps;
-use crate::slurm::step::Target;
 use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::launch::LAUNCHED_LABEL;
 use crate::retry::End;
+use crate::slurm::step::Target;
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;
@@ -180,7 +180,11 @@ impl Warnings {
                     run,
                     node_address: present.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
-                    target: if warning.steps && has_steps(&job.spec) { Target::Steps(None) } else { Target::Main },
+                    target: if warning.steps && has_steps(&job.spec) {
+                        Target::Steps(None)
+                    } else {
+                        Target::Main
+                    },
                 });
                 // Stored before it is sent; after a restart, exit code 0 would look like success.
                 let notice = self.evicted.get(&(number, at, attempt));
@@ -229,7 +233,12 @@ pub(crate) fn user_signals(
         ("", _, _) | ("all", false, _) => Target::Main,
         ("all", true, _) => Target::Steps(None),
         (_, true, Ok(step)) => Target::Steps(Some(step)),
-        _ => return Err(Refused::new(Code::NotFound, format!("'{selector}' has no step '{steps:.20}'"))),
+        _ => {
+            return Err(Refused::new(
+                Code::NotFound,
+                format!("'{selector}' has no step '{steps:.20}'"),
+            ));
+        }
     };
     let elements = positions.into_iter().filter_map(|at| {
         let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;

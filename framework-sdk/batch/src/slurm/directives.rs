@@ -25,10 +25,12 @@ pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
     for (at, line) in text.lines().enumerate() {
         let line_number = at.saturating_add(1);
         let behind = line.trim_start().strip_prefix(mark);
-        if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with(is_separator)) {
+        if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with(is_separator))
+        {
             let late = late || !line.starts_with(mark);
             let rest = if late { "" } else { rest };
-            let words = split(rest, is_slurm).map_err(|fault| format!("line {line_number}: {fault}"))?;
+            let words =
+                split(rest, is_slurm).map_err(|fault| format!("line {line_number}: {fault}"))?;
             found.push(Directive {
                 line: line_number,
                 words,
@@ -79,7 +81,9 @@ pub fn apply(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<St
             it.line
         )
     });
-    let errors = found.iter().flat_map(|it| options.read_line(it.line, &it.words));
+    let errors = found
+        .iter()
+        .flat_map(|it| options.read_line(it.line, &it.words));
     (notes.collect(), errors.collect())
 }
 
@@ -87,7 +91,10 @@ pub fn apply(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<St
 #[must_use]
 pub fn foreign(text: &str) -> Option<(usize, &'static str)> {
     (1..).zip(text.lines()).find_map(|(number, line)| {
-        let has = |mark: &&str| line.strip_prefix(mark).is_some_and(|it| it.trim_start().starts_with('-'));
+        let has = |mark: &&str| {
+            line.strip_prefix(mark)
+                .is_some_and(|it| it.trim_start().starts_with('-'))
+        };
         Some((number, ["#PBS", "#BSUB", "#SLURM"].into_iter().find(has)?))
     })
 }

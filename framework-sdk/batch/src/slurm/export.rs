@@ -46,7 +46,9 @@ pub(crate) fn items(export: Option<&str>) -> impl Iterator<Item = &str> {
 
 /// Reads NUL-separated assignments from a path or a file descriptor's number.
 pub(super) fn from_file(name: &str) -> Result<Environment, String> {
-    let path = name.parse().map_or_else(|_| name.to_owned(), |fd: u32| format!("/dev/fd/{fd}"));
+    let path = name
+        .parse()
+        .map_or_else(|_| name.to_owned(), |fd: u32| format!("/dev/fd/{fd}"));
     let text = mete_common::text_file::read(path.as_ref(), "file of variables")
         .map_err(|error| format!("--export-file: {}", error.message))?;
     let pairs = text.split('\0').filter_map(|it| it.split_once('='));

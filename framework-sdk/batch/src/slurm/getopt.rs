@@ -210,9 +210,15 @@ mod tests {
         ];
         for (line, expected) in [
             ("-Ht5 a --ho", "hold= time=5 hold= a"),
-            ("-t -1 --time --hold --time-=2", "time=-1 time=--hold time-min=2"),
+            (
+                "-t -1 --time --hold --time-=2",
+                "time=-1 time=--hold time-min=2",
+            ),
             ("--nice 5 -k6 - -- -H --", "nice= nice=6 5 - -H --"),
-            ("--ti 5", "option '--ti' is ambiguous; possibilities: '--time' '--time-min'"),
+            (
+                "--ti 5",
+                "option '--ti' is ambiguous; possibilities: '--time' '--time-min'",
+            ),
             ("--hold=1", "option '--hold' doesn't allow an argument"),
             ("-Ht", "option requires an argument -- 't'"),
             ("-é", "invalid option -- 'é'"),

@@ -6,7 +6,10 @@ use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
 /// Each word is an option, followed by `=VARIABLE` unless that is its name in capitals. The
 /// command's prefix goes before a variable that has none. Later ones win.
 const INPUTS: [(Commands, &str); 7] = [
-    (SBATCH | SALLOC, "clusters=SLURM_CLUSTERS hint=SLURM_HINT container wait-all-nodes"),
+    (
+        SBATCH | SALLOC,
+        "clusters=SLURM_CLUSTERS hint=SLURM_HINT container wait-all-nodes",
+    ),
     (
         ALL,
         "account acctg-freq bb=BURST_BUFFER clusters constraint core-spec cpus-per-gpu delay-boot \

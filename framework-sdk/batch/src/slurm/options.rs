@@ -105,7 +105,11 @@ pub struct Options {
 impl Options {
     pub(crate) fn new(command: Command) -> Self {
         let given = Vec::new();
-        Self { command, given, repeatable: &[] }
+        Self {
+            command,
+            given,
+            repeatable: &[],
+        }
     }
 
     /// Reads the input variables and the command line. Also returns the words from the first
@@ -187,15 +191,30 @@ impl Options {
         let is_repeatable = self.repeatable.contains(&name);
         let competes = |other: &Given| {
             let is_rival = group.is_some_and(|group| group.contains(&other.name));
-            (other.name == name && !is_repeatable) || (is_rival && other.source.precedence() != rank)
+            (other.name == name && !is_repeatable)
+                || (is_rival && other.source.precedence() != rank)
         };
-        if self.given.iter().any(|it| competes(it) && it.source.precedence() > rank) {
+        if self
+            .given
+            .iter()
+            .any(|it| competes(it) && it.source.precedence() > rank)
+        {
             return Ok(());
         }
         self.given.retain(|it| !competes(it));
-        let at = self.given.partition_point(|it| it.source.precedence() <= rank);
+        let at = self
+            .given
+            .partition_point(|it| it.source.precedence() <= rank);
         let value = value.to_owned();
-        self.given.insert(at, Given { name, value, source, rule });
+        self.given.insert(
+            at,
+            Given {
+                name,
+                value,
+                source,
+                rule,
+            },
+        );
         Ok(())
     }
 
@@ -218,7 +237,8 @@ impl Options {
     /// Whether an option was given on the command line.
     #[must_use]
     pub fn on_command_line(&self, name: &str) -> bool {
-        self.find(name).is_some_and(|it| it.source == Source::CommandLine)
+        self.find(name)
+            .is_some_and(|it| it.source == Source::CommandLine)
     }
 
     /// An option's value as a positive number.
@@ -227,7 +247,8 @@ impl Options {
     /// It is something else.
     pub fn count(&self, name: &str) -> Result<Option<u32>, String> {
         let read = |text| {
-            values::count(text).map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."))
+            values::count(text)
+                .map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."))
         };
         self.get(name).map(read).transpose()
     }

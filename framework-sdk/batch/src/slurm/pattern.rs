@@ -84,7 +84,9 @@ fn expand(pattern: &str, value: impl Fn(char, usize) -> Option<String>) -> Strin
             continue;
         }
         let digits = std::iter::from_fn(|| letters.next_if(char::is_ascii_digit)?.to_digit(10));
-        let width = digits.fold(0, |width, digit| (width * 10 + digit as usize).min(MAX_WIDTH));
+        let width = digits.fold(0, |width, digit| {
+            (width * 10 + digit as usize).min(MAX_WIDTH)
+        });
         let letter = letters.next().unwrap_or('%');
         path += &value(letter, width).unwrap_or_else(|| format!("%{letter}"));
     }

@@ -17,7 +17,12 @@ mod tests;
 
 /// The options whose text the job finds in `SLURM_OPTION`.
 const ECHOED: [&str; 7] = [
-    "distribution", "gpu-bind", "gpus", "gpus-per-node", "gpus-per-task", "ntasks-per-core",
+    "distribution",
+    "gpu-bind",
+    "gpus",
+    "gpus-per-node",
+    "gpus-per-task",
+    "ntasks-per-core",
     "threads-per-core",
 ];
 
@@ -80,13 +85,18 @@ fn variables(options: &Options, own: &Environment) -> Result<Environment, String
         all.remove(&variable);
         all.extend(options.get(name).map(|value| (variable, value.to_owned())));
     }
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
     let directory = std::env::current_dir().unwrap_or_default();
     let uid = uzers::get_current_uid().to_string();
     let gid = uzers::get_current_gid().to_string();
     let is_batch = options.command == Command::Sbatch;
     let export = export.filter(|_| is_batch && !is("ALL"));
-    let hint = options.get("hint").filter(|_| !options.has("ntasks-per-core") && !options.has("threads-per-core"));
+    let hint = options
+        .get("hint")
+        .filter(|_| !options.has("ntasks-per-core") && !options.has("threads-per-core"));
     for (name, value) in [
         ("ENVIRONMENT", is_batch.then_some("BATCH")),
         ("SLURM_CLUSTER_NAME", Some("mete")),
@@ -96,10 +106,16 @@ fn variables(options: &Options, own: &Environment) -> Result<Environment, String
         ("SLURM_JOB_DEPENDENCY", options.get("dependency")),
         ("SLURM_JOB_GID", Some(&gid)),
         ("SLURM_JOB_UID", Some(&uid)),
-        ("SLURM_OPEN_MODE", options.get("open-mode").and_then(|it| it.get(..1))),
+        (
+            "SLURM_OPEN_MODE",
+            options.get("open-mode").and_then(|it| it.get(..1)),
+        ),
         ("SLURM_SUBMIT_DIR", directory.to_str()),
         ("SLURM_SUBMIT_HOST", Some(&host)),
-        ("SLURM_THREADS_PER_CORE", hint.filter(|it| *it == "nomultithread").map(|_| "1")),
+        (
+            "SLURM_THREADS_PER_CORE",
+            hint.filter(|it| *it == "nomultithread").map(|_| "1"),
+        ),
     ] {
         all.extend(value.map(|value| (name.to_owned(), value.to_owned())));
     }
@@ -110,11 +126,19 @@ impl Request {
     /// Parses the valid options, and also returns an error for each of the others.
     pub(crate) fn read(options: &Options) -> (Self, Vec<String>) {
         let (mut request, mut errors) = (Self::default(), Vec::new());
-        for Given { name, value, source, rule } in &options.given {
+        for Given {
+            name,
+            value,
+            source,
+            rule,
+        } in &options.given
+        {
             if let Rule::Job(read) = rule
                 && let Err(why) = read(&mut request, value)
             {
-                errors.push(format!("{source}Invalid --{name} specification '{value}': {why}"));
+                errors.push(format!(
+                    "{source}Invalid --{name} specification '{value}': {why}"
+                ));
             }
         }
         (request, errors)
@@ -130,9 +154,14 @@ impl Request {
     }
 
     pub(crate) fn check_gpu_models(&self) -> Parsed {
-        let has_models = self.options.iter().any(|it| matches!(it, JobOption::GpuModels(_)));
+        let has_models = self
+            .options
+            .iter()
+            .any(|it| matches!(it, JobOption::GpuModels(_)));
         if has_models && !self.has_gpus() {
-            return Err("--constraint lists GPU models, but no GPU is requested; add --gpus".to_owned());
+            return Err(
+                "--constraint lists GPU models, but no GPU is requested; add --gpus".to_owned(),
+            );
         }
         Ok(())
     }
@@ -144,7 +173,8 @@ impl Request {
         if self.slurm.memory_per_gpu_bytes > 0 && !has_gpus && !may_imply_gpus {
             return Err("--mem-per-gpu needs GPUs; add --gpus or --gres".to_owned());
         }
-        self.options.retain(|it| *it != JobOption::Name(String::new()));
+        self.options
+            .retain(|it| *it != JobOption::Name(String::new()));
         for option in &mut self.options {
             if let JobOption::Constraint(feature) = option
                 && has_gpus
@@ -155,10 +185,15 @@ impl Request {
         }
         let mut flags = job_option::collect(&self.options)?;
         let models = flags.needs.gpu_model.take();
-        flags.places.constraint.extend(models.map(|it| it.to_string()));
+        flags
+            .places
+            .constraint
+            .extend(models.map(|it| it.to_string()));
         let directory = std::path::absolute(flags.needs.chdir.as_deref().unwrap_or(".".as_ref()))
             .map_err(|error| format!("cannot find the working directory: {error}"))?;
-        let directory = directory.to_str().ok_or("the working directory is not UTF-8")?;
+        let directory = directory
+            .to_str()
+            .ok_or("the working directory is not UTF-8")?;
         let mut slurm = self.slurm;
         let mut spec = JobSpec {
             shape: slurm.extra.take(),
@@ -177,7 +212,8 @@ impl Request {
         }
         if has_gpus || slurm.exclusive {
             // The submitter's choice of devices would hide those that the job is granted.
-            spec.environment.retain(|name, _| !name.ends_with("_VISIBLE_DEVICES"));
+            spec.environment
+                .retain(|name, _| !name.ends_with("_VISIBLE_DEVICES"));
         }
         if slurm.tasks > 0 {
             slurm.min_nodes = slurm.min_nodes.min(slurm.tasks);
@@ -186,8 +222,13 @@ impl Request {
         if options.has("use-min-nodes") {
             slurm.max_nodes = 0;
         }
-        let recorded = options.given.iter().filter(|it| RECORDED.contains(&it.name));
-        slurm.recorded = recorded.map(|it| (it.name.to_owned(), it.value.clone())).collect();
+        let recorded = options
+            .given
+            .iter()
+            .filter(|it| RECORDED.contains(&it.name));
+        slurm.recorded = recorded
+            .map(|it| (it.name.to_owned(), it.value.clone()))
+            .collect();
         slurm.extra = spec.shape.take();
         spec.slurm = Some(slurm);
         Ok(spec)
@@ -237,7 +278,11 @@ impl Request {
     }
 
     /// Zero means all memory of each node, in any of the three options.
-    pub(super) fn memory(&mut self, text: &str, field: fn(&mut SlurmRequest) -> &mut u64) -> Parsed {
+    pub(super) fn memory(
+        &mut self,
+        text: &str,
+        field: fn(&mut SlurmRequest) -> &mut u64,
+    ) -> Parsed {
         let (bytes, slurm) = (values::bytes(text)?, &mut self.slurm);
         (slurm.memory_per_cpu_bytes, slurm.memory_per_gpu_bytes) = (0, 0);
         slurm.memory_per_node_bytes = (bytes == 0).then_some(0);
@@ -246,7 +291,8 @@ impl Request {
     }
 
     pub(super) fn gpus(&mut self, text: &str, field: fn(&mut SlurmRequest) -> &mut u32) -> Parsed {
-        let several = || Err("several GPU types are not supported here; list them in --gres".to_owned());
+        let several =
+            || Err("several GPU types are not supported here; list them in --gres".to_owned());
         if text.contains(',') {
             return several();
         }
@@ -270,7 +316,10 @@ impl Request {
 
     /// `gpu:a100:2,fpga`. `NAME:TYPE` is the device class `NAME/TYPE`.
     pub(super) fn gres(&mut self, text: &str) -> Parsed {
-        for item in text.split(',').filter(|it| !it.is_empty() && !it.eq_ignore_ascii_case("none")) {
+        for item in text
+            .split(',')
+            .filter(|it| !it.is_empty() && !it.eq_ignore_ascii_case("none"))
+        {
             let item = item.trim_start_matches("gres/").trim_start_matches("gres:");
             let (name, rest) = item.split_once(':').unwrap_or((item, ""));
             let (kind, count) = values::typed_count(rest)?;
@@ -278,11 +327,15 @@ impl Request {
             if name == "gpu" && (first.is_empty() || kind.is_empty() || first == kind) {
                 self.gpus(rest, |slurm| &mut slurm.gpus_per_node)?;
             } else if count > 0 {
-                self.slurm.extra.get_or_insert_default().devices.push(DeviceWant {
-                    class: format!("{name}/{kind}").trim_end_matches('/').to_owned(),
-                    count,
-                    milli: WHOLE,
-                });
+                self.slurm
+                    .extra
+                    .get_or_insert_default()
+                    .devices
+                    .push(DeviceWant {
+                        class: format!("{name}/{kind}").trim_end_matches('/').to_owned(),
+                        count,
+                        milli: WHOLE,
+                    });
             }
         }
         Ok(())
@@ -298,10 +351,13 @@ impl Request {
             let term = inner.unwrap_or(term);
             if is_grouped && term.contains('|') && term.split('|').all(values::is_gpu_model) {
                 self.set(JobOption::GpuModels(term.replace('|', ",")))?;
-            } else if term.contains(['[', '(', '*']) || (term.contains('|') && !term.contains('=')) {
-                return Err("this expression is not supported; join features with &, and for \
+            } else if term.contains(['[', '(', '*']) || (term.contains('|') && !term.contains('='))
+            {
+                return Err(
+                    "this expression is not supported; join features with &, and for \
                             alternatives write LABEL=a|b or GPU models such as v100|t4"
-                    .to_owned());
+                        .to_owned(),
+                );
             } else {
                 self.set(JobOption::Constraint(term.to_owned()))?;
             }
@@ -325,7 +381,9 @@ impl Request {
     /// `matlab:2,ansys`.
     pub(super) fn licences(&mut self, text: &str) -> Parsed {
         if text.contains(['@', '|']) {
-            return Err("licence servers and alternatives are not supported; write NAME:N".to_owned());
+            return Err(
+                "licence servers and alternatives are not supported; write NAME:N".to_owned(),
+            );
         }
         text.split_terminator([',', ';']).try_for_each(|licence| {
             let (name, count) = licence.split_once([':', '=']).unwrap_or((licence, "1"));

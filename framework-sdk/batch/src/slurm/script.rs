@@ -32,7 +32,9 @@ impl Script {
     /// It cannot be read, or cannot be executed as it is.
     pub fn load(options: &Options, operands: &[String]) -> Result<Self, String> {
         let (name, text) = match (options.get("wrap"), operands.first()) {
-            (Some(_), Some(_)) => return Err("Script arguments not permitted with --wrap option".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("Script arguments not permitted with --wrap option".to_owned());
+            }
             (Some(command), None) => ("wrap".to_owned(), format!("#!/bin/sh\n{command}\n")),
             (None, None) => ("sbatch".to_owned(), read(std::io::stdin())?),
             (None, Some(name)) => {
@@ -42,7 +44,10 @@ impl Script {
                 (path.display().to_string(), read(file)?)
             }
         };
-        let command = [name].into_iter().chain(operands.iter().skip(1).cloned()).collect();
+        let command = [name]
+            .into_iter()
+            .chain(operands.iter().skip(1).cloned())
+            .collect();
         Ok(Self { text, command })
     }
 
@@ -50,22 +55,31 @@ impl Script {
     ///
     /// # Errors
     /// An option is invalid or not supported.
-    pub fn job(self, options: &mut Options, own: &Environment) -> Result<(JobSpec, Vec<String>), String> {
+    pub fn job(
+        self,
+        options: &mut Options,
+        own: &Environment,
+    ) -> Result<(JobSpec, Vec<String>), String> {
         let header = if options.has("wrap") { "" } else { &self.text };
-        let (mut notes, errors) = directives::apply(&directives::directives(header, "#SBATCH")?, options);
+        let (mut notes, errors) =
+            directives::apply(&directives::directives(header, "#SBATCH")?, options);
         if !errors.is_empty() {
             return Err(errors.join("\n"));
         }
-        if let Some((line, mark)) = directives::foreign(header).filter(|_| !options.has("ignore-pbs")) {
+        if let Some((line, mark)) =
+            directives::foreign(header).filter(|_| !options.has("ignore-pbs"))
+        {
             return Err(format!(
                 "line {line}: {mark} is not supported: write #SBATCH lines, or pass --ignore-pbs"
             ));
         }
         let mut spec = request::job(options, own)?;
-        spec.environment.extend([propagate::variable(options.get("propagate"))?]);
+        spec.environment
+            .extend([propagate::variable(options.get("propagate"))?]);
         if let Some(pattern) = options.get("input") {
             let pattern = values::file(pattern).map_err(|why| format!("--input: {why}"))?;
-            spec.environment.insert(INPUT.to_owned(), pattern.to_owned());
+            spec.environment
+                .insert(INPUT.to_owned(), pattern.to_owned());
         }
         notes.truncate(1);
         notes.extend(options.notes());
@@ -97,10 +111,16 @@ impl Script {
 
 /// Looks in the job's directory, in the current one, and then on `PATH`.
 fn find(name: &str, directory: Option<&str>) -> PathBuf {
-    let search = std::env::var_os("PATH").filter(|_| !name.starts_with('.')).unwrap_or_default();
+    let search = std::env::var_os("PATH")
+        .filter(|_| !name.starts_with('.'))
+        .unwrap_or_default();
     let directories = directory.into_iter().chain(["."]).map(PathBuf::from);
-    let mut paths = directories.chain(std::env::split_paths(&search)).map(|it| it.join(name));
-    let path = paths.find(|it| it.is_file()).unwrap_or_else(|| Path::new(name).to_owned());
+    let mut paths = directories
+        .chain(std::env::split_paths(&search))
+        .map(|it| it.join(name));
+    let path = paths
+        .find(|it| it.is_file())
+        .unwrap_or_else(|| Path::new(name).to_owned());
     std::path::absolute(&path).unwrap_or(path)
 }
 
@@ -113,8 +133,11 @@ fn read(source: impl Read) -> Result<String, String> {
     if bytes.len() as u64 > MAX_SCRIPT_BYTES {
         return Err("Batch script is larger than 256 KiB".to_owned());
     }
-    let text = String::from_utf8(bytes).ok().filter(|it| !it.contains('\0'));
-    let text = text.ok_or("Batch script is not UTF-8 text; save it as UTF-8, or use --wrap for a program")?;
+    let text = String::from_utf8(bytes)
+        .ok()
+        .filter(|it| !it.contains('\0'));
+    let text = text
+        .ok_or("Batch script is not UTF-8 text; save it as UTF-8, or use --wrap for a program")?;
     let text = text.trim_start_matches('\u{feff}');
     let problem = if text.trim().is_empty() {
         "Batch script is empty!"

@@ -7,7 +7,12 @@ use jiff::{Timestamp, ToSpan as _, ZonedDateTime};
 /// `00:05:00` or `2-00:05:00`, as in `sacct` and `scontrol`.
 pub fn clock(ms: u64) -> String {
     let all = ms / 1_000;
-    let time = format!("{:02}:{:02}:{:02}", all / 3_600 % 24, all / 60 % 60, all % 60);
+    let time = format!(
+        "{:02}:{:02}:{:02}",
+        all / 3_600 % 24,
+        all / 60 % 60,
+        all % 60
+    );
     match all / 86_400 {
         0 => time,
         days => format!("{days}-{time}"),
@@ -39,16 +44,34 @@ pub fn strftime(format: &str, ms: u64) -> Option<String> {
 /// Parses a bound of an accounting period. Unlike a job's start time, `16:00` and `07/01` mean the
 /// most recent such time.
 pub fn past_moment(text: &str, now: &ZonedDateTime) -> Option<u64> {
-    const UNITS: [(&str, i64); 5] = [("seconds", 1), ("minutes", 60), ("hours", 3_600), ("days", 86_400), ("weeks", 604_800)];
+    const UNITS: [(&str, i64); 5] = [
+        ("seconds", 1),
+        ("minutes", 60),
+        ("hours", 3_600),
+        ("days", 86_400),
+        ("weeks", 604_800),
+    ];
     let text = text.to_lowercase();
     let ms = if let Some(offset) = text.strip_prefix("now") {
         let count = offset.trim_end_matches(char::is_alphabetic);
-        let unit = UNITS.iter().find(|it| it.0.starts_with(&offset[count.len()..]))?;
-        let count: i64 = if offset.is_empty() { 0 } else { count.parse().ok()? };
-        count.checked_mul(unit.1 * 1_000)?.checked_add(now.timestamp().as_millisecond())?
+        let unit = UNITS
+            .iter()
+            .find(|it| it.0.starts_with(&offset[count.len()..]))?;
+        let count: i64 = if offset.is_empty() {
+            0
+        } else {
+            count.parse().ok()?
+        };
+        count
+            .checked_mul(unit.1 * 1_000)?
+            .checked_add(now.timestamp().as_millisecond())?
     } else {
         let local = past_local_time(&text, now.date(), now.time())?;
-        local.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp().as_millisecond()
+        local
+            .to_zoned_datetime(now.time_zone().clone())
+            .ok()?
+            .timestamp()
+            .as_millisecond()
     };
     Some(u64::try_from(ms).unwrap_or(0))
 }
@@ -61,7 +84,11 @@ fn past_local_time(text: &str, today: Date, now: Time) -> Option<DateTime> {
         "noon" => "12:00",
         other => other,
     };
-    let clock = |text: &str| text.parse::<Time>().or_else(|_| format!("0{text}").parse()).ok();
+    let clock = |text: &str| {
+        text.parse::<Time>()
+            .or_else(|_| format!("0{text}").parse())
+            .ok()
+    };
     let (date, time) = match text.rsplit_once(['t', '-', ' ']) {
         _ if !text.contains(':') => (text, Time::midnight()),
         Some((date, time)) => (date, clock(time)?),
@@ -71,7 +98,10 @@ fn past_local_time(text: &str, today: Date, now: Time) -> Option<DateTime> {
         return Some(date.parse::<Date>().ok()?.to_datetime(time));
     }
     let digits = date.replace(['/', '.'], "");
-    let (month, day): (i8, i8) = (digits.get(..2)?.parse().ok()?, digits.get(2..4)?.parse().ok()?);
+    let (month, day): (i8, i8) = (
+        digits.get(..2)?.parse().ok()?,
+        digits.get(2..4)?.parse().ok()?,
+    );
     let year = match digits.get(4..)? {
         "" => today.year() - i16::from((month, day) > (today.month(), today.day())),
         year => 2000 + i16::from(year.parse::<u8>().ok()?),

@@ -54,7 +54,9 @@ pub(super) fn seconds(text: &str) -> Result<u64, String> {
         sum.checked_add(part.parse::<u64>().ok()?.checked_mul(*units.get(at)?)?)
     });
     sum.filter(|sum| *sum <= MAX_TIME_SECONDS && !text.is_empty())
-        .ok_or_else(|| "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned())
+        .ok_or_else(|| {
+            "use minutes, hours:minutes:seconds or days-hours:minutes:seconds".to_owned()
+        })
 }
 
 /// A point in time in milliseconds since the Unix epoch; 0 means now.
@@ -72,7 +74,9 @@ pub(super) fn moment_text(text: &str) -> Result<String, String> {
     let rewritten = match lower.as_str() {
         "tomorrow" | "midnight" => "midnight".to_owned(),
         relative if relative.starts_with("now") || relative == "today" => lower.clone(),
-        other => time_of_day(other).or_else(day_and_time).unwrap_or_else(|| text.to_owned()),
+        other => time_of_day(other)
+            .or_else(day_and_time)
+            .unwrap_or_else(|| text.to_owned()),
     };
     rewritten.parse::<Moment>().map(|_| rewritten)
 }
@@ -85,7 +89,9 @@ fn date(text: &str) -> Option<Date> {
     match (text, digits.len()) {
         ("today", _) => Some(today),
         ("tomorrow", _) => today.tomorrow().ok(),
-        (_, 4) => in_year(today.year()).filter(|day| *day >= today).or(in_year(today.year() + 1)),
+        (_, 4) => in_year(today.year())
+            .filter(|day| *day >= today)
+            .or(in_year(today.year() + 1)),
         (_, 6) => Date::strptime("%m%d%y", &digits).ok(),
         _ => None,
     }
@@ -93,12 +99,23 @@ fn date(text: &str) -> Option<Date> {
 
 /// `4pm`, `4:30 pm`, `9:00:30` or a name, as `HH:MM[:SS]`.
 fn time_of_day(text: &str) -> Option<String> {
-    const NAMED: [(&str, u8); 4] = [("elevenses", 11), ("noon", 12), ("fika", 15), ("teatime", 16)];
+    const NAMED: [(&str, u8); 4] = [
+        ("elevenses", 11),
+        ("noon", 12),
+        ("fika", 15),
+        ("teatime", 16),
+    ];
     if let Some((_, hour)) = NAMED.iter().find(|it| it.0 == text) {
         return Some(format!("{hour}:00"));
     }
-    let half_day = text.strip_suffix("am").or(text.strip_suffix("pm")).map(str::trim_end);
-    let (hour, rest) = half_day.unwrap_or(text).split_once(':').or(half_day.zip(Some("00")))?;
+    let half_day = text
+        .strip_suffix("am")
+        .or(text.strip_suffix("pm"))
+        .map(str::trim_end);
+    let (hour, rest) = half_day
+        .unwrap_or(text)
+        .split_once(':')
+        .or(half_day.zip(Some("00")))?;
     let hour = match (hour.parse::<u8>().ok()?, half_day) {
         (hour, None) => hour,
         (hour @ 1..=12, Some(_)) => hour % 12 + if text.ends_with("pm") { 12 } else { 0 },
@@ -110,7 +127,11 @@ fn time_of_day(text: &str) -> Option<String> {
 /// Converts `--nice` to a priority. A priority point is worth ten minutes of waiting, so 100 nice
 /// points make one.
 pub fn nice(text: &str) -> Result<i32, String> {
-    let nice = if text.is_empty() { Ok(100) } else { text.parse::<i32>() };
+    let nice = if text.is_empty() {
+        Ok(100)
+    } else {
+        text.parse::<i32>()
+    };
     let nice = nice.map_err(|_| "expected a whole number".to_owned())?;
     Ok(-(nice / 100 + (nice % 100).signum()))
 }
@@ -126,7 +147,10 @@ pub fn dependency(text: &str) -> String {
         None if part.starts_with(|c: char| c.is_ascii_digit()) => format!("afterany:{part}"),
         None => part.to_lowercase(),
     };
-    text.replace("_*", "").split_inclusive([',', '?']).map(spell).collect()
+    text.replace("_*", "")
+        .split_inclusive([',', '?'])
+        .map(spell)
+        .collect()
 }
 
 /// Slurm accepts brackets around the indices, and `%0` for no throttle.
@@ -151,13 +175,19 @@ pub(super) fn exclusive(text: &str) -> Result<bool, String> {
     match text {
         "" | "exclusive" => Ok(true),
         "oversubscribe" => Ok(false),
-        _ => Err("sharing by user, label or topology is not supported; leave out the value".to_owned()),
+        _ => Err(
+            "sharing by user, label or topology is not supported; leave out the value".to_owned(),
+        ),
     }
 }
 
 /// A host list or, if it has a `/`, the path of a file with one.
 pub(super) fn node_names(text: &str) -> Result<Vec<String>, String> {
-    if text.contains('/') { node_file(text) } else { distinct_nodes(text) }
+    if text.contains('/') {
+        node_file(text)
+    } else {
+        distinct_nodes(text)
+    }
 }
 
 pub(super) fn node_file(path: &str) -> Result<Vec<String>, String> {
@@ -169,7 +199,11 @@ fn distinct_nodes(text: &str) -> Result<Vec<String>, String> {
     let (mut names, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     let lines = text.lines().filter_map(|line| line.split('#').next());
     for list in lines.flat_map(str::split_whitespace) {
-        names.extend(hostlist::expand(list)?.into_iter().filter(|it| seen.insert(it.clone())));
+        names.extend(
+            hostlist::expand(list)?
+                .into_iter()
+                .filter(|it| seen.insert(it.clone())),
+        );
     }
     Ok(names)
 }
@@ -182,7 +216,9 @@ pub(super) fn typed_count(text: &str) -> Result<(&str, u32), String> {
         None if text.is_empty() || is_type(text) => (text, "1"),
         None => ("", text),
     };
-    let count = count.parse().map_err(|_| "expected [TYPE:]COUNT".to_owned())?;
+    let count = count
+        .parse()
+        .map_err(|_| "expected [TYPE:]COUNT".to_owned())?;
     Ok((kind, count))
 }
 
@@ -204,7 +240,14 @@ mod tests {
 
     #[test]
     fn reads_time_limits() {
-        for (text, minutes) in [("2-", 2880), ("1:90", 3), ("1-1:1", 1501), ("1:1:1", 62), ("INFINITE", 0), ("0-00:00:00", 0)] {
+        for (text, minutes) in [
+            ("2-", 2880),
+            ("1:90", 3),
+            ("1-1:1", 1501),
+            ("1:1:1", 62),
+            ("INFINITE", 0),
+            ("0-00:00:00", 0),
+        ] {
             assert_eq!(time_limit(text), Ok(minutes * 60_000), "{text}");
         }
         for text in ["", ":", "-", "1h", "1:2:3:4", "99999-0"] {
@@ -229,6 +272,9 @@ mod tests {
 
     #[test]
     fn spells_out_dependencies() {
-        assert_eq!(dependency("AFTEROK:1_*,2,singleton"), "afterok:1,afterany:2,singleton");
+        assert_eq!(
+            dependency("AFTEROK:1_*,2,singleton"),
+            "afterok:1,afterany:2,singleton"
+        );
     }
 }

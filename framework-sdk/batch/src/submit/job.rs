@@ -177,7 +177,10 @@ pub(super) fn export_all(spec: &mut JobSpec) {
 
 /// Fills in the default CPU request and job name.
 fn fill_defaults(spec: &mut JobSpec) {
-    if let Some(shape) = &mut spec.shape && shape.cpu_milli == 0 && shape.cores == 0 {
+    if let Some(shape) = &mut spec.shape
+        && shape.cpu_milli == 0
+        && shape.cores == 0
+    {
         shape.cpu_milli = DEFAULT_CPUS.0;
     }
     if spec.name.is_empty() {

@@ -63,7 +63,11 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
     if let Some(theirs) = &theirs {
         report(path, theirs, lenient, submitter.warn)?;
         if let Some(whole) = theirs.job.clone() {
-            spec = JobSpec { script: spec.script, command: spec.command, ..whole };
+            spec = JobSpec {
+                script: spec.script,
+                command: spec.command,
+                ..whole
+            };
             if spec.name.is_empty() {
                 job::name_after(&mut spec, stem);
             }
@@ -75,9 +79,13 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
             take(&flags, &mut spec)?;
         }
     }
-    let warn = |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
+    let warn =
+        |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
     if let Some((line, mark)) = foreign(text) {
-        warn(line, &format!("{mark} lines are ignored; write #SBATCH or #BATCH lines"));
+        warn(
+            line,
+            &format!("{mark} lines are ignored; write #SBATCH or #BATCH lines"),
+        );
     }
     for directive in directives(text, "#BATCH").map_err(faulty)? {
         let line = directive.line;
@@ -87,7 +95,10 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
             return Err(faulty(fault));
         }
         if theirs.is_some() {
-            warn(line, "#BATCH applies here, but is a comment to sbatch; write ## to disable it");
+            warn(
+                line,
+                "#BATCH applies here, but is a comment to sbatch; write ## to disable it",
+            );
         }
         let flags = parse(directive.words.into_iter());
         let flags = flags.map_err(|fault| faulty(format!("line {line}: {fault}")))?;

@@ -69,7 +69,11 @@ impl Translated {
                 _ => lost.push(item),
             }
         }
-        lines.extend(self.variables.iter().map(|(name, value)| set(format!("{name}={value}"))));
+        lines.extend(
+            self.variables
+                .iter()
+                .map(|(name, value)| set(format!("{name}={value}"))),
+        );
         (lines, lost)
     }
 
@@ -105,7 +109,8 @@ impl Translated {
         self.environment = export::listed(options.get("export"), &environment())?;
         self.environment.extend(self.variables.clone());
         if let Ok(here) = std::env::current_dir() {
-            self.environment.insert("SLURM_SUBMIT_DIR".to_owned(), here.display().to_string());
+            self.environment
+                .insert("SLURM_SUBMIT_DIR".to_owned(), here.display().to_string());
         }
         Ok(())
     }
@@ -120,7 +125,9 @@ impl Translated {
                 _ => continue,
             };
             let (source, name) = (&given.source, given.name);
-            self.notes.push(format!("{source}--{name} {difference}, unless you use mete slurm sbatch"));
+            self.notes.push(format!(
+                "{source}--{name} {difference}, unless you use mete slurm sbatch"
+            ));
         }
         let slurm = &request.slurm;
         if slurm.tasks > 1 && slurm.min_nodes == 0 && slurm.tasks_per_node == 0 {
@@ -146,7 +153,9 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
             _ => continue,
         };
         let (source, name) = (&given.source, given.name);
-        list.push(format!("{source}--{name} is {verdict}, unless you use mete slurm sbatch"));
+        list.push(format!(
+            "{source}--{name} is {verdict}, unless you use mete slurm sbatch"
+        ));
     }
     let (mut request, errors) = Request::read(&options);
     done.refused.extend(errors);
@@ -165,11 +174,14 @@ fn calls_slurm(text: &str) -> bool {
     const BEFORE: [&str; 11] = [
         "time", "exec", "if", "then", "elif", "else", "while", "until", "do", "!", "{",
     ];
-    let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let code = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'));
     // Split wherever a new command can start.
-    code.flat_map(|line| line.split(['|', ';', '&', '(', '`'])).any(|part| {
-        let mut words = part.split_whitespace();
-        let first = words.find(|word| !word.contains('=') && !BEFORE.contains(word));
-        first.is_some_and(|word| COMMANDS.contains(&word))
-    })
+    code.flat_map(|line| line.split(['|', ';', '&', '(', '`']))
+        .any(|part| {
+            let mut words = part.split_whitespace();
+            let first = words.find(|word| !word.contains('=') && !BEFORE.contains(word));
+            first.is_some_and(|word| COMMANDS.contains(&word))
+        })
 }

@@ -21,7 +21,9 @@ const ENTITIES: &str = "jobs jobid steps nodes nodename partitions partitionname
 
 pub(super) async fn show(globals: &Globals, words: &[String], one_line: bool) -> Outcome<u8> {
     let (entity, name) = match words {
-        [word] => word.split_once('=').map_or((word.as_str(), None), |it| (it.0, Some(it.1))),
+        [word] => word
+            .split_once('=')
+            .map_or((word.as_str(), None), |it| (it.0, Some(it.1))),
         [entity, name] => (entity.as_str(), Some(name.as_str())),
         _ => return Err(usage("too many arguments for keyword:show")),
     };
@@ -68,7 +70,11 @@ async fn nodes(client: &Client, list: Option<&str>, one_line: bool) -> Outcome<S
     };
     let partitions = query::partitions(client).await?.partitions.into_iter();
     let partitions: Vec<String> = partitions.map(|it| it.name).collect();
-    let group = |node| Group { partition: partitions.join(","), is_default: false, nodes: vec![node] };
+    let group = |node| Group {
+        partition: partitions.join(","),
+        is_default: false,
+        nodes: vec![node],
+    };
     let groups: Vec<Group> = nodes.into_iter().map(group).collect();
     records(NODE, NODE_RECORD, &groups, one_line).map_err(usage)
 }
@@ -102,9 +108,12 @@ fn configuration() -> String {
 /// Expands or folds a host list, without a call to the cluster.
 fn hosts(form: &str, given: Option<&str>) -> Outcome<String> {
     let list = match given {
-        Some(path) if path.starts_with('/') => std::fs::read_to_string(path).map_err(|error| CliError::file("read", Path::new(path), &error))?,
+        Some(path) if path.starts_with('/') => std::fs::read_to_string(path)
+            .map_err(|error| CliError::file("read", Path::new(path), &error))?,
         Some(list) => list.to_owned(),
-        None => std::env::var("SLURM_JOB_NODELIST").or_else(|_| std::env::var("SLURM_NODELIST")).unwrap_or_default(),
+        None => std::env::var("SLURM_JOB_NODELIST")
+            .or_else(|_| std::env::var("SLURM_NODELIST"))
+            .unwrap_or_default(),
     };
     let mut names = hostlist::expand(&list).map_err(usage)?;
     match form {
@@ -120,6 +129,9 @@ fn hosts(form: &str, given: Option<&str>) -> Outcome<String> {
 pub(super) async fn ping(client: &Client) -> Outcome<u8> {
     let answer = query::partitions(client).await;
     let state = if answer.is_ok() { "UP" } else { "DOWN" };
-    out(&format!("Slurmctld(primary) at {} is {state}\n", client.chosen.masters.join(",")))?;
+    out(&format!(
+        "Slurmctld(primary) at {} is {state}\n",
+        client.chosen.masters.join(",")
+    ))?;
     answer.map(|_| 0)
 }

@@ -47,7 +47,10 @@ impl Selection {
         for id in &missing {
             report(query::INVALID_ID, id);
         }
-        Ok(Self { targets, has_failed: !missing.is_empty() })
+        Ok(Self {
+            targets,
+            has_failed: !missing.is_empty(),
+        })
     }
 
     /// Applies `changes`, or without any requeues the jobs. Returns the exit code.
@@ -59,9 +62,19 @@ impl Selection {
         let (dry_run, is_requeue) = (client.globals.dry_run, changes.is_none());
         let call = client.cluster.ask_batch(|mut batch| async move {
             Ok(if is_requeue {
-                batch.requeue(RequeueRequest { jobs, dry_run }).await?.map(|it| it.jobs)
+                batch
+                    .requeue(RequeueRequest { jobs, dry_run })
+                    .await?
+                    .map(|it| it.jobs)
             } else {
-                batch.change(ChangeRequest { jobs, changes, dry_run }).await?.map(|it| it.jobs)
+                batch
+                    .change(ChangeRequest {
+                        jobs,
+                        changes,
+                        dry_run,
+                    })
+                    .await?
+                    .map(|it| it.jobs)
             })
         });
         for (target, verdict) in self.targets.iter().zip(Box::pin(call).await?) {
@@ -69,7 +82,9 @@ impl Selection {
                 "OK" => continue,
                 "ALREADY_TERMINAL" => "Job has already finished",
                 "DENIED" => "Access/permission denied",
-                "NOT_READY" if is_requeue && target.job.summary.running == 0 => "Job is pending execution",
+                "NOT_READY" if is_requeue && target.job.summary.running == 0 => {
+                    "Job is pending execution"
+                }
                 _ => &verdict.detail,
             };
             report(why, &target.id);
@@ -84,8 +99,14 @@ fn report(why: &str, id: &JobId) {
 }
 
 pub(super) async fn hold(client: &Client, words: &[String], held: bool) -> Outcome<u8> {
-    let changes = Changes { held: Some(held), ..Changes::default() };
-    Selection::find(client, &words.join(",")).await?.apply(client, Some(changes)).await
+    let changes = Changes {
+        held: Some(held),
+        ..Changes::default()
+    };
+    Selection::find(client, &words.join(","))
+        .await?
+        .apply(client, Some(changes))
+        .await
 }
 
 pub(super) async fn requeue(client: &Client, words: &[String]) -> Outcome<u8> {
@@ -106,17 +127,34 @@ pub(super) async fn requeue(client: &Client, words: &[String]) -> Outcome<u8> {
 }
 
 pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
-    let is_node = words.iter().any(|it| keyword(it.split('=').next().unwrap_or_default(), "NodeName").is_ok());
-    let settings = settings(words, if is_node { "NodeName State Reason" } else { JOB_KEYS })?;
-    let get = |key| settings.iter().rfind(|it| it.0 == key).map(|it| it.1.as_str());
+    let is_node = words
+        .iter()
+        .any(|it| keyword(it.split('=').next().unwrap_or_default(), "NodeName").is_ok());
+    let settings = settings(
+        words,
+        if is_node {
+            "NodeName State Reason"
+        } else {
+            JOB_KEYS
+        },
+    )?;
+    let get = |key| {
+        settings
+            .iter()
+            .rfind(|it| it.0 == key)
+            .map(|it| it.1.as_str())
+    };
     if let Some(nodes) = get("NodeName") {
-        return Box::pin(update_nodes(client, nodes, get("State"), get("Reason"))).await.map(|()| 0);
+        return Box::pin(update_nodes(client, nodes, get("State"), get("Reason")))
+            .await
+            .map(|()| 0);
     }
     let ids = get("JobId").ok_or_else(|| usage("update needs JobId or NodeName"))?;
     let jobs = Selection::find(client, ids).await?;
     let mut changes = Changes::default();
     for (key, value) in &settings {
-        set(&mut changes, key, value, &jobs.targets).map_err(|why| usage(format!("Invalid {key} value: {why}")))?;
+        set(&mut changes, key, value, &jobs.targets)
+            .map_err(|why| usage(format!("Invalid {key} value: {why}")))?;
     }
     if changes == Changes::default() {
         return Err(usage("No changes specified"));
@@ -128,7 +166,9 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
 fn settings(words: &[String], keys: &'static str) -> Outcome<Vec<(&'static str, String)>> {
     let (mut settings, mut words) = (Vec::new(), words.iter());
     while let Some(word) = words.next() {
-        let pair = word.split_once('=').or_else(|| Some((word.as_str(), words.next()?.as_str())));
+        let pair = word
+            .split_once('=')
+            .or_else(|| Some((word.as_str(), words.next()?.as_str())));
         let (key, value) = pair.ok_or_else(|| usage(format!("{word} needs a value")))?;
         let (name, sign) = key.split_at(key.trim_end_matches(['+', '-']).len());
         let name = keyword(name, if sign.is_empty() { keys } else { "TimeLimit" })?;
@@ -146,7 +186,9 @@ fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Res
         "StartTime" | "EligibleTime" => changes.begin_ms = Some(values::moment(value)?),
         "Deadline" => changes.deadline_ms = Some(values::moment(value)?),
         "Nice" => changes.priority = Some(values::nice(value)?),
-        "ArrayTaskThrottle" => changes.throttle = Some(value.parse().map_err(|_| "expected a count")?),
+        "ArrayTaskThrottle" => {
+            changes.throttle = Some(value.parse().map_err(|_| "expected a count")?)
+        }
         _ => {}
     }
     Ok(())
@@ -158,15 +200,27 @@ fn time_limit(value: &str, targets: &[Target]) -> Result<u64, String> {
         return values::time_limit(value);
     };
     let (old, amount) = match targets {
-        [only] if only.job.spec.time_limit_ms > 0 => (only.job.spec.time_limit_ms, values::time_limit(amount)?),
+        [only] if only.job.spec.time_limit_ms > 0 => {
+            (only.job.spec.time_limit_ms, values::time_limit(amount)?)
+        }
         _ => return Err("+ and - need a single job that has a limit".to_owned()),
     };
-    let new = if value.starts_with('+') { old.checked_add(amount) } else { old.checked_sub(amount) };
-    new.filter(|it| *it > 0).ok_or_else(|| "no time would be left".to_owned())
+    let new = if value.starts_with('+') {
+        old.checked_add(amount)
+    } else {
+        old.checked_sub(amount)
+    };
+    new.filter(|it| *it > 0)
+        .ok_or_else(|| "no time would be left".to_owned())
 }
 
 /// Slurm's drain lets running jobs finish, which is mete's deactivation.
-async fn update_nodes(client: &Client, list: &str, state: Option<&str>, reason: Option<&str>) -> Outcome {
+async fn update_nodes(
+    client: &Client,
+    list: &str,
+    state: Option<&str>,
+    reason: Option<&str>,
+) -> Outcome {
     let state = state.ok_or_else(|| usage("a node update needs State"))?;
     let reason = match (keyword(state, "DRAIN RESUME UNDRAIN IDLE")?, reason) {
         ("DRAIN", None) => return Err(usage("State=DRAIN needs a Reason")),
@@ -177,16 +231,31 @@ async fn update_nodes(client: &Client, list: &str, state: Option<&str>, reason: 
     for found in query::named_nodes(client, list, false).await? {
         let node = found.name.clone();
         if let Some(reason) = reason {
-            let request = DeactivateNodeRequest { node, reason: reason.to_owned(), dry_run };
-            cluster.call(|it| async { admin(it).deactivate_node(request.clone()).await }).await?;
+            let request = DeactivateNodeRequest {
+                node,
+                reason: reason.to_owned(),
+                dry_run,
+            };
+            cluster
+                .call(|it| async { admin(it).deactivate_node(request.clone()).await })
+                .await?;
             continue;
         }
         if found.drain_deadline_ms.is_some() {
-            let request = DrainNodeRequest { node: node.clone(), cancel: true, dry_run, ..DrainNodeRequest::default() };
-            cluster.call(|it| async { admin(it).drain_node(request.clone()).await }).await?;
+            let request = DrainNodeRequest {
+                node: node.clone(),
+                cancel: true,
+                dry_run,
+                ..DrainNodeRequest::default()
+            };
+            cluster
+                .call(|it| async { admin(it).drain_node(request.clone()).await })
+                .await?;
         }
         let request = ReactivateNodeRequest { node, dry_run };
-        cluster.call(|it| async { admin(it).reactivate_node(request.clone()).await }).await?;
+        cluster
+            .call(|it| async { admin(it).reactivate_node(request.clone()).await })
+            .await?;
     }
     Ok(())
 }

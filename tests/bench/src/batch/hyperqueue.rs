@@ -29,7 +29,13 @@ async fn rate_with(home: &Path, tasks: u32, slots: usize) -> Outcome<f64> {
     // The server listens on every interface, so it gets a network that has only loopback.
     let output = Command::new("unshare")
         .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
-        .args(["--net", "--uts", "python3", "-c", include_str!("hyperqueue_peer.py")])
+        .args([
+            "--net",
+            "--uts",
+            "python3",
+            "-c",
+            include_str!("hyperqueue_peer.py"),
+        ])
         .args([tasks.to_string(), slots.to_string()])
         .current_dir(home)
         .kill_on_drop(true)
@@ -39,7 +45,10 @@ async fn rate_with(home: &Path, tasks: u32, slots: usize) -> Outcome<f64> {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let Some(seconds) = stdout.lines().last().and_then(|it| it.parse::<f64>().ok()) else {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(BenchError::new(Code::Internal, format!("HyperQueue: {}", stderr.trim())));
+        return Err(BenchError::new(
+            Code::Internal,
+            format!("HyperQueue: {}", stderr.trim()),
+        ));
     };
     Ok(float(tasks.into()) / seconds)
 }

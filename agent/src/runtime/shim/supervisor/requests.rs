@@ -143,7 +143,8 @@ impl Supervisor {
             report: theirs,
         };
         let arguments = spec.command.clone();
-        let pid = self.start_command(spec, &ends, None)
+        let pid = self
+            .start_command(spec, &ends, None)
             .map_err(|(stage, error)| failed(&stage)(error))?;
         Ok(Command {
             pid,

@@ -53,12 +53,12 @@ impl Supervisor {
         self.log = Some(log.map_err(at("open the log"))?);
         let (own, ends) = self.ends().map_err(at("create a pipe"))?;
         self.main = Some(self.start_command(self.spec.clone(), &ends, Some(&own.gate))?);
-            self.stdin = own.stdin.map(File::from);
-            self.stdout = own.stdout.map(File::from);
-            self.stderr = own.stderr.map(File::from);
-            self.hand = own.hand;
-            self.gate = Some(File::from(own.gate));
-            self.report = Some(File::from(own.report));
+        self.stdin = own.stdin.map(File::from);
+        self.stdout = own.stdout.map(File::from);
+        self.stderr = own.stderr.map(File::from);
+        self.hand = own.hand;
+        self.gate = Some(File::from(own.gate));
+        self.report = Some(File::from(own.report));
         Ok(())
     }
 
@@ -67,8 +67,7 @@ impl Supervisor {
         let Some(view) = &self.spec.view else {
             return Ok(());
         };
-        let init =
-            NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
+        let init = NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
         self.processes.leave_out(init.pid);
         self.init = Some(init);
         Ok(())
@@ -174,26 +173,46 @@ impl Supervisor {
     }
 
     /// Starts a child in the run's cgroups and namespaces. Only the main process has a `gate`.
-    pub(super) fn start_command(&self, spec: ShimSpec, ends: &Ends, gate: Option<&OwnedFd>) -> Result<Pid, Failed> {
-        let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire).unwrap_or_default();
-        let v2 = cgroup.v2.as_ref().map(File::open).transpose().map_err(at("open cgroup"))?;
+    pub(super) fn start_command(
+        &self,
+        spec: ShimSpec,
+        ends: &Ends,
+        gate: Option<&OwnedFd>,
+    ) -> Result<Pid, Failed> {
+        let cgroup = spec
+            .cgroups
+            .as_ref()
+            .map(cgroup_from_wire)
+            .unwrap_or_default();
+        let v2 = cgroup
+            .v2
+            .as_ref()
+            .map(File::open)
+            .transpose()
+            .map_err(at("open cgroup"))?;
         let init = self.init.as_ref().map(|init| &init.handle);
         let child = Child::new(Plan::new(spec, &cgroup)?, ends, gate, init);
         // An exec command joins running processes. If they cause it to be killed for lack of
         // memory, the kernel also kills every process that shares its memory.
-        let pid = match gate.and_then(|_| spawner::spawn(&child, v2.as_ref().map(File::as_raw_fd))) {
+        let pid = match gate.and_then(|_| spawner::spawn(&child, v2.as_ref().map(File::as_raw_fd)))
+        {
             Some(pid) => Ok(pid),
             None => fork(&child, v2.as_ref(), init),
         };
         let invalid = || io::Error::other("the kernel returned an invalid pid");
-        pid.and_then(|pid| Pid::from_raw(pid.cast_signed()).ok_or_else(invalid)).map_err(at("create a process"))
+        pid.and_then(|pid| Pid::from_raw(pid.cast_signed()).ok_or_else(invalid))
+            .map_err(at("create a process"))
     }
 }
 
 #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
 fn fork(child: &Child, cgroup: Option<&File>, init: Option<&OwnedFd>) -> io::Result<u32> {
-    let join = |pidfd: &OwnedFd| move_into_thread_name_spaces(pidfd.as_fd(), ThreadNameSpaceType::PROCESS_ID);
-    let own = init.map(|_| pidfd_open(getpid(), PidfdFlags::empty())).transpose()?;
+    let join = |pidfd: &OwnedFd| {
+        move_into_thread_name_spaces(pidfd.as_fd(), ThreadNameSpaceType::PROCESS_ID)
+    };
+    let own = init
+        .map(|_| pidfd_open(getpid(), PidfdFlags::empty()))
+        .transpose()?;
     init.map(join).transpose()?;
     // SAFETY: the only other thread, the spawner's, holds no lock that the copy needs.
     let pid = unsafe { fork_into(cgroup.map(AsFd::as_fd)) }.map(|side| match side {

@@ -19,7 +19,8 @@ use super::Supervisor;
 /// The variable with the start of the line.
 const NOTICE: &str = "METE_STOP_NOTICE";
 
-const SCRIPT: &str = r#"printf '%s CANCELLED AT %s%s ***\n' "$0" "$(command -p date +%FT%T)" "$1" >&2"#;
+const SCRIPT: &str =
+    r#"printf '%s CANCELLED AT %s%s ***\n' "$0" "$(command -p date +%FT%T)" "$1" >&2"#;
 
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
@@ -35,9 +36,15 @@ impl Supervisor {
         let (Some(notice), Some(path)) = (variables.get(NOTICE), path) else {
             return Ok(());
         };
-        let cause = if self.ending.time_limit { " DUE TO TIME LIMIT" } else { "" };
+        let cause = if self.ending.time_limit {
+            " DUE TO TIME LIMIT"
+        } else {
+            ""
+        };
         let mut spec = ShimSpec {
-            command: ["/bin/sh", "-c", SCRIPT, notice.as_str(), cause].map(str::to_owned).to_vec(),
+            command: ["/bin/sh", "-c", SCRIPT, notice.as_str(), cause]
+                .map(str::to_owned)
+                .to_vec(),
             redirect_stdout: false,
             redirect_stderr: true,
             redirect_append: true,
@@ -45,13 +52,31 @@ impl Supervisor {
         };
         spec.environment.retain(|name, _| name.starts_with("METE_"));
         spec.environment.insert(ERROR.to_owned(), path.clone());
-        let null = || File::options().write(true).open("/dev/null").map(OwnedFd::from);
-        let streams = Streams::Pipes { stdin: None, stdout: null()?, stderr: null()? };
-        let ends = Ends { streams, gate: None, report: null()? };
-        let pid = self.start_command(spec, &ends, None).map_err(|(_, error)| error)?;
+        let null = || {
+            File::options()
+                .write(true)
+                .open("/dev/null")
+                .map(OwnedFd::from)
+        };
+        let streams = Streams::Pipes {
+            stdin: None,
+            stdout: null()?,
+            stderr: null()?,
+        };
+        let ends = Ends {
+            streams,
+            gate: None,
+            report: null()?,
+        };
+        let pid = self
+            .start_command(spec, &ends, None)
+            .map_err(|(_, error)| error)?;
         let writer = pidfd_open(pid, PidfdFlags::empty())?;
         let wait = MAX_WAIT.min(grace / 3);
-        let timeout = Timespec { tv_sec: wait.as_secs().cast_signed(), tv_nsec: wait.subsec_nanos().into() };
+        let timeout = Timespec {
+            tv_sec: wait.as_secs().cast_signed(),
+            tv_nsec: wait.subsec_nanos().into(),
+        };
         poll(&mut [PollFd::new(&writer, PollFlags::IN)], Some(&timeout))?;
         Ok(())
     }

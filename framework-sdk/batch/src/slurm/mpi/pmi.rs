@@ -75,7 +75,10 @@ impl Pmi {
                 notify()?;
             }
             // Only one `init` needs no id, so that a connection cannot try one id after another.
-            let response = if version == Version::One && command == "init" && request.get("pmi_version") == "2" {
+            let response = if version == Version::One
+                && command == "init"
+                && request.get("pmi_version") == "2"
+            {
                 version = Version::Two;
                 Some("cmd=response_to_init pmi_version=2 pmi_subversion=0 rc=0\n".to_owned())
             } else {

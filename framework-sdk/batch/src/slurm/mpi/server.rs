@@ -216,7 +216,9 @@ impl Shared {
         client.peek(&mut byte)?;
         // PMI starts with `cmd=`, PMIx with a binary -1.
         if byte == *b"c" {
-            return self.pmi.serve(client, None, || client.set_read_timeout(None));
+            return self
+                .pmi
+                .serve(client, None, || client.set_read_timeout(None));
         }
         let mut greeting = Vec::new();
         while !greeting.ends_with(self.node.plan.namespace.as_bytes()) {

@@ -4,7 +4,11 @@ use super::*;
 use crate::slurm::table::TABLE;
 
 fn sbatch(directive: &str, variables: &str, arguments: &str) -> Result<JobSpec, String> {
-    let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    let words = |text: &str| {
+        text.split_whitespace()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
     let environment = export::listed(Some(variables), &Environment::new())?;
     let (mut options, _) = Options::parse(Command::Sbatch, &words(arguments), &environment)?;
     assert!(options.read_line(2, &words(directive)).is_empty());
@@ -29,10 +33,21 @@ fn the_table_is_sorted_and_has_the_option_of_every_variable() {
 #[test]
 fn a_stronger_source_overrides_related_options() {
     let directive = "--mem=1G --no-requeue -t 5 -x n1";
-    let spec = sbatch(directive, "SBATCH_MEM_PER_CPU=2", "--requeue -t 0 --exclude=").expect("a job");
+    let spec = sbatch(
+        directive,
+        "SBATCH_MEM_PER_CPU=2",
+        "--requeue -t 0 --exclude=",
+    )
+    .expect("a job");
     let slurm = spec.slurm.expect("a request");
-    assert_eq!((slurm.memory_per_node_bytes, slurm.memory_per_cpu_bytes), (None, 2 << 20));
-    assert_eq!((spec.ends, spec.constraints, spec.time_limit_ms), (None, None, 0));
+    assert_eq!(
+        (slurm.memory_per_node_bytes, slurm.memory_per_cpu_bytes),
+        (None, 2 << 20)
+    );
+    assert_eq!(
+        (spec.ends, spec.constraints, spec.time_limit_ms),
+        (None, None, 0)
+    );
     assert!(sbatch("--mem=1 --mem-per-cpu=1", "", "").is_err());
 }
 
@@ -55,7 +70,10 @@ fn gres_may_have_several_types() {
 #[test]
 fn a_feature_is_a_gpu_model_only_in_a_job_with_gpus() {
     let constraints = |line| {
-        let all = sbatch(line, "", "").expect("a job").constraints.expect("constraints");
+        let all = sbatch(line, "", "")
+            .expect("a job")
+            .constraints
+            .expect("constraints");
         [all.nodes, all.devices].concat()
     };
     assert_eq!(constraints("-C a100&ib -G1"), ["ib", "dev/gpu:model=a100"]);

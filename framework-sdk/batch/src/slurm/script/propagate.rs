@@ -25,11 +25,24 @@ pub(super) fn variable(names: Option<&str>) -> Result<(String, String), String> 
     let mask = umask(Mode::RWXG | Mode::RWXO);
     umask(mask);
     let mut settings = format!("UMASK={:o}", mask.as_raw_mode());
-    for name in names.unwrap_or(DEFAULT).to_uppercase().split(',').filter(|it| *it != "NONE") {
-        let mut chosen = LIMITS.iter().filter(|it| ["", "ALL", it.0].contains(&name)).peekable();
-        chosen.peek().ok_or_else(|| format!("Invalid --propagate specification '{name}'"))?;
+    for name in names
+        .unwrap_or(DEFAULT)
+        .to_uppercase()
+        .split(',')
+        .filter(|it| *it != "NONE")
+    {
+        let mut chosen = LIMITS
+            .iter()
+            .filter(|it| ["", "ALL", it.0].contains(&name))
+            .peekable();
+        chosen
+            .peek()
+            .ok_or_else(|| format!("Invalid --propagate specification '{name}'"))?;
         for (name, resource) in chosen {
-            settings += &format!(",{name}={}", getrlimit(*resource).current.unwrap_or(u64::MAX));
+            settings += &format!(
+                ",{name}={}",
+                getrlimit(*resource).current.unwrap_or(u64::MAX)
+            );
         }
     }
     Ok(("METE_PROPAGATE".to_owned(), settings))

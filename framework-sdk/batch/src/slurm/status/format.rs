@@ -28,7 +28,9 @@ pub enum Value {
 
 /// Text, or a missing value if it is empty.
 pub(super) fn optional(value: impl Into<String>) -> Value {
-    Some(value.into()).filter(|it| !it.is_empty()).map_or(Value::Missing, Value::Text)
+    Some(value.into())
+        .filter(|it| !it.is_empty())
+        .map_or(Value::Missing, Value::Text)
 }
 
 /// Text, even if it is empty.
@@ -69,7 +71,9 @@ impl Value {
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
-        if letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+        if letter.is_control()
+            || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        {
             escaped += &format!("\\u{:04x}", u32::from(letter));
         } else {
             escaped.push(letter);
@@ -85,7 +89,9 @@ pub(super) fn size(bytes: u64, unit: Option<char>) -> String {
     let fits = |shift: u32| bytes >> shift > 0 && bytes.trailing_zeros() + 1 >= shift;
     match units.find(|(name, shift)| unit.map_or(fits(*shift), |unit| unit == *name)) {
         None => "0".to_owned(),
-        Some((name, shift)) if bytes.trailing_zeros() >= shift => format!("{}{name}", bytes >> shift),
+        Some((name, shift)) if bytes.trailing_zeros() >= shift => {
+            format!("{}{name}", bytes >> shift)
+        }
         Some((name, shift)) => {
             let hundredths = (bytes * 100 + (1 << (shift - 1))) >> shift;
             format!("{}.{:02}{name}", hundredths / 100, hundredths % 100)
@@ -105,20 +111,37 @@ pub struct Field<T> {
 }
 
 /// Defines a field. The names for a language that lacks it are empty.
-pub const fn field<T>(names: &'static str, header: &'static str, accounting: &'static str, value: fn(&T) -> Value) -> Field<T> {
-    Field { names, header, accounting, value }
+pub const fn field<T>(
+    names: &'static str,
+    header: &'static str,
+    accounting: &'static str,
+    value: fn(&T) -> Value,
+) -> Field<T> {
+    Field {
+        names,
+        header,
+        accounting,
+        value,
+    }
 }
 
 fn find<'a, T>(fields: &'a [Field<T>], name: &str) -> Result<&'a Field<T>, String> {
     let is_it = |it: &str| it == name || (!it.starts_with('%') && it.eq_ignore_ascii_case(name));
-    let found = fields.iter().find(|it| it.names.split_whitespace().any(is_it));
+    let found = fields
+        .iter()
+        .find(|it| it.names.split_whitespace().any(is_it));
     found.ok_or_else(|| format!("Invalid or unsupported format specification: {name}"))
 }
 
 /// The names, default widths and fields that `sacct` accepts.
-fn accounting_columns<T>(fields: &[Field<T>]) -> impl Iterator<Item = (&'static str, &'static str, &Field<T>)> {
+fn accounting_columns<T>(
+    fields: &[Field<T>],
+) -> impl Iterator<Item = (&'static str, &'static str, &Field<T>)> {
     fields.iter().flat_map(|field| {
-        let columns = field.accounting.split(' ').filter_map(|it| it.split_once('%'));
+        let columns = field
+            .accounting
+            .split(' ')
+            .filter_map(|it| it.split_once('%'));
         columns.map(move |(name, width)| (name, width, field))
     })
 }
@@ -141,9 +164,15 @@ pub fn accounting_help<T>(fields: &[Field<T>]) -> String {
 /// # Errors
 /// A letter names no field.
 pub fn sort<T>(fields: &[Field<T>], keys: &str, rows: &mut [T]) -> Result<(), String> {
-    for (at, letter) in keys.char_indices().rev().filter(|it| !",+-#".contains(it.1)) {
+    for (at, letter) in keys
+        .char_indices()
+        .rev()
+        .filter(|it| !",+-#".contains(it.1))
+    {
         let field = find(fields, &format!("%{letter}"));
-        let value = field.map_err(|_| format!("Invalid sort specification: {letter}"))?.value;
+        let value = field
+            .map_err(|_| format!("Invalid sort specification: {letter}"))?
+            .value;
         if keys[..at].ends_with('-') {
             rows.sort_by_cached_key(|row| Reverse(value(row)));
         } else {
@@ -157,8 +186,17 @@ pub fn sort<T>(fields: &[Field<T>], keys: &str, rows: &mut [T]) -> Result<(), St
 ///
 /// # Errors
 /// The template names an unknown field.
-pub fn records<T>(fields: &[Field<T>], template: &str, rows: &[T], one_line: bool) -> Result<String, String> {
-    let (between, end) = if one_line { (" ", "\n") } else { ("\n   ", "\n\n") };
+pub fn records<T>(
+    fields: &[Field<T>],
+    template: &str,
+    rows: &[T],
+    one_line: bool,
+) -> Result<String, String> {
+    let (between, end) = if one_line {
+        (" ", "\n")
+    } else {
+        ("\n   ", "\n\n")
+    };
     let mut words = Vec::new();
     for (line, text) in template.lines().enumerate() {
         for word in text.split_whitespace() {
@@ -175,7 +213,9 @@ pub fn records<T>(fields: &[Field<T>], template: &str, rows: &[T], one_line: boo
         for (line, key, field, is_optional) in &words {
             let value = field.map_or_else(|| text(""), |it| (it.value)(row));
             if !(*is_optional && value == Value::Missing) {
-                output += previous.replace(line).map_or("", |it| if it == line { " " } else { between });
+                output += previous
+                    .replace(line)
+                    .map_or("", |it| if it == line { " " } else { between });
                 output += key;
                 output += &value.spell(Style::Scontrol);
             }
@@ -216,11 +256,22 @@ fn read_width(text: &str) -> Result<(bool, usize, &str), String> {
 
 impl<'a, T> Table<'a, T> {
     fn new(prefix: &str, style: Style) -> Self {
-        Self { prefix: prefix.to_owned(), columns: Vec::new(), style, underlined: style == Style::Sacct }
+        Self {
+            prefix: prefix.to_owned(),
+            columns: Vec::new(),
+            style,
+            underlined: style == Style::Sacct,
+        }
     }
 
     fn push(&mut self, field: &'a Field<T>, (right_aligned, width, suffix): (bool, usize, &str)) {
-        self.columns.push(Column { field, header: field.header, width, right_aligned, suffix: suffix.to_owned() });
+        self.columns.push(Column {
+            field,
+            header: field.header,
+            width,
+            right_aligned,
+            suffix: suffix.to_owned(),
+        });
     }
 
     /// Parses `%.18i %j`.
@@ -240,7 +291,10 @@ impl<'a, T> Table<'a, T> {
             let (right_aligned, width, rest) = read_width(part)?;
             let mut rest = rest.chars();
             let letter: String = rest.next().into_iter().collect();
-            table.push(find(fields, &format!("%{letter}"))?, (right_aligned, width, rest.as_str()));
+            table.push(
+                find(fields, &format!("%{letter}"))?,
+                (right_aligned, width, rest.as_str()),
+            );
         }
         Ok(table)
     }
@@ -270,7 +324,9 @@ impl<'a, T> Table<'a, T> {
             let invalid = || format!("Invalid field requested: \"{part}\"");
             let (name, given) = part.split_once('%').unwrap_or((part, ""));
             let name = name.to_lowercase();
-            let first = known.iter().find(|it| !name.is_empty() && it.0.to_lowercase().starts_with(&name));
+            let first = known
+                .iter()
+                .find(|it| !name.is_empty() && it.0.to_lowercase().starts_with(&name));
             let chosen = match first {
                 _ if name == "all" => known.as_slice(),
                 Some(first) => std::slice::from_ref(first),
@@ -282,7 +338,13 @@ impl<'a, T> Table<'a, T> {
                 let (_, width, "") = read_width(width.trim_start_matches('-'))? else {
                     return Err(invalid());
                 };
-                table.columns.push(Column { field, header, width, right_aligned, suffix: " ".to_owned() });
+                table.columns.push(Column {
+                    field,
+                    header,
+                    width,
+                    right_aligned,
+                    suffix: " ".to_owned(),
+                });
             }
         }
         Ok(table)
@@ -308,7 +370,10 @@ impl<'a, T> Table<'a, T> {
 
     /// A row's values, except those of fields with these letters.
     pub(super) fn values_except(&self, letters: &str, row: &T) -> Vec<Value> {
-        let columns = self.columns.iter().filter(|it| !has_letter(it.field, letters));
+        let columns = self
+            .columns
+            .iter()
+            .filter(|it| !has_letter(it.field, letters));
         columns.map(|it| (it.field.value)(row)).collect()
     }
 
@@ -323,7 +388,9 @@ impl<'a, T> Table<'a, T> {
         }
         let cut_mark = if self.style == Style::Sacct { "+" } else { "" };
         for row in rows {
-            self.line(&mut output, cut_mark, |it| (it.field.value)(row).spell(self.style));
+            self.line(&mut output, cut_mark, |it| {
+                (it.field.value)(row).spell(self.style)
+            });
         }
         output
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_proto::batch::v1::{self as wire, JobState};
-use mete_proto::types::v1::exit::How;
 use mete_proto::exec::STEP_HELPER;
+use mete_proto::types::v1::exit::How;
 
 /// A job state's full and short name.
 pub type State = (&'static str, &'static str);
@@ -57,7 +57,10 @@ impl Job {
 
     /// Whether `srun` or `salloc` created the job.
     pub fn is_interactive(&self) -> bool {
-        self.summary.command.first().is_some_and(|it| it == STEP_HELPER)
+        self.summary
+            .command
+            .first()
+            .is_some_and(|it| it == STEP_HELPER)
     }
 }
 
@@ -99,7 +102,9 @@ pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -
             for allocation in found.allocations {
                 let row = Row::new(Arc::clone(&job), allocation);
                 let at = match row.element.attempt {
-                    0 => *unstarted.entry((job.number, row.element.state)).or_insert(rows.len()),
+                    0 => *unstarted
+                        .entry((job.number, row.element.state))
+                        .or_insert(rows.len()),
                     _ => rows.len(),
                 };
                 match rows.get_mut(at) {
@@ -114,24 +119,36 @@ pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -
 
 /// The partition or account that was given, or else the one that stands for the role.
 fn name_for(given: &str, role: &str, known: &[wire::Partition]) -> String {
-    let of_role = known.iter().find(|it| it.role == role).map_or(role, |it| &it.name);
+    let of_role = known
+        .iter()
+        .find(|it| it.role == role)
+        .map_or(role, |it| &it.name);
     if given.is_empty() { of_role } else { given }.to_owned()
 }
 
 /// `0-3,7` for ascending indices.
 pub(super) fn ranges(members: &[(u32, u64)]) -> String {
-    let ranges = members.chunk_by(|a, b| a.0 + 1 == b.0).map(|range| match range {
-        [first, .., last] => format!("{}-{}", first.0, last.0),
-        _ => range[0].0.to_string(),
-    });
+    let ranges = members
+        .chunk_by(|a, b| a.0 + 1 == b.0)
+        .map(|range| match range {
+            [first, .., last] => format!("{}-{}", first.0, last.0),
+            _ => range[0].0.to_string(),
+        });
     ranges.collect::<Vec<_>>().join(",")
 }
 
 impl Row {
     fn new(job: Arc<Job>, mut allocation: wire::JobAllocation) -> Self {
         let element = allocation.first.take().unwrap_or_default();
-        let indices = std::iter::once(element.index).chain(std::mem::take(&mut allocation.more_indices));
-        let ids = (allocation.id..).map(|id| if job.spec.element_ids { id } else { allocation.id });
+        let indices =
+            std::iter::once(element.index).chain(std::mem::take(&mut allocation.more_indices));
+        let ids = (allocation.id..).map(|id| {
+            if job.spec.element_ids {
+                id
+            } else {
+                allocation.id
+            }
+        });
         Self {
             members: indices.zip(ids).collect(),
             job,
@@ -146,7 +163,10 @@ impl Row {
     /// One row per array element.
     pub fn unfold(mut self) -> impl Iterator<Item = Self> {
         let members = std::mem::take(&mut self.members).into_iter();
-        members.map(move |member| Self { members: vec![member], ..self.clone() })
+        members.map(move |member| Self {
+            members: vec![member],
+            ..self.clone()
+        })
     }
 
     /// The step that stands for the script, if that has started.
@@ -167,7 +187,14 @@ impl Row {
 
     /// The row of one of this job's steps.
     #[must_use]
-    pub fn step(&self, id: &str, name: &str, started_ms: u64, tasks: u32, nodes: Vec<String>) -> Self {
+    pub fn step(
+        &self,
+        id: &str,
+        name: &str,
+        started_ms: u64,
+        tasks: u32,
+        nodes: Vec<String>,
+    ) -> Self {
         let mut row = self.clone();
         row.step = Some((id.to_owned(), name.to_owned()));
         Arc::make_mut(&mut row.element).started_ms = started_ms;
@@ -203,10 +230,15 @@ impl Row {
 
     /// `7` or `3-9%4`; `None` unless the job is an array.
     pub(super) fn indices(&self) -> Option<String> {
-        self.job.summary.array.then(|| match self.job.summary.throttle {
-            throttle @ 1.. if self.members.len() > 1 => format!("{}%{throttle}", ranges(&self.members)),
-            _ => ranges(&self.members),
-        })
+        self.job
+            .summary
+            .array
+            .then(|| match self.job.summary.throttle {
+                throttle @ 1.. if self.members.len() > 1 => {
+                    format!("{}%{throttle}", ranges(&self.members))
+                }
+                _ => ranges(&self.members),
+            })
     }
 
     /// Whether it waits to start.
@@ -221,18 +253,27 @@ impl Row {
 
     /// The state in `squeue` and `scontrol`.
     pub fn state(&self) -> State {
-        if self.allocation.completing { COMPLETING } else { self.accounting_state() }
+        if self.allocation.completing {
+            COMPLETING
+        } else {
+            self.accounting_state()
+        }
     }
 
     /// The state in `sacct`, where a step that was stopped from outside is cancelled.
     pub(super) fn accounting_state(&self) -> State {
         let state = self.element.state();
-        let was_stopped = matches!(state, JobState::Timeout | JobState::Evicted | JobState::Deadline | JobState::NodeFail)
-            || (state == JobState::Failed && self.exit().1 > 0);
+        let was_stopped = matches!(
+            state,
+            JobState::Timeout | JobState::Evicted | JobState::Deadline | JobState::NodeFail
+        ) || (state == JobState::Failed && self.exit().1 > 0);
         if self.step.is_some() && was_stopped {
             return CANCELLED;
         }
-        STATES.iter().find(|it| it.0 == state).map_or(("UNKNOWN", "?"), |it| it.1)
+        STATES
+            .iter()
+            .find(|it| it.0 == state)
+            .map_or(("UNKNOWN", "?"), |it| it.1)
     }
 
     /// The exit code and the signal.
@@ -249,15 +290,23 @@ impl Row {
     pub(super) fn reason(&self) -> &str {
         match self.element.state() {
             JobState::Pending => self.waiting_reason(),
-            JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => "NonZeroExitCode",
+            JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => {
+                "NonZeroExitCode"
+            }
             JobState::Failed => "JobLaunchFailure",
             JobState::Timeout => "TimeLimit",
             JobState::OutOfMemory => "OutOfMemory",
             JobState::Deadline => "DeadLine",
             JobState::NodeFail => "NodeDown",
             JobState::Running if self.element.reason == "NODE_UNREACHABLE" => "NodeDown",
-            JobState::Cancelled if self.element.reason == "DEPENDENCY" => "DependencyNeverSatisfied",
-            JobState::Unspecified | JobState::Running | JobState::Completed | JobState::Cancelled | JobState::Evicted => "None",
+            JobState::Cancelled if self.element.reason == "DEPENDENCY" => {
+                "DependencyNeverSatisfied"
+            }
+            JobState::Unspecified
+            | JobState::Running
+            | JobState::Completed
+            | JobState::Cancelled
+            | JobState::Evicted => "None",
         }
     }
 
@@ -271,12 +320,15 @@ impl Row {
         match code {
             "HELD" => "JobHeldUser",
             "BEGIN_TIME" => "BeginTime",
-            "DEPENDENCY" if job.waits_detail.ends_with("can never be met") => "DependencyNeverSatisfied",
+            "DEPENDENCY" if job.waits_detail.ends_with("can never be met") => {
+                "DependencyNeverSatisfied"
+            }
             "DEPENDENCY" => "Dependency",
             "THROTTLED" => "JobArrayTaskLimit",
             "" | "NOT_DECIDED" | "OFFERED" | "NOTHING_WAITS" => "None",
             "ORDER" | "FAIR_WAIT" => "Priority",
-            "NO_CAPACITY" | "NO_SHAPE" | "DECLINED" | "EARMARKED" | "RECLAIMING" | "ENDING" | "LUMP_BLOCKED" => "Resources",
+            "NO_CAPACITY" | "NO_SHAPE" | "DECLINED" | "EARMARKED" | "RECLAIMING" | "ENDING"
+            | "LUMP_BLOCKED" => "Resources",
             "QUOTA_LIMIT" | "QUOTA_BORROW_EXHAUSTED" => "AssociationResourceLimit",
             "INFEASIBLE" => "BadConstraints",
             "NO_AGENTS" => "ReqNodeNotAvail",
@@ -295,7 +347,11 @@ impl Row {
 
     /// Whole seconds, so that it is the difference of the printed times. `None` if no longer kept.
     pub(super) fn elapsed_seconds(&self) -> Option<u64> {
-        let until = if self.is_active() { self.job.now_ms } else { self.ended_ms() };
+        let until = if self.is_active() {
+            self.job.now_ms
+        } else {
+            self.ended_ms()
+        };
         (!self.element.details_dropped).then(|| match self.element.started_ms {
             0 => 0,
             started => (until / 1_000).saturating_sub(started / 1_000),

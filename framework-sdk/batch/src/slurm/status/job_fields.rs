@@ -164,7 +164,11 @@ fn of_job(row: &Row, value: Value) -> Value {
 
 /// A value that comes from a part of the job that other users do not receive.
 fn private(row: &Row, value: Value) -> Value {
-    if row.job.summary.redacted { Missing } else { value }
+    if row.job.summary.redacted {
+        Missing
+    } else {
+        value
+    }
 }
 
 fn or_na(value: Option<String>) -> Value {
@@ -180,7 +184,14 @@ fn bytes(row: &Row, bytes: u64) -> Value {
 }
 
 fn recorded(row: &Row, option: &str) -> Value {
-    of_job(row, row.job.request.recorded.get(option).map_or(Missing, optional))
+    of_job(
+        row,
+        row.job
+            .request
+            .recorded
+            .get(option)
+            .map_or(Missing, optional),
+    )
 }
 
 fn condition(row: &Row, get: fn(&Conditions) -> u64) -> u64 {
@@ -188,7 +199,11 @@ fn condition(row: &Row, get: fn(&Conditions) -> u64) -> u64 {
 }
 
 fn id(row: &Row) -> Value {
-    Ranked(row.job.number.into(), row.members.first().map_or(0, |it| it.0), row.id())
+    Ranked(
+        row.job.number.into(),
+        row.members.first().map_or(0, |it| it.0),
+        row.id(),
+    )
 }
 
 fn numeric_id(row: &Row) -> Value {
@@ -237,11 +252,22 @@ fn excluded_nodes(row: &Row) -> String {
 /// The conditions of a blocked job. Only the one that the framework reports has a known status.
 fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
-    let given = row.job.spec.conditions.as_ref().filter(|_| row.is_pending() && !summary.waits.is_empty());
-    let given: Dependency = given.and_then(|it| it.dependency.parse().ok()).unwrap_or_default();
+    let given = row
+        .job
+        .spec
+        .conditions
+        .as_ref()
+        .filter(|_| row.is_pending() && !summary.waits.is_empty());
+    let given: Dependency = given
+        .and_then(|it| it.dependency.parse().ok())
+        .unwrap_or_default();
     let conditions = given.conditions.into_iter().map(|mut condition| {
         let original = condition.to_string();
-        let status = match summary.waits_detail.split(' ').position(|it| it == original) {
+        let status = match summary
+            .waits_detail
+            .split(' ')
+            .position(|it| it == original)
+        {
             Some(0) => "(failed)",
             Some(_) => "(unfulfilled)",
             None => "",
@@ -251,7 +277,11 @@ fn dependency(row: &Row) -> Value {
         }
         condition.to_string().replace('/', "_") + status
     });
-    optional(conditions.collect::<Vec<_>>().join(if given.any { "?" } else { "," }))
+    optional(
+        conditions
+            .collect::<Vec<_>>()
+            .join(if given.any { "?" } else { "," }),
+    )
 }
 
 fn exit(row: &Row) -> Value {
@@ -262,30 +292,58 @@ fn exit(row: &Row) -> Value {
 /// For a job that was stopped, `sacct` has the script's status only in the batch step.
 fn accounting_exit(row: &Row) -> Value {
     let was_stopped = matches!(row.element.state(), JobState::Cancelled | JobState::Timeout);
-    if was_stopped && row.step.is_none() { text("0:0") } else { exit(row) }
+    if was_stopped && row.step.is_none() {
+        text("0:0")
+    } else {
+        exit(row)
+    }
 }
 
 fn requeue(row: &Row) -> Value {
-    private(row, number(row.job.spec.ends.as_ref().is_none_or(|it| !it.no_requeue)))
+    private(
+        row,
+        number(row.job.spec.ends.as_ref().is_none_or(|it| !it.no_requeue)),
+    )
 }
 
 /// The value as given, unless the priority, which is coarser, has been changed since.
 fn nice(row: &Row) -> Value {
     let priority = row.job.spec.priority;
-    let given = row.job.request.recorded.get("nice").filter(|it| values::nice(it) == Ok(priority));
-    number(given.and_then(|it| it.parse().ok()).unwrap_or(-100 * i64::from(priority)))
+    let given = row
+        .job
+        .request
+        .recorded
+        .get("nice")
+        .filter(|it| values::nice(it) == Ok(priority));
+    number(
+        given
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(-100 * i64::from(priority)),
+    )
 }
 
 fn restarts(row: &Row) -> Value {
-    number(row.element.attempt.saturating_sub((!row.is_pending()).into()))
+    number(
+        row.element
+            .attempt
+            .saturating_sub((!row.is_pending()).into()),
+    )
 }
 
 fn submitted(row: &Row) -> Value {
-    Time(row.step.as_ref().map_or(row.job.summary.submitted_ms, |_| row.element.started_ms))
+    Time(
+        row.step
+            .as_ref()
+            .map_or(row.job.summary.submitted_ms, |_| row.element.started_ms),
+    )
 }
 
 fn expected_start(row: &Row) -> u64 {
-    if row.reason() == "BeginTime" { condition(row, |it| it.begin_ms) } else { row.element.started_ms }
+    if row.reason() == "BeginTime" {
+        condition(row, |it| it.begin_ms)
+    } else {
+        row.element.started_ms
+    }
 }
 
 fn expected_end(row: &Row) -> Value {
@@ -296,7 +354,8 @@ fn expected_end(row: &Row) -> Value {
 }
 
 fn elapsed(row: &Row, per_second: u64, value: fn(u64) -> Value) -> Value {
-    row.elapsed_seconds().map_or(Missing, |it| value(it.saturating_mul(per_second)))
+    row.elapsed_seconds()
+        .map_or(Missing, |it| value(it.saturating_mul(per_second)))
 }
 
 fn limit(row: &Row, value: impl FnOnce(u64) -> Value) -> Value {
@@ -305,12 +364,20 @@ fn limit(row: &Row, value: impl FnOnce(u64) -> Value) -> Value {
 }
 
 fn time_left(row: &Row) -> Value {
-    limit(row, |ms| row.elapsed_seconds().map_or(Missing, |it| Span(ms.saturating_sub(it * 1_000))))
+    limit(row, |ms| {
+        row.elapsed_seconds()
+            .map_or(Missing, |it| Span(ms.saturating_sub(it * 1_000)))
+    })
 }
 
 /// Usage is known for the first node only, so a job on several has no total.
 fn cpu_used(row: &Row) -> Value {
-    match row.allocation.usage.filter(|_| row.allocation.node_count == 1).map(|it| it.cpu_ms) {
+    match row
+        .allocation
+        .usage
+        .filter(|_| row.allocation.node_count == 1)
+        .map(|it| it.cpu_ms)
+    {
         Some(ms @ 1..3_600_000) => text(format!("{}.{:03}", &time::clock(ms)[3..], ms % 1_000)),
         Some(ms) => Span(ms),
         None if is_allocated(row) => Missing,
@@ -321,11 +388,19 @@ fn cpu_used(row: &Row) -> Value {
 fn memory_peak(row: &Row) -> Value {
     let peak = row.allocation.usage.map_or(0, |it| it.memory_peak_bytes);
     let is_last_row = row.step.is_some() || row.job.is_interactive();
-    if peak > 0 && is_last_row { bytes(row, peak) } else { Missing }
+    if peak > 0 && is_last_row {
+        bytes(row, peak)
+    } else {
+        Missing
+    }
 }
 
 fn cpus_per_task(row: &Row) -> u64 {
-    row.job.spec.slurm.as_ref().map_or(row.cpus(), |it| it.cpus_per_task.max(1).into())
+    row.job
+        .spec
+        .slurm
+        .as_ref()
+        .map_or(row.cpus(), |it| it.cpus_per_task.max(1).into())
 }
 
 fn min_cpus(row: &Row) -> Value {
@@ -342,7 +417,13 @@ fn min_memory(row: &Row) -> Value {
 
 fn licenses(row: &Row) -> Value {
     let counted = row.job.spec.shape.iter().flat_map(|it| &it.counted);
-    let named = counted.filter_map(|it| Some(format!("{}:{}", it.kind.strip_prefix("count/")?, it.amount?)));
+    let named = counted.filter_map(|it| {
+        Some(format!(
+            "{}:{}",
+            it.kind.strip_prefix("count/")?,
+            it.amount?
+        ))
+    });
     optional(named.collect::<Vec<_>>().join(","))
 }
 
@@ -354,8 +435,16 @@ fn gres(row: &Row, count: u64) -> Option<String> {
 }
 
 fn gpus_per_node(row: &Row) -> Option<String> {
-    let asked = row.job.spec.slurm.as_ref().map(|it| it.gpus_per_node.into());
-    gres(row, asked.unwrap_or(row.allocation.gpu_milli.div_ceil(1_000)))
+    let asked = row
+        .job
+        .spec
+        .slurm
+        .as_ref()
+        .map(|it| it.gpus_per_node.into());
+    gres(
+        row,
+        asked.unwrap_or(row.allocation.gpu_milli.div_ceil(1_000)),
+    )
 }
 
 /// The trackable resources. Fair share within a role bills CPUs.
@@ -363,7 +452,10 @@ fn tres(row: &Row) -> Vec<String> {
     let all = &row.allocation;
     let mut parts = vec![
         format!("cpu={}", row.cpus()),
-        format!("mem={}", size(all.memory_bytes, row.unit.filter(|_| all.memory_bytes > 0))),
+        format!(
+            "mem={}",
+            size(all.memory_bytes, row.unit.filter(|_| all.memory_bytes > 0))
+        ),
         format!("node={}", all.node_count),
         format!("billing={}", row.step.as_ref().map_or(row.cpus(), |_| 0)),
         format!("gres/gpu={}", all.gpu_milli.div_ceil(1_000)),
@@ -384,7 +476,14 @@ fn command(row: &Row) -> Value {
     }
     // An interactive job's command follows the words that start its placeholder process.
     let skipped = if row.job.is_interactive() { 3 } else { 0 };
-    optional(row.job.summary.command.get(skipped..).unwrap_or_default().join(" "))
+    optional(
+        row.job
+            .summary
+            .command
+            .get(skipped..)
+            .unwrap_or_default()
+            .join(" "),
+    )
 }
 
 fn output_file(row: &Row, is_error: bool) -> Value {
@@ -407,5 +506,12 @@ fn output_file(row: &Row, is_error: bool) -> Value {
         .fill(pattern),
         _ => pattern.clone(),
     };
-    of_job(row, text(Path::new(&spec.working_directory).join(name).to_string_lossy()))
+    of_job(
+        row,
+        text(
+            Path::new(&spec.working_directory)
+                .join(name)
+                .to_string_lossy(),
+        ),
+    )
 }

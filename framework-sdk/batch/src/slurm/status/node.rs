@@ -54,7 +54,11 @@ fn state(node: &Node) -> State {
 /// # Errors
 /// A state is unknown.
 pub fn retain_states(nodes: &mut Vec<Arc<Node>>, names: &str) -> Result<(), String> {
-    let has = |list: &str, name: &str| list.split(' ').chain(["ALL"]).any(|it| it.eq_ignore_ascii_case(name));
+    let has = |list: &str, name: &str| {
+        list.split(' ')
+            .chain(["ALL"])
+            .any(|it| it.eq_ignore_ascii_case(name))
+    };
     let is_known = |name| has(UNUSED_STATES, name) || STATES.iter().any(|it| has(it.3, name));
     if let Some(name) = names.split(',').find(|name| !is_known(*name)) {
         return Err(format!("Bad state string: \"{name}\""));
@@ -76,7 +80,12 @@ pub struct Group {
 
 /// Splits partitions into lines whose nodes agree in the fields that `table` shows. Sizes may
 /// differ within a line unless `exact`.
-pub fn lines(partitions: &[Group], table: &Table<'_, Group>, exact: bool, per_node: bool) -> Vec<Group> {
+pub fn lines(
+    partitions: &[Group],
+    table: &Table<'_, Group>,
+    exact: bool,
+    per_node: bool,
+) -> Vec<Group> {
     let summarized = if exact { "NDCAF" } else { "NDCAFcmdzXYZ" };
     let mut lines: Vec<Group> = Vec::new();
     let (mut positions, mut seen) = (BTreeMap::new(), BTreeSet::new());
@@ -86,20 +95,35 @@ pub fn lines(partitions: &[Group], table: &Table<'_, Group>, exact: bool, per_no
             lines.push(partition.clone());
         }
         for node in &partition.nodes {
-            let line = Group { partition: partition.partition.clone(), is_default: partition.is_default, nodes: vec![Arc::clone(node)] };
-            let at = *positions.entry(table.values_except(summarized, &line)).or_insert(lines.len());
-            let is_new = seen.insert((&node.name, table.shows("PR").then_some(&partition.partition)));
+            let line = Group {
+                partition: partition.partition.clone(),
+                is_default: partition.is_default,
+                nodes: vec![Arc::clone(node)],
+            };
+            let at = *positions
+                .entry(table.values_except(summarized, &line))
+                .or_insert(lines.len());
+            let is_new = seen.insert((
+                &node.name,
+                table.shows("PR").then_some(&partition.partition),
+            ));
             match lines.get_mut(at).filter(|_| !per_node) {
                 Some(earlier) => earlier.nodes.extend(is_new.then(|| Arc::clone(node))),
                 None => lines.push(line),
             }
         }
         if table.shows("tT") {
-            lines[first..].sort_by_key(|line| STATES.iter().position(|it| line.nodes.first().is_some_and(|node| state(node) == *it)));
+            lines[first..].sort_by_key(|line| {
+                STATES
+                    .iter()
+                    .position(|it| line.nodes.first().is_some_and(|node| state(node) == *it))
+            });
         }
     }
     if per_node {
-        lines.sort_by(|a, b| hostlist::sort_key(&a.nodes[0].name).cmp(&hostlist::sort_key(&b.nodes[0].name)));
+        lines.sort_by(|a, b| {
+            hostlist::sort_key(&a.nodes[0].name).cmp(&hostlist::sort_key(&b.nodes[0].name))
+        });
     }
     lines
 }
@@ -186,7 +210,10 @@ pub const PARTITION_RECORD: &str = "
     TRES=$TotalWithNodes";
 
 fn first(group: &Group, value: fn(&Node) -> Value) -> Value {
-    group.nodes.first().map_or_else(|| text("n/a"), |node| value(node))
+    group
+        .nodes
+        .first()
+        .map_or_else(|| text("n/a"), |node| value(node))
 }
 
 fn names(group: &Group) -> Value {
@@ -205,7 +232,10 @@ fn sums(group: &Group, counts: &[fn(&Node) -> u64]) -> Value {
 fn at_least(values: impl Iterator<Item = u64>) -> (u64, String) {
     let values: BTreeSet<u64> = values.collect();
     let min = values.first().copied().unwrap_or(0);
-    (min, format!("{min}{}", if values.len() > 1 { "+" } else { "" }))
+    (
+        min,
+        format!("{min}{}", if values.len() > 1 { "+" } else { "" }),
+    )
 }
 
 fn minimum(group: &Group, value: fn(&Node) -> u64) -> Value {
@@ -217,14 +247,26 @@ fn minimum(group: &Group, value: fn(&Node) -> u64) -> Value {
 fn topology(group: &Group, levels: &[usize]) -> Value {
     let counts = group.nodes.iter().map(|node| {
         let cores = &node.topology.as_ref()?.cores;
-        let sockets = cores.iter().map(|it| it.socket).collect::<BTreeSet<_>>().len();
-        let threads = cores.first()?.threads.parse::<CpuSet>().ok()?.iter().count();
+        let sockets = cores
+            .iter()
+            .map(|it| it.socket)
+            .collect::<BTreeSet<_>>()
+            .len();
+        let threads = cores
+            .first()?
+            .threads
+            .parse::<CpuSet>()
+            .ok()?
+            .iter()
+            .count();
         Some([sockets, cores.len() / sockets, threads])
     });
     let Some(counts) = counts.collect::<Option<Vec<_>>>() else {
         return text("N/A");
     };
-    let levels = levels.iter().map(|level| at_least(counts.iter().map(|it| it[*level] as u64)).1);
+    let levels = levels
+        .iter()
+        .map(|level| at_least(counts.iter().map(|it| it[*level] as u64)).1);
     text(levels.collect::<Vec<_>>().join(":"))
 }
 
@@ -249,7 +291,11 @@ fn used_cpus(node: &Node) -> u64 {
 }
 
 fn idle_cpus(node: &Node) -> u64 {
-    if is_available(node) { cpus(node) - used_cpus(node) } else { 0 }
+    if is_available(node) {
+        cpus(node) - used_cpus(node)
+    } else {
+        0
+    }
 }
 
 fn other_cpus(node: &Node) -> u64 {
@@ -257,7 +303,11 @@ fn other_cpus(node: &Node) -> u64 {
 }
 
 fn address(node: &Node) -> Value {
-    optional(node.node_address.rsplit_once(':').map_or("", |it| it.0.trim_matches(['[', ']'])))
+    optional(
+        node.node_address
+            .rsplit_once(':')
+            .map_or("", |it| it.0.trim_matches(['[', ']'])),
+    )
 }
 
 fn reason(node: &Node) -> Option<String> {
@@ -273,13 +323,24 @@ fn actor(node: &Node) -> Value {
 }
 
 fn unavailable_since(node: &Node) -> Value {
-    let ms = node.deactivation.as_ref().map_or(node.state_since_ms, |it| it.since_ms);
-    if is_available(node) { text("Unknown") } else { text(time::timestamp(ms)) }
+    let ms = node
+        .deactivation
+        .as_ref()
+        .map_or(node.state_since_ms, |it| it.since_ms);
+    if is_available(node) {
+        text("Unknown")
+    } else {
+        text(time::timestamp(ms))
+    }
 }
 
 /// A feature is the name of a label.
 fn features(node: &Node) -> Value {
-    let names = node.labels.keys().map(String::as_str).filter(|it| !it.contains('/') && *it != mete_proto::exec::LABEL);
+    let names = node
+        .labels
+        .keys()
+        .map(String::as_str)
+        .filter(|it| !it.contains('/') && *it != mete_proto::exec::LABEL);
     optional(names.collect::<Vec<_>>().join(","))
 }
 
@@ -288,17 +349,29 @@ fn gres(node: &Node, resources: &Option<Resources>) -> Value {
     let classes: BTreeSet<&String> = node.devices.iter().map(|it| &it.class).collect();
     let counts = classes.into_iter().map(|class| {
         let devices = resources.iter().flat_map(|it| &it.devices);
-        format!("{}:{}", class.replace('/', ":"), devices.filter(|it| it.class == *class).count())
+        format!(
+            "{}:{}",
+            class.replace('/', ":"),
+            devices.filter(|it| it.class == *class).count()
+        )
     });
     optional(counts.collect::<Vec<_>>().join(","))
 }
 
 fn tres(group: &Group, of: fn(&Node) -> &Option<Resources>, nodes: usize) -> Value {
     let all = || group.nodes.iter().flat_map(|it| of(it));
-    let gpus = all().flat_map(|it| &it.devices).filter(|it| it.class.split('/').next() == Some("gpu"));
+    let gpus = all()
+        .flat_map(|it| &it.devices)
+        .filter(|it| it.class.split('/').next() == Some("gpu"));
     let mut parts = vec![
-        format!("cpu={}", all().map(|it| it.cpu_milli.div_ceil(1_000)).sum::<u64>()),
-        format!("mem={}", size(all().map(|it| (it.memory_bytes >> 20) << 20).sum(), None)),
+        format!(
+            "cpu={}",
+            all().map(|it| it.cpu_milli.div_ceil(1_000)).sum::<u64>()
+        ),
+        format!(
+            "mem={}",
+            size(all().map(|it| (it.memory_bytes >> 20) << 20).sum(), None)
+        ),
         format!("node={nodes}"),
         format!("gres/gpu={}", gpus.count()),
     ];

@@ -35,7 +35,11 @@ impl JobId {
         let invalid = |id: &str| format!("Invalid job id: {id}");
         let ids = hostlist::split_list(text).map(|id| Self::parse(id).ok_or_else(|| invalid(id)));
         let ids: Vec<Self> = ids.collect::<Result<_, _>>()?;
-        if ids.is_empty() { Err(invalid(text)) } else { Ok(ids) }
+        if ids.is_empty() {
+            Err(invalid(text))
+        } else {
+            Ok(ids)
+        }
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -45,18 +49,29 @@ impl JobId {
             None => (text, None),
         };
         let (number, indices) = job.split_once('_').unwrap_or((job, "*"));
-        let bare = indices.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let bare = indices
+            .strip_prefix('[')
+            .and_then(|it| it.strip_suffix(']'));
         let indices = match bare.unwrap_or(indices) {
             "*" => None,
             indices => Some(indices.parse::<Array>().ok()?.indices),
         };
-        Some(Self { text: text.to_owned(), number: number.parse().ok()?, indices, step })
+        Some(Self {
+            text: text.to_owned(),
+            number: number.parse().ok()?,
+            indices,
+            step,
+        })
     }
 
     fn names(&self, job: &Job, (index, id): (u32, u64)) -> bool {
         match &self.indices {
             None => self.number == job.number || self.number == id,
-            Some(indices) => self.number == job.number && job.summary.array && indices.binary_search(&index).is_ok(),
+            Some(indices) => {
+                self.number == job.number
+                    && job.summary.array
+                    && indices.binary_search(&index).is_ok()
+            }
         }
     }
 }
@@ -82,7 +97,9 @@ pub struct Filter {
 /// The values of all occurrences of an option, joined by commas.
 pub fn joined(options: &Parsed, long: &str) -> Option<String> {
     let values = options.options.iter().filter(|it| it.0 == long);
-    values.map(|it| it.1.clone()).reduce(|all, next| all + "," + &next)
+    values
+        .map(|it| it.1.clone())
+        .reduce(|all, next| all + "," + &next)
 }
 
 fn read_states(names: &str) -> Result<Vec<State>, String> {
@@ -114,17 +131,23 @@ impl Filter {
             let values = values.split(',').filter(|it| !it.is_empty());
             Some(values.map(str::to_owned).collect::<Vec<_>>())
         };
-        let ids = joined(options, "jobs").map(|it| JobId::list(&it)).transpose()?;
+        let ids = joined(options, "jobs")
+            .map(|it| JobId::list(&it))
+            .transpose()?;
         let filter = Self {
             ids: BTreeMap::new(),
             users: list("users").map(|it| it.into_iter().map(user_name).collect()),
             names: list("names"),
-            states: joined(options, "states").map(|it| read_states(&it)).transpose()?,
+            states: joined(options, "states")
+                .map(|it| read_states(&it))
+                .transpose()?,
             partitions: list("partitions"),
             accounts: list("accounts"),
             qos: list("qos"),
             wckeys: list("wckeys"),
-            nodes: joined(options, "nodelist").map(|it| hostlist::expand(&it)).transpose()?,
+            nodes: joined(options, "nodelist")
+                .map(|it| hostlist::expand(&it))
+                .transpose()?,
         };
         Ok(filter.with_ids(&ids.unwrap_or_default()))
     }
@@ -155,7 +178,8 @@ impl Filter {
     }
 
     fn ids_of<'a>(&'a self, job: &'a Job, member: (u32, u64)) -> impl Iterator<Item = &'a JobId> {
-        let numbers = std::iter::once(job.number).chain((member.1 != job.number).then_some(member.1));
+        let numbers =
+            std::iter::once(job.number).chain((member.1 != job.number).then_some(member.1));
         let ids = numbers.filter_map(|it| self.ids.get(&it)).flatten();
         ids.filter(move |id| id.names(job, member))
     }
@@ -163,17 +187,32 @@ impl Filter {
     /// The matching part of a row, regardless of steps.
     pub fn narrow(&self, mut row: Row) -> Option<Row> {
         let job = &row.job;
-        let allows = |list: &Option<Vec<String>>, value: &str| list.as_ref().is_none_or(|list| list.iter().any(|it| it == value));
-        row.members.retain(|it| self.ids.is_empty() || self.ids_of(job, *it).next().is_some());
+        let allows = |list: &Option<Vec<String>>, value: &str| {
+            list.as_ref()
+                .is_none_or(|list| list.iter().any(|it| it == value))
+        };
+        row.members
+            .retain(|it| self.ids.is_empty() || self.ids_of(job, *it).next().is_some());
         let matches = !row.members.is_empty()
             && allows(&self.users, &job.spec.user)
             && allows(&self.names, job.name())
             && allows(&self.partitions, &job.partition)
             && allows(&self.accounts, &job.account)
             && allows(&self.qos, &job.request.qos)
-            && allows(&self.wckeys, job.request.recorded.get("wckey").map_or("", String::as_str))
-            && (self.nodes.is_none() || row.allocation.nodes.iter().any(|it| allows(&self.nodes, it)))
-            && self.states.as_ref().is_none_or(|it| it.contains(&row.state()));
+            && allows(
+                &self.wckeys,
+                job.request.recorded.get("wckey").map_or("", String::as_str),
+            )
+            && (self.nodes.is_none()
+                || row
+                    .allocation
+                    .nodes
+                    .iter()
+                    .any(|it| allows(&self.nodes, it)))
+            && self
+                .states
+                .as_ref()
+                .is_none_or(|it| it.contains(&row.state()));
         matches.then_some(row)
     }
 
@@ -187,26 +226,50 @@ impl Filter {
     /// What to act on for the selected rows: one target per id, or per job if there are no ids.
     /// Also returns the ids that name none of the rows.
     pub fn targets(&self, rows: &[Row]) -> (Vec<Target>, Vec<JobId>) {
-        let mut unmatched: BTreeMap<_, _> = self.ids.values().flatten().map(|it| (it.text.as_str(), it)).collect();
+        let mut unmatched: BTreeMap<_, _> = self
+            .ids
+            .values()
+            .flatten()
+            .map(|it| (it.text.as_str(), it))
+            .collect();
         let mut targets = Vec::new();
         for rows in rows.chunk_by(|a, b| a.job.number == b.job.number) {
             let job = &rows[0].job;
-            let whole = JobId { text: job.number.to_string(), number: job.number, indices: None, step: None };
+            let whole = JobId {
+                text: job.number.to_string(),
+                number: job.number,
+                indices: None,
+                step: None,
+            };
             let mut by_id = BTreeMap::new();
             for member in rows.iter().flat_map(|it| &it.members) {
-                for id in self.ids_of(job, *member).chain(self.ids.is_empty().then_some(&whole)) {
-                    by_id.entry(&id.text).or_insert((id, Vec::new())).1.push(*member);
+                for id in self
+                    .ids_of(job, *member)
+                    .chain(self.ids.is_empty().then_some(&whole))
+                {
+                    by_id
+                        .entry(&id.text)
+                        .or_insert((id, Vec::new()))
+                        .1
+                        .push(*member);
                 }
             }
             for (id, mut members) in by_id.into_values() {
                 unmatched.remove(id.text.as_str());
                 members.sort_unstable();
-                let is_whole = id.number == job.number && id.indices.is_none() && self.states.is_none() && self.nodes.is_none();
+                let is_whole = id.number == job.number
+                    && id.indices.is_none()
+                    && self.states.is_none()
+                    && self.nodes.is_none();
                 let mut selector = job.summary.job.clone();
                 if job.summary.array && !is_whole {
                     selector = format!("{selector}/{}", ranges(&members));
                 }
-                targets.push(Target { id: id.clone(), job: Arc::clone(job), selector });
+                targets.push(Target {
+                    id: id.clone(),
+                    job: Arc::clone(job),
+                    selector,
+                });
             }
         }
         (targets, unmatched.into_values().cloned().collect())

@@ -19,7 +19,11 @@ pub(crate) enum Target {
 ///
 /// # Errors
 /// The run cannot be reached, or is another user's.
-pub async fn list(node: &NodeClient, framework: &str, run: &RunId) -> Result<Vec<StepInfo>, String> {
+pub async fn list(
+    node: &NodeClient,
+    framework: &str,
+    run: &RunId,
+) -> Result<Vec<StepInfo>, String> {
     let link = Link::remote(node, framework, run).await;
     ask(link.map_err(|error| error.to_string())?, &Request::List).await
 }
@@ -27,7 +31,10 @@ pub async fn list(node: &NodeClient, framework: &str, run: &RunId) -> Result<Vec
 /// Signals the tasks of one step, or of all steps.
 pub(crate) async fn signal(link: Link, step: Option<u32>, signal: u8) -> Result<(), Error> {
     let refused = |code, detail: String| Err(Error::Refused(Reason::new(code, detail)));
-    match (ask(link, &Request::SignalSteps { step, signal }).await, step) {
+    match (
+        ask(link, &Request::SignalSteps { step, signal }).await,
+        step,
+    ) {
         (Ok(steps), Some(step)) if steps.is_empty() => {
             refused(Code::NotFound, format!("step {step} is not running"))
         }

@@ -1,6 +1,9 @@
 //! Executes a task with its own pid in `SLURM_TASK_PID`, which is known only after the fork.
 
-#![expect(unsafe_code, reason = "the standard library fixes the environment before the fork")]
+#![expect(
+    unsafe_code,
+    reason = "the standard library fixes the environment before the fork"
+)]
 
 use std::ffi::{CString, c_char, c_int};
 use std::io::{self, Write};
@@ -9,17 +12,27 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 
 unsafe extern "C" {
-    fn execvpe(file: *const c_char, argv: *const *const c_char, envp: *const *const c_char) -> c_int;
+    fn execvpe(
+        file: *const c_char,
+        argv: *const *const c_char,
+        envp: *const *const c_char,
+    ) -> c_int;
 }
 
 /// Spawns a command whose environment was cleared and set in full.
 pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
     let program = CString::new(command.get_program().as_bytes())?;
     let words = std::iter::once(command.get_program()).chain(command.get_args());
-    let words: Vec<CString> = words.map(|it| CString::new(it.as_bytes())).collect::<Result<_, _>>()?;
+    let words: Vec<CString> = words
+        .map(|it| CString::new(it.as_bytes()))
+        .collect::<Result<_, _>>()?;
     let variables: Vec<CString> = command
         .get_envs()
-        .filter_map(|(name, value)| Some(CString::new([name.as_bytes(), value?.as_bytes()].join(&b'='))))
+        .filter_map(|(name, value)| {
+            Some(CString::new(
+                [name.as_bytes(), value?.as_bytes()].join(&b'='),
+            ))
+        })
         .collect::<Result<_, _>>()?;
     let address = |text: &CString| text.as_ptr().expose_provenance();
     let argv: Vec<usize> = words.iter().map(address).chain([0]).collect();

@@ -47,38 +47,64 @@ impl Step {
     ///
     /// # Errors
     /// The step can never fit, or the job has ended.
-    pub async fn create(settings: Settings, environment: Environment, first: &mut Link) -> Result<Self, String> {
+    pub async fn create(
+        settings: Settings,
+        environment: Environment,
+        first: &mut Link,
+    ) -> Result<Self, String> {
         let job = environment.get("SLURM_JOB_ID").cloned().unwrap_or_default();
         let failed = |why: String| format!("Unable to create step for job {job}: {why}");
         let nodes = placement::nodes(&environment).map_err(failed)?;
         let demand = settings.demand(&nodes).map_err(failed)?;
         let timeout = Settings::immediate(&settings.options)?;
         let name = settings.name.clone();
-        let mut reply = first.call(&Request::Reserve { name, demand }).await.map_err(failed)?;
+        let mut reply = first
+            .call(&Request::Reserve { name, demand })
+            .await
+            .map_err(failed)?;
         let has_waited = matches!(reply, Reply::Busy);
         if has_waited {
             const BUSY: &str = "Requested nodes are busy";
-            settings.info(&format!("Job {job} step creation temporarily disabled, retrying ({BUSY})"));
-            let next = tokio::time::timeout(timeout.unwrap_or(std::time::Duration::MAX), first.receive());
-            reply = next.await.unwrap_or_else(|_| Err(BUSY.to_owned())).map_err(failed)?.0;
+            settings.info(&format!(
+                "Job {job} step creation temporarily disabled, retrying ({BUSY})"
+            ));
+            let next =
+                tokio::time::timeout(timeout.unwrap_or(std::time::Duration::MAX), first.receive());
+            reply = next
+                .await
+                .unwrap_or_else(|_| Err(BUSY.to_owned()))
+                .map_err(failed)?
+                .0;
         }
         let Reply::Reserved { id, shares } = reply else {
-            return Err(failed("Job/step already completing or completed".to_owned()));
+            return Err(failed(
+                "Job/step already completing or completed".to_owned(),
+            ));
         };
         if has_waited {
             settings.info(&format!("Step created for job {job}"));
         }
-        Ok(Self { settings, shares, id, nodes, environment })
+        Ok(Self {
+            settings,
+            shares,
+            id,
+            nodes,
+            environment,
+        })
     }
 
     /// The positions in the job of the step's nodes, apart from the job's first.
     pub fn other_nodes(&self) -> impl Iterator<Item = usize> {
-        self.shares.iter().map(|share| share.node).filter(|node| *node != 0)
+        self.shares
+            .iter()
+            .map(|share| share.node)
+            .filter(|node| *node != 0)
     }
 
     /// Tells the tasks the address of the host where `srun` runs.
     pub fn set_launch_address(&mut self, address: std::net::IpAddr) {
-        self.environment.insert("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string());
+        self.environment
+            .insert("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string());
     }
 
     /// `JOB.STEP`.
@@ -100,14 +126,25 @@ impl Step {
 
     fn appends(&self) -> bool {
         let mode = self.settings.options.get("open-mode");
-        mode.unwrap_or(self.variable("SLURM_OPEN_MODE")).starts_with(['a', 'A'])
+        mode.unwrap_or(self.variable("SLURM_OPEN_MODE"))
+            .starts_with(['a', 'A'])
     }
 
     fn routes(&self) -> [Route<'_>; 3] {
         let option = |name| self.settings.options.get(name);
-        [option("input"), option("output"), option("error").or(option("output"))].map(|text| {
+        [
+            option("input"),
+            option("output"),
+            option("error").or(option("output")),
+        ]
+        .map(|text| {
             let text = text.unwrap_or("all");
-            let other = Names { node: "-", node_id: 1, task: 1, ..Names::default() };
+            let other = Names {
+                node: "-",
+                node_id: 1,
+                task: 1,
+                ..Names::default()
+            };
             match (text.to_lowercase().as_str(), text.parse::<u32>()) {
                 _ if self.settings.has_terminal() => Route::Task(0),
                 ("all" | "-", _) => Route::All,
@@ -127,7 +164,11 @@ impl Step {
             index: self.variable("SLURM_ARRAY_TASK_ID").parse().ok(),
             step: Some(self.id),
             restarts: self.variable("SLURM_RESTART_COUNT").parse().unwrap_or(0),
-            name: self.settings.options.get("job-name").unwrap_or(self.variable("SLURM_JOB_NAME")),
+            name: self
+                .settings
+                .options
+                .get("job-name")
+                .unwrap_or(self.variable("SLURM_JOB_NAME")),
             user: self.variable("SLURM_JOB_USER"),
             ..Names::default()
         }
@@ -144,13 +185,26 @@ impl Step {
             Route::None | Route::Separate(_) => None,
         };
         let output = |route, fd: BorrowedFd<'_>| {
-            if let Route::Shared(pattern) = route { open_output(&path(pattern), self.appends()) } else { own(fd) }
+            if let Route::Shared(pattern) = route {
+                open_output(&path(pattern), self.appends())
+            } else {
+                own(fd)
+            }
         };
-        Ok((input, [output(stdout, io::stdout().as_fd())?, output(stderr, io::stderr().as_fd())?]))
+        Ok((
+            input,
+            [
+                output(stdout, io::stdout().as_fd())?,
+                output(stderr, io::stderr().as_fd())?,
+            ],
+        ))
     }
 
     pub(super) fn mpi_plan(&self) -> mpi::Plan {
-        let nodes = self.shares.iter().map(|it| (self.node_name(it.node).to_owned(), it.ranks.clone()));
+        let nodes = self
+            .shares
+            .iter()
+            .map(|it| (self.node_name(it.node).to_owned(), it.ranks.clone()));
         mpi::Plan::new(self.settings.mpi, nodes.collect())
     }
 
@@ -158,21 +212,29 @@ impl Step {
     fn variables(&self, mask: u32) -> Result<Environment, String> {
         let options = &self.settings.options;
         let mut all = self.environment.clone();
-        if let Some(list) = options.get("export").filter(|it| !it.eq_ignore_ascii_case("all")) {
+        if let Some(list) = options
+            .get("export")
+            .filter(|it| !it.eq_ignore_ascii_case("all"))
+        {
             all.retain(|name, _| name.starts_with("SLURM") || name == mete_proto::exec::STEPS);
             all.extend(export::select(Some(list), &self.environment)?);
         }
         for stale in ["SLURM_TASK_PID", "SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE"] {
             all.remove(stale);
         }
-        let names: Vec<&str> = self.shares.iter().map(|it| self.node_name(it.node)).collect();
+        let names: Vec<&str> = self
+            .shares
+            .iter()
+            .map(|it| self.node_name(it.node))
+            .collect();
         let runs = self.shares.chunk_by(|a, b| a.ranks.len() == b.ranks.len());
         let per_node = join(runs.map(|run| match run {
             [first, _, ..] => format!("{}(x{})", first.ranks.len(), run.len()),
             _ => join(run.iter().map(|it| it.ranks.len())),
         }));
         let (tasks, nodes) = (self.task_count().to_string(), names.len().to_string());
-        let mut set = |name: &str, value: &str| drop(all.insert(format!("SLURM_{name}"), value.to_owned()));
+        let mut set =
+            |name: &str, value: &str| drop(all.insert(format!("SLURM_{name}"), value.to_owned()));
         set("STEP_ID", &self.id.to_string());
         set("STEPID", &self.id.to_string());
         set("STEP_NODELIST", &hostlist::compress(&names));
@@ -180,7 +242,10 @@ impl Step {
         set("STEP_NUM_TASKS", &tasks);
         set("STEP_TASKS_PER_NODE", &per_node);
         set("UMASK", &format!("{mask:04o}"));
-        set("DISTRIBUTION", if tasks == nodes { "cyclic" } else { "block" });
+        set(
+            "DISTRIBUTION",
+            if tasks == nodes { "cyclic" } else { "block" },
+        );
         set("PRIO_PROCESS", "0");
         set("TOPOLOGY_ADDR_PATTERN", "node");
         if !options.has("preserve-env") {
@@ -210,7 +275,10 @@ impl Step {
         let mask = umask(Mode::RWXG | Mode::RWXO);
         umask(mask);
         let (settings, common) = (&self.settings, self.variables(mask.as_raw_mode())?);
-        let has_gpus = !settings.options.get("gres").is_some_and(|it| it.eq_ignore_ascii_case("none") || it.ends_with(":0"));
+        let has_gpus = !settings
+            .options
+            .get("gres")
+            .is_some_and(|it| it.eq_ignore_ascii_case("none") || it.ends_with(":0"));
         let reserves_gpus = self.shares.iter().any(|share| !share.gpus.is_empty());
         let launch = |(position, mut share): (usize, Share)| {
             let node = self.node_name(share.node);
@@ -229,14 +297,20 @@ impl Step {
                 own.push(("SLURM_GPUS_ON_NODE", share.gpus.len().to_string()));
             }
             let mut environment = common.clone();
-            environment.extend(own.into_iter().map(|(name, value)| (name.to_owned(), value)));
+            environment.extend(
+                own.into_iter()
+                    .map(|(name, value)| (name.to_owned(), value)),
+            );
             Ok(Launch {
                 position,
                 tasks: self.tasks(position, &share)?,
                 share,
                 environment,
                 directory: settings.directory.display().to_string(),
-                binding: Binding { job_gpus, ..settings.binding.clone() },
+                binding: Binding {
+                    job_gpus,
+                    ..settings.binding.clone()
+                },
                 append: self.appends(),
                 unbuffered: settings.is_on("unbuffered"),
                 whole_lines: self.task_count() > 1 && !settings.is_on("unbuffered"),
@@ -245,18 +319,32 @@ impl Step {
                 mpi: plan.clone(),
             })
         };
-        self.shares.iter().cloned().enumerate().map(launch).collect()
+        self.shares
+            .iter()
+            .cloned()
+            .enumerate()
+            .map(launch)
+            .collect()
     }
 
     fn tasks(&self, node_id: usize, share: &Share) -> Result<Vec<Task>, String> {
         let (routes, node) = (self.routes(), self.node_name(share.node));
         let width = (self.task_count() - 1).to_string().len();
         let task = |&rank: &u32| {
-            let names = Names { node, node_id, task: rank as usize, ..self.names() };
+            let names = Names {
+                node,
+                node_id,
+                task: rank as usize,
+                ..self.names()
+            };
             Ok(Task {
                 rank,
                 command: self.settings.command(rank)?,
-                label: if self.settings.is_on("label") { format!("{rank:width$}: ") } else { String::new() },
+                label: if self.settings.is_on("label") {
+                    format!("{rank:width$}: ")
+                } else {
+                    String::new()
+                },
                 streams: routes.each_ref().map(|route| match route {
                     Route::Task(only) if *only == rank => Endpoint::Srun,
                     Route::All | Route::Shared(_) => Endpoint::Srun,

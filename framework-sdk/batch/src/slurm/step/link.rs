@@ -9,8 +9,8 @@ use mete_sdk::RunId;
 use mete_sdk::node::{Exec, NodeClient, Session, SessionEvent};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 
-use super::wire::{self, CHUNK_BYTES, Reply, Request, Sender};
 use super::ARGUMENT;
+use super::wire::{self, CHUNK_BYTES, Reply, Request, Sender};
 use crate::slurm::options::Environment;
 
 pub(super) const UNEXPECTED: &str = "unexpected reply from the step helper";
@@ -59,7 +59,9 @@ impl Link {
             stdin: true,
             ..Exec::default()
         };
-        let Session { input, mut output, .. } = node.exec(framework, run, exec).await?;
+        let Session {
+            input, mut output, ..
+        } = node.exec(framework, run, exec).await?;
         let (requests, mut outgoing) = duplex(4 * CHUNK_BYTES);
         let (replies, mut incoming) = duplex(4 * CHUNK_BYTES);
         tokio::spawn(async move {

@@ -40,7 +40,9 @@ pub(super) fn nodes(environment: &Environment) -> Result<Vec<Node>, String> {
             gpus,
         })
     };
-    let nodes = environment.get(ALLOCATION).and_then(|it| it.split(',').map(node).collect());
+    let nodes = environment
+        .get(ALLOCATION)
+        .and_then(|it| it.split(',').map(node).collect());
     nodes.ok_or_else(|| format!("{ALLOCATION} is missing or invalid"))
 }
 
@@ -48,7 +50,10 @@ pub(super) fn nodes(environment: &Environment) -> Result<Vec<Node>, String> {
 #[must_use]
 pub fn local_node(environment: &Environment) -> Option<usize> {
     environment.get(STEPS)?;
-    let (nodes, name) = (nodes(environment).ok()?, environment.get("SLURMD_NODENAME")?);
+    let (nodes, name) = (
+        nodes(environment).ok()?,
+        environment.get("SLURMD_NODENAME")?,
+    );
     // The ranks of a gang can share a node.
     let rank = environment.get("METE_RANK").and_then(|it| it.parse().ok());
     let mut candidates = rank.into_iter().chain(0..nodes.len());
@@ -101,9 +106,22 @@ struct Candidate {
 impl Demand {
     /// Fails with Slurm's message if the step would not fit even in an idle job.
     pub(super) fn check(&self, nodes: &[Node]) -> Result<(), &'static str> {
-        let no_gpus = Self { gpus: 0, gpus_per_node: 0, gpus_per_task: 0, ..self.clone() };
-        let only_cpus = Self { memory_per_node: 0, memory_per_task: 0, ..no_gpus.clone() };
-        for (demand, error) in [(&only_cpus, NO_CPUS), (&no_gpus, NO_MEMORY), (self, NO_GPUS)] {
+        let no_gpus = Self {
+            gpus: 0,
+            gpus_per_node: 0,
+            gpus_per_task: 0,
+            ..self.clone()
+        };
+        let only_cpus = Self {
+            memory_per_node: 0,
+            memory_per_task: 0,
+            ..no_gpus.clone()
+        };
+        for (demand, error) in [
+            (&only_cpus, NO_CPUS),
+            (&no_gpus, NO_MEMORY),
+            (self, NO_GPUS),
+        ] {
             demand.place(nodes, &[]).ok_or(error)?;
         }
         Ok(())
@@ -143,15 +161,25 @@ impl Demand {
             steps += 1;
         }
         let fit = |free: usize, each| free.checked_div(each).unwrap_or(usize::MAX);
-        let limit = fit(free.gpus.len(), self.gpus_per_task).min(fit(free.memory, self.memory_per_task));
+        let limit =
+            fit(free.gpus.len(), self.gpus_per_task).min(fit(free.memory, self.memory_per_task));
         let slots = fit(free.cpus.len(), self.cpus_per_task).min(limit);
-        let max_tasks = if self.overcommit { slots.max(MAX_OVERCOMMIT).min(limit) } else { slots };
+        let max_tasks = if self.overcommit {
+            slots.max(MAX_OVERCOMMIT).min(limit)
+        } else {
+            slots
+        };
         let is_usable = max_tasks > 0
             && !free.cpus.is_empty()
             && (self.exact || steps == 0)
             && free.memory >= self.memory_per_node
             && free.gpus.len() >= self.gpus_per_node.max(self.gpus.min(1));
-        is_usable.then_some(Candidate { free, steps, slots: slots.max(1), max_tasks })
+        is_usable.then_some(Candidate {
+            free,
+            steps,
+            slots: slots.max(1),
+            max_tasks,
+        })
     }
 
     fn fill(&self, mut chosen: Vec<Candidate>) -> Option<Vec<Share>> {
@@ -159,7 +187,10 @@ impl Demand {
         let limits = |of: fn(&Candidate) -> usize| chosen.iter().map(of).collect::<Vec<_>>();
         let (mut tasks, mut gpus) = (vec![0; chosen.len()], vec![0; chosen.len()]);
         // Every node gets a task, even if the planes would not reach it.
-        let group = self.plane.clamp(1, (self.tasks.saturating_sub(1) / chosen.len().saturating_sub(1).max(1)).max(1));
+        let group = self.plane.clamp(
+            1,
+            (self.tasks.saturating_sub(1) / chosen.len().saturating_sub(1).max(1)).max(1),
+        );
         let extra = deal(self.tasks, group, &mut tasks, &limits(|it| it.slots));
         if deal(extra, 1, &mut tasks, &limits(|it| it.max_tasks)) > 0
             || deal(self.gpus, 1, &mut gpus, &limits(|it| it.free.gpus.len())) > 0
@@ -171,10 +202,16 @@ impl Demand {
             if self.exact {
                 share.cpus.truncate(tasks * self.cpus_per_task);
             }
-            share.gpus.truncate(gpus.max(self.gpus_per_node).max(tasks * self.gpus_per_task));
+            share
+                .gpus
+                .truncate(gpus.max(self.gpus_per_node).max(tasks * self.gpus_per_task));
             share.memory = self.memory_per_node.max(tasks * self.memory_per_task);
         }
-        let plane = if self.plane == 0 { self.tasks } else { self.plane };
+        let plane = if self.plane == 0 {
+            self.tasks
+        } else {
+            self.plane
+        };
         let mut ranks = 0..u32::try_from(self.tasks).ok()?;
         while !ranks.is_empty() {
             for (share, tasks) in shares.iter_mut().zip(&tasks) {
@@ -211,7 +248,14 @@ mod tests {
     }
 
     fn demand(nodes: usize, tasks: usize) -> Demand {
-        Demand { min_nodes: nodes, max_nodes: nodes, allowed: vec![0, 1], tasks, cpus_per_task: 1, ..Demand::default() }
+        Demand {
+            min_nodes: nodes,
+            max_nodes: nodes,
+            allowed: vec![0, 1],
+            tasks,
+            cpus_per_task: 1,
+            ..Demand::default()
+        }
     }
 
     #[test]
@@ -223,8 +267,16 @@ mod tests {
             (5, 2, ["0,1,4", "2,3"]),
             (2, 4, ["0", "1"]),
         ] {
-            let shares = Demand { plane, ..demand(2, tasks) }.place(&job(), &[]);
-            let ranks: Vec<_> = shares.expect("fits").iter().map(|it| join(&it.ranks)).collect();
+            let shares = Demand {
+                plane,
+                ..demand(2, tasks)
+            }
+            .place(&job(), &[]);
+            let ranks: Vec<_> = shares
+                .expect("fits")
+                .iter()
+                .map(|it| join(&it.ranks))
+                .collect();
             assert_eq!(ranks, expected);
         }
         assert_eq!(demand(2, 7).check(&job()), Err(NO_CPUS));
@@ -232,7 +284,11 @@ mod tests {
 
     #[test]
     fn concurrent_steps_get_distinct_gpus() {
-        let one = Demand { exact: true, gpus: 1, ..demand(1, 1) };
+        let one = Demand {
+            exact: true,
+            gpus: 1,
+            ..demand(1, 1)
+        };
         let mut used = Vec::new();
         while let Some(shares) = one.place(&job(), &used) {
             used.extend(shares);

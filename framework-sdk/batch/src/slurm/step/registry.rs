@@ -60,7 +60,10 @@ impl Registry {
     }
 
     fn lock(&self) -> io::Result<File> {
-        let file = File::options().append(true).create(true).open(self.0.join("count"))?;
+        let file = File::options()
+            .append(true)
+            .create(true)
+            .open(self.0.join("count"))?;
         file.lock()?;
         Ok(file)
     }
@@ -86,9 +89,18 @@ impl Registry {
     }
 
     /// `None` while other steps hold the resources.
-    pub(super) fn reserve(&self, name: &str, demand: &Demand, nodes: &[Node]) -> io::Result<Option<Reservation>> {
+    pub(super) fn reserve(
+        &self,
+        name: &str,
+        demand: &Demand,
+        nodes: &[Node],
+    ) -> io::Result<Option<Reservation>> {
         let count = self.lock()?;
-        let used: Vec<Share> = self.running()?.into_iter().flat_map(|it| it.reserved).collect();
+        let used: Vec<Share> = self
+            .running()?
+            .into_iter()
+            .flat_map(|it| it.reserved)
+            .collect();
         let Some(shares) = demand.place(nodes, &used) else {
             return Ok(None);
         };
@@ -103,11 +115,22 @@ impl Registry {
                 tasks: u32::try_from(demand.tasks).map_err(io::Error::other)?,
                 nodes: own.map(|node| node.name.clone()).collect(),
             },
-            reserved: if demand.overlap { Vec::new() } else { shares.clone() },
+            reserved: if demand.overlap {
+                Vec::new()
+            } else {
+                shares.clone()
+            },
         };
-        fs::write(self.0.join(format!("{id}.step")), serde_json::to_vec(&record)?)?;
+        fs::write(
+            self.0.join(format!("{id}.step")),
+            serde_json::to_vec(&record)?,
+        )?;
         let signals = reader(&self.fifo(id))?;
-        Ok(Some(Reservation { id, shares, signals }))
+        Ok(Some(Reservation {
+            id,
+            shares,
+            signals,
+        }))
     }
 
     fn fifo(&self, id: u32) -> PathBuf {
@@ -144,7 +167,9 @@ impl Registry {
             if writer(&self.0.join("client"))?.is_some() {
                 seen = Instant::now();
             } else if seen.elapsed() > CLIENT_TIMEOUT {
-                return Err(io::Error::other("the job's salloc or srun has disconnected"));
+                return Err(io::Error::other(
+                    "the job's salloc or srun has disconnected",
+                ));
             }
             std::thread::sleep(RELEASE_POLL_INTERVAL);
         }
@@ -153,14 +178,20 @@ impl Registry {
 
 fn reader(fifo: &Path) -> io::Result<pipe::Receiver> {
     match mkfifoat(CWD, fifo, Mode::RUSR | Mode::WUSR) {
-        Ok(()) | Err(Errno::EXIST) => pipe::OpenOptions::new().read_write(true).open_receiver(fifo),
+        Ok(()) | Err(Errno::EXIST) => pipe::OpenOptions::new()
+            .read_write(true)
+            .open_receiver(fifo),
         Err(error) => Err(error.into()),
     }
 }
 
 /// `None` if the FIFO has no reader.
 fn writer(fifo: &Path) -> io::Result<Option<File>> {
-    match rustix::fs::open(fifo, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) {
+    match rustix::fs::open(
+        fifo,
+        OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Ok(fd) => Ok(Some(fd.into())),
         Err(Errno::NXIO | Errno::NOENT) => Ok(None),
         Err(error) => Err(error.into()),

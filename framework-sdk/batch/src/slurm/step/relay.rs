@@ -24,7 +24,13 @@ pub(super) type NodeEvent = (usize, Result<Event, String>);
 pub(super) type Outputs = Arc<Mutex<[File; 2]>>;
 
 /// Handles the replies of one helper. `window` counts the input that it can still take.
-pub(super) async fn replies(node: usize, mut link: Link, outputs: Outputs, window: Arc<Semaphore>, events: mpsc::Sender<NodeEvent>) {
+pub(super) async fn replies(
+    node: usize,
+    mut link: Link,
+    outputs: Outputs,
+    window: Arc<Semaphore>,
+    events: mpsc::Sender<NodeEvent>,
+) {
     let error = loop {
         match link.receive().await {
             Ok((Reply::Event(event), _)) => drop(events.send((node, Ok(event))).await),
@@ -33,7 +39,12 @@ pub(super) async fn replies(node: usize, mut link: Link, outputs: Outputs, windo
                 let files = Arc::clone(&outputs).lock_owned().await;
                 let written = tokio::task::spawn_blocking(move || {
                     let [stdout, stderr] = &*files;
-                    Blocking(if matches!(kind, Reply::Stdout) { stdout } else { stderr }).write_all(&bytes)
+                    Blocking(if matches!(kind, Reply::Stdout) {
+                        stdout
+                    } else {
+                        stderr
+                    })
+                    .write_all(&bytes)
                 });
                 if let Ok(Err(error)) = written.await {
                     break format!("cannot write the output: {error}");
@@ -85,7 +96,9 @@ impl Write for Blocking<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         loop {
             match self.0.write(bytes) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => wait_for(self.0, PollFlags::OUT),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    wait_for(self.0, PollFlags::OUT)
+                }
                 written => return written,
             }
         }

@@ -48,13 +48,26 @@ impl Settings {
     pub fn new(mut options: Options, command: Vec<String>) -> Result<Self, String> {
         let program = command.first().ok_or("No command given to execute.")?;
         if command.iter().any(|word| word == ":") {
-            return Err("':' is not supported: use --multi-prog instead of a heterogeneous step".to_owned());
+            return Err(
+                "':' is not supported: use --multi-prog instead of a heterogeneous step".to_owned(),
+            );
         }
         let mut name = program.rsplit('/').next().unwrap_or(program).to_owned();
         // The job's own amounts arrive as variables. A step shares them and reserves none.
-        let inherited = ["mem", "mem-per-cpu", "mem-per-gpu", "gpus", "gpus-per-node", "cpus-per-gpu", "job-name"];
+        let inherited = [
+            "mem",
+            "mem-per-cpu",
+            "mem-per-gpu",
+            "gpus",
+            "gpus-per-node",
+            "cpus-per-gpu",
+            "job-name",
+        ];
         let per_task = ["gpus-per-task", "ntasks-per-gpu", "gpu-bind"].into_iter();
-        for option in per_task.filter(|_| MPI_DAEMONS.contains(&name.as_str())).chain(inherited) {
+        for option in per_task
+            .filter(|_| MPI_DAEMONS.contains(&name.as_str()))
+            .chain(inherited)
+        {
             if !options.on_command_line(option) {
                 options.remove(option);
             }
@@ -70,11 +83,20 @@ impl Settings {
             name,
             directory: directory.map_err(|error| format!("invalid working directory: {error}"))?,
             binding: binding(&options, &amounts)?,
-            mpi: options.get("mpi").map(str::parse).transpose()?.unwrap_or_default(),
-            time_limit: time_limit.filter(|ms| *ms > 0).map(|ms| Duration::from_millis(ms.next_multiple_of(60_000))),
+            mpi: options
+                .get("mpi")
+                .map(str::parse)
+                .transpose()?
+                .unwrap_or_default(),
+            time_limit: time_limit
+                .filter(|ms| *ms > 0)
+                .map(|ms| Duration::from_millis(ms.next_multiple_of(60_000))),
             wait: wait.map(|seconds| Duration::from_secs(seconds.into())),
             plane: options.get("distribution").map_or(Ok(0), plane)?,
-            programs: options.has("multi-prog").then(|| programs(program)).transpose()?,
+            programs: options
+                .has("multi-prog")
+                .then(|| programs(program))
+                .transpose()?,
             amounts,
             options,
             command,
@@ -86,8 +108,14 @@ impl Settings {
     /// # Errors
     /// Its value is not a number.
     pub fn immediate(options: &Options) -> Result<Option<Duration>, String> {
-        let seconds = if options.get("immediate") == Some("") { Some(1) } else { number(options, "immediate")? };
-        Ok(seconds.filter(|it| *it > 0).map(|it| Duration::from_secs(it.into())))
+        let seconds = if options.get("immediate") == Some("") {
+            Some(1)
+        } else {
+            number(options, "immediate")?
+        };
+        Ok(seconds
+            .filter(|it| *it > 0)
+            .map(|it| Duration::from_secs(it.into())))
     }
 
     /// Whether task 0 gets a terminal, for which the caller's must be in raw mode.
@@ -114,11 +142,22 @@ impl Settings {
 
     /// The nodes that the step may use, and those that it must use.
     fn select_nodes(&self, nodes: &[Node]) -> Result<(Vec<usize>, Vec<usize>), String> {
-        let excluded = self.options.get("exclude").map(values::node_names).transpose()?.unwrap_or_default();
+        let excluded = self
+            .options
+            .get("exclude")
+            .map(values::node_names)
+            .transpose()?
+            .unwrap_or_default();
         let first = number(&self.options, "relative")?.unwrap_or(0) as usize;
-        let allowed = nodes.iter().enumerate().skip(first).filter(|(_, node)| !excluded.contains(&node.name));
-        let position = |name: &String| Some(allowed.clone().find(|(_, node)| node.name == *name)?.0);
-        let required: Option<Vec<usize>> = self.amounts.required_nodes.iter().map(position).collect();
+        let allowed = nodes
+            .iter()
+            .enumerate()
+            .skip(first)
+            .filter(|(_, node)| !excluded.contains(&node.name));
+        let position =
+            |name: &String| Some(allowed.clone().find(|(_, node)| node.name == *name)?.0);
+        let required: Option<Vec<usize>> =
+            self.amounts.required_nodes.iter().map(position).collect();
         let mut required = required.ok_or(NO_NODES)?;
         required.sort_unstable();
         required.dedup();
@@ -134,7 +173,10 @@ impl Settings {
             max = max.min(min.max(asked.max_nodes as usize));
         }
         if min > nodes.len() {
-            return Err(format!("Only allocated {} nodes asked for {min}", nodes.len()));
+            return Err(format!(
+                "Only allocated {} nodes asked for {min}",
+                nodes.len()
+            ));
         }
         if min > max || max == 0 {
             return Err(NO_NODES.to_owned());
@@ -142,7 +184,9 @@ impl Settings {
         let first = allowed.iter().take(max).filter_map(|at| nodes.get(*at));
         let tasks = self.tasks(&first.collect::<Vec<_>>());
         if tasks < min {
-            self.info(&format!("Warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"));
+            self.info(&format!(
+                "Warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"
+            ));
         }
         (min, max) = (min.min(tasks), max.min(tasks));
         let per_node = asked.tasks_per_node as usize;
@@ -158,14 +202,17 @@ impl Settings {
         } else if self.options.has("relative") && required.is_empty() {
             allowed.truncate(max);
         }
-        let [gpus, gpus_per_node, gpus_per_task] = [asked.gpus, asked.gpus_per_node, asked.gpus_per_task].map(|it| it as usize);
+        let [gpus, gpus_per_node, gpus_per_task] =
+            [asked.gpus, asked.gpus_per_node, asked.gpus_per_task].map(|it| it as usize);
         let all_gpus = gpus.max(gpus_per_node * max).max(gpus_per_task * tasks);
         let cpus_per_task = match asked.cpus_per_task {
             0 => (all_gpus.saturating_mul(asked.cpus_per_gpu as usize) / tasks).max(1),
             given => given as usize,
         };
         let mib = |bytes: u64| usize::try_from(bytes >> 20).unwrap_or(usize::MAX);
-        let exact = ["exact", "cpus-per-task", "cpus-per-gpu"].iter().any(|it| self.options.has(it));
+        let exact = ["exact", "cpus-per-task", "cpus-per-gpu"]
+            .iter()
+            .any(|it| self.options.has(it));
         Ok(Demand {
             min_nodes: min.max(required.len()),
             max_nodes: max,
@@ -193,7 +240,9 @@ impl Settings {
             0 => nodes.iter().map(|node| node.gpus).sum(),
             given => given as usize,
         };
-        let filled = nodes.iter().filter_map(|node| node.cpus.checked_div(asked.cpus_per_task as usize));
+        let filled = nodes
+            .iter()
+            .filter_map(|node| node.cpus.checked_div(asked.cpus_per_task as usize));
         let counts = [
             asked.tasks as usize,
             asked.tasks_per_node as usize * nodes.len(),
@@ -210,16 +259,37 @@ impl Settings {
         let Some(programs) = &self.programs else {
             return Ok(self.command.clone());
         };
-        let mut lines = programs.iter().filter(|it| it.ranks.iter().any(|range| range.contains(&rank)));
-        let line = lines.next().ok_or_else(|| format!("--multi-prog has no program for task {rank}"))?;
-        let offset = line.ranks.iter().cloned().flatten().take_while(|it| *it != rank).count();
-        let fill = |word: &String| word.replace("%t", &rank.to_string()).replace("%o", &offset.to_string());
-        Ok(line.words.iter().map(fill).chain(self.command.iter().skip(1).cloned()).collect())
+        let mut lines = programs
+            .iter()
+            .filter(|it| it.ranks.iter().any(|range| range.contains(&rank)));
+        let line = lines
+            .next()
+            .ok_or_else(|| format!("--multi-prog has no program for task {rank}"))?;
+        let offset = line
+            .ranks
+            .iter()
+            .cloned()
+            .flatten()
+            .take_while(|it| *it != rank)
+            .count();
+        let fill = |word: &String| {
+            word.replace("%t", &rank.to_string())
+                .replace("%o", &offset.to_string())
+        };
+        Ok(line
+            .words
+            .iter()
+            .map(fill)
+            .chain(self.command.iter().skip(1).cloned())
+            .collect())
     }
 }
 
 fn number(options: &Options, name: &str) -> Result<Option<u32>, String> {
-    let parse = |text: &str| text.parse().map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."));
+    let parse = |text: &str| {
+        text.parse()
+            .map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."))
+    };
     options.get(name).map(parse).transpose()
 }
 
@@ -229,9 +299,13 @@ fn plane(distribution: &str) -> Result<usize, String> {
         _ if text.ends_with(",pack") => None,
         "block" | "*" | "nopack" => Some(0),
         "cyclic" => Some(1),
-        other => other.strip_prefix("plane=").and_then(|size| size.parse().ok()),
+        other => other
+            .strip_prefix("plane=")
+            .and_then(|size| size.parse().ok()),
     };
-    plane.ok_or_else(|| format!("--distribution={distribution} is not supported; use block, cyclic or plane=N"))
+    plane.ok_or_else(|| {
+        format!("--distribution={distribution} is not supported; use block, cyclic or plane=N")
+    })
 }
 
 fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
@@ -240,19 +314,26 @@ fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
     let cpus = rule("cpu-bind")?;
     Ok(Binding {
         is_implied: cpus.is_none(),
-        cpus: cpus.unwrap_or(if count == 0 { Rule::None } else { Rule::Each { tasks: 1, count } }),
-        gpus: rule("gpu-bind")?.unwrap_or(match (asked.gpus_per_task as usize, asked.tasks_per_gpu as usize) {
-            (0, 0) => Rule::None,
-            (0, tasks) => Rule::Each { tasks, count: 1 },
-            (count, _) => Rule::Each { tasks: 1, count },
+        cpus: cpus.unwrap_or(if count == 0 {
+            Rule::None
+        } else {
+            Rule::Each { tasks: 1, count }
         }),
+        gpus: rule("gpu-bind")?.unwrap_or(
+            match (asked.gpus_per_task as usize, asked.tasks_per_gpu as usize) {
+                (0, 0) => Rule::None,
+                (0, tasks) => Rule::Each { tasks, count: 1 },
+                (count, _) => Rule::Each { tasks: 1, count },
+            },
+        ),
         job_gpus: 0,
     })
 }
 
 fn programs(path: &str) -> Result<Vec<Program>, String> {
     let text = std::fs::read_to_string(path);
-    let text = text.map_err(|error| format!("cannot read the --multi-prog file {path}: {error}"))?;
+    let text =
+        text.map_err(|error| format!("cannot read the --multi-prog file {path}: {error}"))?;
     let range = |text: &str| {
         if text == "*" {
             return Some(0..=u32::MAX);
@@ -271,6 +352,9 @@ fn programs(path: &str) -> Result<Vec<Program>, String> {
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        .map(|line| program(line).ok_or_else(|| format!("invalid line in the --multi-prog file {path}: {line}")))
+        .map(|line| {
+            program(line)
+                .ok_or_else(|| format!("invalid line in the --multi-prog file {path}: {line}"))
+        })
         .collect()
 }

@@ -67,10 +67,20 @@ impl Streams {
             }
         };
         let stdout = self.output(launch, task, stdout, Reply::Stdout)?;
-        Ok([stdin, stdout, self.output(launch, task, stderr, Reply::Stderr)?])
+        Ok([
+            stdin,
+            stdout,
+            self.output(launch, task, stderr, Reply::Stderr)?,
+        ])
     }
 
-    fn output(&mut self, launch: &Launch, task: &Task, to: &Endpoint, kind: Reply) -> io::Result<File> {
+    fn output(
+        &mut self,
+        launch: &Launch,
+        task: &Task,
+        to: &Endpoint,
+        kind: Reply,
+    ) -> io::Result<File> {
         // On a terminal, the C library flushes stdout after each line.
         let needs_terminal = launch.unbuffered && matches!(kind, Reply::Stdout);
         let file = match to {
@@ -94,14 +104,28 @@ impl Streams {
         } else {
             io::pipe().map(|(ours, theirs)| (ours.into(), theirs.into()))?
         };
-        let lines = Lines { label: task.label.clone(), whole: launch.whole_lines, ..Lines::default() };
+        let lines = Lines {
+            label: task.label.clone(),
+            whole: launch.whole_lines,
+            ..Lines::default()
+        };
         self.relay(ours, lines, kind, file)?;
         Ok(theirs.into())
     }
 
     /// Copies output to `file`, or else to `srun`.
-    fn relay(&mut self, from: OwnedFd, mut lines: Lines, kind: Reply, mut file: Option<File>) -> io::Result<()> {
-        let (mut from, replies, window) = (reader(from)?, self.replies.clone(), Arc::clone(&self.window));
+    fn relay(
+        &mut self,
+        from: OwnedFd,
+        mut lines: Lines,
+        kind: Reply,
+        mut file: Option<File>,
+    ) -> io::Result<()> {
+        let (mut from, replies, window) = (
+            reader(from)?,
+            self.replies.clone(),
+            Arc::clone(&self.window),
+        );
         self.outputs.spawn(async move {
             let mut is_end = false;
             while !is_end {
@@ -111,7 +135,8 @@ impl Streams {
                 let bytes = lines.take(is_end);
                 if let Some(file) = &mut file {
                     if let Err(error) = file.write_all(&bytes) {
-                        return replies.send(&Reply::Failed(format!("cannot write the output: {error}")));
+                        return replies
+                            .send(&Reply::Failed(format!("cannot write the output: {error}")));
                     }
                 } else if !bytes.is_empty() {
                     let permit = Arc::clone(&window).acquire_owned().await;
@@ -159,7 +184,15 @@ impl Streams {
 
     pub(super) fn resize(&self, (ws_row, ws_col): WindowSize) {
         if let Some(terminal) = &self.terminal {
-            let _closed = tcsetwinsize(terminal, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
+            let _closed = tcsetwinsize(
+                terminal,
+                Winsize {
+                    ws_row,
+                    ws_col,
+                    ws_xpixel: 0,
+                    ws_ypixel: 0,
+                },
+            );
         }
     }
 
@@ -187,9 +220,15 @@ struct Lines {
 
 impl Lines {
     fn take(&mut self, is_end: bool) -> Vec<u8> {
-        let complete = self.pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let complete = self
+            .pending
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |at| at + 1);
         let waits = self.whole && !is_end && self.pending.len() - complete < CHUNK_BYTES;
-        let rest = self.pending.split_off(if waits { complete } else { self.pending.len() });
+        let rest = self
+            .pending
+            .split_off(if waits { complete } else { self.pending.len() });
         let ready = std::mem::replace(&mut self.pending, rest);
         if self.label.is_empty() {
             return ready;
@@ -243,5 +282,9 @@ pub(super) fn open_output(path: &Path, append: bool) -> io::Result<File> {
 }
 
 fn cannot_open(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::other(format!("Could not open file {}: {}", path.display(), strerror(error)))
+    io::Error::other(format!(
+        "Could not open file {}: {}",
+        path.display(),
+        strerror(error)
+    ))
 }

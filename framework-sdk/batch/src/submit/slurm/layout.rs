@@ -20,7 +20,10 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
         0 => nodes.saturating_mul(slurm.tasks_per_node.max(1)),
         tasks => tasks,
     };
-    let is_array = request.options.iter().any(|it| matches!(it, JobOption::Array(_)));
+    let is_array = request
+        .options
+        .iter()
+        .any(|it| matches!(it, JobOption::Array(_)));
     let is_even = tasks.is_multiple_of(nodes) && slurm.gpus.is_multiple_of(nodes);
     if !is_even || (is_array && nodes > 1) || request.signals_steps || has_no_flag(slurm) {
         return None;
@@ -28,20 +31,35 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
     let here = tasks / nodes;
     let cpus = slurm.cpus_per_task.max(1).saturating_mul(here);
     let per_cpu = slurm.memory_per_cpu_bytes;
-    let memory = slurm.memory_per_node_bytes.unwrap_or(per_cpu.saturating_mul(cpus.into()));
-    let gpus = (slurm.gpus / nodes).max(slurm.gpus_per_node).max(slurm.gpus_per_task.saturating_mul(here));
+    let memory = slurm
+        .memory_per_node_bytes
+        .unwrap_or(per_cpu.saturating_mul(cpus.into()));
+    let gpus = (slurm.gpus / nodes)
+        .max(slurm.gpus_per_node)
+        .max(slurm.gpus_per_task.saturating_mul(here));
 
     let mut options = request.options.clone();
     if !slurm.required_nodes.is_empty() {
-        options.push(JobOption::Constraint(format!("node={}", slurm.required_nodes.join("|"))));
+        options.push(JobOption::Constraint(format!(
+            "node={}",
+            slurm.required_nodes.join("|")
+        )));
     }
     let is_pinned = slurm.cpus_per_task > 0 || cpus > 1 || options.contains(&JobOption::WholeCores);
     options.push(JobOption::SlurmNames);
-    options.push(if is_pinned { JobOption::Cores(cpus) } else { JobOption::OneCpu });
+    options.push(if is_pinned {
+        JobOption::Cores(cpus)
+    } else {
+        JobOption::OneCpu
+    });
     options.extend((memory > 0).then_some(JobOption::Memory(Bytes(memory))));
     options.extend((gpus > 0).then(|| JobOption::Gpus(gpus, slurm.gpu_type.clone())));
     if nodes > 1 {
-        options.extend([JobOption::Gang(nodes), JobOption::Launcher, JobOption::OnePerNode]);
+        options.extend([
+            JobOption::Gang(nodes),
+            JobOption::Launcher,
+            JobOption::OnePerNode,
+        ]);
     } else if slurm.spread {
         options.push(JobOption::SpreadOverNodes);
     }
@@ -61,14 +79,23 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
     let texts = [
         ("SLURM_CLUSTER_NAME", "mete".to_owned()),
         ("SLURM_JOB_ACCOUNT", slurm.account.clone()),
-        ("SLURM_JOB_CPUS_PER_NODE", per_node(cpus.into(), nodes.into())),
+        (
+            "SLURM_JOB_CPUS_PER_NODE",
+            per_node(cpus.into(), nodes.into()),
+        ),
         ("SLURM_JOB_PARTITION", slurm.partition.clone()),
         ("SLURM_JOB_QOS", slurm.qos.clone()),
         ("SLURM_TASKS_PER_NODE", per_node(here.into(), nodes.into())),
     ];
-    let numbers = numbers.into_iter().filter(|it| it.1 > 0).map(|it| (it.0, it.1.to_string()));
+    let numbers = numbers
+        .into_iter()
+        .filter(|it| it.1 > 0)
+        .map(|it| (it.0, it.1.to_string()));
     let variables = numbers.chain(texts).filter(|it| !it.1.is_empty());
-    Some((options, variables.map(|it| (it.0.to_owned(), it.1)).collect()))
+    Some((
+        options,
+        variables.map(|it| (it.0.to_owned(), it.1)).collect(),
+    ))
 }
 
 fn has_no_flag(slurm: &SlurmRequest) -> bool {

@@ -18,13 +18,16 @@ pub(crate) fn apply_overrides(spec: &mut JobSpec) -> Outcome {
     };
     let shape = spec.shape.take().unwrap_or_default();
     if !shape.devices.is_empty() {
-        spec.environment
-            .retain(|name, _| !name.ends_with("_VISIBLE_DEVICES") && !name.starts_with("SLURM_GPUS"));
+        spec.environment.retain(|name, _| {
+            !name.ends_with("_VISIBLE_DEVICES") && !name.starts_with("SLURM_GPUS")
+        });
     }
     merge(shape, slurm).map_err(|flag| {
         let message = format!("this value of {flag} cannot be combined with the script's layout");
-        SubmitError::new(Code::Usage, message)
-            .next("mete slurm sbatch OPTIONS SCRIPT", "override it with Slurm's options")
+        SubmitError::new(Code::Usage, message).next(
+            "mete slurm sbatch OPTIONS SCRIPT",
+            "override it with Slurm's options",
+        )
     })
 }
 
@@ -37,7 +40,9 @@ fn merge(mut shape: Shape, slurm: &mut SlurmRequest) -> Result<(), &'static str>
             tasks => tasks,
         };
         let unit = u64::from(tasks) * 1000;
-        let each = u32::try_from(milli / unit).ok().filter(|_| milli.is_multiple_of(unit));
+        let each = u32::try_from(milli / unit)
+            .ok()
+            .filter(|_| milli.is_multiple_of(unit));
         (slurm.cpus_per_task, slurm.cpus_per_gpu) = (each.ok_or("--cpus or --cores")?, 0);
     }
     if shape.memory_bytes > 0 {
@@ -52,11 +57,19 @@ fn merge(mut shape: Shape, slurm: &mut SlurmRequest) -> Result<(), &'static str>
             return Err("--gpus");
         }
         (slurm.gpus, slurm.gpus_per_task, slurm.gpus_per_node) = (0, 0, gpus.count);
-        slurm.gpu_type = gpus.class.strip_prefix("gpu/").unwrap_or_default().to_owned();
+        slurm.gpu_type = gpus
+            .class
+            .strip_prefix("gpu/")
+            .unwrap_or_default()
+            .to_owned();
         extra.devices.retain(|it| !is_gpu(&it.class));
     }
-    extra.devices.retain(|old| shape.devices.iter().all(|new| new.class != old.class));
-    extra.counted.retain(|old| shape.counted.iter().all(|new| new.kind != old.kind));
+    extra
+        .devices
+        .retain(|old| shape.devices.iter().all(|new| new.class != old.class));
+    extra
+        .counted
+        .retain(|old| shape.counted.iter().all(|new| new.kind != old.kind));
     extra.merge(&*shape.encode_to_vec()).map_err(|_| "a flag")
 }
 
@@ -65,12 +78,19 @@ fn update_variables(spec: &mut JobSpec) -> Option<()> {
     let shape = spec.shape.as_ref().filter(|_| spec.slurm_names)?;
     let tasks = spec.environment.get("SLURM_TASKS_PER_NODE")?;
     let tasks: u64 = tasks.split('(').next()?.parse().ok()?;
-    let nodes = if spec.gang { read_indices(&spec.array).ok()?.len() as u64 } else { 1 };
+    let nodes = if spec.gang {
+        read_indices(&spec.array).ok()?.len() as u64
+    } else {
+        1
+    };
     let cpus = u64::from(shape.cores) + shape.cpu_milli.div_ceil(1000);
     let memory = shape.memory_bytes >> 20;
     for (name, value) in [
         ("SLURM_CPUS_ON_NODE", cpus.to_string()),
-        ("SLURM_CPUS_PER_TASK", cpus.checked_div(tasks)?.max(1).to_string()),
+        (
+            "SLURM_CPUS_PER_TASK",
+            cpus.checked_div(tasks)?.max(1).to_string(),
+        ),
         ("SLURM_JOB_CPUS_PER_NODE", per_node(cpus, nodes)),
         ("SLURM_MEM_PER_CPU", memory.checked_div(cpus)?.to_string()),
         ("SLURM_MEM_PER_NODE", memory.to_string()),
@@ -78,7 +98,9 @@ fn update_variables(spec: &mut JobSpec) -> Option<()> {
         ("SLURM_NTASKS", tasks.saturating_mul(nodes).to_string()),
         ("SLURM_TASKS_PER_NODE", per_node(tasks, nodes)),
     ] {
-        spec.environment.entry(name.to_owned()).and_modify(|it| *it = value);
+        spec.environment
+            .entry(name.to_owned())
+            .and_modify(|it| *it = value);
     }
     Some(())
 }

@@ -109,7 +109,11 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --array=1-4\n#SBATCH --nodes=2\nmpirun ./a", "", &[], &[]),
+        "#SBATCH --array=1-4\n#SBATCH --nodes=2\nmpirun ./a",
+        "",
+        &[],
+        &[],
+    ),
     // MPI.
     (
         "#SBATCH --nodes=4\n#SBATCH --ntasks-per-node=16\n#SBATCH --time=02:00:00\nmpirun ./solver",
@@ -130,9 +134,17 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --nodes=2\n#SBATCH --ntasks=5\nmpirun ./a", "", &[], &[]),
+        "#SBATCH --nodes=2\n#SBATCH --ntasks=5\nmpirun ./a",
+        "",
+        &[],
+        &[],
+    ),
     (
-        "#SBATCH --nodes=2\n#SBATCH --exclusive\nmpirun ./a", "", &[], &[]),
+        "#SBATCH --nodes=2\n#SBATCH --exclusive\nmpirun ./a",
+        "",
+        &[],
+        &[],
+    ),
     ("#SBATCH -n 64\nsrun ./wrf.exe", "", &[], &[]),
     (
         "#SBATCH --hint=nomultithread\n#SBATCH --distribution=block\n#SBATCH -n 16 -N 1\nmpirun a",
@@ -147,7 +159,11 @@ const SCRIPTS: [Case; 40] = [
         &[2],
     ),
     (
-        "#SBATCH --threads-per-core=1\n#SBATCH --mem=0\n#SBATCH -N 2\nmpirun ./a", "", &[], &[]),
+        "#SBATCH --threads-per-core=1\n#SBATCH --mem=0\n#SBATCH -N 2\nmpirun ./a",
+        "",
+        &[],
+        &[],
+    ),
     // GPUs.
     (
         "#SBATCH --gres=gpu:a100:2\n#SBATCH -c 16 --mem=120G\npython train.py",
@@ -162,7 +178,11 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH -G v100:1\n#SBATCH --mem-per-gpu=30G\npython train.py", "", &[], &[]),
+        "#SBATCH -G v100:1\n#SBATCH --mem-per-gpu=30G\npython train.py",
+        "",
+        &[],
+        &[],
+    ),
     (
         "#SBATCH -N 2 --ntasks-per-node=4 --gpus-per-task=1\nmpirun python train.py",
         "--cores 4 --gpus 4 --gang 2 --launcher --spread node:1",
@@ -170,7 +190,11 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --gres=gpu:1,lscratch:100\n#SBATCH --gpu-bind=closest\npython a.py", "", &[], &[]),
+        "#SBATCH --gres=gpu:1,lscratch:100\n#SBATCH --gpu-bind=closest\npython a.py",
+        "",
+        &[],
+        &[],
+    ),
     // Dependencies and time.
     (
         "#SBATCH --dependency=afterok:41:42\n#SBATCH --kill-on-invalid-dep=no\n./post",
@@ -191,7 +215,11 @@ const SCRIPTS: [Case; 40] = [
         &[],
     ),
     (
-        "#SBATCH --signal=USR1@60\n#SBATCH --deadline=2026-07-01T08:00:00\n./a", "", &[], &[]),
+        "#SBATCH --signal=USR1@60\n#SBATCH --deadline=2026-07-01T08:00:00\n./a",
+        "",
+        &[],
+        &[],
+    ),
     (
         "#SBATCH --time-min=60 --time=1-00:00:00\n#SBATCH --reservation=course\n./a",
         "--time-min=1h --time=1d --cpus 1",
@@ -329,9 +357,6 @@ fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let error = read(path, &text, false, SUBMITTER).expect_err("two that cannot be done");
     assert_eq!(error.code, Code::Unsupported);
     let said = format!("{error} {}", error.facts.join(" "));
-    assert!(
-        said.contains("--reboot") && said.contains("--bb"),
-        "{said}"
-    );
+    assert!(said.contains("--reboot") && said.contains("--bb"), "{said}");
     read(path, &text, true, SUBMITTER).expect("without them");
 }
