@@ -77,21 +77,27 @@ pub(crate) fn page(
                 break;
             }
             let is_unstarted = !has_started(element);
+            let reason = queue
+                .aftercorr_reason(job, at)
+                .filter(|_| is_unused(element));
             if let Some(last) = allocations.last_mut()
                 && is_unstarted
-                && foldable == Some((at, element.state))
+                && foldable == Some((at, element.state, reason))
             {
                 last.more_indices.extend(job.indices.get(at));
                 bytes += INDEX_BYTES;
             } else {
                 let mut next = allocation(job, at, element, requested, framework);
+                if let (Some(element), Some(reason)) = (&mut next.first, reason) {
+                    reason.clone_into(&mut element.reason);
+                }
                 if !is_own {
                     next.first = next.first.map(redact::element);
                 }
                 bytes += next.encoded_len();
                 allocations.push(next);
             }
-            foldable = is_unstarted.then_some((at + 1, element.state));
+            foldable = is_unstarted.then_some((at + 1, element.state, reason));
         }
         if !allocations.is_empty() {
             let (row, spec) = (redact::row(caller, job.row()), summary(&job.spec));

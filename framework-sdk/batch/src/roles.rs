@@ -138,6 +138,16 @@ impl Roles {
             }
             for name in slurm.partition.clone().rsplit(',') {
                 let (table, what) = (&self.settings.partitions, "partition name");
+                if !table.contains_key(name) && !self.serves(shared, &String::from(name)).await? {
+                    let known = self.partitions(shared).await?.partitions;
+                    let known: Vec<String> = known.into_iter().map(|it| it.name).collect();
+                    let detail = format!(
+                        "Invalid {what} specified: '{name}' is not one of {}. An operator can add \
+                         it under [slurm.partitions] in batch.toml",
+                        known.join(", ")
+                    );
+                    return Err(Refused::field("spec.role", detail));
+                }
                 spec.role = self.look_up(shared, table, name, what).await?;
                 name.clone_into(&mut slurm.partition);
             }

@@ -7,6 +7,7 @@ use mete_sdk::model::Timestamp;
 use super::Queue;
 use super::conditions::{self, corresponding};
 use crate::element::{Attempt, State};
+use crate::job::Job;
 
 impl Queue {
     /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
@@ -50,6 +51,23 @@ impl Queue {
         }
         self.demand_changed(number);
         self.outbox.bump_revision();
+    }
+
+    /// Slurm's reason for an element that waits through `aftercorr`.
+    pub(crate) fn aftercorr_reason(&self, job: &Job, at: usize) -> Option<&'static str> {
+        let index = *job.indices.get(at)?;
+        let states = corresponding(&job.depends).filter_map(|number| {
+            let parent = self.jobs.get(&number)?;
+            Some(parent.elements.get(parent.position(index)?)?.state)
+        });
+        let mut reason = None;
+        for state in states.filter(|it| *it != State::Completed) {
+            if state.is_final() {
+                return Some("DependencyNeverSatisfied");
+            }
+            reason = Some("Dependency");
+        }
+        reason
     }
 
     /// Releases or cancels the elements that wait for this one through `aftercorr`.

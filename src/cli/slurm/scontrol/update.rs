@@ -85,6 +85,14 @@ impl Selection {
                 "NOT_READY" if is_requeue && target.job.summary.running == 0 => {
                     "Job is pending execution"
                 }
+                "INVALID" if !is_requeue && target.selector.contains('/') => {
+                    let (id, array) = (&target.id.text, target.job.number);
+                    note(&format!(
+                        "Cannot change {id}: only the whole array, {array}, can be changed"
+                    ));
+                    self.has_failed = true;
+                    continue;
+                }
                 _ => &verdict.detail,
             };
             report(why, &target.id);

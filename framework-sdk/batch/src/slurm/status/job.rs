@@ -103,7 +103,7 @@ pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -
                 let row = Row::new(Arc::clone(&job), allocation);
                 let at = match row.element.attempt {
                     0 => *unstarted
-                        .entry((job.number, row.element.state))
+                        .entry((job.number, row.element.state, row.reason().to_owned()))
                         .or_insert(rows.len()),
                     _ => rows.len(),
                 };
@@ -313,6 +313,7 @@ impl Row {
     fn waiting_reason(&self) -> &str {
         let job = &self.job.summary;
         let code = match job.waits.as_str() {
+            "" if !self.element.reason.is_empty() => self.element.reason.as_str(),
             "" if (1..=job.running).contains(&job.throttle) => "THROTTLED",
             "" => &self.claim_reason,
             code => code,

@@ -29,6 +29,7 @@ pub const JOB: &[Field<Row>] = &[
     field("%a Account", "ACCOUNT", "Account%10", |it| text(&it.job.account)),
     field("%q QOS", "QOS", "QOS%10", |it| of_job(it, optional(&it.job.request.qos))),
     field("%k Comment", "COMMENT", "Comment%14", |it| of_job(it, optional(&it.job.request.comment))),
+    field("SystemComment", "SYSTEM_COMMENT", "SystemComment%15", |it| of_job(it, system_comment(it))),
     field("%w WCKey", "WCKEY", "WCKey%10", |it| recorded(it, "wckey")),
     field("%v Reservation", "RESERVATION", "Reservation%20", |_| Missing),
     field("Cluster", "CLUSTER", "Cluster%10", |_| text(CLUSTER)),
@@ -131,6 +132,7 @@ pub const JOB_RECORD: &str = "
     OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses
     Command=$Command
     WorkDir=$WorkDir
+    SystemComment=?SystemComment
     Comment=?Comment
     StdErr=?StdErr
     StdOut=?StdOut
@@ -252,12 +254,13 @@ fn excluded_nodes(row: &Row) -> String {
 /// The conditions of a blocked job. Only the one that the framework reports has a known status.
 fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
+    let is_blocked = !summary.waits.is_empty() || !row.element.reason.is_empty();
     let given = row
         .job
         .spec
         .conditions
         .as_ref()
-        .filter(|_| row.is_pending() && !summary.waits.is_empty());
+        .filter(|_| row.is_pending() && is_blocked);
     let given: Dependency = given
         .and_then(|it| it.dependency.parse().ok())
         .unwrap_or_default();
@@ -284,7 +287,18 @@ fn dependency(row: &Row) -> Value {
     )
 }
 
+/// The cause of a failure that the script could not report itself.
+fn system_comment(row: &Row) -> Value {
+    match row.reason() {
+        "JobLaunchFailure" | "OutOfMemory" => optional(&row.element.message),
+        _ => Missing,
+    }
+}
+
 fn exit(row: &Row) -> Value {
+    if row.element.state() == JobState::OutOfMemory {
+        return text("0:125");
+    }
     let (code, signal) = row.exit();
     text(format!("{code}:{signal}"))
 }

@@ -92,7 +92,7 @@ impl Link {
             Ok((Reply::Failed(message), _)) => Err(message),
             Ok(reply) => Ok(reply),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err("lost the connection to the node".to_owned())
+                Err("step lost: out of memory, killed or disconnected".to_owned())
             }
             Err(error) => Err(format!("{UNEXPECTED}: {error}")),
         }
