@@ -24,7 +24,6 @@ MORE_LAYOUTS = {
     "--ntasks-per-node=2 -n5 --gres=gpu:2": "3 2(x3) 2(x3) 5 2",
     "-w n1,n3": "2 1(x2) 1(x2) - -",
     "-w n3 -n6": "2 2,4 2,4 6 -",
-    "-n3 --mem-per-cpu=4G": "2 2,1 2,1 3 -",
     "--exclusive -c2": "1 2 4 - 2",
     "-G3": "2 1(x2) 1(x2) - 2",
     "-n3 --gpus-per-task=1": "2 2,1 2,1 3 2",
@@ -42,6 +41,12 @@ def test_layout(site, options):
     job = site.submit("echo " + " ".join(f"${{SLURM_{it}--}}" for it in names), "-oout", *options.split())
     assert site.wait(job) == "COMPLETED"
     assert site.read("out").strip() == (LAYOUTS | MORE_LAYOUTS)[options]
+
+
+@pytest.mark.long
+def test_memory_per_cpu_limits_the_tasks_of_a_node(mete):
+    mete.run("sbatch -W -n3 --mem-per-cpu=4G -oout --wrap 'echo $SLURM_TASKS_PER_NODE'")
+    assert mete.read("out") == "2,1\n"
 
 
 def test_refuses_what_no_nodes_can_hold(site):
@@ -88,7 +93,7 @@ def test_whole_unequal_nodes_across_restarts_and_a_lost_node(secure):
             echo $SLURM_NODELIST $SLURM_JOB_CPUS_PER_NODE >> log
             touch started.$SLURM_ARRAY_TASK_ID.$SLURM_RESTART_COUNT; {UNTIL_GO}
             rm go; srun -N$SLURM_NNODES -n$SLURM_NNODES printenv METE_MEMORY_BYTES | sort | xargs >> log"""
-        job = site.submit(script, "-N2", "-xn1,n2", "--exclusive", "--mem=0", "--array=0-1")
+        job = site.submit(script, "-N2", "-xn1,n2", "--exclusive", "--mem=0", "--array=0-1", "--deadline=now+1hour")
         site.wait_for_file("started.0.")
         cluster.restart("batch")
         site.write("go", "")
@@ -127,13 +132,13 @@ def test_an_allocation_that_is_ending_survives_a_restart():
         assert site.out(f"sacct -XnP -o state,exitcode,nodelist -j {job}") == "FAILED|3:0|n[1-2]"
 
 
-def test_scripts_of_mete_submit_get_node_variables_and_numeric_ids(mete):
+def test_scripts_of_mete_submit_get_node_variables(mete):
     line = "echo $SLURM_JOB_ID $SLURM_NNODES $SLURM_NODELIST ${SLURM_NTASKS--} > out"
-    for options, offset, expected in [("-N2 -x n2", 0, "2 n[1,3] -"), ("--array=7 -w n2", 1, "1 n2 -")]:
+    for options, suffix, expected in [("-N2 -x n2", "", "2 n[1,3] 2"), ("--array=7 -w n2", "_7", "1 n2 1")]:
         mete.write("job.sh", f"#!/bin/sh\n#SBATCH {options}\n{line}\n")
         job = mete.out("mete submit -q job.sh")
         mete.run("mete", "batch", "wait", job)
-        assert mete.read("out") == f"{int(job.split('-')[-1]) + offset} {expected}\n"
+        assert mete.read("out") == f"{job.split('-')[-1]}{suffix} {expected}\n"
 
 
 @pytest.mark.long

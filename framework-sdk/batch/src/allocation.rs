@@ -41,6 +41,25 @@ pub(crate) struct Totals {
     pub gpu_milli: u64,
 }
 
+/// Refuses to exclude an unknown node, which is probably a typo.
+async fn check_excluded(inventory: &Inventory, spec: &JobSpec) -> Result<(), Refused> {
+    let is_valid = |nodes: &[self::inventory::Node]| {
+        let tests = spec.constraints.iter().flat_map(|it| &it.nodes);
+        tests
+            .filter_map(|it| it.strip_prefix("node!="))
+            .flat_map(|it| it.split('|'))
+            .all(|name| nodes.iter().any(|node| node.name == name))
+    };
+    if inventory.recent().is_some_and(|it| is_valid(&it)) {
+        return Ok(());
+    }
+    let nodes = inventory.refresh().await?;
+    if nodes.is_empty() || is_valid(&nodes) {
+        return Ok(());
+    }
+    Err(Refused::field(FIELD, "Invalid node name specified"))
+}
+
 /// Checks a new job's request against the nodes, and fills in its shape.
 pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(), Refused> {
     let Some(request) = Request::of(spec)? else {
@@ -50,6 +69,9 @@ pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(
     if spec.gang || has_executors || spec.containers.is_some() {
         let detail = "a Slurm allocation cannot be combined with a gang, executors or containers";
         return Err(Refused::field(FIELD, detail));
+    }
+    if !request.given.wait_for_nodes {
+        check_excluded(inventory, spec).await?;
     }
     let mut layout = (inventory.recent()).and_then(|it| Layout::plan(&request, &it, Basis::All));
     if layout.is_none() {
@@ -68,7 +90,8 @@ pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(
     }
     let first = layout.as_ref().and_then(|it| it.groups.first());
     let shape = first.map_or_else(|| request.nominal_shape(), |group| group.shape.clone());
-    let fits_one_node = layout.is_some_and(|it| it.node_count() == 1) && !request.prefers_more_nodes();
+    let fits_one_node =
+        layout.is_some_and(|it| it.node_count() == 1) && !request.prefers_more_nodes();
     if let Some(given) = &mut spec.slurm
         && (fits_one_node || request.max_nodes == 1)
     {
@@ -96,7 +119,10 @@ pub(crate) fn run_at(first: &RunId, rank: usize) -> Option<RunId> {
 }
 
 pub(crate) fn write_label(count: usize, node: &AllocatedNode) -> String {
-    format!("{count}:{}:{}:{}:{}", node.tasks, node.cpus, node.memory_bytes, node.gpus)
+    format!(
+        "{count}:{}:{}:{}:{}",
+        node.tasks, node.cpus, node.memory_bytes, node.gpus
+    )
 }
 
 pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
@@ -113,8 +139,18 @@ pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
 }
 
 fn totals_of(shape: &Shape) -> Totals {
-    let gpus = shape.devices.iter().filter(|it| it.class.split('/').next() == Some("gpu"));
-    let milli = gpus.map(|it| u64::from(it.count) * if it.milli == 0 { 1000 } else { u64::from(it.milli) });
+    let gpus = shape
+        .devices
+        .iter()
+        .filter(|it| it.class.split('/').next() == Some("gpu"));
+    let milli = gpus.map(|it| {
+        u64::from(it.count)
+            * if it.milli == 0 {
+                1000
+            } else {
+                u64::from(it.milli)
+            }
+    });
     Totals {
         nodes: 1,
         tasks: 1,
@@ -145,12 +181,17 @@ pub(crate) fn node_of(spec: &JobSpec, shape: &Shape, tasks: Option<u32>) -> Allo
 impl Job {
     /// Whether each attempt needs a planned layout.
     pub(crate) fn is_planned(&self) -> bool {
-        (self.spec.slurm.as_ref()).is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
+        (self.spec.slurm.as_ref())
+            .is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
     }
 
     /// The numeric id of an element.
     pub(crate) fn id(&self, at: usize) -> u64 {
-        let offset = if self.spec.element_ids { at as u64 + 1 } else { 0 };
+        let offset = if self.spec.element_ids {
+            at as u64 + 1
+        } else {
+            0
+        };
         self.number.saturating_add(offset)
     }
 
@@ -158,13 +199,18 @@ impl Job {
     pub(crate) fn fixed_node(&self) -> AllocatedNode {
         let given = self.spec.slurm.as_ref();
         let tasks = given.and_then(|it| request::tasks_per_node(it).or(request::tasks(it)));
-        node_of(&self.spec, &self.spec.shape.clone().unwrap_or_default(), tasks)
+        node_of(
+            &self.spec,
+            &self.spec.shape.clone().unwrap_or_default(),
+            tasks,
+        )
     }
 
     /// The nodes of a Slurm element's current or last attempt.
     pub(crate) fn allocated_nodes(&self, at: usize) -> Vec<AllocatedNode> {
         let present = self.elements.get(at).and_then(|it| it.present.as_deref());
-        let Some(present) = present.filter(|it| self.spec.slurm.is_some() && !it.node.is_empty()) else {
+        let Some(present) = present.filter(|it| self.spec.slurm.is_some() && !it.node.is_empty())
+        else {
             return Vec::new();
         };
         let mut nodes = present.nodes.clone();
@@ -178,9 +224,20 @@ impl Job {
         }
         let first = run_id(&self.task(at), present.attempt);
         for (rank, node) in nodes.iter_mut().enumerate() {
-            node.run = first.as_ref().and_then(|it| run_at(it, rank)).map(|it| write_run(&it));
+            node.run = first
+                .as_ref()
+                .and_then(|it| run_at(it, rank))
+                .map(|it| write_run(&it));
         }
         nodes
+    }
+
+    /// The least that any node of a Slurm job takes.
+    pub(crate) fn min_node_shape(&self) -> Option<Shape> {
+        let request = Request::of(&self.spec).ok()??;
+        let tasks = request::tasks_per_node(&request.given).unwrap_or(1);
+        let size = request.need(tasks, request.given.gpus.min(1));
+        Some(write_shape(&request.shape(size, false)))
     }
 
     /// What a pending element asks for. For a planned layout, this is an estimate.
@@ -188,7 +245,11 @@ impl Job {
         let first = self.spec.shape.as_ref().map(totals_of).unwrap_or_default();
         match Request::of(&self.spec) {
             Ok(Some(request)) => request.totals(first),
-            Ok(None) | Err(_) => Totals { nodes: 1, tasks: 1, ..first },
+            Ok(None) | Err(_) => Totals {
+                nodes: 1,
+                tasks: 1,
+                ..first
+            },
         }
     }
 }

@@ -249,14 +249,17 @@ impl Api {
 }
 
 /// The claim from which clients forecast a job's start. An allocation of several nodes counts as a
-/// gang whose members have the average number of CPUs.
+/// gang of its smallest possible nodes, so that a job that fits is never reported as infeasible.
+/// Licences belong to the first node, which then stands for the job.
 fn forecast_claim(job: &Job, grants: u32) -> Claim {
     let (mut claim, totals) = (demand::wire_claim(job, grants), job.requested());
-    if totals.nodes > 1 {
-        let milli = totals.cpu_milli / u64::from(totals.nodes);
-        let shape = claim.shape.get_or_insert_default();
-        shape.cpu_milli = shape.cpu_milli.min(milli);
-        shape.cores = shape.cores.min(u32::try_from(milli / 1000).unwrap_or(u32::MAX));
+    let has_licences = claim
+        .shape
+        .iter()
+        .flat_map(|it| &it.counted)
+        .any(|it| it.kind.starts_with("count/"));
+    if totals.nodes > 1 && !has_licences {
+        claim.shape = job.min_node_shape();
         let terms = claim.terms.get_or_insert_default();
         (claim.count, terms.min) = (totals.nodes, totals.nodes);
         "node:1".clone_into(&mut terms.constraints.get_or_insert_default().spread);
@@ -264,8 +267,14 @@ fn forecast_claim(job: &Job, grants: u32) -> Claim {
     if let Some(slurm) = job.spec.slurm.as_ref().filter(|_| job.is_planned())
         && slurm.required_nodes.len() as u64 == u64::from(totals.nodes)
     {
-        let constraints = claim.terms.get_or_insert_default().constraints.get_or_insert_default();
-        constraints.nodes.extend(demand::among(&slurm.required_nodes));
+        let constraints = claim
+            .terms
+            .get_or_insert_default()
+            .constraints
+            .get_or_insert_default();
+        constraints
+            .nodes
+            .extend(demand::among(&slurm.required_nodes));
     }
     claim
 }
@@ -296,7 +305,10 @@ impl BatchService for Api {
         self.shared
             .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
         refuse_system_account(&caller, self.shared.profile.get(), &spec.user).await?;
-        self.shared.roles.subscribe(&self.shared, &spec.role).await?;
+        self.shared
+            .roles
+            .subscribe(&self.shared, &spec.role)
+            .await?;
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| resolve(queue.table(), &mut job))?;
@@ -367,7 +379,13 @@ impl BatchService for Api {
             let (mut page, mut bytes, mut last) = (wire::ListResponse::default(), 0, None);
             let jobs = queue.jobs().rev().filter(|job| job.number < below);
             for job in jobs.filter(wanted) {
-                let row = redact::row(&caller, wire::JobRow { nodes: job.nodes(), ..job.row() });
+                let row = redact::row(
+                    &caller,
+                    wire::JobRow {
+                        nodes: job.nodes(),
+                        ..job.row()
+                    },
+                );
                 bytes += row.encoded_len();
                 if let Some(last) = last.replace(job.number)
                     && (page.jobs.len() >= most || bytes > PAGE_BYTES)
@@ -448,7 +466,9 @@ impl BatchService for Api {
         _request: Request<wire::PartitionsRequest>,
     ) -> Result<Response<wire::PartitionsResponse>, Status> {
         self.load_profile().await?;
-        Ok(Response::new(self.shared.roles.partitions(&self.shared).await?))
+        Ok(Response::new(
+            self.shared.roles.partitions(&self.shared).await?,
+        ))
     }
 
     type WatchStream = Watching;
