@@ -62,7 +62,7 @@ def test_distribution_streams_and_exit_codes(site):
     ]
 
 
-def test_steps_wait_for_cpus_and_get_their_own_gpus(site):
+def test_steps_wait_for_cpus_and_get_their_own_gpus(mete):
     script = """
         step() { srun -n1 --exact --mem=100 --gres=gpu:1 "$@"; }
         for i in a b; do step bash -c "printenv CUDA_VISIBLE_DEVICES >$i; await end" & await $i; done
@@ -71,7 +71,7 @@ def test_steps_wait_for_cpus_and_get_their_own_gpus(site):
         step --overlap touch end
         wait; sort -u a b | wc -l
     """
-    assert output(site, script, "-N1", "-n2", "--gres=gpu:2") == ["end", "2"]
+    assert output(mete, script, "-N1", "-n2", "--gres=gpu:2") == ["end", "2"]
 
 
 def test_no_process_outlives_a_killed_srun(mete):
@@ -85,7 +85,8 @@ def test_no_process_outlives_a_killed_srun(mete):
 
 def test_each_signal_reaches_each_task_once(mete):
     mete.write("listen", LISTENER)
-    job = mete.submit("trap 'kill -USR1 $!' USR1; srun listen & wait; wait", "-N2")
+    script = "trap 'kill -USR1 $!' USR1; trap : TERM; srun listen & wait; wait; wait $! && touch saved"
+    job = mete.submit(script, "-N2")
     wait_for_signals(mete)
     mete.run("scancel", "--signal=USR2", job)
     wait_for_signals(mete, "SIGUSR2")
@@ -95,6 +96,7 @@ def test_each_signal_reaches_each_task_once(mete):
     mete.run("scancel", job)
     wait_for_signals(mete, "SIGUSR2", "SIGUSR1", "SIGTERM")
     mete.write("end", "")
+    mete.wait_for_file("saved")
 
 
 def test_salloc_releases_its_job(mete):
@@ -121,7 +123,7 @@ def test_srun_allocates_and_gives_a_terminal(mete):
 @pytest.mark.long
 def test_time_limit_of_a_step_and_warning_of_its_job(mete):
     mete.write("listen", LISTENER)
-    script = "srun listen & srun --overlap -t1 sleep 600; echo $? >end; wait"
+    script = "srun listen & srun --overlap -t1 env --ignore-signal=USR2 sleep 600; echo $? >end; wait"
     lines = output(mete, script, "-N2", "-t2", "--signal=USR2@90")
     assert "DUE TO TIME LIMIT" in lines[0]
     assert mete.read("end") == "143\n"

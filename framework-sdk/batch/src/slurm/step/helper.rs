@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use super::placement::{self, ALLOCATION, Demand};
 use super::registry::{Registry, Reservation};
 use super::streams::{reader, writer};
-use super::tasks::Tasks;
+use super::tasks::{Tasks, signal_descendants};
 use super::wire::{self, Event, Reply, Request, Sender};
 use crate::slurm::options::environment;
 
@@ -22,8 +22,17 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The variables that describe a run rather than its job, without `SLURM_`.
 const RUN_VARIABLES: [&str; 11] = [
-    "CPUS_ON_NODE", "GPUS_ON_NODE", "JOB_GPUS", "NODEID", "PROCID", "LOCALID", "GTIDS", "TASK_PID",
-    "PRIO_PROCESS", "TOPOLOGY_ADDR", "TOPOLOGY_ADDR_PATTERN",
+    "CPUS_ON_NODE",
+    "GPUS_ON_NODE",
+    "JOB_GPUS",
+    "NODEID",
+    "PROCID",
+    "LOCALID",
+    "GTIDS",
+    "TASK_PID",
+    "PRIO_PROCESS",
+    "TOPOLOGY_ADDR",
+    "TOPOLOGY_ADDR_PATTERN",
 ];
 
 struct Helper {
@@ -38,7 +47,13 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
     let mut children = signal(SignalKind::child())?;
     let mut terminate = signal(SignalKind::terminate())?;
     // A handler also keeps the tasks from inheriting that a shell ignores the signal.
-    for other in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2] {
+    for other in [
+        Signal::HUP,
+        Signal::INT,
+        Signal::QUIT,
+        Signal::USR1,
+        Signal::USR2,
+    ] {
         drop(signal(SignalKind::from_raw(other.as_raw()))?);
     }
     let mut stdin = BufReader::new(reader(io::stdin().as_fd().try_clone_to_owned()?)?);
@@ -49,7 +64,12 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
             && received.send(frame).await.is_ok()
         {}
     });
-    let mut helper = Helper { registry, replies, tasks: None, hold: None };
+    let mut helper = Helper {
+        registry,
+        replies,
+        tasks: None,
+        hold: None,
+    };
     let mut is_stopping = false;
     loop {
         tokio::select! {
@@ -61,6 +81,10 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
             _ = children.recv() => {}
             request = requests.recv() => match request {
                 None | Some((Request::Close, _)) => return Ok(()),
+                Some((Request::Stop, _)) if !is_stopping => {
+                    is_stopping = true;
+                    signal_descendants(Signal::TERM);
+                }
                 Some((request, bytes)) => {
                     if let Err(error) = helper.handle(request, bytes) {
                         helper.replies.send(&Reply::Failed(error.to_string()));
@@ -90,7 +114,9 @@ impl Helper {
             (Request::List, _) => self.replies.send(&Reply::Steps(self.registry.list()?)),
             (Request::SignalSteps { step, signal }, _) => {
                 let mut steps = self.registry.list()?;
-                steps.retain(|it| step.is_none_or(|id| id == it.id) && self.registry.signal(it.id, signal));
+                steps.retain(|it| {
+                    step.is_none_or(|id| id == it.id) && self.registry.signal(it.id, signal)
+                });
                 self.replies.send(&Reply::Steps(steps));
             }
             (Request::Reserve { name, demand }, _) => {
@@ -101,7 +127,9 @@ impl Helper {
                     }
                 });
             }
-            (Request::Launch(launch), None) => self.tasks = Some(Tasks::start(*launch, &self.replies)?),
+            (Request::Launch(launch), None) => {
+                self.tasks = Some(Tasks::start(*launch, &self.replies)?)
+            }
             (Request::Input, Some(tasks)) => tasks.streams.input(bytes),
             (Request::Resize(size), Some(tasks)) => tasks.streams.resize(size),
             (Request::Signal(number), Some(tasks)) => tasks.signal(number),
@@ -113,11 +141,20 @@ impl Helper {
 }
 
 /// Waits for the step's resources, then holds them and relays the signals that address the step.
-async fn reserve(registry: &Registry, name: &str, demand: &Demand, replies: &Sender) -> io::Result<()> {
+async fn reserve(
+    registry: &Registry,
+    name: &str,
+    demand: &Demand,
+    replies: &Sender,
+) -> io::Result<()> {
     let nodes = placement::nodes(&environment()).map_err(io::Error::other)?;
     demand.check(&nodes).map_err(io::Error::other)?;
     let mut interval = MIN_RETRY_INTERVAL;
-    let Reservation { id, shares, mut signals } = loop {
+    let Reservation {
+        id,
+        shares,
+        mut signals,
+    } = loop {
         if let Some(reservation) = registry.reserve(name, demand, &nodes)? {
             break reservation;
         }

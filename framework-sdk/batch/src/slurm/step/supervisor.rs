@@ -29,7 +29,14 @@ const REPORT_DELAY: Duration = Duration::from_millis(100);
 const SECOND_INTERRUPT: Duration = Duration::from_secs(1);
 
 const HANDLED: [Signal; 8] = [
-    Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM, Signal::WINCH,
+    Signal::INT,
+    Signal::TERM,
+    Signal::HUP,
+    Signal::QUIT,
+    Signal::USR1,
+    Signal::USR2,
+    Signal::ALARM,
+    Signal::WINCH,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +45,7 @@ enum Timer {
     TimeLimit,
     Wait,
     Terminated,
+    Stop,
     Kill,
     GiveUp,
 }
@@ -74,19 +82,32 @@ impl Step {
         for (node, link) in std::iter::once((0, first)).chain(self.other_nodes().zip(others)) {
             let window = Arc::new(Semaphore::new(WINDOW));
             if let Some(launch) = launches.next_if(|it| it.share.node == node) {
-                if launch.tasks.iter().any(|task| task.streams[0] == Endpoint::Srun) {
+                if launch
+                    .tasks
+                    .iter()
+                    .any(|task| task.streams[0] == Endpoint::Srun)
+                {
                     readers.push((link.requests.clone(), Arc::clone(&window)));
                 }
                 link.requests.send(&Request::Launch(Box::new(launch)));
             }
             helpers.insert(node, link.requests.clone());
-            tokio::spawn(relay::replies(node, link, Arc::clone(&outputs), window, reports.clone()));
+            tokio::spawn(relay::replies(
+                node,
+                link,
+                Arc::clone(&outputs),
+                window,
+                reports.clone(),
+            ));
         }
         drop(reports);
         if let Some(input) = input {
             relay::input(input, readers).map_err(|error| error.to_string())?;
         }
-        let limit = self.settings.time_limit.and_then(|limit| Instant::now().checked_add(limit));
+        let limit = self
+            .settings
+            .time_limit
+            .and_then(|limit| Instant::now().checked_add(limit));
         let mut supervisor = Supervisor {
             helpers,
             unfinished: self.shares.iter().map(|share| share.node).collect(),
@@ -100,7 +121,11 @@ impl Step {
             step: self,
         };
         while !supervisor.unfinished.is_empty() {
-            let next = supervisor.timers.iter().map(|(timer, at)| (*at, *timer)).min();
+            let next = supervisor
+                .timers
+                .iter()
+                .map(|(timer, at)| (*at, *timer))
+                .min();
             let due = async {
                 let (at, timer) = next?;
                 sleep_until(at).await;
@@ -123,8 +148,13 @@ impl Step {
 fn listen() -> std::io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(HANDLED.len());
     for handled in HANDLED {
-        let (mut stream, sender) = (signal(SignalKind::from_raw(handled.as_raw()))?, sender.clone());
-        tokio::spawn(async move { while stream.recv().await.is_some() && sender.send(handled).await.is_ok() {} });
+        let (mut stream, sender) = (
+            signal(SignalKind::from_raw(handled.as_raw()))?,
+            sender.clone(),
+        );
+        tokio::spawn(async move {
+            while stream.recv().await.is_some() && sender.send(handled).await.is_ok() {}
+        });
     }
     Ok(receiver)
 }
@@ -141,17 +171,27 @@ impl Supervisor {
                 self.kill();
             }
             Ok(Event::Signalled(number)) => self.broadcast(&Request::Signal(number.into())),
-            Ok(Event::Stopping) => self.job_is_stopping = true,
+            Ok(Event::Stopping) => {
+                self.job_is_stopping = true;
+                // The other runs may be stopped only after the first, too late for a checkpoint.
+                if node == 0 {
+                    self.start(Timer::Stop, STOPPING_TIMEOUT);
+                }
+            }
             Ok(Event::Mpi(message)) => {
                 let position = self.step.shares.partition_point(|share| share.node < node);
                 match self.hub.receive(position, message) {
                     Some(mpi::Action::Broadcast(message)) => self.broadcast(&Request::Mpi(message)),
-                    Some(mpi::Action::Abort { code, reason }) if !self.is_ending() => self.abort(code, &reason),
+                    Some(mpi::Action::Abort { code, reason }) if !self.is_ending() => {
+                        self.abort(code, &reason)
+                    }
                     Some(mpi::Action::Abort { .. }) | None => {}
                 }
             }
             // The first node holds the reservation even if it has no task.
-            Err(error) if self.unfinished.contains(&node) || (node == 0 && !self.job_is_stopping) => {
+            Err(error)
+                if self.unfinished.contains(&node) || (node == 0 && !self.job_is_stopping) =>
+            {
                 self.unfinished.remove(&node);
                 if self.job_is_stopping {
                     self.worst = self.worst.max(Exit::Signal(Signal::KILL.as_raw()));
@@ -175,7 +215,9 @@ impl Supervisor {
         self.start(Timer::Report, REPORT_DELAY);
         if self.step.settings.is_on("kill-on-bad-exit") && !self.is_ending() {
             self.report();
-            self.step.settings.info(&format!("Terminating StepId={}", self.step.full_id()));
+            self.step
+                .settings
+                .info(&format!("Terminating StepId={}", self.step.full_id()));
             self.terminate();
         }
     }
@@ -188,7 +230,9 @@ impl Supervisor {
             Signal::HUP | Signal::QUIT => self.force(),
             Signal::INT if !settings.is_on("disable-status") => {
                 let last = self.interrupted.replace(Instant::now());
-                if settings.is_on("quit-on-interrupt") || last.is_some_and(|at| at.elapsed() < SECOND_INTERRUPT) {
+                if settings.is_on("quit-on-interrupt")
+                    || last.is_some_and(|at| at.elapsed() < SECOND_INTERRUPT)
+                {
                     settings.info(&format!("sending Ctrl-C to StepId={}", self.step.full_id()));
                     self.broadcast(&Request::Signal(signal.as_raw()));
                     self.start(Timer::Kill, SECOND_INTERRUPT);
@@ -210,11 +254,15 @@ impl Supervisor {
             }
             Timer::Wait => {
                 let settings = &self.step.settings;
-                settings.info(&format!("First task exited {}s ago", settings.options.get("wait").unwrap_or_default()));
+                settings.info(&format!(
+                    "First task exited {}s ago",
+                    settings.options.get("wait").unwrap_or_default()
+                ));
                 self.kill();
             }
             Timer::Terminated if self.job_is_stopping => {}
             Timer::Terminated => self.force(),
+            Timer::Stop => self.broadcast(&Request::Stop),
             Timer::Kill => self.kill(),
             Timer::GiveUp => {
                 self.abort(1, "Timed out waiting for job step to complete");
@@ -224,17 +272,25 @@ impl Supervisor {
     }
 
     fn is_ending(&self) -> bool {
-        self.job_is_stopping || [Timer::Kill, Timer::GiveUp].iter().any(|it| self.timers.contains_key(it))
+        self.job_is_stopping
+            || [Timer::Kill, Timer::GiveUp]
+                .iter()
+                .any(|it| self.timers.contains_key(it))
     }
 
     /// Starts a timer, unless it is already due earlier.
     fn start(&mut self, timer: Timer, delay: Duration) {
         let at = Instant::now() + delay;
-        self.timers.entry(timer).and_modify(|due| *due = at.min(*due)).or_insert(at);
+        self.timers
+            .entry(timer)
+            .and_modify(|due| *due = at.min(*due))
+            .or_insert(at);
     }
 
     fn broadcast(&self, request: &Request) {
-        self.helpers.values().for_each(|helper| helper.send(request));
+        self.helpers
+            .values()
+            .for_each(|helper| helper.send(request));
     }
 
     fn terminate(&mut self) {
@@ -260,8 +316,12 @@ impl Supervisor {
 
     fn report_cancel(&self, cause: &str) {
         let (id, now) = (self.step.full_id(), time::timestamp(now_ms()));
-        let node = self.step.node_name(self.step.shares.first().map_or(0, |it| it.node));
-        self.step.settings.print(&format!("slurmstepd: error: *** STEP {id} ON {node} CANCELLED AT {now}{cause} ***"));
+        let node = self
+            .step
+            .node_name(self.step.shares.first().map_or(0, |it| it.node));
+        self.step.settings.print(&format!(
+            "slurmstepd: error: *** STEP {id} ON {node} CANCELLED AT {now}{cause} ***"
+        ));
     }
 
     fn report(&mut self) {
@@ -275,8 +335,13 @@ impl Supervisor {
                 Exit::Code(code) => format!("Exited with exit code {code}"),
                 Exit::Signal(number) => describe(number),
             };
-            let (node, tasks) = (self.step.node_name(node), if ranks.len() == 1 { "task" } else { "tasks" });
-            self.step.settings.print(&format!("srun: error: {node}: {tasks} {list}: {how}"));
+            let (node, tasks) = (
+                self.step.node_name(node),
+                if ranks.len() == 1 { "task" } else { "tasks" },
+            );
+            self.step
+                .settings
+                .print(&format!("srun: error: {node}: {tasks} {list}: {how}"));
         }
     }
 }
@@ -287,5 +352,7 @@ fn describe(signal: c_int) -> String {
         fn strsignal(signal: c_int) -> *const c_char;
     }
     // SAFETY: glibc and musl return a string for any number, valid until this thread's next call.
-    unsafe { CStr::from_ptr(strsignal(signal)) }.to_string_lossy().into_owned()
+    unsafe { CStr::from_ptr(strsignal(signal)) }
+        .to_string_lossy()
+        .into_owned()
 }

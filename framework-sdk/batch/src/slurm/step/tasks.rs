@@ -15,13 +15,18 @@ use rustix::thread::sched_setaffinity;
 
 use super::binding::is_gpu_variable;
 use super::streams::Streams;
-use super::{exec, strerror};
 use super::wire::{Event, Exit, Launch, Reply, Sender, Task};
+use super::{exec, strerror};
 use crate::slurm::mpi;
 use crate::slurm::options::{Environment, environment};
 
 /// The resource limits that tasks take from `srun`.
-pub(super) const LIMITS: [Resource; 4] = [Resource::Stack, Resource::Core, Resource::Nofile, Resource::Fsize];
+pub(super) const LIMITS: [Resource; 4] = [
+    Resource::Stack,
+    Resource::Core,
+    Resource::Nofile,
+    Resource::Fsize,
+];
 
 /// Dropping it kills all descendants of this process.
 pub(super) struct Tasks {
@@ -37,7 +42,11 @@ impl Tasks {
         process::umask(Mode::from_raw_mode(launch.umask));
         set_limit(Resource::Nofile, None)?;
         std::env::set_current_dir(&launch.directory).map_err(|error| {
-            io::Error::other(format!("couldn't chdir to `{}': {}", launch.directory, strerror(&error)))
+            io::Error::other(format!(
+                "couldn't chdir to `{}': {}",
+                launch.directory,
+                strerror(&error)
+            ))
         })?;
         localize(&mut launch.environment, environment());
         let hub = replies.clone();
@@ -56,7 +65,10 @@ impl Tasks {
     }
 
     fn spawn(&mut self, launch: &Launch, local: usize, task: &Task) -> io::Result<()> {
-        let (program, arguments) = task.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        let (program, arguments) = task
+            .command
+            .split_first()
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let cpus = launch.binding.cpus(&launch.share, local)?;
         let [stdin, stdout, mut stderr] = self.streams.open(launch, task)?;
         let mut command = Command::new(find(program, &launch.environment));
@@ -64,7 +76,11 @@ impl Tasks {
             .args(arguments)
             .env_clear()
             .envs(&launch.environment)
-            .envs(launch.binding.gpu_variables(&launch.share, local, &launch.environment)?)
+            .envs(
+                launch
+                    .binding
+                    .gpu_variables(&launch.share, local, &launch.environment)?,
+            )
             .env("SLURM_PROCID", task.rank.to_string())
             .env("SLURM_LOCALID", local.to_string())
             .stdin(stdin)
@@ -80,7 +96,10 @@ impl Tasks {
             if let Some(cpus) = &cpus {
                 sched_setaffinity(None, cpus)?;
             }
-            LIMITS.into_iter().zip(&limits).try_for_each(|(resource, soft)| set_limit(resource, *soft))
+            LIMITS
+                .into_iter()
+                .zip(&limits)
+                .try_for_each(|(resource, soft)| set_limit(resource, *soft))
         };
         // SAFETY: the closure only makes system calls; it neither allocates nor locks.
         unsafe { command.pre_exec(set_up) };
@@ -90,7 +109,10 @@ impl Tasks {
                 self.ranks.insert(Pid::from_child(&child), task.rank);
             }
             Err(error) => {
-                let line = format!("slurmstepd: error: execve(): {program:.500}: {}\n", strerror(&error));
+                let line = format!(
+                    "slurmstepd: error: execve(): {program:.500}: {}\n",
+                    strerror(&error)
+                );
                 drop(stderr.write_all(line.as_bytes()));
                 self.report(task.rank, Exit::Code(error.raw_os_error().unwrap_or(1)));
             }
@@ -100,7 +122,8 @@ impl Tasks {
 
     fn report(&self, rank: u32, exit: Exit) {
         self.mpi.exited(rank, exit.code());
-        self.replies.send(&Reply::Event(Event::Exited { rank, exit }));
+        self.replies
+            .send(&Reply::Event(Event::Exited { rank, exit }));
     }
 
     /// Reports ended tasks. After the last one, it kills the processes that they left, unless the
@@ -114,7 +137,9 @@ impl Tasks {
                         self.report(rank, status.terminating_signal().map_or(code, Exit::Signal));
                     }
                 }
-                Ok(None) if self.ranks.is_empty() && !is_stopping => return signal_descendants(Signal::KILL),
+                Ok(None) if self.ranks.is_empty() && !is_stopping => {
+                    return signal_descendants(Signal::KILL);
+                }
                 Ok(None) => return,
                 Err(_no_children) => return self.streams.finish(),
             }
@@ -158,9 +183,17 @@ fn set_limit(resource: Resource, soft: Option<u64>) -> io::Result<()> {
 
 /// Replaces the variables that describe the run of `srun` with those of this run.
 fn localize(variables: &mut Environment, own: Environment) {
-    let bin = |of: &Environment| Some(Path::new(of.get(STEPS)?).with_file_name("bin").display().to_string());
+    let bin = |of: &Environment| {
+        Some(
+            Path::new(of.get(STEPS)?)
+                .with_file_name("bin")
+                .display()
+                .to_string(),
+        )
+    };
     if let (Some(ours), Some(path)) = (bin(&own), variables.get("PATH").or(own.get("PATH"))) {
-        let mut path = bin(variables).map_or_else(|| path.clone(), |theirs| path.replace(&theirs, &ours));
+        let mut path =
+            bin(variables).map_or_else(|| path.clone(), |theirs| path.replace(&theirs, &ours));
         if !path.contains(&ours) {
             path = format!("{ours}:{path}");
         }
@@ -168,19 +201,30 @@ fn localize(variables: &mut Environment, own: Environment) {
     }
     // The run's own address and credentials select the cluster.
     variables.remove("METE_CONTEXT");
-    variables.extend(own.into_iter().filter(|(name, _)| name.starts_with("METE_") || is_gpu_variable(name)));
+    variables.extend(
+        own.into_iter()
+            .filter(|(name, _)| name.starts_with("METE_") || is_gpu_variable(name)),
+    );
 }
 
 /// Looks a program up in `PATH`, and then in the working directory.
 fn find(program: &str, variables: &Environment) -> PathBuf {
     let path = variables.get("PATH").filter(|_| !program.contains('/'));
-    let directories = path.into_iter().flat_map(|path| path.split(':').chain(["."]));
+    let directories = path
+        .into_iter()
+        .flat_map(|path| path.split(':').chain(["."]));
     let mut files = directories.map(|directory| Path::new(directory).join(program));
     let found = files.find(|file| file.is_file() && access(file, Access::EXEC_OK).is_ok());
-    found.unwrap_or_else(|| if program.contains('/') { program.into() } else { Path::new(".").join(program) })
+    found.unwrap_or_else(|| {
+        if program.contains('/') {
+            program.into()
+        } else {
+            Path::new(".").join(program)
+        }
+    })
 }
 
-fn signal_descendants(signal: Signal) {
+pub(super) fn signal_descendants(signal: Signal) {
     let parent_and_pid = |entry: std::fs::DirEntry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let stat = std::fs::read(entry.path().join("stat")).ok()?;

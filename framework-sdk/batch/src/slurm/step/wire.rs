@@ -33,14 +33,22 @@ pub(super) enum Request {
     /// Ends an interactive job with this exit code.
     Release(u8),
     List,
-    SignalSteps { step: Option<u32>, signal: u8 },
-    Reserve { name: String, demand: Demand },
+    SignalSteps {
+        step: Option<u32>,
+        signal: u8,
+    },
+    Reserve {
+        name: String,
+        demand: Demand,
+    },
     Launch(Box<Launch>),
     /// Without bytes, the end of the input.
     Input,
     Resize(WindowSize),
     Signal(i32),
     Mpi(mpi::Message),
+    /// The job is stopping: sends SIGTERM to all processes, unless the agent has done so.
+    Stop,
     Close,
 }
 
@@ -51,7 +59,10 @@ pub(super) enum Reply {
     Steps(Vec<StepInfo>),
     /// Other steps hold the resources; `Reserved` follows later.
     Busy,
-    Reserved { id: u32, shares: Vec<Share> },
+    Reserved {
+        id: u32,
+        shares: Vec<Share>,
+    },
     Failed(String),
     Stdout,
     Stderr,
@@ -62,7 +73,10 @@ pub(super) enum Reply {
 /// What a helper reports about a running step.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Event {
-    Exited { rank: u32, exit: Exit },
+    Exited {
+        rank: u32,
+        exit: Exit,
+    },
     /// All tasks of the node have ended, and their output has been sent.
     Finished,
     /// `scancel` or `--signal` addressed the step.
