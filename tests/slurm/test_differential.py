@@ -26,10 +26,7 @@ OMITTED = [
 ]
 
 # Differences that the manual states, and the lines that they may affect. They count as unequal.
-DOCUMENTED = {
-    # A step without a GPU option is told about all the GPUs of its job, also under --exclusive.
-    "nodes-exclusive.sh": r"mete .*task.*'(CUDA_VISIBLE_DEVICES|SLURM_GPUS_ON_NODE|SLURM_STEP_GPUS)=",
-}
+DOCUMENTED = {}
 
 
 def normalizations(script, result):

@@ -85,6 +85,10 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_TOPOLOGY_ADDR_PATTERN", text("node")),
             ("SLURM_TASK_PID", None),
             ("SLURM_JOB_GPUS", None),
+            (
+                crate::slurm::step::IMPLICIT_GPUS,
+                positive(given.exclusive && (given.gpus | given.gpus_per_node | given.gpus_per_task) == 0),
+            ),
         ]);
     }
     all

@@ -140,6 +140,8 @@ pub(super) struct Binding {
     pub gpus: Rule,
     /// The GPUs that the job has on the node.
     pub job_gpus: usize,
+    /// The step has a GPU option.
+    pub selects_gpus: bool,
 }
 
 pub(super) fn is_gpu_variable(name: &str) -> bool {

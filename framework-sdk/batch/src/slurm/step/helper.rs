@@ -75,6 +75,9 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
         tokio::select! {
             biased;
             _ = terminate.recv() => {
+                if helper.hold.is_some() {
+                    return Ok(());
+                }
                 is_stopping = true;
                 helper.replies.send(&Reply::Event(Event::Stopping));
             }

@@ -39,6 +39,9 @@ pub use settings::Settings;
 /// The first argument that makes the mete binary call [`main`].
 pub const ARGUMENT: &str = "__step";
 
+/// The variable that marks a job that has its GPUs only through `--exclusive`.
+pub(crate) const IMPLICIT_GPUS: &str = "METE_IMPLICIT_GPUS";
+
 /// The command of a job that only holds its resources for `salloc` or `srun`.
 pub const HOLD: [&str; 3] = [STEP_HELPER, ARGUMENT, "hold"];
 

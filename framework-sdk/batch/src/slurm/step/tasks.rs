@@ -86,6 +86,15 @@ impl Tasks {
             .stdin(stdin)
             .stdout(stdout)
             .stderr(stderr.try_clone()?);
+        if !launch.binding.selects_gpus && launch.environment.contains_key(super::IMPLICIT_GPUS) {
+            // Slurm does not list unrequested GPUs. A selection that the script made stays.
+            command.env_remove("SLURM_GPUS_ON_NODE").env_remove("SLURM_STEP_GPUS");
+            for (name, list) in &launch.environment {
+                if is_gpu_variable(name) && list.split_terminator(',').count() == launch.binding.job_gpus.max(1) {
+                    command.env_remove(name);
+                }
+            }
+        }
         let (limits, has_terminal) = (launch.limits.clone(), task.terminal.is_some());
         let set_up = move || {
             process::set_parent_process_death_signal(Some(Signal::KILL))?;
