@@ -269,7 +269,7 @@ fn every_listing_says_the_same_to_people_and_to_programs() {
         .cli("submit --name calm --cpus 0.1 -- sleep 1000")
         .done();
     let huge = site
-        .cli("submit --name huge --cpus 15 --array 0-9 -- sleep 9")
+        .cli("submit --name huge --cpus 15 --array 0-9 -- sleep 1000")
         .done();
     until("one to run and one to wait", || {
         let jobs = site.json(&["batch", "list", "-A"]);

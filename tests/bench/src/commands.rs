@@ -92,7 +92,9 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
             Report::Figures("BenchLaunches", launches::run(size).await?)
         }
         Bench::Batch(flags) => Report::Figures("BenchBatch", Box::pin(batch::run(&flags)).await?),
-        Bench::Sessions(flags) => Report::Figures("BenchSessions", sessions::run(&flags).await?),
+        Bench::Sessions(flags) => {
+            Report::Figures("BenchSessions", Box::pin(sessions::run(&flags)).await?)
+        }
         Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
         Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
         Bench::Commit(flags) => Report::Figures("BenchCommit", commit::run(flags).await?),

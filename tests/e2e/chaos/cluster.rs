@@ -100,7 +100,10 @@ impl Cluster {
         for role in ROLES {
             // While nodes are cut off, fair share could preempt the service on the others.
             let set = ["quota", "set", role, "--reclaim", "guarantee"];
-            trio.site.mete(&set).done();
+            until("the new cluster to reach the feature level", || {
+                let answer = trio.site.mete(&set);
+                holds(answer.code == 0, || answer.to_string())
+            });
         }
         for name in AGENTS {
             cluster.start_agent(name);

@@ -87,7 +87,10 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_JOB_GPUS", None),
             (
                 crate::slurm::step::IMPLICIT_GPUS,
-                positive(given.exclusive && (given.gpus | given.gpus_per_node | given.gpus_per_task) == 0),
+                positive(
+                    given.exclusive
+                        && (given.gpus | given.gpus_per_node | given.gpus_per_task) == 0,
+                ),
             ),
         ]);
     }

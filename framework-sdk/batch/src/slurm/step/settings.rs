@@ -327,7 +327,9 @@ fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
             },
         ),
         job_gpus: 0,
-        selects_gpus: ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpu-bind"].iter().any(|it| options.has(it)),
+        selects_gpus: ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpu-bind"]
+            .iter()
+            .any(|it| options.has(it)),
     })
 }
 

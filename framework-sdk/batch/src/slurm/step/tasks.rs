@@ -88,9 +88,13 @@ impl Tasks {
             .stderr(stderr.try_clone()?);
         if !launch.binding.selects_gpus && launch.environment.contains_key(super::IMPLICIT_GPUS) {
             // Slurm does not list unrequested GPUs. A selection that the script made stays.
-            command.env_remove("SLURM_GPUS_ON_NODE").env_remove("SLURM_STEP_GPUS");
+            command
+                .env_remove("SLURM_GPUS_ON_NODE")
+                .env_remove("SLURM_STEP_GPUS");
             for (name, list) in &launch.environment {
-                if is_gpu_variable(name) && list.split_terminator(',').count() == launch.binding.job_gpus.max(1) {
+                if is_gpu_variable(name)
+                    && list.split_terminator(',').count() == launch.binding.job_gpus.max(1)
+                {
                     command.env_remove(name);
                 }
             }
