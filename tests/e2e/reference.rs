@@ -71,9 +71,14 @@ fn section<'a>(help: &'a str, heading: &str) -> &'a str {
 
 /// One section for the command at `path`, and one for each command below it.
 fn commands(site: &Site, path: &[&str]) -> String {
-    let help = command::run(site, &[path, &["-h"]].concat(), &[("COLUMNS", "100")]).done();
+    // To several of Slurm's commands, -h means "no header".
+    let flag = match path {
+        ["slurm", name] if *name != "link" => "--help",
+        _ => "-h",
+    };
+    let help = command::run(site, &[path, &[flag]].concat(), &[("COLUMNS", "100")]).done();
     let mut shown = help.clone();
-    if !path.is_empty() {
+    if !path.is_empty() && flag == "-h" {
         let globals = section(&help, "Global options:");
         // A flag's long name starts in column 6, and descriptions are indented further.
         let flags = globals.lines().filter_map(|line| {
