@@ -17,6 +17,7 @@ use crate::output::{View, note, out_bytes, view};
 use crate::text_file;
 
 const SUBMITTER: Submitter = Submitter {
+    allocations: true,
     slurm_roles,
     warn: note,
 };

@@ -31,8 +31,13 @@ pub fn spec(
     flags: &JobFlags,
     file: Option<&PathBuf>,
     command: Vec<String>,
-    submitter: Submitter,
+    mut submitter: Submitter,
 ) -> Outcome<JobSpec> {
+    let excludes_allocation = flags.image.is_some()
+        || flags.gang.is_some()
+        || flags.reuse.is_some()
+        || flags.needs.cpus.is_some_and(|it| it.0 % 1000 != 0);
+    submitter.allocations &= !(flags.lenient && excludes_allocation);
     let mut spec = match file.or(flags.file.as_ref()) {
         Some(path) => job_file::read(path, flags.lenient, submitter)?,
         None => JobSpec::default(),

@@ -90,10 +90,13 @@ pub struct Submitter {
     pub slurm_roles: fn() -> Outcome<slurm::Roles>,
     /// Reports a line that is ignored or behaves differently than in Slurm.
     pub warn: fn(&str),
+    /// A script may become a Slurm allocation. Otherwise, what needs one counts as unsupported.
+    pub allocations: bool,
 }
 
 #[cfg(test)]
 const SUBMITTER: Submitter = Submitter {
+    allocations: true,
     slurm_roles: || Ok(slurm::Roles::new()),
     warn: |_| {},
 };

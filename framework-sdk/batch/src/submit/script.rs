@@ -148,7 +148,12 @@ pub fn translate(
         return Ok(None);
     }
     let roles = (submitter.slurm_roles)()?;
-    Ok(Some(slurm::translate(text, &found, &roles)))
+    Ok(Some(slurm::translate(
+        text,
+        &found,
+        &roles,
+        submitter.allocations,
+    )))
 }
 
 /// Reports the translation's notes, and fails on unsupported lines unless `lenient`.
@@ -228,7 +233,7 @@ mod tests {
         let text = "#!/bin/sh\n  #SBATCH --array=0-3\necho\n";
         assert_eq!(read_text(text).expect("a job").array, "");
         let found = directives(text, "#SBATCH").expect("closed quotes");
-        let notes = slurm::translate(text, &found, &BTreeMap::new()).notes;
+        let notes = slurm::translate(text, &found, &BTreeMap::new(), true).notes;
         let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("indented");
         assert!(notes.iter().any(is_said), "{notes:?}");
     }

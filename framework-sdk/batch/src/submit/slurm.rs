@@ -94,9 +94,13 @@ impl Translated {
         role.cloned().map(JobOption::Role)
     }
 
-    fn lay_out(&mut self, text: &str, options: &Options, request: Request) -> Result<(), String> {
+    fn lay_out(
+        &mut self,
+        needs_sbatch: bool,
+        options: &Options,
+        request: Request,
+    ) -> Result<(), String> {
         request.check_gpu_models()?;
-        let needs_sbatch = calls_slurm(text) || options.has("export-file");
         let Some(uniform) = layout::uniform(&request).filter(|_| !needs_sbatch) else {
             let mut job = request.spec(options, &environment())?;
             job.slurm.get_or_insert_default().wait_for_nodes = true;
@@ -141,7 +145,7 @@ impl Translated {
 
 /// Translates the lines of a script.
 #[must_use]
-pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
+pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bool) -> Translated {
     let (mut done, mut options) = (Translated::default(), Options::new(Command::Sbatch));
     options.repeatable = &["constraint", "exclude", "licenses"];
     (done.notes, done.refused) = directives::apply(found, &mut options);
@@ -162,7 +166,13 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles) -> Translated {
     request.options.extend(done.charge(&options, roles));
     // What `--lenient` keeps if the layout fails.
     done.options = [&request.options[..], &[JobOption::SlurmNames]].concat();
-    if let Err(error) = done.lay_out(text, &options, request) {
+    let needs_sbatch = calls_slurm(text) || options.has("export-file");
+    if !allocations && (needs_sbatch || layout::uniform(&request).is_none()) {
+        layout::drop_unsupported(&mut request);
+        let what = "steps, whole nodes and per-GPU amounts are not supported with these flags";
+        done.refused.push(what.to_owned());
+    }
+    if let Err(error) = done.lay_out(needs_sbatch && allocations, &options, request) {
         done.refused.push(error);
     }
     done

@@ -25,7 +25,11 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
         .iter()
         .any(|it| matches!(it, JobOption::Array(_)));
     let is_even = tasks.is_multiple_of(nodes) && slurm.gpus.is_multiple_of(nodes);
-    if !is_even || (is_array && nodes > 1) || request.signals_steps || has_no_flag(slurm) {
+    if !is_even
+        || (is_array && nodes > 1)
+        || request.signals_steps
+        || *slurm != with_flags_only(slurm)
+    {
         return None;
     }
     let here = tasks / nodes;
@@ -98,15 +102,28 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
     ))
 }
 
-fn has_no_flag(slurm: &SlurmRequest) -> bool {
-    slurm.exclusive
-        || slurm.overcommit
-        || slurm.extra.is_some()
-        || slurm.memory_per_node_bytes == Some(0)
-        || slurm.memory_per_gpu_bytes > 0
-        || slurm.cpus_per_gpu > 0
-        || slurm.tasks_per_gpu > 0
-        || slurm.min_cpus_per_node > 0
+/// Removes the options that have no flag.
+pub(super) fn drop_unsupported(request: &mut Request) {
+    if std::mem::take(&mut request.signals_steps) {
+        request
+            .options
+            .retain(|it| !matches!(it, JobOption::Signal(..)));
+    }
+    request.slurm = with_flags_only(&request.slurm);
+}
+
+fn with_flags_only(slurm: &SlurmRequest) -> SlurmRequest {
+    SlurmRequest {
+        exclusive: false,
+        overcommit: false,
+        extra: None,
+        memory_per_node_bytes: slurm.memory_per_node_bytes.filter(|it| *it > 0),
+        memory_per_gpu_bytes: 0,
+        cpus_per_gpu: 0,
+        tasks_per_gpu: 0,
+        min_cpus_per_node: 0,
+        ..slurm.clone()
+    }
 }
 
 /// `4`, or `4(x2)` for two nodes.

@@ -270,7 +270,7 @@ fn translated(script: &str) -> Translated {
     let text = format!("#!/bin/bash\n{script}\n");
     let found = directives(&text, "#SBATCH").expect("closed quotes");
     let roles = BTreeMap::from([("physics".to_owned(), "science/physics".to_owned())]);
-    translate(&text, &found, &roles)
+    translate(&text, &found, &roles, true)
 }
 
 /// The line number of each message; 0 if it has none.
@@ -335,7 +335,7 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
 fn repeated_constraints_and_licences_add_up() {
     let text = "#SBATCH -C avx -x n1 -L ansys\n#SBATCH -C ib -x n2 -L matlab\n";
     let found = directives(text, "#SBATCH").expect("directives");
-    let done = translate(text, &found, &super::Roles::new());
+    let done = translate(text, &found, &super::Roles::new(), true);
     let words: String = done.lines().flatten().collect();
     for value in ["avx", "n1", "ansys", "ib", "n2", "matlab"] {
         assert!(words.contains(value), "{words}");
@@ -359,4 +359,25 @@ fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let said = format!("{error} {}", error.facts.join(" "));
     assert!(said.contains("--reboot") && said.contains("--bb"), "{said}");
     read(path, &text, true, SUBMITTER).expect("without them");
+}
+
+#[test]
+fn lenient_gives_up_the_allocation_for_flags_that_exclude_one() {
+    let script = tempfile::NamedTempFile::new().expect("a file");
+    let text = "#!/bin/sh\n#SBATCH --exclusive --mem=64M\nscontrol show job\n";
+    std::fs::write(&script, text).expect("written");
+    let build = |words: &str| {
+        let flags = parse(words.split(' ').map(str::to_owned)).expect("flags");
+        job::spec(
+            &flags,
+            Some(&script.path().to_owned()),
+            Vec::new(),
+            SUBMITTER,
+        )
+    };
+    assert!(build("--lenient").expect("a job").slurm.is_some());
+    build("--cpus=0.5").expect_err("no whole CPU");
+    let shape = build("--lenient --cpus=0.5").expect("a job").shape;
+    let amounts = shape.map(|it| (it.cpu_milli, it.memory_bytes));
+    assert_eq!(amounts, Some((500, 64 << 20)));
 }
