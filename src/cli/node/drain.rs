@@ -16,6 +16,8 @@ use crate::output::{View, display, note};
 const DEFAULT_DEADLINE: Span = Span::seconds(600);
 const DEFAULT_GRACE: Span = Span::seconds(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a wait continues while no master answers, as during a restart.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `node drain`.
 #[derive(Clone, Debug, Args)]
@@ -119,8 +121,16 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
     let hint = "Ctrl-C leaves it draining";
     let mut progress = Progress::new(client.globals.progress, format!("node {name}"), hint);
     let mut key = name.to_owned();
+    let mut answered = Instant::now();
     loop {
-        let (revision, node) = super::get(client, &key).await?;
+        let (revision, node) = match super::get(client, &key).await {
+            Err(error) if error.is(Code::Unreachable) && answered.elapsed() < OUTAGE_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            found => found?,
+        };
+        answered = Instant::now();
         // Another node may take the name.
         key.clone_from(&node.agent_id);
         if revision >= drain.revision && is_drained(&node)? {
