@@ -14,6 +14,7 @@ PAGE = (ROOT / "docs/develop/task-environment.md").read_text()
 INHERITED = {"HOME": "/", "USER": "tester", "LANG": "C", "SHELL": "/bin/sh", "TMPDIR": "/tmp"}
 # What the shell received, without the variables that it adds.
 DUMP = r"tr '\0' '\n' </proc/$$/environ"
+SBATCH = ("slurm", "sbatch", "--wait")
 
 
 def documented(*headings):
@@ -27,10 +28,10 @@ def names(printed):
     return {re.sub(r"^(OMPI_MCA_|PRTE_MCA_|HYDRA_).*", r"\1*", name) for name in found}
 
 
-def job(cluster, *arguments):
+def job(cluster, *arguments, via=("run",)):
     """Runs a job from a known environment and returns its output."""
     env = {**cluster.variables, **INHERITED, "PATH": "/usr/bin:/bin"}
-    command = [cluster.binary, "run", *arguments]
+    command = [cluster.binary, *via, *arguments]
     return subprocess.check_output(command, env=env, cwd=cluster.directory, input="", text=True, timeout=120)
 
 
@@ -89,7 +90,16 @@ def test_slurm_scripts(cluster):
         (cluster.directory / "job.sh").write_text(f"#!/bin/sh\n#SBATCH -o slurm {options}\n{DUMP}\n")
         job(cluster, "--file=job.sh")
         received |= names((cluster.directory / "slurm").read_text())
-    assert received - documented("Every task", "On request", "Batch jobs") == documented("Slurm scripts")
+    for options in (
+        "--gpus-per-node=1 --cpus-per-gpu=1 --mem-per-gpu=256M",
+        "-n1 --gpus-per-task=1",
+        "-G1 --ntasks-per-gpu=1",
+    ):
+        job(cluster, "-oslurm", *options.split(), "--wrap=env; srun --mpi=none -m block env", via=SBATCH)
+        received |= names((cluster.directory / "slurm").read_text())
+    slurm = {name for name in received if name.startswith("SLURM")}
+    assert {name.removeprefix("SLURM_") for name in slurm} == documented("Slurm scripts")
+    assert {name for name in received - slurm if f"`{name}`" not in PAGE} <= {"PWD", "SHLVL", "_"}
 
 
 def test_files(cluster):
@@ -97,6 +107,8 @@ def test_files(cluster):
     (cluster.directory / "list.sh").write_text(f"#!/bin/sh\n{listing} >files\n")
     job(cluster, "--gang=2", "--launcher", "--cpus=0.1", "--file=list.sh")
     received = (cluster.directory / "files").read_text() + task(listing, cpus=0.1)
+    job(cluster, "--wrap=srun sh list.sh", via=SBATCH)
+    received += "\n" + (cluster.directory / "files").read_text()
     assert set(received.split()) == documented("Files")
     grant = json.loads(task('cat "$METE_GRANT_FILE"', cpus=0.1, ports=1))
     assert set(grant) == documented("The grant file")
