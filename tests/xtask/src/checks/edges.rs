@@ -40,6 +40,7 @@ const WIRE: &[&str] = &[
     "tonic-health",
     "tonic-prost",
     "tonic-reflection",
+    "tonic-types",
     "tokio",
     "uuid",
 ];
