@@ -23,6 +23,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // In key order: equal messages have equal bytes, and the model keeps the same maps.
         .btree_map(".")
+        // These traits are public API, and prost omits them once a field is a repeated message.
+        .message_attribute(".mete.batch.v1.Element", "#[derive(Eq, Hash)]")
+        .message_attribute(".mete.batch.v1.EndedElement", "#[derive(Eq, Hash)]")
         .include_file("mete.rs")
         .compile_fds(descriptors)?;
     Ok(())
