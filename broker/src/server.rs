@@ -294,6 +294,8 @@ async fn run_until(
     );
     let routes = rpc::routes(&handle, registry, &opened.feed, readers.handle());
     let _metrics = crate::metrics::register(&handle, Arc::clone(&opened.feed));
+    let sampling = opened.feed.utilization.clone().record(handle.clone());
+    readers.handle().spawn(sampling);
     let (thread, loop_ended) = spawn_thread(opened)?;
     let (end, ended) = watch::channel(false);
     let mut servers = tokio::task::JoinSet::new();

@@ -296,7 +296,7 @@ fn meminfo(text: &str, name: &str) -> Option<u64> {
 }
 
 /// What the whole machine uses, by the kernel's own sums.
-fn node_use(procfs: &Path) -> Option<ResourceUse> {
+pub(super) fn node_use(procfs: &Path) -> Option<ResourceUse> {
     /// The kernel tells time in hundredths of a second here, on every machine.
     const TICK_NS: u64 = 10_000_000;
     let stat = std::fs::read_to_string(procfs.join("stat")).ok()?;

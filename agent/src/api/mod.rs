@@ -1,6 +1,7 @@
 //! The agent's gRPC services: logs, the ledger, sessions and container groups for mete's clients,
 //! and the kubelet's pod resources API and log layout for monitoring tools.
 
+pub(crate) mod load;
 pub mod node_api;
 pub mod podlogs;
 pub mod podresources;

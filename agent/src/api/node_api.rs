@@ -14,9 +14,9 @@ use mete_model::{Code, TaskPhase};
 use mete_proto::convert::{write_inventory, write_phase, write_resources, write_run_ref};
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
-    AttachRequest, ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun, LogChunk,
-    LogEnd, LogLine, LogLines, LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest,
-    SetTimeLimitResponse, log_chunk,
+    AttachRequest, ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun,
+    LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines, LogPreparing, LogStream,
+    LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -28,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access;
 use super::groups::GroupApi;
+use super::load::LoadMeter;
 use super::refusal::{invalid, invalid_field, refuse};
 use super::sessions::{ForwardStream, SessionRelay, SessionStream};
 use crate::core::{LedgerRow, RunKey};
@@ -54,6 +55,7 @@ pub struct NodeApi {
     queries: mpsc::Sender<Query>,
     pub(super) sessions: SessionRelay,
     readers: Arc<Semaphore>,
+    load: LoadMeter,
     pub(super) disk_problem: watch::Receiver<Option<String>>,
 }
 
@@ -61,11 +63,12 @@ impl NodeApi {
     /// Serves the logs below `state_directory`. The loop answers `queries`, and the runtime opens
     /// `sessions`.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         state_directory: PathBuf,
         node_name: String,
         queries: mpsc::Sender<Query>,
         sessions: Arc<dyn Sessions>,
+        load: LoadMeter,
     ) -> Self {
         Self {
             state_directory,
@@ -73,6 +76,7 @@ impl NodeApi {
             queries,
             sessions: SessionRelay::new(sessions),
             readers: Arc::new(Semaphore::new(MAX_READERS)),
+            load,
             disk_problem: watch::channel(None).1,
         }
     }
@@ -305,6 +309,11 @@ impl NodeService for NodeApi {
         };
         tokio::spawn(follower.run());
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+
+    async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        let load = self.load.get(&self.queries).await;
+        load.map(Response::new).ok_or_else(stopping)
     }
 
     async fn ledger(

@@ -206,6 +206,12 @@ impl Registry {
         Some((entry.cgroup.clone()?, entry.limits.clone()))
     }
 
+    pub(super) fn first_in_group(&self, group: &str) -> Option<TaskCgroup> {
+        let prefix = format!("{group}/");
+        let (name, entry) = self.cgroups.range(prefix.clone()..).next()?;
+        entry.cgroup.clone().filter(|_| name.starts_with(&prefix))
+    }
+
     pub(super) fn names(&self) -> Vec<String> {
         self.cgroups.keys().cloned().collect()
     }

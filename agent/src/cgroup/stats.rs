@@ -1,5 +1,7 @@
 //! The usage and limit counters of a run's cgroup.
 
+use super::{Controller, Isolation, TaskCgroup, files};
+
 /// A run's cgroup counters; 0 means none or unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupStats {
@@ -46,4 +48,30 @@ pub enum OutOfMemory {
     GroupLimit,
     /// The node's; code `NODE_OUT_OF_MEMORY`.
     Node,
+}
+
+impl Isolation {
+    /// The cgroup of a process, a container group or a kubelet's pod, by the name of its run.
+    pub(crate) fn cgroup_of(&self, run: &str) -> Option<TaskCgroup> {
+        let registry = self.registry.lock();
+        let Some(grant) = registry.kubelet.grants.get(run) else {
+            return registry.first_in_group(run);
+        };
+        let uid = grant.uid.clone();
+        drop(registry);
+        self.kubelet_pod_cgroup(&uid)
+    }
+
+    /// The CPU time of a cgroup and its children, without the other reads of [`Self::facts`].
+    pub(crate) fn cpu_ns(&self, cgroup: &TaskCgroup) -> Option<u64> {
+        if let Some(own) = cgroup.v1.get(&Controller::Cpuacct).filter(|it| it.owned) {
+            let text = self.files.read(&own.directory.join("cpuacct.usage")).ok()?;
+            return text.trim().parse().ok();
+        }
+        let text = self
+            .files
+            .read(&cgroup.v2.as_ref()?.join("cpu.stat"))
+            .ok()?;
+        files::keyed(&text, "usage_usec")?.checked_mul(1000)
+    }
 }

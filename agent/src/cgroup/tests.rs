@@ -311,3 +311,26 @@ fn tasks_with_only_the_common_devices_share_a_cgroup_that_is_repaired() {
         "{list}"
     );
 }
+
+#[test]
+fn cpu_time_is_found_by_run_name_on_v1_and_v2() {
+    let v1 = open(
+        &["cpu", "cpuacct", "cpuset", "memory", "pids", "freezer"],
+        None,
+    );
+    let v2 = open(&[], Some("cpuset cpu memory pids"));
+    for ((fake, isolation), file, text) in [
+        (v1, "/cg/cpuacct/mete/a/g/r/cpuacct.usage", "7000\n"),
+        (
+            v2,
+            "/cg/unified/mete/a/shared/g/r/cpu.stat",
+            "usage_usec 7\n",
+        ),
+    ] {
+        isolation.create(NAME, &limits()).expect("all there");
+        fake.put(Path::new(file), text);
+        let cgroup = isolation.cgroup_of("g").expect("it is registered");
+        assert_eq!(isolation.cpu_ns(&cgroup), Some(7000));
+        assert_eq!(isolation.cgroup_of("f"), None);
+    }
+}

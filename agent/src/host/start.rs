@@ -35,6 +35,7 @@ use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
 use super::telemetry::{Telemetry, log_leader_contact};
 use super::{NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir};
+use crate::api::load::LoadMeter;
 use crate::api::node_api::{NodeApi, routes};
 use crate::cgroup::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
@@ -278,6 +279,11 @@ async fn run_until(
         changes.subscribe(),
     ));
     let store = SharedStore::new(Store::new(checkpoint, folded));
+    let load = LoadMeter::new(
+        &config.roots.procfs,
+        Arc::clone(&isolation),
+        devices.clone(),
+    );
     let run_devices = RunDevices::new(devices, store, &found, policy);
     let (asker, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
@@ -321,7 +327,7 @@ async fn run_until(
         health.first_result().await;
         link(whose, masters, to_driver, from_driver).await
     });
-    let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()));
+    let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()), load);
     let api = api.with_disk_problem(health.disk_problem());
     let serving = serve(listener, api, containers, config.credentials.clone());
     let result = tokio::select! {

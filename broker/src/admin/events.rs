@@ -67,6 +67,22 @@ pub enum EventKind {
     MasterRemoved(u64, Box<str>),
 }
 
+impl EventKind {
+    /// Whether events of this kind come at the rate of tasks or claims.
+    pub(super) fn is_frequent(&self) -> bool {
+        if let Self::RolesSuppressed(.., actor) | Self::RolesRevived(.., actor) = self {
+            return actor.is_empty();
+        }
+        matches!(
+            self,
+            Self::TaskLaunched(..)
+                | Self::TaskKillAsked(..)
+                | Self::TaskEnded(..)
+                | Self::DemandChanged(..)
+        )
+    }
+}
+
 /// The events of an applied command, in order. `state` is the state after its batch.
 #[must_use]
 pub fn events(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<ClusterEvent> {

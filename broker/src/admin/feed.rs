@@ -20,6 +20,7 @@ use crate::master::ApplyObserver;
 
 use super::event_log;
 use super::events::{ClusterEvent, EventKind, events};
+use super::utilization::Utilization;
 
 /// Minimum number of entries kept, regardless of age.
 pub const MIN_ENTRIES: usize = 10_000;
@@ -31,12 +32,15 @@ pub struct Feed {
     latest: watch::Sender<u64>,
     held: Changes,
     tickets_opened: Mutex<HashMap<Cause, u64>>,
+    pub(crate) utilization: Utilization,
 }
 
 #[derive(Debug, Default)]
 struct Inside {
     changes: Ring<Change>,
     events: Ring<ClusterEvent>,
+    /// A copy of the infrequent events, so that task events neither displace them nor are scanned.
+    rare_events: Ring<ClusterEvent>,
     /// The revision of each object's last change. Runs are left out: they store their own.
     last: BTreeMap<Change, u64>,
     /// Names of agents, for rows that are gone.
@@ -169,6 +173,7 @@ impl Feed {
             latest: watch::Sender::new(0),
             held,
             tickets_opened: Mutex::default(),
+            utilization: Utilization::default(),
         });
         (Arc::clone(&feed), FeedFollower { feed, leads: false })
     }
@@ -184,6 +189,7 @@ impl Feed {
             clock: state.clock(),
             changes: inside.changes.anew(floor),
             events: inside.events.anew(floor),
+            rare_events: inside.rare_events.anew(floor),
             ..Inside::default()
         };
         inside.names = state
@@ -216,6 +222,9 @@ impl Feed {
                     *self.tickets_opened.lock().entry(cause).or_default() += 1;
                 }
             }
+            if !what.what.is_frequent() {
+                inside.rare_events.push(revision, at, what.clone());
+            }
             inside.events.push(revision, at, what);
         }
         let last = &mut inside.last;
@@ -225,6 +234,7 @@ impl Feed {
             }
         });
         inside.events.trim(self.held, at, |_, _| {});
+        inside.rare_events.trim(self.held, at, |_, _| {});
         inside.forget_names(state);
     }
 
@@ -267,25 +277,41 @@ impl Feed {
     }
 
     /// Where events after `revision` begin.
-    pub fn events_after(&self, revision: u64) -> Result<Cursor, Compacted> {
-        self.inside.lock().events.place_after(revision)
+    pub fn events_after(&self, revision: u64, without_tasks: bool) -> Result<Cursor, Compacted> {
+        self.inside
+            .lock()
+            .event_ring(without_tasks)
+            .place_after(revision)
     }
 
-    /// Where events not older than `span` begin; as far back as they are held.
+    /// Where the `newest` retained events that are not older than `span` begin.
     #[must_use]
-    pub fn events_since(&self, span: Span, now: Timestamp) -> Cursor {
+    pub fn events_since(
+        &self,
+        span: Span,
+        now: Timestamp,
+        newest: usize,
+        without_tasks: bool,
+    ) -> Cursor {
         let inside = self.inside.lock();
-        let ring = &inside.events;
+        let ring = inside.event_ring(without_tasks);
         let index = ring
             .entries
             .partition_point(|(_, at, _)| now.since(*at) > span);
-        Cursor(ring.place_of(index))
+        Cursor(ring.place_of(index.max(ring.entries.len().saturating_sub(newest))))
     }
 
-    /// Events from `place` on, at most `most` of them.
-    pub fn events(&self, place: Cursor, most: usize) -> Result<Batch<ClusterEvent>, Compacted> {
+    /// Up to `most` events from `place` on, which must come from the same `without_tasks`.
+    pub fn events(
+        &self,
+        place: Cursor,
+        most: usize,
+        without_tasks: bool,
+    ) -> Result<Batch<ClusterEvent>, Compacted> {
         let inside = self.inside.lock();
-        inside.events.take(place, most, inside.revision)
+        inside
+            .event_ring(without_tasks)
+            .take(place, most, inside.revision)
     }
 
     /// The revision of an object's last change, as far as it is held; else 0.
@@ -349,6 +375,14 @@ impl ApplyObserver for FeedFollower {
 }
 
 impl Inside {
+    fn event_ring(&self, without_tasks: bool) -> &Ring<ClusterEvent> {
+        if without_tasks {
+            &self.rare_events
+        } else {
+            &self.events
+        }
+    }
+
     fn learn(&mut self, revision: u64, change: &Change, state: &State) {
         match change {
             Change::Run(..) | Change::Master(_) => return,
@@ -370,7 +404,11 @@ impl Inside {
 
     /// Drops the names of removed agents that no entry refers to.
     fn forget_names(&mut self, state: &State) {
-        let oldest = self.changes.floor.min(self.events.floor);
+        let oldest = self
+            .changes
+            .floor
+            .min(self.events.floor)
+            .min(self.rare_events.floor);
         while let Some((revision, agent)) = self.gone.front().copied()
             && revision <= oldest
         {

@@ -5,6 +5,7 @@ mod kinds;
 
 use std::collections::BTreeMap;
 
+use mete_model::{AgentId, TaskPhase};
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
 use mete_proto::convert::text::LONGEST_KEY;
 use mete_proto::convert::{At, Faults, read_labels};
@@ -104,11 +105,30 @@ impl Filter {
         if !filter.states.is_empty() && !filter.states.iter().any(|word| word == run.phase.word()) {
             return true;
         }
+        if !filter.node.is_empty()
+            && filter.node.parse().ok() != Some(run.agent)
+            && state
+                .agent(run.agent)
+                .is_some_and(|it| it.node_name != filter.node)
+        {
+            return true;
+        }
         if !filter.name.is_empty() && !filter.name.contains('/') {
             let short = filter.name.split('#').next().unwrap_or_default();
             return !run.id.task.as_str().starts_with(short);
         }
         false
+    }
+
+    /// The agent, if only the live runs of one agent can match.
+    pub(super) fn only_live_on(&self, state: &State) -> Option<AgentId> {
+        let (node, states) = (&self.wire.node, &self.wire.states);
+        let mut ended = TaskPhase::ALL.into_iter().filter(|it| it.is_terminal());
+        if states.is_empty() || ended.any(|phase| states.iter().any(|it| it == phase.word())) {
+            return None;
+        }
+        let by_id = node.parse().ok().and_then(|id| state.agent(id));
+        Some(by_id.or_else(|| state.agent_of_node(node))?.id)
     }
 
     /// Matches a row against the filter.

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::{ClaimId, FrameworkId, RunId};
+use mete_model::{ClaimId, FrameworkId, RunId, TaskPhase};
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::{At, whole};
 use mete_state::{Change, Run, State};
@@ -396,13 +396,23 @@ fn collect(
 fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) -> RowBatch {
     let mut taken = RowBatch::default();
     let (section, (from_framework, from_run)) = (after.section, split(&after.key));
+    let agent = filter.only_live_on(state).filter(|_| section == 0);
     let frameworks = state.frameworks_with_runs().into_iter();
     for framework in frameworks.filter(|it| Some(*it) >= from_framework) {
         let from = from_run
             .clone()
             .filter(|_| from_framework == Some(framework));
-        for run in runs_of(state, framework, section, from) {
-            let place = PagePosition {
+        let runs: Box<dyn Iterator<Item = &Run> + '_> = match agent {
+            Some(agent) => Box::new(
+                state
+                    .names_on(agent)
+                    .filter(move |(of, id)| *of == framework && Some(id) > from.as_ref())
+                    .filter_map(move |(_, id)| state.run(framework, id)),
+            ),
+            None => Box::new(runs_of(state, framework, section, from)),
+        };
+        for run in runs {
+            let place = || PagePosition {
                 section,
                 key: task_key(framework, &run.id),
             };
@@ -414,10 +424,10 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) 
                     object: Some(wire::object::Object::Task(rows::task(state, run))),
                 });
                 taken.changes.push(change);
-                taken.afters.push(place.clone());
+                taken.afters.push(place());
             }
             if taken.rows.len() >= room || taken.looked_at >= SCAN_BATCH {
-                taken.next = Some(place);
+                taken.next = Some(place());
                 return taken;
             }
         }
@@ -466,18 +476,14 @@ pub async fn each_run(state: &State, mut see: impl FnMut(&Run)) {
 
 /// Tasks by phase, live and in history.
 pub async fn tasks_by_phase(state: &State) -> BTreeMap<String, u64> {
-    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-    each_run(state, |run| count(&mut counts, run)).await;
-    counts
-}
-
-fn count(counts: &mut BTreeMap<String, u64>, run: &Run) {
-    match counts.get_mut(run.phase.word()) {
-        Some(count) => *count = count.saturating_add(1),
-        None => {
-            counts.insert(run.phase.word().to_owned(), 1);
-        }
-    }
+    let mut counts = [0_u64; TaskPhase::ALL.len()];
+    each_run(state, |run| counts[run.phase as usize] += 1).await;
+    TaskPhase::ALL
+        .into_iter()
+        .zip(counts)
+        .filter(|(_, count)| *count > 0)
+        .map(|(phase, count)| (phase.word().to_owned(), count))
+        .collect()
 }
 
 #[cfg(test)]

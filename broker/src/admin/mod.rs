@@ -27,6 +27,7 @@ pub mod role_watch;
 pub mod rows;
 mod tickets;
 pub mod usage;
+pub(crate) mod utilization;
 pub mod watch;
 pub mod what_if;
 pub mod why;

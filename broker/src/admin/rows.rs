@@ -61,7 +61,7 @@ impl<'a> RoleSums<'a> {
 #[must_use]
 pub fn node(state: &State, agent: &Agent) -> wire::Node {
     let inventory = &agent.inventory;
-    let tasks = state.runs_on(agent.id).count();
+    let tasks = state.names_on(agent.id).count();
     let leaving = agent.drain().map(|_| state.left_to_drain(agent.id).count());
     let staying = leaving.map_or(0, |leaving| tasks.saturating_sub(leaving));
     wire::Node {

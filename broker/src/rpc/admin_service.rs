@@ -147,6 +147,14 @@ impl AdminService for Admin {
         Ok(Response::new(answer))
     }
 
+    async fn get_utilization(
+        &self,
+        _: Request<wire::GetUtilizationRequest>,
+    ) -> Result<Response<wire::GetUtilizationResponse>, Status> {
+        let samples = self.feed.utilization.samples();
+        Ok(Response::new(wire::GetUtilizationResponse { samples }))
+    }
+
     async fn list(
         &self,
         request: Request<wire::ListRequest>,

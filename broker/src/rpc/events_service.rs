@@ -46,6 +46,10 @@ impl Events {
                 let fault = "must be given unless since_ms_ago or follow is set";
                 faults.add(At::root("from_revision"), fault);
             }
+            if request.newest > 0 && (request.follow || request.since_ms_ago.is_none()) {
+                let fault = "needs since_ms_ago and cannot be combined with follow";
+                faults.add(At::root("newest"), fault);
+            }
             Some(())
         })?;
         match request.from_revision {
@@ -56,14 +60,25 @@ impl Events {
         }
         if let Some(ago) = request.since_ms_ago {
             let now = self.handle.read(|master| master.now().at).await?;
-            return Ok((0, self.feed.events_since(Span(ago), now)));
+            let place =
+                self.feed
+                    .events_since(Span(ago), now, limit(request), request.without_tasks);
+            return Ok((0, place));
         }
         let from = request
             .from_revision
             .unwrap_or_else(|| self.feed.revision());
-        let place = self.feed.events_after(from);
+        let place = self.feed.events_after(from, request.without_tasks);
         let place = place.map_err(|compacted| ReadError::compacted(from, compacted))?;
         Ok((from, place))
+    }
+}
+
+/// The maximum number of events to send.
+fn limit(request: &wire::WatchRequest) -> usize {
+    match request.newest {
+        0 => usize::MAX,
+        newest => newest as usize,
     }
 }
 
@@ -83,6 +98,8 @@ impl EventService for Events {
             place,
             sent: from,
             follow: request.follow,
+            without_tasks: request.without_tasks,
+            remaining: limit(&request),
         };
         Ok(Response::new(stream(move |sink| reading.run(sink))))
     }
@@ -95,6 +112,8 @@ struct Reading {
     place: Cursor,
     sent: u64,
     follow: bool,
+    without_tasks: bool,
+    remaining: usize,
 }
 
 impl Reading {
@@ -104,7 +123,7 @@ impl Reading {
             latest.mark_unchanged();
             let batch = self
                 .feed
-                .events(self.place, EVENTS)
+                .events(self.place, EVENTS.min(self.remaining), self.without_tasks)
                 .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
             let events: Vec<wire::Event> = {
                 let state = self.handle.state();
@@ -132,6 +151,10 @@ impl Reading {
             }
             self.place = batch.next;
             self.sent = self.sent.max(batch.complete);
+            self.remaining -= batch.entries.len();
+            if self.remaining == 0 {
+                return Ok(());
+            }
             if !batch.at_end {
                 continue;
             }

@@ -65,6 +65,13 @@ impl NodeService for Agent {
         Err(Status::unimplemented("not asked for"))
     }
 
+    async fn load(
+        &self,
+        _: Request<pb::LoadRequest>,
+    ) -> Result<Response<pb::LoadResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
     async fn ledger(
         &self,
         _: Request<pb::LedgerRequest>,

@@ -618,6 +618,7 @@ fn told() -> Vec<Sample> {
         from_revision: Some(0),
         since_ms_ago: Some(300_000),
         follow: true,
+        ..Default::default()
     };
     let event = events::v1::Event {
         revision: 88_213,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use mete_model::{DeviceId, DeviceShare};
 use mete_proto::gpu_usage::GpuUsage;
+use mete_proto::node::v1::DeviceLoad;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -214,6 +215,27 @@ impl Devices {
             .iter()
             .flat_map(|it| self.gpus_in(it))
             .any(|gpu| gpu.vendor.dra_driver() == driver)
+    }
+
+    /// The current load of the GPUs behind a device, if they are being sampled.
+    pub(crate) fn gpu_load(&self, id: &DeviceId) -> Option<DeviceLoad> {
+        let gpus = self.gpus_of(id);
+        let (mut percent, mut memory) = (Series::default(), Series::default());
+        for gpu in &gpus {
+            let load = self.0.discovery.monitor.load(&gpu.uuid)?;
+            memory.add(load.memory_bytes);
+            if let Some(busy) = load.percent {
+                percent.add(busy);
+            }
+        }
+        (!gpus.is_empty()).then(|| DeviceLoad {
+            id: id.to_string(),
+            busy_percent: percent
+                .peak_and_mean()
+                .and_then(|(_, mean)| mean.try_into().ok()),
+            memory_bytes: memory.sum,
+            capacity_bytes: gpus.iter().map(|it| it.memory_bytes).sum(),
+        })
     }
 
     /// Adds the newest sample to each run. It writes files.

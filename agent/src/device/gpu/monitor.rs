@@ -16,6 +16,7 @@ use crate::discover::Roots;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(5);
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// A failed initialization of NVML may run modprobe, so it is retried with a backoff.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,6 +38,8 @@ struct Results {
     /// The GPUs of live runs. Sampling others would keep them from powering down.
     in_use: Vec<Gpu>,
     sample: Option<Sample>,
+    /// Whether [`Monitor::sample`] has yet to return `sample`.
+    is_new: bool,
 }
 
 impl Monitor {
@@ -85,7 +88,18 @@ impl Monitor {
     pub(super) fn sample(&self, in_use: Vec<Gpu>) -> Option<Sample> {
         let mut results = self.0.lock();
         results.in_use = in_use;
-        results.sample.take()
+        let is_new = std::mem::take(&mut results.is_new);
+        results.sample.clone().filter(|_| is_new)
+    }
+
+    /// The load of a GPU in the newest sample, unless that is stale.
+    pub(super) fn load(&self, uuid: &str) -> Option<Load> {
+        let results = self.0.lock();
+        let (at, loads) = results.sample.as_ref()?;
+        loads
+            .get(uuid)
+            .copied()
+            .filter(|_| at.elapsed() < MAX_SAMPLE_AGE)
     }
 }
 
@@ -170,8 +184,48 @@ impl Poller {
                 Some((gpu.uuid, load?))
             });
             let sample = (at, loads.collect());
-            results.lock().sample = Some(sample);
+            let mut results = results.lock();
+            results.sample = Some(sample);
+            results.is_new = true;
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::{Devices, Settings};
+
+    #[tokio::test]
+    async fn a_sample_is_accumulated_once_and_reported_until_stale() {
+        let uuid = "GPU-003a5c1e-9b2d-4f60-8a17-c4e0d2b6f839";
+        let id = uuid.parse().expect("an id");
+        let devices = Devices::new(Settings::default(), Vec::new(), &[]);
+        let monitor = &devices.0.discovery.monitor;
+        monitor.set_gpus(vec![Gpu {
+            uuid: uuid.to_owned(),
+            memory_bytes: 80,
+            ..Gpu::default()
+        }]);
+        let publish = |at: Instant| {
+            let load = Load {
+                percent: Some(60),
+                memory_bytes: 20,
+            };
+            let mut results = monitor.0.lock();
+            results.sample = Some((at, [(uuid.to_owned(), load)].into()));
+            results.is_new = true;
+        };
+        publish(Instant::now());
+        assert!(monitor.sample(Vec::new()).is_some());
+        assert!(monitor.sample(Vec::new()).is_none());
+        let load = devices.gpu_load(&id).expect("it is fresh");
+        assert_eq!(
+            (load.busy_percent, load.memory_bytes, load.capacity_bytes),
+            (Some(60), 20, 80)
+        );
+        publish(Instant::now() - MAX_SAMPLE_AGE);
+        assert_eq!(devices.gpu_load(&id), None);
     }
 }

@@ -143,3 +143,29 @@ fn a_filter_leaves_out_before_rows_are_made_and_pages_still_go_on() {
         assert_eq!(all(&state, &filter, room).len(), 10, "with pages of {room}");
     }
 }
+
+#[test]
+fn live_tasks_of_a_node_are_listed_without_scanning_others() {
+    let state = state();
+    let filter = |node: &str, states: &[&str]| Filter {
+        wire: wire::Filter {
+            node: node.to_owned(),
+            states: states.iter().map(ToString::to_string).collect(),
+            ..wire::Filter::default()
+        },
+        ..Filter::default()
+    };
+    let running = all(&state, &filter("", &["running"]), 1000);
+    let id = AgentId(Uuid::from_u128(1)).to_string();
+    for node in ["n1", id.as_str()] {
+        let live = filter(node, &["running"]);
+        assert_eq!(all(&state, &live, 7), running);
+        let batch = take_runs(&state, &live, &PagePosition::default(), 1000);
+        assert_eq!(batch.looked_at, 50);
+        assert_eq!(
+            all(&state, &filter(node, &["running", "finished"]), 7).len(),
+            70
+        );
+    }
+    assert!(all(&state, &filter("n2", &[]), 7).is_empty());
+}

@@ -195,8 +195,8 @@ fn a_watch_goes_on_over_a_restart_as_far_back_as_the_log_goes() {
 
     world.master.follow_with_log(Box::new(follower));
 
-    let place = feed.events_after(before).expect("it is in the log");
-    let batch = feed.events(place, 10).expect("held");
+    let place = feed.events_after(before, false).expect("it is in the log");
+    let batch = feed.events(place, 10, false).expect("held");
     let [(revision, happened)] = batch.entries.as_slice() else {
         panic!("{batch:?}");
     };

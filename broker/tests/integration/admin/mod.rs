@@ -209,3 +209,60 @@ async fn events_say_what_happened_and_who_did_it_after_a_revision_only() {
         told[0].message
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newest_counts_only_matching_events() {
+    let (master, _agent, header) = world::cluster(4000).await;
+    world::claim(&master, &header, "c", 1000).await;
+    let offer = world::offered(&master).await;
+    master.set_role("one").await;
+    world::accept(&master, &header, &offer, 1000, &[("t", 1)]).await;
+    let revision = master.set_role("two").await;
+    // Waits until the feed has this revision.
+    master.events(revision).await;
+
+    let request = events::WatchRequest {
+        since_ms_ago: Some(600_000),
+        newest: 2,
+        ..events::WatchRequest::default()
+    };
+    for (without_tasks, expected) in [(false, ["batch/t#1", "two"]), (true, ["one", "two"])] {
+        let request = events::WatchRequest {
+            without_tasks,
+            ..request
+        };
+        let found = master.watch_events(request).await.unwrap();
+        let objects: Vec<_> = found.into_iter().map(|it| it.object).collect();
+        assert_eq!(objects, expected);
+    }
+    for invalid in [
+        events::WatchRequest {
+            follow: true,
+            ..request
+        },
+        events::WatchRequest {
+            since_ms_ago: None,
+            from_revision: Some(0),
+            ..request
+        },
+    ] {
+        let status = master.watch_events(invalid).await.unwrap_err();
+        assert_eq!(fields(&status), ["newest"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_master_samples_utilization_from_its_start() {
+    let master = Master::start().await;
+    let sample = world::eventually("a sample", || async {
+        let answer = master
+            .admin()
+            .get_utilization(admin::GetUtilizationRequest {})
+            .await;
+        answer.unwrap().into_inner().samples.pop()
+    })
+    .await;
+    assert!(sample.at_ms > 0);
+    let kinds: Vec<_> = sample.kinds.into_iter().map(|it| it.kind).collect();
+    assert_eq!(kinds, ["cpu", "mem"]);
+}

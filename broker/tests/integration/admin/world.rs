@@ -68,12 +68,19 @@ impl Master {
             from_revision: Some(from),
             ..events::WatchRequest::default()
         };
+        self.watch_events(request).await.unwrap()
+    }
+
+    pub(crate) async fn watch_events(
+        &self,
+        request: events::WatchRequest,
+    ) -> Result<Vec<events::Event>, Status> {
         let mut client = EventServiceClient::new(self.channel.clone());
-        let stream = client.watch(request).await.unwrap().into_inner();
+        let stream = client.watch(request).await?.into_inner();
         let taken: Vec<_> = tokio::time::timeout(DEADLINE, stream.collect())
             .await
             .unwrap();
-        taken.into_iter().map(Result::unwrap).collect()
+        taken.into_iter().collect()
     }
 }
 

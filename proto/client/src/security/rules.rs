@@ -76,10 +76,11 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")
+        | (ADMIN, "GetUtilization")
         | (ACCOUNTING, "GetUsage")
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")
-        | (NODE, "Ledger") => (PersonOrFramework(Viewer), Refusals),
+        | (NODE, "Ledger" | "Load") => (PersonOrFramework(Viewer), Refusals),
         (BATCH, "List" | "Query" | "Partitions" | "Get" | "Watch") => (Person(Viewer), Refusals),
 
         (BATCH, "Answers") => (Person(User), Refusals),
