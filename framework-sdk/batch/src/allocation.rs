@@ -60,13 +60,18 @@ async fn check_excluded(inventory: &Inventory, spec: &JobSpec) -> Result<(), Ref
     Err(Refused::field(FIELD, "Invalid node name specified"))
 }
 
+/// Whether the job uses a feature that an allocation cannot have.
+pub(crate) fn is_excluded_by(spec: &JobSpec) -> bool {
+    let has_executors = spec.session.is_some() || !spec.in_session.is_empty() || spec.reuse > 0;
+    spec.gang || has_executors || spec.containers.is_some()
+}
+
 /// Checks a new job's request against the nodes, and fills in its shape.
 pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(), Refused> {
     let Some(request) = Request::of(spec)? else {
         return Ok(());
     };
-    let has_executors = spec.session.is_some() || !spec.in_session.is_empty() || spec.reuse > 0;
-    if spec.gang || has_executors || spec.containers.is_some() {
+    if is_excluded_by(spec) {
         let detail = "a Slurm allocation cannot be combined with a gang, executors or containers";
         return Err(Refused::field(FIELD, detail));
     }

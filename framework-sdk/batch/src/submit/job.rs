@@ -1,8 +1,9 @@
 //! Builds a `JobSpec` from a job file, flags, defaults and the submitter's environment.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use mete_common::text_file;
 use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::{write_band, write_ports};
 use mete_proto::types::v1::{Amount, DeviceWant, Layout, Pages, Shape};
@@ -33,13 +34,30 @@ pub fn spec(
     command: Vec<String>,
     mut submitter: Submitter,
 ) -> Outcome<JobSpec> {
-    let excludes_allocation = flags.image.is_some()
-        || flags.gang.is_some()
-        || flags.reuse.is_some()
-        || flags.needs.cpus.is_some_and(|it| it.0 % 1000 != 0);
-    submitter.allocations &= !(flags.lenient && excludes_allocation);
-    let mut spec = match file.or(flags.file.as_ref()) {
-        Some(path) => job_file::read(path, flags.lenient, submitter)?,
+    // The file is read only once, because it may be a pipe.
+    let path = file.or(flags.file.as_ref()).map(PathBuf::as_path);
+    let text = path.map(|it| text_file::read(it, "job file")).transpose()?;
+    let file = path.zip(text.as_deref());
+    if flags.lenient && submitter.allocations {
+        // A script that cannot be an allocation runs without the features that need one.
+        let quiet = Submitter {
+            warn: |_| {},
+            ..submitter
+        };
+        let trial = build(flags, file, command.clone(), quiet);
+        submitter.allocations = trial.is_ok_and(|it| !crate::allocation::is_excluded_by(&it));
+    }
+    build(flags, file, command, submitter)
+}
+
+fn build(
+    flags: &JobFlags,
+    file: Option<(&Path, &str)>,
+    command: Vec<String>,
+    submitter: Submitter,
+) -> Outcome<JobSpec> {
+    let mut spec = match file {
+        Some((path, text)) => job_file::parse(path, text, flags.lenient, submitter)?,
         None => JobSpec::default(),
     };
     if !command.is_empty() && spec.script.is_empty() {
@@ -385,6 +403,29 @@ mod tests {
         assert_eq!(spec.name, "my_tool");
         assert!(spec.environment.is_empty(), "{:?}", spec.environment);
         assert!(spec.working_directory.is_empty());
+    }
+
+    #[test]
+    fn lenient_drops_the_allocation_only_if_the_flags_exclude_it() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("job.sh");
+        let flags = JobFlags {
+            lenient: true,
+            ..JobFlags::default()
+        };
+        for (option, is_allocation) in [
+            ("--cores 4", true),
+            ("--cores 3", false),
+            ("--cpus 0.5", false),
+            ("--gpus 0.5", false),
+            ("--gang 2", false),
+            ("--image busybox", false),
+        ] {
+            let text = format!("#!/bin/sh\n#SBATCH -n 2\n#BATCH {option}\nsrun true\n");
+            std::fs::write(&path, text).expect("written");
+            let spec = spec(&flags, Some(&path), Vec::new(), SUBMITTER).expect(option);
+            assert_eq!(spec.slurm.is_some(), is_allocation, "{option}");
+        }
     }
 
     #[test]

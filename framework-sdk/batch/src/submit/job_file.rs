@@ -242,19 +242,22 @@ pub fn schema() -> Schema {
     settings.into_generator().into_root_schema_for::<File>()
 }
 
-/// Reads a job file or a script.
+/// Parses the text of a job file or a script.
 ///
 /// # Errors
-/// `FILE` if it cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
+/// `FILE` if its script cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
 /// this release does not implement.
-pub fn read(path: &Path, lenient: bool, submitter: Submitter) -> Outcome<JobSpec> {
-    let text = text_file::read(path, "job file")?;
-    if script::is_script(&text) {
-        return script::read(path, &text, lenient, submitter);
+pub(super) fn parse(
+    path: &Path,
+    text: &str,
+    lenient: bool,
+    submitter: Submitter,
+) -> Outcome<JobSpec> {
+    if script::is_script(text) {
+        return script::read(path, text, lenient, submitter);
     }
-    let file: File =
-        toml::from_str(&text).map_err(|error| SubmitError::toml(path, &text, &error))?;
-    Reader { path, text: &text }.job(file)
+    let file: File = toml::from_str(text).map_err(|error| SubmitError::toml(path, text, &error))?;
+    Reader { path, text }.job(file)
 }
 
 struct Reader<'a> {
@@ -540,11 +543,15 @@ mod tests {
     use super::*;
     use crate::submit::SUBMITTER;
 
+    fn read(path: &Path) -> Outcome<JobSpec> {
+        parse(path, &text_file::read(path, "job file")?, false, SUBMITTER)
+    }
+
     fn read_text(text: &str) -> Outcome<JobSpec> {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("job.toml");
         std::fs::write(&path, text).expect("written");
-        read(&path, false, SUBMITTER)
+        read(&path)
     }
 
     #[test]
@@ -643,7 +650,7 @@ restart = "on-failure"
 
     #[test]
     fn a_file_without_an_end_is_refused() {
-        let error = read(Path::new("/dev/zero"), false, SUBMITTER).expect_err("no job file");
+        let error = read(Path::new("/dev/zero")).expect_err("no job file");
         assert!(error.message.contains("is larger than 256 KiB"), "{error}");
     }
 
@@ -658,7 +665,7 @@ restart = "on-failure"
             .flat_map(u16::to_le_bytes)
             .collect();
         std::fs::write(&path, wide).expect("written");
-        let error = read(&path, false, SUBMITTER).expect_err("UTF-16");
+        let error = read(&path).expect_err("UTF-16");
         assert!(
             error.message.contains("UTF-16; save it as UTF-8"),
             "{error}"
