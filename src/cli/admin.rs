@@ -266,7 +266,7 @@ async fn remove(client: &Client, id: u64) -> Outcome {
 const MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A master counts as unresponsive after this many milliseconds without contact.
-const CONTACT_TIMEOUT_MS: u64 = 3_000;
+pub(crate) const CONTACT_TIMEOUT_MS: u64 = 3_000;
 
 /// Asks every master for its local status, concurrently.
 pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
@@ -379,7 +379,7 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
     listing
 }
 
-fn footer(raft: &GetRaftResponse) -> String {
+pub(crate) fn footer(raft: &GetRaftResponse) -> String {
     let (voters, needed) = (raft.voters, raft.needed);
     let quorum = if raft.leader == raft.answered_by && raft.leader != 0 {
         let (answering, spare) = (raft.answering, can_lose(raft));
@@ -402,7 +402,7 @@ fn footer(raft: &GetRaftResponse) -> String {
     )
 }
 
-fn warnings(raft: &GetRaftResponse) -> Vec<String> {
+pub(crate) fn warnings(raft: &GetRaftResponse) -> Vec<String> {
     let mut warnings = Vec::new();
     if raft.changing {
         warnings.push("a membership change is in progress".to_owned());

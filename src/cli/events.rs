@@ -124,7 +124,10 @@ fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     (revision > newest).then(|| said + waits)
 }
 
-async fn open(client: &Client, request: WatchRequest) -> Outcome<tonic::Streaming<Event>> {
+pub(crate) async fn open(
+    client: &Client,
+    request: WatchRequest,
+) -> Outcome<tonic::Streaming<Event>> {
     let call = |channel| async move { events(channel).watch(request).await };
     client.cluster.read(call).await
 }

@@ -64,6 +64,7 @@ pub mod task;
 pub mod ticket;
 pub mod token;
 pub mod top;
+pub mod ui;
 pub mod upgrade;
 pub mod why;
 
@@ -172,6 +173,8 @@ pub enum Command {
     Status,
     /// Show a live view of roles, nodes and waiting claims
     Top(top::Top),
+    /// Show quota, nodes and jobs in a browser
+    Ui(ui::Ui),
     /// Explain the state of a job, task, pod, framework, node, role or claim
     Why(why::Why),
     /// List or follow cluster events
@@ -395,6 +398,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
         Command::Top(flags) => top::run(&client()?, &flags).await.map(done),
+        Command::Ui(flags) => ui::run(client()?, &flags).await.map(done),
         Command::Why(flags) => why::run(&client()?, flags).await.map(done),
         Command::Events(flags) => events::run(&client()?, flags).await.map(done),
         Command::Node(command) => node::run(globals, command).await.map(done),
@@ -428,8 +432,12 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Version => version(&globals.style()).map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
-        Command::Dev(flags) => Box::pin(dev::run(flags)).await.map(done),
-        Command::Demo(flags) => Box::pin(demo::run(flags)).await.map(done),
+        Command::Dev(flags) => Box::pin(dev::run(flags, ui::start_embedded))
+            .await
+            .map(done),
+        Command::Demo(flags) => Box::pin(demo::run(flags, ui::start_embedded))
+            .await
+            .map(done),
         Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;

@@ -154,7 +154,7 @@ async fn list_roles(client: &Client) -> Outcome<(u64, BTreeMap<String, types::Ro
 }
 
 /// The root's row, which only the leader has.
-async fn root_row(client: &Client) -> Outcome<Role> {
+pub(super) async fn root_row(client: &Client) -> Outcome<Role> {
     let (_, object) = client.cluster.get(Kind::Role, tree::ROOT).await?;
     Ok(role_of(object).unwrap_or_default())
 }

@@ -20,13 +20,14 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 51] = [
+const REACHED: [(&str, &str); 53] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
         "mete usage retention 90d",
     ),
     ("AdminService.GetStatus", "mete status"),
+    ("AdminService.GetUtilization", "mete ui"),
     ("AdminService.List", "mete node list"),
     ("AdminService.Get", "mete node show n1"),
     ("AdminService.Watch", "mete task list --watch"),
@@ -96,6 +97,7 @@ const REACHED: [(&str, &str); 51] = [
         "mete batch set train-41 --time 2h",
     ),
     ("NodeService.Ledger", "mete agent show n1"),
+    ("NodeService.Load", "mete ui"),
     ("NodeService.Exec", "mete task exec web-1 -it -- bash"),
     ("NodeService.Attach", "mete task attach web-1"),
     (

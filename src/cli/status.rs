@@ -27,6 +27,15 @@ const MAX_NAMED_NODES: usize = 5;
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
+    let (status, away) = with_problems(client).await?;
+    let (text, problem) = (text(&status, &away), problem(&status));
+    StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
+}
+
+/// The status with warnings about nodes and frameworks, and the unavailable nodes.
+pub(super) async fn with_problems(
+    client: &Client,
+) -> Outcome<(GetStatusResponse, Vec<(String, String, u64)>)> {
     let mut status = fetch(client).await?;
     let mut away = Vec::new();
     // Only the leader's answer has this time.
@@ -47,8 +56,7 @@ pub async fn run(client: &Client) -> Outcome {
                 .map(|node| (node.name, node.state, node.state_since_ms)),
         );
     }
-    let (text, problem) = (text(&status, &away), problem(&status));
-    StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
+    Ok((status, away))
 }
 
 view! {

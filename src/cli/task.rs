@@ -162,7 +162,7 @@ pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
     Source::new(&label, Some(&reference(&task)), &task.node_address)
 }
 
-fn reference(task: &Task) -> types::RunRef {
+pub(super) fn reference(task: &Task) -> types::RunRef {
     types::RunRef {
         framework_id: task.framework_id.clone(),
         run: task.run.clone(),
@@ -333,7 +333,7 @@ fn problem(task: &Task) -> String {
     }
 }
 
-async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
+pub(super) async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
     let (revision, object) = client.cluster.get(Kind::Task, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no task '{name}'"));
     Ok((revision, of(object).ok_or_else(missing)?))

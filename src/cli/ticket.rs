@@ -17,6 +17,9 @@ use crate::output::shared::ResourcesView;
 use crate::output::view::Time;
 use crate::output::{Listing, Table, View, display, view};
 
+/// The phases of a ticket that has not ended.
+pub(crate) const OPEN: [&str; 4] = ["planned", "notified", "releasing", "earmarked"];
+
 /// `ticket …`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
@@ -53,8 +56,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
 }
 
 async fn list(client: &Client, all: bool) -> Outcome {
-    let open = ["planned", "notified", "releasing", "earmarked"];
-    let states = open.iter().map(|word| (*word).to_owned());
+    let states = OPEN.iter().map(|word| (*word).to_owned());
     let filter = Filter {
         states: if all { Vec::new() } else { states.collect() },
         ..Filter::default()
@@ -115,7 +117,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         .finish(revision)
 }
 
-fn of(object: Object) -> Option<Ticket> {
+pub(crate) fn of(object: Object) -> Option<Ticket> {
     let Content::Ticket(ticket) = object.object? else {
         return None;
     };
@@ -139,7 +141,7 @@ fn tally(ticket: &Ticket) -> String {
 }
 
 /// The rule's name and code; only the code if a newer master has sent an unknown one.
-fn rule(ticket: &Ticket) -> String {
+pub(crate) fn rule(ticket: &Ticket) -> String {
     if ticket.cause == Cause::Limit.as_str() && ticket.role.is_empty() {
         return format!("overcommitted node ({})", ticket.cause);
     }
@@ -147,7 +149,7 @@ fn rule(ticket: &Ticket) -> String {
     cause.map_or_else(|_| ticket.cause.clone(), Cause::label)
 }
 
-fn beneficiary(ticket: &Ticket) -> String {
+pub(crate) fn beneficiary(ticket: &Ticket) -> String {
     match (ticket.claim.as_str(), ticket.cause.as_str()) {
         ("", "DRAIN") => "a drained node".to_owned(),
         ("", _) if ticket.role.is_empty() => "a node's pods".to_owned(),
@@ -172,7 +174,7 @@ async fn show(client: &Client, name: &str) -> Outcome {
     TicketView::new(&ticket).print(&client.style, revision, &sheet(&ticket))
 }
 
-fn phase(ticket: &Ticket) -> String {
+pub(crate) fn phase(ticket: &Ticket) -> String {
     let meaning = match ticket.phase.as_str() {
         "planned" => "the victims' frameworks have not been notified yet",
         "notified" => "the victims may run until the deadline",

@@ -59,12 +59,12 @@ pub(crate) struct Frame {
 /// Claims that wait for the same reason.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waiting {
-    reason: String,
+    pub(crate) reason: String,
     claims: u32,
-    tasks: u64,
+    pub(crate) tasks: u64,
     /// One of the claims, named as for `mete why claim`.
-    example: String,
-    detail: String,
+    pub(crate) example: String,
+    pub(crate) detail: String,
 }
 
 /// Runs the interactive view on a terminal, and otherwise prints a plain frame.
@@ -115,29 +115,32 @@ async fn fetch(client: &Client) -> Outcome<Frame> {
         frame.nodes_not_listed = nodes;
     }
     if status.claims_waiting > 0 {
-        waiting(client, &mut frame).await?;
+        (frame.waiting, frame.claims_not_read) = waiting(client).await?;
     }
     frame.status = status;
     Ok(frame)
 }
 
-async fn waiting(client: &Client, frame: &mut Frame) -> Outcome {
+/// The waiting claims by reason, and whether there are more than were read.
+pub(crate) async fn waiting(client: &Client) -> Outcome<(Vec<Waiting>, bool)> {
     let request = ListRequest {
         kind: Kind::Claim.into(),
+        filter: Some(Filter {
+            states: vec!["waiting".to_owned()],
+            ..Filter::default()
+        }),
         page_size: MAX_CLAIMS,
         ..ListRequest::default()
     };
     let call = |channel| async { admin(channel).list(request.clone()).await };
     let page = client.cluster.read(call).await?;
-    frame.claims_not_read = !page.next_page_token.is_empty();
     let claims = page.objects.into_iter().filter_map(|object| {
         let Content::Claim(claim) = object.object? else {
             return None;
         };
         Some(claim)
     });
-    frame.waiting = by_reason(claims);
-    Ok(())
+    Ok((by_reason(claims), !page.next_page_token.is_empty()))
 }
 
 /// Groups claims by their dominant reason, the one with most tasks first.

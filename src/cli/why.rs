@@ -94,7 +94,7 @@ pub async fn told(client: &Client, why: &Why) -> Outcome<String> {
     Ok(text(&answered(client, why).await?, why.nodes))
 }
 
-async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
+pub(crate) async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
     let subject = match why.subject {
         Kind::Pod => return pod::answered(client, &why.name, why.nodes).await,
         Kind::Job => Subject::Job,
@@ -314,7 +314,7 @@ fn reasons(answer: &ExplainResponse) -> String {
 }
 
 /// `cpu want 8, have 2, short by 6`.
-fn amount_text(amount: &Amount) -> String {
+pub(crate) fn amount_text(amount: &Amount) -> String {
     let kind = &amount.kind;
     let (want, have) = (shown(kind, amount.want), shown(kind, amount.have));
     let text = format!("{kind} want {want}, have {have}");

@@ -3,6 +3,7 @@
 
 pub mod kubernetes;
 mod lending;
+mod ui;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use mete_proto::types::v1::{RunRef, Shape, TaskPhase};
 use mete_sdk::{Claim, PoolHandle, TaskSpec};
 use mete_service::{Config, Service};
 
-use super::dev::{DevCluster, Settings};
+use super::dev::{DevCluster, Settings, StartPage};
 use super::{batch, leftovers, stop_signal};
 use crate::client::{Cluster, admin, explain, node};
 use crate::error::{CliError, Outcome};
@@ -54,13 +55,19 @@ pub struct Demo {
     /// the Kubernetes binaries
     #[arg(long, conflicts_with_all = ["seconds", "state_dir"])]
     pub kubernetes: bool,
+    /// Keep a busy, mostly simulated cluster running instead, and print a link to its web page
+    #[arg(long, conflicts_with_all = ["seconds", "nodes", "state_dir", "kubernetes"])]
+    pub ui: bool,
 }
 
 /// `mete demo`.
 ///
 /// # Errors
 /// A component or one of the demo's checks failed.
-pub async fn run(flags: Demo) -> Outcome {
+pub async fn run(flags: Demo, start_page: StartPage) -> Outcome {
+    if flags.ui {
+        return Box::pin(ui::run(start_page)).await;
+    }
     let nodes = flags.nodes.unwrap_or(2);
     // Boxed because the futures hold a whole cluster.
     if flags.kubernetes {
@@ -266,6 +273,10 @@ async fn submit(
         user: "demo".to_owned(),
         ..JobSpec::default()
     };
+    submit_spec(cluster, spec).await
+}
+
+async fn submit_spec(cluster: &Cluster, spec: JobSpec) -> Outcome<String> {
     let request = SubmitRequest {
         spec: Some(spec),
         ..SubmitRequest::default()

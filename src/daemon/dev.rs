@@ -20,7 +20,7 @@ use mete_broker::server::Listeners;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Profile};
 use mete_model::task::FakeTask;
-use mete_model::{Code, MilliCpu, NodeKey, Span};
+use mete_model::{Code, Inventory, MilliCpu, NodeKey, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, GetStatusResponse, Kind, SetRoleRequest};
 use tokio::net::TcpListener;
@@ -54,6 +54,9 @@ const DEFAULT_FAKE_TASK: FakeTask = FakeTask {
     run: Span::seconds(2),
     exit_code: 0,
 };
+
+/// Serves the web page for the master at an address, and returns its link.
+pub type StartPage = fn(&str) -> Outcome<String>;
 
 /// `dev`.
 #[derive(Clone, Debug, Args)]
@@ -90,7 +93,7 @@ pub struct Dev {
     /// Use TLS and permissions, and run each job as its submitter
     #[arg(long, conflicts_with = "insecure")]
     pub secure: bool,
-    /// Print no banner or hints, and do not change your contexts
+    /// Print no banner or hints, serve no web page, and do not change your contexts
     #[arg(long)]
     pub headless: bool,
     /// When the cluster is ready, print one JSON line with its masters and protocol versions
@@ -108,8 +111,10 @@ pub struct Settings {
     pub nodes: u32,
     /// Simulated agents.
     pub fake: u32,
-    /// The size of each; `None` = the default mix.
+    /// The size of each; `None` = as `fake_node` says.
     pub fake_size: Option<FakeSize>,
+    /// Describes a simulated node by its number.
+    pub fake_node: fn(u32) -> Inventory,
     /// Where to keep the state; `None` discards it at shutdown.
     pub state_directory: Option<PathBuf>,
     /// Where the master listens.
@@ -132,6 +137,7 @@ impl Default for Settings {
             nodes: 1,
             fake: 0,
             fake_size: None,
+            fake_node: simulated_node,
             state_directory: None,
             listen: "127.0.0.1:0".to_owned(),
             insecure: false,
@@ -217,7 +223,7 @@ impl DevCluster {
             .await?;
         make_roles(&asking, &settings.roles).await?;
         cluster.spawn_agents(settings, &home).await?;
-        cluster.spawn_fakes(settings.fake, settings.fake_size.as_ref());
+        cluster.spawn_fakes(settings);
         if settings.batch {
             cluster.spawn_batch(settings, &home).await?;
         }
@@ -363,13 +369,14 @@ impl DevCluster {
         Ok(())
     }
 
-    fn spawn_fakes(&mut self, count: u32, size: Option<&FakeSize>) {
+    fn spawn_fakes(&mut self, settings: &Settings) {
+        let (count, size) = (settings.fake, settings.fake_size.as_ref());
         let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
         for number in 1..=count {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: size.map_or_else(|| simulated_node(number), machine::sized),
+                inventory: size.map_or_else(|| (settings.fake_node)(number), machine::sized),
                 masters: vec![self.address.clone()],
                 dial: dial.clone(),
                 start_delay: Duration::from_millis(5),
@@ -545,7 +552,7 @@ view! {
 ///
 /// # Errors
 /// A component could not start.
-pub async fn run(flags: Dev) -> Outcome {
+pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     if let Some(size) = &flags.fake_size {
         machine::check_gpus(size, flags.fake)?;
     }
@@ -571,7 +578,7 @@ pub async fn run(flags: Dev) -> Outcome {
         out(&format!("{}\n", view::to_json(&DevReady::new(&cluster))))?;
     }
     if !headless {
-        banner(&settings, &cluster).await?;
+        banner(&settings, &cluster, &start_page(&cluster.address)?).await?;
     }
     tokio::select! {
         error = cluster.failed() => return Err(error),
@@ -586,7 +593,7 @@ pub async fn run(flags: Dev) -> Outcome {
     cluster.stop().await
 }
 
-async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
+async fn banner(settings: &Settings, cluster: &DevCluster, link: &str) -> Outcome {
     let state = match &settings.state_directory {
         Some(directory) => format!("in {}", directory.display()),
         None => "in memory, lost on exit (keep it with --state-dir DIR)".to_owned(),
@@ -616,6 +623,7 @@ async fn banner(settings: &Settings, cluster: &DevCluster) -> Outcome {
     note(&format!("  caveats    {}", machine::differences()));
     let (context, reached) = remember(&cluster.address)?;
     note(&format!("  context    {context}"));
+    note(&format!("  web page   {link}"));
     match tip(settings, cluster, &reached).await? {
         Some(tip) => note(&format!("try: {tip}")),
         None => note("no real agent is running; add one with: mete agent start"),

@@ -53,7 +53,11 @@ pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String
     verdicts::show(client, "CancelledJobs", &names, &results, word, 0)
 }
 
-async fn send(client: &Client, jobs: Vec<String>, dry_run: bool) -> Outcome<Vec<Verdict>> {
+pub(crate) async fn send(
+    client: &Client,
+    jobs: Vec<String>,
+    dry_run: bool,
+) -> Outcome<Vec<Verdict>> {
     let request = CancelRequest { jobs, dry_run };
     let answer = client
         .cluster

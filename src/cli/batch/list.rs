@@ -119,7 +119,7 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
 }
 
 /// Fetches all pages. An empty user or list of states matches every job.
-pub(super) async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
+pub(crate) async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
     let mut jobs = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -152,7 +152,7 @@ pub(crate) async fn own_user(client: &Client) -> Outcome<String> {
 }
 
 /// A job's command line, or a placeholder for another user's.
-pub(super) fn command(row: &JobRow) -> String {
+pub(crate) fn command(row: &JobRow) -> String {
     if row.redacted {
         "(hidden)".to_owned()
     } else {
@@ -165,7 +165,16 @@ pub(crate) type Waits = BTreeMap<String, (String, String)>;
 
 /// Fetches the leader's waiting reason for every pending job in one request.
 pub(crate) async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
-    let mut waiting = jobs.iter().filter(|job| job.state() == JobState::Pending);
+    waits_of(client, jobs, |job| job.state() == JobState::Pending).await
+}
+
+/// The same for the jobs that match `which`.
+pub(crate) async fn waits_of(
+    client: &Client,
+    jobs: &[JobRow],
+    which: fn(&JobRow) -> bool,
+) -> Outcome<Waits> {
+    let mut waiting = jobs.iter().filter(|job| which(job));
     let mut filter = Filter {
         states: vec!["waiting".to_owned()],
         ..Filter::default()
@@ -179,7 +188,7 @@ pub(crate) async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     }
     let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
     let mut waits: Waits = claims.into_iter().filter_map(reason).collect();
-    for job in jobs.iter().filter(|job| job.state() == JobState::Pending) {
+    for job in jobs.iter().filter(|job| which(job)) {
         // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
             let detail = "the leader has not evaluated the job's claim yet";

@@ -108,7 +108,7 @@ pub(super) fn no_job(name: &str) -> CliError {
 }
 
 /// Refuses `action` on another user's job, also one that has no agent to refuse it yet.
-pub(super) fn require_owner(row: &JobRow, action: &str) -> Outcome {
+pub(crate) fn require_owner(row: &JobRow, action: &str) -> Outcome {
     if !row.redacted {
         return Ok(());
     }
@@ -198,7 +198,8 @@ fn breadth(spec: &JobSpec) -> (&'static str, String) {
     ("executors", range)
 }
 
-fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<String> {
+/// The job's settings and progress, as names and values.
+pub(crate) fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
     let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms);
     let counts = format!(
@@ -213,7 +214,7 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
     } else {
         display::span(spec.time_limit_ms)
     };
-    let sheet = display::sheet(&[
+    vec![
         ("job", row.job.clone()),
         ("state", state_name(row.state())),
         ("reason", row.reason.clone()),
@@ -236,8 +237,13 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
         ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
         ("limit", limit),
         ("output", spec.files.clone().unwrap_or_default().output),
-        ("waits", reason.map(str::to_owned).unwrap_or_default()),
-    ]);
+    ]
+}
+
+fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<String> {
+    let (row, elements, mut lines) = (&job.row, &job.elements, sheet(job));
+    lines.extend(reason.map(|it| ("waits", it.to_owned())));
+    let sheet = display::sheet(&lines);
     let shown: Vec<Element> = interesting(elements);
     let more = elements.len().saturating_sub(shown.len());
     let mut table = element_listing(&shown);

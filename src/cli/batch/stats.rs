@@ -20,12 +20,12 @@ const MEMORY_STEP: u64 = 64 << 20;
 
 /// The per-element request, peak and mean of one resource.
 pub(crate) struct Stat {
-    what: &'static str,
-    asked: u64,
-    peak: u64,
+    pub(crate) what: &'static str,
+    pub(crate) asked: u64,
+    pub(crate) peak: u64,
     mean: u64,
-    advice: String,
-    show: fn(u64) -> String,
+    pub(crate) advice: String,
+    pub(crate) show: fn(u64) -> String,
 }
 
 view! {
@@ -63,7 +63,7 @@ pub async fn stats(client: &Client, name: &str) -> Outcome {
     item.print(&client.style, None, &(text + &show::past_text(&job.past)))
 }
 
-fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
+pub(crate) fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     let usages = elements.iter().filter_map(|element| element.usage);
     let usages: Vec<Usage> = usages.collect();
     let shape = spec.shape.clone().unwrap_or_default();

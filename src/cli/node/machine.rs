@@ -7,12 +7,11 @@ use clap::ValueHint::AnyPath;
 use mete_model::device::WHOLE;
 use mete_model::topology::Core;
 use mete_model::{Bytes, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources, Topology};
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{Filter, Kind, Object};
+use mete_proto::admin::v1::{Filter, Kind, Node, Task};
 use mete_proto::convert::{At, Faults, read_resources, read_topology};
 
 use crate::cli::support::client::Client;
-use crate::cli::task::LIVE;
+use crate::cli::task::{self, LIVE};
 use crate::client::completions;
 use crate::error::{CliError, Outcome};
 use crate::globals::Globals;
@@ -89,11 +88,11 @@ pub(crate) struct Machine {
     pub(super) name: String,
     /// The revision at which it was read, for a cluster node.
     pub(super) revision: Option<u64>,
-    pub(super) total: Resources,
-    pub(super) free: Resources,
-    pub(super) topology: Topology,
+    pub(crate) total: Resources,
+    pub(crate) free: Resources,
+    pub(crate) topology: Topology,
     /// Tasks and their exclusive CPUs.
-    pub(super) owners: Vec<(String, CpuSet)>,
+    pub(crate) owners: Vec<(String, CpuSet)>,
 }
 
 impl Machine {
@@ -137,6 +136,15 @@ impl Machine {
             ..Filter::default()
         };
         let (_, tasks) = client.cluster.list(Kind::Task, filter).await?;
+        let tasks: Vec<Task> = tasks.into_iter().filter_map(task::of).collect();
+        Ok(Self {
+            revision: Some(revision),
+            ..Self::of_node(node, &tasks)
+        })
+    }
+
+    /// A cluster node with its live tasks.
+    pub(crate) fn of_node(node: Node, tasks: &[Task]) -> Self {
         let mut faults = Faults::default();
         let mut resources = |resources, field| {
             let read = read_resources(resources, At::root(field), &mut faults);
@@ -148,14 +156,14 @@ impl Machine {
         let topology = read_topology(node.topology, At::root("topology"), &mut faults).flatten();
         let topology =
             topology.map_or_else(|| flat_topology(&total.cores), |known| (*known).clone());
-        Ok(Self {
+        Self {
             name: node.name,
-            revision: Some(revision),
+            revision: None,
             total,
             free,
             topology,
-            owners: tasks.into_iter().filter_map(owner).collect(),
-        })
+            owners: tasks.iter().filter_map(owner).collect(),
+        }
     }
 
     fn resources(&self, granted: &Granted) -> Outcome<Resources> {
@@ -210,11 +218,8 @@ fn flat_topology(cores: &CpuSet) -> Topology {
     }
 }
 
-fn owner(object: Object) -> Option<(String, CpuSet)> {
-    let Content::Task(task) = object.object? else {
-        return None;
-    };
-    let cores: CpuSet = task.resources?.cores.parse().ok()?;
-    let run = display::run(&task.run?);
+fn owner(task: &Task) -> Option<(String, CpuSet)> {
+    let cores: CpuSet = task.resources.as_ref()?.cores.parse().ok()?;
+    let run = display::run(task.run.as_ref()?);
     (!cores.is_empty()).then_some((run, cores))
 }

@@ -42,7 +42,7 @@ pub(crate) struct States {
 }
 
 impl States {
-    fn of(machine: &Machine) -> Self {
+    pub(crate) fn of(machine: &Machine) -> Self {
         let topology = &machine.topology;
         let cores = topology.cores.iter();
         let online: CpuSet = cores.flat_map(|core| core.threads.iter()).collect();
@@ -59,7 +59,7 @@ impl States {
     }
 
     /// Each set with its symbol and name.
-    fn all(&self) -> [(char, &'static str, &CpuSet); 5] {
+    pub(crate) fn all(&self) -> [(char, &'static str, &CpuSet); 5] {
         [
             ('#', "granted", &self.granted),
             ('.', "shared", &self.shared),
@@ -188,7 +188,7 @@ fn device_line(machine: &Machine, device: &DeviceShare) -> String {
     format!("{} {} {}", device.class, device.id, state(machine, device))
 }
 
-fn state(machine: &Machine, device: &DeviceShare) -> &'static str {
+pub(crate) fn state(machine: &Machine, device: &DeviceShare) -> &'static str {
     let aside = machine.free.counters.aside();
     match machine.free.devices.iter().find(|it| it.id == device.id) {
         Some(free) if free.milli == device.milli => "free",

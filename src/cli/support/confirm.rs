@@ -63,7 +63,7 @@ fn say(client: &Client, what: &[String]) {
 }
 
 /// The protected context that is selected, by name or through one of its masters.
-fn protected(chosen: &SelectedCluster) -> Outcome<Option<String>> {
+pub(crate) fn protected(chosen: &SelectedCluster) -> Outcome<Option<String>> {
     let config = ClientConfig::load(&config_path())?;
     Ok(protected_in(&config, chosen))
 }

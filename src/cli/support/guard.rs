@@ -73,7 +73,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
     (CLIENT | OUTPUT | PROGRESS, &["admin debug bundle"]),
     (CLIENT | OUTPUT, &["batch exec", "task exec", "task attach", "task port-forward", "task cp"]),
-    (CLIENT, &["batch remote", "batch executor", "slurm"]),
+    (CLIENT, &["batch remote", "batch executor", "slurm", "ui"]),
     (MASTER | CONTEXT | OUTPUT | ROWS | READ_ONLY, &["agent check"]),
     (MASTER | CONTEXT, &["agent start", "batch start", "service start", "kube start"]),
     (MASTER | OUTPUT | DRY_RUN, &["context set"]),

@@ -207,7 +207,7 @@ pub async fn preparing(source: &Source) -> Option<String> {
 
 /// Formats "pull the image python:3.12, 35 % of 120 MiB". The percentage moves in steps, because
 /// each change may print a line.
-fn state_of(preparing: &LogPreparing) -> String {
+pub(crate) fn state_of(preparing: &LogPreparing) -> String {
     const STEP: u64 = 5;
     let (done, total) = (preparing.done_bytes, preparing.total_bytes);
     let stage = &preparing.stage;
@@ -325,7 +325,7 @@ view! {
 }
 
 /// Converts an SDK error.
-fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
+pub(crate) fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     let (code, what) = if matches!(error, mete_sdk::Error::Unavailable(_)) {
         (Code::Unreachable, "the node's agent does not answer".into())
     } else {

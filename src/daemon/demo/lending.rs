@@ -130,20 +130,25 @@ pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
         grace: Some(GRACE),
         ..RolePatch::default()
     };
+    set_role(cluster, role, &patch).await?;
+    let amount = MilliCpu(milli);
+    say(&format!(
+        "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
+    ))
+}
+
+pub(super) async fn set_role(cluster: &Cluster, role: &str, patch: &RolePatch) -> Outcome {
     let request = ChangeRolesRequest {
         roles: vec![RoleChange {
             path: role.to_owned(),
-            quota: Some(write_role_patch(&patch)),
+            quota: Some(write_role_patch(patch)),
             remove: false,
         }],
         ..ChangeRolesRequest::default()
     };
     let call = |channel| async { admin(channel).change_roles(request.clone()).await };
     cluster.call(call).await?;
-    let amount = MilliCpu(milli);
-    say(&format!(
-        "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
-    ))
+    Ok(())
 }
 
 fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {

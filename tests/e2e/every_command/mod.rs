@@ -29,6 +29,7 @@ const APART: &[(&str, &str)] = &[
         "demo",
         "tells a story; the stories of the first contact play it",
     ),
+    ("ui", "runs until it is stopped"),
     ("master start", "runs until it is stopped"),
     ("agent start", "runs until it is stopped"),
     ("batch start", "runs until it is stopped"),

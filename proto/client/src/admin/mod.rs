@@ -12,8 +12,8 @@ use mete_proto::access::v1::access_service_client::AccessServiceClient;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{
-    Filter, GetRaftRequest, GetRaftResponse, GetRequest, GetStatusRequest, GetStatusResponse, Kind,
-    ListRequest, Object,
+    Filter, Framework, GetRaftRequest, GetRaftResponse, GetRequest, GetStatusRequest,
+    GetStatusResponse, Kind, ListRequest, Object,
 };
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::events::v1::event_service_client::EventServiceClient;
@@ -370,13 +370,9 @@ impl Cluster {
         let mut serving: Vec<_> = objects
             .into_iter()
             .filter_map(|object| match object.object {
-                Some(Row::Framework(row)) if row.state != "torn_down" => Some(row),
+                Some(Row::Framework(row)) if serves_batch(&row) => Some(row),
                 _ => None,
             })
-            .filter(|row| !row.service_address.is_empty())
-            // A user's own framework must not receive other people's jobs.
-            .filter(|row| row.principal == CLUSTER_PRINCIPAL)
-            .filter(|row| !row.labels.contains_key(SERVES_LABEL))
             .collect();
         // A job talks to its own framework, and anyone else to `batch`. No other stands in for
         // these, since the same job ids would name other jobs there.
@@ -407,6 +403,16 @@ impl Cluster {
         let answered = tokio::time::timeout(self.timeout, asked).await;
         answered.unwrap_or(Err(Error::BatchTimedOut(self.timeout)))
     }
+}
+
+/// Whether a framework offers the batch API to the cluster's users.
+#[must_use]
+pub fn serves_batch(framework: &Framework) -> bool {
+    framework.state != "torn_down"
+        && !framework.service_address.is_empty()
+        // A user's own framework must not receive other people's jobs.
+        && framework.principal == CLUSTER_PRINCIPAL
+        && !framework.labels.contains_key(SERVES_LABEL)
 }
 
 /// The node API of an agent.

@@ -1,0 +1,44 @@
+//! URL query strings and form bodies.
+
+#[derive(Debug, Default)]
+pub(super) struct Query(Vec<(String, String)>);
+
+impl Query {
+    pub(super) fn parse(encoded: &[u8]) -> Self {
+        Self(form_urlencoded::parse(encoded).into_owned().collect())
+    }
+
+    pub(super) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .filter(move |it| it.0 == key)
+            .map(|it| it.1.trim())
+    }
+
+    /// Empty if the key is absent.
+    pub(super) fn get(&self, key: &'static str) -> &str {
+        self.all(key).next().unwrap_or_default()
+    }
+
+    /// A link to the first page of this view, with one value replaced.
+    pub(super) fn with(&self, key: &str, value: &str) -> String {
+        let kept = self.0.iter().filter(|it| it.0 != key && it.0 != "page");
+        link("", kept.map(|it| (&*it.0, &*it.1)).chain([(key, value)]))
+    }
+
+    /// Whether each word of `search` occurs in one of the fields, in any case.
+    pub(super) fn matches(&self, fields: impl FnOnce() -> String) -> bool {
+        let search = self.get("search").to_lowercase();
+        search.is_empty() || {
+            let text = fields().to_lowercase();
+            search.split_whitespace().all(|word| text.contains(word))
+        }
+    }
+}
+
+/// A relative link to a view. Empty values are left out.
+pub(super) fn link<'a>(view: &str, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.extend_pairs(pairs.into_iter().filter(|it| !it.1.is_empty()));
+    format!("{view}?{}", query.finish())
+}

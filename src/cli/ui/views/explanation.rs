@@ -1,0 +1,56 @@
+//! The answer of `mete why`, as a view of its own and as a part of the job view.
+
+use clap::ValueEnum as _;
+use maud::{Markup, html};
+use mete_proto::explain::v1::ExplainResponse;
+
+use crate::cli::ui::query::Query;
+use crate::cli::ui::reader::{Loaded, Reader};
+use crate::cli::ui::widgets::{link_to, section, table, text};
+use crate::cli::why;
+use crate::error::CliError;
+use crate::output::display;
+
+const MAX_NAMED_NODES: usize = 5;
+
+pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup> {
+    let kind = why::Kind::from_str(query.get("kind"), true);
+    let kind = kind.map_err(|it| CliError::flag("kind", it))?;
+    let answer = reader.why(kind, query.get("name"), 0).await?;
+    Ok(section("why", &answer.title, reasons(&answer)))
+}
+
+pub(super) fn reasons(answer: &ExplainResponse) -> Markup {
+    let groups = answer.nodes.iter().enumerate().map(|(at, group)| {
+        let examples = html! {
+            @for node in group.nodes.iter().take(MAX_NAMED_NODES) { (link_to("node", node)) " " }
+        };
+        let reason = html! { code { (group.code) } " " (group.detail) };
+        (
+            format!("group-{at}"),
+            [text(display::count(group.count, "node")), reason, examples],
+        )
+    });
+    html! {
+        @for (at, reason) in answer.reasons.iter().enumerate() {
+            p.lead[at == 0] {
+                code { (reason.code) } " " (reason.detail)
+                @for amount in &reason.amounts { small { (why::amount_text(amount)) } }
+            }
+        }
+        @if !answer.helps.is_empty() {
+            h3 { "What helps" }
+            ul {
+                @for help in &answer.helps {
+                    li {
+                        @if help.who == "admin" { "For an admin: " }
+                        @if help.who == "wait" { "Waiting: " }
+                        (help.text)
+                        @if !help.command.is_empty() { " " code { (help.command) } }
+                    }
+                }
+            }
+        }
+        @if !answer.nodes.is_empty() { (table(["Nodes", "Reason", "Examples"], groups, "")) }
+    }
+}

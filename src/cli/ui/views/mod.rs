@@ -1,0 +1,58 @@
+//! One module per view, and the parts that they share.
+
+mod explanation;
+mod job;
+mod job_usage;
+mod jobs;
+mod node;
+mod nodes;
+mod numa_map;
+mod overview;
+mod quota;
+mod resources;
+mod system;
+mod tickets;
+mod utilization;
+
+use maud::Markup;
+
+use super::query::Query;
+use super::reader::{Loaded, Reader};
+
+/// The paths and names in the navigation.
+pub(super) const SECTIONS: [(&str, &str); 5] = [
+    ("", "Overview"),
+    ("quota", "Quota"),
+    ("nodes", "Nodes"),
+    ("jobs", "Jobs"),
+    ("system", "System"),
+];
+
+pub(super) struct View {
+    /// The path that the navigation marks.
+    pub(super) section: &'static str,
+    pub(super) title: String,
+    pub(super) body: Loaded<Markup>,
+}
+
+/// `None` for an unknown path.
+pub(super) async fn render(reader: &Reader<'_>, path: &str, query: &Query) -> Option<View> {
+    let (section, title, body) = match path {
+        "" => ("", "Overview", overview::render(reader).await),
+        "quota" => ("quota", "Quota", quota::render(reader, query).await),
+        "nodes" => ("nodes", "Nodes", nodes::render(reader, query).await),
+        "node" => ("nodes", "Node", node::render(reader, query).await),
+        "jobs" => ("jobs", "Jobs", jobs::render(reader, query).await),
+        "job" => ("jobs", "Job", job::render(reader, query).await),
+        "system" => ("system", "System", system::render(reader).await),
+        "why" => ("why", "State of", explanation::render(reader, query).await),
+        _ => return None,
+    };
+    let words = [title, query.get("kind"), query.get("name")];
+    let words: Vec<_> = words.into_iter().filter(|it| !it.is_empty()).collect();
+    Some(View {
+        section,
+        title: words.join(" "),
+        body,
+    })
+}
