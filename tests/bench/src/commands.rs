@@ -88,6 +88,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
                 readers: flags.readers,
                 secure: flags.secure,
                 scrape: flags.scrape,
+                tabs: flags.tabs,
             };
             Report::Figures("BenchLaunches", launches::run(size).await?)
         }

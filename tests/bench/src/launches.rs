@@ -24,6 +24,7 @@ use tokio::process::{Child, Command};
 
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
+use super::tabs::Tabs;
 use super::{Figures, ScratchDir, decimal, percentile, readers, scraper, security};
 use crate::error::{BenchError, Outcome};
 
@@ -81,6 +82,9 @@ pub struct Launches {
     /// Scrape every master's metrics once a second
     #[arg(long)]
     pub scrape: bool,
+    /// Poll `mete ui` as this many visible browser tabs would, and time its first view
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub tabs: u8,
 }
 
 /// Parameters of the benchmark.
@@ -98,6 +102,8 @@ pub struct Size {
     pub secure: bool,
     /// Whether metrics are recorded and scraped.
     pub scrape: bool,
+    /// Tabs of the web page that are open during the launches.
+    pub tabs: u8,
 }
 
 /// Runs the benchmark.
@@ -162,6 +168,7 @@ impl Site {
 async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let site = Site::start(size, home).await?;
     let mut subject = BenchFramework::connect(&site.masters, "bench").await?;
+    let tabs = Tabs::open(&site.masters, size.tabs).await?;
     let before = flushes(&site).await?;
 
     let spec = TaskSpec::command("task", ["simulated"]);
@@ -187,6 +194,9 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let (seconds, scrapes) = scraper::during(&site.masters.metrics, launching).await?;
     let rss = site.masters.resident_mib();
     let after = flushes(&site).await?;
+    if let Some(tabs) = tabs {
+        tabs.close(&site.masters, figures).await?;
+    }
     let mut probes = probe(&mut subject, PROBES).await?;
     // Some agents are full of what was launched before.
     let together = size.agents.div_ceil(2).min(TOGETHER);

@@ -37,6 +37,7 @@ mod security;
 pub mod sessions;
 pub mod sharing;
 pub mod snapshot;
+mod tabs;
 
 pub use commands::{Bench, Report, run};
 pub use error::{BenchError, Outcome};

@@ -32,11 +32,18 @@ pub(super) async fn during<T>(
     Ok((result, scrapes))
 }
 
-async fn scrape(address: &str) -> std::io::Result<()> {
+/// The whole response to a GET. Each of the `headers` ends with CR LF.
+pub(super) async fn get(address: &str, path: &str, headers: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{headers}\r\n");
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
+    Ok(answer)
+}
+
+async fn scrape(address: &str) -> std::io::Result<()> {
+    let answer = get(address, "/metrics", "").await?;
     if !answer.contains("mete_store_size_bytes") {
         return Err(std::io::Error::other(
             "the answer lacks the master's metrics",
