@@ -1,4 +1,5 @@
-//! Lints scripts: ruff for Python, mypy for Python that is not a test, shellcheck for shell.
+//! Lints scripts: ruff for Python, mypy for Python that is not a test, shellcheck for shell,
+//! and ESLint and TypeScript for JavaScript.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -37,6 +38,7 @@ struct Scripts {
     /// Without tests, and without the package, which mypy checks as a whole.
     python_source: Vec<PathBuf>,
     shell: Vec<PathBuf>,
+    javascript: Vec<PathBuf>,
 }
 
 impl Scripts {
@@ -57,6 +59,8 @@ impl Scripts {
             }
         } else if name.ends_with(".sh") || runs(&["sh", "bash"]) {
             self.shell.push(path.to_owned());
+        } else if name.ends_with(".js") {
+            self.javascript.push(path.to_owned());
         }
     }
 }
@@ -76,6 +80,23 @@ pub(crate) fn run() -> Result<Tally> {
     if has_shellcheck && !scripts.shell.is_empty() {
         lint(command("shellcheck").arg("--").args(&scripts.shell));
     }
+    let has_npm = is_installed(Tool::Web.installer());
+    if has_npm {
+        let programs = Tool::Web.install()?.join("node_modules/.bin");
+        for (program, flags) in [
+            ("eslint", "--config .config/eslint.mjs"),
+            (
+                "tsc",
+                "--allowJs --checkJs --strict --noEmit --target es2022",
+            ),
+        ] {
+            lint(
+                command(programs.join(program))
+                    .args(flags.split(' '))
+                    .args(&scripts.javascript),
+            );
+        }
+    }
     if !is_installed(Tool::Python.installer()) {
         tally.add(Tally::skipped("ruff and mypy need Python"));
     } else if !scripts.python.is_empty() {
@@ -88,6 +109,9 @@ pub(crate) fn run() -> Result<Tally> {
         for file in &scripts.python_source {
             lint(mypy().arg(root().join(file)));
         }
+    }
+    if !has_npm {
+        tally.add(Tally::skipped("ESLint and TypeScript need npm"));
     }
     if !has_shellcheck {
         tally.add(Tally::skipped("shellcheck is not installed"));
@@ -107,6 +131,7 @@ mod tests {
             ("sdk/client.py", ""),
             ("sdk/tests/helper.py", ""),
             ("bin/sbatch", "#!/bin/sh -e\n"),
+            ("ui/page.js", ""),
             ("src/lib.rs", "#![expect(sh)]\n"),
         ] {
             scripts.add(Path::new(path), content.as_bytes());
@@ -115,6 +140,7 @@ mod tests {
             python: vec!["sdk/client.py".into(), "sdk/tests/helper.py".into()],
             python_source: vec!["sdk/client.py".into()],
             shell: vec!["bin/sbatch".into()],
+            javascript: vec!["ui/page.js".into()],
         };
         assert_eq!(scripts, expected);
     }

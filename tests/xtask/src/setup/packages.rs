@@ -10,6 +10,7 @@ type Package = (&'static str, &'static str);
 
 const GATE: &[Package] = &[
     ("busybox", "busybox-static"),
+    ("chromium", "chromium"),
     ("containerd", "containerd"),
     ("/usr/lib/cni/ptp", "containernetworking-plugins"),
     ("git", "git"),

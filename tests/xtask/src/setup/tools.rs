@@ -14,6 +14,7 @@ const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
 const SEMVER_CHECKS: &str = "0.51.0";
 const BUF: &str = "@bufbuild/buf@1.75.0";
+const WEB: &str = "axe-core@4.14.1 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
 const OLDEST_KUBERNETES: &str =
     "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3";
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
@@ -26,6 +27,8 @@ pub(crate) enum Tool {
     Deny,
     SemverChecks,
     Buf,
+    /// The web page's linter, type checker and accessibility checker.
+    Web,
     /// A virtual environment with the linters and what the Python package and its tests need.
     Python,
     /// A virtual environment with the workflow tools that call Slurm.
@@ -47,6 +50,7 @@ impl Tool {
         Self::Nextest,
         Self::Deny,
         Self::Buf,
+        Self::Web,
         Self::Python,
         Self::Conda("grpcurl", "grpcurl=1.9.3"),
         Self::Go("containerd"),
@@ -72,6 +76,7 @@ impl Tool {
             Self::Deny => "cargo-deny",
             Self::SemverChecks => "cargo-semver-checks",
             Self::Buf => "buf",
+            Self::Web => "web",
             Self::Python => "python",
             Self::Workflows => "workflows",
             Self::Nextflow => "nextflow",
@@ -84,7 +89,7 @@ impl Tool {
     pub(crate) fn installer(self) -> &'static str {
         match self {
             Self::Nextest | Self::Deny | Self::SemverChecks => "cargo",
-            Self::Buf => "npm",
+            Self::Buf | Self::Web => "npm",
             Self::Python | Self::Workflows => "python3",
             Self::Nextflow => "mvn",
             Self::Go(_) => "go",
@@ -99,7 +104,7 @@ impl Tool {
         let entry = cache::entry(&cache::directory()?, name, &inputs, |to| match self {
             Self::Nextest | Self::Deny => conda_or_cargo_install(name, &inputs, to),
             Self::SemverChecks => cargo_install(name, &inputs, to),
-            Self::Buf => npm_install(BUF, to),
+            Self::Buf | Self::Web => npm_install(&inputs, to),
             Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
             Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
@@ -123,6 +128,7 @@ impl Tool {
             Self::Deny => DENY.to_owned(),
             Self::SemverChecks => SEMVER_CHECKS.to_owned(),
             Self::Buf => BUF.to_owned(),
+            Self::Web => WEB.to_owned(),
             Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
             Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
@@ -166,12 +172,12 @@ fn cargo_install(name: &str, version: &str, to: &Path) -> Result<()> {
         .env("CARGO_PROFILE_DEV_DEBUG", "none"))
 }
 
-fn npm_install(package: &str, to: &Path) -> Result<()> {
+fn npm_install(packages: &str, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let args = ["install", "--no-audit", "--no-fund", "--ignore-scripts"];
     run(command("npm")
         .args(args)
-        .arg(package)
+        .args(packages.split(' '))
         .arg("--prefix")
         .arg(to))
 }
