@@ -144,7 +144,9 @@ impl<'a> Reader<'a> {
         let fetch = |client| async move {
             let (status, _) = status::with_problems(&client).await?;
             let nodes: u32 = status.nodes.values().sum();
-            Ok((status, nodes as usize))
+            // Counting a task costs the master far less than summing up a node.
+            let tasks = usize::try_from(status.tasks.values().sum::<u64>() / 20);
+            Ok((status, tasks.unwrap_or(usize::MAX).max(nodes as usize)))
         };
         self.read("", fetch).await
     }

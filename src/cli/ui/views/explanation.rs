@@ -31,13 +31,17 @@ pub(super) fn reasons(answer: &ExplainResponse) -> Markup {
             [text(display::count(group.count, "node")), reason, examples],
         )
     });
+    let all = answer.reasons.iter().enumerate();
+    let (main, context): (Vec<_>, Vec<_>) = all.partition(|(at, it)| *at == 0 || it.code != "OK");
+    let context: Vec<_> = context.iter().map(|it| &*it.1.detail).collect();
     html! {
-        @for (at, reason) in answer.reasons.iter().enumerate() {
+        @for (at, reason) in main {
             p.lead[at == 0] {
                 code { (reason.code) } " " (reason.detail)
                 @for amount in &reason.amounts { small { (why::amount_text(amount)) } }
             }
         }
+        small { (context.join(" · ")) }
         @if !answer.helps.is_empty() {
             h3 { "What helps" }
             ul {

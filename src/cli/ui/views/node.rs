@@ -115,7 +115,7 @@ fn task_table(tasks: &[Task], load: &LoadResponse) -> Markup {
             badge(&display::phase(task.phase())),
             text(&task.role),
             text(display::amounts(&task.resources)),
-            html! { @if let Some(it) = used { (MilliCpu(it.cpu_milli)) " cpu " (Bytes(it.memory_bytes)) } },
+            html! { @if let Some(it) = used { (MilliCpu(it.cpu_milli)) " cpu, " (Bytes(it.memory_bytes)) } },
             text(display::ago(task.launched_ms)),
         ];
         (format!("task-{name}"), cells)

@@ -43,7 +43,7 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse) -> Markup {
         let (leader, spare) = (admin::name(raft.leader), admin::can_lose(raft));
         (
             format!("{} of {} up", raft.answering, raft.voters),
-            format!("{leader} leads; can lose {spare}"),
+            format!("{leader} leads; can\u{a0}lose\u{a0}{spare}"),
         )
     } else {
         (

@@ -135,7 +135,9 @@ fn loans(kind: &Kind, shown: &[&Share<'_>], all: &[Share<'_>]) -> Markup {
         role.path.rsplit_once('/').map_or("", |it| it.0)
     }
     let mut borrowers: BTreeMap<&str, Vec<&Role>> = BTreeMap::new();
-    for (role, _) in all.iter().filter(|it| it.1.borrowed > 0) {
+    let mut largest: Vec<_> = all.iter().filter(|it| it.1.borrowed > 0).collect();
+    largest.sort_by_key(|it| std::cmp::Reverse(it.1.borrowed));
+    for (role, _) in largest {
         borrowers.entry(parent(role)).or_default().push(role);
     }
     let rows = shown.iter().filter(|it| it.1.lent > 0).map(|lender| {

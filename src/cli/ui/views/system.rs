@@ -125,7 +125,7 @@ async fn events(reader: &Reader<'_>) -> Loaded<Markup> {
             text(it.kind.replace('_', " ")),
             html! { (display::ago(it.at_ms)) " ago" },
             text(&it.object),
-            html! { (it.message) @if !it.actor.is_empty() { small { "by " (it.actor) } } },
+            html! { (it.message) @if !it.message.contains(&it.actor) { small { "by " (it.actor) } } },
         ];
         (format!("event-{}-{}", it.revision, it.number), cells)
     });
