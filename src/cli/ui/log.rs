@@ -15,6 +15,8 @@ use crate::error::{CliError, Outcome};
 pub(super) const TAIL_LINES: u64 = 1_000;
 /// A reply keeps only its last bytes, so that the page keeps up with any job.
 const MAX_BYTES: usize = 512 << 10;
+/// The reason with which agents end a read of a live run. They send no phase.
+const STILL_RUNNING: &str = "end of log so far";
 
 #[derive(Default, Serialize)]
 pub(super) struct Part {
@@ -87,7 +89,7 @@ async fn copy(source: &Source, position: &str) -> Outcome<Part> {
                 }
                 skipped += bytes.drain(..bytes.len().saturating_sub(MAX_BYTES)).len();
             }
-            LogChunk::End(end) => part.ended = end.phase.is_some_and(|it| it.is_terminal()),
+            LogChunk::End(end) => part.ended = end.reason != STILL_RUNNING,
         }
         // The job may write faster than this reads.
         if skipped > 0 && began.elapsed().as_secs() > 0 {
