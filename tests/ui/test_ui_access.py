@@ -98,7 +98,7 @@ def test_markup_is_shown_as_text(show):
     markup = '"><img src=x onerror=alert(1)>'
     with Cluster(agents=0, batch=True) as cluster:
         cluster.add_agent(f"--label=note={markup}")
-        logging = submit(cluster, "logging", script=f"echo '{markup}'")
+        logging = cluster.run("submit", "-q", "--", "echo", markup).stdout.strip()
         named = cluster.run("slurm", "sbatch", "--parsable", "-J", markup, "--wrap=true").stdout.strip()
         page = show(cluster)
         for view, place in [

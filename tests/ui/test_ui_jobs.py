@@ -110,3 +110,15 @@ def test_job_and_node_show_usage_beside_the_request(cluster, show):
     page.locator("#attempts").get_by_role("link", name="n1").click()
     expect(cell(page, "load-mem", "Granted")).to_have_text("512 MiB of 1 GiB")
     expect(cell(page, "load-mem", "Used by tasks")).to_have_text(re.compile(r"^2[012]\d(\.\d+)? MiB"))
+
+
+@pytest.mark.long
+def test_job_and_overview_warn_of_a_drain(cluster, show):
+    job = submit(cluster, "long", script="sleep 3000")
+    cluster.run("batch", "wait", job, "--for=running")
+    page = show(cluster, f"job?name={job}")
+    expect(page.locator("#details")).to_contain_text("sh -c 'sleep 3000'")
+    cluster.run("node", "drain", "n1", "--deadline=30m")
+    expect(page.locator(".banner.warn")).to_contain_text("will be preempted")
+    page.goto("./")
+    expect(page.locator("#unready")).to_contain_text("1 draining")

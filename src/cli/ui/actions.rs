@@ -64,7 +64,7 @@ async fn send(
                 "is being cancelled",
             ));
         }
-        "hold" => (true, "is held"),
+        "hold" => (true, "is held: nothing more of it starts"),
         "release" => (false, "is released"),
         _ => return refuse("the action must be cancel, hold or release"),
     };

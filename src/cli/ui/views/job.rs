@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use mete_proto::batch::v1::{Element, JobState};
 
-use super::jobs::{is_waiting, progress};
+use super::jobs::{command, is_waiting, progress};
 use super::{explanation, job_usage};
 use crate::cli::batch::list::state_name;
 use crate::cli::batch::show::{self, JobDetails};
@@ -39,7 +39,14 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held) || row.waits == "HELD";
     let sheet = show::sheet(&job)
         .into_iter()
-        .filter(|it| !["job", "state", "elements"].contains(&it.0));
+        .filter(|it| !["job", "state", "elements"].contains(&it.0))
+        .map(|it| {
+            if it.0 == "command" {
+                (it.0, command(row))
+            } else {
+                it
+            }
+        });
     Ok(html! {
         div #summary.toolbar {
             p.summary { (badge(&state_name(row.state()))) " " (job.spec.full_name) }
@@ -67,13 +74,22 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     })
 }
 
+/// Why the job waits or, if all of it runs, which preemptions are due.
 async fn why_waiting(reader: &Reader<'_>, job: &JobDetails) -> Markup {
-    if !is_waiting(&job.row) {
+    if job.row.ended_ms != 0 {
         return html! {};
     }
     let answer = reader
         .why(why::Kind::Job, &job.row.job, job.elements.len())
         .await;
+    if !is_waiting(&job.row) {
+        let answer = answer.unwrap_or_default();
+        return html! {
+            @for reason in answer.reasons.iter().filter(|it| it.code == "RECLAIMING") {
+                p.banner.warn { b { "Warning: " } (reason.detail) }
+            }
+        };
+    }
     let title = if job.row.running > 0 {
         "Why the rest waits"
     } else {
@@ -108,7 +124,8 @@ fn why_ended(job: &JobDetails) -> Markup {
         p.lead { (outcome(&element.reason, &element.message)) }
         p {
             a href=(attempt_link(job, element.index, None)) { (logs::label(&job.row, element)) }
-            " ended" @if !exit.is_empty() { " with exit status " (exit) }
+            " ended" @if !exit.is_empty() { " with " @if !exit.starts_with("signal") { "exit status " }
+                (exit) }
             @if !element.node.is_empty() { " on " (link_to("node", &element.node)) } "."
             @if job.row.failed > 1 { " It is the first of " (job.row.failed) " that failed." }
             @if !element.reason.is_empty() { " For advice, run " code { "mete help " (element.reason) } }
@@ -185,7 +202,7 @@ fn log(job: &JobDetails, element: Option<&Element>, attempt: Option<u32>) -> Mar
             pre tabindex="0" role="region" aria-label="Log" {}
             p.muted { "Loading…" }
         }
-        small { "This starts with the last " (TAIL_LINES) " lines. For all, run " code { "mete logs " (label) } }
+        small { "Opens with up to " (TAIL_LINES) " lines. For all, run " code { "mete logs " (label) } }
     };
     section(
         "output",

@@ -117,7 +117,7 @@ fn reason(job: &JobRow, waits: &Waits) -> (String, String) {
 
 fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 8]) {
     let (code, detail) = reason(job, waits);
-    let command: String = list::command(job).chars().take(MAX_COMMAND_CHARS).collect();
+    let command: String = command(job).chars().take(MAX_COMMAND_CHARS).collect();
     let cells = [
         html! {
             div.job {
@@ -135,10 +135,19 @@ fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 8]) {
             @if job.ended_ms != 0 { small { (display::ago(job.ended_ms)) " ago" } }
             @else if job.started_ms == 0 { small { "waits " (display::ago(job.submitted_ms)) } }
         },
-        text(list::exit(job)),
+        html! { @if job.exit_signal > 0 { "signal " (job.exit_signal) } @else { (list::exit(job)) } },
         html! { @if !code.is_empty() { code { (code) } small { (detail) } } },
     ];
     (format!("job-{}", job.job), cells)
+}
+
+/// The command line, quoted so that it can be pasted into a shell.
+pub(super) fn command(job: &JobRow) -> String {
+    let quoted = shlex::try_join(job.command.iter().map(String::as_str));
+    quoted
+        .ok()
+        .filter(|_| !job.redacted)
+        .unwrap_or_else(|| list::command(job))
 }
 
 /// One bar for all elements of an array; nothing for a single job.

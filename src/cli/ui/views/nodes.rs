@@ -46,7 +46,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         @match select(query, &kind, &nodes) {
             Ok(nodes) if nodes.is_empty() => (empty("No node matches these filters.")),
             Ok(nodes) => (heat_map(query, &kind, &nodes)),
-            Err(fault) => p.banner.bad { "Room for: " (fault) },
+            Err(fault) => p.banner.bad { "Room for: write amounts like cpu=8,mem=32GiB. " (fault) },
         }
     })
 }

@@ -66,6 +66,12 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse) -> Markup {
         status.frameworks_connected, status.frameworks
     );
     html! {
+        @if !others.is_empty() {
+            p #unready.banner.warn {
+                b { "Warning: " } "some nodes take no new tasks, even if they have free resources: "
+                (others.join(", "))
+            }
+        }
         div.tiles {
             (tile("system", "Masters", masters, quorum))
             (tile("nodes", "Nodes", format!("{ready} ready"), others.join(", ")))
