@@ -17,7 +17,9 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let kind = why::Kind::from_str(query.get("kind"), true);
     let kind = kind.map_err(|it| CliError::flag("kind", it))?;
     let answer = reader.why(kind, query.get("name"), 0).await?;
-    Ok(section("why", &answer.title, reasons(&answer)))
+    let columns = answer.title.split("  ").map(str::trim);
+    let title: Vec<_> = columns.filter(|it| !it.is_empty()).collect();
+    Ok(section("why", &title.join(" · "), reasons(&answer)))
 }
 
 pub(super) fn reasons(answer: &ExplainResponse) -> Markup {
@@ -33,7 +35,6 @@ pub(super) fn reasons(answer: &ExplainResponse) -> Markup {
     });
     let all = answer.reasons.iter().enumerate();
     let (main, context): (Vec<_>, Vec<_>) = all.partition(|(at, it)| *at == 0 || it.code != "OK");
-    let context: Vec<_> = context.iter().map(|it| &*it.1.detail).collect();
     html! {
         @for (at, reason) in main {
             p.lead[at == 0] {
@@ -41,7 +42,7 @@ pub(super) fn reasons(answer: &ExplainResponse) -> Markup {
                 @for amount in &reason.amounts { small { (why::amount_text(amount)) } }
             }
         }
-        small { (context.join(" · ")) }
+        ul.muted { @for (_, it) in context { li { small { (it.detail) } } } }
         @if !answer.helps.is_empty() {
             h3 { "What helps" }
             ul {
