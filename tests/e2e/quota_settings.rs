@@ -130,3 +130,25 @@ fn work_held_back_by_a_limit_counts_as_waiting() {
         });
     }
 }
+
+#[test]
+fn work_above_a_limit_counts_as_waiting_before_the_limit_is_reached() {
+    let site = cluster();
+    quota(&site, "set team --limit cpu=20").done();
+    for (role, name, tasks, used, waiting) in [
+        ("batch", "batch", 17, "17", "0"),
+        ("team/a", "team", 100, "15", "85"),
+    ] {
+        site.cli(&format!(
+            "submit --role {role} --array 1-{tasks} --cpus 1 -- sleep 100000"
+        ))
+        .done();
+        until(
+            &format!("{used} CPUs to be used and {waiting} to wait"),
+            || {
+                let cells = cells(&site, name);
+                holds(cells[2] == used && cells[6] == waiting, || cells.join(" "))
+            },
+        );
+    }
+}

@@ -33,32 +33,35 @@ pub(super) fn of_roles(
     wanted.collect()
 }
 
-/// All waiting work in each subtree, the root's included, in which a limit holds back some claim.
-/// The targets leave out demand above a limit, so they understate it there.
+/// All waiting work in each subtree, the root's included, in which a claim waits under a limit.
+/// The targets leave out demand above a limit, even if the role has not reached it.
 pub(super) fn waiting_under_limits<'a>(
     state: &'a State,
     leader: &'a LeaderTerm,
 ) -> BTreeMap<&'a str, Charge> {
-    let claims = |wanted: fn(Code) -> bool| {
-        let records = leader.reasons().iter().filter(move |it| wanted(it.reason));
+    let cannot_run = [
+        Code::Infeasible,
+        Code::FrameworkAway,
+        Code::NoAgents,
+        Code::Offered,
+    ];
+    let claims = || {
+        let records = leader
+            .reasons()
+            .iter()
+            .filter(|it| !cannot_run.contains(&it.reason));
         records.filter_map(|it| state.claim(it.framework, &it.claim))
     };
-    let limited = claims(|code| code == Code::QuotaLimit);
-    let limited = limited.flat_map(|record| record.claim.role.with_ancestors().chain([ROOT]));
+    let mut roles: BTreeSet<&RolePath> = claims().map(|it| &it.claim.role).collect();
+    roles.retain(|role| state.limited_roles(role).next().is_some());
+    let limited = roles
+        .into_iter()
+        .flat_map(|it| it.with_ancestors().chain([ROOT]));
     let mut waiting: BTreeMap<&str, Charge> = limited.map(|it| (it, Charge::default())).collect();
     if waiting.is_empty() {
         return waiting;
     }
-    let could_run = |code| {
-        ![
-            Code::Infeasible,
-            Code::FrameworkAway,
-            Code::NoAgents,
-            Code::Offered,
-        ]
-        .contains(&code)
-    };
-    for record in claims(could_run) {
+    for record in claims() {
         let (task, tasks) = (Charge::of_shape(&record.claim.shape), record.remaining());
         let all = task
             .iter()
