@@ -12,7 +12,7 @@ from mete._units import milliseconds, size_bytes
 @pytest.mark.parametrize(
     ("field", "create"),
     [
-        ("memory", lambda: Claim(memory="4G")),
+        ("memory", lambda: Claim(memory="4X")),
         ("memory", lambda: Claim(memory=512)),
         ("cpus", lambda: Claim(cpus=float("nan"))),
         ("gpus", lambda: Claim(gpus=1.5)),
@@ -40,6 +40,7 @@ def test_names_the_invalid_argument(field, create):
 
 def test_units():
     assert [size_bytes(it, "") for it in ("1.5GiB", "2 MB", 7)] == [3 << 29, 2_000_000, 7]
+    assert size_bytes("4G", "") == size_bytes("4Gi", "") == 4 << 30
     durations = ("1m30s", "5ms", timedelta(hours=1), 0.25, 1e-9, 0)
     assert [milliseconds(it, "") for it in durations] == [90_000, 5, 3_600_000, 250, 1, 0]
 

@@ -19,7 +19,7 @@ MILLISECONDS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000
 BYTES: dict[str, int] = {"": 1, "B": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("KMGTP", 1)
-    for suffix, base in (("B", 1000), ("iB", 1024))
+    for suffix, base in (("B", 1000), ("iB", 1024), ("i", 1024), ("", 1024))
 }
 MIB = 1 << 20
 MAX_AMOUNT = 2**53
