@@ -2,9 +2,10 @@
 //! output paths and Slurm variables.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use mete_proto::batch::v1::{AllocatedNode, OutputFiles, SlurmRequest};
+use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
 use mete_proto::exec::{ERROR, Exec, OUTPUT};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
 use mete_sdk::{Launch, RunId, Slot};
@@ -12,7 +13,7 @@ use mete_sdk::{Launch, RunId, Slot};
 use crate::allocation::inventory::Inventory;
 use crate::allocation::variables::{self, Variables};
 use crate::allocation::{self, COMPANION_MARGIN_MS};
-use crate::job::Job;
+use crate::job::{Job, run_id};
 use crate::slurm::pattern::Names;
 use crate::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
 use crate::{argv, launcher};
@@ -38,6 +39,46 @@ pub(crate) struct Start {
     pub together: bool,
     /// The element's position in its job, from 0.
     pub rank: usize,
+}
+
+impl Start {
+    /// An attempt of the element at a position of its job.
+    pub(crate) fn of(job: &Job, at: usize, attempt: u32) -> Option<Self> {
+        Some(Self {
+            run: run_id(&job.task(at), attempt)?,
+            id: job.id(at),
+            index: job.indices.get(at).copied().unwrap_or(0),
+            array: job.is_array(),
+            together: job.spec.gang,
+            rank: at,
+        })
+    }
+}
+
+/// The files to which an element's last attempt writes, unless the job was renamed since.
+pub(crate) fn output_paths(job: &Job, element: &Element) -> Option<OutputFiles> {
+    let files = job.spec.files.as_ref().filter(|_| element.attempt > 0)?;
+    // With a launcher, only the first rank runs the command.
+    let at = job
+        .position(element.index)
+        .filter(|at| *at == 0 || !job.spec.launcher)?;
+    let start = Start::of(job, at, element.attempt)?;
+    let node = if element.node.is_empty() {
+        "%N"
+    } else {
+        &element.node
+    };
+    let launch = LaunchTemplate::of(job).launch(&start, node, Timestamp(0));
+    let directory = Path::new(&job.spec.working_directory);
+    let [output, error] = [OUTPUT, ERROR].map(|variable| {
+        let name = launch.environment.get(variable);
+        name.map_or_else(String::new, |it| directory.join(it).display().to_string())
+    });
+    Some(OutputFiles {
+        output,
+        error,
+        append: files.append,
+    })
 }
 
 /// The part of a launch that all elements of a job share.

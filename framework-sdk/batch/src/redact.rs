@@ -35,6 +35,7 @@ pub(crate) fn get(caller: &Caller, job: wire::GetResponse) -> wire::GetResponse 
         elements: job.elements.into_iter().map(element).collect(),
         past: job.past.into_iter().map(past).collect(),
         next_page_token: job.next_page_token,
+        files: None,
     }
 }
 

@@ -444,6 +444,9 @@ impl BatchService for Api {
                 bytes += element.as_ref().map_or(0, |it| it.encoded_len());
                 page.elements.extend(element);
             }
+            if let [element] = &page.elements[..] {
+                page.files = crate::launch::output_paths(job, element);
+            }
             page.next_page_token = next.map(|at| at.to_string()).unwrap_or_default();
             Ok(page)
         });

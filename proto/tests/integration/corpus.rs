@@ -484,7 +484,7 @@ fn jobs() -> Vec<Sample> {
         spec: Some(spec.clone()),
         elements: vec![element],
         next_page_token: "8".to_owned(),
-        past: Vec::new(),
+        ..batch::v1::GetResponse::default()
     };
     let cancel = batch::v1::CancelResponse {
         jobs: vec![types::v1::Verdict {

@@ -1,6 +1,7 @@
 //! `mete batch logs`: reads a job's output from the agents that ran its elements.
 
 use std::collections::VecDeque;
+use std::path::Path;
 
 use clap::Args;
 use mete_model::Code;
@@ -49,7 +50,8 @@ async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome
 /// # Errors
 /// The request failed; `NOT_FOUND` if no element has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
-    let (row, spec, elements) = show::get(client, &flags.job).await?;
+    let job = show::details(client, &flags.job).await?;
+    let (row, spec, elements) = (job.row, job.spec, job.elements);
     show::require_owner(&row, "read its output")?;
     if spec.reuse > 0 {
         // Elements that reuse grants write into the logs of their executors.
@@ -68,10 +70,11 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     if !row.in_session.is_empty() {
         return session::answers(client, &flags, &row).await;
     }
-    if let Some(files) = spec.files.filter(|files| !files.output.is_empty()) {
-        let (file, place) = (files.output, spec.working_directory);
+    if let Some(files) = job.files.or(spec.files).filter(|it| !it.output.is_empty()) {
+        let path = Path::new(&spec.working_directory).join(files.output);
         note(&format!(
-            "-- the job writes its output to {file} in {place} on its node --"
+            "-- the job writes its output to {} on its node --",
+            path.display()
         ));
     }
     let mut missing = show::dropped(&elements).map(|dropped| {

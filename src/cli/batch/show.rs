@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use mete_model::{Bytes, Code};
-use mete_proto::batch::v1::{Element, GetRequest, JobRow, JobSpec, JobState, PastAttempt};
+use mete_proto::batch::v1::{
+    Element, GetRequest, JobRow, JobSpec, JobState, OutputFiles, PastAttempt,
+};
 use mete_proto::explain::v1::Subject;
 
 use super::list::{self, JobSummary, state_name};
@@ -128,6 +130,8 @@ pub struct JobDetails {
     pub elements: Vec<Element>,
     /// Attempts that were followed by another.
     pub past: Vec<PastAttempt>,
+    /// The paths of the output files, if there is one element and it was launched.
+    pub files: Option<OutputFiles>,
 }
 
 /// A job and all its elements.
@@ -157,6 +161,7 @@ pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
             return Ok(JobDetails {
                 row: page.row.ok_or_else(|| no_job(name))?,
                 spec: page.spec.unwrap_or_default(),
+                files: page.files.filter(|_| elements.len() == 1),
                 elements,
                 past,
             });

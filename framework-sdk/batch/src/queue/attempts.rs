@@ -7,7 +7,7 @@ use super::gang::running;
 use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, unreachable};
 use crate::element::{Attempt, SetupFailures, State};
-use crate::job::{Ownership, run_id};
+use crate::job::Ownership;
 use crate::retry::{AttemptHistory, End, Next, is_unprepared, wait};
 
 impl Queue {
@@ -44,21 +44,11 @@ impl Queue {
         let at = self.pending.pop_ready(number)?;
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
-        let (task, id) = (job.task(at), job.id(at));
-        let index = job.indices.get(at).copied().unwrap_or(0);
-        let (array, together) = (job.is_array(), job.spec.gang);
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
         element.present = Some(Box::new(Attempt { attempt, ..place }));
         self.outbox.bump_revision();
-        Some(Start {
-            run: run_id(&task, attempt)?,
-            id,
-            index,
-            array,
-            together,
-            rank: at,
-        })
+        Start::of(job, at, attempt)
     }
 
     /// Records that a launch was committed.

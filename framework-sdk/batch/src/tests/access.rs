@@ -197,6 +197,10 @@ fn only_the_owner_and_admins_see_commands_and_messages() {
         row: Some(job.row()),
         spec: Some(job.spec.clone()),
         elements: ended_elements(&queue, &name),
+        files: Some(wire::OutputFiles {
+            output: marker(),
+            ..wire::OutputFiles::default()
+        }),
         ..wire::GetResponse::default()
     };
     let seen = |user, rank| redact::get(&person(user, rank), full.clone());
