@@ -290,14 +290,18 @@ pub fn shape_text(shape: &Option<types::Shape>) -> String {
     if shape.disk_bytes > 0 {
         words.push(format!("{} disk", Bytes(shape.disk_bytes)));
     }
-    for want in &shape.devices {
-        let milli = if want.milli == 0 { 1000 } else { want.milli };
-        let amount = u64::from(want.count).saturating_mul(u64::from(milli));
-        words.push(format!("{} {}", MilliCpu(amount), want.class));
-    }
+    words.extend(shape.devices.iter().map(device_request));
     words.extend(counted(&shape.counted));
     words.extend(layout(&shape));
     words.join(", ")
+}
+
+/// `2 gpu/a100`.
+#[must_use]
+pub fn device_request(want: &types::DeviceWant) -> String {
+    let milli = if want.milli == 0 { 1000 } else { want.milli };
+    let amount = u64::from(want.count).saturating_mul(u64::from(milli));
+    format!("{} {}", MilliCpu(amount), want.class)
 }
 
 #[cfg(test)]

@@ -411,6 +411,47 @@ fn gpus_are_left_to_a_kubelet_or_a_dra_driver() {
 }
 
 #[test]
+fn web_page_shows_the_load_of_a_jobs_own_gpus() {
+    let Some((mut site, node)) = cluster() else {
+        return;
+    };
+    for (name, value) in [
+        ("0.util", 90),
+        ("1.util", 70),
+        ("1.used", 2048),
+        ("2.util", 5),
+    ] {
+        node.set(name, value);
+    }
+    site.start_agent("n1", &[]);
+    hold(&site, "2");
+    let job = hold(&site, "0|1");
+    site.spawn("ui", &["ui"]);
+    let link = until("the link", || {
+        let output = site.daemon("ui").alive()?;
+        let link = output.split_whitespace().find(|it| it.contains("?secret="));
+        link.map(str::to_owned).ok_or(output)
+    });
+    let cookies = site.arg("cookies");
+    let get = |url: &str| {
+        let args = ["-s", "--noproxy", "*", "-b", &cookies, "-c", &cookies, url];
+        let output = std::process::Command::new("curl").args(args).output();
+        String::from_utf8(output.expect("curl runs").stdout).expect("UTF-8")
+    };
+    get(&link);
+    let (base, _) = link.split_once('?').expect("a query");
+    for (view, name, gpus) in [("node", site.node("n1"), 3), ("job", job, 2)] {
+        until("the load of the GPUs", || {
+            let page = get(&format!("{base}{view}?name={name}"));
+            let is_shown = page.contains("90% busy") && page.contains("70% busy, 2");
+            holds(is_shown && page.matches("% busy, ").count() == gpus, || {
+                page.clone()
+            })
+        });
+    }
+}
+
+#[test]
 fn batch_stats_shows_gpu_usage_across_restarts() {
     let Some((mut site, node)) = cluster() else {
         return;

@@ -69,6 +69,7 @@ def test_another_users_command_and_log_never_appear(show):
         for view, loaded in [
             (f"job?name={other}", "only its owner or an admin may read its output"),
             (f"log?name={other}", "only its owner"),
+            (f"log?name={other}&file=output", "only its owner"),
             (f"why?kind=job&name={other}", "NOTHING_WAITS"),
             ("node?name=n1", other),
             ("system", "framework connected"),
@@ -86,7 +87,11 @@ def test_another_users_command_and_log_never_appear(show):
         page.get_by_label("Only mine").click()
         expect(page.locator("tbody a")).to_have_text([own])
 
+        cluster.run("batch", "cancel", other)
+        filed = submit(cluster, "filed", "--out=result", script="echo private")
+        cluster.run("batch", "wait", filed, check=False)
         cluster.variables = admin
+        expect(show(cluster, f"job?name={filed}").locator("#output")).to_contain_text("only the files of your own jobs")
         cluster.run("access", "grant", "blocked", "--user", "u1")
         expect(page.locator("#view")).to_contain_text("Refused: ")
         expect(page.locator("table")).to_have_count(0)

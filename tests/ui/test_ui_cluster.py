@@ -51,6 +51,8 @@ def test_quota_follows_a_loan_and_its_return(show):
         expect_share(page, cluster, "borrower", guarantee=16, used=24, borrowed=8, waiting=8)
         expect(page.locator("#role-borrower .borrowed")).to_have_attribute("style", "width:25.00%")
         expect(page.locator("#tickets")).to_contain_text("Nothing is being preempted")
+        page.goto("./")
+        expect(page.locator(".tile", has_text="Tasks")).to_contain_text("2 waiting")
 
 
 def test_heat_map_shows_where_a_task_fits(show):

@@ -1,5 +1,6 @@
 """Finding, reading and changing jobs in the browser."""
 
+import os
 import re
 import sys
 
@@ -122,3 +123,32 @@ def test_job_and_overview_warn_of_a_drain(cluster, show):
     expect(page.locator(".banner.warn")).to_contain_text("will be preempted")
     page.goto("./")
     expect(page.locator("#unready")).to_contain_text("1 draining")
+
+
+@pytest.mark.long
+def test_sbatch_output_and_error_files_are_followed(cluster, show):
+    script = 'echo "<i>$SLURM_JOB_ID</i>"; echo careful >&2; [ $SLURM_ARRAY_TASK_ID = 3 ] || cat next'
+    os.mkfifo(cluster.directory / "next")
+    flags = ["-J", "fit", "-a", "3,5", "-o", "%x %j.out", "-e", "%A_%3a.%N.err", "--mem=64M", "--wrap", script]
+    cluster.run("slurm", "sbatch", *flags)
+    page = show(cluster, "job?name=fit-1/5")
+    output = page.get_by_label("Output file")
+    expect(page.get_by_label("Error file")).to_have_text("careful")
+    expect(page.locator("#output")).to_contain_text(str(cluster.directory / "1_005.n1.err"))
+    (cluster.directory / "next").write_text("10%\r50%")
+    expect(output).to_have_text(re.compile(r"^<i>\d+</i>\n50%$"))
+    expect(page.locator("#output p")).to_have_text(["End of the log."] * 2)
+    (path,) = [it for it in cluster.directory.glob("fit *.out") if "50%" in it.read_text()]
+    assert str(path) in cluster.run("logs", "fit-1/5").stderr
+    audit(page, "job-files")
+    path.unlink()
+    page.reload()
+    expect(page.locator("#output")).to_contain_text("cannot read the file: No such file")
+
+
+@pytest.mark.long
+def test_page_stops_asking_for_a_log_that_is_gone(cluster, show):
+    job = submit(cluster, "old", script="echo done")
+    cluster.run("batch", "wait", job)
+    page = show(cluster, f"job?name={job}&attempt=9")
+    expect(page.locator("[data-ended] p")).to_contain_text("#9")

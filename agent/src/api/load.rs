@@ -64,19 +64,25 @@ impl LoadMeter {
         let runs = ledger.rows.iter().filter_map(|row| {
             let cgroup = self.isolation.cgroup_of(run_name(&row.key).as_str())?;
             let cpu_ns = self.isolation.cpu_ns(&cgroup)?;
-            Some((&row.key, cgroup, cpu_ns, Instant::now()))
+            Some((row, cgroup, cpu_ns, Instant::now()))
         });
         let runs: Vec<_> = runs.collect();
         let before = stat();
         std::thread::sleep(WINDOW);
         let cpus = cpu_loads(&before, &stat());
-        let runs = runs.into_iter().filter_map(|(key, cgroup, cpu_ns, at)| {
+        let runs = runs.into_iter().filter_map(|(row, cgroup, cpu_ns, at)| {
             let used_ns = self.isolation.cpu_ns(&cgroup)?.checked_sub(cpu_ns)?;
             let elapsed_us = u64::try_from(at.elapsed().as_micros()).ok()?;
             Some(RunLoad {
-                run: Some(write_run_ref(key.framework, &key.run)),
+                run: Some(write_run_ref(row.key.framework, &row.key.run)),
                 cpu_milli: used_ns.checked_div(elapsed_us)?,
                 memory_bytes: self.isolation.memory_held(&cgroup)?,
+                devices: row
+                    .resources
+                    .devices
+                    .iter()
+                    .map(|it| it.id.to_string())
+                    .collect(),
             })
         });
         let devices = ledger.inventory.devices.iter();

@@ -69,7 +69,9 @@ pub(super) fn refusal(why: &str) -> Markup {
                 main {
                     h1 { "Access refused" }
                     p { (why) }
-                    p { "Open the last link that " code { "mete ui" } " printed, or start it again." }
+                    p {
+                        "Open the last link that " code { "mete ui" } " printed, or start it again."
+                    }
                 }
             }
         }

@@ -153,7 +153,8 @@ pub(super) fn search(query: &Query, hint: &str, keep: &'static str, more: Markup
         form #search role="search" {
             input type="hidden" name=(keep) value=(query.get(keep));
             label {
-                "Search" input type="search" name="search" value=(query.get("search")) placeholder=(hint);
+                "Search"
+                input type="search" name="search" value=(query.get("search")) placeholder=(hint);
             }
             (more)
             button { "Filter" }

@@ -1,18 +1,26 @@
-// Appends new output to the log of the job view.
+// Appends new output to the logs of the job view.
 
 const MAX_CHARACTERS = 1_000_000;
 
 /** @returns {Promise<void>} */
-export async function readLog() {
-  const log = document.querySelector("[data-log]:not([data-ended])");
-  const [output, note] = log?.children ?? [];
+export async function readLogs() {
+  await Promise.all([...document.querySelectorAll("[data-log]:not([data-ended])")].map(readLog));
+}
+
+/**
+ * @param {Element} log
+ * @returns {Promise<void>}
+ */
+async function readLog(log) {
+  const [source, output, note] = log.children;
   if (!(log instanceof HTMLElement)) return;
   const position = encodeURIComponent(log.dataset.position ?? "");
   const response = await fetch(`${log.dataset.log}&position=${position}`);
-  /** @type {{text: string, position: string, note: string, ended: boolean}} */
+  /** @type {{text: string, position: string, file: string, note: string, ended: boolean}} */
   const part = await response.json();
   log.dataset.position = part.position;
   log.toggleAttribute("data-ended", part.ended);
+  if (part.file && source.textContent !== part.file) source.textContent = part.file;
   if (part.text) append(output, part.text);
   const state = part.ended ? ["There was no output.", "End of the log."] : ["No output yet.", "Following…"];
   note.textContent = part.note || state[Number(output.hasChildNodes())];

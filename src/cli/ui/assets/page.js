@@ -1,6 +1,6 @@
 // Keeps the page up to date while it is visible, and sends the job actions.
 
-import { readLog } from "./log.js";
+import { readLogs } from "./log.js";
 import { patch } from "./patch.js";
 
 const INTERVAL_MS = 1000;
@@ -94,4 +94,4 @@ document.addEventListener("change", ({ target }) => {
 });
 
 poll(refresh);
-poll(readLog);
+poll(readLogs);

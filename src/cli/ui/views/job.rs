@@ -4,15 +4,14 @@ use maud::{Markup, html};
 use mete_proto::batch::v1::{Element, JobState};
 
 use super::jobs::{command, is_waiting, progress};
-use super::{explanation, job_usage};
+use super::{explanation, job_log, job_usage};
 use crate::cli::batch::list::state_name;
 use crate::cli::batch::show::{self, JobDetails};
 use crate::cli::batch::{logs, unreachable};
-use crate::cli::ui::log::TAIL_LINES;
 use crate::cli::ui::query::{Query, link};
 use crate::cli::ui::reader::{Loaded, Reader};
 use crate::cli::ui::widgets::{
-    badge, empty, facts, link_to, or_missing, paged, section, table, tabs, text,
+    badge, facts, link_to, or_missing, paged, section, table, tabs, text,
 };
 use crate::cli::why;
 use crate::output::display;
@@ -37,6 +36,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         job_usage::render(reader, &job, selected)
     );
     let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held) || row.waits == "HELD";
+    let unreachable = unreachable::summary_with_limit(&job.elements, job.spec.time_limit_ms);
     let sheet = show::sheet(&job)
         .into_iter()
         .filter(|it| !["job", "state", "elements"].contains(&it.0))
@@ -60,12 +60,12 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
                 }
             }
         }
-        @if let Some(warning) = unreachable::summary_with_limit(&job.elements, job.spec.time_limit_ms) {
+        @if let Some(warning) = unreachable {
             p #unreachable.banner.warn { (warning) }
         }
         (waiting)
         (why_ended(&job))
-        (log(&job, selected, query.get("attempt").parse().ok()))
+        (job_log::render(&job, selected, query.get("attempt").parse().ok()))
         (section("attempts", "Attempts", attempts(query, &job)))
         div #more.columns {
             (section("usage", "Requested and used", usage))
@@ -124,11 +124,15 @@ fn why_ended(job: &JobDetails) -> Markup {
         p.lead { (outcome(&element.reason, &element.message)) }
         p {
             a href=(attempt_link(job, element.index, None)) { (logs::label(&job.row, element)) }
-            " ended" @if !exit.is_empty() { " with " @if !exit.starts_with("signal") { "exit status " }
-                (exit) }
+            " ended"
+            @if !exit.is_empty() {
+                " with " @if !exit.starts_with("signal") { "exit status " } (exit)
+            }
             @if !element.node.is_empty() { " on " (link_to("node", &element.node)) } "."
             @if job.row.failed > 1 { " It is the first of " (job.row.failed) " that failed." }
-            @if !element.reason.is_empty() { " For advice, run " code { "mete help " (element.reason) } }
+            @if !element.reason.is_empty() {
+                " For advice, run " code { "mete help " (element.reason) }
+            }
         }
     };
     section(
@@ -155,59 +159,6 @@ fn attempt_link(job: &JobDetails, index: u32, attempt: Option<u32>) -> String {
             ("index", &index.to_string()),
             ("attempt", &attempt),
         ],
-    )
-}
-
-fn log(job: &JobDetails, element: Option<&Element>, attempt: Option<u32>) -> Markup {
-    let instead = |body| section("output", "Log", body);
-    if let Err(error) = show::require_owner(&job.row, "read its output") {
-        return instead(empty(&error.message));
-    }
-    if !job.row.in_session.is_empty() {
-        let session = link_to("job", &job.row.in_session);
-        return instead(
-            html! { p.empty { "The elements run in " (session) ", which has the logs." } },
-        );
-    }
-    if let Some(files) = job.spec.files.as_ref().filter(|it| !it.output.is_empty()) {
-        let (file, directory) = (&files.output, &job.spec.working_directory);
-        return instead(empty(&format!(
-            "The job writes its output to {file} in {directory} on its node."
-        )));
-    }
-    let Some(element) = element else {
-        return instead(empty("There is no such element yet."));
-    };
-    if element.node_address.is_empty() && attempt.is_none() {
-        return instead(empty(if element.state() == JobState::Pending {
-            "The log appears here when the job starts."
-        } else if element.details_dropped {
-            "The node of this element is no longer known."
-        } else if element.node.is_empty() {
-            "There is no log: it never ran."
-        } else {
-            "There is no log: its node is simulated."
-        }));
-    }
-    let (label, attempt) = (
-        logs::label(&job.row, element),
-        attempt.unwrap_or(element.attempt),
-    );
-    let source = link(
-        "log",
-        [("name", &*label), ("attempt", &attempt.to_string())],
-    );
-    let body = html! {
-        div id={"log-" (label) "-" (attempt)} data-log=(source) data-keep {
-            pre tabindex="0" role="region" aria-label="Log" {}
-            p.muted { "Loading…" }
-        }
-        small { "Opens with up to " (TAIL_LINES) " lines. For all, run " code { "mete logs " (label) } }
-    };
-    section(
-        "output",
-        &format!("Log of {label}, attempt {attempt}"),
-        body,
     )
 }
 
@@ -243,9 +194,15 @@ fn attempts(query: &Query, job: &JobDetails) -> Markup {
     let rows = shown.iter().map(|(it, earlier)| {
         // A pending element still describes its previous attempt.
         let unstarted = Element::default();
-        let ran = if it.state() == JobState::Pending { &unstarted } else { *it };
+        let ran = if it.state() == JobState::Pending {
+            &unstarted
+        } else {
+            *it
+        };
         let cells = [
-            html! { a href=(attempt_link(job, it.index, *earlier)) { (logs::label(&job.row, it)) } },
+            html! {
+                a href=(attempt_link(job, it.index, *earlier)) { (logs::label(&job.row, it)) }
+            },
             html! { @if ran.attempt > 0 { (ran.attempt) } },
             badge(&state_name(it.state())),
             html! {
@@ -256,14 +213,18 @@ fn attempts(query: &Query, job: &JobDetails) -> Markup {
             text(display::exit(&ran.exit)),
             outcome(&ran.reason, &ran.message),
         ];
-        (format!("attempt-{}-{}", it.index, earlier.unwrap_or(0)), cells)
+        (
+            format!("attempt-{}-{}", it.index, earlier.unwrap_or(0)),
+            cells,
+        )
     });
     let headings = [
         "Element", "Attempt", "State", "Node", "Time", "Exit", "Reason",
     ];
     html! {
         @if job.row.array {
-            (tabs(query, "state", wanted, [(String::new(), "all".to_owned())].into_iter().chain(choices)))
+            @let any = std::iter::once((String::new(), "all".to_owned()));
+            (tabs(query, "state", wanted, any.chain(choices)))
         }
         (table(headings, rows, "No attempt is in this state."))
         (pages)

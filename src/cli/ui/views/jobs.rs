@@ -82,7 +82,9 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     } else {
         "No job matches these filters."
     };
-    let mine = html! { label { input type="checkbox" name="mine" value="1" checked[only_mine]; "Only mine" } };
+    let mine = html! {
+        label { input type="checkbox" name="mine" value="1" checked[only_mine]; "Only mine" }
+    };
     let headings = [
         "Job", "State", "User", "Role", "Progress", "Time", "Exit", "Reason",
     ];
@@ -135,7 +137,9 @@ fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 8]) {
             @if job.ended_ms != 0 { small { (display::ago(job.ended_ms)) " ago" } }
             @else if job.started_ms == 0 { small { "waits " (display::ago(job.submitted_ms)) } }
         },
-        html! { @if job.exit_signal > 0 { "signal " (job.exit_signal) } @else { (list::exit(job)) } },
+        html! {
+            @if job.exit_signal > 0 { "signal " (job.exit_signal) } @else { (list::exit(job)) }
+        },
         html! { @if !code.is_empty() { code { (code) } small { (detail) } } },
     ];
     (format!("job-{}", job.job), cells)

@@ -2,6 +2,7 @@
 
 mod explanation;
 mod job;
+mod job_log;
 mod job_usage;
 mod jobs;
 mod node;

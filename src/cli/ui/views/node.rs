@@ -40,7 +40,8 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     Ok(html! {
         p.summary { (badge(&node.state)) " for " (display::ago(node.state_since_ms)) }
         @if let Some(why) = why {
-            (section("why", "Why it is not ready", or_missing(why.map(|it| explanation::reasons(&it)))))
+            @let reasons = or_missing(why.map(|it| explanation::reasons(&it)));
+            (section("why", "Why it is not ready", reasons))
         }
         (section("load", "Granted and used", html! {
             (totals(&node, &tasks, &load))
@@ -103,7 +104,9 @@ fn totals(node: &Node, tasks: &[Task], load: &LoadResponse) -> Markup {
 fn task_table(tasks: &[Task], load: &LoadResponse) -> Markup {
     let rows = tasks.iter().map(|task| {
         let used = load.runs.iter().find(|it| {
-            it.run.as_ref().is_some_and(|it| it.framework_id == task.framework_id && it.run == task.run)
+            it.run
+                .as_ref()
+                .is_some_and(|it| it.framework_id == task.framework_id && it.run == task.run)
         });
         let name = format!("{}/{}", task.framework, task::run_name(task));
         let href = match task.labels.get("job").filter(|_| task.framework == "batch") {
@@ -115,7 +118,11 @@ fn task_table(tasks: &[Task], load: &LoadResponse) -> Markup {
             badge(&display::phase(task.phase())),
             text(&task.role),
             text(display::amounts(&task.resources)),
-            html! { @if let Some(it) = used { (MilliCpu(it.cpu_milli)) " cpu, " (Bytes(it.memory_bytes)) } },
+            html! {
+                @if let Some(it) = used {
+                    (MilliCpu(it.cpu_milli)) " cpu, " (Bytes(it.memory_bytes))
+                }
+            },
             text(display::ago(task.launched_ms)),
         ];
         (format!("task-{name}"), cells)

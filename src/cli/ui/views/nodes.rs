@@ -36,7 +36,10 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         .into_iter()
         .chain(classes.into_iter().filter_map(resources::device));
     let room = html! {
-        label { "Room for" input name="room" value=(query.get("room")) placeholder="cpu=8,mem=32GiB,gpu=1"; }
+        label {
+            "Room for"
+            input name="room" value=(query.get("room")) placeholder="cpu=8,mem=32GiB,gpu=1";
+        }
     };
     Ok(html! {
         div.toolbar {
@@ -118,7 +121,8 @@ fn cell(kind: &Kind, node: &Node, is_dense: bool) -> Markup {
     };
     let title = is_dense.then(|| format!("{}: {detail}", node.name));
     html! {
-        a id={"node-" (node.name)} class=(class) href=(link("node", [("name", &*node.name)])) title=[title] {
+        a id={"node-" (node.name)} class=(class)
+            href=(link("node", [("name", &*node.name)])) title=[title] {
             @if !is_dense { b { (node.name) } span { (percent) "% · " (detail) } }
             @else if is_ready { (percent) }
             @else { "!" }

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use mete_model::topology::Core;
 use mete_model::{Bytes, CpuSet, DeviceShare};
 use mete_proto::admin::v1::{Node, Task};
-use mete_proto::node::v1::LoadResponse;
+use mete_proto::node::v1::{DeviceLoad, LoadResponse};
 
 use crate::cli::node::machine::Machine;
 use crate::cli::node::topo::{self, States};
@@ -52,25 +52,36 @@ pub(super) fn render(node: &Node, tasks: &[Task], load: &LoadResponse) -> Markup
                     h3 { (heading(*numa, domain)) }
                     div.cores {
                         @for core in &domain.cores {
-                            span { @for cpu in core.threads.iter() { (thread(cpu, &machine, &states, load)) } }
+                            span {
+                                @for cpu in core.threads.iter() {
+                                    (thread(cpu, &machine, &states, load))
+                                }
+                            }
                         }
                     }
                     (owners(&machine, domain))
-                    @for (pool, total) in machine.total.local.iter().filter(|it| Some(it.0.node) == *numa) {
+                    @let pools = machine.total.local.iter();
+                    @for (pool, total) in pools.filter(|it| Some(it.0.node) == *numa) {
                         @let granted = total.saturating_sub(machine.free.local.get(pool));
                         small {
-                            @if let Some(size) = pool.page { "Pages of " (size) ": " (granted) " of " (total) }
+                            @if let Some(size) = pool.page {
+                                "Pages of " (size) ": " (granted) " of " (total)
+                            }
                             @else { "Memory bound here: " (Bytes(granted)) " of " (Bytes(total)) }
                         }
                     }
-                    div.devices { @for it in &domain.devices { (device(it, &machine, tasks, load)) } }
+                    div.devices {
+                        @for it in &domain.devices { (device(it, &machine, tasks, load)) }
+                    }
                 }
             }
         }
         @for it in node.devices.iter().filter(|it| !it.healthy) {
             p { (badge("unhealthy")) " " (it.class) " " (it.id) }
         }
-        @if domains.is_empty() { p.empty { "This agent offers a share of a machine, without cores of its own." } }
+        @if domains.is_empty() {
+            p.empty { "This agent offers a share of a machine, without cores of its own." }
+        }
         @else {
             (legend(&[
                 ("granted", "granted to one task"), ("shared", "shared by the other tasks"),
@@ -132,7 +143,9 @@ fn owners(machine: &Machine, domain: &Domain<'_>) -> Markup {
         .owners
         .iter()
         .map(|(task, cpus)| (task, cpus.intersection(&here)));
-    html! { @for (task, cpus) in owners.filter(|it| !it.1.is_empty()) { small { (cpus) ": " (task) } } }
+    html! {
+        @for (task, cpus) in owners.filter(|it| !it.1.is_empty()) { small { (cpus) ": " (task) } }
+    }
 }
 
 fn device(device: &DeviceShare, machine: &Machine, tasks: &[Task], load: &LoadResponse) -> Markup {
@@ -148,12 +161,18 @@ fn device(device: &DeviceShare, machine: &Machine, tasks: &[Task], load: &LoadRe
         div.device.held[!owners.is_empty()] {
             b { (device.class) } small { (id) }
             (state) @if !owners.is_empty() { ": " (owners.join(", ")) }
-            @if let Some(load) = load.devices.iter().find(|it| it.id == id) {
-                small {
-                    @if let Some(busy) = load.busy_percent { (bar(&[("used", busy.into())], 100)) (busy) "% busy, " }
-                    (display::memory_of(load.memory_bytes, load.capacity_bytes))
-                }
+            @if let Some(load) = load.devices.iter().find(|it| it.id == id) { (device_load(load)) }
+        }
+    }
+}
+
+pub(super) fn device_load(load: &DeviceLoad) -> Markup {
+    html! {
+        small {
+            @if let Some(busy) = load.busy_percent {
+                (bar(&[("used", busy.into())], 100)) (busy) "% busy, "
             }
+            (display::memory_of(load.memory_bytes, load.capacity_bytes))
         }
     }
 }

@@ -12,7 +12,6 @@ use crate::cli::ui::query::link;
 use crate::cli::ui::reader::{Loaded, Reader};
 use crate::cli::ui::widgets::{link_to, link_why, or_missing, section, table, text};
 use crate::cli::{admin, top, why};
-use crate::output::display::count;
 
 pub(super) async fn render(reader: &Reader<'_>) -> Loaded<Markup> {
     let (status, raft, history, waiting) = tokio::join!(
@@ -23,17 +22,18 @@ pub(super) async fn render(reader: &Reader<'_>) -> Loaded<Markup> {
     );
     let (status, raft) = (status?, raft?);
     let history = history.unwrap_or_default();
+    let count = waiting.as_ref().map(|it| it.0.clone()).unwrap_or_default();
     Ok(html! {
         div #warnings {
             @for warning in &status.warnings { p.banner.warn { b { "Warning: " } (warning) } }
         }
-        (tiles(&status, &raft))
+        (tiles(&status, &raft, count))
         (section("utilization", "Granted in the last hour", utilization::charts(&status, &history)))
-        (section("waiting", "Waiting work", or_missing(waiting)))
+        (section("waiting", "Waiting work", or_missing(waiting.map(|it| it.1))))
     })
 }
 
-fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse) -> Markup {
+fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse, waiting: String) -> Markup {
     let tile = |href: &str, name: &str, value: String, detail: String| {
         html! {
             a.card.tile href=(href) { span { (name) } b { (value) } small { (detail) } }
@@ -60,7 +60,6 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse) -> Markup {
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
     let running = status.tasks.get("running").copied().unwrap_or(0);
-    let waiting = format!("{} waiting", count(status.claims_waiting, "claim"));
     let connected = format!(
         "{} of {} up",
         status.frameworks_connected, status.frameworks
@@ -81,7 +80,8 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse) -> Markup {
     }
 }
 
-async fn waiting(reader: &Reader<'_>) -> Loaded<Markup> {
+/// The number of waiting tasks in words, and a table of them by reason.
+async fn waiting(reader: &Reader<'_>) -> Loaded<(String, Markup)> {
     let claims = reader.read(
         "",
         |client| async move { Ok((top::waiting(&client).await?, 0)) },
@@ -94,14 +94,17 @@ async fn waiting(reader: &Reader<'_>) -> Loaded<Markup> {
     });
     // Without a batch framework, there are only claims.
     let reasons: BTreeMap<_, _> = held.unwrap_or_default().into_iter().chain(claims).collect();
+    let total: u64 = reasons.values().map(|it| it.0).sum();
+    let bound = if *is_partial { "over " } else { "" };
     let rows = reasons.into_iter().map(|(code, (tasks, example))| {
         let reason = html! { a href=(link("jobs", [("search", &*code)])) { code { (code) } } };
         (format!("reason-{code}"), [reason, text(tasks), example])
     });
-    Ok(html! {
+    let table = html! {
         (table(["Reason", "Tasks", "Example"], rows, "Nothing waits."))
         @if *is_partial { p.muted { "More claims wait than are counted here." } }
-    })
+    };
+    Ok((format!("{bound}{total} waiting"), table))
 }
 
 /// The tasks that the batch framework holds back, by reason. The masters do not know about them.

@@ -104,7 +104,8 @@ fn shares(kind: &Kind, shares: &[&Share<'_>], capacity: u64) -> Markup {
     html! {
         (table(headings, rows, "No role to show. An admin creates one with: mete quota set ROLE"))
         (legend(&[
-            ("own", "own use"), ("borrowed", "borrowed"), ("lent", "lent"), ("idle", "idle guarantee"),
+            ("own", "own use"), ("borrowed", "borrowed"), ("lent", "lent"),
+            ("idle", "idle guarantee"),
             ("wanted", "waiting"), ("guarantee", "guarantee"), ("limit", "limit"),
         ]))
     }
@@ -124,7 +125,9 @@ fn share_bar(it: &RoleNumbers, scale: u64) -> Markup {
             (bar(&parts, scale))
             (bar(&[("", it.used), ("wanted", it.waiting)], scale))
             @if it.guarantee > 0 { i.guarantee style=(at(it.guarantee)) {} }
-            @if let Some(limit) = it.limit.filter(|it| *it <= scale) { i.limit style=(at(limit)) {} }
+            @if let Some(limit) = it.limit.filter(|it| *it <= scale) {
+                i.limit style=(at(limit)) {}
+            }
         }
     }
 }
@@ -147,10 +150,17 @@ fn loans(kind: &Kind, shown: &[&Share<'_>], all: &[Share<'_>]) -> Markup {
             @for (at, it) in borrowers.iter().take(MAX_BORROWERS).enumerate() {
                 @if at > 0 { ", " } (link_why("role", &it.path))
             }
-            @if borrowers.len() > MAX_BORROWERS { " and " (borrowers.len() - MAX_BORROWERS) " more" }
+            @if borrowers.len() > MAX_BORROWERS {
+                " and " (borrowers.len() - MAX_BORROWERS) " more"
+            }
             @if borrowers.is_empty() { "other work" }
         };
-        let cells = [link_why("role", &role.path), text(kind.amount(numbers.lent)), names, comes_back(lender, all)];
+        let cells = [
+            link_why("role", &role.path),
+            text(kind.amount(numbers.lent)),
+            names,
+            comes_back(lender, all),
+        ];
         (format!("loan-{}", role.path), cells)
     });
     let if_empty = "No role lends any of its guarantee of this resource.";

@@ -53,10 +53,15 @@ async fn masters(reader: &Reader<'_>) -> Loaded<Markup> {
         (admin::name(it.id), cells)
     });
     Ok(html! {
-        @if raft.leader == 0 { p.banner.bad { "The cluster has no leader and accepts no changes." } }
+        @if raft.leader == 0 {
+            p.banner.bad { "The cluster has no leader and accepts no changes." }
+        }
         @for warning in admin::warnings(&raft) { p.banner.warn { b { "Warning: " } (warning) } }
-        (table(["Master", "Role", "Entries behind", "Last contact", "Version", "Address"], rows, ""))
-        p.muted { "Term " (raft.term) ": " (admin::footer(&raft).lines().next().unwrap_or_default()) "." }
+        @let headings = ["Master", "Role", "Entries behind", "Last contact", "Version", "Address"];
+        (table(headings, rows, ""))
+        p.muted {
+            "Term " (raft.term) ": " (admin::footer(&raft).lines().next().unwrap_or_default()) "."
+        }
     })
 }
 
@@ -80,7 +85,9 @@ async fn frameworks(reader: &Reader<'_>) -> Loaded<Markup> {
     let if_empty = "No framework has registered. Start one with: mete batch start";
     Ok(html! {
         (table(headings, rows.by_ref().take(MAX_FRAMEWORKS), if_empty))
-        @if rows.next().is_some() { p.muted { "See the others with " code { "mete framework list" } } }
+        @if rows.next().is_some() {
+            p.muted { "See the others with " code { "mete framework list" } }
+        }
     })
 }
 
@@ -125,7 +132,9 @@ async fn events(reader: &Reader<'_>) -> Loaded<Markup> {
             text(it.kind.replace('_', " ")),
             html! { (display::ago(it.at_ms)) " ago" },
             text(&it.object),
-            html! { (it.message) @if !it.message.contains(&it.actor) { small { "by " (it.actor) } } },
+            html! {
+                (it.message) @if !it.message.contains(&it.actor) { small { "by " (it.actor) } }
+            },
         ];
         (format!("event-{}-{}", it.revision, it.number), cells)
     });

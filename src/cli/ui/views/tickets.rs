@@ -23,7 +23,8 @@ pub(super) async fn render(reader: &Reader<'_>) -> Loaded<Markup> {
         .await?;
     let rows = tickets.iter().take(MAX_ROWS).map(row);
     Ok(html! {
-        (table(["Ticket", "For", "Preempts", "Rule", "Deadline"], rows, "Nothing is being preempted."))
+        @let headings = ["Ticket", "For", "Preempts", "Rule", "Deadline"];
+        (table(headings, rows, "Nothing is being preempted."))
         @if tickets.len() > MAX_ROWS {
             p.muted { "See all " (tickets.len()) " with " code { "mete ticket list" } }
         }
