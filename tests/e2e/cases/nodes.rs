@@ -197,7 +197,7 @@ fn a_task_is_born_with_three_descriptors_and_its_agent_keeps_none_of_it() {
             .expect("the agent's table")
             .count()
     };
-    let mut after = Vec::new();
+    let mut max = 59;
     for round in 0..2 {
         let script = format!("(ls /proc/$$/fd > fds.{round}.$METE_INDEX); true");
         let submit = "submit --name fds --array 0-199 --cpus 0.01 --memory 8MiB";
@@ -210,15 +210,14 @@ fn a_task_is_born_with_three_descriptors_and_its_agent_keeps_none_of_it() {
             let table: Vec<&str> = text.split_whitespace().collect();
             assert_eq!(table, ["0", "1", "2"], "element {index} of round {round}");
         }
-        // The last ends may still be on their way.
-        let settled = until("the agent's table to be small", || {
-            let count = descriptors(&mut site);
-            holds(count < 60, || format!("{count} descriptors")).map(|()| count)
-        });
-        after.push(settled);
+        // Idle shims keep two descriptors each until they expire.
+        let settled = until(
+            &format!("the agent to have at most {max} descriptors"),
+            || {
+                let count = descriptors(&mut site);
+                holds(count <= max, || format!("{count} descriptors")).map(|()| count)
+            },
+        );
+        max = max.min(settled + 5);
     }
-    assert!(
-        after[1] <= after[0] + 5,
-        "the agent's descriptors grow: {after:?}"
-    );
 }
