@@ -18,6 +18,9 @@ const UNDERUSE_PERCENT: u64 = 50;
 /// Suggested memory sizes are multiples of this.
 const MEMORY_STEP: u64 = 64 << 20;
 
+/// CPU time includes a task's setup and wall time does not, which distorts shorter runs.
+const MIN_WALL_MS: u64 = 100;
+
 /// The per-element request, peak and mean of one resource.
 pub(crate) struct Stat {
     pub(crate) what: &'static str,
@@ -67,9 +70,11 @@ pub(crate) fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
     let usages = elements.iter().filter_map(|element| element.usage);
     let usages: Vec<Usage> = usages.collect();
     let shape = spec.shape.clone().unwrap_or_default();
+    // Slurm has several options for each resource, so its jobs' advice names none.
+    let is_slurm = spec.slurm.is_some();
     let mut stats = vec![
-        cpu(&shape, &usages),
-        memory(&shape, &usages),
+        cpu(&shape, &usages, is_slurm),
+        memory(&shape, &usages, is_slurm),
         time(spec, &usages),
     ];
     stats.extend(gpu(elements));
@@ -121,14 +126,20 @@ fn is_wasted(asked: u64, peak: u64) -> bool {
     peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(UNDERUSE_PERCENT)
 }
 
-fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
+fn cpu(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
     let cores = u64::from(shape.cores).saturating_mul(1000);
     let asked = shape.cpu_milli.max(cores);
     // Thousandths of a CPU, over the whole run.
-    let busy = |usage: &Usage| usage.cpu_ms.saturating_mul(1000) / usage.wall_ms.max(1);
+    let busy = |usage: &Usage| usage.cpu_ms.saturating_mul(1000) / usage.wall_ms.max(MIN_WALL_MS);
     let (peak, mean) = peak_and_mean(usages, busy);
-    let advice = if !is_wasted(asked, peak) || asked <= 500 {
+    let smallest = if is_slurm { 1000 } else { 500 };
+    let advice = if !is_wasted(asked, peak) || asked <= smallest {
         String::new()
+    } else if is_slurm {
+        format!(
+            "try {} per node",
+            display::count(peak.div_ceil(1000), "CPU")
+        )
     } else if shape.cores > 0 {
         format!("try --cores {}", peak.div_ceil(1000).max(1))
     } else {
@@ -145,14 +156,18 @@ fn cpu(shape: &Shape, usages: &[Usage]) -> Stat {
     }
 }
 
-fn memory(shape: &Shape, usages: &[Usage]) -> Stat {
+fn memory(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
     let asked = shape.memory_bytes;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.memory_peak_bytes);
     let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
         let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
         let enough = exact_size(enough.saturating_mul(MEMORY_STEP));
-        format!("try --memory {enough}")
+        if is_slurm {
+            format!("try {} per node", enough.trim_end_matches("iB"))
+        } else {
+            format!("try --memory {enough}")
+        }
     } else {
         String::new()
     };
@@ -240,5 +255,23 @@ mod tests {
         );
         let text = text(&stats, 2, 3);
         assert!(text.contains("2 of 3 are measured"), "{text}");
+
+        let spec = JobSpec {
+            slurm: Some(Default::default()),
+            ..spec
+        };
+        let stats = measure(&spec, &[used(1_500_000, 9 << 30)]);
+        assert_eq!(stats[0].advice, "try 2 CPUs per node");
+        assert_eq!(stats[1].advice, "try 12G per node");
+    }
+
+    #[test]
+    fn setup_time_does_not_inflate_the_cpu_use_of_a_short_run() {
+        let usage = Usage {
+            cpu_ms: 3,
+            wall_ms: 1,
+            ..Usage::default()
+        };
+        assert!(cpu(&Shape::default(), &[usage], false).peak <= 1000);
     }
 }
