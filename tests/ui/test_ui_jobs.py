@@ -131,7 +131,10 @@ def test_sbatch_output_and_error_files_are_followed(cluster, show):
     os.mkfifo(cluster.directory / "next")
     flags = ["-J", "fit", "-a", "3,5", "-o", "%x %j.out", "-e", "%A_%3a.%N.err", "--mem=64M", "--wrap", script]
     cluster.run("slurm", "sbatch", *flags)
-    page = show(cluster, "job?name=fit-1/5")
+    page = show(cluster, "jobs?search=1_5")
+    expect(page.locator("tbody a")).to_have_text(["fit-1"])
+    page.goto("job?name=1_5")
+    expect(page.locator("#attempts tbody tr")).to_have_count(2)
     output = page.get_by_label("Output file")
     expect(page.get_by_label("Error file")).to_have_text("careful")
     expect(page.locator("#output")).to_contain_text(str(cluster.directory / "1_005.n1.err"))

@@ -12,7 +12,8 @@ export async function readLogs() {
  * @returns {Promise<void>}
  */
 async function readLog(log) {
-  const [source, output, note] = log.children;
+  const [caption, output, note] = log.children;
+  const [source] = caption.children;
   if (!(log instanceof HTMLElement)) return;
   const position = encodeURIComponent(log.dataset.position ?? "");
   const response = await fetch(`${log.dataset.log}&position=${position}`);

@@ -39,12 +39,18 @@ fn read_from(path: &Path, element: &Element, offset: u64) -> io::Result<Part> {
     }
     // Opening a FIFO would block.
     if !fs::metadata(path)?.is_file() {
-        return Ok(Part::last("This is not a regular file."));
+        return Ok(Part::last(
+            "There is nothing to read: this is a device or a pipe.",
+        ));
     }
     let mut file = File::open(path)?;
     // NFS refreshes its cached attributes on open.
     let metadata = file.metadata()?;
-    let modified_ms = u64::try_from(metadata.mtime().saturating_mul(1000)).unwrap_or(0);
+    let modified_ms = metadata
+        .mtime()
+        .saturating_mul(1000)
+        .saturating_add(metadata.mtime_nsec() / 1_000_000);
+    let modified_ms = u64::try_from(modified_ms).unwrap_or(0);
     let since_ms = match element.started_ms {
         0 => element.ended_ms,
         started_ms => started_ms,
@@ -75,8 +81,9 @@ fn read_from(path: &Path, element: &Element, offset: u64) -> io::Result<Part> {
         ended,
         ..Part::default()
     };
-    if ended && element.ended_ms > 0 && modified_ms > element.ended_ms + MAX_CLOCK_SKEW_MS {
-        "The file was changed after the job ended.".clone_into(&mut part.note);
+    if ended && element.ended_ms > 0 && modified_ms > element.ended_ms {
+        "The file changed after this job ended, so it may hold another job's output."
+            .clone_into(&mut part.note);
     }
     Ok(part)
 }
@@ -118,8 +125,8 @@ mod tests {
         let (path, now) = (file.path().to_string_lossy(), display::now().0);
         for (path, at_ms, note) in [
             (&*path, now + 3_600_000, "older than the job"),
-            (&*path, now - 3_600_000, "changed after the job ended"),
-            ("/dev/zero", now, "not a regular file"),
+            (&*path, now - 10_000, "changed after this job ended"),
+            ("/dev/zero", now, "a device"),
             ("Cargo.toml", 1, "the task's own directory"),
         ] {
             let part = read(path, &element(JobState::Completed, at_ms), "");

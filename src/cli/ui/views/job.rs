@@ -19,14 +19,17 @@ use crate::output::display;
 const PAGE_SIZE: usize = 25;
 
 pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup> {
-    // Always the whole job, because the buttons act on all of it.
-    let (name, index) = query
-        .get("name")
-        .split_once('/')
-        .unwrap_or((query.get("name"), query.get("index")));
-    let job = reader.job(name).await?;
+    let mut job = reader.job(query.get("name")).await?;
+    let mut index = query.get("index").to_owned();
+    // The name may be an element's. Show the whole job, because the buttons act on all of it.
+    if let [element] = &job.elements[..]
+        && job.row.elements > 1
+    {
+        index = element.index.to_string();
+        job = reader.job(&job.row.job).await?;
+    }
     let row = &job.row;
-    let selected = match index {
+    let selected = match index.as_str() {
         "" if row.ended_ms != 0 && row.failed > 0 => first_failed(&job),
         "" => job.elements.iter().min_by_key(|it| it.run.is_none()),
         _ => job.elements.iter().find(|it| index.parse() == Ok(it.index)),

@@ -30,7 +30,7 @@ pub(super) fn render(job: &JobDetails, element: Option<&Element>, attempt: Optio
     {
         return instead(empty(why));
     }
-    // A file has the output of the latest attempt.
+    let is_replaced = has_file && attempt.is_some_and(|it| it != element.attempt);
     let attempt = attempt
         .filter(|_| !has_file)
         .unwrap_or(element.attempt)
@@ -44,7 +44,7 @@ pub(super) fn render(job: &JobDetails, element: Option<&Element>, attempt: Optio
         );
         html! {
             div id={"log-" (label) "-" (attempt) (file)} data-log=(url) data-keep {
-                small { (source) }
+                small { @if !file.is_empty() { (title) ": " } span { (source) } }
                 pre tabindex="0" role="region" aria-label=(title) {}
                 p.muted { "Loading…" }
             }
@@ -54,6 +54,7 @@ pub(super) fn render(job: &JobDetails, element: Option<&Element>, attempt: Optio
         "Opens with up to " (TAIL_LINES) " lines. For all, run " code { "mete logs " (label) }
     };
     let body = html! {
+        @if is_replaced { p #replaced.banner.warn { "Only the latest attempt's files are shown." } }
         @if has_file { (pane("output", "Output file", html! { (files.output) })) }
         @else { (pane("", "Log", tail)) }
         @if is_latest && !files.error.is_empty() && files.error != files.output {

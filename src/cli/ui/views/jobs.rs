@@ -54,19 +54,25 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         .iter()
         .filter(|it| !only_mine || it.user == *user)
         .collect();
+    // Only the framework can resolve Slurm's ids of array elements, such as `41_7`.
+    let (id, mut by_id) = (query.get("search"), None);
+    if id.starts_with(|it: char| it.is_ascii_digit()) {
+        by_id = reader.job(id).await.ok().map(|it| it.row.job.clone());
+    }
     jobs.retain(|it| {
-        query.matches(|| {
-            let (reason, state) = (reason(it, waits).0, list::state_name(it.state()));
-            [
-                &*it.job,
-                &it.user,
-                &it.role,
-                &state,
-                &reason,
-                &it.command.join(" "),
-            ]
-            .join(" ")
-        })
+        by_id.as_ref() == Some(&it.job)
+            || query.matches(|| {
+                let (reason, state) = (reason(it, waits).0, list::state_name(it.state()));
+                [
+                    &*it.job,
+                    &it.user,
+                    &it.role,
+                    &state,
+                    &reason,
+                    &it.command.join(" "),
+                ]
+                .join(" ")
+            })
     });
     let counts = GROUPS.map(|(value, name, has)| {
         (
