@@ -3,14 +3,17 @@
 //! Every file below the directory belongs to its project, whoever creates it. The project id is the
 //! first unused one from a hash of the path. It is stored only on the directory itself.
 
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::ioctl::{Getter, Setter, ioctl, opcode};
 
+use super::mounts::mount_source;
 use super::{Enforcement, EnforcementLevel};
 
 /// The range of project ids. Administrators usually choose small ones.
@@ -123,11 +126,44 @@ fn enter(directory: &File, project: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// The quotactl(2) command number for project quotas.
-fn order(command: libc::c_int) -> libc::c_int {
-    /// `PRJQUOTA`.
-    const OF_PROJECTS: libc::c_int = 2;
-    (command << 8) | OF_PROJECTS
+/// Runs a quotactl(2) command for a project on the file system of `file`.
+///
+/// # Safety
+/// `data` must hold the structure that the command reads or writes.
+#[expect(unsafe_code, reason = "no crate wraps quotactl_fd")]
+unsafe fn quotactl<T>(
+    file: &File,
+    command: libc::c_int,
+    project: u32,
+    data: &mut T,
+) -> io::Result<()> {
+    const PRJQUOTA: libc::c_int = 2;
+    let (command, data) = ((command << 8) | PRJQUOTA, std::ptr::from_mut(data));
+    let check = |result: libc::c_long| match result {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    };
+    // SAFETY: the caller's promise is passed on.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_quotactl_fd,
+            file.as_raw_fd(),
+            command,
+            project,
+            data,
+        )
+    };
+    match check(result) {
+        // Before Linux 5.14, a file system is named by its block device.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => {
+            let device = CString::new(mount_source(file.metadata()?.dev())?)?;
+            // SAFETY: as above, and the string lives across the call.
+            check(unsafe {
+                libc::syscall(libc::SYS_quotactl, command, device.as_ptr(), project, data)
+            })
+        }
+        other => other,
+    }
 }
 
 /// Whether the limits of projects hold on the file system of a file.
@@ -139,18 +175,7 @@ fn is_in_force(file: &File) -> io::Result<bool> {
     let mut state = [0_u8; 512];
     state.iter_mut().take(1).for_each(|version| *version = 1);
     // SAFETY: the kernel writes a `struct fs_quota_statv`, of 160 bytes, into what is larger.
-    let done = unsafe {
-        libc::syscall(
-            libc::SYS_quotactl_fd,
-            file.as_fd().as_raw_fd(),
-            order(STATE),
-            0,
-            state.as_mut_ptr(),
-        )
-    };
-    if done != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    unsafe { quotactl(file, STATE, 0, &mut state)? };
     // A byte of version, one of padding, then the flags, of which this says "limits of projects".
     let [_, _, low, high, ..] = state;
     Ok(u16::from_ne_bytes([low, high]) & 0x20 != 0)
@@ -162,20 +187,11 @@ fn usage(file: &File, project: u32) -> io::Result<u64> {
     // SAFETY: all-zero is the neutral value of this plain C structure.
     let mut quota: libc::dqblk = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes one such structure.
-    let done = unsafe {
-        libc::syscall(
-            libc::SYS_quotactl_fd,
-            file.as_fd().as_raw_fd(),
-            order(libc::Q_GETQUOTA),
-            project,
-            &raw mut quota,
-        )
-    };
-    match io::Error::last_os_error() {
-        _ if done == 0 => Ok(quota.dqb_curinodes),
+    match unsafe { quotactl(file, libc::Q_GETQUOTA, project, &mut quota) } {
+        Ok(()) => Ok(quota.dqb_curinodes),
         // xfs has no record of a number that was never used.
-        error if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        error => Err(error),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
     }
 }
 
@@ -187,18 +203,5 @@ fn set_limit(file: &File, project: u32, bytes: u64) -> io::Result<()> {
     quota.dqb_bsoftlimit = 0;
     quota.dqb_valid = libc::QIF_BLIMITS;
     // SAFETY: the kernel reads one such structure.
-    let done = unsafe {
-        libc::syscall(
-            libc::SYS_quotactl_fd,
-            file.as_fd().as_raw_fd(),
-            order(libc::Q_SETQUOTA),
-            project,
-            &raw const quota,
-        )
-    };
-    if done == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    unsafe { quotactl(file, libc::Q_SETQUOTA, project, &mut quota) }
 }

@@ -88,6 +88,23 @@ pub(crate) fn mounted_below(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(points.filter(|point| point.starts_with(&path)).collect())
 }
 
+/// The path of the block device from which the file system with this device number was mounted.
+pub(super) fn mount_source(device: u64) -> std::io::Result<String> {
+    let number = format!(
+        "{}:{}",
+        rustix::fs::major(device),
+        rustix::fs::minor(device)
+    );
+    let all = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let line = all
+        .lines()
+        .find(|line| line.split(' ').nth(2) == Some(number.as_str()));
+    let source = line.and_then(|line| line.split_once(" - ")?.1.split(' ').nth(1));
+    source
+        .map(unescape)
+        .ok_or_else(|| rustix::io::Errno::NODEV.into())
+}
+
 /// One line of mountinfo(5), if it is a cgroup mount.
 fn mount(line: &str) -> Option<Mount> {
     let (left, right) = line.split_once(" - ")?;

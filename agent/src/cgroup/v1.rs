@@ -442,8 +442,8 @@ impl V1 {
     /// With equal limits, memory+swap is reached first. Some kernels (6.18, for one) do not count
     /// failures, so a peak at the limit also counts as a hit.
     fn limit_hits(&self, directory: &Path) -> u64 {
-        /// The kernel charges up to so many pages at once, and so may stop that far below.
-        const BATCH: u64 = 64 * 4096;
+        // The kernel charges up to 64 pages at once, and so may stop that far below.
+        let batch = 64 * rustix::param::page_size() as u64;
         let number = |file: &str| self.number_in(directory, file);
         let counted = ["memory.failcnt", "memory.memsw.failcnt"]
             .into_iter()
@@ -451,7 +451,7 @@ impl V1 {
             .fold(0, u64::saturating_add);
         let peak = number("memory.max_usage_in_bytes").unwrap_or(0);
         let limit = number("memory.limit_in_bytes").unwrap_or(u64::MAX);
-        counted.max(u64::from(peak.saturating_add(BATCH) >= limit))
+        counted.max(u64::from(peak.saturating_add(batch) >= limit))
     }
 }
 

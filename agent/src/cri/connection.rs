@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Uri;
 
 use super::api::ContainerState;
 use super::client::{Client, CriError, SLOW_TIMEOUT};
 use super::helpers::HelperSpawner;
+use crate::runtime::handle::ProcessHandle;
 
 /// The shim's argument that selects the holder.
 pub(crate) const HOLDER_FLAG: &str = "--hold";
@@ -61,7 +61,7 @@ struct Calls {
 
 #[derive(Debug)]
 struct Holder {
-    handle: OwnedFd,
+    handle: ProcessHandle,
     connection: UnixStream,
 }
 
@@ -98,8 +98,7 @@ impl HeldConnector {
     pub(super) fn end(&self) {
         let holder = self.held.lock().holder.take();
         if let Some(Holder { handle, .. }) = holder {
-            let _gone = pidfd_send_signal(&handle, Signal::KILL);
-            let _gone = waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
+            handle.kill_and_reap();
         }
     }
 

@@ -4,12 +4,13 @@
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::cgroup::Isolation;
+use crate::runtime::handle::ProcessHandle;
 use crate::runtime::spawn::{self, Detached};
 
 #[derive(Clone, Debug)]
@@ -20,14 +21,14 @@ pub(super) struct HelperSpawner {
 }
 
 impl HelperSpawner {
-    /// Starts a helper with the process name `name` and the argument `word`, and returns its pidfd.
+    /// Starts a helper with the process name `name` and the argument `word`.
     /// It inherits `connection` as descriptor 3 and `kept` as 4.
     pub(super) fn start(
         &self,
         (name, word): (&str, &OsStr),
         connection: Option<BorrowedFd<'_>>,
         kept: BorrowedFd<'_>,
-    ) -> io::Result<OwnedFd> {
+    ) -> io::Result<ProcessHandle> {
         let (program, first) = &self.shim;
         let first = first.iter().map(OsString::as_os_str);
         let all = [OsStr::new(name)].into_iter().chain(first).chain([word]);
@@ -35,14 +36,13 @@ impl HelperSpawner {
         // Outside the agent's cgroup, which a service manager kills as a whole.
         let birthplace = self.isolation.shims().map(File::open).transpose()?;
         let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-        let (_, handle) = spawn::detached(&Detached {
+        spawn::detached(&Detached {
             program,
             arguments: &arguments?,
             errors: &nowhere,
             connection: connection.unwrap_or(nowhere.as_fd()),
             lock: kept,
             cgroup: birthplace.as_ref().map(AsFd::as_fd),
-        })?;
-        Ok(handle)
+        })
     }
 }

@@ -1,16 +1,16 @@
 //! Finds and signals a container's processes through its cgroup. CRI cannot send signals, and this
 //! also works while the runtime is unavailable.
 
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mete_model::Exit;
-use rustix::process::{Pid, Signal, kill_process_group, pidfd_send_signal};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::{Instant, sleep};
 
 use crate::cgroup::PodCgroup;
-use crate::runtime::identity::{self, ProcessStat, exit_of, open_same};
+use crate::runtime::handle::ProcessHandle;
+use crate::runtime::identity::{self, ProcessStat, open_same};
 
 const PROCFS: &str = "/proc";
 /// How long a process may take to exit after its streams have closed.
@@ -33,7 +33,7 @@ impl Process {
         same.is_some_and(|stat| !stat.command.contains(":["))
     }
 
-    /// Opens a pidfd, if the process still exists.
+    /// Opens a handle, if the process still exists.
     pub(super) fn hold(self) -> Option<HeldProcess> {
         let handle = open_same(Path::new(PROCFS), self.pid, self.start_ticks).ok()??;
         let process = self;
@@ -49,16 +49,16 @@ impl Process {
         // A container runtime makes each command the first of a group of its own.
         let group = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if group.is_none_or(|group| kill_process_group(group, signal).is_err()) {
-            let _gone = pidfd_send_signal(&handle, signal);
+            handle.signal(signal);
         }
     }
 }
 
-/// A pidfd, which gives the exit status independently of the runtime.
+/// A handle, which gives the exit status independently of the runtime.
 #[derive(Debug)]
 pub(super) struct HeldProcess {
     process: Process,
-    handle: OwnedFd,
+    handle: ProcessHandle,
 }
 
 impl HeldProcess {
@@ -89,9 +89,9 @@ impl HeldProcess {
         }
     }
 
-    /// Its exit code as container runtimes write it, once it is known; see [`exit_of`].
+    /// Its exit code as container runtimes write it, once it is known; see [`ProcessHandle::exit`].
     pub(super) fn exit_code(&self) -> Option<u8> {
-        match exit_of(&self.handle)? {
+        match self.handle.exit()? {
             Exit::Code(code) => Some(code),
             Exit::Signal(signal) => signal.checked_add(SIGNAL_EXIT_BASE),
         }
@@ -136,12 +136,12 @@ impl Processes {
     /// Signals the main process.
     pub(super) fn signal(&self, signal: Signal) {
         for pid in self.pids() {
-            // Open the pidfd before the check, so that a reused pid is never signalled.
-            let Ok(Some(handle)) = identity::open(pid) else {
+            // Open the handle before the check, so that a reused pid is never signalled.
+            let Ok(Some(handle)) = ProcessHandle::open(pid) else {
                 continue;
             };
             if self.main_of(&self.pids()) == Some(pid) {
-                let _gone = pidfd_send_signal(&handle, signal);
+                handle.signal(signal);
             }
         }
     }

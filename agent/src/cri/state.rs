@@ -304,7 +304,7 @@ impl RunState {
         self.states.values().any(|state| state.reason == OOM_KILLED)
     }
 
-    /// Opens a pidfd for a container's main process.
+    /// Opens a handle for a container's main process.
     pub(super) async fn hold_main(&mut self, name: &str, id: &str) {
         let processes = self.processes_of(id);
         let main = self.cx.shared.blocking(move || processes.main()).await;

@@ -8,7 +8,7 @@ mod gpus;
 mod kubelet;
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 
 use mete_model::Bytes;
@@ -123,7 +123,7 @@ pub fn run(config: &Config) -> Checked {
     if let Err(copied) = binding::Host::read(&config.roots).check(home) {
         checked.rows.push(refused("identity", &copied.into()));
     }
-    checked.rows.extend(kernel());
+    checked.rows.push(oom_score());
     checked.rows.extend(cgroups(config));
     checked.rows.push(containers(config));
     checked.rows.extend(gpus::rows(config));
@@ -375,27 +375,12 @@ fn run_directory(config: &Config, agent: &str) -> Row {
     Row::new(name, Outcome::Warn, fact, fix)
 }
 
-fn kernel() -> Vec<Row> {
-    let own = std::process::id();
-    let stat = crate::runtime::identity::ProcessStat::read(Path::new("/proc"), own);
-    let handle = stat.map_or_else(
-        || Err(io::Error::from(io::ErrorKind::NotFound)),
-        |stat| crate::runtime::identity::open_same(Path::new("/proc"), own, stat.start_ticks),
-    );
-    let mut rows = vec![match handle {
-        Ok(Some(_)) => Row::new("process handles", Outcome::Ok, "pidfd_open works", ""),
-        Ok(None) | Err(_) => Row::new(
-            "process handles",
-            Outcome::Fail,
-            "pidfd_open does not work here",
-            "use Linux 5.3 or later, and allow pidfd_open in any sandbox",
-        ),
-    }];
+fn oom_score() -> Row {
     let score = "/proc/self/oom_score_adj";
     let before = std::fs::read_to_string(score).unwrap_or_else(|_| "0".to_owned());
     let lowered = std::fs::write(score, "-999");
     let _restored = std::fs::write(score, before.trim());
-    rows.push(match lowered {
+    match lowered {
         Ok(()) => Row::new(
             "out of memory",
             Outcome::Ok,
@@ -408,8 +393,7 @@ fn kernel() -> Vec<Row> {
             format!("this host refuses negative OOM scores: {error}"),
             "run the agent as root with CAP_SYS_RESOURCE, so that the OOM killer spares shims",
         ),
-    });
-    rows
+    }
 }
 
 fn cgroups(config: &Config) -> Vec<Row> {
@@ -435,9 +419,7 @@ fn cgroups(config: &Config) -> Vec<Row> {
             Row::new(row.kind, outcome, row.fact, row.fix)
         })
         .collect();
-    if let Some(shims) = isolation.shims() {
-        rows.push(born_inside(&shims));
-    }
+    rows.extend(process_start(isolation.shims().as_deref()));
     rows.extend(kubelet::rows(config, &isolation));
     // Leftover empty cgroups are harmless.
     let _gone = isolation.remove_top();
@@ -450,29 +432,36 @@ fn existing(path: &Path) -> &Path {
     above.find(|at| at.is_dir()).unwrap_or(Path::new("/"))
 }
 
-/// Checks for `CLONE_INTO_CGROUP`, which makes starts fast.
-fn born_inside(directory: &Path) -> Row {
+/// Starts a process in the same way as a shim, and reports any fallback that this takes.
+fn process_start(cgroup: Option<&Path>) -> Vec<Row> {
+    let features = match spawn::probe(cgroup) {
+        Ok(features) => features,
+        Err(error) => {
+            let fix = "raise the agent's process limit, and allow clone in any sandbox";
+            return vec![Row::new(
+                "process start",
+                Outcome::Fail,
+                error.to_string(),
+                fix,
+            )];
+        }
+    };
+    let fact = if features.pidfd {
+        "pidfd_open works"
+    } else {
+        "no pidfd_open: processes are tracked through /proc"
+    };
+    let mut rows = vec![Row::new("process handles", Outcome::Ok, fact, "")];
     let name = "start into cgroup";
-    match File::open(directory).and_then(|directory| spawn::can_clone_into(&directory)) {
-        Ok(true) => Row::new(
-            name,
-            Outcome::Ok,
-            "clone3 starts processes in their cgroup",
-            "",
-        ),
-        Ok(false) => Row::new(
-            name,
-            Outcome::Warn,
-            "processes have to be moved into their cgroup: starts are slower",
-            "use Linux 5.7 or later",
-        ),
-        Err(error) => Row::new(
-            name,
-            Outcome::Fail,
-            format!("cannot create a process: {error}"),
-            "use Linux 5.3 or later, and allow clone3 in any sandbox",
-        ),
+    if features.clone_into_cgroup {
+        let fact = "clone3 starts processes in their cgroup";
+        rows.push(Row::new(name, Outcome::Ok, fact, ""));
+    } else if cgroup.is_some() {
+        let fact = "processes have to be moved into their cgroup: starts are slower";
+        let fix = "use Linux 5.7 or later, and allow clone3 in any sandbox";
+        rows.push(Row::new(name, Outcome::Warn, fact, fix));
     }
+    rows
 }
 
 #[cfg(test)]

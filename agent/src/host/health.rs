@@ -3,7 +3,7 @@
 //! The checks run outside the event loop, which blocks while it cannot write the checkpoint.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,9 +14,11 @@ use super::disk_space::DiskSpace;
 use super::health_check;
 use crate::config::{DiskThresholds, HealthCheck};
 use crate::private_dir;
+use crate::runtime::spawn;
 
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
+const SPAWN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long registration waits for the first result of the health check.
 const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,6 +29,7 @@ const PENDING: &str = "the first health check has not finished";
 pub(super) enum Source {
     StateDisk,
     ImageDisk,
+    Spawn,
     Program,
 }
 
@@ -34,6 +37,8 @@ pub(super) enum Source {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     node: String,
+    /// The v2 cgroup in which shims start.
+    shim_cgroup: Option<PathBuf>,
     by_source: Mutex<BTreeMap<Source, String>>,
     problems: watch::Sender<Vec<String>>,
     disk_problem: watch::Sender<Option<String>>,
@@ -46,12 +51,15 @@ impl Health {
         home: &Path,
         thresholds: DiskThresholds,
         check: &HealthCheck,
+        shim_cgroup: Option<PathBuf>,
     ) -> Self {
         let health = Self {
             node: node.to_owned(),
+            shim_cgroup,
             ..Self::default()
         };
         health.set(Source::StateDisk, disk_problem(home, thresholds));
+        health.set(Source::Spawn, spawn_problem(health.shim_cgroup.as_deref()));
         health.set(
             Source::Program,
             check.program.as_ref().map(|_| PENDING.to_owned()),
@@ -119,6 +127,15 @@ impl Health {
         }
     }
 
+    pub(super) async fn watch_spawn(&self) {
+        loop {
+            sleep(SPAWN_INTERVAL).await;
+            let cgroup = self.shim_cgroup.clone();
+            let probe = tokio::task::spawn_blocking(move || spawn_problem(cgroup.as_deref()));
+            self.set(Source::Spawn, probe.await.unwrap_or_default());
+        }
+    }
+
     pub(super) async fn watch_program(&self, check: &HealthCheck) {
         while let Some(program) = &check.program {
             self.set(
@@ -128,6 +145,10 @@ impl Health {
             sleep(check.interval.into()).await;
         }
     }
+}
+
+fn spawn_problem(cgroup: Option<&Path>) -> Option<String> {
+    spawn::probe(cgroup).err().map(|error| error.to_string())
 }
 
 fn disk_problem(home: &Path, thresholds: DiskThresholds) -> Option<String> {

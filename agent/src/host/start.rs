@@ -293,6 +293,7 @@ async fn run_until(
         &home,
         config.disk,
         &config.health_check,
+        isolation.shims(),
     ));
     let host = NodeHost::new(
         run_devices,
@@ -596,6 +597,7 @@ fn upkeep<'a>(
         let _registered = telemetry.register();
         tokio::join!(
             health.watch_disk(&collector.home, thresholds),
+            health.watch_spawn(),
             health.watch_program(&config.health_check),
             log_leader_contact(node, state),
             collector.run(&health),

@@ -18,11 +18,10 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvFlags, Shutdown, SocketFlags, SocketType, recvmsg,
     shutdown, socketpair,
 };
-use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
-};
+use rustix::process::Pid;
 
 use super::frame;
+use super::handle::ProcessHandle;
 use super::spawn::{self, Detached};
 use crate::cgroup::own_threads;
 
@@ -53,29 +52,29 @@ impl ForkServer {
         &self.program
     }
 
-    /// Forks an idle shim, and returns its pidfd and its channel.
-    pub(crate) fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<(OwnedFd, OwnedFd)> {
+    /// Forks an idle shim, and returns its handle and its channel.
+    pub(crate) fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<(ProcessHandle, OwnedFd)> {
         let (channel, theirs) = packet_pair().ok()?;
         // One that has failed is replaced by the next start.
         let mut running = self.running.lock();
         if running.is_none() {
             *running = Running::start(&self.program, &self.arguments).ok();
         }
-        let pidfd = running.as_ref()?.copy(theirs.as_fd(), cgroup).ok();
-        if pidfd.is_none() {
+        let handle = running.as_ref()?.copy(theirs.as_fd(), cgroup).ok();
+        if handle.is_none() {
             *running = None;
         }
-        Some((pidfd?, channel))
+        Some((handle?, channel))
     }
 
-    /// Executes a shim for one run, without the server, and returns its pidfd.
+    /// Executes a shim for one run, without the server, and returns its handle.
     pub(crate) fn execute(
         &self,
         directory: &Path,
         errors: &File,
         [connection, lock]: [BorrowedFd<'_>; 2],
         cgroup: Option<BorrowedFd<'_>>,
-    ) -> io::Result<OwnedFd> {
+    ) -> io::Result<ProcessHandle> {
         let last = directory.as_os_str().as_bytes();
         let start = Detached {
             program: &self.program,
@@ -85,7 +84,7 @@ impl ForkServer {
             lock,
             cgroup,
         };
-        spawn::detached(&start).map(|(_, handle)| handle)
+        spawn::detached(&start)
     }
 }
 
@@ -108,7 +107,7 @@ fn packet_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 /// A server; ended when it is dropped.
 #[derive(Debug)]
 struct Running {
-    handle: OwnedFd,
+    handle: ProcessHandle,
     connection: OwnedFd,
 }
 
@@ -127,9 +126,9 @@ impl Running {
             lock: nowhere.as_fd(),
             cgroup: None,
         };
-        let (pid, handle) = spawn::detached(&start)?;
+        let handle = spawn::detached(&start)?;
         // Shims inherit the server's affinity, which must not be the agent's narrowed one.
-        own_threads::share_with(pid);
+        own_threads::share_with(handle.pid());
         Ok(Self { handle, connection })
     }
 
@@ -137,7 +136,11 @@ impl Running {
     ///
     /// # Errors
     /// No shim exists or ever will: a late child cannot send its pid, and exits.
-    fn copy(&self, channel: BorrowedFd<'_>, cgroup: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
+    fn copy(
+        &self,
+        channel: BorrowedFd<'_>,
+        cgroup: Option<BorrowedFd<'_>>,
+    ) -> io::Result<ProcessHandle> {
         let descriptors: Vec<_> = [channel].into_iter().chain(cgroup).collect();
         frame::send_with(&self.connection, &[0], &descriptors)?;
         let number = self.answer(RecvFlags::empty()).or_else(|_late| {
@@ -146,7 +149,7 @@ impl Running {
             self.answer(RecvFlags::DONTWAIT)
         })?;
         // Only this process reaps the child, so its pid cannot have been reused.
-        Ok(pidfd_open(number, PidfdFlags::empty())?)
+        Ok(ProcessHandle::new(number)?)
     }
 
     fn answer(&self, flags: RecvFlags) -> io::Result<Pid> {
@@ -162,7 +165,6 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _gone = pidfd_send_signal(&self.handle, Signal::KILL);
-        let _gone = waitid(WaitId::PidFd(self.handle.as_fd()), WaitIdOptions::EXITED);
+        self.handle.kill_and_reap();
     }
 }

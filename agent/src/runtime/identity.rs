@@ -1,15 +1,13 @@
-//! Unique directory names for runs, and process handles that are safe against pid reuse.
+//! Unique directory names for runs, and identification of processes by their start time.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::ExitStatus;
 
-use mete_model::Exit;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::Signal;
+
+use super::handle::ProcessHandle;
 
 /// The readable part of a name is cut here.
 const READABLE: usize = 64;
@@ -131,8 +129,8 @@ impl ProcessStat {
 ///
 /// # Errors
 /// The kernel refuses the handle for another reason than that there is no such process.
-pub fn open_same(procfs: &Path, pid: u32, start_ticks: u64) -> io::Result<Option<OwnedFd>> {
-    let Some(handle) = open(pid)? else {
+pub fn open_same(procfs: &Path, pid: u32, start_ticks: u64) -> io::Result<Option<ProcessHandle>> {
+    let Some(handle) = ProcessHandle::open(pid)? else {
         return Ok(None);
     };
     let same = ProcessStat::read(procfs, pid).is_some_and(|stat| stat.start_ticks == start_ticks);
@@ -149,40 +147,9 @@ pub(crate) fn signal_all(list: impl Fn() -> BTreeSet<u32>, signal: Signal) {
     let members = list();
     for (start_ticks, pid) in by_age.into_iter().filter(|(_, pid)| members.contains(pid)) {
         if let Ok(Some(handle)) = open_same(procfs, pid, start_ticks) {
-            let _gone = pidfd_send_signal(&handle, signal);
+            handle.signal(signal);
         }
     }
-}
-
-/// A handle on process `pid`, whoever that is now.
-pub(crate) fn open(pid: u32) -> io::Result<Option<OwnedFd>> {
-    let Some(number) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
-        return Ok(None);
-    };
-    match pidfd_open(number, PidfdFlags::empty()) {
-        Ok(handle) => Ok(Some(handle)),
-        Err(rustix::io::Errno::SRCH | rustix::io::Errno::INVAL) => Ok(None),
-        Err(errno) => Err(errno.into()),
-    }
-}
-
-/// The exit status of any process, through a pidfd that was opened while it was alive.
-///
-/// Returns `None` until its parent has reaped it, and always on kernels before 6.15.
-#[expect(unsafe_code, reason = "no safe wrapper of this ioctl exists")]
-pub(crate) fn exit_of(handle: &OwnedFd) -> Option<Exit> {
-    // SAFETY: all-zero is the neutral value of this plain C structure.
-    let mut info: libc::pidfd_info = unsafe { std::mem::zeroed() };
-    info.mask = u64::from(libc::PIDFD_INFO_EXIT);
-    // SAFETY: the structure is the one whose size the request names, and lives across the call.
-    let told = unsafe { libc::ioctl(handle.as_raw_fd(), libc::PIDFD_GET_INFO, &raw mut info) };
-    if told != 0 || info.mask & u64::from(libc::PIDFD_INFO_EXIT) == 0 {
-        return None;
-    }
-    let status = ExitStatus::from_raw(info.exit_code);
-    let number = |number: i32| u8::try_from(number).ok();
-    let code = status.code().and_then(number).map(Exit::Code);
-    code.or_else(|| status.signal().and_then(number).map(Exit::Signal))
 }
 
 pub(crate) fn all_pids(procfs: &Path) -> Vec<u32> {
@@ -271,8 +238,8 @@ mod tests {
         let own = std::process::id();
         let stat = ProcessStat::read(procfs, own).expect("we are alive");
 
-        let same = open_same(procfs, own, stat.start_ticks).expect("pidfd_open works");
-        let other = open_same(procfs, own, stat.start_ticks + 1).expect("pidfd_open works");
+        let same = open_same(procfs, own, stat.start_ticks).expect("a handle");
+        let other = open_same(procfs, own, stat.start_ticks + 1).expect("a handle");
 
         assert!(same.is_some());
         assert!(other.is_none(), "another start time is another process");

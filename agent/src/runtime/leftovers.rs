@@ -4,8 +4,9 @@
 use std::path::Path;
 
 use mete_proto::internal::v1::RunRecord;
-use rustix::process::{Signal, pidfd_send_signal};
+use rustix::process::Signal;
 
+use super::handle::ProcessHandle;
 use super::identity::{self, ProcessStat, describe};
 use super::{RunName, StuckProcess};
 use crate::cgroup::{Isolation, TaskCgroup};
@@ -90,13 +91,13 @@ impl Search<'_> {
             .into_iter()
             .filter(|pid| *pid != own)
         {
-            // Open the pidfd first, so that the process that is checked is the one that is
+            // Open the handle first, so that the process that is checked is the one that is
             // signalled.
-            let Ok(Some(handle)) = identity::open(pid) else {
+            let Ok(Some(handle)) = ProcessHandle::open(pid) else {
                 continue;
             };
             if self.is_of_run(pid) && self.living(pid).is_some() {
-                let _gone = pidfd_send_signal(&handle, Signal::KILL);
+                handle.signal(Signal::KILL);
                 found.push(pid);
             }
         }

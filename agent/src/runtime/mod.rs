@@ -30,6 +30,7 @@ use crate::device::Edits;
 
 pub mod contact;
 pub mod frame;
+pub mod handle;
 pub mod identity;
 pub mod logs;
 pub mod process;

@@ -15,12 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{WaitId, WaitIdOptions, waitid};
-use tokio::io::{Interest, unix::AsyncFd};
 use tokio::runtime::Handle;
 
 use super::fork_server::ForkServer;
 use super::frame;
+use super::handle::{ProcessHandle, readable};
 
 /// Shorter than the time for which a stopping agent waits to remove the shims' cgroup.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,7 +27,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A shim process.
 #[derive(Debug)]
 pub(crate) struct Shim {
-    pub(crate) pidfd: OwnedFd,
+    pub(crate) process: ProcessHandle,
     /// `None` if it exits after its run: it was adopted, or started without the fork server.
     pub(crate) channel: Option<OwnedFd>,
 }
@@ -70,10 +69,10 @@ impl ShimPool {
         let cgroup = cgroup.map(File::open).transpose()?;
         let cgroup = cgroup.as_ref().map(AsFd::as_fd);
         let forked = self.fork_server.fork(cgroup);
-        if let Some(shim) = forked.and_then(|(pidfd, channel)| {
+        if let Some(shim) = forked.and_then(|(process, channel)| {
             self.send(
                 Shim {
-                    pidfd,
+                    process,
                     channel: Some(channel),
                 },
                 run,
@@ -81,14 +80,14 @@ impl ShimPool {
         }) {
             return Ok(shim);
         }
-        let pidfd = self.fork_server.execute(
+        let process = self.fork_server.execute(
             run.directory,
             run.errors,
             [run.connection, run.lock],
             cgroup,
         )?;
         Ok(Shim {
-            pidfd,
+            process,
             channel: None,
         })
     }
@@ -130,22 +129,7 @@ impl ShimPool {
     }
 }
 
-async fn retire(Shim { pidfd, channel }: Shim) {
+async fn retire(Shim { process, channel }: Shim) {
     drop(channel);
-    if readable(&pidfd).await {
-        // An adopted shim is not this process's child.
-        let _not_ours = waitid(
-            WaitId::PidFd(pidfd.as_fd()),
-            WaitIdOptions::EXITED | WaitIdOptions::NOHANG,
-        );
-    }
-}
-
-#[expect(unsafe_code, reason = "tokio asks for a promise about the descriptor")]
-async fn readable(descriptor: &OwnedFd) -> bool {
-    // SAFETY: the borrow keeps the descriptor open while it is registered.
-    match unsafe { AsyncFd::register_with_interest(descriptor.as_fd(), Interest::READABLE) } {
-        Ok(registered) => registered.readable().await.is_ok(),
-        Err(_) => false,
-    }
+    process.reap().await;
 }

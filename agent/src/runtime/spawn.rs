@@ -1,20 +1,29 @@
-//! Creates processes with `clone3`, directly in a cgroup and with a pidfd.
+//! Creates processes, directly in their v2 cgroup where the kernel can.
 //!
-//! `CLONE_INTO_CGROUP` costs a fraction of moving a process afterwards. The agent is large and
-//! multi-threaded, so its child shares its memory, as with vfork, and may only make system calls
-//! until it executes. A shim's children share its memory too, where they can.
+//! `CLONE_INTO_CGROUP` costs a fraction of moving a process afterwards. Only that needs `clone3`;
+//! everything else uses `clone`, which old kernels and containers also allow.
+//!
+//! The agent is large and multi-threaded, so its child shares its memory, as with vfork, and may
+//! only make system calls until it executes. A shim's children share its memory too, where they can.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::path::Path;
 use std::sync::atomic::AtomicU32;
 
-use rustix::fs::{CWD, FileType, Mode, mknodat};
-use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
+use rustix::fs::{CWD, FileType, Mode, OFlags, RawDir, mknodat, open, openat};
+use rustix::io::retry_on_intr;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount, mount_change,
+    move_mount, open_tree,
+};
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+use rustix::thread::move_into_link_name_space;
+
+use super::handle::ProcessHandle;
 
 /// Which side of the fork this is.
 #[derive(Debug)]
@@ -23,10 +32,6 @@ pub enum Forked {
     Parent {
         /// Process id of the child.
         pid: u32,
-        /// Handle on the child.
-        handle: OwnedFd,
-        /// Whether the child started in the requested cgroup.
-        in_cgroup: bool,
     },
     /// The child.
     Child {
@@ -43,81 +48,103 @@ pub enum Forked {
 /// # Safety
 /// In the child of a process with several threads, only async-signal-safe things may be done until
 /// execve or _exit: no allocation, no locks, no panic. A process with one thread is free.
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
 pub unsafe fn fork_into(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
-    if let Some(directory) = cgroup {
-        // SAFETY: the caller's promise is passed on.
-        match unsafe { clone3(0, Some(directory)) } {
-            // Kernels before 5.7 know the call but not the cgroup.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => {}
-            other => return other,
-        }
-    }
     // SAFETY: the caller's promise is passed on.
-    unsafe { clone3(0, None) }
+    with_cgroup_fallback(cgroup, |cgroup| unsafe { fork(0, cgroup) })
 }
 
-/// Forks with `CLONE_PARENT`, so that the new process is a sibling of this one.
+/// Forks with `CLONE_PARENT`, so that the new process is a sibling of this one. A child that
+/// could not start in `cgroup` moves there.
 ///
 /// # Errors
 /// As for [`fork_into`].
 ///
 /// # Safety
 /// As for [`fork_into`].
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
 pub unsafe fn fork_sibling(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
     // SAFETY: the caller's promise is passed on.
-    match unsafe { clone3(libc::CLONE_PARENT, cgroup) } {
-        // Kernels before 5.7 know the call but not the cgroup.
-        Err(error)
-            if cgroup.is_some()
-                && matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) =>
-        {
-            // SAFETY: the caller's promise is passed on.
-            unsafe { clone3(libc::CLONE_PARENT, None) }
-        }
-        other => other,
+    let side = with_cgroup_fallback(cgroup, |cgroup| unsafe { fork(libc::CLONE_PARENT, cgroup) })?;
+    if let (Forked::Child { in_cgroup: false }, Some(cgroup)) = (&side, cgroup) {
+        enter_cgroup(cgroup);
     }
+    Ok(side)
+}
+
+/// Calls `create` with the cgroup, and again without it if `CLONE_INTO_CGROUP` is unavailable.
+fn with_cgroup_fallback<'a, T>(
+    cgroup: Option<BorrowedFd<'a>>,
+    create: impl Fn(Option<BorrowedFd<'a>>) -> io::Result<T>,
+) -> io::Result<T> {
+    create(cgroup).or_else(|error| match error.raw_os_error() {
+        // The first two come from seccomp or Linux before 5.3, the others from Linux before 5.7.
+        Some(libc::ENOSYS | libc::EPERM | libc::E2BIG | libc::EINVAL) if cgroup.is_some() => {
+            create(None)
+        }
+        _ => Err(error),
+    })
+}
+
+/// Moves this helper process to a v2 cgroup, if it may. Async-signal-safe.
+fn enter_cgroup(cgroup: BorrowedFd<'_>) {
+    let procs = openat(
+        cgroup,
+        c"cgroup.procs",
+        OFlags::WRONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
+    let _stays_with_the_agent = procs.and_then(|procs| rustix::io::write(procs, b"0"));
 }
 
 /// The clone flags for a run's namespaces.
 pub(crate) const NAMESPACES: libc::c_int =
     libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn clone3(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
-    let mut handle: RawFd = -1;
+#[expect(unsafe_code, reason = "libc has no constructor for this structure")]
+fn clone_arguments(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> libc::clone_args {
     // SAFETY: all-zero is the neutral value of this plain C structure.
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    arguments.flags = u64::try_from(libc::CLONE_PIDFD | flags).unwrap_or(0);
-    arguments.pidfd = (&raw mut handle) as u64;
-    // The parent of a sibling hears of its end as it does of this process's.
+    arguments.flags = flags.cast_unsigned().into();
+    // A sibling inherits this process's exit signal.
     if flags & libc::CLONE_PARENT == 0 {
-        arguments.exit_signal = u64::try_from(libc::SIGCHLD).unwrap_or(0);
+        arguments.exit_signal = libc::SIGCHLD.cast_unsigned().into();
     }
-    let mut size = 64_usize;
     if let Some(directory) = cgroup {
         arguments.flags |= INTO_CGROUP;
-        arguments.cgroup = u64::try_from(directory.as_raw_fd()).unwrap_or(0);
-        size = size_of::<libc::clone_args>();
+        arguments.cgroup = directory.as_raw_fd().cast_unsigned().into();
     }
-    let in_cgroup = cgroup.is_some();
+    arguments
+}
+
+/// The number and parameters of the system call for `arguments`, to which they may point.
+fn clone_call(arguments: &libc::clone_args) -> (libc::c_long, [u64; 3]) {
+    if arguments.flags & INTO_CGROUP != 0 {
+        let address = std::ptr::from_ref(arguments) as u64;
+        return (
+            libc::SYS_clone3,
+            [address, size_of_val(arguments) as u64, 0],
+        );
+    }
+    // x86-64 and aarch64 differ only in the order of the later parameters.
+    let flags = arguments.flags | arguments.exit_signal;
+    let stack_top = arguments.stack + arguments.stack_size;
+    (libc::SYS_clone, [flags, stack_top, arguments.parent_tid])
+}
+
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
+unsafe fn fork(flags: libc::c_int, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Forked> {
+    let arguments = clone_arguments(flags, cgroup);
+    let (number, [first, second, third]) = clone_call(&arguments);
     // SAFETY: the arguments live across the call, no new stack is asked for, so this returns twice
     // like fork(2); the caller keeps to what its child may do.
-    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut arguments, size) };
-    match pid {
-        0 => Ok(Forked::Child { in_cgroup }),
-        pid if pid > 0 => {
-            // SAFETY: the kernel has just given us this descriptor.
-            let handle = unsafe { OwnedFd::from_raw_fd(handle) };
-            let pid = u32::try_from(pid).map_err(io::Error::other)?;
-            Ok(Forked::Parent {
-                pid,
-                handle,
-                in_cgroup,
-            })
-        }
-        _ => Err(io::Error::last_os_error()),
+    let result = unsafe { libc::syscall(number, first, second, third, 0_u64, 0_u64) };
+    match u32::try_from(result) {
+        Ok(0) => Ok(Forked::Child {
+            in_cgroup: cgroup.is_some(),
+        }),
+        Ok(pid) => Ok(Forked::Parent { pid }),
+        Err(_negative) => Err(io::Error::last_os_error()),
     }
 }
 
@@ -156,6 +183,8 @@ struct ExecArgs<'a> {
     sources: [RawFd; 5],
     /// This process.
     parent: u32,
+    /// The cgroup to enter, if the child does not start in it.
+    move_to: Option<BorrowedFd<'a>>,
 }
 
 /// Starts a program in its own session, with a minimal environment and all signals blocked.
@@ -166,8 +195,13 @@ struct ExecArgs<'a> {
     unsafe_code,
     reason = "between fork and execve only raw system calls are allowed"
 )]
-pub fn detached(start: &Detached<'_>) -> io::Result<(u32, OwnedFd)> {
+pub fn detached(start: &Detached<'_>) -> io::Result<ProcessHandle> {
     use std::os::unix::ffi::OsStrExt;
+
+    extern "C" fn child(exec: &ExecArgs<'_>) -> ! {
+        // SAFETY: this is the child; everything it is given outlives its execve.
+        unsafe { become_program(exec) }
+    }
 
     let program = CString::new(start.program.as_os_str().as_bytes())?;
     let mut argv: Vec<*const libc::c_char> = start
@@ -190,19 +224,18 @@ pub fn detached(start: &Detached<'_>) -> io::Result<(u32, OwnedFd)> {
         connection.as_raw_fd(),
         lock.as_raw_fd(),
     ];
-    let exec = ExecArgs {
-        program: &program,
-        argv: &argv,
-        environment: &environment,
-        sources,
-        parent: std::process::id(),
-    };
-    // A signal handler of this process must not run in a child that shares its memory.
-    let before = block_signals()?;
-    // SAFETY: the child does nothing but system calls on values made before its birth.
-    let born = unsafe { born(start.cgroup, &exec) };
-    restore_signals(&before);
-    born
+    with_cgroup_fallback(start.cgroup, |cgroup| {
+        let exec = ExecArgs {
+            program: &program,
+            argv: &argv,
+            environment: &environment,
+            sources,
+            parent: std::process::id(),
+            move_to: start.cgroup.filter(|_| cgroup.is_none()),
+        };
+        // SAFETY: the child only makes system calls, on values that were prepared here.
+        unsafe { vfork(cgroup, child, &exec) }
+    })
 }
 
 #[expect(unsafe_code, reason = "no safe wrapper of signal masks exists")]
@@ -225,43 +258,26 @@ fn restore_signals(before: &libc::sigset_t) {
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before, std::ptr::null_mut()) };
 }
 
-/// Starts the child of [`detached`] like vfork, so the cost does not depend on the agent's size.
+/// Runs `main` in a child with all signals blocked, and waits until it has executed or exited.
 ///
 /// # Safety
-/// As for [`fork_into`]; all signals are blocked.
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
-unsafe fn born(cgroup: Option<BorrowedFd<'_>>, exec: &ExecArgs<'_>) -> io::Result<(u32, OwnedFd)> {
-    extern "C" fn child(exec: &ExecArgs<'_>) -> ! {
-        // SAFETY: this is the child; everything it is given outlives its execve.
-        unsafe { become_program(exec) }
-    }
-
+/// As for [`fork_into`].
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
+unsafe fn vfork<T>(
+    cgroup: Option<BorrowedFd<'_>>,
+    main: extern "C" fn(&T) -> !,
+    argument: &T,
+) -> io::Result<ProcessHandle> {
     // `u128` has the alignment of a stack.
     let mut memory: Vec<u128> = Vec::with_capacity(Stack::SIZE / size_of::<u128>());
     let (stack, pid) = (Stack(memory.as_mut_ptr() as u64), AtomicU32::new(0));
+    // A signal handler of this process must not run in a child that shares its memory.
+    let before = block_signals()?;
     // SAFETY: the caller's promise is passed on, and this thread waits while the stack is in use.
-    let vfork = |cgroup| unsafe {
-        clone_sharing_memory(libc::CLONE_VFORK, cgroup, stack, &pid, child, exec)
-    };
-    match vfork(cgroup) {
-        // Kernels before 5.7 know the call but not the cgroup.
-        Err(error) if matches!(error.raw_os_error(), Some(libc::E2BIG | libc::EINVAL)) => {
-            vfork(None)?
-        }
-        other => other?,
-    }
-    let pid = pid.into_inner();
-    Ok((pid, open_child(pid)?))
-}
-
-/// Opens a pidfd for a child that has not been reaped. Kills the child if that fails.
-pub(crate) fn open_child(pid: u32) -> io::Result<OwnedFd> {
-    let pid = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::InvalidInput)?;
-    pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| {
-        let _gone = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
-        let _gone = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::empty());
-        errno.into()
-    })
+    let created =
+        unsafe { clone_sharing_memory(libc::CLONE_VFORK, cgroup, stack, &pid, main, argument) };
+    restore_signals(&before);
+    created.and_then(|()| ProcessHandle::of_child(pid.into_inner()))
 }
 
 /// The lowest address of a stack for [`clone_sharing_memory`].
@@ -291,7 +307,7 @@ impl Stack {
 pub(crate) const SHARES_MEMORY: bool = cfg!(target_arch = "x86_64");
 
 #[cfg(not(target_arch = "x86_64"))]
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
 pub(crate) unsafe fn clone_sharing_memory<T>(
     flags: libc::c_int,
     cgroup: Option<BorrowedFd<'_>>,
@@ -301,9 +317,9 @@ pub(crate) unsafe fn clone_sharing_memory<T>(
     argument: &T,
 ) -> io::Result<()> {
     // SAFETY: the caller's promise is passed on.
-    match unsafe { clone3(flags, cgroup)? } {
+    match unsafe { fork(flags, cgroup)? } {
         Forked::Child { .. } => main(argument),
-        Forked::Parent { pid: child, .. } => pid.store(child, std::sync::atomic::Ordering::SeqCst),
+        Forked::Parent { pid: child } => pid.store(child, std::sync::atomic::Ordering::SeqCst),
     }
     Ok(())
 }
@@ -315,7 +331,7 @@ pub(crate) unsafe fn clone_sharing_memory<T>(
 /// The child has the calling thread's thread-local storage, so only one of them may use libc at a
 /// time. The stack and the argument must be reserved for as long as the child uses them.
 #[cfg(target_arch = "x86_64")]
-#[expect(unsafe_code, reason = "no safe wrapper of clone3 exists")]
+#[expect(unsafe_code, reason = "no safe wrapper of clone exists")]
 pub(crate) unsafe fn clone_sharing_memory<T>(
     flags: libc::c_int,
     cgroup: Option<BorrowedFd<'_>>,
@@ -324,20 +340,11 @@ pub(crate) unsafe fn clone_sharing_memory<T>(
     main: extern "C" fn(&T) -> !,
     argument: &T,
 ) -> io::Result<()> {
-    // SAFETY: all-zero is the neutral value of this plain C structure.
-    let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    arguments.flags =
-        u64::try_from(flags | libc::CLONE_VM | libc::CLONE_PARENT_SETTID).unwrap_or(0);
+    let mut arguments = clone_arguments(flags | libc::CLONE_VM | libc::CLONE_PARENT_SETTID, cgroup);
     arguments.parent_tid = pid.as_ptr() as u64;
-    arguments.exit_signal = u64::try_from(libc::SIGCHLD).unwrap_or(0);
     arguments.stack = stack.0;
     arguments.stack_size = Stack::SIZE as u64;
-    let mut size = 64_usize;
-    if let Some(directory) = cgroup {
-        arguments.flags |= INTO_CGROUP;
-        arguments.cgroup = u64::try_from(directory.as_raw_fd()).unwrap_or(0);
-        size = size_of::<libc::clone_args>();
-    }
+    let (number, [first, second, third]) = clone_call(&arguments);
     let result: libc::c_long;
     // SAFETY: the kernel keeps the child's registers but for the result and the stack pointer,
     // which then points to the end of a stack that nobody else uses; the child calls a function
@@ -352,9 +359,10 @@ pub(crate) unsafe fn clone_sharing_memory<T>(
             "call r13",
             "ud2",
             "2:",
-            inlateout("rax") libc::SYS_clone3 => result,
-            in("rdi") &raw mut arguments,
-            in("rsi") size,
+            inlateout("rax") number => result,
+            in("rdi") first,
+            in("rsi") second,
+            in("rdx") third,
             in("r12") argument,
             in("r13") main,
             out("rcx") _,
@@ -380,6 +388,7 @@ unsafe fn become_program(exec: &ExecArgs<'_>) -> ! {
         environment,
         sources,
         parent,
+        move_to,
     } = exec;
     // SAFETY: each is an async-signal-safe system call; the pointers are NUL-terminated strings and
     // NULL-terminated arrays that the caller keeps alive; on failure the process ends here.
@@ -388,6 +397,9 @@ unsafe fn become_program(exec: &ExecArgs<'_>) -> ! {
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
         if u32::try_from(libc::getppid()) != Ok(*parent) {
             libc::_exit(127);
+        }
+        if let Some(cgroup) = move_to {
+            enter_cgroup(*cgroup);
         }
         libc::setsid();
         for (target, source) in (0..).zip(sources) {
@@ -415,31 +427,64 @@ pub(crate) fn close_from(first: libc::c_uint) {
     // SAFETY: closing descriptors of this process, right before it executes something else.
     let closed = unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0_u32) };
     if closed != 0 {
-        // Before kernel 5.9: one by one, as far as descriptors may reach here.
-        for number in first..65_536 {
-            // SAFETY: as above.
-            unsafe { libc::close(libc::c_int::try_from(number).unwrap_or(-1)) };
+        // SAFETY: as above.
+        for_each_descriptor(first, |number| unsafe {
+            libc::close(number);
+        });
+    }
+}
+
+/// Visits the descriptors from `first` on, for kernels without `close_range`. Async-signal-safe.
+fn for_each_descriptor(first: libc::c_uint, visit: impl Fn(RawFd)) {
+    let first = first.cast_signed();
+    let Ok(directory) = open(
+        c"/proc/self/fd",
+        OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) else {
+        // A task's `nofile` limit may leave no descriptor for the listing.
+        return (first..65_536).for_each(visit);
+    };
+    let mut buffer = [MaybeUninit::uninit(); 1024];
+    let mut entries = RawDir::new(&directory, &mut buffer);
+    while let Some(Ok(entry)) = entries.next() {
+        if let Ok(Ok(number)) = entry.file_name().to_str().map(str::parse::<RawFd>)
+            && number >= first
+            && number != directory.as_raw_fd()
+        {
+            visit(number);
         }
     }
 }
 
-/// Tests whether `CLONE_INTO_CGROUP` works for `directory`, with a child that exits at once.
+/// The optional kernel features with which a process was started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Features {
+    pub(crate) pidfd: bool,
+    pub(crate) clone_into_cgroup: bool,
+}
+
+/// Starts a child that exits at once, in the v2 cgroup `cgroup` if that exists.
 ///
 /// # Errors
-/// No process can be made at all.
+/// No process can be started.
 #[expect(unsafe_code, reason = "tries the very call that starts use")]
-pub(crate) fn can_clone_into(directory: &File) -> io::Result<bool> {
-    // SAFETY: the child leaves at once, with a system call and nothing else.
-    match unsafe { fork_into(Some(directory.as_fd()))? } {
-        Forked::Child { .. } => leave(0),
-        Forked::Parent {
-            handle, in_cgroup, ..
-        } => {
-            let options = rustix::process::WaitIdOptions::EXITED;
-            rustix::process::waitid(rustix::process::WaitId::PidFd(handle.as_fd()), options)?;
-            Ok(in_cgroup)
-        }
+pub(crate) fn probe(cgroup: Option<&Path>) -> io::Result<Features> {
+    extern "C" fn child(code: &i32) -> ! {
+        leave(*code)
     }
+
+    let cgroup = cgroup.and_then(|path| File::open(path).ok());
+    with_cgroup_fallback(cgroup.as_ref().map(AsFd::as_fd), |cgroup| {
+        // SAFETY: the child makes one system call.
+        let process = unsafe { vfork(cgroup, child, &0)? };
+        process.kill_and_reap();
+        Ok(Features {
+            pidfd: process.is_pidfd(),
+            clone_into_cgroup: cgroup.is_some(),
+        })
+    })
+    .map_err(|error| io::Error::new(error.kind(), format!("cannot start a process: {error}")))
 }
 
 /// Tests whether this user can give tasks their own namespaces, with a child that exits at once.
@@ -449,13 +494,12 @@ pub(crate) fn can_clone_into(directory: &File) -> io::Result<bool> {
 #[expect(unsafe_code, reason = "tries the very calls that starts use")]
 pub(crate) fn can_create_namespaces() -> io::Result<()> {
     // SAFETY: the child makes system calls with constant strings and leaves.
-    match unsafe { clone3(NAMESPACES, None)? } {
+    match unsafe { fork(NAMESPACES, None)? } {
         // Nothing is allocated for constant strings; the mounts are the child's own.
         Forked::Child { .. } => leave(try_view().err().map_or(0, rustix::io::Errno::raw_os_error)),
-        Forked::Parent { handle, .. } => {
-            let options = rustix::process::WaitIdOptions::EXITED;
-            let id = rustix::process::WaitId::PidFd(handle.as_fd());
-            let ended = rustix::process::waitid(id, options)?;
+        Forked::Parent { pid } => {
+            let pid = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::InvalidData)?;
+            let ended = retry_on_intr(|| waitid(WaitId::Pid(pid), WaitIdOptions::EXITED))?;
             match ended.and_then(|ended| ended.exit_status()) {
                 Some(0) => Ok(()),
                 Some(errno) => Err(io::Error::from_raw_os_error(errno)),
@@ -473,11 +517,17 @@ fn try_view() -> rustix::io::Result<()> {
     mount(c"tmpfs", c"/proc", c"tmpfs", MountFlags::NOSUID, None)?;
     let (mode, null) = (Mode::from_raw_mode(0o600), rustix::fs::makedev(1, 3));
     mknodat(CWD, c"/proc/null", FileType::CharacterDevice, mode, null)?;
+    let tree = open_tree(CWD, c"/proc", OpenTreeFlags::OPEN_TREE_CLONE)?;
+    move_mount(
+        tree,
+        c"",
+        CWD,
+        c"/proc",
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+    )?;
     mount(c"proc", c"/proc", c"proc", MountFlags::NODEV, None)?;
-    // Views are joined by the handle of a process, which kernels before 5.8 do not take.
-    let own = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
-    let ipc = ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-    move_into_thread_name_spaces(own.as_fd(), ipc)
+    let own = open(c"/proc/self/ns/ipc", OFlags::RDONLY, Mode::empty())?;
+    move_into_link_name_space(own.as_fd(), None)
 }
 
 /// Marks every descriptor from `first` on as closed by the next execve.
@@ -492,13 +542,11 @@ pub(crate) fn close_on_exec_from(first: libc::c_uint) {
             libc::CLOSE_RANGE_CLOEXEC,
         )
     };
-    if marked == 0 {
-        return;
-    }
-    for number in first..65_536 {
-        let number = libc::c_int::try_from(number).unwrap_or(-1);
+    if marked != 0 {
         // SAFETY: as above; a number that is not open is refused with EBADF.
-        unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) };
+        for_each_descriptor(first, |number| unsafe {
+            libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC);
+        });
     }
 }
 

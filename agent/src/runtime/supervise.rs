@@ -1,7 +1,6 @@
 //! The agent's async task for one process run, from launch or adoption to its end.
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::frame::{self, Incoming};
+use super::handle::ProcessHandle;
 use super::identity::open_same;
 use super::launch::{self, LaunchError, StartedShim};
 use super::leftovers::{Left, Search};
@@ -97,8 +97,8 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
         .await;
     let ended = match state {
         Some(FoundState::Alive) => {
-            run.shim = run.open_shim().await.map(|pidfd| Shim {
-                pidfd,
+            run.shim = run.open_shim().await.map(|process| Shim {
+                process,
                 channel: None,
             });
             run.follow(None).await
@@ -155,7 +155,7 @@ impl Run {
     }
 
     /// A handle on the living shim of an earlier agent process, if it is the one in the record.
-    async fn open_shim(&self) -> Option<OwnedFd> {
+    async fn open_shim(&self) -> Option<ProcessHandle> {
         let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
         self.blocking(move || {
             let record = directory.run_record().ok()??;
@@ -366,8 +366,7 @@ impl Run {
             self.kill_shim_at = None;
             if let Some(shim) = &self.shim {
                 // Its child dies with it, and what is left is found by the rules for lost runs.
-                let _gone =
-                    rustix::process::pidfd_send_signal(&shim.pidfd, rustix::process::Signal::KILL);
+                shim.process.signal(rustix::process::Signal::KILL);
             }
         }
     }

@@ -40,7 +40,11 @@ pub fn enforcement(wanted: View) -> Enforcement {
         }
         (View::Own, Err(error)) => {
             let fact = format!("tasks see all processes, devices and /tmp: {error}");
-            let fix = "run the agent as root; in a container it needs CAP_SYS_ADMIN";
+            let fix = if error.raw_os_error() == Some(libc::ENOSYS) {
+                "use a kernel with open_tree and move_mount, such as Linux 5.2 or later"
+            } else {
+                "run the agent as root; in a container it needs CAP_SYS_ADMIN"
+            };
             (EnforcementLevel::AccountedOnly, fact, fix)
         }
         (View::Host, _) => {

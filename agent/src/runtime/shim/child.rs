@@ -18,10 +18,10 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Resource, Rlimit, Signal, Uid};
 use rustix::pty::OpenptFlags;
 use rustix::thread::{
-    CapabilitySet, ThreadNameSpaceType, move_into_thread_name_spaces,
-    remove_capability_from_bounding_set,
+    CapabilitySet, move_into_link_name_space, remove_capability_from_bounding_set,
 };
 
+use super::init::Namespaces;
 use super::plan::{Plan, Program};
 use super::system;
 use crate::runtime::{frame, spawn};
@@ -62,8 +62,8 @@ pub(super) struct Child {
     /// The reading end, and the shim's end, which would keep the gate from closing.
     gate: Option<(RawFd, RawFd)>,
     report: RawFd,
-    /// The pidfd of the init process, if the run has its own namespaces.
-    pub(super) init: Option<RawFd>,
+    /// `None` if the run uses those of the host.
+    pub(super) namespaces: Option<Namespaces<RawFd>>,
 }
 
 /// One of the descriptors that a child inherits.
@@ -93,7 +93,7 @@ impl Child {
         plan: Plan,
         ends: &Ends,
         shims_gate: Option<&OwnedFd>,
-        init: Option<&OwnedFd>,
+        namespaces: Option<&Namespaces>,
     ) -> Self {
         let raw = OwnedFd::as_raw_fd;
         let streams = match &ends.streams {
@@ -116,7 +116,7 @@ impl Child {
             streams,
             gate: ends.gate.as_ref().map(raw).zip(shims_gate.map(raw)),
             report: raw(&ends.report),
-            init: init.map(raw),
+            namespaces: namespaces.map(Namespaces::as_raw),
         }
     }
 
@@ -193,10 +193,8 @@ impl Child {
         if let Some(cpus) = &plan.affinity {
             rustix::thread::sched_setaffinity(None, cpus).map_err(at("set the CPU affinity"))?;
         }
-        if let Some(init) = self.init {
-            let parts =
-                ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
-            move_into_thread_name_spaces(borrow(init), parts)
+        for namespace in self.namespaces.iter().flat_map(|it| [it.ipc, it.mount]) {
+            move_into_link_name_space(borrow(namespace), None)
                 .map_err(at("enter the task's namespaces"))?;
         }
         rustix::process::umask(plan.umask);
@@ -213,7 +211,7 @@ impl Child {
         // After the change of user, which would clear it.
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
             .map_err(at("set the parent-death signal"))?;
-        if self.init.is_none() && std::os::unix::process::parent_id() != plan.shim_pid {
+        if self.namespaces.is_none() && std::os::unix::process::parent_id() != plan.shim_pid {
             // The shim died before the signal was set. Inside a PID namespace the shim has no pid,
             // and its death closes the gate instead.
             spawn::leave(127);

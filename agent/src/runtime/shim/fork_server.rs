@@ -46,7 +46,7 @@ pub(super) fn serve() -> io::Result<Option<OwnedFd>> {
     Ok(None)
 }
 
-#[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
+#[expect(unsafe_code, reason = "clone has no safe wrapper")]
 fn fork(cgroup: Option<&OwnedFd>) -> io::Result<Forked> {
     // SAFETY: this process has one thread, so its copy may do anything.
     unsafe { fork_sibling(cgroup.map(AsFd::as_fd)) }

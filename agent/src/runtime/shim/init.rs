@@ -10,7 +10,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 use std::path::Path;
 use std::sync::LazyLock;
@@ -23,11 +23,12 @@ use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount, mount_change,
     mount_remount, move_mount, open_tree,
 };
-use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal};
+use rustix::process::Signal;
 
 use super::child::borrow;
 use super::mount_points::MountPoints;
 use super::system;
+use crate::runtime::handle::ProcessHandle;
 use crate::runtime::spawn::{self, NAMESPACES, Stack, clone_sharing_memory};
 
 /// The byte that reports success. Any other report is an error message.
@@ -35,8 +36,35 @@ const MADE: u8 = b'V';
 
 #[derive(Debug)]
 pub(super) struct NamespaceInit {
-    pub(super) pid: u32,
-    pub(super) handle: OwnedFd,
+    pub(super) process: ProcessHandle,
+    pub(super) namespaces: Namespaces,
+}
+
+/// The files in `/proc/PID/ns` through which commands join a run. A pidfd would need Linux 5.8.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Namespaces<Fd = File> {
+    pub(super) pid: Fd,
+    pub(super) mount: Fd,
+    pub(super) ipc: Fd,
+}
+
+impl Namespaces {
+    fn open(pid: u32) -> io::Result<Self> {
+        let open = |name: &str| File::open(format!("/proc/{pid}/ns/{name}"));
+        Ok(Self {
+            pid: open("pid")?,
+            mount: open("mnt")?,
+            ipc: open("ipc")?,
+        })
+    }
+
+    pub(super) fn as_raw(&self) -> Namespaces<RawFd> {
+        Namespaces {
+            pid: self.pid.as_raw_fd(),
+            mount: self.mount.as_raw_fd(),
+            ipc: self.ipc.as_raw_fd(),
+        }
+    }
 }
 
 /// A stage and its error.
@@ -49,7 +77,7 @@ fn at<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Failed {
 
 impl NamespaceInit {
     /// Starts the init process and waits for its mounts. The previous one must have ended.
-    #[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
+    #[expect(unsafe_code, reason = "clone has no safe wrapper")]
     pub(super) fn start(view: &ShimView) -> io::Result<Self> {
         static STACK: LazyLock<Option<Stack>> = LazyLock::new(|| Stack::new().ok());
         let stack = STACK.ok_or(io::ErrorKind::OutOfMemory)?;
@@ -64,37 +92,29 @@ impl NamespaceInit {
         while poll(&mut closed, None) != Ok(1) {}
 
         let (pid, mut text) = (pid.into_inner(), [0_u8; libc::PIPE_BUF]);
-        let (Ok(length @ 1..), Ok(handle)) =
-            (File::from(report).read(&mut text), spawn::open_child(pid))
-        else {
+        let (Ok(length @ 1..), Ok(process)) = (
+            File::from(report).read(&mut text),
+            ProcessHandle::of_child(pid),
+        ) else {
             // It may have been killed in the middle of an allocation.
             super::log_error("the init process exited without reporting an error");
             spawn::leave(1);
         };
-        let init = Self { pid, handle };
-        match text.get(..length).unwrap_or_default() {
-            [MADE] => Ok(init),
-            text => {
-                init.end();
-                Err(io::Error::other(String::from_utf8_lossy(text)))
-            }
-        }
+        let namespaces = match text.get(..length).unwrap_or_default() {
+            [MADE] => Namespaces::open(pid),
+            text => Err(io::Error::other(String::from_utf8_lossy(text))),
+        };
+        let namespaces = namespaces.inspect_err(|_| process.kill_and_reap())?;
+        Ok(Self {
+            process,
+            namespaces,
+        })
     }
 
-    /// Ends it, and with it whatever is left in the view; waits until it is gone.
+    /// Kills it and waits. The kernel first ends every other process in its PID namespace.
     pub(super) fn end(self) {
-        let _gone = pidfd_send_signal(&self.handle, Signal::KILL);
-        // The kernel does not let it be waited for before all others in there are gone.
-        let _gone = waitid_of(&self.handle);
-    }
-}
-
-fn waitid_of(handle: &OwnedFd) -> io::Result<()> {
-    loop {
-        match rustix::process::waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED) {
-            Err(rustix::io::Errno::INTR) => {}
-            other => return other.map(drop).map_err(io::Error::from),
-        }
+        drop(self.namespaces);
+        self.process.kill_and_reap();
     }
 }
 

@@ -1,15 +1,16 @@
 //! Finds and signals a run's processes, by ancestry and through its cgroup if it has one.
 //!
-//! A process is signalled through a pidfd after its identity is checked, which guards against pid
+//! A process is signalled through a handle after its identity is checked, which guards against pid
 //! reuse.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
+use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
 
 use crate::cgroup::{Isolation, MemoryPeak, TaskCgroup};
+use crate::runtime::handle::ProcessHandle;
 use crate::runtime::identity::{self, ProcessStat};
 
 /// A bound on one walk: more processes than any pids limit lets a task have.
@@ -129,12 +130,12 @@ fn has_children() -> bool {
 fn signal_each(processes: BTreeMap<u32, u32>, signal: Signal) {
     let procfs = Path::new("/proc");
     for (pid, parent) in processes {
-        let Ok(Some(handle)) = identity::open(pid) else {
+        let Ok(Some(handle)) = ProcessHandle::open(pid) else {
             continue;
         };
         // Compared with the handle in hand: a reused number has another parent.
         if ProcessStat::read(procfs, pid).is_some_and(|stat| stat.parent == parent) {
-            let _gone = pidfd_send_signal(&handle, signal);
+            handle.signal(signal);
         }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, Thread};
 
 use parking_lot::Mutex;
-use rustix::thread::{ThreadNameSpaceType, futex, move_into_thread_name_spaces};
+use rustix::thread::{futex, move_into_link_name_space};
 
 use super::child::{Child, borrow};
 use crate::runtime::spawn::{SHARES_MEMORY, Stack, clone_sharing_memory};
@@ -75,7 +75,7 @@ fn serve(stack: Stack) {
     }
 }
 
-#[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
+#[expect(unsafe_code, reason = "clone has no safe wrapper")]
 fn vfork(child: &Child, cgroup: Option<RawFd>, stack: Stack) -> io::Result<()> {
     extern "C" fn main(child: &Child) -> ! {
         wake_caller();
@@ -83,8 +83,8 @@ fn vfork(child: &Child, cgroup: Option<RawFd>, stack: Stack) -> io::Result<()> {
     }
 
     // An agent gives namespaces to all of its runs or to none, so this never has to be undone.
-    if let Some(init) = child.init {
-        move_into_thread_name_spaces(borrow(init), ThreadNameSpaceType::PROCESS_ID)?;
+    if let Some(namespaces) = child.namespaces {
+        move_into_link_name_space(borrow(namespaces.pid), None)?;
     }
     // SAFETY: the child does not allocate, and this thread is suspended while the child uses its
     // thread-local storage, the stack and the request.

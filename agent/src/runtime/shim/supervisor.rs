@@ -321,7 +321,7 @@ impl Supervisor {
         }
         self.report = None;
         // A child that changed its user cleared this flag on the memory that it shared until now.
-        // Without it, joining the init process's namespaces would take `CAP_SYS_PTRACE`.
+        // Without it, opening an init process's namespaces would take `CAP_SYS_PTRACE`.
         let _unchanged = set_dumpable_behavior(DumpableBehavior::Dumpable);
         if let Some(failure) = child::failure(&self.reported, &self.spec.command) {
             self.ending.failure.get_or_insert(failure);

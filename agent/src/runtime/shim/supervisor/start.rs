@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use mete_proto::internal::v1::{ShimSpec, ShimWindow};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
-use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
+use rustix::process::Pid;
+use rustix::thread::move_into_link_name_space;
 
 use super::super::child::{Child, Ends, Streams};
 use super::super::init::NamespaceInit;
@@ -68,7 +68,7 @@ impl Supervisor {
             return Ok(());
         };
         let init = NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
-        self.processes.leave_out(init.pid);
+        self.processes.leave_out(init.process.pid());
         self.init = Some(init);
         Ok(())
     }
@@ -190,14 +190,14 @@ impl Supervisor {
             .map(File::open)
             .transpose()
             .map_err(at("open cgroup"))?;
-        let init = self.init.as_ref().map(|init| &init.handle);
-        let child = Child::new(Plan::new(spec, &cgroup)?, ends, gate, init);
+        let namespaces = self.init.as_ref().map(|init| &init.namespaces);
+        let child = Child::new(Plan::new(spec, &cgroup)?, ends, gate, namespaces);
         // An exec command joins running processes. If they cause it to be killed for lack of
         // memory, the kernel also kills every process that shares its memory.
         let pid = match gate.and_then(|_| spawner::spawn(&child, v2.as_ref().map(File::as_raw_fd)))
         {
             Some(pid) => Ok(pid),
-            None => fork(&child, v2.as_ref(), init),
+            None => fork(&child, v2.as_ref(), namespaces.map(|it| &it.pid)),
         };
         let invalid = || io::Error::other("the kernel returned an invalid pid");
         pid.and_then(|pid| Pid::from_raw(pid.cast_signed()).ok_or_else(invalid))
@@ -205,19 +205,17 @@ impl Supervisor {
     }
 }
 
-#[expect(unsafe_code, reason = "clone3 has no safe wrapper")]
-fn fork(child: &Child, cgroup: Option<&File>, init: Option<&OwnedFd>) -> io::Result<u32> {
-    let join = |pidfd: &OwnedFd| {
-        move_into_thread_name_spaces(pidfd.as_fd(), ThreadNameSpaceType::PROCESS_ID)
-    };
-    let own = init
-        .map(|_| pidfd_open(getpid(), PidfdFlags::empty()))
+#[expect(unsafe_code, reason = "clone has no safe wrapper")]
+fn fork(child: &Child, cgroup: Option<&File>, pid_namespace: Option<&File>) -> io::Result<u32> {
+    let join = |namespace: &File| move_into_link_name_space(namespace.as_fd(), None);
+    let own = pid_namespace
+        .map(|_| File::open("/proc/self/ns/pid"))
         .transpose()?;
-    init.map(join).transpose()?;
+    pid_namespace.map(join).transpose()?;
     // SAFETY: the only other thread, the spawner's, holds no lock that the copy needs.
     let pid = unsafe { fork_into(cgroup.map(AsFd::as_fd)) }.map(|side| match side {
         Forked::Child { in_cgroup } => child.become_command(in_cgroup),
-        Forked::Parent { pid, .. } => pid,
+        Forked::Parent { pid } => pid,
     });
     // Otherwise the shim could not create the next run's PID namespace.
     own.as_ref().map(join).transpose()?;

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_proto::internal::v1::ShimSpec;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{PidfdFlags, pidfd_open};
 
 use super::super::child::{Ends, Streams};
 use super::Supervisor;
+use crate::runtime::handle::ProcessHandle;
 
 /// The variable with the start of the line.
 const NOTICE: &str = "METE_STOP_NOTICE";
@@ -71,13 +70,6 @@ impl Supervisor {
         let pid = self
             .start_command(spec, &ends, None)
             .map_err(|(_, error)| error)?;
-        let writer = pidfd_open(pid, PidfdFlags::empty())?;
-        let wait = MAX_WAIT.min(grace / 3);
-        let timeout = Timespec {
-            tv_sec: wait.as_secs().cast_signed(),
-            tv_nsec: wait.subsec_nanos().into(),
-        };
-        poll(&mut [PollFd::new(&writer, PollFlags::IN)], Some(&timeout))?;
-        Ok(())
+        ProcessHandle::new(pid)?.wait_for_exit(MAX_WAIT.min(grace / 3))
     }
 }
