@@ -32,9 +32,7 @@ lint:
       - mete/internal
     COMMENT_SERVICE:
       - mete/internal
-# Against the last release, whose image a release writes anew:
-#   target/tools/buf/node_modules/.bin/buf build proto --exclude-source-info \
-#     -o proto/tests/corpus/api/api.binpb.gz
+# Checked against the image of each release; see docs/internals/compatibility.md.
 breaking:
   # Everything that a program in another language can notice. It holds for what only masters and
   # agents read too: a log that was written must be read for ever.

@@ -1,13 +1,15 @@
 //! Checks that the current binary works for the users of every earlier release.
 //!
-//! Each `v*` directory holds what one release stored and accepted; `record.py` explains how to add
-//! one. Never edit a release's files to make a test pass. Commands and flags (`commands.json`) are
-//! checked by a unit test in `src/cli/compatibility.rs`.
+//! Each `v*` directory holds what one release stored and accepted; see
+//! `docs/internals/compatibility.md`. Never edit a release's files to make a test pass.
 
+mod cluster;
 mod interface;
+mod probes;
 mod stored;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde::de::DeserializeOwned;
 
@@ -20,6 +22,15 @@ fn releases() -> Vec<PathBuf> {
     releases.retain(|path| path.join("commands.json").exists());
     assert!(!releases.is_empty(), "no fixtures in {}", root.display());
     releases
+}
+
+/// Whether `METE_EARLIER` is the first release. The second has the same version, but added Slurm's
+/// commands.
+pub(crate) fn earlier_is_first_release() -> bool {
+    std::env::var_os("METE_EARLIER").is_some_and(|binary| {
+        let help = Command::new(binary).args(["slurm", "--help"]).output();
+        !help.expect("METE_EARLIER starts").status.success()
+    })
 }
 
 fn read(path: &Path) -> String {

@@ -3,12 +3,9 @@
 
     record.py BINARY DIRECTORY
 
-For a new release, copy the newest v* directory, add the new keys to its input files (jobs/,
-settings/, scenario.toml, client.toml) and the new hidden aliases to ALIASES below, and run this
-with the released binary. It writes state.tar.gz, commands.json, settings.json, codes.txt and
-schema.json. Never change the directory of an earlier release.
+DIRECTORY holds the input files and receives the fixtures; see docs/internals/compatibility.md.
 
-Needs unshare, ip, tar and libfaketime. Everything runs in private namespaces, so the fixtures hold
+Needs unshare, ip, curl, tar and libfaketime. Everything runs in private namespaces, so the fixtures hold
 neither the host's name nor its boot ID, and no process outlives the script. The clock is set to
 2100: a master's clock never goes back, so no retention period or failover timeout in the fixtures
 expires before then.
@@ -26,10 +23,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-ROOT = Path("/tmp/mete-v1")
-MASTER = "127.0.0.1:40200"
+ROOT = Path("/tmp/mete-release")
+MASTER = "127.0.0.1:1200"
 FAKE_NOW = 4_102_444_800
-ENV = {"PATH": "/usr/bin:/bin", "HOME": str(ROOT), "USER": "tester", "TZ": "UTC"}
+ENV = {"PATH": f"{ROOT}:/usr/bin:/bin", "HOME": str(ROOT), "USER": "tester", "TZ": "UTC"}
+
+METRICS = {"master": "127.0.0.1:1220", "agent": "127.0.0.1:1221", "batch": "127.0.0.1:1222"}
 
 # Help does not show these.
 ALIASES = {"--licence": "--license", "batch set --dependency": "--after"}
@@ -39,7 +38,7 @@ RESTRICTED = ("--check", "--watch", "--local", "--dry-run")
 
 # Sample values by value name. The first one that the binary accepts is recorded.
 SAMPLES = {
-    r"N|NUMBER|SEED|SECS|LIST|CPUS": ["2", "3", "1", "100"],
+    r"N|NUMBER|SEED|SECS|DEPTH|PORTS?|LIST|CPUS": ["2", "3", "1", "100"],
     r"SPAN|TIME|REV\|SPAN": ["90s"],
     r"ADDR|HOST:PORT.*": [MASTER],
     r"SIZE": ["1GiB"],
@@ -55,6 +54,7 @@ SAMPLES = {
     r".*=.*": ["gpu=2"],
     r"DIR.*|FILE.*|PATH|SOCKET": ["/absent"],
     r"ID": ["11111111-2222-4333-8444-555555555555"],
+    r"KIND:NAME": ["agent:n1"],
     r"MASTER": ["m2"],
     r"PLAN": ["p-1-1"],
     r"OFFER": ["o-1-1"],
@@ -76,23 +76,59 @@ CHOICES = {
     "POLICY": ["never", "guarantee", "fair"],
     "LEVEL": ["core", "cache", "numa", "socket"],
     "LEVEL[?]": ["core", "cache", "numa", "socket", "numa?"],
-    "WHICH": ["newest", "oldest"],
+    "WHICH": ["newest", "oldest", "auto", "all", "off", "0,1"],
+    "auto|on|off": ["auto", "on", "off"],
+    "ACTION": ["requeue", "fail"],
+    "ORDER": ["start-first", "stop-first"],
+    "MODE": ["kubelet", "virtual"],
     "own|host": ["own", "host"],
 }
 
 # The daemons' settings, here and in the tests. Nodes stay in their stored state for an hour.
 CONFIGS = {
     "master.toml": '[liveness]\nsilence = "60m"\n[raft]\nsnapshot_entries = 1000\ntail_entries = 0',
-    "batch.toml": '[framework]\nroles = ["batch", "research/vision"]',
+    "batch.toml": '[framework]\nroles = ["batch", "research/vision"]\n'
+    '[slurm.accounts]\nphysics = "research/vision"',
     "agent.toml": '[node]\nshare = "0.5,256MiB"\n[devices]\nplugins = "off"\n'
-    '[tasks]\nview = "host"\ncontainers = "off"',
+    '[tasks]\nview = "host"\ncontainers = "off"\n[security]\nshared = true',
 }
 
+# The users of a secure cluster, with their grants. Jobs belong to nobody, whom every host knows.
+USERS = {
+    "nobody": "admin --user nobody",
+    "viewer": "viewer --user viewer",
+    "user": "user --group user --role research",
+    "lead": "operator --group lead --role research",
+    "operator": "operator --user operator",
+    "blocked": "blocked --user blocked",
+    "revoked": "admin --user revoked",
+}
 
-def run(line: str) -> subprocess.CompletedProcess[str]:
+# Each of these commands needs a higher rank than the one before.
+RANKED_COMMANDS = [
+    "node list --timeout=5s",
+    "submit --hold --role=research/vision -- true",
+    "quota set research/vision --weight=3 --dry-run",
+    "node deactivate n1 --dry-run",
+    "token list",
+]
+
+
+def is_secure() -> bool:
+    return Path("master/security").exists()
+
+
+def environment(member: str) -> dict[str, str]:
+    """Adds the member's credentials if it has joined a secure cluster."""
+    home = Path(member).resolve()
+    return ENV | {"METE_CREDENTIALS": str(home)} if (home / "security").exists() else ENV
+
+
+def run(line: str, member: str = "nobody") -> subprocess.CompletedProcess[str]:
     args = [str(ROOT / "mete"), *shlex.split(line)]
+    env = environment(member)
     return subprocess.run(
-        args, env=ENV, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        args, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
     )
 
 
@@ -107,9 +143,13 @@ def items(line: str) -> Any:
     return json.loads(mete(f"{line} -o json"))["items"]
 
 
-def start(line: str) -> subprocess.Popen[bytes]:
+def start(member: str, line: str) -> subprocess.Popen[bytes]:
+    args = [str(ROOT / "mete"), *shlex.split(line)]
+    if is_secure() and line.startswith("agent"):
+        # This namespace has one user, so an agent cannot switch to a job's owner.
+        args = ["unshare", "--map-user=65534", "--map-group=65534", *args]
     with open("daemons.log", "ab") as log:
-        return subprocess.Popen([str(ROOT / "mete"), *shlex.split(line)], env=ENV, stderr=log)
+        return subprocess.Popen(args, env=environment(member), stderr=log)
 
 
 def stop(*daemons: subprocess.Popen[bytes]) -> None:
@@ -162,6 +202,10 @@ def flag_forms(path: str, heading: str, help_text: str) -> list[str]:
     else:
         values = [f"={value}" for name in names for value in samples(name, help_text)]
         values = [value for value in values if parses(f"{path} {long}{value}")]
+        if names and not values:
+            # Help may omit possible values that the error lists.
+            error = run(f"{path} {long}=x --help").stderr
+            values = [f"={value}" for value in samples("", error) if value != "x"]
         if values and values[0][1:].isdigit():
             del values[1:]
     if not names or re.search(r"\[=?<", heading):
@@ -175,6 +219,9 @@ def flag_forms(path: str, heading: str, help_text: str) -> list[str]:
 
 def describe(path: str) -> dict[str, dict[str, list[str]]]:
     """Lists the operands and flags of every command at or below `path`."""
+    if path.startswith("slurm s"):
+        # These parse their own options, which a probe lists.
+        return {path: {"operands": [""], "flags": []}}
     text = mete(f"{path} --help")
     if section := re.search(r"^Commands:\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL):
         children = re.findall(r"^  (\S+)", section[1], re.MULTILINE)
@@ -183,8 +230,10 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
     entry = r"^ {2,6}([-<[].*?)(?: {2}|$)(.*(?:\n(?: {8}.*)?$)*)"
     entries = dict(re.findall(entry, text, re.MULTILINE))
     usage = text.split(f"Usage: mete {path}")[1].splitlines()[0].replace("[OPTIONS]", "")
+    # Of a required choice between flags, take the first.
+    usage = re.sub(r"<(--\S+ <\w+>)\|.*?>(?= |$)", r"\1", usage)
     required, complete = "", [""]
-    for word in re.findall(r"\[-- <CMD>\]?\S*|<[^>]+>\S*|\S+", usage):
+    for word in re.findall(r"\[-- <\w+>\]?\S*|<[^>]+>\S*|\S+", usage):
         name = re.sub(r"^[<[](?:-- <)?|(?:>?\.\.\.\]|[]>](?:\.\.\.)?)$", "", word)
         values = [word] if word.startswith("-") else samples(name, entries.get(word, ""))
         if word.startswith("[--"):
@@ -205,10 +254,14 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
             "does nothing here" not in run(f"{path} --context=absent {form} {complete[0]}").stderr
         )
 
-    if path == "task kill":
+    if path in ("task kill", "join"):
         required = "x"
     elif path == "quota plan":
         required = "--remove x"
+    elif path == "quota apply":
+        required, complete = "--plan p-1-1", ["-f /absent"]
+    if path == "join":
+        complete = ["--start x -- x"]
     operands = sorted({line.strip() for line in [required, *complete]})
     return {path: {"operands": operands, "flags": list(filter(is_accepted, flags))}}
 
@@ -239,34 +292,59 @@ def record_interface(out: Path) -> None:
     write_json(out / "settings.json", settings)
 
 
+def start_daemon(kind: str, member: str, flags: str) -> subprocess.Popen[bytes]:
+    return start(member, f"{kind} start --config {kind}.toml --metrics {METRICS[kind]} {flags}")
+
+
 def start_master() -> subprocess.Popen[bytes]:
-    master = start(f"master start --config master.toml --state-dir master --listen {MASTER}")
+    master = start_daemon("master", "master", f"--state-dir master --listen {MASTER}")
     until_output("status")
     return master
 
 
 def start_batch() -> subprocess.Popen[bytes]:
-    batch = start("batch start --config batch.toml --listen 127.0.0.1:40201")
+    batch = start_daemon("batch", "batch", "--listen 127.0.0.1:1201")
     until_output("batch list")
     return batch
 
 
-def start_agent(number: int, flags: str = "") -> subprocess.Popen[bytes]:
+def start_agent(number: int, flags: str = "", config: str = "agent.toml") -> subprocess.Popen[bytes]:
+    name = f"n{number}"
+    if is_secure() and not Path(name).exists():
+        mete(f"join --token-file agent.token --name {name} --state-dir {name}")
     return start(
-        f"agent start --config agent.toml --name n{number} --state-dir n{number}"
-        f" --run-dir {ROOT}/run{number} --listen 127.0.0.1:{40210 + number}"
-        f" --label rack=r{number} {flags}"
+        name,
+        f"agent start --config {config} --name {name} --state-dir {name}"
+        f" --run-dir {Path.cwd()}/run{number} --listen 127.0.0.1:{1210 + number}"
+        f" --label rack=r{number} {flags}",
     )
 
 
+def enrol_members() -> None:
+    def join(kind: str, name: str, flags: str = "") -> None:
+        token = mete(f"token create -q {kind} --name {name} {flags}")
+        mete(f"join {token} --state-dir {name}")
+
+    for user, grant in USERS.items():
+        mete(f"access grant {grant}")
+        join("user", user, f"--group {user}")
+    mete("access rm user:revoked --yes")
+    join("framework", "batch", "--run-as '*,nobody,operator'")
+    join("framework", "web", "--role service --run-as nobody")
+    join("login", "login")
+    mete("token create framework --name kubernetes --privileged")
+    Path("agent.token").write_text(mete("token create -q agent --uses 10"))
+
+
 def submit(name: str, flags: str = "", script: str = "true") -> str:
+    # Shims have the real clock. A job gets the fake one only if its agent sees it running.
+    script = f"sleep 1; {script}" if name in ("ok", "failed", "array") else script
     line = f"submit --name {name} --chdir / --cpus 0.1 {flags} -- sh -c {shlex.quote(script)}"
     return mete(line).strip()
 
 
 def populate(out: Path) -> None:
     """Runs a cluster and leaves its directories and a backup."""
-    mete("master init --state-dir master")
     master = start_master()
     until_output("quota set batch")
     mete("quota set / --overcommit --count matlab=4")
@@ -277,20 +355,25 @@ def populate(out: Path) -> None:
         " --grace 45s --min-runtime 2m --reclaim fair --strict-owner --movable"
         " --limit-delay 3m --starve-after 4m --reserve-depth 2"
     )
+    mete("quota set shares --guarantee mem=10% --reserve mem=1% --limit cpu=50%,mem=90% --insist")
+    mete("quota set lab --guarantee gpu=1,count/matlab=1 --limit count/matlab=2,disk=1TiB,xcpu=4")
+    mete("usage retention 730d --yes")
+    if is_secure():
+        enrol_members()
     agent = start_agent(1)
     others = [
         start_agent(2, "--label taint/maintenance=disk --device gpu/a100=GPU-1"),
-        start_agent(3),
+        start_agent(3, "--share 2,1GiB"),
         start_agent(4),
     ]
     for number in range(1, 5):
         until_output(f"node show n{number} --check")
     stop(others.pop())
     mete("node rm n4 --yes")
-    mete("node drain n3 --yes")
     mete("node deactivate n2 --reason 'disk replacement'")
+    mete("node deactivate n3")
     batch = start_batch()
-    service = start("service start --name web --cpus 0.1 --memory 16MiB -- sleep 3600")
+    service = start("web", "service start --name web --cpus 0.1 --memory 16MiB -- sleep 3600")
     until_output("task list --framework web --state running -o name", "web")
     ended = [
         submit("ok", "--role research/vision"),
@@ -313,10 +396,20 @@ def populate(out: Path) -> None:
     mete("batch session start session --chdir / --max 2 -- cat")
     for file in sorted(out.glob("jobs/*")):
         mete(f"submit {file}")
+    mete("framework set web --suppress")
+
+    # Only n3 has the whole CPU that a Slurm job needs.
+    mete("node reactivate n3")
+    sbatch = "slurm sbatch --export=NONE --chdir=/ --output=/dev/null"
+    mete(f"{sbatch} -J sbatch-ended -A physics -t 5 --mem=64M --comment=note --wait --wrap='sleep 1'")
+    mete(f"{sbatch} -J sbatch-array --hold --array=1-5:2%1 --qos=high --nice=100 --wrap=true")
+    mete(f"{sbatch} -J sbatch-steps --hold -n 2 --mem-per-cpu=64M --wrap='srun true'")
+    mete(f"{sbatch} -J sbatch-held --hold -n 1 --wrap='exit $((SLURM_NTASKS + 4))'")
+    mete("node drain n3 --yes")
 
     # This task ends while its agent is down. The next agent records the exit but has no master.
-    script = f"until [ -e {ROOT}/exit ]; do sleep 0.1; done; echo stored output; exit 7"
-    job = submit("offline", "", script)
+    script = f"until [ -e {Path.cwd()}/exit ]; do sleep 0.1; done; echo stored output; exit 7"
+    job = submit("offline", "--ports 1", script)
     mete(f"batch wait {job} --for running")
     stop(batch, service)
     until(
@@ -331,27 +424,48 @@ def populate(out: Path) -> None:
     Path("exit").touch()
     until("the task to exit", lambda: any(Path("run1").glob("**/exit*")))
     agent = start_agent(1)
-    until_output("agent show --address 127.0.0.1:40211 -o json", '"FAILED"')
+    # Without a master, a secure agent answers no client.
+    until("the exit to be recorded", lambda: any(Path("n1/tasks").glob("t-offline*/end")))
     stop(agent)
 
 
-def record_state(out: Path) -> None:
+def record_probes(directory: Path) -> None:
+    agent = start_agent(5, f"--metrics {METRICS['agent']}", str(directory.parent / "agent.toml"))
+    until_output("node show n5 --check")
+    env = environment("nobody") | {"METRICS": " ".join(METRICS.values())}
+    for script in sorted(directory.glob("*.sh")):
+        output = subprocess.check_output(["sh", "-e", script], env=env, input="", text=True)
+        script.with_suffix(".txt").write_text("".join(sorted(set(output.splitlines(True)))))
+    stop(agent)
+
+
+def record_state(out: Path, archive: str, init_flags: str) -> None:
+    (ROOT / archive).mkdir()
+    os.chdir(ROOT / archive)
+    ENV["METE_SOCKET_DIR"] = str(ROOT / "sockets")
     ENV["METE_MASTER"] = MASTER
     ENV["LD_PRELOAD"] = str(next(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1")))
     ENV["FAKETIME"] = f"+{FAKE_NOW - int(time.time())}"
     ENV["FAKETIME_DONT_FAKE_MONOTONIC"] = "1"
     for name, text in CONFIGS.items():
         Path(name).write_text(text + "\n")
+    mete(f"master init --state-dir master {init_flags}")
     populate(out)
+    # It identifies this machine. Whoever moves an agent's directory must delete it.
+    Path("n1/host").unlink()
     # The master recreates its 64 MiB of reserved space.
     Path("master/RESERVE").unlink()
     tar = ["tar", "--owner=0", "--group=0", "--numeric-owner", "--sort=name", "-rf", "state.tar"]
-    subprocess.run([*tar, "master", "n1", "backup", *CONFIGS], check=True)
+    secrets = ["backup.ca-key", "agent.token", "batch", *USERS] if is_secure() else []
+    subprocess.run([*tar, "master", "n1", "backup", *CONFIGS, *secrets], check=True)
 
     # The expected answers are those of the release itself after a restart.
     master = start_master()
     queries = ["quota tree", "quota history", "node list", "framework list", "task list"]
-    queries += ["admin snapshot inspect backup"]
+    queries += ["admin snapshot inspect backup", "usage retention"]
+    queries += ["usage report --role research --since 2099-12-30 --until 2100-01-03"]
+    if is_secure():
+        queries += ["access list", "access members", "token list"]
     queries += [f"quota show {role['name']}" for role in items("quota tree")]
     queries += [f"framework show {row['name']}" for row in items("framework list")]
     answers = {query: items(query) for query in queries}
@@ -361,13 +475,22 @@ def record_state(out: Path) -> None:
     write_json(Path("master.json"), answers)
     batch = start_batch()
     queries = ["batch list -A", "batch history -A", "batch session list"]
+    if any(job["ended"] < "2100" for job in items("batch history -A")):
+        sys.exit("a job ended by the real clock and would expire; record again")
     jobs = {job["name"] for query in queries for job in items(query)}
     queries += [f"batch show {job}" for job in sorted(jobs)]
     write_json(Path("batch.json"), {query: items(query) for query in queries})
+    if is_secure():
+        rights = {
+            user: {line: run(line, user).returncode == 0 for line in RANKED_COMMANDS}
+            for user in USERS
+        }
+        write_json(Path("rights.json"), rights)
+    record_probes(out / "probes" / archive)
     stop(batch, master)
-    subprocess.run([*tar, "master.json", "batch.json"], check=True)
+    subprocess.run([*tar, *sorted(Path().glob("*.json"))], check=True)
     subprocess.run(["gzip", "-9n", "state.tar"], check=True)
-    shutil.copy("state.tar.gz", out)
+    shutil.copy("state.tar.gz", out / f"{archive}.tar.gz")
 
 
 def main() -> None:
@@ -391,7 +514,8 @@ def main() -> None:
     subprocess.run(["sh", "-ec", setup], check=True)
     os.chdir(ROOT)
     record_interface(out)
-    record_state(out)
+    record_state(out, "state", "")
+    record_state(out, "secure", f"--secure --advertise {MASTER}")
 
 
 if __name__ == "__main__":

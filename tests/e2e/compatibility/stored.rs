@@ -1,22 +1,23 @@
-//! Opens the master directory, backup and agent directory that a release wrote.
-//!
-//! The fixtures are dated 2100, so nothing in them expires, and have a boot ID that no host has.
+//! Opens the master directory, backup, agent directory and credentials that a release wrote.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::process::Command;
 
 use mete_test_support::reserve::Lock;
 use serde_json::Value;
 
-use super::{arg, read_json, releases};
+use super::cluster::{
+    archives, is_secure, reopen, spawn, start_batch, start_master, start_new_agent, unpack,
+    use_credentials,
+};
+use super::{arg, read_json};
 use crate::support::reap::entries;
-use crate::support::{Site, free_port, holds, until};
+use crate::support::{DESK, Site, holds, until};
 
 /// Path suffixes of values that are not stored: generated prose and the allocator's decisions.
 const DERIVED: &[&str] = &[
     ".waits",
     ".changes",
+    "usage.until",
     ".numbers.target",
     ".claim_list.reason",
     ".claim_list.reason_detail",
@@ -32,6 +33,7 @@ const PER_SUBMISSION: &[&str] = &[
     ".HOME",
     ".PATH",
     ".SLURM_SUBMIT_DIR",
+    ".METE_UMASK",
 ];
 
 /// Lists the values of `old` that `new` lacks or has changed. `new` may have more keys.
@@ -70,60 +72,10 @@ fn assert_answers(site: &Site, file: &str, ignored: &[&str]) {
     }
 }
 
-/// Unpacks a release's state into the working directory of a new site.
-fn unpack(release: &Path) -> Site {
-    let site = Site::new();
-    let status = Command::new("tar")
-        .args(["--extract", "--touch", "--no-same-owner", "--file"])
-        .arg(release.join("state.tar.gz"))
-        .current_dir(site.path("work"))
-        .status();
-    assert!(status.expect("tar starts").success());
-    site
-}
-
-fn spawn(site: &mut Site, daemon: &str, flags: &[&str]) {
-    let config = format!("{daemon}.toml");
-    site.spawn(
-        daemon,
-        &[&[daemon, "start", "--config", &config], flags].concat(),
-    );
-}
-
-fn start_master(site: &mut Site, directory: &str) {
-    let address = format!("127.0.0.1:{}", free_port());
-    site.set_address(&address);
-    let flags = ["--state-dir", directory, "--listen", &address];
-    spawn(site, "master", &flags);
-    site.wait_for_master();
-}
-
-fn start_batch(site: &mut Site) {
-    let address = format!("127.0.0.1:{}", free_port());
-    spawn(site, "batch", &["--listen", &address]);
-    // Until then the master has the recorded address, whose port may belong to another test.
-    until("the batch framework to connect", || {
-        site.daemon("batch").alive()?;
-        let shown = site.json(&["framework", "show", "batch"]);
-        holds(shown.one()["service_address"] == address, || {
-            shown.0.to_string()
-        })
-    });
-    site.wait_for_batch();
-}
-
-/// Starts a master and the batch framework on a release's master directory.
-fn reopen(release: &Path) -> Site {
-    let mut site = unpack(release);
-    start_master(&mut site, "master");
-    start_batch(&mut site);
-    site
-}
-
 #[test]
 fn master_directory_opens_whole() {
-    for release in releases() {
-        let mut site = unpack(&release);
+    for archive in archives() {
+        let mut site = unpack(&archive);
         start_master(&mut site, "master");
         assert_answers(&site, "master.json", DERIVED);
         start_batch(&mut site);
@@ -133,8 +85,8 @@ fn master_directory_opens_whole() {
 
 #[test]
 fn backup_restores_whole() {
-    for release in releases() {
-        let mut site = unpack(&release);
+    for archive in archives() {
+        let mut site = unpack(&archive);
         let restore = "admin snapshot restore backup --state-dir restored --force";
         site.cli(restore).done();
         start_master(&mut site, "restored");
@@ -152,13 +104,22 @@ fn backup_restores_whole() {
 
 #[test]
 fn held_job_and_its_dependent_run_after_release() {
-    for release in releases() {
-        let mut site = reopen(&release);
-        site.start_agent("new", &["--config", "agent.toml"]);
+    for archive in archives() {
+        let mut site = reopen(&archive);
+        start_new_agent(&mut site, &["--share=2,1GiB", "--config=agent.toml"]);
         site.mete(&["batch", "release", "held-4"]).done();
         site.mete(&["batch", "wait", "held-4", "dependent-5"])
             .done();
         assert_eq!(site.mete(&["logs", "held-4"]).done(), "hello from held-4");
+        // The first release had no `sbatch`.
+        if answers(&site, "batch.json")
+            .keys()
+            .any(|it| it.contains("sbatch-held"))
+        {
+            site.cli("batch release sbatch-held").done();
+            let ended = site.cli("batch wait sbatch-held");
+            assert_eq!(ended.code, 5, "{ended}");
+        }
     }
 }
 
@@ -166,8 +127,8 @@ fn held_job_and_its_dependent_run_after_release() {
 fn agent_keeps_its_identity_and_delivers_recorded_statuses() {
     // The agent's cgroups are named after its ID, which is the same in every run of this test.
     let _lock = Lock::acquire("compatibility-agent");
-    for release in releases() {
-        let mut site = reopen(&release);
+    for archive in archives() {
+        let mut site = reopen(&archive);
         let (state, run) = (site.arg("work/n1"), site.arg("run"));
         let flags = ["--name", "n1", "--listen", "127.0.0.1:0"];
         let directories = ["--state-dir", &state, "--run-dir", &run];
@@ -196,10 +157,10 @@ fn agent_keeps_its_identity_and_delivers_recorded_statuses() {
 
 #[test]
 fn job_files_produce_the_same_jobs() {
-    for release in releases() {
-        let site = reopen(&release);
+    for archive in archives() {
+        let site = reopen(&archive);
         let answers = answers(&site, "batch.json");
-        let files = entries(&release.join("jobs"));
+        let files = entries(&archive.with_file_name("jobs"));
         assert!(!files.is_empty());
         for file in files {
             let job = site.mete(&["submit", arg(&file)]).done();
@@ -210,6 +171,25 @@ fn job_files_produce_the_same_jobs() {
             let new = site.json(&["batch", "show", &job]);
             let found = differences(&job, old, new.0.get("items"), PER_SUBMISSION);
             assert!(found.is_empty(), "{found:#?}");
+        }
+    }
+}
+
+#[test]
+fn members_keep_their_rights() {
+    for archive in archives().iter().filter(|it| it.ends_with("secure.tar.gz")) {
+        let mut site = reopen(archive);
+        assert!(is_secure(&site));
+        for (member, expected) in answers(&site, "rights.json") {
+            use_credentials(&mut site, DESK, &member);
+            for (line, is_allowed) in expected.as_object().expect("results by command") {
+                let answer = site.cli(line);
+                assert_eq!(*is_allowed, answer.code == 0, "{member}: {answer}");
+                // The remaining commands need even higher ranks.
+                if answer.code != 0 {
+                    break;
+                }
+            }
         }
     }
 }

@@ -1,15 +1,16 @@
-//! Lints the protobuf API with buf and checks it for breaking changes since the last release.
+//! Lints the protobuf API with buf and checks it for breaking changes since each release.
 
 use std::path::Path;
 
 use anyhow::Result;
 
+use crate::RELEASES;
 use crate::process::{command, is_installed, output, root};
 use crate::setup::Tool;
 use crate::tally::Tally;
 
-/// The last release's API. `proto/buf.yaml` says how to write it.
-const RELEASED_API: &str = "proto/tests/corpus/api/api.binpb.gz";
+/// Holds an image of each release's API, named after its commit.
+const IMAGES: &str = "proto/tests/corpus/api";
 
 const BUF: &str = "node_modules/.bin/buf";
 
@@ -22,9 +23,12 @@ pub(crate) fn run() -> Result<Tally> {
 }
 
 fn check(buf: &Path, folder: &Path) -> Vec<String> {
-    let checks: [&[&str]; 2] = [&["lint"], &["breaking", "--against", RELEASED_API]];
-    let errors = checks.map(|args| output(command(buf).args(args).arg(folder)).err());
-    let errors = errors.into_iter().flatten();
+    let run = |args: &[&str]| output(command(buf).args(args).arg(folder)).err();
+    let breaking = RELEASES.map(|release| {
+        let image = format!("{IMAGES}/{release}.binpb.gz");
+        run(&["breaking", "--against", &image])
+    });
+    let errors = breaking.into_iter().chain([run(&["lint"])]).flatten();
     errors.map(|error| format!("{error:#}")).collect()
 }
 
@@ -46,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_removed_or_renumbered_and_a_message_without_comment_are_refused() {
+    fn breaking_changes_and_missing_comments_fail() {
         let Some(buf) = mete_test_support::tool(&format!("buf/{BUF}")) else {
             return;
         };
@@ -69,7 +73,8 @@ mod tests {
         let silent = found_with("// Something that happened, once.\n", "");
 
         assert_eq!(unchanged, "");
-        assert!(removed.contains("field \"5\""), "{removed}");
+        let reports = removed.matches("field \"5\"").count();
+        assert!(reports >= RELEASES.len(), "{removed}");
         assert!(renumbered.contains("field \"5\""), "{renumbered}");
         assert_eq!(added, "", "more may always come");
         assert!(silent.contains("\"Event\" should have a"), "{silent}");

@@ -1,4 +1,4 @@
-//! Checks the public crates against the last release with cargo-semver-checks.
+//! Checks the public crates against each release with cargo-semver-checks.
 //!
 //! New reason codes, protobuf fields and RPCs are allowed, although Rust sees them as breaking. So
 //! the rustdoc JSON of both versions is edited to declare those types open before it is compared.
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::RELEASES;
 use crate::process::{self, cargo, command, read, root};
 use crate::setup::Tool;
 use crate::tally::Tally;
@@ -19,17 +20,19 @@ pub(crate) fn run() -> Result<Tally> {
     let checker = Tool::SemverChecks
         .install()?
         .join("bin/cargo-semver-checks");
-    let released = document(&Tool::LastRelease.install()?.join("source"))?;
     let current = document(root())?;
     let mut tally = Tally::default();
-    for (name, (released, current)) in PUBLIC_CRATES.iter().zip(released.iter().zip(&current)) {
-        let mut check = command(&checker);
-        check.args(["semver-checks", "--release-type=minor"]);
-        check.arg("--baseline-rustdoc").arg(released);
-        check.arg("--current-rustdoc").arg(current);
-        let failure = process::run(&mut check).err();
-        let failure = failure.map(|_| format!("semver: {name} breaks the last release's API"));
-        tally.add(Tally::from_failures(failure.into_iter().collect()));
+    for commit in RELEASES {
+        let released = document(&Tool::ReleaseSource(commit).install()?)?;
+        for (name, (released, current)) in PUBLIC_CRATES.iter().zip(released.iter().zip(&current)) {
+            let mut check = command(&checker);
+            check.args(["semver-checks", "--release-type=minor"]);
+            check.arg("--baseline-rustdoc").arg(released);
+            check.arg("--current-rustdoc").arg(current);
+            let failure = process::run(&mut check).err();
+            let failure = failure.map(|_| format!("semver: {name} breaks the API of {commit}"));
+            tally.add(Tally::from_failures(failure.into_iter().collect()));
+        }
     }
     Ok(tally)
 }
