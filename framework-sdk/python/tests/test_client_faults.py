@@ -102,7 +102,7 @@ def test_call_moves_away_from_an_unreachable_node(monkeypatch):
         assert future.result() == 0
 
 
-def test_clients_work_with_masters_of_the_last_release():
+def test_clients_with_earlier_release():
     binary = os.environ.get("METE_EARLIER") or pytest.skip("METE_EARLIER is not set")
     with Cluster(agents=0, batch=True, roles=["etl", "etl-prod"], binary=binary) as cluster:
         cluster.binary = os.environ["METE_BINARY"]

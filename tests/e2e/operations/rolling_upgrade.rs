@@ -56,6 +56,16 @@ fn start_masters(site: Site) -> Trio {
     trio
 }
 
+/// Waits until `upgrade check` passes and reports these releases.
+fn wait_for_releases(site: &Site, releases: &str) {
+    until(releases, || {
+        let answer = site.cli("admin upgrade check --check -o json");
+        holds(answer.code == 0 && answer.stdout.contains(releases), || {
+            answer.to_string()
+        })
+    });
+}
+
 #[test]
 fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
     let Ok(earlier) = std::env::var("METE_EARLIER") else {
@@ -93,16 +103,29 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
     );
     wait_for_lines(site, "long", 8);
 
-    start_script(
+    let version = site.json_on("client", &["version"]);
+    let (old, new) = (version.texts("version")[0], env!("CARGO_PKG_VERSION"));
+    assert_ne!(old, new, "raise the version after a release");
+    spawn(
         site,
-        &[
-            &["--release", env!("CARGO_PKG_VERSION"), COMMAND],
-            &hosts[..],
-        ]
-        .concat(),
+        "wait",
+        "admin upgrade wait --timeout=20m --release",
+        &[new],
     );
+
+    start_script(site, &[&["--release", new, COMMAND], &hosts[..]].concat());
     for host in hosts {
         wait_for_file(&site.path(&format!("work/{host}.asked")));
+        let expected = match host {
+            "m1" => Some(format!("masters {old}; agents {old} (3);")),
+            "m2" => Some(format!("masters {old}, {new}; agents {old} (3);")),
+            "n3" => Some(format!("masters {new}; agents {old} (1), {new} (2);")),
+            _ => None,
+        };
+        if let Some(releases) = expected {
+            wait_for_releases(site, &releases);
+            site.wait_for_log("wait", &format!("not on {new}: {host}"));
+        }
         for load in ["plain", "reuse"] {
             wait_for_lines(
                 site,
@@ -116,6 +139,7 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
         touch(site, &format!("{host}.done"));
     }
     assert!(site.daemon("script").exits(0).contains("upgrade complete"));
+    site.daemon("wait").exits(0);
     for host in hosts {
         let program = std::fs::read(format!("/proc/{}/cmdline", site.daemon(host).pid()));
         assert!(program.expect(host).starts_with(METE.as_bytes()), "{host}");
@@ -132,7 +156,7 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
     assert_eq!(read(site, "replicas"), "+++");
     until("the feature level to rise", || {
         let level = trio.raft(1).map(|it| it.level);
-        holds(level >= Some(3), || format!("{level:?}"))
+        holds(level >= Some(5), || format!("{level:?}"))
     });
 }
 

@@ -1,13 +1,14 @@
-//! This batch framework with daemons of the last release, which `METE_EARLIER` names.
+//! This batch framework with daemons of an earlier release, which `METE_EARLIER` names.
 
+use crate::compatibility::earlier_is_first_release;
 use crate::support::{METE, Site, wait_for_file};
 
 const SCRIPT: &str = "#!/bin/bash\n#BATCH --cpus 0.1 --out out\nhead -n 1 \"${BASH_SOURCE[0]}\"\n";
 
-/// A cluster in which these daemons are of the last release.
+/// A cluster in which these daemons are of the earlier release.
 fn cluster(earlier: &[&str]) -> Option<Site> {
     if std::env::var_os("METE_EARLIER").is_none() {
-        mete_test_support::skip("METE_EARLIER does not name the last release");
+        mete_test_support::skip("METE_EARLIER names no earlier release");
         return None;
     }
     let mut site = Site::new();
@@ -32,10 +33,15 @@ fn finishes_as_a_file(site: &Site, job: &str) {
     assert_eq!(output, "#!/bin/bash\n");
 }
 
-fn refuses_a_new_limit(site: &Site, job: &str) {
-    let said = site.mete(&["batch", "set", job, "--time=2h"]);
-    assert_ne!(said.code, 0, "{said}");
-    said.says("UNSUPPORTED");
+/// The first release cannot change the time limit of a running task.
+fn check_new_limit(site: &Site, job: &str) {
+    let answer = site.mete(&["batch", "set", job, "--time=2h"]);
+    if earlier_is_first_release() {
+        assert_ne!(answer.code, 0, "{answer}");
+        answer.says("UNSUPPORTED");
+    } else {
+        answer.done();
+    }
 }
 
 #[test]
@@ -43,7 +49,8 @@ fn a_stored_script_runs_as_it_did_when_it_was_submitted() {
     let Some(mut site) = cluster(&["batch"]) else {
         return;
     };
-    let script = "#!/usr/bin/env python3\n#BATCH --cpus 0.1 --out out\nimport helper\n";
+    let script = "#!/usr/bin/env python3\n#BATCH --cpus 0.1 --out out\n\
+                  try: import helper\nexcept ImportError: print('missing')\n";
     std::fs::write(site.path("work/job.py"), script).expect("a script");
     std::fs::write(site.path("work/helper.py"), "print('found')").expect("a module");
     let stored = site.mete(&["submit", "--hold", "job.py"]).done();
@@ -53,11 +60,17 @@ fn a_stored_script_runs_as_it_did_when_it_was_submitted() {
     site.mete(&["batch", "release", &stored]).done();
     site.mete(&["batch", "wait", &stored]).done();
     let output = std::fs::read_to_string(site.path("work/out")).expect("the output");
-    assert_eq!(output, "found\n");
+    // Only the first release ran scripts with the working directory on Python's module path.
+    let expected = if earlier_is_first_release() {
+        "found\n"
+    } else {
+        "missing\n"
+    };
+    assert_eq!(output, expected);
 }
 
 #[test]
-fn a_script_waits_for_an_upgraded_agent() {
+fn scripts_with_an_older_agent() {
     let Some(mut site) = cluster(&["n1", "batch"]) else {
         return;
     };
@@ -66,23 +79,27 @@ fn a_script_waits_for_an_upgraded_agent() {
     site.restart("batch");
     site.wait_for_batch();
     let waiting = site.mete(&["submit", "job.sh"]).done();
-    site.wait_for_reason(&waiting, "exec-protocol");
-    refuses_a_new_limit(&site, &running);
+    if earlier_is_first_release() {
+        site.wait_for_reason(&waiting, "exec-protocol");
+    } else {
+        finishes_as_a_file(&site, &waiting);
+    }
+    check_new_limit(&site, &running);
 
     site.restart("n1");
     site.wait_for_agent("n1");
     finishes_as_a_file(&site, &waiting);
     // Its shim is still the old one.
-    refuses_a_new_limit(&site, &running);
+    check_new_limit(&site, &running);
     std::fs::write(site.path("work/go"), "").expect("a file");
     site.mete(&["batch", "wait", &running]).done();
 }
 
 #[test]
-fn an_older_master_passes_scripts_on_but_not_time_limits() {
+fn scripts_with_an_older_master() {
     let Some(site) = cluster(&["master"]) else {
         return;
     };
-    refuses_a_new_limit(&site, &running_job(&site));
+    check_new_limit(&site, &running_job(&site));
     finishes_as_a_file(&site, &site.mete(&["submit", "job.sh"]).done());
 }

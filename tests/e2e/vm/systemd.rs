@@ -199,12 +199,15 @@ fn an_agent_without_root_restarts_and_enforces_limits_in_its_delegated_cgroup() 
 #[test]
 #[ignore = "needs the virtual machine"]
 fn an_upgraded_agent_adopts_tasks_at_the_top_of_the_tree_and_moves_once_they_have_ended() {
-    let earlier = std::env::var("METE_EARLIER").expect("the last release");
+    let earlier = std::env::var("METE_EARLIER").expect("an earlier release");
     let unit = "[Service]\nExecStart=/usr/bin/mete agent start\nDelegate=yes\nKillMode=process\n";
     let service = Service::start(&earlier, "/tmp/old-agent", &[("agent", unit)], "");
     let cluster = &service.cluster;
     let old = cluster.idle("--cpus 1 --memory 64MiB");
-    assert!(old.cgroup().starts_with("/mete/"), "{}", old.cgroup());
+    // Later releases already put their tasks in the delegated unit.
+    let must_move = crate::compatibility::earlier_is_first_release();
+    let parent = if must_move { "/mete/" } else { TASKS };
+    assert!(old.cgroup().starts_with(parent), "{}", old.cgroup());
     let top = Vec::from_iter(old.cgroup().split('/').take(3)).join("/");
 
     install(METE);
@@ -213,6 +216,9 @@ fn an_upgraded_agent_adopts_tasks_at_the_top_of_the_tree_and_moves_once_they_hav
     let pinned = cluster.idle("--cores 2");
     assert!(old.cpus().is_disjoint(&pinned.cpus()));
     cluster.cancel(&[&old, &pinned]);
+    if !must_move {
+        return;
+    }
 
     systemctl("stop mete-agent");
     sh_until(&format!(
