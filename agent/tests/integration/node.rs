@@ -5,7 +5,6 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use mete_agent::cgroup::Isolation;
 use mete_agent::runtime::session::Exec;
@@ -138,12 +137,4 @@ pub(crate) fn two_threads() -> tokio::runtime::Runtime {
         .enable_all()
         .build()
         .expect("threads")
-}
-
-/// Removes an agent's cgroups, allowing its last processes five seconds to exit.
-pub(crate) fn remove_cgroups(isolation: &Isolation) {
-    let until = Instant::now() + Duration::from_secs(5);
-    while !isolation.remove_top() && Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use mete_agent::checkpoint::Checkpoint;
 use mete_agent::discover::separate::remove_runtime_directory_of;
+pub(crate) use mete_test_support::cleanup::entries;
+use mete_test_support::cleanup::{remove_agent_cgroups, unmount_below};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Site;
@@ -66,12 +68,6 @@ fn cut(text: &str) -> String {
         .collect()
 }
 
-/// The paths in a folder; none when it cannot be read.
-pub(crate) fn entries(folder: &Path) -> Vec<PathBuf> {
-    let listed = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    listed.map(|entry| entry.path()).collect()
-}
-
 /// Ends every process that belongs to the site: daemons, shims, tasks; then removes what its agents
 /// have outside of it: control groups, and records in memory. States of agents are looked for below
 /// the site and `elsewhere`.
@@ -111,28 +107,14 @@ pub(crate) fn reap(root: &Path, elsewhere: &[PathBuf]) {
         );
     }
     remove_groups_of(&agents);
+    unmount_below(root);
 }
 
 /// Removes the control groups of agents with these ids, which are in hexadecimal digits alone.
 pub(crate) fn remove_groups_of(agents: &[String]) {
-    let ends = agents.iter().filter_map(|agent| agent.get(..8));
-    let ends: Vec<String> = ends.map(|start| format!("-{start}")).collect();
-    for hierarchy in entries(Path::new("/sys/fs/cgroup")) {
-        for node in entries(&hierarchy.join("mete")) {
-            let name = node.to_string_lossy();
-            if ends.iter().any(|end| name.ends_with(end)) {
-                remove_groups(&node);
-            }
-        }
+    for start in agents.iter().filter_map(|agent| agent.get(..8)) {
+        remove_agent_cgroups(&format!("-{start}"));
     }
-}
-
-fn remove_groups(folder: &Path) {
-    for below in entries(folder).into_iter().filter(|path| path.is_dir()) {
-        remove_groups(&below);
-    }
-    // A group that is still busy is only an empty directory of the kernel.
-    let _busy = std::fs::remove_dir(folder);
 }
 
 /// Processes that name the site in their arguments or environment, or work in it. Zombies are over.

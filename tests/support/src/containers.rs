@@ -1,7 +1,7 @@
 //! A private containerd for one test, with its own socket, files, settings and a locally built
 //! image. Everything is removed when the test ends.
 //!
-//! Two releases are in common use: the distribution's, and a newer one that `cargo xtask setup`
+//! Two releases are in common use: the distribution's, and a newer one that the long suite
 //! builds. Both start containers with the distribution's runc.
 
 use std::fs::File;
@@ -16,6 +16,7 @@ use crate::{reserve, skip, tool_path};
 
 mod image;
 mod registry;
+mod teardown;
 
 pub use self::image::Image;
 
@@ -78,7 +79,7 @@ impl Containerd {
             if !program.is_file() {
                 let program = program.display();
                 skip(format!(
-                    "containers: there is no {program}; cargo xtask setup gets it"
+                    "containers: there is no {program}; cargo xtask setup --long gets it"
                 ));
                 return None;
             }
@@ -351,10 +352,13 @@ address = "{at}/containerd.sock"
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{PAUSE}"
   cdi_spec_dirs = ["{at}/cdi"]
+netns_mounts_under_state_dir = true
 restrict_oom_score_adj = true
 tolerate_missing_hugetlb_controller = true
 [plugins."io.containerd.grpc.v1.cri".registry]
   config_path = "{at}/registries"
+[plugins."io.containerd.internal.v1.opt"]
+path = "{at}/opt"
 [plugins."io.containerd.nri.v1.nri"]
 disable = true
 [plugins."io.containerd.grpc.v1.cri".cni]
@@ -437,53 +441,8 @@ fn set_file(path: &Path, is_there: bool) {
     }
 }
 
-impl Drop for Containerd {
-    /// Whatever a test has left goes with it: processes, mounts, files.
-    fn drop(&mut self) {
-        self.freeze(false);
-        if std::thread::panicking() {
-            self.tell_of_containers();
-        }
-        self.kill();
-        let own = self.directory.to_string_lossy().into_owned();
-        let tasks = self
-            .directory
-            .join("state/io.containerd.runtime.v2.task")
-            .join(NAMESPACE);
-        let tasks = std::fs::read_dir(tasks).into_iter().flatten().flatten();
-        for task in tasks {
-            let main = std::fs::read_to_string(task.path().join("init.pid"));
-            let main = main.ok().and_then(|text| pid(text.trim().parse().ok()?));
-            main.into_iter().for_each(end);
-        }
-        for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let process = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| pid(name.parse().ok()?));
-            let command = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let is_ours = String::from_utf8_lossy(&command).contains(&own);
-            let is_shim = command.windows(15).any(|part| part == b"containerd-shim");
-            if is_ours && is_shim {
-                process.into_iter().for_each(end);
-            }
-        }
-        // The test's thread may have its own mount namespace.
-        let mounts = std::fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
-        let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        for point in points.filter(|point| point.starts_with(&own)) {
-            let unmounted = Command::new("umount").args(["-l", point]).output();
-            drop(unmounted);
-        }
-    }
-}
-
 fn pid(number: u32) -> Option<Pid> {
     i32::try_from(number).ok().and_then(Pid::from_raw)
-}
-
-fn end(process: Pid) {
-    let _gone = kill_process(process, Signal::KILL);
 }
 
 /// What is in the images: busybox under the names of its tools, and two users.

@@ -1,6 +1,7 @@
 //! Helpers shared by the tests of all crates: seeds, skipping, waiting, host-wide reservations,
 //! and a real containerd.
 
+pub mod cleanup;
 pub mod containers;
 mod disks;
 pub mod pages;

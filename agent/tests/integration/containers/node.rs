@@ -15,7 +15,7 @@ use mete_test_support::skip;
 use tokio::sync::mpsc;
 
 use crate::event_log::{EventLog, wait_within, written};
-use crate::node::{BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
+use crate::node::{BOOT, SHIM, TestNode, agent_name, two_threads};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -137,12 +137,12 @@ pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     wait_within(TIMEOUT, what, condition).await;
 }
 
-/// Removes the control groups of a story, however it ended, once its processes are gone.
-struct Leaving(Isolation);
+/// Removes the named agent's cgroups when the test ends.
+struct CgroupGuard(String);
 
-impl Drop for Leaving {
+impl Drop for CgroupGuard {
     fn drop(&mut self) {
-        remove_cgroups(&self.0);
+        mete_test_support::cleanup::remove_agent_cgroups(&self.0);
     }
 }
 
@@ -152,8 +152,8 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
         let home = tempfile::tempdir().expect("a temporary directory");
         let agent = agent_name(home.path());
         let isolation = || Isolation::probe("/proc".as_ref(), None, &agent, PartLimits::default());
-        let leaving = Leaving(isolation());
-        if leaving.0.supports_pods().is_err() {
+        let _cgroups = CgroupGuard(agent.clone());
+        if isolation().supports_pods().is_err() {
             skip("containers: no control groups can be written");
             return;
         }

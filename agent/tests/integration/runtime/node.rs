@@ -15,7 +15,7 @@ use mete_proto::internal::v1::RunRecord;
 use mete_test_support::skip;
 
 use crate::event_log::{EventLog, wait_within, written};
-use crate::node::{Agent, BOOT, SHIM, TestNode, agent_name, remove_cgroups, two_threads};
+use crate::node::{Agent, BOOT, SHIM, TestNode, agent_name, two_threads};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -227,21 +227,21 @@ pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
             ));
             continue;
         }
-        let _removed = Leaving(trial, directory.path().to_owned());
+        let _removed = Leaving(directory.path().to_owned());
         two_threads().block_on(story(groups, directory.path().to_owned()));
     }
 }
 
-/// Removes the cgroups of a story, however it ended, once the last shims have left.
-struct Leaving(Isolation, PathBuf);
+/// Removes the cgroups of the agent in this directory when the test ends.
+struct Leaving(PathBuf);
 
 impl Drop for Leaving {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // Nobody else ends what a story has begun that did not come to its end.
-            let left = processes_with(&self.1.to_string_lossy());
+            let left = processes_with(&self.0.to_string_lossy());
             left.into_iter().for_each(kill);
         }
-        remove_cgroups(&self.0);
+        mete_test_support::cleanup::remove_agent_cgroups(&agent_name(&self.0));
     }
 }
