@@ -29,6 +29,7 @@ mod kubelet;
 mod kubernetes;
 mod manual;
 mod mpi;
+mod old_kernels;
 mod operations;
 mod other_users;
 mod partitions;
