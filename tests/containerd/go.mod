@@ -1,5 +1,5 @@
 // A container runtime of a newer release than a distribution's, which tests of mete run tasks with.
-// Built by `cargo xtask setup` where Go is found; nothing else of mete needs Go.
+// Built by `cargo xtask setup --long` where Go is found; nothing else of mete needs Go.
 module mete.test/containerd
 
 go 1.26.6

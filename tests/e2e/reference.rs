@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Site, command};
 
-const REGENERATE: &str = "METE_WRITE_SCHEMA=1 cargo nextest run -p mete --test e2e reference::";
+const REGENERATE: &str = "METE_WRITE_SCHEMA=1 cargo xtask test reference::";
 
 const COMMANDS: &str = "\
 # Commands

@@ -1,5 +1,5 @@
 // The real control plane of Kubernetes, which tests of mete run beside it: API server, controllers,
-// scheduler, kubectl, and the store below them. Built by `cargo xtask setup` where Go is found;
+// scheduler, kubectl, and the store below them. Built by `cargo xtask setup --long` where Go is found;
 // nothing else of mete needs Go.
 module mete.test/kubernetes
 

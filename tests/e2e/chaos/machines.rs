@@ -72,7 +72,7 @@ const PROGRAMS: [&str; 4] = ["unshare", "nsenter", "ip", "nft"];
 /// Why there are no machines of their own.
 #[derive(Clone, Debug)]
 pub(crate) enum Missing {
-    /// `cargo xtask setup` installs them.
+    /// `cargo xtask setup --long` installs them.
     Programs(Vec<&'static str>),
     /// The kernel does not do it, or not for us.
     Refused(String),
@@ -98,7 +98,10 @@ impl fmt::Display for Missing {
         match self {
             Self::Programs(programs) => {
                 let programs = programs.join(", ");
-                write!(f, "not installed: {programs}; cargo xtask setup does it")
+                write!(
+                    f,
+                    "not installed: {programs}; cargo xtask setup --long does it"
+                )
             }
             Self::Refused(why) => write!(f, "the kernel does not permit it: {why}"),
             Self::Failed(why) => f.write_str(why),

@@ -28,9 +28,9 @@ fn a_command_meets_a_cluster_with_one_node() {
     network::set_up();
     let mut site = Site::new();
     let plane = ControlPlane::start_at(&site.path("plane"), network::ADDRESS);
-    let mut plane = plane.expect("cargo xtask setup builds it");
+    let mut plane = plane.expect("cargo xtask setup --long builds it");
     let containerd = Containerd::start(Release::Packaged, &site.path("containerd"));
-    let containerd = containerd.expect("cargo xtask setup gets it");
+    let containerd = containerd.expect("cargo xtask setup --long gets it");
     containerd.connect();
     containerd.import(&suite::images(
         &programs,

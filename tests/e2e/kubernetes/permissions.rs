@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::kubernetes::stage::{Stage, container, first, pod};
 use crate::kubernetes::{done, is_running};
-use crate::support::{holds, until};
+use crate::support::control_plane::{NEWEST, OLDEST};
+use crate::support::{Site, holds, until};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -135,10 +136,19 @@ fn a_volume_is_made_of_the_huge_pages_of_its_pod(stage: &Stage) {
 }
 
 #[test]
-fn pods_run_with_no_more_rights_than_the_manifests_give() {
+fn manifests_suffice_on_oldest_kubernetes() {
+    manifests_suffice(OLDEST);
+}
+
+#[test]
+fn manifests_suffice_on_newest_kubernetes() {
+    manifests_suffice(NEWEST);
+}
+
+fn manifests_suffice(release: &str) {
     let pages = Pages::more(4);
     // Huge pages belong to an agent that has all of the machine.
-    let Some(mut stage) = Stage::on(&[]) else {
+    let Some(mut stage) = Stage::with_kubernetes(release, Site::new(), &[]) else {
         return;
     };
     let token = a_check_names_the_rights_that_the_manifests_give(&stage);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::control_plane::ControlPlane;
+use crate::support::control_plane::{ControlPlane, NEWEST};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use serde_json::{Value, json};
 
@@ -68,9 +68,14 @@ impl Stage {
     }
 
     /// The same on a site where nothing runs yet.
-    pub(crate) fn at(mut site: Site, part: &[&str]) -> Option<Self> {
-        let mut plane = ControlPlane::start(&site.path("plane"))?;
+    pub(crate) fn at(site: Site, part: &[&str]) -> Option<Self> {
+        Self::with_kubernetes(NEWEST, site, part)
+    }
+
+    /// The same with the Kubernetes binaries in this directory below `target/tools`.
+    pub(crate) fn with_kubernetes(release: &str, mut site: Site, part: &[&str]) -> Option<Self> {
         let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
+        let mut plane = ControlPlane::start_release(release, &site.path("plane"))?;
         site.start_master();
         site.mete(&["quota", "set", "kubernetes"]).done();
         let settings = format!("[devices]\nplugins = \"{}\"\n", site.arg("plugins"));

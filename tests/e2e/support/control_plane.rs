@@ -13,6 +13,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::framework::runtime;
 
+/// The newest supported Kubernetes, below `target/tools`. The long suite builds it from source.
+pub(crate) const NEWEST: &str = "kubernetes";
+/// The oldest supported Kubernetes, which is prebuilt.
+pub(crate) const OLDEST: &str = "kubernetes-oldest/bin";
+
 /// The address of the cluster's DNS service.
 pub(crate) const CLUSTER_DNS: &str = "10.96.0.10";
 
@@ -40,7 +45,19 @@ pub(crate) struct ControlPlane(control::ControlPlane);
 impl ControlPlane {
     /// Starts everything but the scheduler. Reports a skip if the binaries are missing.
     pub(crate) fn start(directory: &Path) -> Option<Self> {
-        Self::start_at(directory, Ipv4Addr::LOCALHOST.into())
+        Self::start_release(NEWEST, directory)
+    }
+
+    /// Like [`Self::start`], with [`NEWEST`] or [`OLDEST`].
+    pub(crate) fn start_release(release: &str, directory: &Path) -> Option<Self> {
+        let (programs, address) = (programs_of(release)?, Ipv4Addr::LOCALHOST.into());
+        Some(Self::start_with(
+            programs,
+            directory,
+            address,
+            &[],
+            CONTROLLER_FLAGS,
+        ))
     }
 
     /// Like [`Self::start`], with the API server at this address.
@@ -173,7 +190,11 @@ impl Drop for ControlPlane {
 
 /// The directory of the control plane's binaries. Reports a skip if they are missing.
 pub(crate) fn programs() -> Option<PathBuf> {
-    tool("kubernetes/kube-apiserver")?
+    programs_of(NEWEST)
+}
+
+fn programs_of(release: &str) -> Option<PathBuf> {
+    tool(&format!("{release}/kube-apiserver"))?
         .parent()
         .map(Path::to_owned)
 }

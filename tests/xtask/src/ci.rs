@@ -9,10 +9,12 @@ use std::time::Instant;
 use anyhow::Result;
 use clap::builder::PossibleValuesParser;
 
-use crate::checks::{clippy_config, dependencies, edges, links, protobuf, scripts, semver};
+use crate::checks::{
+    clippy_config, dependencies, edges, links, protobuf, scripts, semver, shared_build,
+};
 use crate::process::{self, cargo};
 use crate::tally::Tally;
-use crate::{conformance, nextest, python, setup, vm};
+use crate::{RELEASES, conformance, nextest, package, python, setup, vm};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -36,6 +38,7 @@ const GATE: &[Step] = &[
     ("setup", || setup::run(false)),
     ("fmt", || check(&mut cargo("fmt --all --check"))),
     ("edges", edges::run),
+    ("shared-build", shared_build::run),
     ("links", links::run),
     ("scripts", scripts::run),
     ("deny", dependencies::policy),
@@ -52,6 +55,8 @@ const LONG: &[Step] = &[
     ("setup-long", || setup::run(true)),
     ("long-tests", nextest::run_long),
     ("python-long", python::run_long),
+    ("upgrades", upgrades),
+    ("packages", package::check),
     ("fresh-seeds", nextest::run_gate_with_fresh_seed),
     ("oracle", nextest::run_oracle),
     ("conformance", conformance::run_subset),
@@ -78,8 +83,7 @@ pub(crate) fn run(args: &Args) -> Tally {
             }
             println!("\n==== {name}");
             let step_start = Instant::now();
-            let failure = |error| Tally::from_failures(vec![format!("{name}: {error:#}")]);
-            let mut tally = step().unwrap_or_else(failure);
+            let mut tally = setup::outcome(name, step());
             if is_gate && args.no_skips {
                 tally.fail_skipped();
             }
@@ -95,6 +99,17 @@ pub(crate) fn run(args: &Args) -> Tally {
 
 fn check(command: &mut Command) -> Result<Tally> {
     process::run(command).map(|()| Tally::passed())
+}
+
+/// The upgrade tests from each release but the last, which the other long steps start from.
+fn upgrades() -> Result<Tally> {
+    let mut tally = Tally::default();
+    for commit in &RELEASES[..RELEASES.len() - 1] {
+        let earlier = setup::released_binary(commit)?;
+        tally.add(nextest::run_upgrades(&earlier)?);
+        tally.add(python::run_upgrades(&earlier)?);
+    }
+    Ok(tally)
 }
 
 fn clippy() -> Result<Tally> {

@@ -10,6 +10,7 @@ mod checks;
 mod ci;
 mod conformance;
 mod junit;
+mod leaks;
 mod nextest;
 mod package;
 mod process;
@@ -23,8 +24,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 
-/// The commit of the last release, which the compatibility checks compare against.
-const LAST_RELEASE: &str = "5cf23984";
+/// The commits of the earlier releases, oldest first. The compatibility checks cover each.
+const RELEASES: [&str; 2] = ["5cf23984", "3408d75b"];
+const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
 /// Installs what the tests need and runs the project's checks.
 #[derive(Debug, Parser)]
@@ -52,7 +54,7 @@ enum Cli {
     },
     /// Run Kubernetes' conformance suite without mete, on shared nodes and on a virtual node
     Conformance(conformance::Args),
-    /// Build the Debian package in target/debian
+    /// Build the tarball, the .deb and .rpm packages and the wheel in target/dist
     Package(package::Args),
     /// Build the container image for Kubernetes in target/image
     Image(package::ImageArgs),
@@ -70,7 +72,7 @@ fn main() -> Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
         Cli::Package(args) => {
-            println!("{}", package::build(&args)?.display());
+            package::build(&args)?;
             return Ok(ExitCode::SUCCESS);
         }
     };

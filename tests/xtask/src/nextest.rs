@@ -4,16 +4,16 @@
 //! `SKIPPED` line and returns, and this module counts it as skipped from the JUnit report.
 
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::junit;
 use crate::process::{self, command, root};
-use crate::setup::Tool;
+use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
+use crate::{LAST_RELEASE, junit, leaks};
 
 /// Always the whole workspace: selecting packages would change features and rebuild dependencies.
 fn nextest(subcommand: &str) -> Result<Command> {
@@ -35,11 +35,15 @@ pub(crate) fn run_long() -> Result<Tally> {
         gate.context("profile.gate.default-filter in .config/nextest.toml is not a string")?;
     let mut nextest = with_fresh_seed()?;
     nextest.arg(format!("--filterset=not ({gate})"));
-    nextest.env(
-        "METE_EARLIER",
-        Tool::LastRelease.install()?.join("bin/mete"),
-    );
+    nextest.env("METE_EARLIER", released_binary(LAST_RELEASE)?);
     run(nextest, "default")
+}
+
+/// The tests that upgrade from the binary `earlier`.
+pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
+    let mut nextest = nextest("run")?;
+    nextest.env("METE_EARLIER", earlier);
+    run(nextest, "upgrades")
 }
 
 /// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
@@ -81,7 +85,8 @@ fn run(mut nextest: Command, profile: &str) -> Result<Tally> {
         let slots = std::thread::available_parallelism()?.get() * 2;
         nextest.env("NEXTEST_TEST_THREADS", slots.to_string());
     }
-    junit::run(nextest.env("NEXTEST_PROFILE", profile), &report, tally)
+    nextest.env("NEXTEST_PROFILE", profile);
+    leaks::check(|temp| junit::run(nextest.env("TMPDIR", temp), &report, tally))
 }
 
 pub(crate) fn tally(report: &str) -> Result<Tally> {

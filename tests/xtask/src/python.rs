@@ -10,10 +10,10 @@ use std::{env, fs};
 
 use anyhow::Result;
 
-use crate::process::{self, command, is_installed, root};
-use crate::setup::Tool;
+use crate::process::{self, command, root};
+use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{junit, nextest};
+use crate::{LAST_RELEASE, junit, leaks, nextest};
 
 pub(crate) const PACKAGE: &str = "framework-sdk/python";
 const ENVIRONMENT: &str = "target/python";
@@ -50,8 +50,13 @@ pub(crate) fn run_gate() -> Result<Tally> {
 }
 
 pub(crate) fn run_long() -> Result<Tally> {
-    let earlier = Tool::LastRelease.install()?.join("bin/mete");
+    let earlier = released_binary(LAST_RELEASE)?;
     run(module("pytest --timeout=1200 -m long").env("METE_EARLIER", earlier))
+}
+
+/// The tests that upgrade from the binary `earlier`.
+pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
+    run(module("pytest --timeout=1200 -k earlier_release").env("METE_EARLIER", earlier))
 }
 
 /// `cargo xtask pytest`.
@@ -60,9 +65,6 @@ pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
 }
 
 fn run(pytest: &mut Command) -> Result<Tally> {
-    if !is_installed(Tool::Python.installer()) {
-        return Ok(Tally::skipped("the Python package's tests need Python"));
-    }
     install_package()?;
     let path = env::var_os("PATH").unwrap_or_default();
     let tools = [ENVIRONMENT, "target/tools/grpcurl"].map(|it| root().join(it).join("bin"));
@@ -71,7 +73,13 @@ fn run(pytest: &mut Command) -> Result<Tally> {
     pytest.env("METE_BINARY", nextest::mete_binary()?);
     let report = root().join(ENVIRONMENT).join("junit.xml");
     pytest.args(["--strict-markers", "--durations=10", "--junit-xml"]);
-    junit::run(pytest.arg(&report), &report, tally)
+    pytest.arg(&report);
+    leaks::check(|temp| {
+        // By default, pytest keeps the `tmp_path` directories of its last three runs.
+        let base = tempfile::tempdir_in(temp)?;
+        pytest.arg("--basetemp").arg(base.path());
+        junit::run(pytest.env("TMPDIR", temp), &report, tally)
+    })
 }
 
 fn tally(report: &str) -> Result<Tally> {

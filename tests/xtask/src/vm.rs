@@ -7,10 +7,11 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::RELEASES;
 use crate::nextest::{parse_skip, test_binary};
 use crate::package;
 use crate::process::{command, is_installed, is_root, root};
-use crate::setup::Tool;
+use crate::setup::released_binary;
 use crate::tally::Tally;
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
@@ -37,25 +38,15 @@ pub(crate) fn run() -> Result<Tally> {
         ));
     }
     let e2e = test_binary("mete::e2e")?;
-    let package = |revision| {
-        package::build(&package::Args {
-            binary: Some(e2e.with_file_name("../mete")),
-            revision: Some(revision),
-            uncompressed: true,
-        })
-    };
+    let mete = e2e.with_file_name("../mete");
     let packages = tempfile::tempdir_in(root().join("target"))?;
     let mut guest = command(root().join("tests/guest/run"));
     for (variable, revision) in [("METE_PACKAGE", 1), ("METE_NEXT_PACKAGE", 2)] {
-        let path = packages.path().join(format!("{revision}.deb"));
-        std::fs::rename(package(revision)?, &path)?;
+        let path = package::build_test_deb(&mete, revision, packages.path())?;
         guest.env(variable, path);
     }
     let mut guest = guest
-        .env(
-            "METE_EARLIER",
-            Tool::LastRelease.install()?.join("bin/mete"),
-        )
+        .env("METE_EARLIER", released_binary(RELEASES[0])?)
         .args(["sh", "-c", SCRIPT])
         .arg(&e2e)
         .arg(test_binary("mete-agent::integration")?)

@@ -1,8 +1,7 @@
-//! Locates the Kubernetes and etcd binaries, which `cargo xtask setup` builds into the user's
-//! cache.
+//! Locates the Kubernetes and etcd binaries, which `cargo xtask setup` installs into the
+//! user's cache.
 
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use mete_model::Code;
 
@@ -52,7 +51,7 @@ impl Programs {
         Err(BenchError::new(Code::NotFound, sentence)
             .next(
                 "cargo xtask setup",
-                "build them in a checkout of mete; needs Go and takes about ten minutes, once",
+                "install them from a checkout of mete; needs micromamba, or Go and --long",
             )
             .next(
                 format!("export {FOLDER}=DIR"),
@@ -73,17 +72,22 @@ fn cache() -> PathBuf {
     cache.unwrap_or_else(|| home.join(".cache")).join("mete")
 }
 
-/// What was built last: one folder for each set of sources.
+/// The latest build from source, or else the latest prebuilt release, which is an older Kubernetes.
 fn newest(cache: &Path) -> Option<PathBuf> {
-    let folders = std::fs::read_dir(cache).ok()?.flatten().filter(|entry| {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        // etcd gets its name last, so a folder without it is still being built.
-        name.starts_with("kubernetes-") && entry.path().join("etcd").is_file()
-    });
-    let made = |path: &Path| std::fs::metadata(path).and_then(|it| it.modified()).ok();
-    let all = folders.map(|entry| entry.path());
-    all.max_by_key(|path| made(path).unwrap_or(SystemTime::UNIX_EPOCH))
+    ["", "bin"].into_iter().find_map(|subdirectory| {
+        let entries = std::fs::read_dir(cache).ok()?.flatten();
+        entries
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .to_string_lossy()
+                    .starts_with("kubernetes-")
+            })
+            .map(|entry| entry.path().join(subdirectory))
+            // etcd gets its name last, so a folder without it is still being built.
+            .filter(|folder| folder.join("etcd").is_file())
+            .max_by_key(|folder| folder.metadata().and_then(|it| it.modified()).ok())
+    })
 }
 
 /// A program of this machine by its name.
@@ -105,6 +109,10 @@ mod tests {
     fn a_build_that_is_under_way_is_not_taken() {
         let cache = tempfile::tempdir().expect("a directory");
         assert_eq!(newest(&cache.path().join("absent")), None);
+        let prebuilt = cache.path().join("kubernetes-oldest-1/bin");
+        std::fs::create_dir_all(&prebuilt).expect("writable");
+        std::fs::write(prebuilt.join("etcd"), "").expect("writable");
+        assert_eq!(newest(cache.path()), Some(prebuilt));
         std::fs::create_dir(cache.path().join("kubernetes-1")).expect("writable");
         std::fs::write(cache.path().join("kubernetes-1/etcd"), "").expect("writable");
         std::fs::create_dir(cache.path().join("kubernetes-2")).expect("writable");

@@ -7,3 +7,4 @@ pub(crate) mod links;
 pub(crate) mod protobuf;
 pub(crate) mod scripts;
 pub(crate) mod semver;
+pub(crate) mod shared_build;

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use crate::process::{self, command, is_installed, root, source_files};
 use crate::python;
-use crate::setup::Tool;
+use crate::setup::{Tool, outcome};
 use crate::tally::Tally;
 
 /// Scripts that predate these checks. Do not add to this list.
@@ -70,51 +70,42 @@ pub(crate) fn run() -> Result<Tally> {
     for file in source_files()? {
         scripts.add(&file, &std::fs::read(root().join(&file))?);
     }
-    let mut tally = Tally::default();
-    let mut lint = |linter: &mut Command| {
-        let error = process::run(linter).err();
-        let failure = error.map(|error| format!("{error:#}"));
-        tally.add(Tally::from_failures(failure.into_iter().collect()));
+    let mut tally = match is_installed("shellcheck") {
+        true => lint(command("shellcheck").arg("--").args(&scripts.shell)),
+        false => Tally::skipped("shellcheck is not installed"),
     };
-    let has_shellcheck = is_installed("shellcheck");
-    if has_shellcheck && !scripts.shell.is_empty() {
-        lint(command("shellcheck").arg("--").args(&scripts.shell));
-    }
-    let has_npm = is_installed(Tool::Web.installer());
-    if has_npm {
-        let programs = Tool::Web.install()?.join("node_modules/.bin");
-        for (program, flags) in [
-            ("eslint", "--config .config/eslint.mjs"),
-            (
-                "tsc",
-                "--allowJs --checkJs --strict --noEmit --target es2022",
-            ),
-        ] {
-            lint(
-                command(programs.join(program))
-                    .args(flags.split(' '))
-                    .args(&scripts.javascript),
-            );
-        }
-    }
-    if !is_installed(Tool::Python.installer()) {
-        tally.add(Tally::skipped("ruff and mypy need Python"));
-    } else if !scripts.python.is_empty() {
-        let mut ruff = command(Tool::Python.install()?.join("bin/ruff"));
-        lint(ruff.args(["check", "--no-cache"]).args(&scripts.python));
-        python::install_package()?;
-        let mypy = || python::module("mypy --strict --cache-dir=../../target/mypy");
-        lint(mypy().args(["--package", "mete"]));
-        // One at a time: mypy refuses two modules of the same name.
-        for file in &scripts.python_source {
-            lint(mypy().arg(root().join(file)));
-        }
-    }
-    if !has_npm {
-        tally.add(Tally::skipped("ESLint and TypeScript need npm"));
-    }
-    if !has_shellcheck {
-        tally.add(Tally::skipped("shellcheck is not installed"));
+    tally.add(outcome("ESLint and TypeScript", lint_javascript(&scripts)));
+    tally.add(outcome("ruff and mypy", lint_python(&scripts)));
+    Ok(tally)
+}
+
+fn lint(linter: &mut Command) -> Tally {
+    outcome("scripts", process::run(linter).map(|()| Tally::passed()))
+}
+
+fn lint_javascript(scripts: &Scripts) -> Result<Tally> {
+    let programs = Tool::Web.install()?.join("node_modules/.bin");
+    let run = |program: &str, flags: &str| {
+        let mut linter = command(programs.join(program));
+        lint(linter.args(flags.split(' ')).args(&scripts.javascript))
+    };
+    let mut tally = run("eslint", "--config .config/eslint.mjs");
+    tally.add(run(
+        "tsc",
+        "--allowJs --checkJs --strict --noEmit --target es2022",
+    ));
+    Ok(tally)
+}
+
+fn lint_python(scripts: &Scripts) -> Result<Tally> {
+    let mut ruff = command(Tool::Python.install()?.join("bin/ruff"));
+    let mut tally = lint(ruff.args(["check", "--no-cache"]).args(&scripts.python));
+    python::install_package()?;
+    let mypy = || python::module("mypy --strict --cache-dir=../../target/mypy");
+    tally.add(lint(mypy().args(["--package", "mete"])));
+    // One at a time: mypy refuses two modules of the same name.
+    for file in &scripts.python_source {
+        tally.add(lint(mypy().arg(root().join(file))));
     }
     Ok(tally)
 }

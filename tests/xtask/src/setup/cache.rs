@@ -31,7 +31,7 @@ pub(super) fn entry(
     let lock = File::create(cache.join(format!(".{name}.lock")))?;
     lock.lock()?;
     if !entry.join(COMPLETE).exists() {
-        println!("installing {name} in {}", entry.display());
+        eprintln!("installing {name} in {}", entry.display());
         if entry.exists() {
             fs::remove_dir_all(&entry)?;
         }

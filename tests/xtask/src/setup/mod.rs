@@ -7,23 +7,54 @@ mod cache;
 mod packages;
 mod tools;
 
+use std::path::PathBuf;
+
 use anyhow::Result;
 
-use crate::process::is_installed;
+use crate::RELEASES;
 use crate::tally::Tally;
 
-pub(crate) use tools::Tool;
+pub(crate) use tools::{Tool, Unavailable};
 
 pub(crate) fn run(long: bool) -> Result<Tally> {
     let mut tally = packages::install(long);
-    let tools = Tool::GATE.iter().chain(Tool::LONG.iter().filter(|_| long));
+    let mut tools = Tool::GATE.to_vec();
+    if long {
+        tools.extend(Tool::LONG);
+        tools.extend(RELEASES.map(Tool::Release));
+    }
     for tool in tools {
-        let result = match tool.install() {
-            Ok(_) => Tally::passed(),
-            Err(error) if !is_installed(tool.installer()) => Tally::skipped(format!("{error:#}")),
-            Err(error) => Tally::from_failures(vec![format!("{error:#}")]),
-        };
-        tally.add(result);
+        tally.add(outcome("setup", tool.install().map(|_| Tally::passed())));
     }
     Ok(tally)
+}
+
+/// Builds the release with this commit unless it is cached, and returns its binary.
+pub(crate) fn released_binary(commit: &'static str) -> Result<PathBuf> {
+    Ok(Tool::Release(commit).install()?.join("bin/mete"))
+}
+
+/// Counts the error of the check `name` as a skip if a tool is unavailable, and else as a failure.
+pub(crate) fn outcome(name: &str, result: Result<Tally>) -> Tally {
+    result.unwrap_or_else(|error| match error.is::<Unavailable>() {
+        true => Tally::skipped(format!("{name}: {error:#}")),
+        false => Tally::from_failures(vec![format!("{name}: {error:#}")]),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn only_missing_tools_skip() {
+        let missing = outcome("api", Err(anyhow!("no npm").context(Unavailable)));
+        assert_eq!(missing, Tally::skipped("api: a tool is missing: no npm"));
+        assert_eq!(
+            outcome("api", Err(anyhow!("broken"))).failed,
+            ["api: broken"]
+        );
+    }
 }

@@ -13,6 +13,7 @@ const GATE: &[Package] = &[
     ("chromium", "chromium"),
     ("containerd", "containerd"),
     ("/usr/lib/cni/ptp", "containernetworking-plugins"),
+    ("curl", "curl"),
     ("git", "git"),
     ("ip", "iproute2"),
     ("iptables", "iptables"),
@@ -28,10 +29,8 @@ const GATE: &[Package] = &[
 
 const LONG: &[Package] = &[
     ("cpio", "cpio"),
-    ("curl", "curl"),
     ("dig", "bind9-dnsutils"),
     ("dnsmasq", "dnsmasq-base"),
-    ("dpkg-shlibdeps", "dpkg-dev"),
     ("mariadb", "mariadb-client-core"),
     ("mariadbd", "mariadb-server-core"),
     ("mkfs.ext4", "e2fsprogs"),
@@ -46,6 +45,7 @@ const LONG: &[Package] = &[
     ("pgrep", "procps"),
     ("prometheus", "prometheus"),
     ("qemu-system-x86_64", "qemu-system-x86"),
+    ("rpmbuild", "rpm"),
     ("sbatch", "slurm-client"),
     ("slurmctld", "slurmctld"),
     ("slurmd", "slurmd"),
@@ -66,7 +66,7 @@ pub(super) fn install(long: bool) -> Tally {
         && is_installed("apt-get")
         && let Err(error) = apt_install(&before)
     {
-        return Tally::from_failures(vec![format!("{error:#}")]);
+        println!("{error:#}");
     }
     match missing().join(" ") {
         none if none.is_empty() => Tally::passed(),

@@ -1,13 +1,12 @@
 //! Tools that come from language registries, at pinned versions. Each is installed in the cache and
 //! linked as `target/tools/NAME`, where the tests look for it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
 use anyhow::Result;
 
 use super::cache;
-use crate::LAST_RELEASE;
 use crate::process::{cargo, command, is_installed, read, root, run};
 
 const NEXTEST: &str = "0.9.132";
@@ -16,12 +15,22 @@ const SEMVER_CHECKS: &str = "0.51.0";
 const BUF: &str = "@bufbuild/buf@1.75.0";
 const WEB: &str = "axe-core@4.14.1 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
 const OLDEST_KUBERNETES: &str =
-    "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3";
+    "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16";
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
 const WORKFLOW_REQUIREMENTS: &str = "tests/slurm/tools/requirements.txt";
 const NEXTFLOW_POM: &str = "tests/slurm/tools/pom.xml";
 
-#[derive(Clone, Copy, Debug)]
+/// Marks the error of a tool that this host cannot get. Whatever needs the tool is skipped.
+#[derive(Debug)]
+pub(crate) struct Unavailable;
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a tool is missing")
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tool {
     Nextest,
     Deny,
@@ -39,13 +48,16 @@ pub(crate) enum Tool {
     Go(&'static str),
     /// A name, and packages of conda-forge. Their programs are in `bin`.
     Conda(&'static str, &'static str),
-    /// The last release: its source in `source`, its binary in `bin`.
-    LastRelease,
+    /// A checkout of the release with this commit.
+    ReleaseSource(&'static str),
+    /// That release's binary, as `bin/mete`.
+    Release(&'static str),
 }
 
 impl Tool {
     pub(crate) const COREDNS: Self = Self::Conda("coredns", "coredns=1.8.4");
 
+    /// All of these are prebuilt.
     pub(super) const GATE: &[Self] = &[
         Self::Nextest,
         Self::Deny,
@@ -53,25 +65,24 @@ impl Tool {
         Self::Web,
         Self::Python,
         Self::Conda("grpcurl", "grpcurl=1.9.3"),
-        Self::Go("containerd"),
-        Self::Go("kubernetes"),
+        Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
     ];
 
     pub(super) const LONG: &[Self] = &[
+        Self::Go("containerd"),
+        Self::Go("kubernetes"),
         Self::Go("go"),
         Self::Go("crictl"),
         Self::Go("nvidia"),
         Self::Go("conformance"),
         Self::COREDNS,
-        Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
         Self::Workflows,
         Self::Nextflow,
         Self::SemverChecks,
-        Self::LastRelease,
     ];
 
-    fn name(self) -> &'static str {
-        match self {
+    fn name(self) -> String {
+        let name = match self {
             Self::Nextest => "cargo-nextest",
             Self::Deny => "cargo-deny",
             Self::SemverChecks => "cargo-semver-checks",
@@ -81,28 +92,31 @@ impl Tool {
             Self::Workflows => "workflows",
             Self::Nextflow => "nextflow",
             Self::Go(name) | Self::Conda(name, _) => name,
-            Self::LastRelease => "last-release",
-        }
+            Self::ReleaseSource(commit) => return format!("source-{commit}"),
+            Self::Release(commit) => return format!("release-{commit}"),
+        };
+        name.to_owned()
     }
 
     /// The program that installs it.
     pub(crate) fn installer(self) -> &'static str {
         match self {
-            Self::Nextest | Self::Deny | Self::SemverChecks => "cargo",
+            Self::Nextest | Self::SemverChecks => "cargo",
             Self::Buf | Self::Web => "npm",
             Self::Python | Self::Workflows => "python3",
             Self::Nextflow => "mvn",
             Self::Go(_) => "go",
-            Self::Conda(..) => "micromamba",
-            Self::LastRelease => "git",
+            Self::Deny | Self::Conda(..) => "micromamba",
+            Self::ReleaseSource(_) | Self::Release(_) => "git",
         }
     }
 
     /// Installs the tool unless it is cached, and returns its directory.
     pub(crate) fn install(self) -> Result<PathBuf> {
-        let (name, inputs) = (self.name(), self.inputs()?);
+        let (name, inputs) = (&self.name(), self.inputs()?);
         let entry = cache::entry(&cache::directory()?, name, &inputs, |to| match self {
-            Self::Nextest | Self::Deny => conda_or_cargo_install(name, &inputs, to),
+            Self::Nextest => conda_or_cargo_install(name, &inputs, to),
+            Self::Deny => conda_install(&format!("{name}={inputs}"), to),
             Self::SemverChecks => cargo_install(name, &inputs, to),
             Self::Buf | Self::Web => npm_install(&inputs, to),
             Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
@@ -110,7 +124,12 @@ impl Tool {
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
             Self::Conda(_, packages) => conda_install(packages, to),
-            Self::LastRelease => build_last_release(to),
+            Self::ReleaseSource(commit) => check_out(commit, to),
+            Self::Release(commit) => build_release(commit, to),
+        });
+        let entry = entry.map_err(|error| match self.may_be_missing() {
+            true => error.context(Unavailable),
+            false => error,
         })?;
         let link = root().join("target/tools").join(name);
         if fs::read_link(&link).ok().as_ref() != Some(&entry) {
@@ -119,6 +138,11 @@ impl Tool {
             std::os::unix::fs::symlink(&entry, link)?;
         }
         Ok(entry)
+    }
+
+    /// Whether a failed installation is a skip. No Rust test would run without nextest.
+    fn may_be_missing(self) -> bool {
+        self != Self::Nextest && (Self::GATE.contains(&self) || !is_installed(self.installer()))
     }
 
     /// What it is built from. A change here installs it again.
@@ -133,7 +157,7 @@ impl Tool {
             Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
             Self::Conda(_, packages) => packages.to_owned(),
-            Self::LastRelease => LAST_RELEASE.to_owned(),
+            Self::ReleaseSource(commit) | Self::Release(commit) => commit.to_owned(),
             Self::Go(module) => {
                 let module = root().join("tests").join(module);
                 let build = read(&module.join("build"))?;
@@ -192,7 +216,12 @@ fn maven_install(pom: &str, to: &Path) -> Result<()> {
 fn pip_install(requirements: &str, to: &Path) -> Result<()> {
     run(command("python3").args(["-m", "venv"]).arg(to))?;
     run(command(to.join("bin/pip"))
-        .args(["install", "--quiet", "--disable-pip-version-check"])
+        .args([
+            "install",
+            "--quiet",
+            "--no-compile",
+            "--disable-pip-version-check",
+        ])
         .args(["--requirement", requirements]))
 }
 
@@ -225,17 +254,21 @@ fn go_build(module: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn build_last_release(to: &Path) -> Result<()> {
-    let source = to.join("source");
+fn check_out(commit: &str, to: &Path) -> Result<()> {
     let clone = ["clone", "--quiet", "--no-checkout", "."];
-    run(command("git").args(clone).arg(&source))?;
-    let checkout = ["checkout", "--quiet", "--detach", LAST_RELEASE];
-    run(command("git").args(checkout).current_dir(&source))?;
-    let target = source.join("target");
+    run(command("git").args(clone).arg(to))?;
+    let checkout = ["checkout", "--quiet", "--detach", commit];
+    run(command("git").args(checkout).current_dir(to))
+}
+
+fn build_release(commit: &'static str, to: &Path) -> Result<()> {
+    let target = to.join("target");
     run(cargo("install --locked --debug --path . --root")
         .arg(to)
+        .arg(r#"--config=profile.dev.package."*".opt-level=0"#)
         .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_PROFILE_DEV_DEBUG", "none")
-        .current_dir(&source))?;
+        .current_dir(Tool::ReleaseSource(commit).install()?))?;
     Ok(fs::remove_dir_all(target)?)
 }
