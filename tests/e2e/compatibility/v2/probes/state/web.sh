@@ -1,11 +1,11 @@
 #!/bin/sh
 # Prints the status of each view of the web page, and which of some stored objects it names.
 
-rm -f link
-mkfifo link
-mete ui >link 2>/dev/null &
+rm -f url.fifo
+mkfifo url.fifo
+mete ui >url.fifo 2>/dev/null &
 trap 'kill $!' EXIT
-read -r link <link
+read -r link <url.fifo
 curl -fsS --noproxy '*' -c cookies "$link"
 
 view() {
