@@ -38,7 +38,7 @@ pub(super) fn unpack(archive: &Path) -> Site {
     assert!(status.expect("tar starts").success());
     site.set_address(&free_address());
     if is_secure(&site) {
-        let address_file = work.join("master/security/address");
+        let address_file = work.join("master/security/advertise");
         let recorded = read(&address_file);
         let lists = entries(&work)
             .into_iter()

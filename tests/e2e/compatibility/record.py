@@ -228,7 +228,7 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
         nested = [describe(f"{path} {child}".strip()) for child in children]
         return {name: command for group in nested for name, command in group.items()}
     entry = r"^ {2,6}([-<[].*?)(?: {2}|$)(.*(?:\n(?: {8}.*)?$)*)"
-    entries = dict(re.findall(entry, text, re.MULTILINE))
+    entries = dict(re.findall(entry, text.split("\nExample")[0], re.MULTILINE))
     usage = text.split(f"Usage: mete {path}")[1].splitlines()[0].replace("[OPTIONS]", "")
     # Of a required choice between flags, take the first.
     usage = re.sub(r"<(--\S+ <\w+>)\|.*?>(?= |$)", r"\1", usage)
@@ -254,7 +254,7 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
             "does nothing here" not in run(f"{path} --context=absent {form} {complete[0]}").stderr
         )
 
-    if path in ("task kill", "join"):
+    if path in ("task kill", "batch cancel", "join"):
         required = "x"
     elif path == "quota plan":
         required = "--remove x"
@@ -463,7 +463,7 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
     master = start_master()
     queries = ["quota tree", "quota history", "node list", "framework list", "task list"]
     queries += ["admin snapshot inspect backup", "usage retention"]
-    queries += ["usage report --role research --since 2099-12-30 --until 2100-01-03"]
+    queries += ["usage report --role research"]
     if is_secure():
         queries += ["access list", "access members", "token list"]
     queries += [f"quota show {role['name']}" for role in items("quota tree")]
