@@ -109,15 +109,7 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
         let before = floor().await?;
         let (_, rate) = array(&client, flags, REUSE).await?;
         figures.put("reuse_tasks_per_s", decimal(rate));
-        let is_idle =
-            |status: &GetStatusResponse| status.granted.as_ref().is_none_or(|it| it.cpu_milli == 0);
-        until(
-            &client,
-            Instant::now(),
-            "the benchmark's executors did not exit",
-            is_idle,
-        )
-        .await?;
+        until_idle(&client).await?;
         figures.put("xargs_tasks_per_s", decimal(before.max(floor().await?)));
     }
     let (submitted, rate) = array(&client, flags, 0).await?;
@@ -126,14 +118,27 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     let memory = framework.id().map_or(0, super::peak_mib_of);
     figures.put("framework_mib", memory);
     figures.put("master_mib", masters.peak_mib());
-    if let Some(mut agent) = real_agent {
+    if let Some(agent) = real_agent {
         figures.put("agent_mib", agent.id().map_or(0, super::peak_mib_of));
-        // Leftover cgroups would slow down later runs.
-        let _has_exited = agent.kill().await;
-        mete_agent::host::remove_groups("/proc".as_ref(), &home.join("agent"), "bench").await;
+        remove_agent(agent, &client, home).await?;
     } else {
         figures.put("simulated_agents", flags.agents);
     }
+    Ok(())
+}
+
+async fn until_idle(client: &Cluster) -> Outcome {
+    let is_idle =
+        |status: &GetStatusResponse| status.granted.as_ref().is_none_or(|it| it.cpu_milli == 0);
+    let failure = "the benchmark's tasks did not exit";
+    until(client, Instant::now(), failure, is_idle).await
+}
+
+/// Kills the agent once its tasks have ended, and removes its cgroups, which would slow later runs.
+pub(super) async fn remove_agent(mut agent: Child, client: &Cluster, home: &Path) -> Outcome {
+    until_idle(client).await?;
+    let _has_exited = agent.kill().await;
+    mete_agent::host::remove_groups("/proc".as_ref(), &home.join("agent"), "bench").await;
     Ok(())
 }
 

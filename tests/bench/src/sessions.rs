@@ -16,7 +16,7 @@ use mete_proto::batch::v1::{CancelRequest, GetRequest, JobSpec, Session, SubmitR
 use mete_proto::types::v1 as wire;
 use tonic::transport::Channel;
 
-use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, started, until_ready};
+use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, remove_agent, started, until_ready};
 use super::masters::Masters;
 use super::{Figures, ScratchDir, decimal, float, rate};
 use crate::error::{BenchError, Outcome};
@@ -63,7 +63,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     agent.args(["--name", "bench"]);
     agent.arg("--state-dir").arg(home.0.join("agent"));
     agent.arg("--run-dir").arg(home.0.join("run"));
-    let _agent = started(&mut agent)?;
+    let agent = started(&mut agent)?;
     until_ready(&cluster, begun).await?;
     let total = cluster.status().await?.total.unwrap_or_default().cpu_milli;
     own_half(&masters, total).await?;
@@ -79,6 +79,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     };
     let stay = site.session().await?;
     let leave = site.array().await?;
+    remove_agent(agent, &site.cluster, &home.0).await?;
     let mut figures = Figures::default();
     figures.put("tasks", flags.tasks);
     figures.put("executors", AT_ONCE);
