@@ -10,6 +10,7 @@ import importlib
 import inspect
 import json
 import re
+import sys
 from inspect import Parameter
 
 import pytest
@@ -38,6 +39,8 @@ def signature(function):
             facts.append(it.name + "=")
         if it.default is Parameter.empty:
             facts.append(f"requires {it.name}")
+        elif it.default == sys.executable:
+            facts.append(f"{it.name}=sys.executable")
         elif isinstance(it.default, (str, bytes, int, float, tuple, type(None))):
             facts.append(f"{it.name}={it.default!r}")
     return facts

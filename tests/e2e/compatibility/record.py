@@ -504,6 +504,7 @@ def main() -> None:
     setup = f"""
         mount -t tmpfs tmpfs {ROOT}
         mount -t tmpfs tmpfs /sys/fs/cgroup
+        mount -t tmpfs tmpfs /dev/shm
         cd {ROOT}
         ln -s {shlex.quote(str(binary))} mete
         echo 11111111-1111-4111-8111-111111111111 > boot_id

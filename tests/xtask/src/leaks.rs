@@ -17,7 +17,6 @@ use crate::tally::Tally;
 const SHARED: &[&str] = &[
     "/run/containerd/runc/k8s.io",
     "/run/containerd/s",
-    "/run/mete",
     "/run/mete-sockets",
     "/var/lib/cni/results",
 ];
@@ -54,7 +53,17 @@ fn shared_directories() -> impl Iterator<Item = PathBuf> {
     let cgroups = Path::new("/sys/fs/cgroup");
     let hierarchies = entries(cgroups).chain([cgroups.to_owned()]);
     let cgroups = hierarchies.map(|hierarchy| hierarchy.join("mete"));
-    cgroups.chain(SHARED.iter().map(PathBuf::from))
+    let uid = rustix::process::geteuid().as_raw();
+    let runtime = [
+        "/run/mete".to_owned(),
+        format!("/dev/shm/mete-{uid}"),
+        format!("/tmp/mete-{uid}"),
+    ];
+    let runtime = runtime.into_iter().map(PathBuf::from);
+    let runtime = runtime.flat_map(|it| [it.join("agents"), it]);
+    cgroups
+        .chain(runtime)
+        .chain(SHARED.iter().map(PathBuf::from))
 }
 
 /// Mount points, the contents of the shared directories, and other paths that are named after mete.
@@ -65,11 +74,12 @@ fn host_paths() -> Result<BTreeSet<PathBuf>> {
     let shared = shared.filter(|path| path.is_dir() || !path.starts_with("/sys"));
     let named = ["/dev/shm", "/tmp", "/var/tmp"].map(|it| entries(it.as_ref()));
     let named = (named.into_iter().flatten()).filter(|it| it.to_string_lossy().contains("/mete"));
-    Ok(mounts
+    let paths: BTreeSet<_> = mounts
         .map(PathBuf::from)
         .chain(shared)
         .chain(named)
-        .collect())
+        .collect();
+    Ok(&paths - &shared_directories().collect())
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
