@@ -2,6 +2,7 @@
 
 import os
 
+import dask
 import pytest
 
 from mete.testing import Cluster
@@ -11,6 +12,15 @@ from mete.testing import Cluster
 def cluster():
     with Cluster(cpus=2, memory="2GiB", batch=True) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="session", autouse=True)
+def dask_scratch_space(tmp_path_factory):
+    """Dask never removes its scratch directory."""
+    directory = os.fspath(tmp_path_factory.mktemp("dask"))
+    with pytest.MonkeyPatch.context() as patch, dask.config.set(temporary_directory=directory):
+        patch.setenv("DASK_TEMPORARY_DIRECTORY", directory)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,7 @@
 """Temporary clusters: start, faults and clean-up."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ import pytest
 
 from mete.testing import Cluster, CommandError, wait_until
 
-# Starts a task that clears its environment, and prints the directory, its pid and the agent's id.
+# Starts a task that clears its environment, and prints the directory and its pid.
 OWNER = """
 from mete.testing import Cluster, wait_until
 with Cluster(batch=True) as cluster:
@@ -17,9 +18,8 @@ with Cluster(batch=True) as cluster:
     script = f"echo $$ > {pid}.new; mv {pid}.new {pid}; exec env -i sleep 600"
     cluster.run("submit", "--", "sh", "-c", script)
     wait_until(pid.exists)
-    agent = cluster.json("node", "list")[0]["agent_id"]
     cluster.kill("n1")
-    print(cluster.directory, int(pid.read_text()), agent, flush=True)
+    print(cluster.directory, int(pid.read_text()), flush=True)
     input()
 """
 
@@ -28,8 +28,9 @@ with Cluster(batch=True) as cluster:
 def test_leaves_nothing_behind(killed):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", OWNER], text=True, **pipes) as owner:
-        directory, pid, agent = owner.stdout.readline().split()
+        directory, pid = owner.stdout.readline().split()
         assert os.path.exists(f"/proc/{pid}/cwd")
+        cgroups = set(re.findall(r"/mete/(n1-\w+)", Path(f"/proc/{pid}/cgroup").read_text()))
         if killed:
             owner.kill()
             wait_until(lambda: not Path(directory).parent.exists())
@@ -38,7 +39,7 @@ def test_leaves_nothing_behind(killed):
             assert owner.returncode == 0
     assert not Path(directory).parent.exists()
     assert not os.path.exists(f"/proc/{pid}/cwd")
-    assert not [path for path, _, _ in os.walk("/sys/fs/cgroup") if f"-{agent[:8]}" in path]
+    assert not [path for path, _, _ in os.walk("/sys/fs/cgroup") if Path(path).name in cgroups]
 
 
 @pytest.mark.long

@@ -218,8 +218,6 @@ class Cluster:
                 options |= {"user": NOBODY, "group": NOBODY, "extra_groups": []}
         self._commands[name] = (command, options)
         self.restart(name)
-        agent_id = self.json("node", "show", name)[0]["agent_id"]
-        print(f"{name}-{agent_id[:8]}", file=self._reaper.stdin, flush=True)
         return name
 
     def leader(self) -> str:

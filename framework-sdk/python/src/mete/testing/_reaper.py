@@ -1,11 +1,9 @@
 """Removes a test cluster's processes, cgroups and files.
 
 This runs as a separate process, so that it also cleans up after a test that is killed. Its
-argument is the cluster's directory. It reads the names of the agents' cgroups from stdin, and
-starts at an empty line or at the end of the input.
+argument is the cluster's directory. It starts at the first line of stdin, or at its end.
 """
 
-import itertools
 import os
 import shutil
 import signal
@@ -15,6 +13,17 @@ from contextlib import suppress
 from pathlib import Path
 
 TIMEOUT = 60.0
+# The start of the agent's key in its checkpoint; see agent/src/checkpoint/format.rs.
+KEY_PREFIX = slice(24, 28)
+
+
+def cgroup_names(directory: str) -> set[str]:
+    """An agent's top cgroup is named after its node and its key, which the masters do not show."""
+    names = set()
+    for checkpoint in Path(directory).glob("state/*/state/checkpoint*"):
+        with suppress(OSError):
+            names.add(f"{checkpoint.parents[1].name}-{checkpoint.read_bytes()[KEY_PREFIX].hex()}")
+    return names
 
 
 def find_cgroups(names: set[str]) -> list[Path]:
@@ -58,10 +67,10 @@ def remove_files(directory: str) -> None:
 
 
 def main(directory: str) -> None:
-    names = set(itertools.takewhile(bool, map(str.strip, sys.stdin)))
+    sys.stdin.readline()
     deadline = time.monotonic() + TIMEOUT
     while True:
-        cgroups = find_cgroups(names)
+        cgroups = find_cgroups(cgroup_names(directory))
         processes = find_processes(os.fsencode(f"{directory}/state/"), cgroups)
         if not cgroups and not processes:
             break
