@@ -95,9 +95,9 @@ impl Toolchain {
         Ok(qemu)
     }
 
-    /// x86-64 uses the Rust that the tests use, and aarch64 conda-forge's.
+    /// A native build uses the Rust that the tests use, and a cross build conda-forge's.
     fn cargo_build(&self) -> Command {
-        if self.arch == Arch::X86_64 {
+        if self.arch.name() == env::consts::ARCH {
             return cargo("build");
         }
         let mut cargo = command(self.prefix.join("bin/cargo"));
