@@ -451,7 +451,7 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
         Path(name).write_text(text + "\n")
     mete(f"master init --state-dir master {init_flags}")
     populate(out)
-    # It identifies this machine. Whoever moves an agent's directory must delete it.
+    # It identifies this machine. Delete it when moving an agent's directory.
     Path("n1/host").unlink()
     # The master recreates its 64 MiB of reserved space.
     Path("master/RESERVE").unlink()
