@@ -6,6 +6,7 @@
     reason = "a developer tool that reports on stdout"
 )]
 
+mod build;
 mod checks;
 mod ci;
 mod conformance;

@@ -1,23 +1,24 @@
-//! Checks that `cargo run` and the tests select the same features, so that they share one build.
+//! Checks that `cargo run` compiles nothing that the tests do not, so that they share one build.
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
-use crate::process::{cargo, output};
+use crate::build::artifacts;
+use crate::process::cargo;
 use crate::tally::Tally;
 
 pub(crate) fn run() -> Result<Tally> {
-    let (binary, tests) = (crates("")?, crates("--workspace --edges=dev")?);
-    let describe = |it| format!("the tests add features to {it}; enable them in the root package");
-    Ok(Tally::from_failures(
-        binary.difference(&tests).map(describe).collect(),
-    ))
-}
-
-/// Each selected crate with its features.
-fn crates(selection: &str) -> Result<BTreeSet<String>> {
-    let tree = "tree --locked --prefix=none --format={p}[{f}] --edges=normal,no-proc-macro";
-    let tree = output(&mut cargo(&format!("{tree} {selection}")))?;
-    Ok(tree.lines().map(|line| line.replace(" (*)", "")).collect())
+    let tests = artifacts(&mut cargo("test --quiet --workspace --no-run"))?;
+    let shared: BTreeSet<_> = tests.iter().map(|it| it["filenames"].to_string()).collect();
+    // Dependencies come first, so the first difference causes the others.
+    for artifact in artifacts(&mut cargo("build --quiet"))? {
+        if !shared.contains(&artifact["filenames"].to_string()) {
+            let name = &artifact["target"]["name"];
+            bail!(
+                "the tests compile {name} differently; add it to the root package as they use it"
+            );
+        }
+    }
+    Ok(Tally::passed())
 }
