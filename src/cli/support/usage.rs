@@ -12,8 +12,7 @@ use crate::error::{CliError, Outcome};
 use crate::output::out;
 
 /// Command names that users may guess, and the commands that they probably mean.
-const SUGGESTIONS: [(&str, &[&str]); 6] = [
-    ("ui", &["top"]),
+const SUGGESTIONS: [(&str, &[&str]); 5] = [
     ("history", &["events", "batch history", "quota history"]),
     ("undrain", &["node reactivate"]),
     ("quota list", &["quota tree"]),
