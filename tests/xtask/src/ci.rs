@@ -38,13 +38,13 @@ const GATE: &[Step] = &[
     ("setup", || setup::run(false)),
     ("fmt", || check(&mut cargo("fmt --all --check"))),
     ("edges", edges::run),
-    ("shared-build", shared_build::run),
     ("links", links::run),
     ("scripts", scripts::run),
     ("deny", dependencies::policy),
     ("api", protobuf::run),
     ("clippy", clippy),
     ("tests", nextest::run_gate),
+    ("shared-build", shared_build::run),
     ("python", python::run_gate),
     ("doctests", || {
         check(&mut cargo("test --locked --workspace --doc"))
@@ -61,6 +61,7 @@ const LONG: &[Step] = &[
     ("oracle", nextest::run_oracle),
     ("conformance", conformance::run_subset),
     ("vm", vm::run),
+    ("arm", package::check_arm),
     ("semver", semver::run),
     ("advisories", dependencies::advisories),
     ("features", clippy_without_features),

@@ -111,21 +111,10 @@ pub(crate) fn parse_skip(line: &str) -> Option<(&str, &str)> {
 
 /// Builds the tests and returns the path of one test binary, such as `mete::e2e`.
 pub(crate) fn test_binary(id: &str) -> Result<PathBuf> {
-    find_binary(&mut nextest("list")?, id)
-}
-
-fn find_binary(list: &mut Command, id: &str) -> Result<PathBuf> {
     let args = ["--list-type=binaries-only", "--message-format=json"];
-    let list: Value = serde_json::from_str(&process::output(list.args(args))?)?;
+    let list: Value = serde_json::from_str(&process::output(nextest("list")?.args(args))?)?;
     let path = list["rust-binaries"][id]["binary-path"].as_str();
     Ok(path.with_context(|| format!("no test binary {id}"))?.into())
-}
-
-/// Builds `mete` as the end-to-end tests do, because `cargo build` would select other features.
-pub(crate) fn mete_binary() -> Result<PathBuf> {
-    let tests = find_binary(nextest("list")?.arg("--test=e2e"), "mete::e2e")?;
-    let deps = tests.parent().context("the tests are in no directory")?;
-    Ok(deps.with_file_name("mete"))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use anyhow::Result;
 use crate::process::{self, command, root};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{LAST_RELEASE, junit, leaks, nextest};
+use crate::{LAST_RELEASE, build, junit, leaks, nextest};
 
 pub(crate) const PACKAGE: &str = "framework-sdk/python";
 const ENVIRONMENT: &str = "target/python";
@@ -70,7 +70,7 @@ fn run(pytest: &mut Command) -> Result<Tally> {
     let tools = [ENVIRONMENT, "target/tools/grpcurl"].map(|it| root().join(it).join("bin"));
     let path = tools.into_iter().chain(env::split_paths(&path));
     pytest.env("PATH", env::join_paths(path)?);
-    pytest.env("METE_BINARY", nextest::mete_binary()?);
+    pytest.env("METE_BINARY", build::mete_binary()?);
     let report = root().join(ENVIRONMENT).join("junit.xml");
     pytest.args(["--strict-markers", "--durations=10", "--junit-xml"]);
     pytest.arg(&report);

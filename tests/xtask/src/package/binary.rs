@@ -17,17 +17,6 @@ pub(super) struct Binary {
 }
 
 impl Binary {
-    /// Completes and runs a `cargo build` command.
-    pub(super) fn compile(build: &mut Command, profile: &str) -> Result<Self> {
-        build.args(["--locked", "--bin=mete", "--profile", profile]);
-        let messages = output(build.arg("--message-format=json-render-diagnostics"))?;
-        let path = messages.lines().find_map(|line| {
-            let message: serde_json::Value = serde_json::from_str(line).ok()?;
-            message["executable"].as_str().map(PathBuf::from)
-        });
-        Self::open(&path.context("cargo built no binary")?)
-    }
-
     pub(super) fn open(path: &Path) -> Result<Self> {
         let invalid = || format!("cannot package {}", path.display());
         let path = path.canonicalize().with_context(invalid)?;

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use super::binary::Binary;
 use super::toolchain::Arch;
 use super::{default_revision, with_parent};
+use crate::build;
 use crate::process::{cargo, command, output, root};
 
 #[derive(Debug, clap::Args)]
@@ -23,7 +24,7 @@ pub(crate) struct ImageArgs {
 pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
     let binary = match &args.binary {
         Some(path) => Binary::open(path)?,
-        None => Binary::compile(&mut cargo("build"), "release")?,
+        None => Binary::open(&build::run(&mut cargo("build"), "release")?)?,
     };
     ensure!(
         binary.arch == Arch::host()?,

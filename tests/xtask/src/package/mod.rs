@@ -1,6 +1,7 @@
 //! `cargo xtask package`: builds a release's packages from the files in `src/package`.
 
 mod archives;
+mod arm;
 mod binary;
 mod check;
 mod deb;
@@ -16,12 +17,14 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
+use crate::build;
 use crate::process::{cargo, command, is_installed, output, root, run};
 use crate::setup::Tool;
 use binary::Binary;
 use stage::Stage;
 use toolchain::{Arch, Toolchain};
 
+pub(crate) use arm::check_arm;
 pub(crate) use check::check;
 pub(crate) use image::{ImageArgs, build_image};
 
@@ -104,7 +107,7 @@ impl Args {
         if self.can_build(Toolchain::require_tools(arch), fallback)? {
             Toolchain::install(arch)?.compile(&self.profile)
         } else {
-            Binary::compile(&mut cargo("build"), &self.profile)
+            Binary::open(&build::run(&mut cargo("build"), &self.profile)?)
         }
     }
 }

@@ -10,6 +10,7 @@ use clap::ValueEnum;
 
 use super::binary::Binary;
 use super::{require, with_parent};
+use crate::build;
 use crate::process::{cargo, command, is_installed, output, root};
 use crate::setup::Tool;
 
@@ -24,6 +25,10 @@ const AARCH64: Tool = Tool::Conda(
     "rust=1.94.0 rust-std-aarch64-unknown-linux-gnu gcc_impl_linux-aarch64=14 \
      sysroot_linux-aarch64=2.28 sysroot_linux-64=2.28",
 );
+
+/// The library features that kube's parking_lot needs, which Rust 1.94 has as unstable ones. The last
+/// kube for that Rust, 5.0, puts credentials in error messages and can wait forever on a stalled watch.
+const STABLE_IN_1_95: &str = "atomic_try_update,cfg_select,ptr_as_ref_unchecked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Arch {
@@ -82,29 +87,51 @@ impl Toolchain {
             .join(format!("bin/{}-conda-linux-gnu-{name}", arch.name()))
     }
 
+    fn sysroot(&self) -> PathBuf {
+        let name = self.arch.name();
+        self.prefix.join(format!("{name}-conda-linux-gnu/sysroot"))
+    }
+
+    /// The directory of libgcc_s, which is not in the sysroot.
+    fn gcc_directory(&self) -> Result<PathBuf> {
+        let path = output(command(self.tool(self.arch, "gcc")).arg("-print-file-name="))?;
+        Ok(path.trim().into())
+    }
+
+    /// The shared libraries of glibc and GCC.
+    pub(super) fn libraries(&self) -> Result<Vec<PathBuf>> {
+        let mut libraries = vec![self.gcc_directory()?.join("libgcc_s.so.1")];
+        for entry in fs::read_dir(self.sysroot().join("lib64"))? {
+            libraries.push(entry?.path());
+        }
+        Ok(libraries)
+    }
+
     /// Runs a program under QEMU, with the toolchain's libraries.
     pub(super) fn emulate(&self, program: &Path) -> Result<Command> {
-        let sysroot = format!("{}-conda-linux-gnu/sysroot", self.arch.name());
         let mut qemu = command(self.arch.emulator());
-        qemu.arg("-L").arg(self.prefix.join(sysroot));
-        // libgcc_s is in GCC's directory, not in the sysroot.
-        let gcc = output(command(self.tool(self.arch, "gcc")).arg("-print-file-name="))?;
+        qemu.arg("-L").arg(self.sysroot());
+        let gcc = self.gcc_directory()?;
         qemu.arg("-E")
-            .arg(format!("LD_LIBRARY_PATH={}", gcc.trim()));
+            .arg(format!("LD_LIBRARY_PATH={}", gcc.display()));
         qemu.arg(program);
         Ok(qemu)
     }
 
     /// A native build uses the Rust that the tests use, and a cross build conda-forge's.
-    fn cargo_build(&self) -> Command {
-        if self.arch.name() == env::consts::ARCH {
-            return cargo("build");
+    fn cargo_build(&self, mut rustflags: Vec<String>) -> Command {
+        let mut build = cargo("build");
+        if self.arch.name() != env::consts::ARCH {
+            build = command(self.prefix.join("bin/cargo"));
+            build.args(["build", "--ignore-rust-version"]);
+            build.env("RUSTC", self.prefix.join("bin/rustc"));
+            build.env("RUSTC_BOOTSTRAP", "1");
+            rustflags.push(format!("-Zcrate-attr=feature({STABLE_IN_1_95})"));
+            rustflags.push(format!("-Zallow-features={STABLE_IN_1_95}"));
         }
-        let mut cargo = command(self.prefix.join("bin/cargo"));
-        cargo.env("RUSTC", self.prefix.join("bin/rustc"));
-        // kube declares Rust 1.95.
-        cargo.args(["build", "--ignore-rust-version"]);
-        cargo
+        // This also replaces the user's flags, which may select this host's processor.
+        build.env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
+        build
     }
 
     /// Builds mete in `target/portable`, and verifies that it runs without the toolchain.
@@ -115,14 +142,9 @@ impl Toolchain {
         let built_in = output(command(self.tool(self.arch, "gcc")).arg("-dumpspecs"))?;
         fs::write(with_parent(&specs)?, built_in)?;
 
-        let mut cargo = self.cargo_build();
+        let mut cargo = self.cargo_build(vec![format!("-Clink-arg=-specs={}", specs.display())]);
         cargo.arg(format!("--target={}-unknown-linux-gnu", self.arch.name()));
         cargo.arg("--target-dir").arg(&directory);
-        // This also replaces the user's flags, which may select this host's processor.
-        cargo.env(
-            "CARGO_ENCODED_RUSTFLAGS",
-            format!("-Clink-arg=-specs={}", specs.display()),
-        );
         for name in [
             "CFLAGS",
             "CPATH",
@@ -140,7 +162,7 @@ impl Toolchain {
             cargo.env(format!("CC_{target}"), self.tool(arch, "gcc"));
             cargo.env(format!("AR_{target}"), self.tool(arch, "ar"));
         }
-        let binary = Binary::compile(&mut cargo, profile)?;
+        let binary = Binary::open(&build::run(&mut cargo, profile)?)?;
         binary.linkage.ensure_portable(GLIBC)?;
         Ok(binary)
     }

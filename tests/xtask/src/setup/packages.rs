@@ -44,6 +44,8 @@ const LONG: &[Package] = &[
     ("openssl", "openssl"),
     ("pgrep", "procps"),
     ("prometheus", "prometheus"),
+    ("qemu-aarch64-static", "qemu-user-static"),
+    ("qemu-system-aarch64", "qemu-system-arm"),
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("rpmbuild", "rpm"),
     ("sbatch", "slurm-client"),
