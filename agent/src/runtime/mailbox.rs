@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use super::process::sessions::Request;
 use super::{Launch, Resize, RunName, Stop};
@@ -41,6 +41,7 @@ pub(crate) struct Mailbox {
     wanted: Mutex<Wanted>,
     changed: Notify,
     supplied: Notify,
+    ended: SetOnce<()>,
 }
 
 /// What is to be sent to the shim now.
@@ -57,6 +58,7 @@ impl Mailbox {
     pub(crate) fn for_tidying() -> Self {
         let mailbox = Self::default();
         mailbox.wanted.lock().tidying = true;
+        mailbox.end();
         mailbox
     }
 
@@ -124,6 +126,16 @@ impl Mailbox {
         }
         self.changed.notify_one();
         Ok(())
+    }
+
+    /// Marks the run as ended. No request is answered after that.
+    pub(crate) fn end(&self) {
+        let _already_ended = self.ended.set(());
+    }
+
+    /// Waits until the run has ended.
+    pub(crate) async fn ended(&self) {
+        self.ended.wait().await;
     }
 
     pub(crate) fn forget(&self) {

@@ -532,6 +532,7 @@ impl Run {
 
     /// Removes the empty cgroup, reports the end and releases the shim.
     async fn end(mut self, mut ended: Ended) {
+        self.mailbox.end();
         if self.own {
             ended.cgroup_left = self.remove_cgroup().await;
         }

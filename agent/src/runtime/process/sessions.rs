@@ -23,7 +23,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::unix::pipe;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{ProcessRuntime, Shared};
 use crate::runtime::frame::{self, Incoming};
@@ -36,6 +36,9 @@ use crate::runtime::session::{
 use crate::runtime::{RunName, listening, supervise};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// A shim drops a request if it is exiting, or too old to know it. If the run does not end within
+/// this time, it is the latter.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Leftover processes may keep the output open, so after the command exits, reading stops at the
 /// first pause of this length.
@@ -301,8 +304,15 @@ async fn ask(
         SessionError::new(Code::Busy, text)
     };
     mailbox.ask(request).map_err(|_full| busy())?;
-    was_sent.await.map_err(|_lost| busy())?;
-    answer(own).await
+    let reply = async {
+        was_sent.await.map_err(|_lost| busy())?;
+        answer(own).await
+    };
+    tokio::select! {
+        biased;
+        reply = reply => reply,
+        () = mailbox.ended() => Err(over()),
+    }
 }
 
 /// Waits for the shim to accept or refuse the session.
@@ -329,6 +339,7 @@ async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), 
             },
             Ok(None) if heard => return Err(over()),
             Ok(None) => {
+                sleep(END_TIMEOUT).await;
                 let text = "the task is ending, or was started by a release without sessions; \
                             restart the task to use sessions";
                 return Err(SessionError::new(Code::Unsupported, text));

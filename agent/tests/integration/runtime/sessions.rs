@@ -272,6 +272,21 @@ fn a_run_does_not_wait_for_its_sessions_and_ends_them() {
 }
 
 #[test]
+fn attach_races_with_task_end() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let run = node.start(node.launch("race", IDLE)).await;
+        // This finds the run, but sends its request only when it is awaited.
+        let attach = node.runtime.attach(&run, "");
+        node.end(&run, 5_000).await;
+
+        let refused = attach.await.expect_err("the task has ended");
+
+        assert_eq!(refused.code, Code::AlreadyTerminal, "{refused}");
+    });
+}
+
+#[test]
 fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_purpose() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
