@@ -126,10 +126,10 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
 fn an_executor_takes_little_of_its_programs_memory() {
     let site = Site::dev(&[]);
     let path = site.arg("work/executor");
-    let reports = format!(
-        "awk '/^RssAnon/ {{ print $2 }}' /proc/$PPID/status >{path}.new; mv {path}.new {path}; \
-         exec sleep 1000"
-    );
+    // Heaps and stacks only. Mapped files hold relocated data, whose size depends on the build profile.
+    let sum = "/^[0-9a-f]+-/ { inode = $5 } /^Rss:/ && !inode { kib += $2 } END { print kib }";
+    let reports =
+        format!("awk '{sum}' /proc/$PPID/smaps >{path}.new; mv {path}.new {path}; exec sleep 1000");
     let session = [
         ["batch", "session", "start", "small"],
         ["--min=1", "--max=1", "--cpus=0.1", "--memory=64MiB"],
@@ -138,7 +138,7 @@ fn an_executor_takes_little_of_its_programs_memory() {
     site.mete(&session.concat()).done();
     wait_for_file(&site.path("work/executor"));
     let kib: u64 = written(&site, "executor").trim().parse().expect("a size");
-    assert!(kib < 8 * 1024, "{kib} KiB");
+    assert!(kib < 4 * 1024, "{kib} KiB");
 }
 
 #[test]
