@@ -58,6 +58,7 @@ mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site
 %dir /usr/share/doc/mete
 %doc /usr/share/doc/mete/*.md
 %license /usr/share/doc/mete/copyright
+%license /usr/share/doc/mete/third-party-licenses
 
 %files slurm
 /usr/bin/s*

@@ -13,6 +13,7 @@ check_prefix() {
   test "$("$1/bin/mete" --version)" = "mete $version"
   zcat "$1/share/man/man1/mete-agent-start.1.gz" | contains state
   test -f "$1/lib/systemd/system/mete-agent.service"
+  contains 'Copyright .*Tokio' <"$1/share/doc/mete/third-party-licenses"
 }
 
 check_root() {
@@ -92,6 +93,7 @@ check_rpm() {
 check_wheel() {
   "$PYTHON" -m pip install --quiet --no-index --no-deps --find-links . --target site "mete==$version"
   PYTHONPATH=site "$PYTHON" -c 'import mete'
+  contains Apache <"site/mete-$version.dist-info/licenses/LICENSE"
 }
 
 "check_$format"

@@ -6,6 +6,7 @@ mod binary;
 mod check;
 mod deb;
 mod image;
+mod licenses;
 mod rpm;
 mod stage;
 mod toolchain;

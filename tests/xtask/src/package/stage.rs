@@ -6,7 +6,7 @@ use anyhow::Result;
 use tempfile::TempDir;
 
 use super::binary::Binary;
-use super::{bash, copy, with_parent};
+use super::{bash, copy, licenses, with_parent};
 use crate::process::{output, root, run};
 
 /// A file or directory of the checkout, and its path in the package.
@@ -68,6 +68,8 @@ impl Stage {
         for (from, to) in FILES {
             copy(&root().join(from), &tree.join(to))?;
         }
+        let notices = tree.join("usr/share/doc/mete/third-party-licenses");
+        fs::write(notices, licenses::collect(binary.arch)?)?;
         fs::create_dir(tree.join("etc/mete/services"))?;
         fs::create_dir(tree.join("usr/bin"))?;
         let binary = binary.strip(tree.join("usr/bin/mete"))?;
