@@ -446,6 +446,8 @@ impl Drop for Site {
             daemon.kill();
         }
         reap::reap(self.root(), &self.elsewhere);
+        // This also finds agents whose checkpoint was replaced or is on a mount that has gone.
+        mete_test_support::cleanup::remove_agent_cgroups(&format!("-{}-", self.mark));
     }
 }
 

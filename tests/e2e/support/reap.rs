@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mete_agent::checkpoint::Checkpoint;
-use mete_agent::discover::separate::remove_runtime_directory_of;
 pub(crate) use mete_test_support::cleanup::entries;
 use mete_test_support::cleanup::{remove_agent_cgroups, unmount_below};
 use rustix::process::{Pid, Signal, kill_process};
@@ -93,7 +92,7 @@ pub(crate) fn reap(root: &Path, elsewhere: &[PathBuf]) {
     let mut folders = [&[root.to_owned()][..], elsewhere].concat();
     let mut agents = Vec::new();
     while let Some(folder) = folders.pop() {
-        let _best_effort = remove_runtime_directory_of(&folder);
+        remove_runtime_directory(&folder);
         if let Some(agent) = Checkpoint::identity(&folder) {
             agents.push(agent.simple().to_string());
             // What is below are its tasks'.
@@ -108,6 +107,15 @@ pub(crate) fn reap(root: &Path, elsewhere: &[PathBuf]) {
     }
     remove_groups_of(&agents);
     unmount_below(root);
+}
+
+/// Removes the tmpfs directory of a dev cluster in `home`, which may belong to another user.
+fn remove_runtime_directory(home: &Path) {
+    if let Ok(target) = std::fs::read_link(home.join("run"))
+        && target.to_string_lossy().contains("/separate-")
+    {
+        let _best_effort = std::fs::remove_dir_all(target);
+    }
 }
 
 /// Removes the control groups of agents with these ids, which are in hexadecimal digits alone.

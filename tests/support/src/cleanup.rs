@@ -16,14 +16,14 @@ pub fn entries(directory: &Path) -> Vec<PathBuf> {
     listed.map(|entry| entry.path()).collect()
 }
 
-/// Removes the cgroups of the agent whose top cgroup's name ends with `suffix`, in all hierarchies,
+/// Removes the cgroups of the agents whose top cgroup's name contains `part`, in all hierarchies,
 /// and kills the processes in them.
-pub fn remove_agent_cgroups(suffix: &str) {
+pub fn remove_agent_cgroups(part: &str) {
     let mut hierarchies = entries("/sys/fs/cgroup".as_ref());
     hierarchies.push("/sys/fs/cgroup".into());
     let agents = hierarchies.iter().flat_map(|it| entries(&it.join("mete")));
     let mut left: Vec<_> = agents
-        .filter(|it| it.to_string_lossy().ends_with(suffix))
+        .filter(|it| it.to_string_lossy().contains(part))
         .collect();
     let start = Instant::now();
     loop {

@@ -58,6 +58,8 @@ fn shared_directories() -> impl Iterator<Item = PathBuf> {
         "/run/mete".to_owned(),
         format!("/dev/shm/mete-{uid}"),
         format!("/tmp/mete-{uid}"),
+        // Some tests run as nobody.
+        "/dev/shm/mete-65534".to_owned(),
     ];
     let runtime = runtime.into_iter().map(PathBuf::from);
     let runtime = runtime.flat_map(|it| [it.join("agents"), it]);

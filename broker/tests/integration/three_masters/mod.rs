@@ -6,6 +6,7 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mete_broker::config::{Config, Storage};
@@ -28,7 +29,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 type Admin = AdminServiceClient<Channel>;
 
 struct World {
-    dir: tempfile::TempDir,
+    dir: Arc<tempfile::TempDir>,
     running: BTreeMap<u64, Master>,
     addresses: BTreeMap<u64, String>,
     /// Where some say that they are, instead of where they listen.
@@ -55,10 +56,10 @@ async fn listener() -> (TcpListener, String) {
 impl World {
     /// Founds a cluster of `nodes` and starts all of them.
     async fn found(nodes: &[u64]) -> Self {
-        Self::found_in(tempfile::tempdir().unwrap(), nodes).await
+        Self::found_in(Arc::new(tempfile::tempdir().unwrap()), nodes).await
     }
 
-    async fn found_in(dir: tempfile::TempDir, nodes: &[u64]) -> Self {
+    async fn found_in(dir: Arc<tempfile::TempDir>, nodes: &[u64]) -> Self {
         let mut world = Self {
             dir,
             running: BTreeMap::new(),
@@ -445,13 +446,14 @@ async fn a_master_that_has_moved_is_found_without_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_there_is_room() {
-    let dir = tempfile::tempdir().unwrap();
+    // The directory can be removed only after the disk is unmounted.
+    let dir = Arc::new(tempfile::tempdir().unwrap());
     let state = dir.path().join("m1");
     let Some(disk) = SmallDisk::mount(&state, 256 << 10) else {
         return;
     };
     let has_reserve = || state.join("RESERVE").exists();
-    let world = World::found_in(dir, &[1, 2, 3]).await;
+    let world = World::found_in(Arc::clone(&dir), &[1, 2, 3]).await;
     world.make_leader(1).await;
     world.set_role("eng/before").await;
 
