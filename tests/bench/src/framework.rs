@@ -197,7 +197,13 @@ impl BenchFramework {
         let (began, began_at) = (Instant::now(), wall_ms());
         self.launch(offers, claim, spec).await?;
         loop {
-            let Event::Update(update) = self.next_event("a process to run").await? else {
+            let event = self.next_event("a process to run").await?;
+            if let Event::Offers(offers) = event {
+                // A claim whose launch was refused is offered again.
+                self.launch(offers, claim, spec).await?;
+                continue;
+            }
+            let Event::Update(update) = event else {
                 continue;
             };
             self.session
