@@ -57,7 +57,7 @@ pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
 /// The quota oracle on fresh trees. Optimizing it takes less time than it saves.
 pub(crate) fn run_oracle() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
-    nextest.args(["--test=oracle", "--config=tests/simulator/fast.toml"]);
+    nextest.args(["--test=oracle", "--config=broker/simulator/fast.toml"]);
     nextest.env("METE_TREES", "20000");
     run(nextest, "gate")
 }
