@@ -26,10 +26,10 @@ const MAX_BYTES: usize = 32 << 20;
 /// A call in progress. Yields its answer and the size of its request.
 type Running = Pin<Box<dyn Future<Output = (Answer, usize)> + Send>>;
 
-/// The answers to the calls of one stream, in the order in which they are done.
+/// The answers to the calls of one stream, in completion order.
 pub struct Answers<S> {
     service: Arc<S>,
-    /// `None` when no more come.
+    /// `None` once the client has closed its side.
     calls: Option<Streaming<Call>>,
     running: FuturesUnordered<Running>,
     bytes: usize,
@@ -45,7 +45,7 @@ impl<S> std::fmt::Debug for Answers<S> {
 }
 
 impl<S: FrameworkService> Answers<S> {
-    /// Answers `calls` by `service` until their sender ends them, or the server has `stopped`.
+    /// Dispatches `calls` to `service` until the client closes the stream or `stopped` resolves.
     pub fn new(
         service: Arc<S>,
         calls: Streaming<Call>,
@@ -62,8 +62,8 @@ impl<S: FrameworkService> Answers<S> {
 
     /// Starts the calls that have arrived. Returns `Pending` if there are none or a limit is
     /// reached.
-    fn take_calls(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        let mut taken = Poll::Pending;
+    fn start_calls(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let mut started = Poll::Pending;
         while self.running.len() < MAX_CALLS
             && self.bytes < MAX_BYTES
             && let Some(calls) = &mut self.calls
@@ -74,21 +74,21 @@ impl<S: FrameworkService> Answers<S> {
                     self.bytes = self.bytes.saturating_add(bytes);
                     let service = Arc::clone(&self.service);
                     self.running.push(Box::pin(async move {
-                        let response = done(&*service, call.request).await;
+                        let response = dispatch(&*service, call.request).await;
                         let answer = Answer {
                             id: call.id,
                             response: Some(response),
                         };
                         (answer, bytes)
                     }));
-                    taken = Poll::Ready(Ok(()));
+                    started = Poll::Ready(Ok(()));
                 }
                 Poll::Ready(Some(Err(status))) => return Poll::Ready(Err(status)),
                 Poll::Ready(None) => self.calls = None,
                 Poll::Pending => break,
             }
         }
-        taken
+        started
     }
 }
 
@@ -104,7 +104,7 @@ impl<S: FrameworkService> Stream for Answers<S> {
                 self.bytes = self.bytes.saturating_sub(bytes);
                 return Poll::Ready(Some(Ok(answer)));
             }
-            match self.take_calls(context) {
+            match self.start_calls(context) {
                 // The new calls start when they are polled.
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(status)) => return Poll::Ready(Some(Err(status))),
@@ -116,9 +116,9 @@ impl<S: FrameworkService> Stream for Answers<S> {
     }
 }
 
-macro_rules! done {
-    ($service:ident, $asked:ident, $($name:ident $method:ident,)*) => {
-        match $asked {
+macro_rules! dispatch {
+    ($service:ident, $call:ident, $($name:ident $method:ident,)*) => {
+        match $call {
             $(Some(call::Request::$name(request)) => {
                 let answered = $service.$method(Request::new(request)).await;
                 answered.map(|answered| answer::Response::$name(Response::into_inner(answered)))
@@ -128,9 +128,12 @@ macro_rules! done {
     };
 }
 
-async fn done(service: &impl FrameworkService, asked: Option<call::Request>) -> answer::Response {
-    let answered = done!(
-        service, asked,
+async fn dispatch(
+    service: &impl FrameworkService,
+    call: Option<call::Request>,
+) -> answer::Response {
+    let result = dispatch!(
+        service, call,
         UpdateDemand update_demand,
         Accept accept,
         Grant grant,
@@ -145,7 +148,7 @@ async fn done(service: &impl FrameworkService, asked: Option<call::Request>) -> 
         StoreWrite store_write,
         Teardown teardown,
     );
-    answered.unwrap_or_else(|status| {
+    result.unwrap_or_else(|status| {
         answer::Response::Status(CallStatus {
             code: u32::try_from(i32::from(status.code())).unwrap_or_default(),
             message: status.message().to_owned(),

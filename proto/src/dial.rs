@@ -18,12 +18,12 @@ use crate::gathered::Gathered;
 /// A keepalive timeout for clients that can try another master.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A future that gives a channel.
+/// A pending connection.
 pub type Dialing = Pin<Box<dyn Future<Output = Result<Channel, tonic::transport::Error>> + Send>>;
 
 /// Opens channels to addresses of the form `host:port`.
 pub trait Dial: Send + Sync + std::fmt::Debug {
-    /// Connects; fails when nobody listens there within the connect timeout.
+    /// Connects, or fails within the connect timeout.
     fn dial(&self, address: &str) -> Dialing;
 
     /// Connects to an agent. In a secure cluster, [`Dial::dial`] accepts only a master.
@@ -32,7 +32,7 @@ pub trait Dial: Send + Sync + std::fmt::Debug {
     }
 }
 
-/// A [`Dial`] that can be cloned and kept.
+/// A shared [`Dial`].
 pub type SharedDial = Arc<dyn Dial>;
 
 /// Plain TCP with the keepalive settings of every mete connection.

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_look_like_options_survive_encoding() {
+    fn option_like_values_round_trip() {
         let file = |name: &str| TaskFile {
             name: name.to_owned(),
             text: "--".to_owned(),
@@ -233,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_command_stays_as_it_is() {
+    fn plain_command_is_unchanged() {
         let exec = Exec::decode(&words("echo --stdout")).expect("valid");
         assert_eq!(exec.encode(), words("echo --stdout"));
     }
 
     #[test]
-    fn refuses_unknown_options_and_names_with_a_directory() {
+    fn invalid_options_are_refused() {
         for bad in [
             "--new --",
             "--file ../a x --",

@@ -11,19 +11,19 @@ impl Freshness {
         if self.leads {
             return None;
         }
-        let (committed, heard) = (self.committed, leader_heard(self.leader_heard_ms));
+        let (committed, last_contact) = (self.committed, leader_heard(self.leader_heard_ms));
         Some(format!(
             "this answer is from a follower and may be stale: it has applied revision {revision} \
-             of {committed}, and {heard}"
+             of {committed}, and {last_contact}"
         ))
     }
 }
 
-/// Describes when a follower last heard from the leader.
+/// Describes a follower's last contact with the leader.
 #[must_use]
 pub fn leader_heard(milliseconds: Option<u64>) -> String {
     milliseconds.map_or_else(
         || "it knows no leader".to_owned(),
-        |heard| format!("it last heard from the leader {} ago", Span(heard)),
+        |age| format!("it last heard from the leader {} ago", Span(age)),
     )
 }

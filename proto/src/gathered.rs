@@ -19,7 +19,7 @@ use tonic::transport::server::Connected;
 pub struct Gathered<T> {
     inner: T,
     /// The task has yielded since the last complete write.
-    waited: bool,
+    yielded: bool,
 }
 
 impl<T> Gathered<T> {
@@ -27,7 +27,7 @@ impl<T> Gathered<T> {
     pub fn new(inner: T) -> Self {
         Self {
             inner,
-            waited: false,
+            yielded: false,
         }
     }
 }
@@ -48,8 +48,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !self.waited {
-            self.waited = true;
+        if !self.yielded {
+            self.yielded = true;
             // A task that wakes itself goes to the back of the run queue.
             context.waker().wake_by_ref();
             return Poll::Pending;
@@ -59,7 +59,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.inner).poll_flush(context))?;
-        self.waited = false;
+        self.yielded = false;
         Poll::Ready(Ok(()))
     }
 
@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts what is written, and how often.
+    /// Records the length of each write.
     #[derive(Default)]
     struct Written(Vec<usize>);
 
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flush_waits_once_for_the_others_and_asks_to_be_woken() {
+    fn yields_once_per_flush() {
         let wakes = Arc::new(Wakes::default());
         let waker = Waker::from(Arc::clone(&wakes));
         let mut context = Context::from_waker(&waker);
@@ -126,7 +126,7 @@ mod tests {
             let mut write = |bytes: &[u8]| Pin::new(&mut gathered).poll_write(&mut context, bytes);
             assert!(write(b"one").is_pending());
             assert_eq!(wakes.0.load(Ordering::Relaxed), flush);
-            // Meanwhile somebody has added to it; what follows waits no more.
+            // Another task has added data meanwhile. Further writes do not yield.
             assert!(matches!(write(b"one and two"), Poll::Ready(Ok(11))));
             assert!(matches!(write(b"three"), Poll::Ready(Ok(5))));
             assert!(Pin::new(&mut gathered).poll_flush(&mut context).is_ready());

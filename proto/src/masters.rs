@@ -25,7 +25,7 @@ const MAX_LEARNED_MASTERS: usize = 64;
 /// A round-robin list of masters: those that a leader listed, then the remaining configured ones.
 #[derive(Clone, Debug)]
 pub struct Masters {
-    given: Vec<String>,
+    configured: Vec<String>,
     /// The next one first.
     known: Vec<String>,
     preferred: Option<String>,
@@ -34,15 +34,15 @@ pub struct Masters {
 impl Masters {
     /// Masters as `host:port`, tried in this order at first.
     #[must_use]
-    pub fn new(given: Vec<String>) -> Self {
+    pub fn new(configured: Vec<String>) -> Self {
         Self {
-            known: given.clone(),
-            given,
+            known: configured.clone(),
+            configured,
             preferred: None,
         }
     }
 
-    /// The one to try now: each in turn, without end. `None` when there is none at all.
+    /// The next address to try, round-robin. `None` if the list is empty.
     pub fn next_address(&mut self) -> Option<String> {
         if self.preferred.is_some() {
             return self.preferred.take();
@@ -61,8 +61,8 @@ impl Masters {
     /// each attempt costs a full timeout. If it does lead, the others redirect to it.
     pub fn doubt(&mut self, address: &str) {
         if let Some(at) = self.known.iter().position(|known| known == address) {
-            let doubted = self.known.remove(at);
-            self.known.push(doubted);
+            let unresponsive = self.known.remove(at);
+            self.known.push(unresponsive);
         }
     }
 
@@ -70,8 +70,8 @@ impl Masters {
     /// process keeps its connections open, so only the others can tell.
     pub async fn leads_instead(&self, dial: &SharedDial, silent: &str) -> Option<String> {
         for master in self.known.iter().filter(|known| *known != silent) {
-            let said = tokio::time::timeout(LEADER_QUERY_TIMEOUT, leader_by(dial, master));
-            if let Ok(Some(leader)) = said.await
+            let response = tokio::time::timeout(LEADER_QUERY_TIMEOUT, query_leader(dial, master));
+            if let Ok(Some(leader)) = response.await
                 && leader != silent
             {
                 return Some(leader);
@@ -82,9 +82,9 @@ impl Masters {
 
     /// Adopts the leader's list of masters, which older releases leave empty. Returns the new list
     /// if it changed. Known masters keep their order, so an unresponsive one stays at the back.
-    pub fn learn(&mut self, named: &[String]) -> Option<&[String]> {
+    pub fn learn(&mut self, listed: &[String]) -> Option<&[String]> {
         let mut known: Vec<String> = Vec::new();
-        for address in named.iter().filter(|address| !address.is_empty()) {
+        for address in listed.iter().filter(|address| !address.is_empty()) {
             if known.len() < MAX_LEARNED_MASTERS && !known.contains(address) {
                 known.push(address.clone());
             }
@@ -92,11 +92,11 @@ impl Masters {
         if known.is_empty() {
             return None;
         }
-        // New ones have no place yet, and so come first.
+        // New masters have no position yet, so they sort first.
         known.sort_by_key(|address| self.known.iter().position(|known| known == address));
-        for given in &self.given {
-            if !known.contains(given) {
-                known.push(given.clone());
+        for configured in &self.configured {
+            if !known.contains(configured) {
+                known.push(configured.clone());
             }
         }
         let is_known = |address| self.known.contains(address);
@@ -108,10 +108,13 @@ impl Masters {
     }
 }
 
-async fn leader_by(dial: &SharedDial, master: &str) -> Option<String> {
+async fn query_leader(dial: &SharedDial, master: &str) -> Option<String> {
     let mut admin = AdminServiceClient::new(dial.dial(master).await.ok()?);
-    let said = admin.get_raft(GetRaftRequest {}).await.ok()?.into_inner();
-    let leader = said.masters.into_iter().find(|it| it.id == said.leader)?;
+    let response = admin.get_raft(GetRaftRequest {}).await.ok()?.into_inner();
+    let leader = response
+        .masters
+        .into_iter()
+        .find(|it| it.id == response.leader)?;
     (!leader.address.is_empty()).then_some(leader.address)
 }
 
@@ -129,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn all_masters_are_tried_in_turn_and_a_hint_goes_first_once() {
+    fn hint_precedes_round_robin_once() {
         let mut masters = Masters::new(addresses(["a", "b"]));
         assert_eq!(tried(&mut masters, 1), ["a"]);
         masters.prefer("c".to_owned());
@@ -138,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn those_that_a_leader_names_go_before_the_given_ones_that_it_does_not_name() {
+    fn learned_masters_precede_configured_ones() {
         let mut masters = Masters::new(addresses(["old", "a"]));
-        let news = masters.learn(&addresses(["a", "", "b", "c", "b"]));
-        assert!(news.is_some());
+        let changed = masters.learn(&addresses(["a", "", "b", "c", "b"]));
+        assert!(changed.is_some());
         assert_eq!(tried(&mut masters, 4), ["b", "c", "a", "old"]);
 
         assert_eq!(masters.learn(&[]), None, "nothing is no news");
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_doubted_stays_behind_whatever_the_leader_names() {
+    fn unresponsive_master_stays_last() {
         let mut masters = Masters::new(addresses(["a", "b", "c"]));
         masters.doubt("a");
         assert_eq!(masters.learn(&addresses(["a", "b", "c"])), None);

@@ -53,8 +53,8 @@ impl Test {
             Self::Absent => value.is_none(),
             Self::In(values) => is_in(values),
             Self::NotIn(values) => !is_in(values),
-            Self::AtLeast(least) => number().is_some_and(|number| number >= *least),
-            Self::AtMost(most) => number().is_some_and(|number| number <= *most),
+            Self::AtLeast(min) => number().is_some_and(|number| number >= *min),
+            Self::AtMost(max) => number().is_some_and(|number| number <= *max),
         }
     }
 }
@@ -81,13 +81,13 @@ const PREDICATE: &str = "NAME, !NAME, NAME=VALUE, NAME!=VALUE, NAME>=NUMBER, NAM
 
 /// Whether `text` is a valid name, which excludes the operator characters.
 fn is_name(text: &str) -> bool {
-    let free = |c: char| !c.is_whitespace() && !c.is_control() && !"=!<>|,?".contains(c);
-    !text.is_empty() && text.len() <= 253 && text.chars().all(free)
+    let is_allowed = |c: char| !c.is_whitespace() && !c.is_control() && !"=!<>|,?".contains(c);
+    !text.is_empty() && text.len() <= 253 && text.chars().all(is_allowed)
 }
 
 fn is_value(text: &str) -> bool {
-    let free = |c: char| !c.is_control() && !"|,".contains(c);
-    text.len() <= 253 && text.chars().all(free)
+    let is_allowed = |c: char| !c.is_control() && !"|,".contains(c);
+    text.len() <= 253 && text.chars().all(is_allowed)
 }
 
 impl FromStr for Predicate {
@@ -102,7 +102,7 @@ impl FromStr for Predicate {
             Some(0) => (trimmed.strip_prefix('!').ok_or_else(bad)?, Test::Absent),
             Some(at) => {
                 let (label, rest) = trimmed.split_at(at);
-                (label, test_of(rest).ok_or_else(bad)?)
+                (label, parse_test(rest).ok_or_else(bad)?)
             }
         };
         let label = label.trim();
@@ -116,8 +116,8 @@ impl FromStr for Predicate {
     }
 }
 
-/// Reads an operator and what follows it.
-fn test_of(text: &str) -> Option<Test> {
+/// Parses an operator and its operand.
+fn parse_test(text: &str) -> Option<Test> {
     let values = |text: &str| -> Option<Vec<String>> {
         let mut values: Vec<String> = text.split('|').map(|one| one.trim().to_owned()).collect();
         values.sort();
@@ -152,8 +152,8 @@ impl fmt::Display for Predicate {
             Test::Absent => write!(f, "!{label}"),
             Test::In(values) => write!(f, "{label}={}", values.join("|")),
             Test::NotIn(values) => write!(f, "{label}!={}", values.join("|")),
-            Test::AtLeast(least) => write!(f, "{label}>={least}"),
-            Test::AtMost(most) => write!(f, "{label}<={most}"),
+            Test::AtLeast(min) => write!(f, "{label}>={min}"),
+            Test::AtMost(max) => write!(f, "{label}<={max}"),
         }
     }
 }
@@ -252,7 +252,7 @@ impl fmt::Display for DevicePredicate {
 pub struct Toleration {
     /// What follows `taint/` in the node's label; `*` = every taint.
     pub taint: String,
-    /// Only with this value; `None` = with whatever value.
+    /// The tolerated value; `None` = any.
     pub value: Option<String>,
 }
 
@@ -342,8 +342,8 @@ impl FromStr for Spread {
     fn from_str(text: &str) -> Result<Self, BadText> {
         let rule = "LABEL, or LABEL:MAX with MAX at least 1, for example node:1";
         let bad = || BadText::new("spread", text, rule);
-        let (label, most) = match text.trim().rsplit_once(':') {
-            Some((label, most)) => (label, most.parse().ok().filter(|most| *most > 0)),
+        let (label, max) = match text.trim().rsplit_once(':') {
+            Some((label, max)) => (label, max.parse().ok().filter(|max| *max > 0)),
             None => (text.trim(), Some(0)),
         };
         if !is_name(label) {
@@ -351,7 +351,7 @@ impl FromStr for Spread {
         }
         Ok(Self {
             label: label.to_owned(),
-            most: most.ok_or_else(bad)?,
+            most: max.ok_or_else(bad)?,
         })
     }
 }
@@ -360,7 +360,7 @@ impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.most {
             0 => f.write_str(&self.label),
-            most => write!(f, "{}:{most}", self.label),
+            max => write!(f, "{}:{max}", self.label),
         }
     }
 }
@@ -466,8 +466,9 @@ impl Constraints {
     /// Whether every taint of a node is tolerated.
     #[must_use]
     pub fn endures(&self, labels: &BTreeMap<String, String>) -> bool {
-        let after = labels.range(TAINT.to_owned()..);
-        let taints = after.map_while(|(name, value)| Some((name.strip_prefix(TAINT)?, value)));
+        let from_prefix = labels.range(TAINT.to_owned()..);
+        let taints =
+            from_prefix.map_while(|(name, value)| Some((name.strip_prefix(TAINT)?, value)));
         let mut taints = taints.map(|(taint, value)| {
             let mut tolerated = self.tolerates.iter();
             tolerated.any(|one| one.covers(taint, value))
@@ -479,8 +480,8 @@ impl Constraints {
     #[must_use]
     pub fn admit_all_devices(&self, devices: &[Device]) -> bool {
         self.devices.iter().all(|test| {
-            let mut about = devices.iter().filter(|it| it.class.is_within(&test.class));
-            about.all(|device| test.attribute.holds(&device.attributes))
+            let mut matching = devices.iter().filter(|it| it.class.is_within(&test.class));
+            matching.all(|device| test.attribute.holds(&device.attributes))
         })
     }
 
@@ -509,11 +510,11 @@ impl Constraints {
     /// Whether a device with this class and these attributes satisfies the constraints.
     #[must_use]
     pub fn admit_device(&self, class: &ClassPath, attributes: &BTreeMap<String, String>) -> bool {
-        let mut about = self
+        let mut matching = self
             .devices
             .iter()
             .filter(|one| class.is_within(&one.class));
-        about.all(|one| one.holds(class, attributes))
+        matching.all(|one| one.holds(class, attributes))
     }
 }
 
@@ -527,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_constraint_is_read_written_and_held_against_a_node() {
+    fn predicates_parse_print_and_match() {
         let node = labels(&[("zone", "b"), ("generation", "3"), ("node", "n1")]);
         let cases = [
             ("zone", "zone", true),
@@ -554,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_keeps_away_what_does_not_tolerate_it() {
+    fn taints_need_a_toleration() {
         let tainted = labels(&[("taint/gpu", "only"), ("zone", "b")]);
         let tolerates = |texts: &[&str]| Constraints {
             tolerates: texts.iter().map(|one| one.parse().expect("good")).collect(),
@@ -569,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_of_other_classes_are_not_asked() {
+    fn device_predicate_ignores_other_classes() {
         let mut wants = Constraints::default();
         wants.add("zone=b, dev/gpu:memory_gib>=40").expect("good");
         assert_eq!((wants.nodes.len(), wants.devices.len()), (1, 1));
@@ -581,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_written_as_they_are_read() {
+    fn spread_text_round_trips() {
         for text in ["node:1", "zone"] {
             assert_eq!(text.parse::<Spread>().expect(text).to_string(), text);
         }

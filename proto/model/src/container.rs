@@ -76,7 +76,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    fn can_be(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let address = &self.host_address;
         ["TCP", "UDP", "SCTP"].contains(&self.protocol.as_str())
             && self.port > 0
@@ -257,18 +257,18 @@ impl ContainerGroup {
 
     /// The containers that run concurrently: the main containers, then the sidecars.
     pub fn lasting(&self) -> impl Iterator<Item = &Container> + Clone {
-        let stay = self
+        let sidecars = self
             .init
             .iter()
             .filter(|step| step.restart == Restart::Always);
-        self.containers.iter().chain(stay)
+        self.containers.iter().chain(sidecars)
     }
 
     /// Validates the group. Returns the field path and the violated rule for each error.
     #[must_use]
     pub fn faults(&self) -> Vec<(String, String)> {
         let mut faults = Vec::new();
-        let mut add = |place: String, rule: &str| faults.push((place, rule.to_owned()));
+        let mut add = |field_path: String, rule: &str| faults.push((field_path, rule.to_owned()));
         if self.containers.is_empty() {
             add("containers".into(), "must hold at least one container");
         }
@@ -279,9 +279,9 @@ impl ContainerGroup {
             );
         }
         let mut names = BTreeSet::new();
-        let steps = self.init.iter().enumerate().map(|at| ("init", at));
+        let init = self.init.iter().enumerate().map(|at| ("init", at));
         let others = self.containers.iter().enumerate();
-        for (list, (index, container)) in steps.chain(others.map(|at| ("containers", at))) {
+        for (list, (index, container)) in init.chain(others.map(|at| ("containers", at))) {
             for (field, rule) in container.faults() {
                 add(format!("{list}[{index}].{field}"), rule);
             }
@@ -307,20 +307,20 @@ impl ContainerGroup {
             let rule = "is not allowed on the first container, whose exit ends the task";
             add("containers[0].restart".into(), rule);
         }
-        if self.ports.len() > 1024 || !self.ports.iter().all(HostPort::can_be) {
+        if self.ports.len() > 1024 || !self.ports.iter().all(HostPort::is_valid) {
             add(
                 "ports".into(),
                 "must have at most 1024 entries, each with protocol TCP, UDP or SCTP, ports 1 to 65535 and \
                  a valid IP address",
             );
         }
-        for (place, rule) in self.faults_of_volumes() {
-            add(place, rule);
+        for (field_path, rule) in self.volume_faults() {
+            add(field_path, rule);
         }
         faults
     }
 
-    fn faults_of_volumes(&self) -> Vec<(String, &'static str)> {
+    fn volume_faults(&self) -> Vec<(String, &'static str)> {
         let mut faults = Vec::new();
         let mut names = BTreeSet::new();
         if self.volumes.len() > MOST_MOUNTS {
@@ -387,10 +387,10 @@ impl Container {
         if self.oom_score > 1000 {
             faults.push(("oom_score", "must be at most 1000"));
         }
-        let wrong = self.mounts.iter().find_map(Mount::fault);
-        faults.extend(wrong.map(|rule| ("mounts", rule)));
-        let word = &self.last_word.path;
-        if !word.is_empty() && !word.starts_with('/') {
+        let mount_fault = self.mounts.iter().find_map(Mount::fault);
+        faults.extend(mount_fault.map(|rule| ("mounts", rule)));
+        let message_path = &self.last_word.path;
+        if !message_path.is_empty() && !message_path.starts_with('/') {
             faults.push(("last_word.path", "must be absolute"));
         }
         faults.extend(self.security.fault());
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_that_a_group_breaks_is_named_with_its_place() {
+    fn faults_name_their_fields() {
         let good = ContainerGroup {
             init: vec![container("fetch")],
             containers: vec![container("main"), container("side")],
@@ -427,10 +427,14 @@ mod tests {
             ..ContainerGroup::default()
         };
         assert_eq!(good.faults(), []);
-        let places = |group: &ContainerGroup| -> Vec<String> {
-            group.faults().into_iter().map(|(place, _)| place).collect()
+        let fault_paths = |group: &ContainerGroup| -> Vec<String> {
+            group
+                .faults()
+                .into_iter()
+                .map(|(field_path, _)| field_path)
+                .collect()
         };
-        assert_eq!(places(&ContainerGroup::default()), ["containers"]);
+        assert_eq!(fault_paths(&ContainerGroup::default()), ["containers"]);
 
         let mut bad = good.clone();
         bad.containers[0].restart = Restart::OnFailure;
@@ -438,7 +442,7 @@ mod tests {
         bad.containers[1].image.clear();
         bad.containers[1].mounts = vec![Mount::default()];
         assert_eq!(
-            places(&bad),
+            fault_paths(&bad),
             [
                 "containers[1].image",
                 "containers[1].mounts",
@@ -470,7 +474,7 @@ mod tests {
         files.containers[1].probes.liveness = Some(Probe::new(Action::Exec(Vec::new())));
         files.containers[1].security.seccomp = "localhost/".to_owned();
         assert_eq!(
-            places(&files),
+            fault_paths(&files),
             [
                 "containers[0].mounts",
                 "containers[0].mounts",
@@ -487,6 +491,6 @@ mod tests {
             containers: (0..65).map(|n| container(&format!("c{n}"))).collect(),
             ..ContainerGroup::default()
         };
-        assert_eq!(places(&many), ["containers"]);
+        assert_eq!(fault_paths(&many), ["containers"]);
     }
 }

@@ -60,7 +60,7 @@ impl Counters {
     /// No device draws on anything.
     pub const NONE: Self = Self(None);
 
-    /// Counters of an agent's total: what each has, and what devices draw.
+    /// The counters of an agent's total: their capacities, and each device's draw.
     #[must_use]
     pub fn of_total(counters: Counts, draws: BTreeMap<DeviceId, Counts>) -> Self {
         Self::choice(counters, draws, Vec::new())
@@ -102,7 +102,7 @@ impl Counters {
         self.0.is_none()
     }
 
-    /// What is left of each counter, where not all devices can be had together.
+    /// The remaining amount of each counter, for a total or a free set.
     #[must_use]
     pub fn left(&self) -> Option<&Counts> {
         self.as_choice().map(|pool| &pool.left)
@@ -141,12 +141,12 @@ impl Counters {
     pub(crate) fn overdrawn(
         &self,
         devices: &[DeviceShare],
-        (wanted, theirs): (&[DeviceShare], &Self),
+        (wanted, their_counters): (&[DeviceShare], &Self),
     ) -> Option<Overdrawn> {
         let pool = self.as_choice()?;
-        let drawn = match theirs.as_choice() {
+        let drawn = match their_counters.as_choice() {
             Some(other) => other.left.clone(),
-            None => pool.drawn_by(devices, (wanted, theirs)),
+            None => pool.drawn_by(devices, (wanted, their_counters)),
         };
         let (counter, want, have) = pool.left.shortage(&drawn)?;
         Some(Overdrawn {
@@ -160,7 +160,7 @@ impl Counters {
     pub(crate) fn take(
         &mut self,
         devices: &mut Vec<DeviceShare>,
-        (taken, theirs): (&[DeviceShare], &Self),
+        (taken, their_counters): (&[DeviceShare], &Self),
     ) {
         let Some(pool) = self.0.take() else {
             return remove(devices, taken);
@@ -171,11 +171,11 @@ impl Counters {
             return;
         }
         let mut pool = Arc::unwrap_or_clone(pool);
-        pool.bring_back(devices);
-        let drawn = pool.drawn_by(devices, (taken, theirs));
+        pool.restore_unavailable(devices);
+        let drawn = pool.drawn_by(devices, (taken, their_counters));
         pool.left.subtract(&drawn);
         remove(devices, taken);
-        pool.put_aside(devices);
+        pool.hide_unavailable(devices);
         self.0 = Some(Arc::new(pool));
     }
 
@@ -183,20 +183,20 @@ impl Counters {
     pub(crate) fn put(
         &mut self,
         devices: &mut Vec<DeviceShare>,
-        (added, theirs): (&[DeviceShare], &Self),
+        (added, their_counters): (&[DeviceShare], &Self),
     ) {
-        if self.is_empty() && theirs.is_empty() {
+        if self.is_empty() && their_counters.is_empty() {
             return insert(devices, added);
         }
         if self.is_empty() && devices.is_empty() {
             devices.extend_from_slice(added);
-            self.clone_from(theirs);
+            self.clone_from(their_counters);
             return;
         }
         let mut pool = self.0.take().map(Arc::unwrap_or_clone).unwrap_or_default();
-        pool.learn(theirs);
+        pool.merge_draws(their_counters);
         if pool.is_choice {
-            pool.bring_back(devices);
+            pool.restore_unavailable(devices);
             let ids = added.iter().map(|share| &share.id);
             let held: Vec<&DeviceId> = ids.filter(|id| milli_of(devices, id) < WHOLE).collect();
             insert(devices, added);
@@ -204,14 +204,15 @@ impl Counters {
                 let draw = pool.draw(id).clone();
                 pool.left.add(&draw);
             }
-            pool.put_aside(devices);
+            pool.hide_unavailable(devices);
         } else {
             insert(devices, added);
         }
         self.0 = Some(Arc::new(pool));
     }
 
-    /// How many thousandths of a class can be had together, where not all devices can.
+    /// Thousandths of a class that can be held at once; `None` unless this is a total or a free
+    /// set.
     pub(crate) fn together(&self, devices: &[DeviceShare], class: &ClassPath) -> Option<u64> {
         self.as_choice()?;
         let of_class = devices.iter().filter(|share| share.class.is_within(class));
@@ -228,7 +229,7 @@ impl Counters {
         let mut in_order: Vec<&DeviceShare> = devices.iter().collect();
         in_order.sort_by_key(|share| Reverse(size(pool.draw(&share.id))));
         let mut drawing = self.drawing();
-        in_order.retain(|share| drawing.has(share));
+        in_order.retain(|share| drawing.try_draw(share));
         let mut together: Vec<DeviceShare> = in_order.into_iter().cloned().collect();
         together.sort();
         Cow::Owned(together)
@@ -252,22 +253,22 @@ impl Pool {
     fn drawn_by(
         &self,
         devices: &[DeviceShare],
-        (taken, theirs): (&[DeviceShare], &Counters),
+        (taken, their_counters): (&[DeviceShare], &Counters),
     ) -> Counts {
         let mut sum = Counts::NONE;
         for share in taken {
             let left = milli_of(devices, &share.id);
             if left == 0 || left >= WHOLE {
                 let known = self.draws.get(&share.id);
-                let told = || theirs.0.as_deref().map(|pool| pool.draw(&share.id));
-                sum.add(known.or_else(told).unwrap_or(&Counts::NONE));
+                let declared = || their_counters.0.as_deref().map(|pool| pool.draw(&share.id));
+                sum.add(known.or_else(declared).unwrap_or(&Counts::NONE));
             }
         }
         sum
     }
 
     /// Copies the draws of devices that this pool does not know.
-    fn learn(&mut self, from: &Counters) {
+    fn merge_draws(&mut self, from: &Counters) {
         for (id, draw) in from.draws() {
             if !self.draws.contains_key(id) {
                 Arc::make_mut(&mut self.draws).insert(id.clone(), draw.clone());
@@ -275,19 +276,19 @@ impl Pool {
         }
     }
 
-    fn bring_back(&mut self, devices: &mut Vec<DeviceShare>) {
+    fn restore_unavailable(&mut self, devices: &mut Vec<DeviceShare>) {
         if !self.aside.is_empty() {
             devices.append(&mut self.aside);
             devices.sort();
         }
     }
 
-    fn put_aside(&mut self, devices: &mut Vec<DeviceShare>) {
-        let is_had = |share: &DeviceShare| {
+    fn hide_unavailable(&mut self, devices: &mut Vec<DeviceShare>) {
+        let is_available = |share: &DeviceShare| {
             share.milli < WHOLE || self.left.shortage(self.draw(&share.id)).is_none()
         };
-        let (there, aside) = std::mem::take(devices).into_iter().partition(is_had);
-        *devices = there;
+        let (available, aside) = std::mem::take(devices).into_iter().partition(is_available);
+        *devices = available;
         self.aside = aside;
     }
 }
@@ -300,17 +301,17 @@ pub(crate) struct Drawing<'a> {
 }
 
 impl Drawing<'_> {
-    /// Takes up to `most` candidates: the most used devices first, then those that draw least on
+    /// Takes up to `max` candidates: the most used devices first, then those that draw least on
     /// the most used counters. This keeps whole devices available.
     pub(crate) fn choose<'d>(
         &mut self,
         mut candidates: Vec<&'d DeviceShare>,
-        most: usize,
+        max: usize,
     ) -> Vec<&'d DeviceShare> {
-        // Stable: of equal ones the first.
+        // The sort is stable, so ties keep their order.
         let Some(pool) = self.pool else {
             candidates.sort_by_key(|device| device.milli);
-            candidates.truncate(most);
+            candidates.truncate(max);
             return candidates;
         };
         candidates.sort_by_cached_key(|device| {
@@ -318,26 +319,28 @@ impl Drawing<'_> {
             let left = draw.iter().map(|(counter, _)| self.left.get(counter));
             (device.milli, size(draw), left.fold(0, u64::saturating_add))
         });
-        let chosen = candidates.into_iter().filter(|device| self.has(device));
-        chosen.take(most).collect()
+        let chosen = candidates
+            .into_iter()
+            .filter(|device| self.try_draw(device));
+        chosen.take(max).collect()
     }
 
     /// Draws for one device, if enough is left.
-    fn has(&mut self, device: &DeviceShare) -> bool {
+    fn try_draw(&mut self, device: &DeviceShare) -> bool {
         let Some(pool) = self.pool.filter(|_| device.milli >= WHOLE) else {
-            // Somebody who shares it has drawn already.
+            // A partly held device has already drawn its amount.
             return true;
         };
         let draw = pool.draw(&device.id);
-        let has = self.left.shortage(draw).is_none();
-        if has {
+        let fits = self.left.shortage(draw).is_none();
+        if fits {
             self.left.subtract(draw);
         }
-        has
+        fits
     }
 
     /// The smallest draw of any device in the class. Classes that draw more are chosen first.
-    pub(crate) fn least(&self, devices: &[DeviceShare], class: &ClassPath) -> u64 {
+    pub(crate) fn min_draw(&self, devices: &[DeviceShare], class: &ClassPath) -> u64 {
         let Some(pool) = self.pool else {
             return 0;
         };
@@ -352,7 +355,7 @@ fn size(draw: &Counts) -> u64 {
     amounts.fold(0, u64::saturating_add)
 }
 
-/// Thousandths of one device, 0 if it is not there.
+/// Thousandths of one device; 0 if it is not listed.
 fn milli_of(devices: &[DeviceShare], id: &DeviceId) -> u32 {
     let at = devices.binary_search_by(|device| device.id.cmp(id));
     let device = at.ok().and_then(|at| devices.get(at));

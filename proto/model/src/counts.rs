@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::ports::PortWant;
 use crate::text::{BadText, is_word};
 
-/// Name of a kind that is only counted, for example `matlab`.
+/// The name of a counted resource, such as `matlab`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct CountedName(Arc<str>);
 
 impl CountedName {
-    /// Checks the text and makes the name.
+    /// Validates the name.
     ///
     /// # Errors
     /// [`BadText`] unless it is one word of 1 to 63 characters.
@@ -82,7 +82,7 @@ impl<K: Hash> Hash for Amounts<K> {
 }
 
 impl<K: Clone + Ord> FromIterator<(K, u64)> for Amounts<K> {
-    /// Zeros are left out; of a name that comes twice the last amount counts.
+    /// Drops zeros. For a repeated name, the last amount wins.
     fn from_iter<I: IntoIterator<Item = (K, u64)>>(counts: I) -> Self {
         let counts = counts.into_iter().filter(|(_, amount)| *amount > 0);
         Self::of(counts.collect())
@@ -90,7 +90,7 @@ impl<K: Clone + Ord> FromIterator<(K, u64)> for Amounts<K> {
 }
 
 impl<K> Amounts<K> {
-    /// Nothing.
+    /// The empty map.
     pub const NONE: Self = Self(None, None);
 
     fn of(amounts: BTreeMap<K, u64>) -> Self {
@@ -102,7 +102,7 @@ impl<K> Amounts<K> {
         self.0 = None;
     }
 
-    /// Whether there is none of anything.
+    /// Whether all amounts are zero.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -124,7 +124,7 @@ impl<K: Clone + Ord> Amounts<K> {
         amount.copied().unwrap_or(0)
     }
 
-    /// The first name of which `wanted` has more, with what is wanted and what is here.
+    /// The first name of which `wanted` has more, with the wanted and the available amount.
     #[must_use]
     pub fn shortage<'a>(&self, wanted: &'a Self) -> Option<(&'a K, u64, u64)> {
         let mut wanted = wanted.iter();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_added_can_be_taken_out_and_nothing_is_left() {
+    fn subtract_undoes_add() {
         let mut sum = counts(&[("matlab", 2)]);
         let more = counts(&[("ansys", 3), ("matlab", 1)]);
         sum.add(&more);

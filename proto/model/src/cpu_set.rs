@@ -10,7 +10,7 @@ use crate::text::BadText;
 /// The largest CPU number that is accepted; the kernel's own limit is 8191.
 pub const LARGEST_CPU: u32 = 8191;
 
-/// A set of CPU numbers, kept as bits.
+/// A bit set of CPU numbers.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CpuSet {
     // No trailing zero words, so that equal sets are equal values.
@@ -61,7 +61,7 @@ impl CpuSet {
         self.words.is_empty()
     }
 
-    /// The numbers, rising.
+    /// The CPU numbers, ascending.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         (0_u32..).zip(&self.words).flat_map(|(index, word)| {
             (0_u32..64)
@@ -70,19 +70,19 @@ impl CpuSet {
         })
     }
 
-    /// What is in either set.
+    /// The CPUs in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.zip(other, |a, b| a | b)
     }
 
-    /// What is in both sets.
+    /// The CPUs in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         self.zip(other, |a, b| a & b)
     }
 
-    /// What is in this set and not in the other.
+    /// The CPUs in this set and not in the other.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         self.zip(other, |a, b| a & !b)

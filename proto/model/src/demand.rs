@@ -12,7 +12,7 @@ use crate::terms::Terms;
 use crate::time::Span;
 use crate::topology::{Layout, Pages};
 
-/// What a claim asks of one class of devices.
+/// A request for devices of one class.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DeviceWant {
     /// A device class. Devices of its subclasses match too.
@@ -49,7 +49,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// All CPU that the shape withdraws: shared, and 1000 for each exclusive core.
+    /// The total CPU: the shared amount plus 1000 for each exclusive core.
     #[must_use]
     pub fn cpu_in_all(&self) -> MilliCpu {
         MilliCpu(u64::from(self.cores).saturating_mul(1000)).saturating_add(self.cpu)
@@ -84,7 +84,7 @@ impl Shape {
     }
 }
 
-/// Waiting demand: a shape, how many of it, and its place in the role's order.
+/// A request for a number of tasks of one shape, with a priority within its role.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Claim {
     /// The framework's own name for it.
@@ -232,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_of_claims_knows_content_and_not_order() {
+    fn hash_ignores_claim_order() {
         let (a, b) = (claim("a", 1), claim("b", 2));
         assert_eq!(hash_of([&a, &b]), hash_of([&b, &a]));
         assert_ne!(hash_of([&a, &b]), hash_of([&a]));
         assert_ne!(hash_of([&claim("a", 1)]), hash_of([&claim("a", 2)]));
         assert_eq!(hash_of([]), 0);
-        // Fixed for ever: an SDK of another release computes it too.
+        // This value must never change: SDKs of other releases compute it too.
         assert_eq!(hash_of([&a]), 5_643_407_497_798_175_184);
     }
 }

@@ -81,7 +81,7 @@ pub struct Device {
     pub id: DeviceId,
     /// Its class.
     pub class: ClassPath,
-    /// What is known of it, for example `memory_mib`.
+    /// Its attributes, such as `memory_mib`.
     pub attributes: BTreeMap<String, String>,
     /// An unhealthy device is never offered.
     pub healthy: bool,
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_lies_within_its_ancestors_only() {
+    fn class_is_within_its_ancestors() {
         let class = |text| ClassPath::new(text).expect("a class");
         assert!(class("gpu/a100").is_within(&class("gpu")));
         assert!(class("gpu").is_within(&class("gpu")));

@@ -9,7 +9,7 @@
 
 mod connected;
 mod cpus;
-mod places;
+mod domains;
 mod rules;
 mod spread;
 
@@ -31,35 +31,35 @@ use crate::topology::{Level, Local, Topology};
 pub enum Miss {
     /// Too little CPU.
     Cpu {
-        /// Asked for.
+        /// Requested.
         want: MilliCpu,
         /// Free.
         have: MilliCpu,
     },
     /// Too little memory.
     Memory {
-        /// Asked for.
+        /// Requested.
         want: Bytes,
         /// Free.
         have: Bytes,
     },
     /// Too little disk.
     Disk {
-        /// Asked for.
+        /// Requested.
         want: Bytes,
         /// Free.
         have: Bytes,
     },
-    /// Too few exclusive cores by name.
+    /// Too few exclusive cores.
     Cores {
-        /// Asked for.
+        /// Requested.
         want: u32,
         /// Free.
         have: u32,
     },
     /// Whole cores cannot provide exactly this many CPUs.
     WholeCores {
-        /// Asked for.
+        /// Requested.
         want: u32,
         /// The nearest possible smaller count.
         have: u32,
@@ -69,11 +69,11 @@ pub enum Miss {
     /// Too few devices of the class with enough left on each. With a `milli` of 0, too few ports:
     /// the class is then `ports`, or `port/8080` for a fixed one.
     Devices {
-        /// The class asked for.
+        /// The requested class.
         class: ClassPath,
         /// Thousandths of each.
         milli: u32,
-        /// Devices asked for.
+        /// Requested devices.
         want: u32,
         /// Suitable devices.
         have: u32,
@@ -82,7 +82,7 @@ pub enum Miss {
     Pages {
         /// The size.
         size: Bytes,
-        /// Asked for.
+        /// Requested.
         want: u64,
         /// Free.
         have: u64,
@@ -109,7 +109,7 @@ impl Miss {
         }
     }
 
-    /// The stable code, as nodes are grouped by it.
+    /// The reason code, by which explanations group nodes.
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
@@ -225,7 +225,7 @@ fn fit_under(
     free: &Resources,
     topology: Option<&Topology>,
 ) -> Result<Resources, Miss> {
-    amounts(shape, free, topology)?;
+    check_amounts(shape, free, topology)?;
     let task = pick_hardware(rules, shape, free, topology)?;
     Ok(task.with_ports(shape.ports().pick(free.ports())?))
 }
@@ -238,9 +238,9 @@ fn pick_hardware(
 ) -> Result<Resources, Miss> {
     let has_only_links =
         |it: &Topology| it.cores.is_empty() && it.nodes.len() == 1 && !it.links.is_empty();
-    if let Some(topology) = topology.filter(|it| minds_places(shape) && !has_only_links(it)) {
-        let place = |shape: &Shape, free: &Resources| places::pick(rules, shape, free, topology);
-        return connected::place_by_links(shape, free, topology, place);
+    if let Some(topology) = topology.filter(|it| needs_topology(shape) && !has_only_links(it)) {
+        let pick = |shape: &Shape, free: &Resources| domains::pick(rules, shape, free, topology);
+        return connected::place_by_links(shape, free, topology, pick);
     }
     let count = shape.cores;
     let cores = free.cores.lowest(count).ok_or(Miss::Cores {
@@ -248,12 +248,12 @@ fn pick_hardware(
         have: free.cores.len(),
     })?;
     let devices = pick_devices(shape, free, links(topology), |_anywhere| true)?;
-    let local = places::pages_anywhere(shape, free)?;
+    let local = domains::pages_anywhere(shape, free)?;
     Ok(task(shape, free, cores, devices, local))
 }
 
 /// Whether the shape depends on the machine's topology.
-fn minds_places(shape: &Shape) -> bool {
+fn needs_topology(shape: &Shape) -> bool {
     shape.cores > 0 || !shape.layout.is_any()
 }
 
@@ -274,7 +274,7 @@ fn shared_cpu(free: &Resources, topology: Option<&Topology>) -> MilliCpu {
 }
 
 /// Checks the resources that are plain amounts.
-fn amounts(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> Result<(), Miss> {
+fn check_amounts(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> Result<(), Miss> {
     let (want, have) = (shape.cpu_in_all(), usable_cpu(shape, free, topology));
     if want > have {
         return Err(Miss::Cpu { want, have });
@@ -300,7 +300,7 @@ fn amounts(shape: &Shape, free: &Resources, topology: Option<&Topology>) -> Resu
     Ok(())
 }
 
-/// What one task takes, with these names.
+/// One task's resources, with these cores, devices and NUMA memory.
 fn task(
     shape: &Shape,
     free: &Resources,
@@ -320,7 +320,7 @@ fn task(
     }
 }
 
-/// The devices that a task gets of those that are near enough, sorted by id.
+/// Picks a task's devices among those that satisfy `is_near`, sorted by id.
 fn pick_devices(
     shape: &Shape,
     free: &Resources,
@@ -329,11 +329,11 @@ fn pick_devices(
 ) -> Result<Vec<DeviceShare>, Miss> {
     let mut picked = Vec::new();
     let mut drawing = free.counters.drawing();
-    let mut wants = in_order(&shape.devices);
+    let mut wants = narrowest_first(&shape.devices);
     if !free.counters.is_empty() && wants.len() > 1 {
         // Large partitions first, since small ones still fit next to them.
-        let least = |want: &DeviceWant| drawing.least(&free.devices, &want.class);
-        wants.sort_by_key(|want| (Reverse(depth(want)), Reverse(least(want))));
+        let min_draw = |want: &DeviceWant| drawing.min_draw(&free.devices, &want.class);
+        wants.sort_by_key(|want| (Reverse(depth(want)), Reverse(min_draw(want))));
     }
     for want in wants {
         pick_of_class(
@@ -348,7 +348,7 @@ fn pick_devices(
 }
 
 /// The narrowest classes first, so that a wider class does not take their only devices.
-fn in_order(wants: &[DeviceWant]) -> Vec<&DeviceWant> {
+fn narrowest_first(wants: &[DeviceWant]) -> Vec<&DeviceWant> {
     let mut wants: Vec<&DeviceWant> = wants.iter().collect();
     wants.sort_by_key(|want| Reverse(depth(want)));
     wants
@@ -387,22 +387,22 @@ fn depth(want: &DeviceWant) -> usize {
     want.class.as_str().split('/').count()
 }
 
-/// Appends to `picked` what satisfies `want`; a device already picked for another want is passed.
+/// Appends the devices for `want` to `picked`, skipping those already in it.
 fn pick_of_class(
     want: &DeviceWant,
     (free, links): (&[DeviceShare], &[[DeviceId; 2]]),
     (is_near, drawing): (impl Fn(&DeviceShare) -> bool, &mut Drawing<'_>),
     picked: &mut Vec<DeviceShare>,
 ) -> Result<(), Miss> {
-    let suits = |device: &&DeviceShare| {
+    let matches = |device: &&DeviceShare| {
         device.milli >= want.milli
             && device.class.is_within(&want.class)
             && is_near(device)
             && !picked.iter().any(|taken| taken.id == device.id)
     };
     let needed = usize::try_from(want.count).unwrap_or(usize::MAX);
-    let suited = by_links(free.iter().filter(suits).collect(), links, needed);
-    let chosen = drawing.choose(suited, needed);
+    let candidates = by_links(free.iter().filter(matches).collect(), links, needed);
+    let chosen = drawing.choose(candidates, needed);
     if chosen.len() < needed {
         return Err(Miss::Devices {
             class: want.class.clone(),
@@ -419,12 +419,12 @@ fn pick_of_class(
     Ok(())
 }
 
-/// Takes up to `most` tasks of `shape` from `free`. Returns their combined resources and number.
+/// Takes up to `max` tasks of `shape` from `free`. Returns their combined resources and number.
 ///
 /// Equivalent to calling [`fit`] and subtracting, task after task.
 #[must_use]
-pub fn carve(shape: &Shape, free: &Resources, most: u32) -> (Resources, u32) {
-    carve_on(shape, free, None, most)
+pub fn carve(shape: &Shape, free: &Resources, max: u32) -> (Resources, u32) {
+    carve_on(shape, free, None, max)
 }
 
 /// Like [`carve`], on a machine with this topology.
@@ -433,9 +433,9 @@ pub fn carve_on(
     shape: &Shape,
     free: &Resources,
     topology: Option<&Topology>,
-    most: u32,
+    max: u32,
 ) -> (Resources, u32) {
-    carve_under(Rules::Current, shape, free, topology, most)
+    carve_under(Rules::Current, shape, free, topology, max)
 }
 
 fn carve_under(
@@ -443,23 +443,23 @@ fn carve_under(
     shape: &Shape,
     free: &Resources,
     topology: Option<&Topology>,
-    most: u32,
+    max: u32,
 ) -> (Resources, u32) {
-    let has_places = !shape.pages.is_empty() || topology.is_some() && minds_places(shape);
-    // What one task takes may be in the way of other devices.
-    let are_alone = free.counters.is_empty() && links(topology).is_empty();
-    let has_choice = !are_alone && !shape.devices.is_empty();
-    if !has_places && !has_choice && shape.ports().is_empty() {
-        return carve_at_once(shape, free, topology, most);
+    let uses_topology = !shape.pages.is_empty() || topology.is_some() && needs_topology(shape);
+    // With counters or links, one task's devices affect the next task's choice.
+    let are_independent = free.counters.is_empty() && links(topology).is_empty();
+    let has_choice = !are_independent && !shape.devices.is_empty();
+    if !uses_topology && !has_choice && shape.ports().is_empty() {
+        return carve_at_once(shape, free, topology, max);
     }
-    // Where only CPUs are to lie together, all of them can be picked at once.
-    let count = by_amount(shape, free, topology, most);
+    // If only the CPUs depend on topology, pick them for all tasks at once.
+    let count = count_by_amount(shape, free, topology, max);
     let sum = (count > 0 && shape.is_numbers())
         .then(|| rules.fit_on(&times(shape, count), free, topology));
     match sum {
         Some(Ok(sum)) => (sum, count),
-        // Where a task lies matters to the next one.
-        Some(Err(_)) | None => carve_one_by_one(rules, shape, free, topology, most),
+        // Each task's placement affects the next one.
+        Some(Err(_)) | None => carve_one_by_one(rules, shape, free, topology, max),
     }
 }
 
@@ -480,16 +480,16 @@ fn carve_at_once(
     shape: &Shape,
     free: &Resources,
     topology: Option<&Topology>,
-    most: u32,
+    max: u32,
 ) -> (Resources, u32) {
-    let most = by_amount(shape, free, topology, most);
+    let max = count_by_amount(shape, free, topology, max);
     let (devices, count) = if shape.devices.is_empty() {
-        (Vec::new(), most)
+        (Vec::new(), max)
     } else {
-        carve_devices(shape, &free.devices, most)
+        carve_devices(shape, &free.devices, max)
     };
     let times = u64::from(count);
-    // Every task takes the lowest that are left.
+    // Each task takes the lowest remaining cores.
     let cores = free.cores.lowest(shape.cores.saturating_mul(count));
     let sum = Resources {
         cpu: MilliCpu(shape.cpu_in_all().0.saturating_mul(times)),
@@ -508,12 +508,12 @@ fn carve_one_by_one(
     shape: &Shape,
     free: &Resources,
     topology: Option<&Topology>,
-    most: u32,
+    max: u32,
 ) -> (Resources, u32) {
     let mut left = free.clone();
     let mut sum = Resources::default();
     let mut count: u32 = 0;
-    while count < most {
+    while count < max {
         let Ok(task) = rules.fit_on(shape, &left, topology) else {
             break;
         };
@@ -526,40 +526,40 @@ fn carve_one_by_one(
     (sum, count)
 }
 
-/// How many tasks fit, up to `most`, ignoring devices.
-fn by_amount(shape: &Shape, free: &Resources, topology: Option<&Topology>, most: u32) -> u32 {
+/// How many tasks fit, up to `max`, ignoring devices.
+fn count_by_amount(shape: &Shape, free: &Resources, topology: Option<&Topology>, max: u32) -> u32 {
     let by = |want: u64, have: u64| have.checked_div(want).unwrap_or(u64::MAX);
     let mut count = by(shape.cpu_in_all().0, usable_cpu(shape, free, topology).0)
         .min(by(shape.memory.0, free.memory.0))
         .min(by(shape.disk.0, free.disk.0))
-        .min(u64::from(most));
+        .min(u64::from(max));
     if shape.cores > 0 {
         count = count.min(by(u64::from(shape.cores), u64::from(free.cores.len())));
     }
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The devices that up to `most` tasks take, and how many tasks find some.
-fn carve_devices(shape: &Shape, free: &[DeviceShare], most: u32) -> (Vec<DeviceShare>, u32) {
+/// The devices for up to `max` tasks, and the number of tasks that get theirs.
+fn carve_devices(shape: &Shape, free: &[DeviceShare], max: u32) -> (Vec<DeviceShare>, u32) {
     let mut left: Vec<u32> = free.iter().map(|device| device.milli).collect();
-    let suited = in_order(&shape.devices).into_iter().map(|want| {
+    let candidates = narrowest_first(&shape.devices).into_iter().map(|want| {
         let devices = free.iter().enumerate();
-        let suits = devices.filter(|(_, device)| device.class.is_within(&want.class));
-        (want, suits.map(|(at, _)| at).collect())
+        let matches = devices.filter(|(_, device)| device.class.is_within(&want.class));
+        (want, matches.map(|(at, _)| at).collect())
     });
-    let suited: Vec<(&DeviceWant, Vec<usize>)> = suited.collect();
+    let candidates: Vec<(&DeviceWant, Vec<usize>)> = candidates.collect();
     let mut picked: Vec<(usize, u32)> = Vec::new();
     let mut count: u32 = 0;
-    while count < most {
-        for (want, suited) in &suited {
+    while count < max {
+        for (want, candidates) in &candidates {
             for _ in 0..want.count {
-                let has_room = |at: &usize| {
+                let remaining = |at: &usize| {
                     let left = *left.get(*at)?;
                     let is_taken = picked.iter().any(|(taken, _)| taken == at);
                     (left >= want.milli && !is_taken).then_some((left, *at))
                 };
-                // As in `fit`: the fullest, of equals the first.
-                let Some((_, at)) = suited.iter().filter_map(has_room).min() else {
+                // As in `fit`: the fullest device wins, then the first.
+                let Some((_, at)) = candidates.iter().filter_map(remaining).min() else {
                     return (taken(free, &left), count);
                 };
                 picked.push((at, want.milli));
@@ -577,14 +577,14 @@ fn carve_devices(shape: &Shape, free: &[DeviceShare], most: u32) -> (Vec<DeviceS
 
 /// The shares that were taken, given what is `left` of each device.
 fn taken(free: &[DeviceShare], left: &[u32]) -> Vec<DeviceShare> {
-    let gone = free.iter().zip(left).filter_map(|(device, left)| {
+    let shares = free.iter().zip(left).filter_map(|(device, left)| {
         let milli = device.milli.saturating_sub(*left);
         (milli > 0).then(|| DeviceShare {
             milli,
             ..device.clone()
         })
     });
-    gone.collect()
+    shares.collect()
 }
 
 #[cfg(test)]
@@ -622,21 +622,21 @@ mod tests {
     }
 
     #[test]
-    fn a_share_goes_to_the_fullest_device_that_still_has_room() {
+    fn share_takes_fullest_fitting_device() {
         let free = machine(vec![gpu("a", 1000), gpu("b", 500), gpu("c", 300)]);
         let task = fit(&wants(1, 400), &free).expect("fits");
         assert_eq!(task.devices, [gpu("b", 400)]);
     }
 
     #[test]
-    fn whole_devices_never_come_from_shared_ones() {
+    fn whole_device_must_be_unused() {
         let free = machine(vec![gpu("a", 1000), gpu("b", 999)]);
         let miss = fit(&wants(2, 1000), &free).expect_err("one is shared");
         assert_eq!(miss.to_string(), "want 2 gpu, have 1");
     }
 
     #[test]
-    fn carving_equals_fitting_task_after_task() {
+    fn carve_equals_repeated_fit() {
         let other = |id: &str, milli| DeviceShare {
             class: ClassPath::new("gpu/a100").expect("a class"),
             ..gpu(id, milli)
@@ -668,13 +668,13 @@ mod tests {
             ..machine(devices)
         };
         for (shape, expected) in shapes {
-            for most in [0, 1, 3, 100] {
-                let (sum, count) = carve(&shape, &free, most);
+            for max in [0, 1, 3, 100] {
+                let (sum, count) = carve(&shape, &free, max);
 
                 let mut left = free.clone();
                 let mut again = Resources::default();
                 let mut tasks = 0;
-                while tasks < most
+                while tasks < max
                     && let Ok(task) = fit(&shape, &left)
                 {
                     left.subtract(&task).expect("it was free");
@@ -682,7 +682,7 @@ mod tests {
                     tasks += 1;
                 }
                 assert_eq!((sum, count), (again, tasks), "{shape:?}");
-                assert_eq!(count, expected.min(most), "{shape:?}");
+                assert_eq!(count, expected.min(max), "{shape:?}");
             }
         }
     }

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thirds_compare_exactly_and_no_capacity_is_most() {
+    fn comparison_is_exact() {
         assert_eq!(Fraction::new(1, 3), Fraction::new(2, 6));
         assert!(Fraction::new(u64::MAX, 3) > Fraction::new(u64::MAX, 4));
         assert!(Fraction::new(1, 0) > Fraction::new(u64::MAX, 1));

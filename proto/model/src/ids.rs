@@ -41,9 +41,9 @@ macro_rules! uuid_ids {
 }
 
 uuid_ids! {
-    /// An agent, minted by the leader at its first admission, kept for ever.
+    /// An agent's permanent id, assigned by the leader at its first admission.
     AgentId "agent id";
-    /// A framework, minted by the leader for a (principal, name).
+    /// A framework's id, assigned by the leader for a principal and name.
     FrameworkId "framework id";
     /// A cluster of masters; messages with another one are refused.
     ClusterId "cluster id";
@@ -60,7 +60,7 @@ macro_rules! text_ids {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Checks the text and makes the id.
+            /// Validates the id.
             ///
             /// # Errors
             /// [`BadText`] with the rule that the text breaks.
@@ -112,7 +112,7 @@ macro_rules! text_ids {
 pub(crate) use text_ids;
 
 text_ids! {
-    /// A role's place in the tree, for example `ml/vision`.
+    /// A role's path in the tree, such as `ml/vision`.
     RolePath "role path" is_role_path,
         "1 to 8 segments joined by '/', each 1 to 63 of letters, digits, '-', '_' and '.'";
     /// A framework's name for one of its claims.
@@ -195,7 +195,7 @@ impl FromStr for RunId {
     }
 }
 
-/// A grant, counted by the state machine.
+/// A grant's id, assigned in sequence by the state machine.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -211,7 +211,7 @@ impl fmt::Display for GrantId {
 /// An offer of one leader's term. Written `o-term-number`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OfferId {
-    /// The term of the leader that made it; the offer dies with it.
+    /// The term of the leader that made the offer. The offer is invalid in later terms.
     pub term: u64,
     /// Counts from 1 in each term.
     pub number: u64,
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_path_lists_its_ancestors_from_the_top() {
+    fn ancestors_are_listed_top_down() {
         let role = RolePath::new("ml/vision/train").expect("a good path");
         let is_within = |other: &str| role.is_within(&RolePath::new(other).expect("a path"));
         assert!(
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_role_paths_are_refused_with_the_rule() {
+    fn invalid_role_path_names_the_rule() {
         for bad in ["", "/", "a//b", "a/", "a b", "ä"] {
             let error = RolePath::new(bad).expect_err("must be refused");
             assert!(error.to_string().contains("segments"), "{error}");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_and_offers_survive_their_text_form() {
+    fn run_and_offer_ids_round_trip() {
         let run: RunId = "train-41/7#3".parse().expect("a run");
         assert_eq!((run.task.as_str(), run.attempt), ("train-41/7", 3));
         assert_eq!(run.to_string(), "train-41/7#3");

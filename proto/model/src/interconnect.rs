@@ -11,7 +11,7 @@ use crate::device::{Device, DeviceId};
 use crate::resources::Inventory;
 use crate::topology::{Node, Topology};
 
-/// The most GPUs that are scored from their `links`, and from other attributes.
+/// Maximum GPUs that are scored from their `links`, and from other attributes.
 const MAX_DESCRIBED: usize = 64;
 const MAX_UNDESCRIBED: usize = 16;
 

@@ -12,9 +12,9 @@ use crate::time::Timestamp;
 pub struct Offer {
     /// The id, valid only in the leader's term.
     pub id: OfferId,
-    /// Who may accept it.
+    /// The framework that may accept it.
     pub framework: FrameworkId,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// The claim it was carved for; `None` for a plain offer.
     pub claim: Option<ClaimId>,
@@ -25,7 +25,7 @@ pub struct Offer {
     pub bundle: Option<OfferId>,
     /// The agent that has the resources.
     pub agent: AgentId,
-    /// The agent's topology when it was made.
+    /// The agent's topology epoch when the offer was made.
     pub topology_epoch: u64,
     /// The amounts, cores and devices.
     pub resources: Resources,

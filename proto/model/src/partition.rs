@@ -33,7 +33,7 @@ pub enum Keep {
 }
 
 impl Keep {
-    /// The lower-case word that tables print.
+    /// The lower-case name that tables print.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -80,7 +80,7 @@ impl Hash for Partition {
     }
 }
 
-/// A part of the policy that is not permitted.
+/// An invalid field of the policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadPartition {
     /// `replace_after` or `stop_if_silent`.
@@ -96,13 +96,13 @@ impl std::fmt::Display for BadPartition {
 }
 
 impl Partition {
-    /// Everything that is not permitted in it.
+    /// Validates the policy and returns all errors.
     #[must_use]
     pub fn faults(&self) -> Vec<BadPartition> {
         let mut faults = Vec::new();
-        let mut bound = |part, span: Option<Span>, least: Span| {
-            if let Some(span) = span.filter(|span| *span < least || *span > MOST_PATIENCE) {
-                let fault = format!("is {span}, {least} to {MOST_PATIENCE} is permitted");
+        let mut bound = |part, span: Option<Span>, min: Span| {
+            if let Some(span) = span.filter(|span| *span < min || *span > MOST_PATIENCE) {
+                let fault = format!("is {span}, {min} to {MOST_PATIENCE} is permitted");
                 faults.push(BadPartition { part, fault });
             }
         };
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_never_replaced_before_it_has_ended_itself() {
+    fn replacement_must_follow_self_stop() {
         assert!(faults(None, None).is_empty());
         assert!(faults(Some(60), Some(60)).is_empty());
         assert!(faults(Some(1), None).is_empty());

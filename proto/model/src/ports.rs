@@ -34,10 +34,10 @@ impl PortSet {
     fn merged(mut ranges: Vec<(u16, u16)>) -> Self {
         ranges.retain(|(first, last)| first <= last);
         ranges.sort_unstable();
-        ranges.dedup_by(|next, kept| {
-            let touches = next.0 <= kept.1.saturating_add(1);
+        ranges.dedup_by(|next, previous| {
+            let touches = next.0 <= previous.1.saturating_add(1);
             if touches {
-                kept.1 = kept.1.max(next.1);
+                previous.1 = previous.1.max(next.1);
             }
             touches
         });

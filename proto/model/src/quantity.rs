@@ -21,13 +21,13 @@ macro_rules! quantities {
             /// Zero.
             pub const ZERO: Self = Self(0);
 
-            /// The sum, or `None` where it does not fit 64 bits.
+            /// The sum, or `None` on overflow.
             #[must_use]
             pub fn checked_add(self, other: Self) -> Option<Self> {
                 self.0.checked_add(other.0).map(Self)
             }
 
-            /// What is left, or `None` where `other` is more.
+            /// The difference, or `None` if `other` is larger.
             #[must_use]
             pub fn checked_sub(self, other: Self) -> Option<Self> {
                 self.0.checked_sub(other.0).map(Self)
@@ -45,7 +45,7 @@ macro_rules! quantities {
                 Self(self.0.saturating_add(other.0))
             }
 
-            /// `count` times as much, or `None` where it does not fit.
+            /// The product, or `None` on overflow.
             #[must_use]
             pub fn checked_mul(self, count: u64) -> Option<Self> {
                 self.0.checked_mul(count).map(Self)
@@ -95,7 +95,7 @@ fn thousandths(value: u64) -> String {
 }
 
 impl Bytes {
-    /// As Kubernetes writes it: `2Mi`, or the plain number where it is no whole `Ki`.
+    /// Formats it as Kubernetes does: `2Mi`, or plain bytes if it is not a multiple of 1024.
     #[must_use]
     pub fn short(self) -> String {
         let units = [("Gi", 30), ("Mi", 20), ("Ki", 10)];
@@ -109,7 +109,7 @@ impl Bytes {
 }
 
 impl fmt::Display for Bytes {
-    /// Binary units, one decimal below ten where it says something: `96 GiB`, `1.5 GiB`, `0`.
+    /// Binary units, with a non-zero decimal shown below ten: `96 GiB`, `1.5 GiB`, `0`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [(&str, u32); 5] = [
             ("PiB", 50),
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_text_is_exact_to_a_thousandth_and_refuses_less() {
+    fn cpu_parses_exact_thousandths() {
         assert_eq!("2".parse(), Ok(MilliCpu(2000)));
         assert_eq!("0.5".parse(), Ok(MilliCpu(500)));
         assert_eq!("250m".parse(), Ok(MilliCpu(250)));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_text_knows_decimal_and_binary_units() {
+    fn bytes_parse_decimal_and_binary_units() {
         assert_eq!("1GB".parse(), Ok(Bytes(1_000_000_000)));
         assert_eq!("1GiB".parse(), Ok(Bytes(1 << 30)));
         assert_eq!("1.5GiB".parse(), Ok(Bytes(3 << 29)));

@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_found_by_its_own_text_and_by_no_other() {
+    fn code_names_are_unique_and_parse() {
         let mut texts: Vec<&str> = Code::ALL.iter().map(|code| code.as_str()).collect();
         for code in Code::ALL {
             assert_eq!(code.as_str().parse(), Ok(*code));

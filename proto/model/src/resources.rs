@@ -24,7 +24,7 @@ use crate::topology::{Local, NodeMemory, Topology};
 /// Amounts, cores and devices on one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Resources {
-    /// All CPU meant, 1000 for each named core included.
+    /// Total CPU, including 1000 for each named core.
     pub cpu: MilliCpu,
     /// Memory.
     pub memory: Bytes,
@@ -53,21 +53,21 @@ pub struct Resources {
 pub enum Shortage {
     /// Less CPU than wanted.
     Cpu {
-        /// Asked for.
+        /// Requested.
         want: MilliCpu,
         /// Free.
         have: MilliCpu,
     },
     /// Less memory than wanted.
     Memory {
-        /// Asked for.
+        /// Requested.
         want: Bytes,
         /// Free.
         have: Bytes,
     },
     /// Less disk than wanted.
     Disk {
-        /// Asked for.
+        /// Requested.
         want: Bytes,
         /// Free.
         have: Bytes,
@@ -77,7 +77,7 @@ pub enum Shortage {
     /// The device is missing, or too little of it is free. With a share of 0, `want.id` is a port
     /// that is not free.
     Device {
-        /// Asked for.
+        /// Requested.
         want: DeviceShare,
         /// Thousandths free.
         have: u32,
@@ -88,7 +88,7 @@ pub enum Shortage {
     Local {
         /// The NUMA node and page size.
         of: NodeMemory,
-        /// Asked for, in bytes or pages.
+        /// Requested, in bytes or pages.
         want: u64,
         /// Free.
         have: u64,
@@ -149,7 +149,7 @@ impl Resources {
         self.cores.is_empty() || !self.shared_cpu().is_zero()
     }
 
-    /// The first thing of `wanted` that is not in here, or `None` if all of it is.
+    /// The first resource of `wanted` that this lacks, if any.
     #[must_use]
     pub fn shortage(&self, wanted: &Self) -> Option<Shortage> {
         if wanted.cpu > self.cpu {
@@ -205,7 +205,7 @@ impl Resources {
         })
     }
 
-    /// Whether all of `wanted` is in here.
+    /// Whether this contains all of `wanted`.
     #[must_use]
     pub fn contains(&self, wanted: &Self) -> bool {
         self.shortage(wanted).is_none()
@@ -220,7 +220,7 @@ impl Resources {
             .map_or(0, |device| device.milli)
     }
 
-    /// Takes `taken` out.
+    /// Subtracts `taken`.
     ///
     /// # Errors
     /// The [`Shortage`], and nothing is changed.
@@ -300,7 +300,7 @@ impl Resources {
     }
 }
 
-/// Whether an agent can hold a task to what it was granted.
+/// How an agent enforces a task's grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Enforcement {
     /// The kernel keeps the task within its grant.
@@ -314,7 +314,7 @@ pub enum Enforcement {
 /// The resources and properties that an agent reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Inventory {
-    /// What may be granted in all; unhealthy devices are left out.
+    /// All grantable resources, excluding unhealthy devices.
     pub total: Resources,
     /// All devices with their attributes and health.
     pub devices: Vec<Device>,
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn subtract_takes_all_or_nothing_and_add_gives_it_back() {
+    fn subtract_is_atomic_and_reversible() {
         let total = Resources {
             cpu: MilliCpu(4000),
             memory: Bytes(100),

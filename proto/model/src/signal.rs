@@ -1,13 +1,13 @@
 //! Linux signal names and numbers.
 
-/// Those of Linux, from 1 on.
+/// Signal names in the order of their numbers, starting at 1.
 const NAMES: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
     "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
 
-/// The number of a signal that is named as `SIGUSR1`.
+/// The number of a signal, given a name such as `SIGUSR1`.
 #[must_use]
 pub fn number_of(name: &str) -> Option<u8> {
     let name = name.strip_prefix("SIG")?;
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_the_numbers_of_the_kernel() {
+    fn numbers_match_linux() {
         for (name, number) in [
             ("SIGHUP", 1),
             ("SIGKILL", 9),

@@ -29,22 +29,22 @@ pub struct GroupSize {
 /// The resizable fields of a [`Container`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ContainerSize {
-    /// Which container.
+    /// The container's name.
     pub name: String,
     /// Its weight.
     pub cpu: MilliCpu,
-    /// The most CPU.
+    /// The CPU limit.
     pub cpu_limit: Option<MilliCpu>,
-    /// The most memory; zero = the group's.
+    /// The memory limit; zero = the group's.
     pub memory: Bytes,
-    /// Cores of its own.
+    /// Exclusive cores.
     pub cores: u32,
     /// Takes effect at its next start.
     pub oom_score: u32,
 }
 
 impl GroupSize {
-    /// How large a group is.
+    /// The current size of a group.
     #[must_use]
     pub fn of(group: &ContainerGroup) -> Self {
         let size = |container: &Container| ContainerSize {
@@ -100,9 +100,9 @@ impl Size {
             (old.cpu_limit.is_some() && new.cpu_limit.is_none())
                 || (!old.memory.is_zero() && new.memory.is_zero())
         };
-        let own = pairs().fold(0_u32, |sum, (_, new)| sum.saturating_add(new.cores));
-        let needs_common =
-            own > 0 && !new.has_shared_cpu() && pairs().any(|(_, new)| new.cores == 0);
+        let exclusive = pairs().fold(0_u32, |sum, (_, new)| sum.saturating_add(new.cores));
+        let needs_shared_core =
+            exclusive > 0 && !new.has_shared_cpu() && pairs().any(|(_, new)| new.cores == 0);
         let rules = [
             (
                 fixed(new) != fixed(grant),
@@ -127,7 +127,7 @@ impl Size {
                 "a container cannot gain its first exclusive core or lose its last",
             ),
             (
-                own.saturating_add(needs_common.into()) > new.cores.len(),
+                exclusive.saturating_add(needs_shared_core.into()) > new.cores.len(),
                 "group.containers",
                 "ask for more cores than the grant names",
             ),
@@ -174,7 +174,7 @@ impl Size {
     #[must_use]
     pub fn grant(&self, grant: &Resources) -> Resources {
         Resources {
-            // What its devices draw was written down when they were granted.
+            // The devices' draws were recorded when they were granted.
             counters: grant.counters.clone(),
             ..self.resources.clone()
         }

@@ -15,7 +15,7 @@ use crate::time::{Span, Timestamp};
 /// A run's phase. Phases only advance, and may be skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskPhase {
-    /// Committed, not yet at work on the agent.
+    /// Committed, but the agent has not started it yet.
     Staging,
     /// Being prepared.
     Starting,
@@ -27,7 +27,7 @@ pub enum TaskPhase {
     Finished,
     /// Ended by itself otherwise, or could not be started.
     Failed,
-    /// Ended because somebody asked for it.
+    /// Ended by a kill request.
     Killed,
     /// Its agent is gone, or forgot it.
     Lost,
@@ -49,7 +49,7 @@ impl TaskPhase {
         Self::Refused,
     ];
 
-    /// Whether nothing comes after it.
+    /// Whether the run has ended.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         match self {
@@ -64,7 +64,7 @@ impl TaskPhase {
         !self.is_terminal() && (next.is_terminal() || next > self)
     }
 
-    /// The lower-case word that tables print.
+    /// The lower-case name that tables print.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -127,13 +127,13 @@ pub struct Status {
     pub run: RunId,
     /// 1, 2, 3 … for each run.
     pub sequence: u64,
-    /// Where the run is now.
+    /// The run's phase.
     pub phase: TaskPhase,
-    /// Stable reason of an end.
+    /// Why the run ended.
     pub reason: Option<Code>,
     /// A human-readable message.
     pub message: String,
-    /// Who reported it.
+    /// The component that reported it.
     pub source: StatusSource,
     /// When, on the source's clock.
     pub at: Timestamp,
@@ -197,7 +197,7 @@ pub struct TaskSpec {
     /// A hard CPU limit. It does not apply to exclusive cores.
     #[serde(default)]
     pub cpu_limit: Option<crate::MilliCpu>,
-    /// Most processes and threads at a time; `None` = its node's limit, which it cannot raise.
+    /// Maximum processes and threads; `None` = the node's limit, which it cannot exceed.
     #[serde(default)]
     pub pids_limit: Option<u32>,
     /// Stops the task when one of its devices fails. Otherwise the framework is only notified.
@@ -205,7 +205,7 @@ pub struct TaskSpec {
     pub end_with_device: bool,
 }
 
-/// SIGTERM to SIGKILL, when neither spec nor kill says otherwise.
+/// The default time from SIGTERM to SIGKILL.
 pub const KILL_GRACE: Span = Span::seconds(10);
 
 /// The default time allowed to reach `Running`.
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn phases_only_move_forward_and_stop_at_an_end() {
+    fn phases_only_advance() {
         for from in TaskPhase::ALL {
             for to in TaskPhase::ALL {
                 let legal = from.may_become(to);

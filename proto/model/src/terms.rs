@@ -19,14 +19,14 @@ use crate::time::Span;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Band {
-    /// Runs on what nobody else wants.
+    /// Runs only on otherwise idle capacity.
     Spill,
     /// Ordinary work.
     #[default]
     Batch,
-    /// Goes before batch work wherever they meet.
+    /// Takes precedence over batch work.
     Production,
-    /// What the cluster itself needs.
+    /// The cluster's own infrastructure.
     System,
 }
 
@@ -34,7 +34,7 @@ impl Band {
     /// All of them, lowest first.
     pub const ALL: [Self; 4] = [Self::Spill, Self::Batch, Self::Production, Self::System];
 
-    /// As it is written on the command line and in JSON.
+    /// The name on the command line and in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -92,13 +92,13 @@ impl Sets {
     /// Maximum claims in one super-gang.
     pub const MOST: usize = 8;
 
-    /// How many more sets are needed, given those for which `is_there` holds.
+    /// How many more sets are needed, given those for which `is_present` holds.
     #[must_use]
-    pub fn missing(&self, is_there: impl Fn(&ClaimId) -> bool) -> usize {
-        let there = self.claims.iter().filter(|id| is_there(id)).count();
+    pub fn missing(&self, is_present: impl Fn(&ClaimId) -> bool) -> usize {
+        let present = self.claims.iter().filter(|id| is_present(id)).count();
         usize::try_from(self.needed)
             .unwrap_or(usize::MAX)
-            .saturating_sub(there)
+            .saturating_sub(present)
     }
 }
 
@@ -126,7 +126,7 @@ impl ClaimTerms {
         self.min > 1 || self.sets.is_some()
     }
 
-    /// Whether the place of one task depends on those of the others.
+    /// Whether a task's placement depends on the claim's other tasks.
     #[must_use]
     pub fn mind_others(&self) -> bool {
         self.is_gang() || self.constraints.mind_others()
@@ -156,7 +156,7 @@ impl ClaimTerms {
     }
 }
 
-static USUAL: LazyLock<ClaimTerms> = LazyLock::new(ClaimTerms::default);
+static DEFAULT_TERMS: LazyLock<ClaimTerms> = LazyLock::new(ClaimTerms::default);
 
 /// Terms that are shared by a claim and all that runs for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -167,13 +167,13 @@ impl Deref for Terms {
     type Target = ClaimTerms;
 
     fn deref(&self) -> &ClaimTerms {
-        self.0.as_deref().unwrap_or(&USUAL)
+        self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
     }
 }
 
 impl From<ClaimTerms> for Terms {
     fn from(terms: ClaimTerms) -> Self {
-        Self((terms != *USUAL).then(|| Arc::new(terms)))
+        Self((terms != *DEFAULT_TERMS).then(|| Arc::new(terms)))
     }
 }
 

@@ -35,11 +35,11 @@ impl std::fmt::Display for BadText {
 
 impl std::error::Error for BadText {}
 
-/// Whether `text` is 1 to `longest` bytes of printable characters without white space.
+/// Whether `text` is 1 to `max_len` bytes of printable characters without white space.
 #[must_use]
-pub fn is_printable(text: &str, longest: usize) -> bool {
+pub fn is_printable(text: &str, max_len: usize) -> bool {
     !text.is_empty()
-        && text.len() <= longest
+        && text.len() <= max_len
         && text.chars().all(|c| !c.is_whitespace() && !c.is_control())
 }
 
@@ -58,11 +58,11 @@ pub fn check_node_name(name: &str) -> Result<(), BadText> {
     Err(BadText::new("node name", name, rule))
 }
 
-/// Whether `text` is 1 to `longest` of letters, digits, `-`, `_` and `.`.
+/// Whether `text` is 1 to `max_len` of letters, digits, `-`, `_` and `.`.
 #[must_use]
-pub fn is_word(text: &str, longest: usize) -> bool {
+pub fn is_word(text: &str, max_len: usize) -> bool {
     !text.is_empty()
-        && text.len() <= longest
+        && text.len() <= max_len
         && text
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))

@@ -36,16 +36,16 @@ impl Timestamp {
 }
 
 impl Span {
-    /// No time at all.
+    /// Zero.
     pub const ZERO: Self = Self(0);
 
-    /// So many seconds.
+    /// A span of `count` seconds.
     #[must_use]
     pub const fn seconds(count: u64) -> Self {
         Self(count.saturating_mul(1000))
     }
 
-    /// So many minutes.
+    /// A span of `count` minutes.
     #[must_use]
     pub const fn minutes(count: u64) -> Self {
         Self::seconds(count.saturating_mul(60))
@@ -62,7 +62,7 @@ impl Span {
         }
     }
 
-    /// So many days.
+    /// A span of `count` days.
     #[must_use]
     pub const fn days(count: u64) -> Self {
         Self::minutes(count.saturating_mul(24 * 60))
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rough_span_is_rounded_to_what_people_read() {
+    fn rough_rounds_to_tenths() {
         let read = [0, 1, 99, 100, 430, 999, 1000, 9650, 61_000].map(|ms| Span(ms).rough());
         let wanted = [
             "0s", "<0.1s", "<0.1s", "0.1s", "0.4s", "0.9s", "1s", "9.6s", "1m1s",
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_read_and_print_the_same_words() {
+    fn span_text_round_trips() {
         for text in ["500ms", "30s", "10m", "1h30m", "7d", "2d3h"] {
             let span: Span = text.parse().expect("a span");
             assert_eq!(span.to_string(), text);

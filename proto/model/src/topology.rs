@@ -115,7 +115,7 @@ pub struct Core {
     pub cache: u32,
     /// NUMA node; `None` where the kernel names none.
     pub node: Option<u32>,
-    /// Sort of core.
+    /// The core's type.
     pub kind: CoreKind,
     /// On the kernel's list of isolated CPUs: no shared task runs there.
     pub isolated: bool,
@@ -133,7 +133,8 @@ pub struct Node {
     pub id: u32,
     /// All its memory; 0 for nodes that have none.
     pub memory: Bytes,
-    /// To each node of the list, in its order: 10 = itself. Empty where the kernel says nothing.
+    /// The distance to each node of the list, in order; 10 = itself. Empty if the kernel reports
+    /// none.
     pub distances: Vec<u32>,
 }
 
@@ -146,9 +147,9 @@ pub struct Topology {
     pub nodes: Vec<Node>,
     /// The NUMA nodes near each device. An unlisted device is equally near to all.
     pub devices: BTreeMap<DeviceId, Vec<u32>>,
-    /// Online CPUs that are kept for the host and never offered.
+    /// Online CPUs that are reserved for the host and never offered.
     pub reserved: CpuSet,
-    /// CPUs that the machine has and that are not online.
+    /// Offline CPUs.
     pub offline: CpuSet,
     /// Pairs of devices that work best together. An agent reports disjoint pairs. In a
     /// [linked topology](crate::Inventory::linked_topology), each pair is repeated as often as its
@@ -165,7 +166,7 @@ pub struct Topology {
 pub struct BlockDevice {
     /// The kernel's name, such as `nvme0n1`.
     pub name: String,
-    /// All of it, whatever is on it.
+    /// The size of the whole device.
     pub size: Bytes,
     /// The kernel reports it as rotational.
     pub rotational: bool,
@@ -220,7 +221,7 @@ impl Level {
     /// All levels, the smallest first.
     pub const ALL: [Self; 4] = [Self::Core, Self::Cache, Self::Numa, Self::Socket];
 
-    /// The word in claims and tables.
+    /// The name in claims and tables.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -253,7 +254,7 @@ impl FromStr for Level {
 /// `numa?` if preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Align {
-    /// Which places.
+    /// The level of the domain.
     pub level: Level,
     /// If set, the task waits until it fits in one domain.
     pub required: bool,
@@ -319,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_written_as_they_are_read() {
+    fn alignment_and_node_memory_round_trip() {
         for text in ["core", "cache?", "numa", "socket?"] {
             assert_eq!(text.parse::<Align>().expect(text).to_string(), text);
         }

@@ -57,15 +57,15 @@ pub fn read_claims(
     let mut read = Vec::with_capacity(count);
     let mut seen = BTreeSet::new();
     for (index, claim) in claims.into_iter().enumerate() {
-        let here = at.index(index);
-        let Some(claim) = read_claim(claim, here, faults) else {
+        let item_at = at.index(index);
+        let Some(claim) = read_claim(claim, item_at, faults) else {
             continue;
         };
         if seen.insert(claim.id.clone()) {
             read.push(claim);
         } else {
             faults.add(
-                here.field("id"),
+                item_at.field("id"),
                 format_args!("claim {} is listed twice", claim.id),
             );
         }

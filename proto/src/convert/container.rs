@@ -73,11 +73,11 @@ pub fn read_group(
         handler: group.handler,
         ports: group.ports.into_iter().map(read_port).collect(),
     };
-    let broken = group.faults();
-    for (place, rule) in &broken {
-        faults.add(at.field(place), rule);
+    let violations = group.faults();
+    for (field, rule) in &violations {
+        faults.add(at.field(field), rule);
     }
-    broken.is_empty().then_some(group)
+    violations.is_empty().then_some(group)
 }
 
 /// A number that is too large becomes 0, which the group refuses.
@@ -100,9 +100,9 @@ fn write_port(port: &HostPort) -> wire::HostPort {
 }
 
 /// Zero is the default; a value of a newer release must not be read as it.
-fn unset<T>(number: i32, usual: T, at: At<'_>, faults: &mut Faults) -> Option<T> {
+fn unset<T>(number: i32, default: T, at: At<'_>, faults: &mut Faults) -> Option<T> {
     if number == 0 {
-        return Some(usual);
+        return Some(default);
     }
     faults.add(at, format_args!("{number} is not known to this release"));
     None
@@ -123,18 +123,18 @@ fn read_list<W, T>(
 }
 
 /// Checks that the command and arguments are valid for `execve`.
-fn are_words(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> bool {
-    let mut words = true;
+fn check_argv(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> bool {
+    let mut is_valid = true;
     for (name, list) in [
         ("command", &container.command),
         ("arguments", &container.arguments),
     ] {
         let list_at = at.field(name);
         for (index, word) in list.iter().enumerate() {
-            words &= has_no_nul(word, list_at.index(index), faults);
+            is_valid &= has_no_nul(word, list_at.index(index), faults);
         }
     }
-    words
+    is_valid
 }
 
 fn read_pull(container: &wire::Container, at: At<'_>, faults: &mut Faults) -> Option<PullImage> {
@@ -169,7 +169,7 @@ fn read_container(
 ) -> Option<Container> {
     let pull = read_pull(&container, at, faults);
     let restart = read_restart(&container, at, faults);
-    let words = are_words(&container, at, faults);
+    let is_valid = check_argv(&container, at, faults);
     let environment = read_environment(container.environment, at.field("environment"), faults);
     let directory = at.field("working_directory");
     let working_directory = read_directory(container.working_directory, directory, faults);
@@ -192,7 +192,7 @@ fn read_container(
     let hooks = container.hooks.unwrap_or_default();
     let hooks = life::read_hooks(hooks, at.field("hooks"), faults);
     let last_word = container.last_word.unwrap_or_default();
-    words.then_some(Container {
+    is_valid.then_some(Container {
         name: container.name,
         image: container.image,
         pull: pull?,
@@ -228,7 +228,7 @@ fn read_container(
     })
 }
 
-/// The containers of a task on the wire.
+/// Writes a container group.
 #[must_use]
 pub fn write_group(group: &ContainerGroup) -> wire::ContainerGroup {
     let network = match group.network {
@@ -266,7 +266,7 @@ pub fn write_group(group: &ContainerGroup) -> wire::ContainerGroup {
     }
 }
 
-/// One container on the wire.
+/// Writes a container.
 #[must_use]
 pub fn write_container(container: &Container) -> wire::Container {
     let pull = match container.pull {

@@ -46,13 +46,13 @@ fn read_draws(
     }
     let mut read = BTreeMap::new();
     for (index, draw) in draws.iter().enumerate() {
-        let here = at.index(index);
-        let id = DeviceId::new(&draw.id).map_err(|bad| faults.add(here.field("id"), bad));
-        let amounts = read_amounts(&draw.amounts, here.field("amounts"), faults);
+        let item_at = at.index(index);
+        let id = DeviceId::new(&draw.id).map_err(|bad| faults.add(item_at.field("id"), bad));
+        let amounts = read_amounts(&draw.amounts, item_at.field("amounts"), faults);
         if let (Ok(id), Some(amounts)) = (id, amounts)
             && read.insert(id, amounts).is_some()
         {
-            faults.add(here.field("id"), "each device must be listed once");
+            faults.add(item_at.field("id"), "each device must be listed once");
         }
     }
     (read.len() == draws.len()).then_some(read)
@@ -72,9 +72,9 @@ fn read_amounts(
         return None;
     }
     let read = amounts.iter().filter_map(|(name, amount)| {
-        let here = at.key(name);
-        let name = CountedName::new(name).map_err(|bad| faults.add(here, bad));
-        let amount = read_amount(*amount, here, faults);
+        let item_at = at.key(name);
+        let name = CountedName::new(name).map_err(|bad| faults.add(item_at, bad));
+        let amount = read_amount(*amount, item_at, faults);
         Some((name.ok()?, amount?))
     });
     let read: Vec<(CountedName, u64)> = read.collect();

@@ -66,15 +66,15 @@ pub(super) fn read_shares(
         read.extend(read_share(share, at.index(index), faults));
     }
     read.sort();
-    let twice = read.windows(2).find(|pair| pair[0].id == pair[1].id);
-    if let Some(pair) = twice {
+    let duplicate = read.windows(2).find(|pair| pair[0].id == pair[1].id);
+    if let Some(pair) = duplicate {
         faults.add(at, format_args!("device {} is named twice", pair[0].id));
         return None;
     }
     (read.len() == shares.len()).then_some(read)
 }
 
-/// Reads what a claim wants of one class. 0 thousandths read as 1000, the whole device.
+/// Reads a device request. 0 thousandths read as 1000, the whole device.
 pub fn read_want(want: &wire::DeviceWant, at: At<'_>, faults: &mut Faults) -> Option<DeviceWant> {
     let class = read_class(&want.class, at.field("class"), faults);
     let count = read_count(want.count, 1, MOST_WANTED, at.field("count"), faults);
@@ -100,7 +100,7 @@ pub fn read_want(want: &wire::DeviceWant, at: At<'_>, faults: &mut Faults) -> Op
     })
 }
 
-/// Writes what a claim wants of one class.
+/// Writes a device request.
 #[must_use]
 pub fn write_want(want: &DeviceWant) -> wire::DeviceWant {
     wire::DeviceWant {
@@ -135,12 +135,12 @@ pub fn write_device(device: &Device) -> wire::Device {
 }
 
 pub(super) fn too_many(count: usize, at: At<'_>, faults: &mut Faults) -> bool {
-    let flood = count > MOST_DEVICES;
-    if flood {
+    let is_too_many = count > MOST_DEVICES;
+    if is_too_many {
         faults.add(
             at,
             format_args!("has {count} devices; the maximum is {MOST_DEVICES}"),
         );
     }
-    flood
+    is_too_many
 }

@@ -14,7 +14,7 @@ pub struct Fault {
     pub fault: String,
 }
 
-/// Everything that is wrong with one message, in the order of reading.
+/// All validation errors of one message, in reading order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     list: Vec<Fault>,
@@ -28,7 +28,7 @@ impl Faults {
         Self::default()
     }
 
-    /// Notes a fault of the field at `at`.
+    /// Records an error in the field at `at`.
     pub fn add(&mut self, at: At<'_>, fault: impl fmt::Display) {
         if self.list.len() < MOST_FAULTS {
             self.list.push(Fault {
@@ -103,10 +103,10 @@ impl fmt::Display for Faults {
 
 impl std::error::Error for Faults {}
 
-/// Reads a whole message: `read` notes what is wrong and gives the value if it can.
+/// Runs a reader and turns its value or recorded errors into a `Result`.
 ///
 /// # Errors
-/// All faults that `read` noted.
+/// All errors that `read` recorded.
 pub fn whole<T>(read: impl FnOnce(&mut Faults) -> Option<T>) -> Result<T, Faults> {
     let mut faults = Faults::new();
     let value = read(&mut faults);
@@ -116,7 +116,7 @@ pub fn whole<T>(read: impl FnOnce(&mut Faults) -> Option<T>) -> Result<T, Faults
 /// A field path. It allocates nothing until an error is recorded.
 #[derive(Clone, Copy, Debug)]
 pub struct At<'a> {
-    above: Option<&'a At<'a>>,
+    parent: Option<&'a At<'a>>,
     step: Step<'a>,
 }
 
@@ -131,7 +131,7 @@ enum Step<'a> {
 impl<'a> At<'a> {
     /// The message itself.
     pub const ROOT: At<'static> = At {
-        above: None,
+        parent: None,
         step: Step::Root,
     };
 
@@ -139,7 +139,7 @@ impl<'a> At<'a> {
     #[must_use]
     pub fn root(name: &'a str) -> Self {
         Self {
-            above: None,
+            parent: None,
             step: Step::Field(name),
         }
     }
@@ -148,7 +148,7 @@ impl<'a> At<'a> {
     #[must_use]
     pub fn field(&'a self, name: &'a str) -> Self {
         Self {
-            above: Some(self),
+            parent: Some(self),
             step: Step::Field(name),
         }
     }
@@ -157,7 +157,7 @@ impl<'a> At<'a> {
     #[must_use]
     pub fn index(&'a self, index: usize) -> Self {
         Self {
-            above: Some(self),
+            parent: Some(self),
             step: Step::Index(index),
         }
     }
@@ -166,7 +166,7 @@ impl<'a> At<'a> {
     #[must_use]
     pub fn key(&'a self, key: &'a str) -> Self {
         Self {
-            above: Some(self),
+            parent: Some(self),
             step: Step::Key(key),
         }
     }
@@ -174,17 +174,17 @@ impl<'a> At<'a> {
 
 impl fmt::Display for At<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut inside = false;
-        if let Some(above) = self.above {
-            above.fmt(f)?;
-            inside = !matches!(above.step, Step::Root);
+        let mut is_nested = false;
+        if let Some(parent) = self.parent {
+            parent.fmt(f)?;
+            is_nested = !matches!(parent.step, Step::Root);
         }
         match self.step {
             Step::Root => Ok(()),
-            Step::Field(name) if inside => write!(f, ".{name}"),
+            Step::Field(name) if is_nested => write!(f, ".{name}"),
             Step::Field(name) => f.write_str(name),
             Step::Index(index) => write!(f, "[{index}]"),
-            // A key is the sender's text: cut, so that it cannot flood the answer.
+            // The sender chooses the key, so truncate it to bound the response.
             Step::Key(key) => write!(f, "[{:?}]", key.chars().take(64).collect::<String>()),
         }
     }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_reads_as_on_the_wire() {
+    fn paths_use_wire_names() {
         let list = At::root("upsert");
         let item = list.index(2);
         let shape = item.field("shape");
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_faults_is_counted_and_not_kept() {
+    fn excess_faults_are_only_counted() {
         let mut faults = Faults::new();
         for index in 0..1000 {
             faults.add(At::root("runs").index(index), "is wrong");

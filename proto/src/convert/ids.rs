@@ -7,21 +7,21 @@ use mete_model::{AgentId, ClaimId, FrameworkId, OfferId, RolePath, RunId, TaskId
 use super::faults::{At, Faults};
 use crate::types::v1 as wire;
 
-/// Roles that one framework may name.
+/// Maximum roles per framework.
 pub const MOST_ROLES: usize = 1000;
 
-fn noted<T, E: Display>(result: Result<T, E>, at: At<'_>, faults: &mut Faults) -> Option<T> {
+fn record_error<T, E: Display>(result: Result<T, E>, at: At<'_>, faults: &mut Faults) -> Option<T> {
     result.map_err(|error| faults.add(at, error)).ok()
 }
 
 /// Reads an agent's id.
 pub fn read_agent(text: &str, at: At<'_>, faults: &mut Faults) -> Option<AgentId> {
-    noted(text.parse(), at, faults)
+    record_error(text.parse(), at, faults)
 }
 
 /// Reads a framework's id.
 pub fn read_framework(text: &str, at: At<'_>, faults: &mut Faults) -> Option<FrameworkId> {
-    noted(text.parse(), at, faults)
+    record_error(text.parse(), at, faults)
 }
 
 const MAX_FRAMEWORK_NAME_LEN: usize = 128;
@@ -30,10 +30,10 @@ const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
     let characters = name.chars().count();
     if !(1..=MAX_FRAMEWORK_NAME_LEN).contains(&characters) {
-        let most = MAX_FRAMEWORK_NAME_LEN;
+        let max = MAX_FRAMEWORK_NAME_LEN;
         faults.add(
             at,
-            format_args!("must have 1 to {most} characters, not {characters}"),
+            format_args!("must have 1 to {max} characters, not {characters}"),
         );
     } else if name.chars().any(char::is_control) {
         faults.add(at, "control characters are not permitted");
@@ -42,10 +42,10 @@ pub fn check_framework_name(name: &str, at: At<'_>, faults: &mut Faults) {
 
 /// Reads a role's path.
 pub fn read_role(text: &str, at: At<'_>, faults: &mut Faults) -> Option<RolePath> {
-    noted(RolePath::new(text), at, faults)
+    record_error(RolePath::new(text), at, faults)
 }
 
-/// Reads a set of roles: each at most once, at most [`MOST_ROLES`]; gives them sorted.
+/// Reads up to [`MOST_ROLES`] distinct roles and sorts them.
 pub fn read_roles(list: &[String], at: At<'_>, faults: &mut Faults) -> Option<Vec<RolePath>> {
     if list.len() > MOST_ROLES {
         faults.add(
@@ -61,7 +61,7 @@ pub fn read_roles(list: &[String], at: At<'_>, faults: &mut Faults) -> Option<Ve
         };
         match roles.binary_search(&role) {
             Ok(_) => faults.add(at.index(index), format_args!("role {role} is named twice")),
-            Err(place) => roles.insert(place, role),
+            Err(position) => roles.insert(position, role),
         }
     }
     (roles.len() == list.len()).then_some(roles)
@@ -69,7 +69,7 @@ pub fn read_roles(list: &[String], at: At<'_>, faults: &mut Faults) -> Option<Ve
 
 /// Reads a claim's id.
 pub fn read_claim_id(text: &str, at: At<'_>, faults: &mut Faults) -> Option<ClaimId> {
-    noted(ClaimId::new(text), at, faults)
+    record_error(ClaimId::new(text), at, faults)
 }
 
 /// Reads a run.
@@ -78,7 +78,7 @@ pub fn read_run(run: Option<wire::Run>, at: At<'_>, faults: &mut Faults) -> Opti
         faults.add(at, "must be given");
         return None;
     };
-    let task = noted(TaskId::new(&run.task), at.field("task"), faults);
+    let task = record_error(TaskId::new(&run.task), at.field("task"), faults);
     if run.attempt == 0 {
         faults.add(at.field("attempt"), "must be at least 1");
         return None;
@@ -121,14 +121,14 @@ pub fn write_run_ref(framework: FrameworkId, run: &RunId) -> wire::RunRef {
 
 /// Reads an offer's id; its term and number count from 1.
 pub fn read_offer_id(id: wire::OfferId, at: At<'_>, faults: &mut Faults) -> Option<OfferId> {
-    let mut good = true;
+    let mut is_valid = true;
     for (name, number) in [("term", id.term), ("number", id.number)] {
         if number == 0 {
             faults.add(at.field(name), "must be at least 1");
-            good = false;
+            is_valid = false;
         }
     }
-    good.then_some(OfferId {
+    is_valid.then_some(OfferId {
         term: id.term,
         number: id.number,
     })

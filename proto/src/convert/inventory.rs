@@ -11,7 +11,7 @@ use super::text::{read_address, read_labels, read_text};
 use super::topology::{read_topology, write_topology};
 use crate::types::v1 as wire;
 
-/// Kinds of enforcement that one agent may name.
+/// Maximum enforcement entries per agent.
 const MAX_KINDS: usize = 64;
 
 /// Reads an inventory. Every device of the total must be described, with the same class.
@@ -61,14 +61,14 @@ fn read_devices(
     let mut read: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut in_order = Vec::with_capacity(count);
     for (index, device) in devices.into_iter().enumerate() {
-        let here = at.index(index);
-        let Some(device) = read_device(device, here, faults) else {
+        let item_at = at.index(index);
+        let Some(device) = read_device(device, item_at, faults) else {
             continue;
         };
         let id = device.id.clone();
         if read.insert(id.clone(), device.clone()).is_some() {
             faults.add(
-                here.field("id"),
+                item_at.field("id"),
                 format_args!("device {id} is described twice"),
             );
         } else {

@@ -56,11 +56,11 @@ pub fn write_offer(
 #[must_use]
 pub fn offer_topology(offer: &Offer, inventory: &Inventory) -> Option<Arc<Topology>> {
     let resources = &offer.resources;
-    let has_places = !resources.cores.is_empty() || !resources.local.is_empty();
+    let uses_topology = !resources.cores.is_empty() || !resources.local.is_empty();
     let has_choice = offer.slots != 1 && resources.devices.len() > (offer.slots as usize).max(1);
     if !has_choice {
-        return inventory.topology.clone().filter(|_| has_places);
+        return inventory.topology.clone().filter(|_| uses_topology);
     }
     let linked = inventory.linked_topology()?;
-    (has_places || !linked.links.is_empty()).then_some(linked)
+    (uses_topology || !linked.links.is_empty()).then_some(linked)
 }

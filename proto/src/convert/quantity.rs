@@ -14,19 +14,10 @@ pub fn read_amount(amount: u64, at: At<'_>, faults: &mut Faults) -> Option<u64> 
     Some(amount)
 }
 
-/// Checks a number of things: `least` to `most`.
-pub fn read_count(
-    count: u32,
-    least: u32,
-    most: u32,
-    at: At<'_>,
-    faults: &mut Faults,
-) -> Option<u32> {
-    if count < least || count > most {
-        faults.add(
-            at,
-            format_args!("{count} is not between {least} and {most}"),
-        );
+/// Checks that `count` is in `min..=max`.
+pub fn read_count(count: u32, min: u32, max: u32, at: At<'_>, faults: &mut Faults) -> Option<u32> {
+    if count < min || count > max {
+        faults.add(at, format_args!("{count} is not between {min} and {max}"));
         return None;
     }
     Some(count)

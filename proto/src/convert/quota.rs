@@ -12,7 +12,7 @@ use super::ids::read_role;
 use super::quantity::read_amount;
 use crate::types::v1 as wire;
 
-/// Kinds of one list of amounts.
+/// Maximum kinds in one list of amounts.
 const MAX_KINDS: usize = 256;
 
 /// One role of a change, as it was read.
@@ -20,7 +20,7 @@ const MAX_KINDS: usize = 256;
 pub struct RoleChange {
     /// The role.
     pub path: RolePath,
-    /// What changes; `None` = it is removed.
+    /// The update; `None` removes the role.
     pub patch: Option<RolePatch>,
 }
 
@@ -50,7 +50,7 @@ pub fn write_role_change(path: &RolePath, patch: Option<&RolePatch>) -> wire::Ro
     }
 }
 
-/// Reads what changes of a role.
+/// Reads a role patch.
 pub fn read_role_patch(
     quota: wire::RoleQuota,
     at: At<'_>,
@@ -83,7 +83,7 @@ pub fn read_role_patch(
     })
 }
 
-/// Writes what changes of a role.
+/// Writes a role patch.
 #[must_use]
 pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
     let span = |span: Option<Span>| span.map(|span| span.0);
@@ -114,7 +114,7 @@ pub fn write_role_quota(quota: &RoleQuota) -> wire::RoleQuota {
     write_role_patch(&RolePatch::to(quota))
 }
 
-/// Reads what changes at the root.
+/// Reads a patch of the root.
 pub fn read_root_patch(
     root: wire::RootQuota,
     at: At<'_>,
@@ -126,7 +126,7 @@ pub fn read_root_patch(
     })
 }
 
-/// Writes what changes at the root.
+/// Writes a patch of the root.
 #[must_use]
 pub fn write_root_patch(patch: &RootPatch) -> wire::RootQuota {
     wire::RootQuota {
@@ -136,7 +136,7 @@ pub fn write_root_patch(patch: &RootPatch) -> wire::RootQuota {
     }
 }
 
-/// Writes all that is set at the root.
+/// Writes the root's full quota.
 #[must_use]
 pub fn write_root_quota(root: &RootQuota) -> wire::RootQuota {
     write_root_patch(&RootPatch {
@@ -168,21 +168,24 @@ pub(super) fn read_amounts(
     let count = amounts.len();
     let mut read = AmountsPatch::new();
     for (index, amount) in amounts.into_iter().enumerate() {
-        let here = at.index(index);
+        let item_at = at.index(index);
         let kind = match amount.kind.parse::<Kind>() {
             Ok(kind) => kind,
             Err(bad) => {
-                faults.add(here.field("kind"), bad);
+                faults.add(item_at.field("kind"), bad);
                 continue;
             }
         };
         let number = match amount.amount {
-            Some(number) => read_amount(number, here.field("amount"), faults).map(Some),
+            Some(number) => read_amount(number, item_at.field("amount"), faults).map(Some),
             None => Some(None),
         };
         let Some(number) = number else { continue };
         if read.contains_key(&kind) {
-            faults.add(here.field("kind"), format_args!("{kind} is listed twice"));
+            faults.add(
+                item_at.field("kind"),
+                format_args!("{kind} is listed twice"),
+            );
         }
         read.insert(kind, number);
     }
@@ -246,7 +249,7 @@ fn read_time(milliseconds: Option<u64>, at: At<'_>, faults: &mut Faults) -> Opti
     }
 }
 
-/// Reads a band that need not be given.
+/// Reads an optional band.
 pub fn read_band(band: i32, at: At<'_>, faults: &mut Faults) -> Option<Option<Band>> {
     match wire::Band::try_from(band) {
         Ok(wire::Band::Unspecified) => Some(None),

@@ -13,8 +13,8 @@ use crate::types::v1 as wire;
 /// Maximum length of a CPU list in bytes: enough to list every second one of 8192 CPUs.
 const MAX_CORES_LEN: usize = 32 * 1024;
 
-/// Reads resources. An absent message is nothing at all. The cpu amount includes 1000 for each
-/// named core; less is a fault.
+/// Reads resources. An absent message is empty. The CPU amount must include 1000 for each named
+/// core.
 pub fn read_resources(
     resources: Option<wire::Resources>,
     at: At<'_>,

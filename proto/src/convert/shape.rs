@@ -11,10 +11,10 @@ use super::quota::{read_counts, write_counts};
 use super::topology::{read_layout, read_pages, write_layout, write_pages};
 use crate::types::v1 as wire;
 
-/// Classes of devices that one shape may name.
+/// Maximum device classes per shape.
 pub const MOST_CLASSES: usize = 64;
 
-/// Reads a shape: something must be asked for.
+/// Reads a shape, which must not be empty.
 pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -> Option<Shape> {
     let Some(mut shape) = shape else {
         faults.add(at, "must be given");
@@ -29,8 +29,8 @@ pub fn read_shape(shape: Option<wire::Shape>, at: At<'_>, faults: &mut Faults) -
     let counted = read_counts(shape.counted, at.field("counted"), faults);
     let pages = read_pages(&shape.pages, at.field("pages"), faults);
     let layout = read_layout(shape.layout, at.field("layout"), faults);
-    let about_cores = layout.is_some_and(|wish| wish.whole_cores || wish.spread.is_some());
-    if shape.cores == 0 && about_cores {
+    let needs_cores = layout.is_some_and(|it| it.whole_cores || it.spread.is_some());
+    if shape.cores == 0 && needs_cores {
         faults.add(
             at.field("layout"),
             "whole_cores and spread apply to exclusive cores: cores must be above 0",
@@ -82,7 +82,7 @@ fn read_wants(
                     want.class
                 ),
             ),
-            Err(place) => read.insert(place, want),
+            Err(position) => read.insert(position, want),
         }
     }
     (read.len() == wants.len()).then_some(read)

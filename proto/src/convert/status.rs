@@ -10,7 +10,7 @@ use super::quantity::read_amount;
 use super::text::read_text;
 use crate::types::v1 as wire;
 
-/// Text that a status may carry, in bytes.
+/// Maximum length of a status message in bytes.
 pub const LONGEST_MESSAGE: usize = 64 * 1024;
 
 /// Reads a phase. An unknown value is an error.
@@ -182,7 +182,7 @@ pub fn read_source(source: i32) -> StatusSource {
     }
 }
 
-/// Writes one status; `agent` is where the run is or was, as text, empty when nowhere.
+/// Writes a status. `agent` is the id of the run's agent, or empty if it has none.
 #[must_use]
 pub fn write_status(framework: FrameworkId, status: &Status, agent: String) -> wire::Status {
     let source = match status.source {

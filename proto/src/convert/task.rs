@@ -12,10 +12,10 @@ use super::quantity::{read_amount, read_count, read_cpu, read_span, write_span};
 use super::text::read_labels;
 use crate::types::v1 as wire;
 
-/// One task spec, encoded, in bytes.
+/// Maximum size of an encoded task spec in bytes.
 pub const LONGEST_SPEC: usize = 1 << 20;
 
-/// Log files that may be kept of one task.
+/// Maximum retained log files per task.
 pub const MOST_LOG_FILES: u32 = 1000;
 
 /// Reads a spec of at most [`LONGEST_SPEC`] bytes. The command must be empty for containers, and
@@ -29,7 +29,7 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
         );
         return None;
     }
-    let words = at.field("command");
+    let command_at = at.field("command");
     let (command, containers) = match spec.containers {
         Some(group) if spec.command.is_empty() => {
             let group = read_group(group, at.field("containers"), faults);
@@ -37,13 +37,13 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
         }
         Some(_) => {
             faults.add(
-                words,
+                command_at,
                 "must be empty: the containers have commands of their own",
             );
             (None, None)
         }
         None => {
-            let command = read_command(spec.command, spec.fake.is_some(), words, faults);
+            let command = read_command(spec.command, spec.fake.is_some(), command_at, faults);
             (command, Some(None))
         }
     };
@@ -86,22 +86,22 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
 
 fn read_command(
     command: Vec<String>,
-    pretended: bool,
+    is_simulated: bool,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Vec<String>> {
-    if command.first().is_none_or(String::is_empty) && !(pretended && command.is_empty()) {
+    if command.first().is_none_or(String::is_empty) && !(is_simulated && command.is_empty()) {
         faults.add(
             at,
             "must name a program: the first word is empty or missing",
         );
         return None;
     }
-    let mut good = true;
+    let mut is_valid = true;
     for (index, word) in command.iter().enumerate() {
-        good &= has_no_nul(word, at.index(index), faults);
+        is_valid &= has_no_nul(word, at.index(index), faults);
     }
-    good.then_some(command)
+    is_valid.then_some(command)
 }
 
 /// Checks variables of a process: names without `=`, nothing with NUL bytes.
@@ -110,18 +110,18 @@ pub fn read_environment(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<BTreeMap<String, String>> {
-    let mut good = true;
+    let mut is_valid = true;
     for (name, value) in &environment {
         if name.is_empty() || name.contains('=') || name.contains('\0') {
             faults.add(
                 at.key(name),
                 "a name must not be empty and not contain '=' or NUL",
             );
-            good = false;
+            is_valid = false;
         }
-        good &= has_no_nul(value, at.key(name), faults);
+        is_valid &= has_no_nul(value, at.key(name), faults);
     }
-    good.then_some(environment)
+    is_valid.then_some(environment)
 }
 
 pub(super) fn read_directory(path: String, at: At<'_>, faults: &mut Faults) -> Option<String> {
@@ -141,11 +141,11 @@ pub(super) fn read_user(user: String, at: At<'_>, faults: &mut Faults) -> Option
 }
 
 pub(super) fn has_no_nul(text: &str, at: At<'_>, faults: &mut Faults) -> bool {
-    let good = !text.contains('\0');
-    if !good {
+    let is_valid = !text.contains('\0');
+    if !is_valid {
         faults.add(at, "must not contain NUL bytes");
     }
-    good
+    is_valid
 }
 
 fn read_fake(fake: wire::FakeTask, at: At<'_>, faults: &mut Faults) -> Option<FakeTask> {
@@ -172,19 +172,19 @@ fn read_partition(
     faults: &mut Faults,
 ) -> Option<Partition> {
     let unreachable = on_unreachable.unwrap_or_default();
-    let there = at.field("on_unreachable");
+    let policy_at = at.field("on_unreachable");
     let keep = match unreachable.keep() {
         wire::KeepRun::Oldest => Some(Keep::Oldest),
         wire::KeepRun::Newest => Some(Keep::Newest),
-        // One of a newer release must not be read as the default.
+        // A value from a newer release must not be read as the default.
         wire::KeepRun::Unspecified if unreachable.keep == 0 => Some(Keep::Newest),
         wire::KeepRun::Unspecified => {
             let fault = format_args!("{} is not known to this release", unreachable.keep);
-            faults.add(there.field("keep"), fault);
+            faults.add(policy_at.field("keep"), fault);
             None
         }
     };
-    let replace = there.field("replace_after_ms");
+    let replace = policy_at.field("replace_after_ms");
     let replace_after = read_span(unreachable.replace_after_ms, replace, faults);
     let stop_if_silent = read_span(silent_ms, at.field("stop_if_silent_ms"), faults);
     Some(Partition {
@@ -209,8 +209,8 @@ fn write_unreachable(partition: &Partition) -> Option<wire::OnUnreachable> {
 /// Writes a spec.
 #[must_use]
 pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
-    let nothing = spec.command.is_empty() && spec.containers.is_none();
-    let pretended = spec.fake != FakeTask::default() || nothing;
+    let has_no_command = spec.command.is_empty() && spec.containers.is_none();
+    let is_simulated = spec.fake != FakeTask::default() || has_no_command;
     wire::TaskSpec {
         command: spec.command.clone(),
         environment: spec.environment.clone(),
@@ -222,7 +222,7 @@ pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
         labels: spec.labels.clone(),
         log_file_bytes: spec.log_file.map_or(0, |bytes| bytes.0),
         log_files: spec.log_files.unwrap_or(0),
-        fake: pretended.then(|| wire::FakeTask {
+        fake: is_simulated.then(|| wire::FakeTask {
             run_ms: spec.fake.run.0,
             exit_code: i32::from(spec.fake.exit_code),
         }),

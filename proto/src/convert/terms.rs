@@ -24,7 +24,7 @@ pub fn read_terms(
     let Some(terms) = terms else {
         return Some(Terms::default());
     };
-    let usual = ClaimTerms::default();
+    let default = ClaimTerms::default();
     if terms.min > MOST_TOGETHER {
         let fault = format_args!(
             "a gang of {} tasks is too large; the maximum is {MOST_TOGETHER}",
@@ -43,7 +43,7 @@ pub fn read_terms(
     };
     Some(Terms::from(ClaimTerms {
         min: terms.min.max(1),
-        band: band?.unwrap_or(usual.band),
+        band: band?.unwrap_or(default.band),
         reserve_after: terms.reserve_after_ms.map(Span),
         reserve_in_role: terms.reserve_in_role,
         stop_time: terms.stop_time_ms.map(Span),
@@ -91,7 +91,7 @@ fn read_sets(ids: &[String], needed: u32, at: At<'_>, faults: &mut Faults) -> Op
     let claims: BTreeSet<_> = claims.collect::<Option<_>>()?;
     let needed = match needed {
         0 => u32::try_from(claims.len()).ok()?,
-        said => said,
+        count => count,
     };
     Some(Sets { claims, needed })
 }
@@ -132,7 +132,7 @@ fn read_each<T: FromStr<Err = BadText>>(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Vec<T>> {
-    // More than are permitted are not all read: the caller refuses them by their number.
+    // One entry beyond the limit is enough for the caller to refuse the list.
     let read = texts.iter().take(MOST_CONSTRAINTS.saturating_add(1));
     let read = read.enumerate();
     let read: Vec<Option<T>> = read

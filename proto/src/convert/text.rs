@@ -4,37 +4,37 @@ use std::collections::BTreeMap;
 
 use super::faults::{At, Faults};
 
-/// Labels of one object, keys and values together, in bytes.
+/// Maximum bytes of one object's label keys and values together.
 pub const LONGEST_LABELS: usize = 16 * 1024;
 
-/// One key of a map of labels, in bytes.
+/// Maximum length of a label key in bytes.
 pub const LONGEST_KEY: usize = 253;
 
-/// A sentence for people, such as the reason of a kill, in bytes.
+/// Maximum length in bytes of a human-readable text, such as the reason for a kill.
 pub const LONGEST_SENTENCE: usize = 1024;
 
-/// A `host:port`, in bytes.
+/// Maximum length of a `host:port` in bytes.
 pub const LONGEST_ADDRESS: usize = 261;
 
-/// Checks that a text for people is not longer than `longest` bytes.
-pub fn read_text(text: String, longest: usize, at: At<'_>, faults: &mut Faults) -> Option<String> {
-    if text.len() > longest {
+/// Checks that a text has at most `max_len` bytes.
+pub fn read_text(text: String, max_len: usize, at: At<'_>, faults: &mut Faults) -> Option<String> {
+    if text.len() > max_len {
         faults.add(
             at,
-            format_args!("has {} bytes; the maximum is {longest}", text.len()),
+            format_args!("has {} bytes; the maximum is {max_len}", text.len()),
         );
         return None;
     }
     Some(text)
 }
 
-/// Checks a name that is shown in tables: 1 to `longest` bytes, no control characters.
-pub fn read_name(name: String, longest: usize, at: At<'_>, faults: &mut Faults) -> Option<String> {
-    if name.is_empty() || name.len() > longest || name.chars().any(char::is_control) {
+/// Checks a name that is shown in tables: 1 to `max_len` bytes, no control characters.
+pub fn read_name(name: String, max_len: usize, at: At<'_>, faults: &mut Faults) -> Option<String> {
+    if name.is_empty() || name.len() > max_len || name.chars().any(char::is_control) {
         faults.add(
             at,
             format_args!(
-                "must be 1 to {longest} bytes without control characters, not {} bytes",
+                "must be 1 to {max_len} bytes without control characters, not {} bytes",
                 name.len()
             ),
         );
@@ -50,7 +50,7 @@ pub fn read_labels(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<BTreeMap<String, String>> {
-    let mut good = true;
+    let mut is_valid = true;
     let size: usize = labels
         .iter()
         .map(|(key, value)| key.len() + value.len())
@@ -60,7 +60,7 @@ pub fn read_labels(
             at,
             format_args!("has {size} bytes; the maximum is {LONGEST_LABELS}"),
         );
-        good = false;
+        is_valid = false;
     }
     for key in labels.keys() {
         if key.is_empty() || key.len() > LONGEST_KEY || key.chars().any(char::is_control) {
@@ -68,23 +68,23 @@ pub fn read_labels(
                 at.key(key),
                 format_args!("a key must be 1 to {LONGEST_KEY} bytes without control characters"),
             );
-            good = false;
+            is_valid = false;
         }
     }
-    good.then_some(labels)
+    is_valid.then_some(labels)
 }
 
 /// Checks an address: empty, or `host:port` with a port from 1.
 pub fn read_address(address: String, at: At<'_>, faults: &mut Faults) -> Option<String> {
-    let good = address.is_empty()
+    let is_valid = address.is_empty()
         || address.len() <= LONGEST_ADDRESS
             && address.rsplit_once(':').is_some_and(|(host, port)| {
                 !host.is_empty()
                     && !host.chars().any(|c| c.is_whitespace() || c.is_control())
                     && port.parse::<u16>().is_ok_and(|port| port > 0)
             });
-    if !good {
+    if !is_valid {
         faults.add(at, "must be empty or host:port with a port from 1 to 65535");
     }
-    good.then_some(address)
+    is_valid.then_some(address)
 }

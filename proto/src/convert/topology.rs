@@ -13,22 +13,22 @@ use super::quantity::{read_amount, read_bytes};
 use super::text::read_text;
 use crate::types::v1 as wire;
 
-/// NUMA nodes of one machine; the kernel's own limit.
+/// Maximum NUMA nodes per machine, as in the kernel.
 const MAX_NODES: usize = 1024;
 
-/// Sizes of huge pages that one machine has; architectures have up to eight.
+/// Maximum huge page sizes per machine. Architectures have up to eight.
 const MAX_SIZES: usize = 16;
 
 const MAX_CORES: usize = mete_model::cpu_set::LARGEST_CPU as usize + 1;
 
-fn is_too_long(count: usize, most: usize, at: At<'_>, faults: &mut Faults) -> bool {
-    if count > most {
+fn is_too_long(count: usize, max: usize, at: At<'_>, faults: &mut Faults) -> bool {
+    if count > max {
         faults.add(
             at,
-            format_args!("has {count} entries; the maximum is {most}"),
+            format_args!("has {count} entries; the maximum is {max}"),
         );
     }
-    count > most
+    count > max
 }
 
 /// Records a parse error.
@@ -47,17 +47,17 @@ pub(super) fn read_local(
     }
     let mut read: BTreeMap<NodeMemory, u64> = BTreeMap::new();
     for (index, local) in amounts.iter().enumerate() {
-        let here = at.index(index);
+        let item_at = at.index(index);
         let of = NodeMemory {
             node: local.node,
             page: (local.page_bytes > 0).then_some(Bytes(local.page_bytes)),
         };
-        let Some(amount) = read_amount(local.amount, here.field("amount"), faults) else {
+        let Some(amount) = read_amount(local.amount, item_at.field("amount"), faults) else {
             continue;
         };
         if amount == 0 || read.insert(of, amount).is_some() {
             faults.add(
-                here,
+                item_at,
                 "must have an amount above 0 and must not repeat a NUMA node and page size",
             );
         }
@@ -81,14 +81,14 @@ pub(super) fn read_pages(pages: &[wire::Pages], at: At<'_>, faults: &mut Faults)
     }
     let mut read: BTreeMap<Bytes, u64> = BTreeMap::new();
     for (index, of) in pages.iter().enumerate() {
-        let here = at.index(index);
-        let count = read_amount(of.count, here.field("count"), faults)?;
-        let size = read_bytes(of.size_bytes, here.field("size_bytes"), faults)?;
+        let item_at = at.index(index);
+        let count = read_amount(of.count, item_at.field("count"), faults)?;
+        let size = read_bytes(of.size_bytes, item_at.field("size_bytes"), faults)?;
         if !size.0.is_power_of_two() {
-            faults.add(here.field("size_bytes"), "must be a power of two");
+            faults.add(item_at.field("size_bytes"), "must be a power of two");
         } else if count == 0 || read.insert(size, count).is_some() {
             faults.add(
-                here,
+                item_at,
                 "must have a count of at least 1 and must not repeat a page size",
             );
         }
@@ -113,9 +113,11 @@ pub(super) fn read_layout(
     let Some(layout) = layout else {
         return Some(Layout::default());
     };
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let align = given(&layout.align).map(|text| parsed(text.parse(), at.field("align"), faults));
-    let spread = given(&layout.spread).map(|text| parsed(text.parse(), at.field("spread"), faults));
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let align =
+        non_empty(&layout.align).map(|text| parsed(text.parse(), at.field("align"), faults));
+    let spread =
+        non_empty(&layout.spread).map(|text| parsed(text.parse(), at.field("spread"), faults));
     Some(Layout {
         whole_cores: layout.whole_cores,
         align: align.map_or(Some(None), |align| align.map(Some))?,
@@ -153,8 +155,8 @@ pub fn read_topology(
         (total_weight, 2 * MOST_DEVICES, "links"),
         (topology.disks.len(), MOST_DEVICES, "disks"),
     ];
-    for (count, most, name) in lists {
-        if is_too_long(count, most, at.field(name), faults) {
+    for (count, max, name) in lists {
+        if is_too_long(count, max, at.field(name), faults) {
             return None;
         }
     }
@@ -171,9 +173,14 @@ pub fn read_topology(
     let list = at.field("devices");
     let mut devices: BTreeMap<DeviceId, Vec<u32>> = BTreeMap::new();
     for (index, device) in topology.devices.into_iter().enumerate() {
-        let here = list.index(index);
-        let id = parsed(DeviceId::new(&device.id), here.field("id"), faults)?;
-        if is_too_long(device.nodes.len(), MAX_NODES, here.field("nodes"), faults) {
+        let item_at = list.index(index);
+        let id = parsed(DeviceId::new(&device.id), item_at.field("id"), faults)?;
+        if is_too_long(
+            device.nodes.len(),
+            MAX_NODES,
+            item_at.field("nodes"),
+            faults,
+        ) {
             return None;
         }
         devices.insert(id, device.nodes);

@@ -69,7 +69,7 @@ const MESSAGES: &[(&str, Dump)] = &[
     ),
 ];
 
-/// Runs in pages: what an agent holds, what it must give up.
+/// Paged lists of the runs that an agent holds and of those that it must discard.
 fn pages_of_runs() -> Vec<Sample> {
     let rng = &mut Generator::new(2);
     let run = convert::write_run_ref(rng.framework(), &rng.run());
@@ -103,14 +103,14 @@ fn pages_of_runs() -> Vec<Sample> {
 
 fn samples() -> Vec<Sample> {
     [
-        of_frameworks(),
+        core_messages(),
         pages_of_runs(),
         jobs(),
         ended_elements(),
-        from_agents(),
-        told(),
-        while_apart(),
-        together(),
+        node_api(),
+        events_and_explanations(),
+        partition_policy(),
+        gangs(),
         enrolment(),
     ]
     .concat()
@@ -172,8 +172,8 @@ fn enrolment() -> Vec<Sample> {
     ]
 }
 
-/// What came with tasks that start together.
-fn together() -> Vec<Sample> {
+/// Claim terms and offer bundles.
+fn gangs() -> Vec<Sample> {
     let rng = &mut Generator::new(6);
     let terms = types::v1::ClaimTerms {
         min: 4,
@@ -229,8 +229,7 @@ fn together() -> Vec<Sample> {
     ]
 }
 
-/// What came with the partition policy.
-fn while_apart() -> Vec<Sample> {
+fn partition_policy() -> Vec<Sample> {
     let rng = &mut Generator::new(5);
     let partition = mete_model::Partition {
         replace_after: Some(mete_model::Span::minutes(10)),
@@ -299,7 +298,7 @@ fn while_apart() -> Vec<Sample> {
     ]
 }
 
-fn of_frameworks() -> Vec<Sample> {
+fn core_messages() -> Vec<Sample> {
     let rng = &mut Generator::new(1);
     let framework_id = rng.framework();
     let run = rng.run();
@@ -518,7 +517,7 @@ fn usage() -> types::v1::Usage {
     }
 }
 
-/// Elements that have ended: as they are kept, and once their details are dropped.
+/// Ended elements, with and without their details.
 fn ended_elements() -> Vec<Sample> {
     let ended = batch::v1::EndedRecord {
         places: vec![batch::v1::EndedPlace {
@@ -557,7 +556,7 @@ fn ended_elements() -> Vec<Sample> {
     ]
 }
 
-fn from_agents() -> Vec<Sample> {
+fn node_api() -> Vec<Sample> {
     let rng = &mut Generator::new(3);
     let run = convert::write_run_ref(rng.framework(), &rng.run());
     let request = node::v1::LogsRequest {
@@ -613,7 +612,7 @@ fn from_agents() -> Vec<Sample> {
     ]
 }
 
-fn told() -> Vec<Sample> {
+fn events_and_explanations() -> Vec<Sample> {
     let watch = events::v1::WatchRequest {
         from_revision: Some(0),
         since_ms_ago: Some(300_000),
@@ -681,7 +680,7 @@ fn dump_of(message: &str) -> Dump {
         .1
 }
 
-fn add_what_is_missing() {
+fn write_missing_samples() {
     for (message, name, bytes) in samples() {
         let folder = root().join(message);
         std::fs::create_dir_all(&folder).unwrap();
@@ -694,9 +693,9 @@ fn add_what_is_missing() {
 }
 
 #[test]
-fn old_wire_bytes_mean_what_they_meant() {
+fn old_messages_still_decode() {
     if std::env::var_os("METE_WRITE_CORPUS").is_some() {
-        add_what_is_missing();
+        write_missing_samples();
     }
     let mut read = 0;
     for folder in std::fs::read_dir(root()).unwrap() {
@@ -724,16 +723,16 @@ fn old_wire_bytes_mean_what_they_meant() {
 }
 
 #[test]
-fn every_package_that_clients_speak_is_in_the_corpus() {
+fn corpus_covers_every_public_package() {
     for entry in std::fs::read_dir(root().join("../../mete")).unwrap() {
         let package = entry.unwrap().file_name().into_string().unwrap();
-        // Between the parts of one process or host, of one release: stored forms are in the broker.
+        // Internal messages stay within one host and release. The broker tests the stored formats.
         if package == "internal" {
             continue;
         }
         let folder = format!("{package}.");
-        let there = MESSAGES.iter().any(|(name, _)| name.starts_with(&folder));
-        assert!(there, "no message of {package} is in the corpus");
+        let is_covered = MESSAGES.iter().any(|(name, _)| name.starts_with(&folder));
+        assert!(is_covered, "no message of {package} is in the corpus");
         for (name, _) in MESSAGES {
             assert!(root().join(name).is_dir(), "corpus/{name} is missing");
         }

@@ -8,48 +8,48 @@ use mete_proto::types::v1 as wire;
 use proptest::prelude::*;
 use prost::Message;
 
-/// Through bytes, as a peer would see it.
-fn sent<M: Message + Default>(message: &M) -> M {
+/// Encodes and decodes a message.
+fn transmit<M: Message + Default>(message: &M) -> M {
     M::decode(message.encode_to_vec().as_slice()).unwrap()
 }
 
 proptest! {
     #[test]
-    fn every_model_value_survives_the_wire(seed: u64) {
+    fn model_values_round_trip(seed: u64) {
         let rng = &mut Generator::new(seed);
         let root = At::ROOT;
 
         let claim = rng.claim();
-        let sent_claim = sent(&convert::write_claim(&claim));
+        let sent_claim = transmit(&convert::write_claim(&claim));
         prop_assert_eq!(whole(|f| convert::read_claim(sent_claim, root, f)), Ok(claim));
 
         for spec in [rng.spec(), Generator::new(seed).spec_of_containers()] {
-            let sent_spec = sent(&convert::write_spec(&spec));
+            let sent_spec = transmit(&convert::write_spec(&spec));
             prop_assert_eq!(whole(|f| convert::read_spec(sent_spec, root, f)), Ok(spec));
         }
 
-        let held = rng.resources();
-        let sent_held = sent(&convert::write_resources(&held));
-        prop_assert_eq!(whole(|f| convert::read_resources(Some(sent_held), root, f)), Ok(held));
+        let resources = rng.resources();
+        let sent_resources = transmit(&convert::write_resources(&resources));
+        prop_assert_eq!(whole(|f| convert::read_resources(Some(sent_resources), root, f)), Ok(resources));
 
         let inventory = rng.inventory();
-        let sent_inventory = Some(sent(&convert::write_inventory(&inventory)));
+        let sent_inventory = Some(transmit(&convert::write_inventory(&inventory)));
         let read = whole(|f| convert::read_inventory(sent_inventory, root, f));
         prop_assert_eq!(read, Ok(inventory));
 
         let (framework, status) = (rng.framework(), rng.status());
-        let sent_status = sent(&convert::write_status(framework, &status, String::new()));
+        let sent_status = transmit(&convert::write_status(framework, &status, String::new()));
         let read = whole(|f| convert::read_status(sent_status, root, f));
         prop_assert_eq!(read, Ok((framework, status)));
 
         let run = rng.run();
-        let sent_run = sent(&convert::write_run_ref(framework, &run));
+        let sent_run = transmit(&convert::write_run_ref(framework, &run));
         let read = whole(|f| convert::read_run_ref(Some(sent_run), root, f));
         prop_assert_eq!(read, Ok((framework, run)));
     }
 
     #[test]
-    fn any_numbers_are_read_or_named_and_never_changed(
+    fn numbers_are_preserved_or_refused(
         cpu: u64, memory: u64, disk: u64, cores: u32, count: u32, devices: u32, milli: u32,
     ) {
         let shape = wire::Shape {
@@ -95,7 +95,7 @@ proptest! {
     }
 }
 
-fn refused<T: std::fmt::Debug>(read: impl FnOnce(&mut Faults) -> Option<T>) -> Vec<String> {
+fn invalid_fields<T: std::fmt::Debug>(read: impl FnOnce(&mut Faults) -> Option<T>) -> Vec<String> {
     let faults = whole(read).unwrap_err();
     faults
         .list()
@@ -105,14 +105,13 @@ fn refused<T: std::fmt::Debug>(read: impl FnOnce(&mut Faults) -> Option<T>) -> V
 }
 
 #[test]
-fn a_number_above_the_largest_is_refused_with_the_largest() {
-    // Case 19.
-    let held = wire::Resources {
+fn oversized_amount_names_the_maximum() {
+    let resources = wire::Resources {
         cpu_milli: u64::try_from(i64::MAX).unwrap(),
         memory_bytes: u64::MAX,
         ..wire::Resources::default()
     };
-    let faults = whole(|f| convert::read_resources(Some(held), At::ROOT, f)).unwrap_err();
+    let faults = whole(|f| convert::read_resources(Some(resources), At::ROOT, f)).unwrap_err();
     assert_eq!(
         faults.to_string(),
         "cpu_milli: 9223372036854775807 is not between 0 and 9007199254740992; \
@@ -121,8 +120,8 @@ fn a_number_above_the_largest_is_refused_with_the_largest() {
 }
 
 #[test]
-fn odd_device_counts_are_refused_and_never_dropped() {
-    // Case 101: all of it is named, not only the first.
+fn invalid_device_counts_are_refused() {
+    // Every invalid entry is reported, not only the first.
     let want = |class: &str, count, milli| wire::DeviceWant {
         class: class.to_owned(),
         count,
@@ -137,7 +136,7 @@ fn odd_device_counts_are_refused_and_never_dropped() {
         ],
         ..wire::Shape::default()
     };
-    let fields = refused(|f| convert::read_shape(Some(shape), At::root("shape"), f));
+    let fields = invalid_fields(|f| convert::read_shape(Some(shape), At::root("shape"), f));
     assert_eq!(
         fields,
         [
@@ -150,8 +149,8 @@ fn odd_device_counts_are_refused_and_never_dropped() {
 }
 
 #[test]
-fn a_shape_of_nothing_is_refused_and_a_thousandth_is_something() {
-    // Case 103: "not empty" and "more than zero" are one question.
+fn only_empty_shapes_are_refused() {
+    // The smallest positive amount must not count as empty.
     let shape = |cpu_milli| {
         Some(wire::Shape {
             cpu_milli,
@@ -159,37 +158,43 @@ fn a_shape_of_nothing_is_refused_and_a_thousandth_is_something() {
         })
     };
     let at = At::root("shape");
-    assert_eq!(refused(|f| convert::read_shape(shape(0), at, f)), ["shape"]);
-    let least = whole(|f| convert::read_shape(shape(1), at, f)).unwrap();
-    assert!(!least.is_zero());
-    assert_eq!(refused(|f| convert::read_shape(None, at, f)), ["shape"]);
+    assert_eq!(
+        invalid_fields(|f| convert::read_shape(shape(0), at, f)),
+        ["shape"]
+    );
+    let smallest = whole(|f| convert::read_shape(shape(1), at, f)).unwrap();
+    assert!(!smallest.is_zero());
+    assert_eq!(
+        invalid_fields(|f| convert::read_shape(None, at, f)),
+        ["shape"]
+    );
 }
 
 #[test]
-fn a_device_or_core_named_twice_or_without_its_cpu_is_refused() {
+fn inconsistent_resources_are_refused() {
     let share = wire::DeviceShare {
         id: "a".to_owned(),
         class: "gpu".to_owned(),
         milli: 500,
     };
-    let held = wire::Resources {
+    let resources = wire::Resources {
         cores: "0-3".to_owned(),
         cpu_milli: 3999,
         devices: vec![share.clone(), share],
         ..wire::Resources::default()
     };
-    let fields = refused(|f| convert::read_resources(Some(held.clone()), At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_resources(Some(resources.clone()), At::ROOT, f));
     assert_eq!(fields, ["devices"]);
-    let held = wire::Resources {
+    let resources = wire::Resources {
         devices: Vec::new(),
-        ..held
+        ..resources
     };
-    let fields = refused(|f| convert::read_resources(Some(held), At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_resources(Some(resources), At::ROOT, f));
     assert_eq!(fields, ["cpu_milli"]);
 }
 
 #[test]
-fn texts_are_bounded_as_the_api_says() {
+fn text_limits_are_enforced() {
     let long = |bytes| "x".repeat(bytes);
     let labels = std::collections::BTreeMap::from([("key".to_owned(), long(16 * 1024 - 2))]);
     let claim = wire::Claim {
@@ -203,7 +208,7 @@ fn texts_are_bounded_as_the_api_says() {
         labels,
         ..wire::Claim::default()
     };
-    let fields = refused(|f| convert::read_claim(claim, At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_claim(claim, At::ROOT, f));
     assert_eq!(fields, ["id", "role", "count", "labels"]);
 
     let spec = wire::TaskSpec {
@@ -211,7 +216,7 @@ fn texts_are_bounded_as_the_api_says() {
         ..wire::TaskSpec::default()
     };
     assert_eq!(
-        refused(|f| convert::read_spec(spec, At::root("specs"), f)),
+        invalid_fields(|f| convert::read_spec(spec, At::root("specs"), f)),
         ["specs"]
     );
 
@@ -219,12 +224,12 @@ fn texts_are_bounded_as_the_api_says() {
         message: long(64 * 1024 + 1),
         ..wire::Status::default()
     };
-    let fields = refused(|f| convert::read_status(status, At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_status(status, At::ROOT, f));
     assert_eq!(fields, ["run", "sequence", "phase", "message"]);
 }
 
 #[test]
-fn what_no_kernel_takes_is_refused_before_it_is_launched() {
+fn unexecutable_spec_is_refused() {
     let spec = wire::TaskSpec {
         command: vec!["sh".to_owned(), "a\0b".to_owned()],
         environment: [("A=B", "x"), ("C", "y\0")]
@@ -234,7 +239,7 @@ fn what_no_kernel_takes_is_refused_before_it_is_launched() {
         user: "no body".to_owned(),
         ..wire::TaskSpec::default()
     };
-    let fields = refused(|f| convert::read_spec(spec, At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_spec(spec, At::ROOT, f));
     assert_eq!(
         fields,
         [
@@ -245,12 +250,12 @@ fn what_no_kernel_takes_is_refused_before_it_is_launched() {
             "user",
         ]
     );
-    let fields = refused(|f| convert::read_spec(wire::TaskSpec::default(), At::ROOT, f));
+    let fields = invalid_fields(|f| convert::read_spec(wire::TaskSpec::default(), At::ROOT, f));
     assert_eq!(fields, ["command"]);
 }
 
 #[test]
-fn unknown_values_are_tolerated_where_they_decide_nothing() {
+fn harmless_unknown_values_are_tolerated() {
     let status = |phase| wire::Status {
         run: Some(convert::write_run_ref(
             "6f2f0d62-8c1f-4a6e-9d0e-000000000001".parse().unwrap(),
@@ -270,7 +275,7 @@ fn unknown_values_are_tolerated_where_they_decide_nothing() {
         (None, "[FROM_THE_FUTURE] why")
     );
     assert_eq!(
-        refused(|f| convert::read_status(status(99), At::ROOT, f)),
+        invalid_fields(|f| convert::read_status(status(99), At::ROOT, f)),
         ["phase"]
     );
 }

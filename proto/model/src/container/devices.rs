@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::{Container, ContainerGroup, Restart};
 use crate::{DeviceShare, DeviceWant};
 
-type Divided<'a> = BTreeMap<&'a str, Vec<DeviceShare>>;
+type Assignments<'a> = BTreeMap<&'a str, Vec<DeviceShare>>;
 
 impl ContainerGroup {
     /// The devices of each container, by name: its own plus those that no container asked for.
@@ -14,21 +14,21 @@ impl ContainerGroup {
     /// deterministic.
     #[must_use]
     pub fn divide_devices(&self, granted: &[DeviceShare]) -> BTreeMap<&str, Vec<DeviceShare>> {
-        let mut all = Divided::new();
-        give(self.lasting(), granted, Vec::new(), &mut all);
+        let mut all = Assignments::new();
+        assign(self.lasting(), granted, Vec::new(), &mut all);
         // An init container ends before the main containers start, but overlaps with sidecars.
-        let (stay, end): (Vec<_>, Vec<_>) = self
+        let (sidecars, steps): (Vec<_>, Vec<_>) = self
             .init
             .iter()
             .partition(|it| it.restart == Restart::Always);
-        let busy: Vec<DeviceShare> = stay
+        let busy: Vec<DeviceShare> = sidecars
             .iter()
             .filter_map(|it| all.get(&*it.name))
             .flatten()
             .cloned()
             .collect();
-        for step in end {
-            give([step], granted, busy.clone(), &mut all);
+        for step in steps {
+            assign([step], granted, busy.clone(), &mut all);
         }
         let mut common = granted.to_vec();
         common.retain(|device| all.values().all(|own| !own.contains(device)));
@@ -41,11 +41,11 @@ impl ContainerGroup {
     }
 }
 
-fn give<'a>(
+fn assign<'a>(
     containers: impl IntoIterator<Item = &'a Container>,
     granted: &[DeviceShare],
     mut busy: Vec<DeviceShare>,
-    all: &mut Divided<'a>,
+    all: &mut Assignments<'a>,
 ) {
     let wants = |it: &'a Container| it.devices.iter().map(|want| (&*it.name, want));
     let mut wants: Vec<(&str, &DeviceWant)> = containers.into_iter().flat_map(wants).collect();
@@ -68,7 +68,7 @@ mod tests {
     use crate::{ClassPath, DeviceId};
 
     #[test]
-    fn containers_side_by_side_have_different_devices_and_all_have_the_rest() {
+    fn concurrent_containers_get_distinct_devices() {
         let class = |text| ClassPath::new(text).expect("a class");
         let one = |name: &str, of, count| Container {
             name: name.to_owned(),

@@ -133,7 +133,7 @@ impl Volume {
 }
 
 impl Mount {
-    /// The rule that it breaks by itself, if any.
+    /// The violated rule, if any. It does not check that the volume exists.
     pub(super) fn fault(&self) -> Option<&'static str> {
         let is_named = !self.volume.is_empty();
         if !is_path(&self.target) || (!is_named && !is_path(&self.source)) {

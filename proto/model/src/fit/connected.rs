@@ -153,15 +153,15 @@ impl Graph {
     }
 }
 
-/// Runs `place`, which picks a NUMA node by its CPUs, and again on better-connected devices if
+/// Runs `pick`, which picks a NUMA node by its CPUs, and again on better-connected devices if
 /// there are any. Links outrank the nearness of CPUs unless the shape asks for alignment.
 pub(super) fn place_by_links(
     shape: &Shape,
     free: &Resources,
     topology: &Topology,
-    place: impl Fn(&Shape, &Resources) -> Result<Resources, Miss>,
+    pick: impl Fn(&Shape, &Resources) -> Result<Resources, Miss>,
 ) -> Result<Resources, Miss> {
-    let (mut best, links) = (place(shape, free)?, &topology.links);
+    let (mut best, links) = (pick(shape, free)?, &topology.links);
     if best.devices.len() < 2 || !is_weighted(links) {
         return Ok(best);
     }
@@ -181,7 +181,7 @@ pub(super) fn place_by_links(
             let mut only = free.clone();
             only.devices
                 .retain(|device| devices.iter().any(|it| it.id == device.id));
-            best = place(&strict, &only).unwrap_or(best);
+            best = pick(&strict, &only).unwrap_or(best);
         }
     }
     Ok(best)

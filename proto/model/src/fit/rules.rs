@@ -48,8 +48,8 @@ impl Rules {
         shape: &Shape,
         free: &Resources,
         topology: Option<&Topology>,
-        most: u32,
+        max: u32,
     ) -> (Resources, u32) {
-        carve_under(self, shape, free, topology, most)
+        carve_under(self, shape, free, topology, max)
     }
 }

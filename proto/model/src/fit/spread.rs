@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::Rules;
-use super::cpus::{self, FreeCore, by_place, free_in};
+use super::cpus::{self, FreeCore, by_domain, free_in};
 use crate::cpu_set::CpuSet;
 use crate::topology::Layout;
 
@@ -24,19 +24,19 @@ struct Unit {
     is_isolated: bool,
 }
 
-/// Picks `count` CPUs, at most `most_shared` of them from the shared pool. Returns `None` if the
+/// Picks `count` CPUs, at most `max_shared` of them from the shared pool. Returns `None` if the
 /// layout does not spread, or the units do not add up to `count`.
 pub(super) fn pick(
     count: u32,
     cores: &[&FreeCore<'_>],
     mut layout: Layout,
-    most_shared: u32,
+    max_shared: u32,
 ) -> Option<CpuSet> {
     let level = layout.spread.take()?;
     let mut cores = cores.to_vec();
-    cores.sort_by_key(|core| (core.sort(), Reverse(core.width)));
-    let domains = by_place(cores, level);
-    let (mut left, mut shared_left) = (count, most_shared);
+    cores.sort_by_key(|core| (core.rank(), Reverse(core.width)));
+    let domains = by_domain(cores, level);
+    let (mut left, mut shared_left) = (count, max_shared);
     // By domain: its CPUs, and how many of those come from the shared pool.
     let mut shares: BTreeMap<u32, (u32, u32)> = BTreeMap::new();
     for unit in units(&domains, layout.whole_cores) {
@@ -77,7 +77,7 @@ fn units(domains: &BTreeMap<u32, Vec<&FreeCore<'_>>>, whole_cores: bool) -> Vec<
             for _ in 0..count {
                 units.push(Unit {
                     depth,
-                    rank: core.sort(),
+                    rank: core.rank(),
                     free,
                     domain: *domain,
                     width,

@@ -63,7 +63,7 @@ impl FromStr for Kind {
 }
 
 impl Kind {
-    /// An amount of this kind as people read it: `2.5 cpu`, `1.5 GiB mem`, `4 gpu/a100`.
+    /// Formats an amount of this kind: `2.5 cpu`, `1.5 GiB mem`, `4 gpu/a100`.
     #[must_use]
     pub fn amount(&self, amount: u64) -> String {
         match self {
@@ -94,7 +94,7 @@ impl fmt::Display for Kind {
 pub struct Charge(BTreeMap<Kind, u64>);
 
 impl Charge {
-    /// What `resources` count.
+    /// The charge for `resources`.
     #[must_use]
     pub fn of(resources: &Resources) -> Self {
         let mut charge = Self::base(resources.cpu.0, resources.memory.0, resources.disk.0);
@@ -111,7 +111,7 @@ impl Charge {
         charge
     }
 
-    /// What one task of `shape` counts.
+    /// The charge for one task of `shape`.
     #[must_use]
     pub fn of_shape(shape: &Shape) -> Self {
         let mut charge = Self::base(shape.cpu_in_all().0, shape.memory.0, shape.disk.0);
@@ -204,7 +204,7 @@ impl Charge {
         }
     }
 
-    /// Takes another charge away, nothing below zero; kinds at zero vanish.
+    /// Subtracts another charge, saturating at zero, and drops the kinds that reach zero.
     pub fn subtract(&mut self, other: &Self) {
         for (kind, amount) in &other.0 {
             if let Some(sum) = self.0.get_mut(kind) {
@@ -235,7 +235,7 @@ fn counted((kind, amount): (&Kind, u64)) -> Option<(CountedName, u64)> {
 }
 
 impl FromIterator<(Kind, u64)> for Charge {
-    /// Zero amounts are left out; of a kind that comes twice the last amount counts.
+    /// Drops zeros. For a repeated kind, the last amount wins.
     fn from_iter<I: IntoIterator<Item = (Kind, u64)>>(amounts: I) -> Self {
         Self(
             amounts

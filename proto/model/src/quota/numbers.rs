@@ -14,13 +14,13 @@ pub struct Held {
 }
 
 impl Held {
-    /// What it uses beyond what it owns.
+    /// Usage beyond the guarantee.
     #[must_use]
     pub fn borrowed(self) -> u64 {
         self.used.saturating_sub(self.guarantee)
     }
 
-    /// What it owns, does not use, and may lend.
+    /// The unused part of the guarantee that may be lent.
     fn idle(self) -> u64 {
         self.guarantee.saturating_sub(self.used.max(self.reserve))
     }
@@ -49,19 +49,19 @@ pub fn lent(amount: u64, siblings: &[Held]) -> Vec<u64> {
         (u64::try_from(whole).unwrap_or(u64::MAX), rest)
     });
     let parts: Vec<(u64, u128)> = parts.collect();
-    let dealt = parts
+    let assigned = parts
         .iter()
         .fold(0_u64, |sum, part| sum.saturating_add(part.0));
     let mut order: Vec<usize> = (0..parts.len()).collect();
     order.sort_by_key(|at| std::cmp::Reverse(parts.get(*at).map_or(0, |part| part.1)));
-    let mut dealt_out: Vec<u64> = parts.iter().map(|part| part.0).collect();
-    let left = usize::try_from(lent.saturating_sub(dealt)).unwrap_or(0);
+    let mut shares: Vec<u64> = parts.iter().map(|part| part.0).collect();
+    let left = usize::try_from(lent.saturating_sub(assigned)).unwrap_or(0);
     for at in order.into_iter().take(left) {
-        if let Some(part) = dealt_out.get_mut(at) {
+        if let Some(part) = shares.get_mut(at) {
             *part = part.saturating_add(1);
         }
     }
-    dealt_out
+    shares
 }
 
 #[cfg(test)]
@@ -77,23 +77,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_borrowed_is_lent_by_those_who_own_it_idle() {
+    fn idle_guarantee_is_lent() {
         // 200 in all, 100 owned each: A runs 150, so B has lent 50.
         assert_eq!(lent(200, &[held(100, 0, 150), held(100, 0, 0)]), [0, 50]);
         assert_eq!(held(100, 0, 150).borrowed(), 50);
-        // Back from B's own use: nothing is lent any more.
+        // B uses its whole guarantee, so it lends nothing.
         assert_eq!(lent(200, &[held(100, 0, 100), held(100, 0, 100)]), [0, 0]);
     }
 
     #[test]
-    fn what_nobody_owns_is_used_first_and_a_reserve_is_never_lent() {
-        // 100 in all, 60 owned: 30 of what A borrows belongs to nobody.
+    fn unowned_and_reserved_capacity_is_not_lent() {
+        // Of 100, 60 are guaranteed, so A borrows its 30 from unowned capacity.
         assert_eq!(lent(100, &[held(30, 0, 60), held(30, 0, 0)]), [0, 0]);
         assert_eq!(lent(60, &[held(30, 0, 40), held(30, 25, 0)]), [0, 5]);
     }
 
     #[test]
-    fn several_lend_in_proportion_and_to_the_last_unit() {
+    fn lending_is_proportional_and_exact() {
         let siblings = [held(0, 0, 10), held(9, 0, 0), held(9, 0, 0), held(2, 0, 0)];
         assert_eq!(lent(20, &siblings), [0, 5, 4, 1]);
     }

@@ -36,7 +36,7 @@ impl ReclaimPolicy {
     /// All of them.
     pub const ALL: [Self; 3] = [Self::Never, Self::Guarantee, Self::Fair];
 
-    /// As it is written on the command line and in JSON.
+    /// The name on the command line and in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -47,10 +47,10 @@ impl ReclaimPolicy {
     }
 }
 
-/// Weight of a role that was made without one, in thousandths.
+/// The default weight of a role, in thousandths.
 pub const USUAL_WEIGHT_MILLI: u32 = 1_000;
 
-/// Everything that is set for a role. The default is a role that owns nothing and is not limited.
+/// The settings of a role. The default has no guarantee and no limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleQuota {
     /// The amount that the role owns and gets back within `grace`. If unset, it is the sum of the
@@ -62,9 +62,9 @@ pub struct RoleQuota {
     pub limit: Amounts,
     /// The weight for sharing idle capacity, in thousandths; 0 = only what no other role wants.
     pub weight_milli: u32,
-    /// Higher tiers fill first from what is idle.
+    /// Higher tiers get idle capacity first.
     pub tier: i32,
-    /// Time within which lent guarantee is back.
+    /// The time within which the role gets its lent guarantee back.
     pub grace: Span,
     /// R2 does not preempt the role's tasks until they have run this long.
     pub min_runtime: Span,
@@ -165,7 +165,7 @@ pub struct RolePatch {
 }
 
 impl RolePatch {
-    /// The change that makes a new role like this one.
+    /// The patch that gives a new role these settings.
     #[must_use]
     pub fn to(quota: &RoleQuota) -> Self {
         let set = |amounts: &Amounts| {
@@ -227,7 +227,7 @@ pub fn changed(before: &Amounts, patch: &AmountsPatch) -> Amounts {
     after
 }
 
-/// What is set for the cluster as a whole, at the root of the role tree.
+/// Cluster-wide settings, at the root of the role tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RootQuota {
     /// Allows guarantees to exceed capacity. In a shortage they shrink proportionally.
@@ -236,7 +236,7 @@ pub struct RootQuota {
     pub counted: Amounts,
 }
 
-/// What changes at the root.
+/// A partial update of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RootPatch {
     /// See [`RootQuota::overcommit`].

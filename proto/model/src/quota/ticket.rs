@@ -74,7 +74,7 @@ impl Cause {
         matches!(self, Self::R2 | Self::R2L)
     }
 
-    /// As it stands on the wire, in tables and in records.
+    /// The code on the wire, in tables and in records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -66,7 +66,7 @@ fn names(of: &Resources) -> Vec<&str> {
 }
 
 #[test]
-fn parts_go_where_a_device_is_split_already_and_the_whole_is_gone_then() {
+fn partitions_prefer_a_split_device() {
     let mut free = gpus(2);
     let small = fit(&wants(&[("gpu/part/1", 1, WHOLE)]), &free).expect("idle");
     free.subtract(&small).expect("it was free");
@@ -96,7 +96,7 @@ fn parts_go_where_a_device_is_split_already_and_the_whole_is_gone_then() {
 }
 
 #[test]
-fn a_task_gets_large_and_small_ones_whatever_it_names_first() {
+fn request_order_does_not_matter() {
     let free = gpus(2);
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let all = [("gpu/part/1", 4), ("gpu/part/3", 1), ("gpu/a100", 1)];
@@ -108,7 +108,7 @@ fn a_task_gets_large_and_small_ones_whatever_it_names_first() {
 }
 
 #[test]
-fn who_shares_a_device_draws_once() {
+fn shared_device_draws_once() {
     let mut free = gpus(1);
     let half = wants(&[("gpu/a100", 1, 500)]);
     let one = fit(&half, &free).expect("idle");
@@ -124,7 +124,7 @@ fn who_shares_a_device_draws_once() {
 }
 
 #[test]
-fn a_class_counts_as_many_as_can_be_had_together() {
+fn charge_counts_compatible_devices() {
     let mut free = gpus(2);
     let counted = |free: &Resources| {
         let charge = Charge::of(free);
@@ -141,31 +141,31 @@ fn a_class_counts_as_many_as_can_be_had_together() {
 }
 
 proptest! {
-    /// Whatever is taken and given back, in whatever order: nothing beyond a counter, no device
-    /// beside its parts, and in the end all is there again.
+    /// For any order of grants and releases, no counter is overdrawn, no device is held together
+    /// with its partitions, and the free set matches the total minus the grants.
     #[test]
-    fn no_counter_is_ever_passed(
+    fn counters_are_never_overdrawn(
         steps in prop::collection::vec((0_usize..6, 1_u32..4, any::<prop::sample::Index>()), 1..40),
     ) {
         let total = gpus(2);
         let (mut free, mut held) = (total.clone(), Vec::<Resources>::new());
-        for (what, count, which) in steps {
+        for (action, count, victim) in steps {
             let classes = ["gpu/a100", "gpu/part/3", "gpu/part/1", "gpu"];
-            if let Some(class) = classes.get(what) {
+            if let Some(class) = classes.get(action) {
                 let shape = wants(&[(class, count, WHOLE)]);
                 let (task, tasks) = carve(&shape, &free, 1);
                 if tasks > 0 {
                     free.subtract(&task).expect("it was free");
                     held.push(task);
                 }
-            } else if what == 4 {
+            } else if action == 4 {
                 let shared = wants(&[("gpu/a100", 1, count * 250)]);
                 if let Ok(task) = fit(&shared, &free) {
                     free.subtract(&task).expect("it was free");
                     held.push(task);
                 }
             } else if !held.is_empty() {
-                free.add(&held.swap_remove(which.index(held.len())));
+                free.add(&held.swap_remove(victim.index(held.len())));
             }
             let mut drawn: BTreeMap<&str, u64> = BTreeMap::new();
             let devices = held.iter().flat_map(|task| &task.devices);

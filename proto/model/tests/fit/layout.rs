@@ -8,7 +8,7 @@ use mete_model::{CpuSet, Level, Shape, fit_on};
 use proptest::prelude::*;
 
 use super::machine::{Machine, pinned};
-use super::properties::number_in;
+use super::properties::domain_id;
 
 fn spread(count: u32, level: Level) -> Shape {
     let mut shape = pinned(count, "");
@@ -32,9 +32,9 @@ fn spreads_threads_from_feature_level_3() {
 }
 
 #[test]
-fn half_used_cores_do_not_split_a_task_from_feature_level_3() {
+fn half_used_cores_keep_task_compact() {
     let mut machine = Machine::new(2, 1, 3, 2);
-    machine.keep("0-6,9-11");
+    machine.set_free("0-6,9-11");
     assert_eq!(picks(&machine, &pinned(4, "")), ["0,3,6,9", "3-4,9-10"]);
 }
 
@@ -59,7 +59,7 @@ fn machines() -> impl Strategy<Value = Machine> {
     parts.prop_map(|((sockets, caches, cores, threads), bits, busy)| {
         let mut machine = Machine::new(sockets, caches, cores, threads);
         machine.isolate(&subset(&machine.free.cores, bits[0]).to_string());
-        machine.keep(&subset(&machine.free.cores, bits[1] | bits[2]).to_string());
+        machine.set_free(&subset(&machine.free.cores, bits[1] | bits[2]).to_string());
         for (index, core) in machine.topology.cores.iter_mut().enumerate() {
             if bits[3] & (1 << index) != 0 {
                 core.kind = CoreKind::Efficient;
@@ -80,7 +80,7 @@ fn unevenness(machine: &Machine, shape: &Shape, cpus: &CpuSet) -> Option<u32> {
             return None;
         }
         *domains
-            .entry(number_in(core, shape.layout.spread?))
+            .entry(domain_id(core, shape.layout.spread?))
             .or_default() += taken.len();
     }
     let free = &machine.free;
@@ -98,7 +98,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn no_choice_of_cpus_is_spread_more_evenly(
+    fn spread_is_optimal(
         machine in machines(),
         count in 1_u32..9,
         level in prop::sample::select(Level::ALL.to_vec()),

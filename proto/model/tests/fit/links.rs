@@ -112,7 +112,7 @@ impl Server {
 }
 
 #[test]
-fn picks_the_best_set_of_every_size_from_every_set_of_free_gpus() {
+fn choice_matches_brute_force() {
     let servers: [(&str, &str, Fabric); 5] = [
         ("DGX-1", "NV", dgx1),
         ("NVSwitch", "NV", |_, _| 18),
@@ -149,13 +149,13 @@ fn picks_the_best_set_of_every_size_from_every_set_of_free_gpus() {
 }
 
 #[test]
-fn a_single_gpu_does_not_split_a_linked_pair() {
+fn single_gpu_keeps_pairs_intact() {
     let server = Server::new(8, Some("NV"), |a, b| usize::from(a ^ b == 2));
     assert_eq!(server.pick(0b0111, 1, &Shape::default()), Some(0b0010));
 }
 
 #[test]
-fn gpus_without_links_come_from_one_numa_node() {
+fn unlinked_gpus_share_a_numa_node() {
     let server = Server::new(8, None, |_, _| 0);
     assert_eq!(
         server.pick(0b0111_0011, 3, &Shape::default()),
@@ -164,7 +164,7 @@ fn gpus_without_links_come_from_one_numa_node() {
 }
 
 #[test]
-fn finds_the_only_whole_island_among_sixty_four_gpus() {
+fn greedy_search_finds_the_intact_island() {
     let server = Server::new(64, Some("XGMI"), |a, b| usize::from(a / 8 == b / 8));
     let free = 0x7f7f_ff7f_7f7f_7f7f;
     assert_eq!(server.pick(free, 8, &Shape::default()), Some(0xff << 40));

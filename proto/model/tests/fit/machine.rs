@@ -13,7 +13,7 @@ pub(crate) struct Machine {
     pub(crate) free: Resources,
 }
 
-/// CPUs by name, all in one place if a level is given.
+/// A shape with exclusive CPUs and an optional alignment.
 pub(crate) fn pinned(cores: u32, align: &str) -> Shape {
     let align = (!align.is_empty()).then(|| align.parse().expect("an alignment"));
     Shape {
@@ -37,8 +37,8 @@ pub(crate) fn gpu(count: u32) -> DeviceWant {
 }
 
 impl Machine {
-    /// So many sockets, one NUMA node each, with so many caches, cores in each, threads in those;
-    /// thread `t` of core `c` is CPU `c + t * all cores`. Each node has 1 GiB.
+    /// A machine with `caches` per socket, `cores` per cache and `threads` per core. Each socket is
+    /// a NUMA node with 1 GiB. Thread `t` of core `c` is CPU `c + t * total cores`.
     pub(crate) fn new(sockets: u32, caches: u32, cores: u32, threads: u32) -> Self {
         let all = sockets * caches * cores;
         let core = |number: u32| Core {
@@ -77,7 +77,7 @@ impl Machine {
     }
 
     /// Only these CPUs are free.
-    pub(crate) fn keep(&mut self, cpus: &str) {
+    pub(crate) fn set_free(&mut self, cpus: &str) {
         self.free.cores = cpus.parse().expect("a set");
         self.free.cpu = MilliCpu(u64::from(self.free.cores.len()) * 1000);
     }

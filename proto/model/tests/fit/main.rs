@@ -12,7 +12,7 @@ use mete_model::{Bytes, ClassPath, Code, MilliCpu, NodeMemory, Pages, Shape, fit
 use self::machine::{Machine, gpu, pinned};
 
 #[test]
-fn the_second_of_two_big_tasks_lands_wholly_on_the_other_node() {
+fn large_tasks_get_separate_numa_nodes() {
     // Two nodes of 32 threads. Each group needs 1 CPU at first and 26 then: 26 in all.
     let machine = Machine::new(2, 1, 16, 2);
     let shape = pinned(26, "numa");
@@ -33,7 +33,7 @@ fn the_second_of_two_big_tasks_lands_wholly_on_the_other_node() {
 }
 
 #[test]
-fn whoever_wants_nothing_is_never_refused_for_where_things_lie() {
+fn empty_shape_fits_any_alignment() {
     let machine = Machine::new(2, 1, 2, 2);
     for align in ["core", "cache", "numa", "socket"] {
         let shape = pinned(0, align);
@@ -42,10 +42,10 @@ fn whoever_wants_nothing_is_never_refused_for_where_things_lie() {
 }
 
 #[test]
-fn a_core_with_a_reserved_thread_is_no_whole_core() {
-    // Two threads a core, n and n + 4; CPU 0 is kept for the host.
+fn partly_reserved_core_is_not_whole() {
+    // CPUs n and n + 4 share a core. CPU 0 is reserved for the host.
     let mut machine = Machine::new(1, 1, 4, 2);
-    machine.keep("1-7");
+    machine.set_free("1-7");
     let mut shape = pinned(7, "socket");
     assert!(fit_on(&shape, &machine.free, Some(&machine.topology)).is_ok());
     shape.layout.whole_cores = true;
@@ -59,27 +59,27 @@ fn a_core_with_a_reserved_thread_is_no_whole_core() {
 }
 
 #[test]
-fn cpus_by_name_lie_close_together_though_nobody_asked() {
+fn cores_are_compact_by_default() {
     // Two sockets of two caches with four cores.
     let mut machine = Machine::new(2, 2, 4, 1);
-    machine.keep("2-15");
-    let got = |count| {
+    machine.set_free("2-15");
+    let pick = |count| {
         let shape = pinned(count, "");
         let task = fit_on(&shape, &machine.free, Some(&machine.topology)).expect("room");
         task.cores.to_string()
     };
     assert_eq!(
-        got(2),
+        pick(2),
         "2-3",
         "the cache with the least left that holds them"
     );
-    assert_eq!(got(3), "4-6", "one cache, not the first numbers");
-    assert_eq!(got(6), "2-7", "one socket");
-    assert_eq!(got(8), "8-15", "the socket that has so many");
+    assert_eq!(pick(3), "4-6", "one cache, not the first numbers");
+    assert_eq!(pick(6), "2-7", "one socket");
+    assert_eq!(pick(8), "8-15", "the socket that has so many");
 }
 
 #[test]
-fn cpus_lie_close_to_the_devices_that_come_with_them() {
+fn cores_are_near_devices() {
     let mut machine = Machine::new(4, 1, 4, 1);
     machine.device("a", 2);
     let shape = Shape {
@@ -103,7 +103,7 @@ fn cpus_lie_close_to_the_devices_that_come_with_them() {
 }
 
 #[test]
-fn huge_pages_come_from_the_node_of_the_cpus_and_from_others_only_if_permitted() {
+fn huge_pages_follow_alignment() {
     let mut machine = Machine::new(2, 1, 4, 1);
     let size = Bytes(2 << 20);
     machine.pages(0, size, 4);
@@ -112,22 +112,22 @@ fn huge_pages_come_from_the_node_of_the_cpus_and_from_others_only_if_permitted()
         pages: [(size, count)].into_iter().collect::<Pages>(),
         ..pinned(2, align)
     };
-    let got = |count, align| fit_on(&with(count, align), &machine.free, Some(&machine.topology));
-    let task = got(6, "numa").expect("on node 1");
+    let pick = |count, align| fit_on(&with(count, align), &machine.free, Some(&machine.topology));
+    let task = pick(6, "numa").expect("on node 1");
     assert_eq!(machine.nodes_of(&task.cores), [1]);
     assert_eq!(task.local.get(&NodeMemory::pages(1, size)), 6);
-    let miss = got(10, "numa").expect_err("8 on one node at the most");
+    let miss = pick(10, "numa").expect_err("8 on one node at the most");
     assert!(
         matches!(&miss, Miss::Apart { closest, .. }
         if matches!(**closest, Miss::Pages { want: 10, .. })),
         "{miss}"
     );
-    let task = got(10, "numa?").expect("of both");
+    let task = pick(10, "numa?").expect("of both");
     assert_eq!(task.local.iter().map(|(_, pages)| pages).sum::<u64>(), 10);
 }
 
 #[test]
-fn shared_work_gets_nothing_of_isolated_cpus() {
+fn shared_cpu_excludes_isolated_cores() {
     let mut machine = Machine::new(1, 1, 4, 1);
     machine.isolate("2-3");
     let shared = |cpu| Shape {
@@ -156,7 +156,7 @@ fn shared_work_gets_nothing_of_isolated_cpus() {
     };
     assert_eq!(both(3, 50).expect("room").cpu, MilliCpu(3050));
     both(1, 2500).expect_err("what it shares is not isolated either");
-    // Shared work has all of the others: no exclusive task may take its CPUs away.
+    // Shared tasks use all other CPUs, so no exclusive task may take those.
     let mut free = machine.free.clone();
     free.subtract(&fit_on(&shared(2000), &free, topology).expect("room"))
         .expect("it was free");
@@ -166,7 +166,7 @@ fn shared_work_gets_nothing_of_isolated_cpus() {
 }
 
 #[test]
-fn the_narrowest_class_has_the_first_choice_of_devices() {
+fn narrowest_class_picks_first() {
     let mut machine = Machine::new(1, 1, 2, 1);
     machine.device("a", 0);
     machine.device("b", 0);

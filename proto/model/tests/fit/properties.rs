@@ -27,7 +27,7 @@ fn machines() -> impl Strategy<Value = Machine> {
         }
         topology.cores.retain(|core| !core.threads.is_empty());
         let free: mete_model::CpuSet = machine.free.cores.iter().filter(is_free).collect();
-        machine.keep(&free.to_string());
+        machine.set_free(&free.to_string());
         let local = (0..sockets)
             .zip(amounts)
             .flat_map(|(node, (memory, pages))| {
@@ -69,7 +69,7 @@ fn shapes() -> impl Strategy<Value = Shape> {
     })
 }
 
-pub(crate) fn number_in(core: &Core, level: Level) -> u32 {
+pub(crate) fn domain_id(core: &Core, level: Level) -> u32 {
     match level {
         Level::Core => core.threads.iter().next().expect("a thread"),
         Level::Cache => core.cache,
@@ -78,44 +78,44 @@ pub(crate) fn number_in(core: &Core, level: Level) -> u32 {
     }
 }
 
-/// The places of a level: their cores, and their NUMA nodes.
-fn places(machine: &Machine, level: Level) -> Vec<(Vec<&Core>, Vec<u32>)> {
+/// The cores and NUMA nodes of each domain of a level.
+fn domains(machine: &Machine, level: Level) -> Vec<(Vec<&Core>, Vec<u32>)> {
     let cores = &machine.topology.cores;
-    let mut numbers: Vec<u32> = cores.iter().map(|core| number_in(core, level)).collect();
+    let mut numbers: Vec<u32> = cores.iter().map(|core| domain_id(core, level)).collect();
     numbers.sort_unstable();
     numbers.dedup();
-    let mut places: Vec<_> = numbers
+    let mut domains: Vec<_> = numbers
         .into_iter()
         .map(|number| {
-            let here: Vec<&Core> = cores
+            let members: Vec<&Core> = cores
                 .iter()
-                .filter(|core| number_in(core, level) == number)
+                .filter(|core| domain_id(core, level) == number)
                 .collect();
-            let nodes = here.iter().filter_map(|core| core.node).collect();
-            (here, nodes)
+            let nodes = members.iter().filter_map(|core| core.node).collect();
+            (members, nodes)
         })
         .collect();
     let ids = machine.topology.nodes.iter().map(|node| node.id);
-    let bare = ids.filter(|id| !cores.iter().any(|core| core.node == Some(*id)));
+    let cpuless = ids.filter(|id| !cores.iter().any(|core| core.node == Some(*id)));
     match level {
-        Level::Numa => places.extend(bare.map(|id| (Vec::new(), vec![id]))),
+        Level::Numa => domains.extend(cpuless.map(|id| (Vec::new(), vec![id]))),
         // All are equally far: the first socket is the closest.
-        Level::Socket => places
+        Level::Socket => domains
             .iter_mut()
             .take(1)
-            .for_each(|(_, nodes)| nodes.extend(bare.clone())),
+            .for_each(|(_, nodes)| nodes.extend(cpuless.clone())),
         Level::Core | Level::Cache => {}
     }
-    places
+    domains
 }
 
 /// Tries every set of cores.
 fn has_cpus(cores: &[&Core], shape: &Shape, free: &Resources) -> bool {
     let widths = cores.iter().map(|core| {
-        let here = core.threads.intersection(&free.cores);
-        let is_whole = here == core.threads;
+        let free_threads = core.threads.intersection(&free.cores);
+        let is_whole = free_threads == core.threads;
         if is_whole || !shape.layout.whole_cores {
-            here.len()
+            free_threads.len()
         } else {
             0
         }
@@ -130,7 +130,7 @@ fn has_cpus(cores: &[&Core], shape: &Shape, free: &Resources) -> bool {
     })
 }
 
-fn fits_there(machine: &Machine, cores: &[&Core], nodes: &[u32], shape: &Shape) -> bool {
+fn fits_in_domain(machine: &Machine, cores: &[&Core], nodes: &[u32], shape: &Shape) -> bool {
     let free = &machine.free;
     let sum = |of: fn(u32) -> NodeMemory| {
         let mut nodes = nodes.to_vec();
@@ -153,7 +153,7 @@ fn fits_there(machine: &Machine, cores: &[&Core], nodes: &[u32], shape: &Shape) 
         && (is_one || shape.memory.0 <= sum(NodeMemory::ordinary))
 }
 
-/// What any answer must be, whatever was asked; all of it in one place of `level`, if there is one.
+/// Checks that `task` satisfies `shape` and, if `level` is given, lies in one domain of it.
 fn check(machine: &Machine, shape: &Shape, task: &Resources, level: Option<Level>) {
     assert!(machine.free.contains(task), "{task:?}");
     assert_eq!(task.cores.len(), shape.cores);
@@ -173,14 +173,17 @@ fn check(machine: &Machine, shape: &Shape, task: &Resources, level: Option<Level
         "{task:?}"
     );
     if let Some(level) = level {
-        let lies_in = |(cores, nodes): &(Vec<&Core>, Vec<u32>)| {
+        let contains_task = |(cores, nodes): &(Vec<&Core>, Vec<u32>)| {
             let cpus = cores.iter().flat_map(|core| core.threads.iter()).collect();
             let mut devices = task.devices.iter();
             task.cores.difference(&cpus).is_empty()
                 && task.local.iter().all(|(of, _)| nodes.contains(&of.node))
                 && devices.all(|device| nodes.contains(&machine.topology.devices[&device.id][0]))
         };
-        assert!(places(machine, level).iter().any(lies_in), "{task:?}");
+        assert!(
+            domains(machine, level).iter().any(contains_task),
+            "{task:?}"
+        );
     }
 }
 
@@ -188,33 +191,33 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn a_task_gets_what_is_free_where_it_shall_lie_whenever_there_is_such_a_place(
+    fn fit_matches_exhaustive_search(
         mut machine in machines(), shape in shapes()
     ) {
-        // Tasks that do not mind where their memory is have taken some of it.
+        // Tasks with unbound memory have taken some of it.
         let memory = machine.free.local.iter().filter(|(of, _)| of.page.is_none());
         let memory: u64 = memory.map(|(_, bytes)| bytes).sum();
         machine.free.memory = Bytes(if machine.topology.nodes.len() == 1 { 4 } else { memory });
         let found = fit_on(&shape, &machine.free, Some(&machine.topology));
         let amounts = shape.memory <= machine.free.memory;
-        let there = |level| {
-            let mut places = places(&machine, level).into_iter();
-            places.any(|(cores, nodes)| fits_there(&machine, &cores, &nodes, &shape))
+        let fits_at = |level| {
+            let mut domains = domains(&machine, level).into_iter();
+            domains.any(|(cores, nodes)| fits_in_domain(&machine, &cores, &nodes, &shape))
         };
         let expected = amounts && match shape.layout.align {
-            Some(Align { level, required: true }) => there(level),
+            Some(Align { level, required: true }) => fits_at(level),
             _ => {
                 let cores: Vec<&Core> = machine.topology.cores.iter().collect();
                 let nodes: Vec<u32> = machine.topology.nodes.iter().map(|node| node.id).collect();
-                fits_there(&machine, &cores, &nodes, &shape)
+                fits_in_domain(&machine, &cores, &nodes, &shape)
             }
         };
         prop_assert_eq!(found.is_ok(), expected, "{:?}", found);
         match found {
             Ok(task) => {
-                // Also where it is only preferred.
+                // A preferred alignment must also hold if it is possible.
                 let level = shape.layout.align.map(|align| align.level);
-                check(&machine, &shape, &task, level.filter(|level| there(*level)));
+                check(&machine, &shape, &task, level.filter(|level| fits_at(*level)));
             }
             Err(Miss::Apart { .. }) => {
                 prop_assert!(shape.layout.align.is_some_and(|align| align.required));
@@ -227,19 +230,19 @@ proptest! {
     }
 
     #[test]
-    fn tasks_that_follow_each_other_never_share_a_name(
+    fn successive_tasks_are_disjoint(
         machine in machines(), shapes in prop::collection::vec(shapes(), 1..8)
     ) {
         let mut left = machine.free.clone();
-        let mut given = Resources::default();
+        let mut granted = Resources::default();
         for shape in shapes {
             if let Ok(task) = fit_on(&shape, &left, Some(&machine.topology)) {
-                prop_assert!(given.cores.intersection(&task.cores).is_empty());
+                prop_assert!(granted.cores.intersection(&task.cores).is_empty());
                 left.subtract(&task).expect("it was free");
-                given.add(&task);
+                granted.add(&task);
             }
         }
-        left.add(&given);
+        left.add(&granted);
         prop_assert_eq!(left, machine.free);
     }
 }

@@ -117,9 +117,9 @@ fn write_action(action: &Action) -> wire::ContainerAction {
 
 fn read_probe(probe: wire::Probe, at: At<'_>, faults: &mut Faults) -> Option<Probe> {
     let action = read_action(probe.action, at.field("action"), faults);
-    let mut span = |value, field, usual: Span| {
+    let mut span = |value, field, default: Span| {
         let read = read_amount(value, at.field(field), faults)?;
-        Some(if read == 0 { usual } else { Span(read) })
+        Some(if read == 0 { default } else { Span(read) })
     };
     let delay = span(probe.delay_ms, "delay_ms", Span::ZERO);
     let period = span(probe.period_ms, "period_ms", Span::seconds(10));
@@ -128,7 +128,7 @@ fn read_probe(probe: wire::Probe, at: At<'_>, faults: &mut Faults) -> Option<Pro
         Some(grace) => Some(Span(read_amount(grace, at.field("grace_ms"), faults)?)),
         None => None,
     };
-    let count = |count, usual| if count == 0 { usual } else { count };
+    let count = |count, default| if count == 0 { default } else { count };
     Some(Probe {
         action: action?,
         delay: delay?,

@@ -23,10 +23,10 @@ use mete_model::{
 };
 use uuid::Uuid;
 
-/// A source of choices.
+/// A seeded pseudo-random generator.
 pub(crate) struct Generator(u64);
 
-/// Licences without a random draw: what else is made from a number stays the same.
+/// Derives licences without a random draw, so the other values of a seed stay the same.
 fn counts(number: usize) -> Counts {
     let names = ["ansys", "matlab"].into_iter().take(number % 3);
     let name = |name| CountedName::new(name).expect("a name");
@@ -47,26 +47,26 @@ impl Generator {
         z ^ (z >> 31)
     }
 
-    /// A number from 0 to `most`, often at one of the ends.
-    pub(crate) fn upto(&mut self, most: u64) -> u64 {
+    /// A number from 0 to `max`, often at one of the ends.
+    pub(crate) fn upto(&mut self, max: u64) -> u64 {
         match self.next_u64() % 8 {
             0 => 0,
-            1 => most,
-            _ if most == u64::MAX => self.next_u64(),
-            _ => self.next_u64() % (most + 1),
+            1 => max,
+            _ if max == u64::MAX => self.next_u64(),
+            _ => self.next_u64() % (max + 1),
         }
     }
 
-    pub(crate) fn small(&mut self, least: u32, most: u32) -> u32 {
-        least + u32::try_from(self.upto(u64::from(most - least))).expect("within u32")
+    pub(crate) fn small(&mut self, min: u32, max: u32) -> u32 {
+        min + u32::try_from(self.upto(u64::from(max - min))).expect("within u32")
     }
 
     pub(crate) fn yes(&mut self) -> bool {
         self.next_u64().is_multiple_of(2)
     }
 
-    /// Another source, from where this one stands: what is made of it changes nothing else.
-    fn apart(&self) -> Self {
+    /// Forks the generator. Draws from the fork do not advance this one.
+    fn fork(&self) -> Self {
         Self(self.0 ^ 0x9e37_79b9_7f4a_7c15)
     }
 
@@ -75,8 +75,8 @@ impl Generator {
         list[index]
     }
 
-    pub(crate) fn list<T>(&mut self, most: u32, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        (0..self.small(0, most)).map(|_| make(self)).collect()
+    pub(crate) fn list<T>(&mut self, max: u32, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        (0..self.small(0, max)).map(|_| make(self)).collect()
     }
 
     pub(crate) fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
@@ -154,7 +154,7 @@ impl Generator {
                 milli: self.small(1, 1000),
             });
         }
-        let counters = self.apart().counters(&devices, false);
+        let counters = self.fork().counters(&devices, false);
         Resources {
             counters,
             cpu: MilliCpu(named + self.upto(LARGEST - named)),
@@ -162,12 +162,12 @@ impl Generator {
             disk: Bytes(self.upto(LARGEST)),
             cores,
             counted: counts(devices.len()),
-            local: self.apart().local(),
+            local: self.fork().local(),
             devices,
         }
     }
 
-    /// What these devices have in common, if anything: of a total, or of a grant.
+    /// The shared counters of these devices, for a total or for a grant.
     fn counters(&mut self, devices: &[DeviceShare], is_choice: bool) -> Counters {
         let mut counts = |name: &str| {
             let name = CountedName::new(name).expect("a name");
@@ -210,8 +210,8 @@ impl Generator {
             cores,
             counted: counts(devices.len()),
             devices,
-            pages: self.apart().pages(),
-            layout: self.apart().layout(cores > 0),
+            pages: self.fork().pages(),
+            layout: self.fork().layout(cores > 0),
         }
     }
 
@@ -300,15 +300,13 @@ impl Generator {
                 keep: self.of(&[Keep::Newest, Keep::Oldest]),
                 stop_if_silent: self.maybe(Self::long),
             },
-            // No next_u64 of the rng: what was stored of a number still means the same.
+            // These do not advance the generator, so stored seeds keep their values.
             containers: None,
             stdin: false,
             terminal: false,
-            cpu_limit: self
-                .apart()
-                .maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
-            pids_limit: self.apart().maybe(|rng| rng.small(1, 4096)),
-            end_with_device: self.apart().yes(),
+            cpu_limit: self.fork().maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
+            pids_limit: self.fork().maybe(|rng| rng.small(1, 4096)),
+            end_with_device: self.fork().yes(),
         }
     }
 
@@ -334,7 +332,7 @@ impl Generator {
     }
 
     fn group(&mut self) -> ContainerGroup {
-        let (steps, beside) = (self.upto(2), self.upto(2));
+        let (steps, extra) = (self.upto(2), self.upto(2));
         let restarts = [Restart::Never, Restart::OnFailure, Restart::Always];
         let of_volume = |name: &str, source| Volume {
             name: name.to_owned(),
@@ -358,7 +356,7 @@ impl Generator {
             init: (0..steps)
                 .map(|at| self.container(&format!("init-{at}"), &restarts[..1]))
                 .collect(),
-            containers: (0..=beside)
+            containers: (0..=extra)
                 .map(|at| {
                     self.container(&format!("c{at}"), &restarts[..if at == 0 { 1 } else { 3 }])
                 })
@@ -382,9 +380,9 @@ impl Generator {
             files_group: self.maybe(|rng| rng.small(0, 9)),
             awaits_supplies: self.yes(),
             memory_limit: self.maybe(|rng| Bytes(rng.upto(LARGEST))),
-            // No next_u64 of the rng either.
+            // These do not advance the generator either.
             handler: String::new(),
-            ports: self.apart().list(2, |rng| mete_model::container::HostPort {
+            ports: self.fork().list(2, |rng| mete_model::container::HostPort {
                 protocol: rng.of(&["TCP", "UDP"]).to_owned(),
                 port: 80,
                 host_port: 8080,
@@ -448,8 +446,8 @@ impl Generator {
             terminal: self.yes(),
             stdin_once: self.yes(),
             oom_score: self.small(0, 1000),
-            devices: self.apart().shape().devices,
-            pages: self.apart().pages(),
+            devices: self.fork().shape().devices,
+            pages: self.fork().pages(),
         }
     }
 
@@ -538,7 +536,7 @@ impl Generator {
     pub(crate) fn inventory(&mut self) -> Inventory {
         let mut total = self.resources();
         total.counted = Counts::NONE;
-        total.counters = self.apart().counters(&total.devices, true);
+        total.counters = self.fork().counters(&total.devices, true);
         let devices = total.devices.iter().map(|share| Device {
             id: share.id.clone(),
             class: share.class.clone(),
@@ -571,7 +569,7 @@ impl Generator {
             version: self.text(),
             fake: self.yes(),
             node_address: self.of(&["", "127.0.0.1:7444", "[::1]:1"]).to_owned(),
-            topology: self.apart().maybe(|rng| Arc::new(rng.topology())),
+            topology: self.fork().maybe(|rng| Arc::new(rng.topology())),
             total,
         }
     }
@@ -630,11 +628,11 @@ impl Generator {
             nodes,
             devices: devices.into_iter().collect(),
             reserved: self.list(2, |rng| rng.small(0, 255)).into_iter().collect(),
-            links: self.apart().list(1, |_| {
+            links: self.fork().list(1, |_| {
                 ["a", "b"].map(|id| DeviceId::new(id).expect("an id"))
             }),
             disks: self
-                .apart()
+                .fork()
                 .list(2, |rng| mete_model::topology::BlockDevice {
                     name: "sda".to_owned(),
                     size: Bytes(rng.upto(LARGEST)),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cpus::{self, FreeCore, place_of};
+use super::cpus::{self, FreeCore, domain_id};
 use super::{Miss, Rules, pick_devices, task};
 use crate::cpu_set::CpuSet;
 use crate::demand::Shape;
@@ -18,24 +18,24 @@ use crate::topology::{Level, Local, NodeMemory, Topology};
 /// domains per combination.
 const MAX_SETS: usize = 64;
 
-/// A machine with what is free of it, and what a task wants there.
+/// A search for one task's resources on one machine.
 struct Search<'a> {
     rules: Rules,
     shape: &'a Shape,
     free: &'a Resources,
     topology: &'a Topology,
     /// The maximum exclusive CPUs that may come from the shared pool.
-    most_shared: u32,
+    max_shared: u32,
 }
 
 /// A topology domain, or a union of several.
 #[derive(Clone, Debug, Default)]
 struct Domain<'a> {
-    rooms: Vec<&'a FreeCore<'a>>,
+    free_cores: Vec<&'a FreeCore<'a>>,
     /// Its NUMA nodes, ascending.
     nodes: Vec<u32>,
     /// Only devices that are close to it count.
-    is_part: bool,
+    near_devices_only: bool,
     /// Ordinary memory comes from its nodes.
     binds_memory: bool,
 }
@@ -47,8 +47,8 @@ pub(super) fn pick(
     free: &Resources,
     topology: &Topology,
 ) -> Result<Resources, Miss> {
-    let rooms = cpus::rooms(&free.cores, topology);
-    let most_shared = super::shared_cpu(free, Some(topology))
+    let free_cores = cpus::free_cores(&free.cores, topology);
+    let max_shared = super::shared_cpu(free, Some(topology))
         .saturating_sub(shape.cpu)
         .0
         / 1000;
@@ -57,17 +57,17 @@ pub(super) fn pick(
         shape,
         free,
         topology,
-        most_shared: u32::try_from(most_shared).unwrap_or(u32::MAX),
+        max_shared: u32::try_from(max_shared).unwrap_or(u32::MAX),
     };
     // A shortage on the whole machine is not an alignment problem.
-    let apart = search.within(&search.whole(&rooms))?;
+    let unaligned = search.within(&search.whole(&free_cores))?;
     let align = shape.layout.align;
     // Exclusive CPUs should be near the task's devices and huge pages.
     let is_mixed = shape.cores > 0 && !(shape.devices.is_empty() && shape.pages.is_empty());
     let level = match align {
         Some(align) => align.level,
         None if is_mixed && shape.layout.spread.is_none() => Level::Numa,
-        None => return Ok(apart),
+        None => return Ok(unaligned),
     };
     let is_required = align.is_some_and(|align| align.required);
     let is_known = |level| rules == Rules::Level2 || topology.knows(level);
@@ -77,13 +77,13 @@ pub(super) fn pick(
     }
     let domains = |level| {
         if is_known(level) {
-            search.places(level, &rooms)
+            search.domains(level, &free_cores)
         } else {
             Vec::new()
         }
     };
-    let places = domains(level);
-    match search.best(&places) {
+    let candidates = domains(level);
+    match search.best(&candidates) {
         Ok(found) => Ok(found),
         Err(closest) if is_required => Err(Miss::Apart {
             level,
@@ -92,53 +92,55 @@ pub(super) fn pick(
         Err(_) if level < Level::Numa => {
             let wider = domains(Level::Numa);
             let found = search.best(&wider).ok();
-            Ok(found.or_else(|| search.together(&wider)).unwrap_or(apart))
+            Ok(found
+                .or_else(|| search.best_union(&wider))
+                .unwrap_or(unaligned))
         }
-        Err(_) => Ok(search.together(&places).unwrap_or(apart)),
+        Err(_) => Ok(search.best_union(&candidates).unwrap_or(unaligned)),
     }
 }
 
 impl<'a> Search<'a> {
-    /// Picks everything of the task out of one place.
-    fn within(&self, place: &Domain<'_>) -> Result<Resources, Miss> {
+    /// Picks all of the task's resources from one domain.
+    fn within(&self, domain: &Domain<'_>) -> Result<Resources, Miss> {
         let (shape, free) = (self.shape, self.free);
         let cores = match shape.cores {
             0 => CpuSet::new(),
             count => cpus::pick(
                 self.rules,
                 count,
-                &place.rooms,
+                &domain.free_cores,
                 shape.layout,
-                self.most_shared,
+                self.max_shared,
             )?,
         };
         let is_near = |device: &DeviceShare| {
             let nodes = self.topology.devices.get(&device.id);
-            let nodes = nodes.filter(|nodes| place.is_part && !nodes.is_empty());
-            nodes.is_none_or(|nodes| nodes.iter().any(|node| place.nodes.contains(node)))
+            let nodes = nodes.filter(|nodes| domain.near_devices_only && !nodes.is_empty());
+            nodes.is_none_or(|nodes| nodes.iter().any(|node| domain.nodes.contains(node)))
         };
         let devices = pick_devices(shape, free, &self.topology.links, is_near)?;
-        let local = self.memory(place, &cores)?;
+        let local = self.memory(domain, &cores)?;
         Ok(task(shape, free, cores, devices, local))
     }
 
     /// Memory and huge pages by NUMA node, those of the task's own CPUs first.
-    fn memory(&self, place: &Domain<'_>, cores: &CpuSet) -> Result<Local, Miss> {
+    fn memory(&self, domain: &Domain<'_>, cores: &CpuSet) -> Result<Local, Miss> {
         let shape = self.shape;
-        if shape.pages.is_empty() && !place.binds_memory {
+        if shape.pages.is_empty() && !domain.binds_memory {
             return Ok(Local::NONE);
         }
-        let rooms = place.rooms.iter().map(|room| room.core);
-        let mut own: Vec<u32> = rooms
+        let free_cores = domain.free_cores.iter().map(|free_core| free_core.core);
+        let mut own: Vec<u32> = free_cores
             .filter(|core| core.threads.iter().any(|cpu| cores.contains(cpu)))
             .map(|core| core.node.unwrap_or(0))
             .collect();
         own.dedup();
-        let mut taken = local_pages(shape, self.free, &place.nodes, &own)?;
-        if place.binds_memory {
+        let mut taken = local_pages(shape, self.free, &domain.nodes, &own)?;
+        if domain.binds_memory {
             let want = shape.memory;
             let of = NodeMemory::ordinary;
-            let have = take(want.0, of, &place.nodes, &own, self.free, &mut taken);
+            let have = take(want.0, of, &domain.nodes, &own, self.free, &mut taken);
             if have < want.0 {
                 let have = Bytes(have);
                 return Err(Miss::Memory { want, have });
@@ -149,69 +151,76 @@ impl<'a> Search<'a> {
 
     /// Fits the task into the fullest domain that holds it, avoiding domains with devices that it
     /// does not need. Otherwise reports what is short in the closest domain.
-    fn best(&self, places: &[Domain<'_>]) -> Result<Resources, Miss> {
-        let strange = self.strange_devices();
+    fn best(&self, domains: &[Domain<'_>]) -> Result<Resources, Miss> {
+        let unwanted = self.unwanted_devices();
         let mut best: Option<((u32, u64), Resources)> = None;
         let mut closest: Option<(u64, Miss)> = None;
-        for place in places {
-            let left = self.left_in(place);
-            let devices = place.nodes.iter().filter_map(|node| strange.get(node));
+        for domain in domains {
+            let left = self.free_in(domain);
+            let devices = domain.nodes.iter().filter_map(|node| unwanted.get(node));
             let key = (
                 devices.fold(0, |sum, count| count.saturating_add(sum)),
                 left,
             );
-            if best.as_ref().is_some_and(|(least, _)| key >= *least) {
+            if best.as_ref().is_some_and(|(best_key, _)| key >= *best_key) {
                 continue;
             }
-            match self.within(place) {
+            match self.within(domain) {
                 Ok(found) => best = Some((key, found)),
-                Err(miss) if closest.as_ref().is_none_or(|(most, _)| left > *most) => {
+                Err(miss)
+                    if closest
+                        .as_ref()
+                        .is_none_or(|(max_free, _)| left > *max_free) =>
+                {
                     closest = Some((left, miss));
                 }
                 Err(_) => {}
             }
         }
-        let nowhere = || Miss::Cores {
+        let no_domain = || Miss::Cores {
             want: self.shape.cores,
             have: 0,
         };
         match best {
             Some((_, found)) => Ok(found),
-            None => Err(closest.map_or_else(nowhere, |(_, miss)| miss)),
+            None => Err(closest.map_or_else(no_domain, |(_, miss)| miss)),
         }
     }
 
-    /// How much of what the task wants most is free in a place: CPUs, else memory.
-    fn left_in(&self, place: &Domain<'_>) -> u64 {
+    /// A domain's free CPUs if the task needs exclusive cores, else its free memory.
+    fn free_in(&self, domain: &Domain<'_>) -> u64 {
         if self.shape.cores > 0 {
-            let widths = place.rooms.iter().map(|room| u64::from(room.width));
+            let widths = domain
+                .free_cores
+                .iter()
+                .map(|free_core| u64::from(free_core.width));
             return widths.fold(0, u64::saturating_add);
         }
         let memory = |node: &u32| self.free.local.get(&NodeMemory::ordinary(*node));
-        place.nodes.iter().map(memory).fold(0, u64::saturating_add)
+        domain.nodes.iter().map(memory).fold(0, u64::saturating_add)
     }
 
     /// Free devices that the task does not want, by NUMA node.
-    fn strange_devices(&self) -> BTreeMap<u32, u32> {
-        let mut strange: BTreeMap<u32, u32> = BTreeMap::new();
+    fn unwanted_devices(&self) -> BTreeMap<u32, u32> {
+        let mut unwanted: BTreeMap<u32, u32> = BTreeMap::new();
         for device in &self.free.devices {
             let mut wants = self.shape.devices.iter();
             if wants.any(|want| device.class.is_within(&want.class)) {
                 continue;
             }
             for node in self.topology.devices.get(&device.id).into_iter().flatten() {
-                let count = strange.entry(*node).or_default();
+                let count = unwanted.entry(*node).or_default();
                 *count = count.saturating_add(1);
             }
         }
-        strange
+        unwanted
     }
 
-    /// The smallest and closest set of places into which the task fits.
-    fn together(&self, places: &[Domain<'_>]) -> Option<Resources> {
-        let useful: Vec<&Domain<'_>> = places
+    /// Fits the task into the smallest and closest union of domains.
+    fn best_union(&self, domains: &[Domain<'_>]) -> Option<Resources> {
+        let useful: Vec<&Domain<'_>> = domains
             .iter()
-            .filter(|place| self.is_useful(place))
+            .filter(|domain| self.is_useful(domain))
             .collect();
         let mut best: Option<(usize, u32, Resources)> = None;
         for seed in useful.iter().take(MAX_SETS) {
@@ -220,20 +229,21 @@ impl<'a> Search<'a> {
                 .filter(|other| !std::ptr::eq(**other, *seed))
                 .map(|other| (self.distance(seed, other), *other))
                 .collect();
-            // Stable: of equally close ones the first.
+            // The sort is stable, so ties keep their order.
             others.sort_by_key(|(distance, _)| *distance);
             let mut set = (*seed).clone();
-            let mut far = 0_u32;
+            let mut total_distance = 0_u32;
             for (size, (distance, other)) in (2_usize..=MAX_SETS).zip(others) {
                 set.join(other);
-                far = far.saturating_add(distance);
-                let is_worse =
-                    |(least, near, _): &(usize, u32, Resources)| (size, far) >= (*least, *near);
+                total_distance = total_distance.saturating_add(distance);
+                let is_worse = |(best_size, best_distance, _): &(usize, u32, Resources)| {
+                    (size, total_distance) >= (*best_size, *best_distance)
+                };
                 if best.as_ref().is_some_and(is_worse) {
                     break;
                 }
                 if let Ok(found) = self.within(&set) {
-                    best = Some((size, far, found));
+                    best = Some((size, total_distance, found));
                     break;
                 }
             }
@@ -241,16 +251,20 @@ impl<'a> Search<'a> {
         best.map(|(_, _, found)| found)
     }
 
-    /// Whether a place has anything of what the task wants.
-    fn is_useful(&self, place: &Domain<'_>) -> bool {
+    /// Whether a domain has any resource that the task needs.
+    fn is_useful(&self, domain: &Domain<'_>) -> bool {
         let has = |of: NodeMemory| self.free.local.get(&of) > 0;
-        let mut nodes = place.nodes.iter().copied();
-        let has_cpus = self.shape.cores > 0 && place.rooms.iter().any(|room| room.width > 0);
+        let mut nodes = domain.nodes.iter().copied();
+        let has_cpus = self.shape.cores > 0
+            && domain
+                .free_cores
+                .iter()
+                .any(|free_core| free_core.width > 0);
         has_cpus
             || nodes.any(|node| {
                 let mut sizes = self.shape.pages.iter();
                 let mut devices = self.topology.devices.iter();
-                (place.binds_memory && has(NodeMemory::ordinary(node)))
+                (domain.binds_memory && has(NodeMemory::ordinary(node)))
                     || sizes.any(|(size, _)| has(NodeMemory::pages(node, *size)))
                     || (!self.shape.devices.is_empty()
                         && devices.any(|(_, nodes)| nodes.contains(&node)))
@@ -264,63 +278,68 @@ impl<'a> Search<'a> {
         distance(self.topology, *from, *to).unwrap_or(DEFAULT_DISTANCE)
     }
 
-    /// Everything of the machine that tasks get.
-    fn whole(&self, rooms: &'a [FreeCore<'a>]) -> Domain<'a> {
+    /// The whole machine as one domain.
+    fn whole(&self, free_cores: &'a [FreeCore<'a>]) -> Domain<'a> {
         Domain {
-            rooms: rooms.iter().collect(),
-            nodes: nodes_with_something(self.free),
-            is_part: false,
+            free_cores: free_cores.iter().collect(),
+            nodes: nodes_with_free_memory(self.free),
+            near_devices_only: false,
             binds_memory: false,
         }
     }
 
-    /// The places of one level, in the order of their numbers.
-    fn places(&self, level: Level, rooms: &'a [FreeCore<'a>]) -> Vec<Domain<'a>> {
-        let mut places: BTreeMap<u32, Domain<'_>> = BTreeMap::new();
-        let mut homes: BTreeMap<u32, u32> = BTreeMap::new();
-        for room in rooms {
-            let number = place_of(room.core, level);
-            let place = places.entry(number).or_default();
-            let node = room.core.node.unwrap_or(0);
-            place.rooms.push(room);
-            place.nodes.push(node);
-            homes.entry(node).or_insert(number);
+    /// The domains of one level, in id order.
+    fn domains(&self, level: Level, free_cores: &'a [FreeCore<'a>]) -> Vec<Domain<'a>> {
+        let mut domains: BTreeMap<u32, Domain<'_>> = BTreeMap::new();
+        let mut domain_of_node: BTreeMap<u32, u32> = BTreeMap::new();
+        for free_core in free_cores {
+            let number = domain_id(free_core.core, level);
+            let domain = domains.entry(number).or_default();
+            let node = free_core.core.node.unwrap_or(0);
+            domain.free_cores.push(free_core);
+            domain.nodes.push(node);
+            domain_of_node.entry(node).or_insert(number);
         }
-        let mut nodes = nodes_with_something(self.free);
+        let mut nodes = nodes_with_free_memory(self.free);
         nodes.extend(self.topology.devices.values().flatten());
         nodes.sort_unstable();
         nodes.dedup();
-        for node in nodes.into_iter().filter(|node| !homes.contains_key(node)) {
+        for node in nodes
+            .into_iter()
+            .filter(|node| !domain_of_node.contains_key(node))
+        {
             match level {
-                // A place too, for tasks that want no CPUs by name.
-                Level::Numa => places.entry(node).or_default().nodes.push(node),
+                // A node without CPUs is still a domain for tasks without exclusive cores.
+                Level::Numa => domains.entry(node).or_default().nodes.push(node),
                 // Part of the socket that is closest.
                 Level::Socket => {
-                    let far = |home: &u32| {
-                        distance(self.topology, *home, node).unwrap_or(DEFAULT_DISTANCE)
+                    let distance_from = |cpu_node: &u32| {
+                        distance(self.topology, *cpu_node, node).unwrap_or(DEFAULT_DISTANCE)
                     };
-                    let closest = homes.iter().min_by_key(|(home, _)| far(home));
-                    if let Some(place) = closest.and_then(|(_, at)| places.get_mut(at)) {
-                        place.nodes.push(node);
+                    let closest = domain_of_node
+                        .iter()
+                        .min_by_key(|(cpu_node, _)| distance_from(cpu_node));
+                    if let Some(domain) = closest.and_then(|(_, at)| domains.get_mut(at)) {
+                        domain.nodes.push(node);
                     }
                 }
                 Level::Core | Level::Cache => {}
             }
         }
         let binds_memory = self.shape.layout.align.is_some() && self.topology.nodes.len() > 1;
-        for place in places.values_mut() {
-            place.is_part = true;
-            place.binds_memory = binds_memory;
-            place.nodes.sort_unstable();
-            place.nodes.dedup();
+        for domain in domains.values_mut() {
+            domain.near_devices_only = true;
+            domain.binds_memory = binds_memory;
+            domain.nodes.sort_unstable();
+            domain.nodes.dedup();
         }
-        places.into_values().collect()
+        domains.into_values().collect()
     }
 }
 
 impl Domain<'_> {
     fn join(&mut self, other: &Self) {
-        self.rooms.extend(&other.rooms);
+        self.free_cores.extend(&other.free_cores);
         self.nodes.extend(&other.nodes);
         self.nodes.sort_unstable();
         self.nodes.dedup();
@@ -342,7 +361,7 @@ fn distance(topology: &Topology, from: u32, to: u32) -> Option<u32> {
 }
 
 /// NUMA nodes with free memory or pages, ascending.
-fn nodes_with_something(free: &Resources) -> Vec<u32> {
+fn nodes_with_free_memory(free: &Resources) -> Vec<u32> {
     let mut nodes: Vec<u32> = free.local.iter().map(|(of, _)| of.node).collect();
     nodes.dedup();
     nodes
@@ -353,7 +372,7 @@ pub(super) fn pages_anywhere(shape: &Shape, free: &Resources) -> Result<Local, M
     if shape.pages.is_empty() {
         return Ok(Local::NONE);
     }
-    let taken = local_pages(shape, free, &nodes_with_something(free), &[])?;
+    let taken = local_pages(shape, free, &nodes_with_free_memory(free), &[])?;
     Ok(taken.into_iter().collect())
 }
 
@@ -375,7 +394,7 @@ fn local_pages(
     Ok(taken)
 }
 
-/// Takes up to `want` of one kind from as few nodes as possible; says how much there was.
+/// Takes up to `want` of one kind from as few nodes as possible. Returns the amount taken.
 fn take(
     want: u64,
     of: impl Fn(u32) -> NodeMemory,
@@ -389,7 +408,7 @@ fn take(
         .map(|node| (*node, free.local.get(&of(*node))))
         .filter(|(_, have)| *have > 0)
         .collect();
-    // A node that has all of it, then the task's own, then those with most.
+    // Prefer a node that has the whole amount, then the task's own nodes, then the emptiest.
     nodes.sort_by_key(|(node, have)| {
         let is_own = own.contains(node);
         (
