@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ports::PortWant;
+use crate::ports::{NO_PORTS, PortWant};
 use crate::text::{BadText, is_word};
 
 /// The name of a counted resource, such as `matlab`.
@@ -58,7 +58,7 @@ pub struct Amounts<K>(
     Option<Arc<BTreeMap<K, u64>>>,
     /// The [ports](crate::ports) of the enclosing shape or resources.
     #[serde(skip)]
-    pub(crate) Option<Arc<PortWant>>,
+    Option<Arc<PortWant>>,
 );
 
 /// Amounts of cluster-wide counted resources, such as floating licences.
@@ -188,6 +188,43 @@ impl<K: Clone + Ord> Amounts<K> {
             .map(|(name, amount)| (name.clone(), amount.saturating_sub(taken.get(name))))
             .collect::<Self>()
             .0;
+    }
+}
+
+impl Counts {
+    pub(crate) fn ports(&self) -> &PortWant {
+        self.1.as_deref().unwrap_or(&NO_PORTS)
+    }
+
+    pub(crate) fn set_ports(&mut self, ports: PortWant) {
+        self.1 = (!ports.is_empty()).then(|| Arc::new(ports));
+    }
+}
+
+/// Serializes `counted` and its ports as two optional fields.
+pub(crate) mod fields {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Counts, PortWant};
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Fields {
+        #[serde(skip_serializing_if = "Counts::is_empty")]
+        counted: Counts,
+        #[serde(skip_serializing_if = "PortWant::is_empty")]
+        ports: PortWant,
+    }
+
+    pub(crate) fn serialize<S: Serializer>(counted: &Counts, to: S) -> Result<S::Ok, S::Error> {
+        let (counted, ports) = (counted.clone(), counted.ports().clone());
+        Fields { counted, ports }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Counts, D::Error> {
+        let Fields { mut counted, ports } = Fields::deserialize(from)?;
+        counted.set_ports(ports);
+        Ok(counted)
     }
 }
 

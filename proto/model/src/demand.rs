@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::counts::Counts;
 use crate::device::ClassPath;
 use crate::ids::{ClaimId, RolePath};
+use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::terms::Terms;
 use crate::time::Span;
@@ -38,7 +39,7 @@ pub struct Shape {
     pub devices: Vec<DeviceWant>,
     /// Cluster-wide counted resources, such as licences. The shape must also need a node resource.
     /// The field also stores [`Self::ports`].
-    #[serde(flatten, with = "crate::ports::fields")]
+    #[serde(flatten, with = "crate::counts::fields")]
     pub counted: Counts,
     /// Huge pages by size, in addition to `memory`.
     #[serde(default, skip_serializing_if = "Pages::is_empty")]
@@ -53,6 +54,19 @@ impl Shape {
     #[must_use]
     pub fn cpu_in_all(&self) -> MilliCpu {
         MilliCpu(u64::from(self.cores).saturating_mul(1000)).saturating_add(self.cpu)
+    }
+
+    /// The ports that one task needs.
+    #[must_use]
+    pub fn ports(&self) -> &PortWant {
+        self.counted.ports()
+    }
+
+    /// Requests the `fixed` ports and `count` more. Assigning to `counted` removes the request.
+    #[must_use]
+    pub fn with_ports(mut self, count: u16, fixed: PortSet) -> Self {
+        self.counted.set_ports(PortWant { count, fixed });
+        self
     }
 
     /// Whether the shape has no requirement on the machine's topology.

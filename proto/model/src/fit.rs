@@ -21,6 +21,7 @@ use crate::counters::Drawing;
 use crate::cpu_set::CpuSet;
 use crate::demand::{DeviceWant, Shape};
 use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
+use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::reason::Code;
 use crate::resources::Resources;
@@ -100,7 +101,7 @@ impl Miss {
     /// What [`Self::Apart`] lacks on a machine whose domains are unknown.
     const NO_DOMAIN: Self = Self::Cores { want: 0, have: 0 };
 
-    pub(crate) fn ports(fixed: Option<u16>, want: u32, have: u32) -> Self {
+    fn ports(fixed: Option<u16>, want: u32, have: u32) -> Self {
         Self::Devices {
             class: ClassPath::of_ports(fixed),
             milli: 0,
@@ -187,6 +188,27 @@ impl fmt::Display for Miss {
             }
             Self::Apart { level, closest } => write!(f, "not in one {level}: {closest}"),
         }
+    }
+}
+
+impl PortWant {
+    /// Picks one task's ports. It takes the highest, because fixed requests are mostly low.
+    ///
+    /// # Errors
+    /// A fixed port is not free, or too few others are.
+    pub fn pick(&self, free: &PortSet) -> Result<PortSet, Miss> {
+        if self.is_empty() {
+            return Ok(PortSet::default());
+        }
+        if let Some(port) = self.fixed.difference(free).first() {
+            return Err(Miss::ports(Some(port), 1, 0));
+        }
+        let others = free.difference(&self.fixed);
+        if others.len() < self.count.into() {
+            return Err(Miss::ports(None, self.count.into(), others.len()));
+        }
+        let picked = others.iter().rev().take(self.count.into());
+        Ok(picked.chain(self.fixed.iter()).collect())
     }
 }
 

@@ -1,17 +1,15 @@
 //! Network ports of a node. A port stands for its number in TCP and UDP, on all addresses.
 //!
-//! Programs build [`Shape`] and [`Resources`] with struct literals, so those cannot gain fields.
+//! Programs build `Shape` and `Resources` with struct literals, so those cannot gain fields.
 //! Both keep their ports in a private part of `counted`, which its arithmetic and quota ignore.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::text::BadText;
-use crate::{Counts, Miss, Resources, Shape};
 
 /// What a node offers by default: the ports above Linux's ephemeral range.
 pub const DEFAULT_RANGE: RangeInclusive<u16> = 61_000..=65_535;
@@ -174,109 +172,16 @@ pub struct PortWant {
     pub fixed: PortSet,
 }
 
+pub(crate) static NO_PORTS: PortWant = PortWant {
+    count: 0,
+    fixed: PortSet { ranges: Vec::new() },
+};
+
 impl PortWant {
     /// Whether no port is needed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0 && self.fixed.is_empty()
-    }
-
-    /// Picks one task's ports. It takes the highest, because fixed requests are mostly low.
-    ///
-    /// # Errors
-    /// A fixed port is not free, or too few others are.
-    pub fn pick(&self, free: &PortSet) -> Result<PortSet, Miss> {
-        if self.is_empty() {
-            return Ok(PortSet::default());
-        }
-        if let Some(port) = self.fixed.difference(free).first() {
-            return Err(Miss::ports(Some(port), 1, 0));
-        }
-        let others = free.difference(&self.fixed);
-        if others.len() < self.count.into() {
-            return Err(Miss::ports(None, self.count.into(), others.len()));
-        }
-        let picked = others.iter().rev().take(self.count.into());
-        Ok(picked.chain(self.fixed.iter()).collect())
-    }
-}
-
-impl Counts {
-    fn ports(&self) -> &PortWant {
-        static NONE: PortWant = PortWant {
-            count: 0,
-            fixed: PortSet { ranges: Vec::new() },
-        };
-        self.1.as_deref().unwrap_or(&NONE)
-    }
-
-    fn set_ports(&mut self, ports: PortWant) {
-        self.1 = (!ports.is_empty()).then(|| Arc::new(ports));
-    }
-}
-
-impl Shape {
-    /// The ports that one task needs.
-    #[must_use]
-    pub fn ports(&self) -> &PortWant {
-        self.counted.ports()
-    }
-
-    /// Requests the `fixed` ports and `count` more. Assigning to `counted` removes the request.
-    #[must_use]
-    pub fn with_ports(mut self, count: u16, fixed: PortSet) -> Self {
-        self.counted.set_ports(PortWant { count, fixed });
-        self
-    }
-}
-
-impl Resources {
-    /// The network ports.
-    #[must_use]
-    pub fn ports(&self) -> &PortSet {
-        &self.counted.ports().fixed
-    }
-
-    /// Replaces the ports. Assigning to `counted` removes them.
-    pub fn set_ports(&mut self, ports: PortSet) {
-        self.counted.set_ports(PortWant {
-            count: 0,
-            fixed: ports,
-        });
-    }
-
-    /// These resources with other ports.
-    #[must_use]
-    pub fn with_ports(mut self, ports: PortSet) -> Self {
-        self.set_ports(ports);
-        self
-    }
-}
-
-/// Serializes `counted` and its ports as two optional fields.
-pub(crate) mod fields {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use super::{Counts, PortWant};
-
-    #[derive(Default, Serialize, Deserialize)]
-    #[serde(default)]
-    struct Fields {
-        #[serde(skip_serializing_if = "Counts::is_empty")]
-        counted: Counts,
-        #[serde(skip_serializing_if = "PortWant::is_empty")]
-        ports: PortWant,
-    }
-
-    pub(crate) fn serialize<S: Serializer>(counted: &Counts, to: S) -> Result<S::Ok, S::Error> {
-        let (counted, ports) = (counted.clone(), counted.ports().clone());
-        Fields { counted, ports }.serialize(to)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Counts, D::Error> {
-        let Fields { mut counted, ports } = Fields::deserialize(from)?;
-        counted.set_ports(ports);
-        Ok(counted)
     }
 }
 

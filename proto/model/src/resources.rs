@@ -18,6 +18,7 @@ use crate::counters::{Counters, Overdrawn};
 use crate::counts::Counts;
 use crate::cpu_set::CpuSet;
 use crate::device::{Device, DeviceShare};
+use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::topology::{Local, NodeMemory, Topology};
 
@@ -37,7 +38,7 @@ pub struct Resources {
     /// Cluster-wide counted resources, such as licences. They are added and subtracted, but never
     /// compared.
     /// The field also stores [`Self::ports`].
-    #[serde(flatten, with = "crate::ports::fields")]
+    #[serde(flatten, with = "crate::counts::fields")]
     pub counted: Counts,
     /// Per NUMA node: bound memory, which `memory` includes, and huge pages, which it does not.
     /// Unbound memory appears only in `memory`.
@@ -134,6 +135,27 @@ impl Resources {
     #[must_use]
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The network ports.
+    #[must_use]
+    pub fn ports(&self) -> &PortSet {
+        &self.counted.ports().fixed
+    }
+
+    /// Replaces the ports. Assigning to `counted` removes them.
+    pub fn set_ports(&mut self, ports: PortSet) {
+        self.counted.set_ports(PortWant {
+            count: 0,
+            fixed: ports,
+        });
+    }
+
+    /// These resources with other ports.
+    #[must_use]
+    pub fn with_ports(mut self, ports: PortSet) -> Self {
+        self.set_ports(ports);
+        self
     }
 
     /// The CPU amount without the named cores.
