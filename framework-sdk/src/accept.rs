@@ -16,7 +16,7 @@ use mete_proto::convert::{write_offer_id, write_resources, write_run, write_spec
 use mete_proto::framework::v1 as fw;
 use tokio::sync::oneshot;
 
-use crate::calls::{Call, room, start};
+use crate::calls::{Call, acquire_permit, start};
 use crate::core::Core;
 use crate::error::{Error, Reason, Result};
 use crate::task::{Launch, RunInfo};
@@ -55,7 +55,7 @@ impl Refuse {
     pub(crate) fn to_wire(self) -> fw::Refuse {
         let duration_ms = match self {
             Self::UntilDemandChanges => 0,
-            // Nothing at all would read as "until demand changes".
+            // On the wire, zero means "until demand changes".
             Self::For(duration) => crate::util::span(duration).0.max(1),
         };
         fw::Refuse { duration_ms }
@@ -179,48 +179,48 @@ impl Launching for fw::GrantRequest {
     }
 }
 
-/// Sends a launching call. `place` applies to the launches that do not name their own.
+/// Sends a launching call. `location` applies to the launches that do not name their own.
 pub(crate) async fn begin<C: Launching>(
     core: &Arc<Core>,
     call: C,
     launches: &[Placed],
-    place: &Place,
+    location: &Place,
 ) -> Result<Accepting> {
     let runs = launches.iter().map(|placed| placed.launch.run.clone());
     let runs: Vec<RunId> = runs.collect();
-    let room = room(core).await?;
-    // From here on nothing waits: a caller who gives up meanwhile leaves no launch half noted.
-    core.view().launching(infos(launches, place));
-    let pending = start(core, room, call);
-    let (told, answer) = oneshot::channel();
+    let permit = acquire_permit(core).await?;
+    // No await follows, so a cancelled caller cannot leave a launch half recorded.
+    core.view().launching(run_infos(launches, location));
+    let pending = start(core, permit, call);
+    let (sender, answer) = oneshot::channel();
     let accepting = Accepting {
         runs: runs.clone(),
         answer,
     };
     let core = Arc::clone(core);
-    // On its own, so that the picture is right also when nobody waits for the verdicts.
+    // A separate task keeps the view correct even if the caller drops the verdicts.
     tokio::spawn(async move {
         let answer = pending.await.map(C::verdicts);
-        let answer = answer.map(|answer| settle(&core, runs.clone(), answer));
+        let answer = answer.map(|answer| record_verdicts(&core, runs.clone(), answer));
         if answer.is_err() {
-            settle_refused(&core, &runs);
+            record_refused(&core, &runs);
         }
-        let _ = told.send(answer);
+        let _ = sender.send(answer);
     });
     Ok(accepting)
 }
 
-fn infos(launches: &[Placed], place: &Place) -> impl Iterator<Item = RunInfo> {
+fn run_infos(launches: &[Placed], location: &Place) -> impl Iterator<Item = RunInfo> {
     launches.iter().map(move |placed| {
         let mut labels = placed.launch.spec.labels.clone();
         labels.extend(placed.launch.labels.clone());
-        let place = placed.place.as_ref().unwrap_or(place);
+        let location = placed.place.as_ref().unwrap_or(location);
         RunInfo {
-            role: place.role.clone(),
+            role: location.role.clone(),
             claim: placed.claim.clone(),
-            agent: place.agent,
-            node: place.node.clone(),
-            node_address: place.node_address.clone(),
+            agent: location.agent,
+            node: location.node.clone(),
+            node_address: location.node_address.clone(),
             resources: placed.resources.clone(),
             labels,
             replaces: placed.launch.replaces.clone(),
@@ -229,7 +229,7 @@ fn infos(launches: &[Placed], place: &Place) -> impl Iterator<Item = RunInfo> {
     })
 }
 
-fn settle(
+fn record_verdicts(
     core: &Core,
     runs: Vec<RunId>,
     (revision, verdicts): (u64, Vec<fw::LaunchVerdict>),
@@ -248,10 +248,10 @@ fn settle(
             let outcome = wire::verdict_from(verdict).map(|()| grant);
             match &outcome {
                 Ok(_) => view.launched(&run, revision),
-                Err(no) => {
+                Err(reason) => {
                     let old = view.run(&run).and_then(|info| info.replaces.clone());
                     if let Some(old) = old
-                        && no.code == Code::NotReplaceable.as_str()
+                        && reason.code == Code::NotReplaceable.as_str()
                     {
                         view.not_replaceable(&old);
                     }
@@ -271,7 +271,7 @@ fn warn(core: &Core, run: &RunId, verdict: &mete_proto::types::v1::Verdict) {
     }
 }
 
-fn settle_refused(core: &Core, runs: &[RunId]) {
+fn record_refused(core: &Core, runs: &[RunId]) {
     let mut view = core.view();
     for run in runs {
         view.refused(run);
@@ -300,7 +300,7 @@ pub(crate) fn launches_to_wire(
             agent_id: placed
                 .place
                 .as_ref()
-                .and_then(|place| place.agent)
+                .and_then(|location| location.agent)
                 .map(|agent| agent.to_string())
                 .unwrap_or_default(),
         })
@@ -321,7 +321,7 @@ pub(crate) fn to_wire(accept: &Accept) -> fw::AcceptRequest {
     }
 }
 
-/// Each distinct spec once.
+/// Deduplicates the specs of one call.
 #[derive(Default)]
 struct Specs {
     list: Vec<mete_proto::types::v1::TaskSpec>,
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spec_shared_by_many_launches_is_sent_once() {
+    fn shared_spec_is_sent_once() {
         let spec = |word: &str| mete_model::TaskSpec {
             command: vec![word.to_owned()],
             ..mete_model::TaskSpec::default()
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn refusing_for_no_time_is_not_refusing_for_ever() {
+    fn zero_refusal_is_not_indefinite() {
         assert_eq!(Refuse::For(Duration::ZERO).to_wire().duration_ms, 1);
         assert_eq!(Refuse::UntilDemandChanges.to_wire().duration_ms, 0);
     }

@@ -12,22 +12,22 @@ use mete_proto::convert::write_run;
 use mete_proto::framework::v1 as fw;
 use mete_proto::types::v1::Verdict;
 
-use crate::calls::ask;
+use crate::calls::invoke;
 use crate::core::{Core, LinkState, backoff};
 use crate::error::{Error, Reason};
 use crate::wire;
 
-/// A run, and up to which of its statuses it was handled.
+/// A run and its highest handled sequence number.
 type Item = (RunId, u64);
 
-/// Items in one call; with the longest task ids about 1 MiB.
+/// Maximum items per call: about 1 MiB with the longest task ids.
 const MAX_ITEMS: usize = 4_096;
 
 /// Records that `run` was handled up to `sequence`, and schedules the acknowledgement.
 pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (RunId, u64)>) {
     let mut queue = core.acknowledge.lock();
     for (run, sequence) in items {
-        queue.note(run, sequence);
+        queue.record(run, sequence);
     }
     if !queue.sending && !queue.items.is_empty() {
         queue.sending = true;
@@ -36,18 +36,18 @@ pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (Run
     }
 }
 
-/// Waits until everything handled so far is acknowledged, or the time is over.
-pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
+/// Waits until all handled updates are acknowledged, or until the timeout.
+pub(crate) async fn flush(core: &Arc<Core>, timeout: Duration) {
     let all = async {
         loop {
-            let rung = core.acknowledged_all.notified();
+            let notified = core.acknowledged_all.notified();
             if !core.acknowledge.lock().sending {
                 return;
             }
-            rung.await;
+            notified.await;
         }
     };
-    if tokio::time::timeout(longest, all).await.is_err() {
+    if tokio::time::timeout(timeout, all).await.is_err() {
         tracing::warn!(
             "could not acknowledge some handled status updates; the master will resend them"
         );
@@ -57,10 +57,10 @@ pub(crate) async fn flush(core: &Arc<Core>, longest: Duration) {
 async fn send_all(core: Arc<Core>) {
     let mut backoff = backoff();
     while let Some(items) = next_items(&core) {
-        if let Err((error, kept)) = send(&core, items).await {
-            let count = kept.len();
+        if let Err((error, pending)) = send(&core, items).await {
+            let count = pending.len();
             tracing::warn!(%error, count, "could not acknowledge status updates; retrying");
-            put_back(&core, kept);
+            requeue(&core, pending);
             pause(&core, backoff.next_delay()).await;
         } else {
             backoff.reset();
@@ -73,18 +73,18 @@ async fn send_all(core: Arc<Core>) {
 async fn send(core: &Arc<Core>, items: Vec<Item>) -> Result<(), (Error, Vec<Item>)> {
     let mut parts = vec![items];
     while let Some(mut part) = parts.pop() {
-        match ask(core, request(&part)).await {
+        match invoke(core, request(&part)).await {
             Ok(answer) => {
-                let later = settle(core, part, answer.items);
-                if !later.is_empty() {
+                let retry = record_verdicts(core, part, answer.items);
+                if !retry.is_empty() {
                     let detail = "the master temporarily refused some acknowledgements";
                     let error = Error::Unavailable(Reason::new(Code::Busy, detail));
-                    return Err((error, later.into_iter().chain(parts.concat()).collect()));
+                    return Err((error, retry.into_iter().chain(parts.concat()).collect()));
                 }
             }
-            // Nothing is owed to anybody any more.
+            // The session is closed, so nothing needs acknowledging.
             Err(error) if error.is_final() => return Ok(()),
-            // One that is wrong must not hold up the others; alone it will not get better.
+            // Bisect to isolate the invalid item and drop it, so that it cannot block the others.
             Err(error @ Error::Invalid(_)) => {
                 if let [(run, sequence)] = part.as_slice() {
                     tracing::error!(%run, sequence, %error, "the master rejected the acknowledgement of a status update");
@@ -114,18 +114,18 @@ fn request(items: &[Item]) -> fw::AcknowledgeRequest {
 }
 
 /// Records what was acknowledged and returns the items to retry.
-fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
-    let mut later = Vec::new();
+fn record_verdicts(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
+    let mut retry = Vec::new();
     let mut verdicts = verdicts.into_iter();
     let mut view = core.view();
     for (run, sequence) in items {
-        // An answer without verdicts means all of it.
+        // A missing verdict means success.
         let refused = verdicts
             .next()
             .and_then(|verdict| wire::verdict_from(Some(verdict)).err());
         let code = refused.as_ref().and_then(Reason::known_code);
         match refused {
-            Some(_) if code.is_some_and(Code::is_retryable) => later.push((run, sequence)),
+            Some(_) if code.is_some_and(Code::is_retryable) => retry.push((run, sequence)),
             // Runs that the master does not know any more need no acknowledgement either.
             Some(reason) if code != Some(Code::NotFound) => {
                 tracing::error!(%run, sequence, %reason, "the master rejected the acknowledgement of a status update");
@@ -133,23 +133,22 @@ fn settle(core: &Core, items: Vec<Item>, verdicts: Vec<Verdict>) -> Vec<Item> {
             Some(_) | None => view.acknowledged(&run, sequence),
         }
     }
-    later
+    retry
 }
 
-/// Waits for so long, or until the stream is open anew.
+/// Waits for `pause`, or until the stream reconnects.
 async fn pause(core: &Core, pause: Duration) {
-    let present = match &*core.link.borrow() {
+    let generation = match &*core.link.borrow() {
         LinkState::Up(link) => link.generation,
         LinkState::Down | LinkState::Closed(_) => 0,
     };
-    // Either way it is time.
-    drop(tokio::time::timeout(pause, core.link_after(present)).await);
+    drop(tokio::time::timeout(pause, core.link_after(generation)).await);
 }
 
-fn put_back(core: &Core, items: Vec<Item>) {
+fn requeue(core: &Core, items: Vec<Item>) {
     let mut queue = core.acknowledge.lock();
     for (run, sequence) in items {
-        queue.note(run, sequence);
+        queue.record(run, sequence);
     }
 }
 

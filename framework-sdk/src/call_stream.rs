@@ -23,20 +23,20 @@ const OUTGOING: usize = 512;
 /// stream.
 const MAX_CALL_BYTES: usize = 64 << 10;
 
-/// Who waits for which answer.
+/// The reply channels of unanswered calls, by call id.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingCalls {
     last_id: u64,
     replies: HashMap<u64, oneshot::Sender<answer::Response>>,
-    /// No more answers come.
-    is_over: bool,
+    /// The stream has ended.
+    is_closed: bool,
 }
 
 /// The sender's end of a stream of calls.
 #[derive(Debug)]
 pub(crate) struct CallStream {
     outgoing: mpsc::Sender<fw::Call>,
-    waiting: Arc<Mutex<Waiting>>,
+    pending: Arc<Mutex<PendingCalls>>,
     reader: JoinHandle<()>,
 }
 
@@ -50,65 +50,66 @@ impl CallStream {
     /// Opens the stream.
     ///
     /// # Errors
-    /// What the master says.
+    /// The master's error status.
     pub(crate) async fn open(
         mut client: FrameworkServiceClient<Channel>,
     ) -> Result<Self, Box<Status>> {
         let (outgoing, calls) = mpsc::channel(OUTGOING);
         let answers = client.calls(ReceiverStream::new(calls)).await?.into_inner();
-        let waiting = Arc::<Mutex<Waiting>>::default();
-        let reader = tokio::spawn(hand_out(answers, Arc::clone(&waiting)));
+        let pending = Arc::<Mutex<PendingCalls>>::default();
+        let reader = tokio::spawn(dispatch_answers(answers, Arc::clone(&pending)));
         Ok(Self {
             outgoing,
-            waiting,
+            pending,
             reader,
         })
     }
 
-    /// Whether the stream takes a call of so many bytes.
-    pub(crate) fn takes(&self, bytes: usize) -> bool {
-        bytes <= MAX_CALL_BYTES && !self.waiting.lock().is_over
+    /// Whether the stream is open and accepts a call of this size.
+    pub(crate) fn accepts(&self, bytes: usize) -> bool {
+        bytes <= MAX_CALL_BYTES && !self.pending.lock().is_closed
     }
 
     /// Sends a call and waits for its answer.
     ///
     /// # Errors
-    /// The call's own status; `UNAVAILABLE` when the stream ends first, and nobody can tell.
-    pub(crate) async fn ask(&self, request: call::Request) -> Result<answer::Response, Status> {
-        let over = || Status::unavailable("the call stream has ended");
-        let place = self.outgoing.reserve().await.map_err(|_| over())?;
+    /// The call's own status, or `UNAVAILABLE` if the stream ends and the outcome is unknown.
+    pub(crate) async fn invoke(&self, request: call::Request) -> Result<answer::Response, Status> {
+        let closed = || Status::unavailable("the call stream has ended");
+        let permit = self.outgoing.reserve().await.map_err(|_| closed())?;
         let (reply, answer) = oneshot::channel();
         let id = {
-            let mut waiting = self.waiting.lock();
-            if waiting.is_over {
-                return Err(over());
+            let mut pending = self.pending.lock();
+            if pending.is_closed {
+                return Err(closed());
             }
-            waiting.last_id += 1;
-            let id = waiting.last_id;
-            waiting.replies.insert(id, reply);
+            pending.last_id += 1;
+            let id = pending.last_id;
+            pending.replies.insert(id, reply);
             id
         };
-        place.send(fw::Call {
+        permit.send(fw::Call {
             id,
             request: Some(request),
         });
-        let answered = answer.await.map_err(|_| over())?;
-        if let answer::Response::Status(status) = answered {
+        let response = answer.await.map_err(|_| closed())?;
+        if let answer::Response::Status(status) = response {
             return Err(status_from(status));
         }
-        Ok(answered)
+        Ok(response)
     }
 }
 
-/// Gives each answer to whoever waits for it, until the stream ends.
-async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting>>) {
+/// Routes each answer to its caller until the stream ends.
+async fn dispatch_answers(mut answers: Streaming<fw::Answer>, pending: Arc<Mutex<PendingCalls>>) {
     loop {
         match answers.message().await {
             Ok(Some(fw::Answer { id, response })) => {
-                let reply = waiting.lock().replies.remove(&id);
-                // An answer of a newer release is none: who waits is told that it is lost.
+                let reply = pending.lock().replies.remove(&id);
+                // A response type from a newer release decodes as `None`. The caller sees a lost
+                // reply.
                 if let (Some(reply), Some(response)) = (reply, response) {
-                    // Whoever asked may have given up.
+                    // The caller may have been cancelled.
                     let _ = reply.send(response);
                 }
             }
@@ -119,9 +120,9 @@ async fn hand_out(mut answers: Streaming<fw::Answer>, waiting: Arc<Mutex<Waiting
             }
         }
     }
-    let mut waiting = waiting.lock();
-    waiting.is_over = true;
-    waiting.replies.clear();
+    let mut pending = pending.lock();
+    pending.is_closed = true;
+    pending.replies.clear();
 }
 
 fn status_from(status: fw::CallStatus) -> Status {

@@ -56,23 +56,23 @@ macro_rules! calls {
             ) -> Result<Self::Answer, tonic::Status> {
                 self.header = Some(header);
                 $(if let Some(calls) = link.calls.get()
-                    && calls.takes(self.encoded_len())
+                    && calls.accepts(self.encoded_len())
                 {
                     let request = call::Request::$stream(self);
-                    let answer::Response::$stream(answer) = calls.ask(request).await? else {
+                    let answer::Response::$stream(answer) = calls.invoke(request).await? else {
                         return Err(tonic::Status::internal("the master's response type does not match the request type"));
                     };
                     return Ok(answer);
                 })?
-                let answered = link.client.clone().$method(self).await;
-                answered.map(tonic::Response::into_inner)
+                let response = link.client.clone().$method(self).await;
+                response.map(tonic::Response::into_inner)
             }
         }
     )*};
 }
 
-// The last word is the call's name on a stream of calls; reads, whose answers are large, go alone.
-// So do calls that older masters lack, because they would not answer them on a stream.
+// The last column is the call's variant on the call stream. Reads use unary RPCs because their
+// answers are large. So do calls that older masters lack and would not answer on a stream.
 calls! {
     UpdateDemandRequest => UpdateDemandResponse, update_demand, true, UpdateDemand;
     AcceptRequest => AcceptResponse, accept, true, Accept;
@@ -115,74 +115,78 @@ pub(crate) struct WindowPermit {
 }
 
 /// Waits while the window is full.
-pub(crate) async fn room(core: &Core) -> Result<WindowPermit> {
+pub(crate) async fn acquire_permit(core: &Core) -> Result<WindowPermit> {
     let permit = Arc::clone(&core.window).acquire_owned().await;
     permit
         .map(|_held| WindowPermit { _held })
         .map_err(|_| Error::Closed)
 }
 
-/// Gives the call its place in the order and starts it.
-pub(crate) fn start<C: Call>(core: &Arc<Core>, room: WindowPermit, call: C) -> Pending<C::Answer> {
-    start_until(core, room, call, None)
+/// Assigns the call its number and starts it.
+pub(crate) fn start<C: Call>(
+    core: &Arc<Core>,
+    permit: WindowPermit,
+    call: C,
+) -> Pending<C::Answer> {
+    start_until(core, permit, call, None)
 }
 
 fn start_until<C: Call>(
     core: &Arc<Core>,
-    room: WindowPermit,
+    permit: WindowPermit,
     call: C,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 ) -> Pending<C::Answer> {
     let number = if C::NUMBERED {
         core.numbers().take()
     } else {
         0
     };
-    let (answered, pending) = oneshot::channel();
+    let (sender, pending) = oneshot::channel();
     let core = Arc::clone(core);
     tokio::spawn(async move {
-        let answer = until_answered(&core, call, number, until).await;
+        let answer = send_with_retries(&core, call, number, deadline).await;
         core.close_number(number);
-        drop(room);
-        // Nobody waits any more: the call had its effect all the same.
-        let _ = answered.send(answer);
+        drop(permit);
+        // The caller may have stopped waiting. The call has taken effect regardless.
+        let _ = sender.send(answer);
     });
     Pending(pending)
 }
 
-/// Gives the call its place in the order. Waits only while the window is full.
+/// Queues the call in order. Waits only while the window is full.
 pub(crate) async fn submit<C: Call>(core: &Arc<Core>, call: C) -> Result<Pending<C::Answer>> {
-    Ok(start(core, room(core).await?, call))
+    Ok(start(core, acquire_permit(core).await?, call))
 }
 
 /// Sends the call and waits for its answer.
-pub(crate) async fn ask<C: Call>(core: &Arc<Core>, call: C) -> Result<C::Answer> {
+pub(crate) async fn invoke<C: Call>(core: &Arc<Core>, call: C) -> Result<C::Answer> {
     if C::NUMBERED {
         submit(core, call).await?.await
     } else {
-        until_answered(core, call, 0, None).await
+        send_with_retries(core, call, 0, None).await
     }
 }
 
-/// Like [`ask`] for a numbered call, with a timeout. A call that certainly had no effect by then is
-/// abandoned. One whose outcome is unknown keeps being retried.
-pub(crate) async fn ask_within<C: Call>(
+/// Like [`invoke`] for a numbered call, with a timeout. A call that certainly had no effect by then
+/// is abandoned. One whose outcome is unknown keeps being retried.
+pub(crate) async fn invoke_within<C: Call>(
     core: &Arc<Core>,
     call: C,
-    longest: Duration,
+    timeout: Duration,
 ) -> Result<C::Answer> {
-    let until = Instant::now() + longest;
-    let Ok(room) = tokio::time::timeout_at(until, room(core)).await else {
+    let deadline = Instant::now() + timeout;
+    let Ok(permit) = tokio::time::timeout_at(deadline, acquire_permit(core)).await else {
         let detail = "too many calls are waiting for answers";
         return Err(Error::Unavailable(Reason::new(Code::Busy, detail)));
     };
-    let mut pending = start_until(core, room?, call, Some(until));
-    // The call itself is the first to know that its time is over; a little later nobody will.
-    match tokio::time::timeout_at(until + CANCEL_TIMEOUT, &mut pending).await {
+    let mut pending = start_until(core, permit?, call, Some(deadline));
+    // Give the call time to report its own timeout. If it does not, its outcome is unknown.
+    match tokio::time::timeout_at(deadline + CANCEL_TIMEOUT, &mut pending).await {
         Ok(answer) => answer,
         Err(_late) => {
             let detail = format!(
-                "no answer within {longest:?}; the call may have taken effect, or may still \
+                "no answer within {timeout:?}; the call may have taken effect, or may still \
                      do so"
             );
             Err(Error::Unavailable(Reason::new(Code::Unknown, detail)))
@@ -192,41 +196,41 @@ pub(crate) async fn ask_within<C: Call>(
 
 /// The retry state of an unanswered call.
 struct Attempts {
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     /// An attempt may have had its effect although its answer is lost.
-    maybe_done: bool,
-    last: Reason,
+    may_have_applied: bool,
+    last_reason: Reason,
 }
 
 impl Attempts {
-    /// Waits for what the next attempt needs; an error when the time is over and nothing was done.
-    async fn wait<T>(&self, what: impl Future<Output = T>) -> Result<T> {
-        match self.until.filter(|_| !self.maybe_done) {
-            None => Ok(what.await),
-            Some(until) => tokio::time::timeout_at(until, what)
+    /// Awaits `future`. Fails at the deadline, unless an attempt may have taken effect.
+    async fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        match self.deadline.filter(|_| !self.may_have_applied) {
+            None => Ok(future.await),
+            Some(deadline) => tokio::time::timeout_at(deadline, future)
                 .await
-                .map_err(|_late| Error::Unavailable(self.last.clone())),
+                .map_err(|_late| Error::Unavailable(self.last_reason.clone())),
         }
     }
 }
 
-async fn until_answered<C: Call>(
+async fn send_with_retries<C: Call>(
     core: &Core,
     call: C,
     number: u64,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 ) -> Result<C::Answer> {
     let mut backoff = backoff();
     let mut newer_than = 0;
     let mut attempts = Attempts {
-        until,
-        maybe_done: false,
-        last: Reason::new(Code::NoLeader, "no leading master could be reached"),
+        deadline,
+        may_have_applied: false,
+        last_reason: Reason::new(Code::NoLeader, "no leading master could be reached"),
     };
     loop {
-        if attempts.wait(core.turn_of(number)).await.is_err() {
-            // It was never sent: what holds it up is what there is to say.
-            let why = core.why_refused().unwrap_or(attempts.last);
+        if attempts.wait(core.wait_for_turn(number)).await.is_err() {
+            // The call was never sent, so report why the earlier call blocks it.
+            let why = core.blocking_reason().unwrap_or(attempts.last_reason);
             return Err(Error::Unavailable(why));
         }
         let link = attempts.wait(core.link_after(newer_than)).await??;
@@ -238,7 +242,7 @@ async fn until_answered<C: Call>(
                 }
             }
             () = core.link_lost(link.generation) => {
-                attempts.maybe_done = true;
+                attempts.may_have_applied = true;
                 newer_than = link.generation;
                 continue;
             }
@@ -253,10 +257,10 @@ async fn until_answered<C: Call>(
             }
             Advice::Later { after, reason } => {
                 tracing::debug!(call = C::NAME, number, %reason, "call will be sent again");
-                attempts.maybe_done |= !is_surely_undone(&reason);
+                attempts.may_have_applied |= !had_no_effect(&reason);
                 core.refuse_number(number, &reason);
-                core.doubt(link.generation, &reason);
-                attempts.last = reason;
+                core.report_failure(link.generation, &reason);
+                attempts.last_reason = reason;
                 let pause = backoff.next_delay().max(after);
                 attempts
                     .wait(async {
@@ -278,14 +282,14 @@ async fn until_answered<C: Call>(
 }
 
 /// Whether a temporary refusal implies that the call had no effect.
-fn is_surely_undone(reason: &Reason) -> bool {
+fn had_no_effect(reason: &Reason) -> bool {
     matches!(
         reason.known_code(),
         Some(Code::Busy | Code::CallGap | Code::NoLeader | Code::NotLeader)
     )
 }
 
-/// Made anew for each attempt: `answered` may have moved, and with it a gap may have closed.
+/// Rebuilt for each attempt, because `answered` may have advanced and closed a gap.
 fn header(core: &Core, link: &Link, number: u64) -> CallHeader {
     CallHeader {
         framework_id: link.identity.framework_id.clone(),

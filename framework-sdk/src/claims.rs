@@ -34,11 +34,11 @@ pub struct Claim {
     labels: BTreeMap<String, String>,
     expected_runtime: Option<Duration>,
     terms: ClaimTerms,
-    /// Constraints as they were written; read when the claim is declared.
-    written: Vec<(Kind, String)>,
+    /// Unparsed constraints. They are parsed when the claim is declared.
+    raw_constraints: Vec<(Kind, String)>,
 }
 
-/// What a constraint is about.
+/// The kind of an unparsed constraint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Where,
@@ -70,7 +70,7 @@ impl Claim {
             labels: BTreeMap::new(),
             expected_runtime: None,
             terms: ClaimTerms::default(),
-            written: Vec::new(),
+            raw_constraints: Vec::new(),
         }
     }
 
@@ -214,14 +214,16 @@ impl Claim {
     #[must_use]
     pub fn gpu_models(mut self, models: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let models: Vec<String> = models.into_iter().map(Into::into).collect();
-        self.written.push((Kind::GpuModels, models.join(",")));
+        self.raw_constraints
+            .push((Kind::GpuModels, models.join(",")));
         self
     }
 
     /// Accepts only GPUs that have at least this much memory each.
     #[must_use]
     pub fn gpu_memory(mut self, min: Bytes) -> Self {
-        self.written.push((Kind::GpuMemory(min), String::new()));
+        self.raw_constraints
+            .push((Kind::GpuMemory(min), String::new()));
         self
     }
 
@@ -287,7 +289,7 @@ impl Claim {
             claims: BTreeSet::new(),
             needed,
         });
-        self.written
+        self.raw_constraints
             .extend(claims.iter().map(|id| (Kind::Set, (*id).to_owned())));
         self
     }
@@ -313,14 +315,15 @@ impl Claim {
     /// `gpu=a100`, `zone!=b` or `dev/gpu:memory_gib>=40`.
     #[must_use]
     pub fn only_where(mut self, tests: &str) -> Self {
-        self.written.push((Kind::Where, tests.to_owned()));
+        self.raw_constraints.push((Kind::Where, tests.to_owned()));
         self
     }
 
     /// Tolerates a node taint: `NAME`, `NAME=VALUE`, or `*` for all taints.
     #[must_use]
     pub fn tolerate(mut self, taint: &str) -> Self {
-        self.written.push((Kind::Tolerates, taint.to_owned()));
+        self.raw_constraints
+            .push((Kind::Tolerates, taint.to_owned()));
         self
     }
 
@@ -328,14 +331,15 @@ impl Claim {
     /// is a preference: the tasks run apart instead of waiting.
     #[must_use]
     pub fn in_one(mut self, label: &str) -> Self {
-        self.written.push((Kind::Together, label.to_owned()));
+        self.raw_constraints
+            .push((Kind::Together, label.to_owned()));
         self
     }
 
     /// Spreads tasks over a label's values: `zone` spreads evenly, `node:2` allows two per node.
     #[must_use]
     pub fn spread(mut self, over: &str) -> Self {
-        self.written.push((Kind::Spread, over.to_owned()));
+        self.raw_constraints.push((Kind::Spread, over.to_owned()));
         self
     }
 
@@ -378,7 +382,7 @@ impl Claim {
     pub(crate) fn terms(&self) -> Result<Terms> {
         let mut terms = self.terms.clone();
         let constraints = &mut terms.constraints;
-        for (kind, text) in &self.written {
+        for (kind, text) in &self.raw_constraints {
             match kind {
                 Kind::Where => constraints.add(text)?,
                 Kind::Tolerates => constraints.tolerates.push(text.parse()?),
@@ -440,11 +444,10 @@ impl Claim {
         Ok(shape)
     }
 
-    /// The claim as the master knows it.
+    /// Validates the claim and converts it to the model's type.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for texts that are not permitted, or when the role is neither said nor
-    /// clear.
+    /// [`Error::Invalid`] for an invalid string, or if the role is unset and ambiguous.
     pub(crate) fn build(&self, id: &str, roles: &[RolePath]) -> Result<mete_model::Claim> {
         let role = match (&self.role, roles) {
             (Some(role), _) => RolePath::new(role)?,
@@ -484,7 +487,7 @@ impl From<&mete_model::Claim> for Claim {
                 .expected_runtime
                 .map(|Span(ms)| Duration::from_millis(ms)),
             terms: (*claim.terms).clone(),
-            written: Vec::new(),
+            raw_constraints: Vec::new(),
         }
     }
 }
@@ -494,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_reads_as_it_is_spoken() {
+    fn builder_sets_the_shape() {
         let claim = Claim::cpus(8).pinned().gpus(1).model("a100").memory_gib(32);
         let roles = [RolePath::new("dev").expect("a role")];
         let built = claim.build("train", &roles).expect("a good claim");
@@ -509,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_read_when_the_claim_is_declared() {
+    fn terms_are_parsed_on_build() {
         let roles = [RolePath::new("dev").expect("a role")];
         let claim = Claim::cpus(1).together(4).count(6).in_one("rack");
         let built = claim.only_where("gpu=a100,zone!=b").build("train", &roles);
@@ -523,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_before_it_is_sent() {
+    fn invalid_claims_fail_locally() {
         let refused = |claim: Claim| claim.shape().expect_err("must be refused").to_string();
         assert!(refused(Claim::new().device("g p u", 1)).contains("device class"));
         assert!(refused(Claim::new().device("gpu", 0)).contains("invalid amount"));

@@ -21,15 +21,15 @@ pub use mete_proto::framework::v1::framework_service_client::FrameworkServiceCli
 
 use crate::error::{Error, FieldError, FieldErrors, Reason};
 
-/// The largest message that is taken; the master sends at most 4 MiB.
-const LARGEST_MESSAGE: usize = 8 << 20;
+/// The message size limit. The master sends at most 4 MiB.
+const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
 /// Creates a client of the framework service on an open channel.
 #[must_use]
 pub fn framework_client(channel: Channel) -> FrameworkServiceClient<Channel> {
     FrameworkServiceClient::new(channel)
-        .max_decoding_message_size(LARGEST_MESSAGE)
-        .max_encoding_message_size(LARGEST_MESSAGE)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// What to do after a call fails with a gRPC status.
@@ -82,14 +82,14 @@ pub fn advise(status: &tonic::Status) -> Advice {
 #[must_use]
 pub fn reason_of(status: &tonic::Status) -> Reason {
     let info = status.get_details_error_info();
-    let (code, facts) = match info {
+    let (code, metadata) = match info {
         Some(info) => (info.reason, info.metadata.into_iter().collect()),
         None => (format!("GRPC_{:?}", status.code()), Default::default()),
     };
     Reason {
         code,
         detail: status.message().to_owned(),
-        facts,
+        facts: metadata,
     }
 }
 
@@ -118,9 +118,9 @@ fn advise_by_transport(status: &tonic::Status, reason: Reason, after: Duration) 
 }
 
 fn leader_of(status: &tonic::Status, reason: &Reason) -> Option<String> {
-    let told = || reason.facts.get("leader_address").cloned();
+    let from_details = || reason.facts.get("leader_address").cloned();
     let header = mete_proto::masters::leader_of(status);
-    header.or_else(|| told().filter(|address| !address.is_empty()))
+    header.or_else(|| from_details().filter(|address| !address.is_empty()))
 }
 
 fn fields_of(status: &tonic::Status) -> FieldErrors {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_carries_the_leaders_address() {
+    fn redirect_carries_leader_address() {
         let mut redirect = status(Code::NotLeader, Grpc::Unavailable);
         let address = "m2:7443".parse().expect("ascii");
         redirect.metadata_mut().insert("leader-addr", address);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_torn_down_ends_the_identity_and_only_stale_incarnation_supersedes() {
+    fn fatal_errors_match_their_codes() {
         for code in Code::ALL {
             let advice = advise(&status(*code, Grpc::FailedPrecondition));
             let torn_down = matches!(advice, Advice::No(Error::TornDown));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_is_always_a_reason_to_come_again() {
+    fn transport_errors_are_retried() {
         for grpc in [
             Grpc::Unavailable,
             Grpc::Unknown,
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_of_a_newer_broker_is_a_no_unless_the_grpc_status_says_otherwise() {
+    fn unknown_code_follows_grpc_status() {
         let mut details = ErrorDetails::new();
         details.set_error_info("OF_TOMORROW", "mete", std::collections::HashMap::new());
         let refused = Status::with_error_details(Grpc::FailedPrecondition, "no", details.clone());

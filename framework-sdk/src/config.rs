@@ -63,7 +63,7 @@ impl SessionConfig {
         let mut faults = Faults::new();
         check_framework_name(&self.name, At::root("name"), &mut faults);
         check_roles(&self.roles, &mut faults);
-        refuse(&faults)
+        to_result(&faults)
     }
 }
 
@@ -71,7 +71,7 @@ impl SessionConfig {
 pub(crate) fn check_spec(spec: &mete_model::TaskSpec) -> Result<()> {
     let mut faults = Faults::new();
     let _spec = read_spec(write_spec(spec), At::root("spec"), &mut faults);
-    refuse(&faults)
+    to_result(&faults)
 }
 
 fn check_roles(roles: &[String], faults: &mut Faults) {
@@ -81,7 +81,7 @@ fn check_roles(roles: &[String], faults: &mut Faults) {
     let _sorted = read_roles(roles, At::root("roles"), faults);
 }
 
-fn refuse(faults: &Faults) -> Result<()> {
+fn to_result(faults: &Faults) -> Result<()> {
     if faults.is_empty() {
         return Ok(());
     }
@@ -92,11 +92,11 @@ fn refuse(faults: &Faults) -> Result<()> {
     Err(Error::fields(fields.collect()))
 }
 
-/// Roles in the order in which they were given.
-pub(crate) fn roles_of(roles: &[String]) -> Result<Vec<RolePath>> {
+/// Parses the roles, keeping their order.
+pub(crate) fn parse_roles(roles: &[String]) -> Result<Vec<RolePath>> {
     let mut faults = Faults::new();
     check_roles(roles, &mut faults);
-    refuse(&faults)?;
+    to_result(&faults)?;
     let read: Result<Vec<_>, _> = roles.iter().map(|role| RolePath::new(role)).collect();
     Ok(read?)
 }

@@ -21,7 +21,7 @@ use crate::offer_queue::OfferQueue;
 use crate::outbox::{AcknowledgeQueue, DemandQueue};
 use crate::view::View;
 
-/// Unanswered calls at most; the master refuses from 1 024 on.
+/// Maximum unanswered calls. The master's limit is 1,024.
 const WINDOW: usize = 512;
 
 /// The state of the session's event stream.
@@ -39,7 +39,7 @@ pub enum Connection {
     Closed,
 }
 
-/// Where calls go at the moment.
+/// The state of the link that calls use.
 #[derive(Clone, Debug)]
 pub(crate) enum LinkState {
     Down,
@@ -50,10 +50,10 @@ pub(crate) enum LinkState {
 /// An open stream's channel and the identity it was opened with.
 #[derive(Debug)]
 pub(crate) struct Link {
-    /// Rises with each stream.
+    /// Incremented for each new stream.
     pub(crate) generation: u64,
     pub(crate) client: FrameworkServiceClient<Channel>,
-    /// Empty until it is open, and where the master does not know it.
+    /// Unset until the call stream opens, and if the master does not support it.
     pub(crate) calls: OnceLock<CallStream>,
     pub(crate) identity: Identity,
 }
@@ -95,7 +95,7 @@ impl CallNumbers {
         self.refused.remove(&number);
     }
 
-    /// Up to which number calls may be sent.
+    /// The highest call number that may be sent.
     fn gate(&self) -> u64 {
         self.refused.keys().next().copied().unwrap_or(u64::MAX)
     }
@@ -129,8 +129,8 @@ pub(crate) struct Core {
     pub(crate) connection: watch::Sender<Connection>,
     /// A redirect that a call received: the link's generation and the leader's address.
     redirect: Mutex<Option<(u64, Option<String>)>>,
-    pub(crate) redirect_bell: Notify,
-    /// Somebody wants the runner's `tick` soon.
+    pub(crate) redirect_signal: Notify,
+    /// Requests an early `tick` from the runner.
     pub(crate) wake: Notify,
     pub(crate) warnings: crate::warnings::Warnings,
     /// A mistake that ends the runner once the current handler has returned.
@@ -138,15 +138,15 @@ pub(crate) struct Core {
     /// The end of the last default decline filter, unless a task was launched since.
     pub(crate) declined_until: Mutex<Option<tokio::time::Instant>>,
     run_number: AtomicU64,
-    teardown_asked: AtomicBool,
+    teardown_requested: AtomicBool,
 }
 
 impl Core {
-    /// `bell` is signalled when an event or offer is ready for the framework.
+    /// `signal` is signalled when an event or offer is ready for the framework.
     pub(crate) fn new(
         config: SessionConfig,
         roles: Vec<RolePath>,
-        bell: mpsc::Sender<()>,
+        signal: mpsc::Sender<()>,
     ) -> Arc<Self> {
         Arc::new(Self {
             config,
@@ -155,8 +155,8 @@ impl Core {
             view: Mutex::default(),
             numbers: Mutex::new(CallNumbers::new()),
             gate: watch::Sender::new(u64::MAX),
-            offers: OfferQueue::new(bell.clone()),
-            events: EventQueue::new(bell),
+            offers: OfferQueue::new(signal.clone()),
+            events: EventQueue::new(signal),
             stalled: AtomicBool::new(false),
             demand: Mutex::default(),
             acknowledge: Mutex::default(),
@@ -165,13 +165,13 @@ impl Core {
             link: watch::Sender::new(LinkState::Down),
             connection: watch::Sender::new(Connection::Connecting),
             redirect: Mutex::default(),
-            redirect_bell: Notify::new(),
+            redirect_signal: Notify::new(),
             wake: Notify::new(),
             warnings: Default::default(),
             fatal: Mutex::default(),
             declined_until: Mutex::default(),
             run_number: AtomicU64::new(0),
-            teardown_asked: AtomicBool::new(false),
+            teardown_requested: AtomicBool::new(false),
         })
     }
 
@@ -183,7 +183,7 @@ impl Core {
         self.numbers.lock()
     }
 
-    /// The call has its answer, or will never be sent again.
+    /// Retires the number of a call that was answered or abandoned.
     pub(crate) fn close_number(&self, number: u64) {
         let mut numbers = self.numbers();
         numbers.close(number);
@@ -210,17 +210,17 @@ impl Core {
     }
 
     /// Why the call that others wait for was refused.
-    pub(crate) fn why_refused(&self) -> Option<Reason> {
+    pub(crate) fn blocking_reason(&self) -> Option<Reason> {
         self.numbers().refused.values().next().cloned()
     }
 
-    /// Waits until no call before this one is refused for now.
-    pub(crate) async fn turn_of(&self, number: u64) {
+    /// Waits until no earlier call is temporarily refused.
+    pub(crate) async fn wait_for_turn(&self, number: u64) {
         if number <= *self.gate.borrow() {
             return;
         }
         let mut gate = self.gate.subscribe();
-        // The sender lives as long as this does.
+        // This cannot fail, because `self` owns the sender.
         drop(gate.wait_for(|gate| number <= *gate).await);
     }
 
@@ -228,15 +228,15 @@ impl Core {
         self.run_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(crate) fn ask_teardown(&self) {
-        self.teardown_asked.store(true, Ordering::SeqCst);
+    pub(crate) fn request_teardown(&self) {
+        self.teardown_requested.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn teardown_asked(&self) -> bool {
-        self.teardown_asked.load(Ordering::SeqCst)
+    pub(crate) fn teardown_requested(&self) -> bool {
+        self.teardown_requested.load(Ordering::SeqCst)
     }
 
-    /// Ends the session: every call, waiting or later, gets `why`. The first reason stays.
+    /// Closes the session. Pending and later calls fail with the first error passed here.
     pub(crate) fn close(&self, why: Error) {
         self.link.send_if_modified(|state| {
             if matches!(state, LinkState::Closed(_)) {
@@ -284,7 +284,7 @@ impl Core {
         }
     }
 
-    /// Returns once the link of this generation is no longer the present one.
+    /// Waits until the link of this generation is lost or replaced.
     pub(crate) async fn link_lost(&self, generation: u64) {
         let mut states = self.link.subscribe();
         let lost = states.wait_for(|state| match state {
@@ -294,15 +294,15 @@ impl Core {
         drop(lost.await);
     }
 
-    /// A call over this link was told to go elsewhere.
+    /// Reports that a call on this link was redirected.
     pub(crate) fn redirect(&self, generation: u64, leader: Option<String>) {
         *self.redirect.lock() = Some((generation, leader));
-        self.redirect_bell.notify_one();
+        self.redirect_signal.notify_one();
     }
 
     /// Reports a failed call. A reading driver detects a dead link itself; a stalled one reconnects
     /// on a connection failure.
-    pub(crate) fn doubt(&self, generation: u64, reason: &Reason) {
+    pub(crate) fn report_failure(&self, generation: u64, reason: &Reason) {
         if reason.known_code().is_none() && self.stalled.load(Ordering::SeqCst) {
             self.redirect(generation, None);
         }
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answered_stops_below_the_oldest_open_call() {
+    fn answered_stops_at_open_call() {
         let mut numbers = CallNumbers::new();
         assert_eq!(numbers.answered(), 0);
         let (first, second) = (numbers.take(), numbers.take());
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn backing_off_never_waits_longer_than_five_seconds() {
+    fn backoff_is_capped() {
         let mut backoff = backoff();
         assert!(backoff.next_delay() <= Duration::from_millis(50));
         for _ in 0..100 {

@@ -12,20 +12,20 @@ use mete_proto::framework::v1 as fw;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
-use crate::calls::ask;
+use crate::calls::invoke;
 use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::outbox::{Change, Part};
 
-/// Parts merged into one update stay below this, far from the largest message.
+/// The size limit of a merged update, well below the message limit.
 const MERGED_BYTES: usize = 512 << 10;
 
-/// Times that a version may turn out to be too low before the caller hears of it.
+/// Maximum attempts before a stale version is reported to the caller.
 const VERSION_TRIES: u32 = 5;
 
 /// Returns once the master has the change.
 pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {
-    let (done, heard) = oneshot::channel();
+    let (done, result) = oneshot::channel();
     {
         let mut queue = core.demand.lock();
         queue.parts.push_back(Part { change, done });
@@ -34,7 +34,7 @@ pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {
             tokio::spawn(send_all(Arc::clone(core)));
         }
     }
-    heard.await.unwrap_or(Err(Error::Closed))
+    result.await.unwrap_or(Err(Error::Closed))
 }
 
 async fn send_all(core: Arc<Core>) {
@@ -43,8 +43,8 @@ async fn send_all(core: Arc<Core>) {
         match send(&core, merged).await {
             Err(error) if parts.len() > 1 && !error.is_final() => {
                 for part in parts {
-                    let alone = merge(std::iter::once(&part.change));
-                    let _ = part.done.send(send(&core, alone).await);
+                    let single = merge(std::iter::once(&part.change));
+                    let _ = part.done.send(send(&core, single).await);
                 }
             }
             answer => {
@@ -61,7 +61,7 @@ fn next_parts(core: &Core) -> Option<Vec<Part>> {
     let mut queue = core.demand.lock();
     let mut parts = Vec::new();
     let mut bytes = 0;
-    // Whoever gave up before their change was sent has taken it back: none pile up meanwhile.
+    // Drop the unsent changes of cancelled callers, so that they do not accumulate.
     queue.parts.retain(|part| !part.done.is_closed());
     while let Some(part) = queue.parts.front() {
         bytes += size(&part.change);
@@ -104,7 +104,7 @@ async fn send(
     core: &Arc<Core>,
     mut merged: BTreeMap<ClaimId, Option<mete_model::Claim>>,
 ) -> Result<()> {
-    // Only after the first snapshot is it known what is declared already, and at which version.
+    // The declared claims and their version are known only after the first snapshot.
     core.link_after(0).await?;
     {
         let view = core.view();
@@ -123,7 +123,7 @@ async fn send(
     }
     core.view().declaring(&upsert);
     let answer = update(core, &upsert, &remove).await;
-    core.view().no_longer_declaring();
+    core.view().clear_declaring();
     answer
 }
 
@@ -137,7 +137,7 @@ async fn update(core: &Arc<Core>, upsert: &[mete_model::Claim], remove: &[ClaimI
             upsert: upsert.iter().map(write_claim).collect(),
             remove: remove.iter().map(ToString::to_string).collect(),
         };
-        match ask(core, request).await {
+        match invoke(core, request).await {
             Ok(answer) => {
                 let mut view = core.view();
                 view.demand_version = view.demand_version.max(answer.version);
@@ -147,7 +147,7 @@ async fn update(core: &Arc<Core>, upsert: &[mete_model::Claim], remove: &[ClaimI
             Err(Error::Refused(reason))
                 if reason.is(Code::StaleDemand) && attempt < VERSION_TRIES =>
             {
-                // The next heartbeat tells the version; until then, well past it.
+                // The true version comes with the next heartbeat. Until then, jump ahead.
                 raise = raise.saturating_mul(16);
             }
             Err(error) => return Err(error),

@@ -43,7 +43,7 @@ enum End {
     /// Try again, not before this time has passed.
     Lost { why: String, after: Duration },
     /// The session is over.
-    Over(Error),
+    Fatal(Error),
 }
 
 impl From<Advice> for End {
@@ -54,7 +54,7 @@ impl From<Advice> for End {
                 why: reason.to_string(),
                 after,
             },
-            Advice::No(error) => Self::Over(error),
+            Advice::No(error) => Self::Fatal(error),
         }
     }
 }
@@ -86,27 +86,27 @@ impl Driver {
     pub(crate) async fn run(mut self) {
         let core = Arc::clone(&self.core);
         let why = tokio::select! {
-            why = self.run_until_over() => why,
+            why = self.run_until_closed() => why,
             why = core.until_closed() => why,
         };
         self.core.close(why);
-        // The first reason stays: a teardown of our own is not "closed by the master".
+        // Report the first error, so that our own teardown is not blamed on the master.
         let why = self.core.closed().unwrap_or(Error::Closed);
         self.core.events.push(Event::Closed(why));
     }
 
-    async fn run_until_over(&mut self) -> Error {
+    async fn run_until_closed(&mut self) -> Error {
         loop {
             // `Session::open` rejects an empty list of masters.
             let address = self.connector.next_address().unwrap_or_default();
             tracing::debug!(%address, "opening the event stream");
-            let served = self.generation;
+            let previous_generation = self.generation;
             self.address.clone_from(&address);
             let Err(end) = self.read(&address).await;
-            if self.generation != served {
-                self.core.link.send_if_modified(down);
+            if self.generation != previous_generation {
+                self.core.link.send_if_modified(mark_down);
                 self.core.connection.send_replace(Connection::Connecting);
-                // The master takes them back when the stream ends.
+                // The master rescinds all offers when the stream ends.
                 self.core.offers.clear();
                 self.core.events.push(Event::Disconnected(end.to_string()));
             }
@@ -120,7 +120,7 @@ impl Driver {
                         Failure::RetryAfter(after)
                     }
                 }
-                End::Over(error) => return error,
+                End::Fatal(error) => return error,
             };
             if let Some(delay) = self.connector.failed(&address, failure) {
                 tokio::time::sleep(delay).await;
@@ -135,9 +135,9 @@ impl Driver {
             .map_err(|_| lost("timed out connecting"))?
             .map_err(|error| lost(format!("cannot connect: {error}")))?;
         let mut client = framework_client(channel);
-        let silence = self.core.config.silence;
+        let heartbeat_timeout = self.core.config.silence;
         let request = self.subscribe_request();
-        let mut stream = tokio::time::timeout(silence, client.subscribe(request))
+        let mut stream = tokio::time::timeout(heartbeat_timeout, client.subscribe(request))
             .await
             .map_err(|_| lost("the master did not answer the subscribe request"))?
             .map_err(|status| End::from(advise(&status)))?
@@ -202,22 +202,22 @@ impl Driver {
         stream: &mut Streaming<fw::Event>,
     ) -> Result<(Identity, Vec<Event>), End> {
         let mut subscribed = None;
-        let mut arrived = ReceivedSnapshot::default();
+        let mut received = ReceivedSnapshot::default();
         loop {
             // Its revision is that of the whole snapshot, of which this is a part.
             let (_, message) = self.message(stream).await?;
             match message {
                 Wire::Subscribed(hello) => {
-                    arrived.changes_only = hello.changes_only;
+                    received.changes_only = hello.changes_only;
                     self.connector.learn(&hello.masters);
                     subscribed = Some((self.identity_of(&hello)?, hello.known));
                 }
-                Wire::Snapshot(page) => add_page(&mut arrived, page).map_err(End::Over)?,
+                Wire::Snapshot(page) => add_page(&mut received, page).map_err(End::Fatal)?,
                 Wire::SnapshotEnd(end) => {
                     let (identity, known) = subscribed
                         .ok_or_else(|| lost("the event stream did not identify the framework"))?;
-                    arrived.revision = end.revision;
-                    return Ok((identity, self.restore(arrived, known)));
+                    received.revision = end.revision;
+                    return Ok((identity, self.restore(received, known)));
                 }
                 Wire::Moved(moved) => return Err(moved_end(moved)),
                 Wire::Heartbeat(_) => {}
@@ -242,7 +242,7 @@ impl Driver {
         };
         match &self.identity {
             // Calls are numbered within an incarnation: another one cannot continue them.
-            Some(known) if *known != identity => Err(End::Over(Error::Protocol(format!(
+            Some(known) if *known != identity => Err(End::Fatal(Error::Protocol(format!(
                 "this process is {} incarnation {}, but the master reports {} incarnation {}; \
                  restart it",
                 known.framework_id, known.incarnation, identity.framework_id, identity.incarnation
@@ -251,12 +251,12 @@ impl Driver {
         }
     }
 
-    fn restore(&self, arrived: ReceivedSnapshot, known: bool) -> Vec<Event> {
-        let revision = arrived.revision;
-        let (open, snapshot) = {
+    fn restore(&self, received: ReceivedSnapshot, known: bool) -> Vec<Event> {
+        let revision = received.revision;
+        let (unhandled, snapshot) = {
             let mut view = self.core.view();
-            let open = view.restore(arrived);
-            (open, view.snapshot())
+            let unhandled = view.restore(received);
+            (unhandled, view.snapshot())
         };
         let connected = Connected {
             resumed: known,
@@ -266,7 +266,7 @@ impl Driver {
             },
         };
         std::iter::once(Event::Connected(connected))
-            .chain(open.into_iter().map(Event::Update))
+            .chain(unhandled.into_iter().map(Event::Update))
             .collect()
     }
 
@@ -277,8 +277,8 @@ impl Driver {
         let core = Arc::clone(&self.core);
         loop {
             let (revision, message) = tokio::select! {
-                message = self.read_on(stream) => message?,
-                () = core.redirect_bell.notified() => {
+                message = self.next_when_ready(stream) => message?,
+                () = core.redirect_signal.notified() => {
                     match core.take_redirect(self.generation) {
                         Some(leader) => return Err(End::Elsewhere(leader)),
                         None => continue,
@@ -323,16 +323,16 @@ impl Driver {
                     return Err(lost("the event stream sent a second snapshot"));
                 }
             }
-            core.view().heard(revision);
+            core.view().observe_revision(revision);
         }
     }
 
     /// Reads the next message, once the event queue has room. Meanwhile the master merges statuses
     /// and rescinds offers.
-    async fn read_on(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
-        if !self.core.events.has_room() {
+    async fn next_when_ready(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
+        if !self.core.events.has_capacity() {
             self.core.stalled.store(true, Ordering::SeqCst);
-            self.core.events.until_room().await;
+            self.core.events.wait_for_capacity().await;
         }
         self.core.stalled.store(false, Ordering::SeqCst);
         self.message(stream).await
@@ -341,15 +341,15 @@ impl Driver {
     /// The next message that this release understands, and its revision. Fails on a heartbeat
     /// timeout.
     async fn message(&self, stream: &mut Streaming<fw::Event>) -> Result<(u64, Wire), End> {
-        let silence = self.core.config.silence;
-        let doubtful = silence.mul_f32(LEADER_CHECK_FRACTION);
+        let heartbeat_timeout = self.core.config.silence;
+        let check_after = heartbeat_timeout.mul_f32(LEADER_CHECK_FRACTION);
         loop {
-            let mut event = tokio::time::timeout(doubtful, stream.message()).await;
+            let mut event = tokio::time::timeout(check_after, stream.message()).await;
             if event.is_err() {
                 if let Some(leader) = self.connector.other_leader(&self.address).await {
                     return Err(End::Elsewhere(Some(leader)));
                 }
-                let rest = silence.saturating_sub(doubtful);
+                let rest = heartbeat_timeout.saturating_sub(check_after);
                 event = tokio::time::timeout(rest, stream.message()).await;
             }
             let event = event
@@ -359,7 +359,7 @@ impl Driver {
             for waiting in event.waiting.into_iter().filter_map(wire::waiting_from) {
                 self.core.events.push(Event::Waiting(waiting));
             }
-            // An empty event is one of a newer release.
+            // An event type from a newer release decodes as `None`.
             if let Some(message) = event.event {
                 return Ok((event.revision, message));
             }
@@ -408,7 +408,7 @@ fn lost(why: impl Into<String>) -> End {
     }
 }
 
-fn down(state: &mut LinkState) -> bool {
+fn mark_down(state: &mut LinkState) -> bool {
     let up = matches!(state, LinkState::Up(_));
     if up {
         *state = LinkState::Down;
@@ -416,20 +416,20 @@ fn down(state: &mut LinkState) -> bool {
     up
 }
 
-fn add_page(arrived: &mut ReceivedSnapshot, page: fw::Snapshot) -> Result<()> {
+fn add_page(received: &mut ReceivedSnapshot, page: fw::Snapshot) -> Result<()> {
     for run in page.runs {
-        arrived.runs.push(wire::run_status_from(run)?);
+        received.runs.push(wire::run_status_from(run)?);
     }
     for claim in page.claims {
         match wire::claim_from(claim) {
-            Ok(claim) => arrived.claims.push(claim),
+            Ok(claim) => received.claims.push(claim),
             Err(error) => tracing::warn!(%error, "skipped an unreadable claim"),
         }
     }
-    arrived.demand_version = arrived.demand_version.max(page.demand_version);
+    received.demand_version = received.demand_version.max(page.demand_version);
     for role in page.suppressed_roles {
-        if !arrived.suppressed.contains(&role) {
-            arrived.suppressed.push(role);
+        if !received.suppressed.contains(&role) {
+            received.suppressed.push(role);
         }
     }
     Ok(())
@@ -440,11 +440,11 @@ fn moved_end(moved: fw::Moved) -> End {
     let code: Option<Code> = moved.code.parse().ok();
     let leader = Some(moved.leader_address).filter(|address| !address.is_empty());
     if code == Some(Code::StaleIncarnation) {
-        End::Over(Error::Superseded)
+        End::Fatal(Error::Superseded)
     } else if code == Some(Code::Restored) {
-        End::Over(Error::Restored)
+        End::Fatal(Error::Restored)
     } else if code == Some(Code::TornDown) {
-        End::Over(Error::TornDown)
+        End::Fatal(Error::TornDown)
     } else if code == Some(Code::NotLeader) {
         End::Elsewhere(leader)
     } else {
@@ -461,12 +461,12 @@ impl std::fmt::Display for End {
             Self::Elsewhere(Some(leader)) => write!(f, "the leader is at {leader}"),
             Self::Elsewhere(None) => f.write_str("the master is no longer the leader"),
             Self::Lost { why, .. } => f.write_str(why),
-            Self::Over(error) => error.fmt(f),
+            Self::Fatal(error) => error.fmt(f),
         }
     }
 }
 
-/// Opens the link's stream of calls, unless the link is lost first. Nobody waits for it.
+/// Opens the link's call stream in the background, unless the link is lost first.
 async fn open_call_stream(core: Arc<Core>, link: Arc<Link>) {
     let generation = link.generation;
     let opened = tokio::select! {
@@ -474,7 +474,7 @@ async fn open_call_stream(core: Arc<Core>, link: Arc<Link>) {
         () = core.link_lost(generation) => return,
     };
     match opened {
-        // It is opened once.
+        // This is the only writer, so `set` cannot fail.
         Ok(calls) => drop(link.calls.set(calls)),
         Err(status) => tracing::debug!(%status, "cannot open the call stream; using unary calls"),
     }

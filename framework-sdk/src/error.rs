@@ -165,7 +165,7 @@ impl Error {
         Self::Handler(Arc::from(error.into()))
     }
 
-    /// `INVALID` of one field, found before anything was sent.
+    /// A local validation error in one field.
     pub(crate) fn field(field: impl Into<String>, fault: impl fmt::Display) -> Self {
         Self::Invalid(FieldErrors {
             detail: String::new(),
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retrying_is_decided_by_the_code_and_never_by_the_text() {
+    fn retry_depends_only_on_code() {
         let refused = |code| Error::Refused(Reason::new(code, "retry later, please"));
         assert!(refused(Code::Busy).is_retryable());
         assert!(!refused(Code::StoreFull).is_retryable());

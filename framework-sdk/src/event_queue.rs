@@ -12,108 +12,107 @@ use tokio::sync::{Notify, mpsc};
 use crate::event::Event;
 use crate::task::TaskUpdate;
 
-/// Events that wait for the handler; beyond it reading stops, and the master merges statuses.
+/// Maximum queued events. At the limit the driver stops reading and the master merges statuses.
 const MAX_WAITING: usize = 65_536;
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct State {
     events: VecDeque<Event>,
     /// How many of them are `Connected` events.
-    openings: usize,
+    connected_events: usize,
     /// The consumer is gone.
-    deaf: bool,
+    closed: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct EventQueue {
-    waiting: Mutex<Waiting>,
-    bell: mpsc::Sender<()>,
-    /// Rings when there is room again.
-    room: Notify,
+    state: Mutex<State>,
+    signal: mpsc::Sender<()>,
+    not_full: Notify,
 }
 
 impl EventQueue {
-    /// An empty queue that signals `bell` on each push.
-    pub(crate) fn new(bell: mpsc::Sender<()>) -> Self {
+    /// An empty queue that signals `signal` on each push.
+    pub(crate) fn new(signal: mpsc::Sender<()>) -> Self {
         Self {
-            waiting: Mutex::default(),
-            bell,
-            room: Notify::new(),
+            state: Mutex::default(),
+            signal,
+            not_full: Notify::new(),
         }
     }
 
     pub(crate) fn push(&self, event: Event) {
-        let mut waiting = self.waiting.lock();
-        if waiting.deaf {
+        let mut state = self.state.lock();
+        if state.closed {
             return;
         }
         if matches!(event, Event::Disconnected(_)) {
             // Keep only the latest of several undelivered connection events.
-            let events = &mut waiting.events;
+            let events = &mut state.events;
             events.retain(|event| !matches!(event, Event::Connected(_) | Event::Disconnected(_)));
-            waiting.openings = 0;
+            state.connected_events = 0;
         }
-        waiting.openings += usize::from(matches!(event, Event::Connected(_)));
-        waiting.events.push_back(event);
-        drop(waiting);
+        state.connected_events += usize::from(matches!(event, Event::Connected(_)));
+        state.events.push_back(event);
+        drop(state);
         // If the channel is full, a signal is already pending.
-        let _ = self.bell.try_send(());
+        let _ = self.signal.try_send(());
     }
 
     pub(crate) fn pop(&self) -> Option<Event> {
-        let mut waiting = self.waiting.lock();
-        let event = waiting.events.pop_front();
+        let mut state = self.state.lock();
+        let event = state.events.pop_front();
         let opened = matches!(event, Some(Event::Connected(_)));
-        waiting.openings -= usize::from(opened);
-        self.tell_room(waiting);
+        state.connected_events -= usize::from(opened);
+        self.notify_if_not_full(state);
         event
     }
 
-    /// The updates at its head, `most` at the most.
-    pub(crate) fn pop_updates(&self, most: usize) -> Vec<TaskUpdate> {
+    /// Pops up to `max` consecutive updates from the front.
+    pub(crate) fn pop_updates(&self, max: usize) -> Vec<TaskUpdate> {
         let mut updates = Vec::new();
-        let mut waiting = self.waiting.lock();
-        while updates.len() < most && matches!(waiting.events.front(), Some(Event::Update(_))) {
-            if let Some(Event::Update(update)) = waiting.events.pop_front() {
+        let mut state = self.state.lock();
+        while updates.len() < max && matches!(state.events.front(), Some(Event::Update(_))) {
+            if let Some(Event::Update(update)) = state.events.pop_front() {
                 updates.push(update);
             }
         }
-        self.tell_room(waiting);
+        self.notify_if_not_full(state);
         updates
     }
 
     /// Whether a `Connected` event is still queued. Offers wait for it, since a framework without
     /// the snapshot might launch a task that already runs.
-    pub(crate) fn has_opening(&self) -> bool {
-        self.waiting.lock().openings > 0
+    pub(crate) fn has_connected_event(&self) -> bool {
+        self.state.lock().connected_events > 0
     }
 
-    fn tell_room(&self, waiting: MutexGuard<'_, Waiting>) {
-        let has_room = waiting.events.len() < MAX_WAITING;
-        drop(waiting);
-        if has_room {
-            self.room.notify_one();
+    fn notify_if_not_full(&self, state: MutexGuard<'_, State>) {
+        let has_capacity = state.events.len() < MAX_WAITING;
+        drop(state);
+        if has_capacity {
+            self.not_full.notify_one();
         }
     }
 
-    pub(crate) fn has_room(&self) -> bool {
-        self.waiting.lock().events.len() < MAX_WAITING
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.state.lock().events.len() < MAX_WAITING
     }
 
-    /// Waits until there is room. Nothing is lost when it is dropped.
-    pub(crate) async fn until_room(&self) {
-        while !self.has_room() {
-            self.room.notified().await;
+    /// Waits until the queue is not full. Cancel safe.
+    pub(crate) async fn wait_for_capacity(&self) {
+        while !self.has_capacity() {
+            self.not_full.notified().await;
         }
     }
 
-    /// Drops everything, now and later: nobody listens any more.
+    /// Discards all queued and future events, because the consumer is gone.
     pub(crate) fn close(&self) {
-        let mut waiting = self.waiting.lock();
-        waiting.deaf = true;
-        waiting.events.clear();
-        waiting.openings = 0;
-        self.tell_room(waiting);
+        let mut state = self.state.lock();
+        state.closed = true;
+        state.events.clear();
+        state.connected_events = 0;
+        self.notify_if_not_full(state);
     }
 }
 
@@ -127,32 +126,32 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_came_and_went_unheard_leave_one_word() {
+    fn connection_events_are_coalesced() {
         let queue = queue();
         for number in 0..100 {
             queue.push(Event::Connected(Connected::default()));
             queue.push(Event::Disconnected(number.to_string()));
         }
-        assert!(!queue.has_opening());
+        assert!(!queue.has_connected_event());
         assert!(matches!(queue.pop(), Some(Event::Disconnected(why)) if why == "99"));
         assert!(queue.pop().is_none());
         queue.push(Event::Connected(Connected::default()));
-        assert!(queue.has_opening());
+        assert!(queue.has_connected_event());
         assert!(queue.pop().is_some());
-        assert!(!queue.has_opening());
+        assert!(!queue.has_connected_event());
     }
 
     #[tokio::test]
-    async fn a_full_queue_takes_more_and_says_when_there_is_room() {
+    async fn full_queue_signals_free_capacity() {
         let queue = queue();
         for _ in 0..=MAX_WAITING {
             queue.push(Event::Rescinded(crate::event::Rescinded::default()));
         }
-        assert!(!queue.has_room());
+        assert!(!queue.has_capacity());
         for _ in 0..2 {
             assert!(queue.pop().is_some());
         }
-        queue.until_room().await;
+        queue.wait_for_capacity().await;
         queue.close();
         queue.push(Event::Disconnected(String::new()));
         assert!(queue.pop().is_none(), "nobody listens");

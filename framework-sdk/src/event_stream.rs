@@ -21,17 +21,17 @@ use crate::task::TaskUpdate;
 #[derive(Debug)]
 pub struct Events {
     core: Arc<Core>,
-    /// Rings when an offer or another event was put in.
-    bell: mpsc::Receiver<()>,
-    over: bool,
+    /// Signalled when an offer or another event is queued.
+    signal: mpsc::Receiver<()>,
+    closed: bool,
 }
 
 impl Events {
-    pub(crate) fn new(core: Arc<Core>, bell: mpsc::Receiver<()>) -> Self {
+    pub(crate) fn new(core: Arc<Core>, signal: mpsc::Receiver<()>) -> Self {
         Self {
             core,
-            bell,
-            over: false,
+            signal,
+            closed: false,
         }
     }
 
@@ -40,23 +40,23 @@ impl Events {
         std::future::poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// Takes up to `most` queued updates without waiting. Stops at any other kind of event.
-    pub fn ready_updates(&mut self, most: usize) -> Vec<TaskUpdate> {
-        let updates = self.core.events.pop_updates(most);
+    /// Takes up to `max` queued updates without waiting. Stops at any other kind of event.
+    pub fn ready_updates(&mut self, max: usize) -> Vec<TaskUpdate> {
+        let updates = self.core.events.pop_updates(max);
         let mut view = self.core.view();
         for update in &updates {
-            view.transfer(update);
+            view.mark_delivered(update);
         }
         updates
     }
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
-        if self.over {
+        if self.closed {
             return Poll::Ready(None);
         }
-        // The bell first: it registers the waker before the queues are looked at.
-        while let Poll::Ready(Some(())) = self.bell.poll_recv(cx) {}
-        if !self.core.events.has_opening() {
+        // Poll the signal first, which registers the waker before the queues are checked.
+        while let Poll::Ready(Some(())) = self.signal.poll_recv(cx) {}
+        if !self.core.events.has_connected_event() {
             let offers = self.core.offers.take();
             if !offers.is_empty() {
                 return Poll::Ready(Some(Event::Offers(offers)));
@@ -66,9 +66,9 @@ impl Events {
             return Poll::Pending;
         };
         if let Event::Update(update) = &event {
-            self.core.view().transfer(update);
+            self.core.view().mark_delivered(update);
         }
-        self.over = matches!(event, Event::Closed(_));
+        self.closed = matches!(event, Event::Closed(_));
         Poll::Ready(Some(event))
     }
 }

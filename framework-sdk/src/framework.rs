@@ -58,7 +58,7 @@ pub trait Framework: Send + 'static {
             let mut failed: Vec<(mete_model::RunId, Error)> = Vec::new();
             for update in updates {
                 let (run, sequence) = (update.run(), update.sequence);
-                // What comes after a failed status of the same run waits for it.
+                // Later updates of a run wait for its failed one.
                 if failed.iter().any(|(other, _)| *other == run) {
                     continue;
                 }

@@ -11,8 +11,8 @@
 //!
 //! let shape = Claim::cpus(2).memory_mib(512).shape()?;
 //! let mut view = session.free().await?;
-//! let most = view.agents().max_by_key(|agent| agent.free.cpu).map(|agent| agent.agent);
-//! if let Some(spot) = most.and_then(|agent| view.take(agent, &shape)) {
+//! let emptiest = view.agents().max_by_key(|agent| agent.free.cpu).map(|agent| agent.agent);
+//! if let Some(spot) = emptiest.and_then(|agent| view.take(agent, &shape)) {
 //!     let verdicts = session.grant(Grant::new("dev")?.launch(spot, None, launch)).await?;
 //!     // Refresh the view before placing refused launches again.
 //!     session.refresh(&mut view).await?;
@@ -31,7 +31,7 @@ use mete_model::{
 use mete_proto::framework::v1 as fw;
 
 use crate::accept::{Accepting, LaunchVerdict, Mode, Place, Placed};
-use crate::calls::ask;
+use crate::calls::invoke;
 use crate::claims::Claim;
 use crate::error::{Error, Result};
 use crate::session::Session;
@@ -123,27 +123,27 @@ impl FreeView {
         shape: &Shape,
         constraints: &Constraints,
     ) -> Option<Spot> {
-        let here = self.agents.get_mut(&agent)?;
-        let suitable = constraints.suitable(&here.free, &here.devices);
-        let resources = mete_model::fit_on(shape, &suitable, here.topology.as_deref()).ok()?;
-        here.free.subtract(&resources).ok()?;
+        let entry = self.agents.get_mut(&agent)?;
+        let suitable = constraints.suitable(&entry.free, &entry.devices);
+        let resources = mete_model::fit_on(shape, &suitable, entry.topology.as_deref()).ok()?;
+        entry.free.subtract(&resources).ok()?;
         Some(Spot {
             agent,
-            node: here.node.clone(),
-            node_address: here.node_address.clone(),
-            topology_epoch: here.topology_epoch,
+            node: entry.node.clone(),
+            node_address: entry.node_address.clone(),
+            topology_epoch: entry.topology_epoch,
             resources,
         })
     }
 
     /// Returns an unused spot to the view.
     pub fn put_back(&mut self, spot: &Spot) {
-        if let Some(here) = self.agents.get_mut(&spot.agent) {
-            here.free.add(&spot.resources);
+        if let Some(entry) = self.agents.get_mut(&spot.agent) {
+            entry.free.add(&spot.resources);
         }
     }
 
-    /// Takes a page in; `seen` are the agents of a view that begins anew.
+    /// Merges a page into the view and adds its agents to `seen`.
     fn add(&mut self, page: fw::ViewResponse, seen: &mut BTreeSet<AgentId>) -> Result<()> {
         for agent in page.agents {
             let id = wire::agent_from(&agent.agent_id).ok_or_else(|| {
@@ -253,8 +253,8 @@ impl Session {
         };
         let mut seen = BTreeSet::new();
         loop {
-            let page = match ask(&self.core, request.clone()).await {
-                // Another leader counts anew.
+            let page = match invoke(&self.core, request.clone()).await {
+                // A new leader cannot send changes since the old basis, so start over.
                 Err(error) if error.code() == Some(Code::Compacted) => {
                     request = fw::ViewRequest::default();
                     seen.clear();

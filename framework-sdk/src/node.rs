@@ -24,7 +24,7 @@ mod sessions;
 
 pub use self::sessions::{Exec, Session, SessionEvent, SessionInput, SessionOutput, WindowSize};
 
-/// Failures in a row before a follower hears that the node is out of reach.
+/// Consecutive failures after which the reader reports the node as unreachable.
 const MAX_RETRIES: u32 = 8;
 
 /// One of a task's output streams.
@@ -222,7 +222,7 @@ impl Logs {
         };
         let message = stream.message().await.map_err(|status| advise(&status))?;
         let Some(message) = message else {
-            return Err(later(
+            return Err(retry_later(
                 "the agent closed the log stream without an end message",
             ));
         };
@@ -239,7 +239,8 @@ impl Logs {
     async fn open(&self) -> Result<tonic::Streaming<pb::LogChunk>, Advice> {
         let NodeClient { dial, address } = &self.node;
         let channel = dial.dial_node(address).await;
-        let channel = channel.map_err(|error| later(format!("connect to {address}: {error}")))?;
+        let channel =
+            channel.map_err(|error| retry_later(format!("connect to {address}: {error}")))?;
         let resumed = !self.position.is_empty();
         let stream = match self.options.stream {
             None => pb::LogStream::Unspecified,
@@ -250,7 +251,7 @@ impl Logs {
             run: Some(self.run.clone()),
             stream: stream.into(),
             follow: self.options.follow,
-            // The end of the log was chosen when it was first opened.
+            // The tail applies only to the first request. A resumed one has a position.
             tail_lines: self.options.tail_lines.filter(|_| !resumed),
             since_ms: self.options.since_ms,
             resume: self.position.clone().into(),
@@ -263,7 +264,7 @@ impl Logs {
     }
 }
 
-fn later(why: impl Into<String>) -> Advice {
+fn retry_later(why: impl Into<String>) -> Advice {
     Advice::Later {
         after: Duration::ZERO,
         reason: Reason::new(Code::Unreachable, why),

@@ -10,21 +10,21 @@ use tokio::time::Instant;
 
 use crate::offer::Offer;
 
-/// Offers that may wait; beyond it the oldest is dropped: it would lapse first.
+/// Maximum queued offers. Beyond it the oldest is dropped, since it would expire first.
 const MAX_WAITING: usize = 100_000;
 
 #[derive(Debug)]
 pub(crate) struct OfferQueue {
     waiting: Mutex<VecDeque<Offer>>,
-    bell: mpsc::Sender<()>,
+    signal: mpsc::Sender<()>,
 }
 
 impl OfferQueue {
-    /// An empty queue that signals `bell` on each push.
-    pub(crate) fn new(bell: mpsc::Sender<()>) -> Self {
+    /// An empty queue that signals `signal` on each push.
+    pub(crate) fn new(signal: mpsc::Sender<()>) -> Self {
         Self {
             waiting: Mutex::default(),
-            bell,
+            signal,
         }
     }
 
@@ -35,7 +35,7 @@ impl OfferQueue {
         waiting.drain(..excess);
         drop(waiting);
         // If the channel is full, a signal is already pending.
-        let _ = self.bell.try_send(());
+        let _ = self.signal.try_send(());
     }
 
     pub(crate) fn rescind(&self, ids: &[OfferId]) {
@@ -52,19 +52,19 @@ impl OfferQueue {
     pub(crate) fn take(&self) -> Vec<Offer> {
         let now = Instant::now();
         let mut waiting = self.waiting.lock();
-        let mut here: HashMap<OfferId, u32> = HashMap::new();
+        let mut received: HashMap<OfferId, u32> = HashMap::new();
         for offer in waiting.iter() {
             if let Some(bundle) = offer.bundle {
-                *here.entry(bundle).or_default() += 1;
+                *received.entry(bundle).or_default() += 1;
             }
         }
-        let is_whole = |offer: &Offer| {
-            let here = offer.bundle.and_then(|bundle| here.get(&bundle));
-            here.is_none_or(|here| *here >= offer.bundle_offers)
+        let is_complete = |offer: &Offer| {
+            let received = offer.bundle.and_then(|bundle| received.get(&bundle));
+            received.is_none_or(|received| *received >= offer.bundle_offers)
         };
-        let standing = waiting.drain(..).filter(|offer| offer.deadline > now);
-        let (whole, parts) = standing.partition(is_whole);
-        *waiting = parts;
-        whole.into()
+        let valid = waiting.drain(..).filter(|offer| offer.deadline > now);
+        let (complete, incomplete) = valid.partition(is_complete);
+        *waiting = incomplete;
+        complete.into()
     }
 }

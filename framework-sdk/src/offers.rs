@@ -20,7 +20,7 @@ use crate::offer::Offer;
 use crate::session::Session;
 use crate::task::{Launch, TaskSpec};
 
-/// Launches in one accept; the master refuses more.
+/// The master's limit on launches per accept.
 const MAX_LAUNCHES: usize = 10_000;
 
 /// The default decline filter. Plain offers cover every idle node, so they are repeated less often.
@@ -109,7 +109,7 @@ pub struct Offers {
     session: Session,
     open: Vec<Open>,
     by_claim: HashMap<ClaimId, VecDeque<usize>>,
-    /// Of each claim, while it changes the new one before the old one.
+    /// Each claim's shapes. While a claim changes, the new shape precedes the old one.
     shapes: HashMap<ClaimId, Vec<Shape>>,
     spread: HashMap<String, u32>,
     specs: Vec<(TaskSpec, Arc<mete_model::TaskSpec>)>,
@@ -372,7 +372,7 @@ impl Offers {
         Refuse::For(duration)
     }
 
-    /// Takes back every launch noted so far; everything will be declined.
+    /// Discards the recorded launches, so that every offer is declined.
     pub(crate) fn forget_launches(&mut self) {
         for open in &mut self.open {
             open.launches.clear();
@@ -410,8 +410,8 @@ impl Offers {
         let now = Instant::now();
         let mut unsent = std::mem::take(&mut self.unsent);
         let mut declined = Vec::new();
-        // By agent: an accept may carry several offers of one agent, and those of two only if they
-        // are one bundle. By role, since the picture of a run names the role that is charged.
+        // Group by agent, because an accept spans several agents only for a bundle, and by role,
+        // because the view records the role that each run is charged to.
         let mut groups: BTreeMap<(Option<OfferId>, Option<AgentId>, RolePath), Accept> =
             BTreeMap::new();
         let used = self.open.iter().filter(|open| !open.launches.is_empty());
@@ -432,17 +432,17 @@ impl Offers {
                 }));
                 continue;
             }
-            let partly = open.offer.claim.is_some() && open.slots_left > 0;
+            let is_partly_used = open.offer.claim.is_some() && open.slots_left > 0;
             let agent = Some(open.offer.agent).filter(|_| bundle.is_none());
             let key = (bundle, agent, open.offer.role.clone());
             let accept = groups.entry(key).or_insert_with(|| open.accept());
             accept.offers.push(open.offer.id);
-            if partly {
+            if is_partly_used {
                 accept.unused_refuse = Some(refuse);
                 self.reason.clone_into(&mut accept.unused_reason);
             }
-            let room = MAX_LAUNCHES.saturating_sub(accept.launches.len());
-            let excess = open.launches.split_off(room.min(open.launches.len()));
+            let capacity = MAX_LAUNCHES.saturating_sub(accept.launches.len());
+            let excess = open.launches.split_off(capacity.min(open.launches.len()));
             accept.launches.append(&mut open.launches);
             unsent.extend(excess.into_iter().map(|placed| {
                 let why = "one Accept call can launch at most 10000 tasks";
@@ -484,12 +484,12 @@ impl Drop for Offers {
         self.forget_launches();
         let plan = self.plan();
         let session = self.session.clone();
-        // Outside a runtime the offers lapse by themselves.
+        // Without a runtime, the offers are left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 let refuse = plan.refuse;
-                let given = session.decline(&plan.declined, &plan.reason, refuse).await;
-                if let Err(error) = given {
+                let result = session.decline(&plan.declined, &plan.reason, refuse).await;
+                if let Err(error) = result {
                     tracing::debug!(%error, "could not decline offers; they will expire");
                 }
             });
@@ -508,7 +508,7 @@ impl Open {
         }
     }
 
-    /// The names of one more task, or what is short.
+    /// The resources for one more task, or the shortage.
     fn fit(
         &self,
         shape: &Shape,

@@ -15,13 +15,13 @@ pub(crate) struct AcknowledgeQueue {
 }
 
 impl AcknowledgeQueue {
-    pub(crate) fn note(&mut self, run: RunId, sequence: u64) {
+    pub(crate) fn record(&mut self, run: RunId, sequence: u64) {
         let highest = self.items.entry(run).or_default();
         *highest = (*highest).max(sequence);
     }
 }
 
-/// Claims to put and claims to withdraw, in one step.
+/// Claims to declare and to withdraw atomically.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Change {
     pub(crate) upsert: Vec<mete_model::Claim>,

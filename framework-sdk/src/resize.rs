@@ -6,7 +6,7 @@ use mete_model::{RunId, Size};
 use mete_proto::convert::{write_run, write_size};
 use mete_proto::framework::v1 as fw;
 
-use crate::calls::{room, start};
+use crate::calls::{acquire_permit, start};
 use crate::error::{Error, Result};
 use crate::session::Session;
 
@@ -25,14 +25,14 @@ impl Session {
             run: Some(write_run(run)),
             size: Some(write_size(size)),
         };
-        let pending = start(&self.core, room(&self.core).await?, request);
+        let pending = start(&self.core, acquire_permit(&self.core).await?, request);
         let (core, run, size) = (Arc::clone(&self.core), run.clone(), size.clone());
-        // On its own, so that the picture is right also when nobody waits for the answer.
-        let noted = tokio::spawn(async move {
+        // A separate task keeps the view correct even if the caller is cancelled.
+        let task = tokio::spawn(async move {
             pending.await?;
             core.view().resized(&run, &size);
             Ok(())
         });
-        noted.await.unwrap_or(Err(Error::Closed))
+        task.await.unwrap_or(Err(Error::Closed))
     }
 }

@@ -19,7 +19,6 @@ mod redelivery;
 
 use handlers::Handlers;
 
-/// Where a master listens when nothing else is said.
 const DEFAULT_MASTER: &str = "127.0.0.1:7443";
 
 /// Builds and runs a framework.
@@ -36,7 +35,7 @@ impl Runner {
     /// [`Error::Invalid`] if the variable is set and is not a list of `host:port`.
     pub fn from_env() -> Result<Self> {
         match std::env::var("METE_MASTER") {
-            Ok(text) => Ok(Self::new(masters_of(&text)?)),
+            Ok(text) => Ok(Self::new(parse_masters(&text)?)),
             Err(std::env::VarError::NotPresent) => Ok(Self::new(vec![DEFAULT_MASTER.to_owned()])),
             Err(std::env::VarError::NotUnicode(_)) => {
                 Err(Error::field("METE_MASTER", "is not valid UTF-8"))
@@ -124,7 +123,7 @@ impl Runner {
     /// or [`Error::Invalid`] or [`Error::Denied`] if the master refuses the registration.
     /// [`Error::Invalid`] also if [`crate::Offers::launch`] gets an invalid task name.
     pub async fn run<F: Framework>(self, framework: F) -> Result<()> {
-        self.run_until(framework, told_to_stop()).await
+        self.run_until(framework, shutdown_signal()).await
     }
 
     /// Like [`Runner::run`], but stops when `stop` completes instead of on a signal.
@@ -164,7 +163,7 @@ impl Runner {
 }
 
 /// Reads `host:port` addresses joined by commas.
-fn masters_of(text: &str) -> Result<Vec<String>> {
+fn parse_masters(text: &str) -> Result<Vec<String>> {
     let masters: Vec<String> = text
         .split(',')
         .map(str::trim)
@@ -188,7 +187,7 @@ fn masters_of(text: &str) -> Result<Vec<String>> {
 }
 
 /// Completes at Ctrl-C or SIGTERM.
-async fn told_to_stop() {
+async fn shutdown_signal() {
     let interrupt = tokio::signal::ctrl_c();
     #[cfg(unix)]
     {
@@ -202,7 +201,7 @@ async fn told_to_stop() {
         }
     }
     if interrupt.await.is_err() {
-        // No signals here: then nobody can ask, and the framework goes on.
+        // Signals are unavailable, so the framework keeps running.
         std::future::pending::<()>().await;
     }
 }
@@ -212,11 +211,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masters_are_a_list_of_addresses_and_nothing_else() {
-        let masters = masters_of("m1:7443, m2:7443,").expect("two");
+    fn master_list_is_validated() {
+        let masters = parse_masters("m1:7443, m2:7443,").expect("two");
         assert_eq!(masters, ["m1:7443", "m2:7443"]);
         for bad in ["", ",", "m1", "m1:port", "m1:99999"] {
-            let error = masters_of(bad).expect_err(bad);
+            let error = parse_masters(bad).expect_err(bad);
             assert!(error.to_string().contains("METE_MASTER"), "{error}");
         }
     }

@@ -14,9 +14,9 @@ use mete_proto::framework::v1::{self as fw, answer_reclaim_request::Answer};
 use tokio::sync::{mpsc, watch};
 
 use crate::accept::{Accept, Accepting, LaunchVerdict, Refuse};
-use crate::calls::ask;
+use crate::calls::invoke;
 use crate::claims::Claim;
-use crate::config::{SessionConfig, roles_of};
+use crate::config::{SessionConfig, parse_roles};
 use crate::core::{Connection, Core};
 use crate::demand::declare;
 use crate::driver::Driver;
@@ -29,13 +29,13 @@ use crate::store::Store;
 use crate::task::{ClaimInfo, RunInfo};
 use crate::wire;
 
-/// Tasks of one claim, those launched included: the master takes no more.
+/// The master's limit on a claim's count, which includes launched tasks.
 const MAX_CLAIM_COUNT: u32 = 100_000;
 
-const KILLS_AT_ONCE: usize = 4_096;
+const MAX_KILLS: usize = 4_096;
 
-/// Offers in one decline; the master refuses more.
-const DECLINES_AT_ONCE: usize = 1_000;
+/// The master's limit on offers per decline.
+const MAX_DECLINES: usize = 1_000;
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -69,11 +69,11 @@ impl Session {
             return Err(Error::field("masters", "at least one address is needed"));
         }
         config.check()?;
-        let roles = roles_of(&config.roles)?;
-        let (bell, rung) = mpsc::channel(1);
-        let core = Core::new(config, roles, bell);
+        let roles = parse_roles(&config.roles)?;
+        let (signal, signals) = mpsc::channel(1);
+        let core = Core::new(config, roles, signal);
         tokio::spawn(Driver::new(Arc::clone(&core), report_waiting).run());
-        let events = Events::new(Arc::clone(&core), rung);
+        let events = Events::new(Arc::clone(&core), signals);
         Ok((Self { core }, events))
     }
 
@@ -143,7 +143,7 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
-    /// A run that is not over, or whose end the master does not yet know to be acknowledged.
+    /// Looks up a run that is live, or whose acknowledged end has not reached the master yet.
     #[must_use]
     pub fn unacknowledged_run(&self, run: &RunId) -> Option<RunInfo> {
         self.core.view().unacknowledged_run(run).cloned()
@@ -268,20 +268,20 @@ impl Session {
     /// # Errors
     /// As [`Session::accept`]. Declining an expired offer is not an error.
     pub async fn decline(&self, offers: &[OfferId], reason: &str, refuse: Refuse) -> Result<()> {
-        for offers in offers.chunks(DECLINES_AT_ONCE) {
-            ask(&self.core, decline_request(offers, reason, refuse)).await?;
+        for offers in offers.chunks(MAX_DECLINES) {
+            invoke(&self.core, decline_request(offers, reason, refuse)).await?;
         }
         Ok(())
     }
 
-    /// Gives a decline its place in the order of calls, and does not wait for its answer.
+    /// Queues a decline in call order without waiting for its answer.
     pub(crate) async fn begin_decline(
         &self,
         offers: &[OfferId],
         reason: &str,
         refuse: Refuse,
     ) -> Result<()> {
-        for offers in offers.chunks(DECLINES_AT_ONCE) {
+        for offers in offers.chunks(MAX_DECLINES) {
             let request = decline_request(offers, reason, refuse);
             drop(crate::calls::submit(&self.core, request).await?);
         }
@@ -297,7 +297,7 @@ impl Session {
             header: None,
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         };
-        ask(&self.core, request).await?;
+        invoke(&self.core, request).await?;
         let all: Vec<String> = self
             .core
             .roles
@@ -324,7 +324,7 @@ impl Session {
             header: None,
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
         };
-        if ask(&self.core, request).await?.suppressed_by_operator {
+        if invoke(&self.core, request).await?.suppressed_by_operator {
             tracing::warn!(
                 ?roles,
                 "offers stay suppressed until an operator revives them"
@@ -348,14 +348,14 @@ impl Session {
         reason: &str,
     ) -> Result<Vec<Result<(), Reason>>> {
         let mut verdicts = Vec::with_capacity(runs.len());
-        for part in runs.chunks(KILLS_AT_ONCE) {
+        for part in runs.chunks(MAX_KILLS) {
             let request = fw::KillRequest {
                 header: None,
                 runs: part.iter().map(write_run).collect(),
                 grace_ms: grace.map(|grace| crate::util::span(grace).0),
                 reason: reason.to_owned(),
             };
-            let answer = ask(&self.core, request).await?;
+            let answer = invoke(&self.core, request).await?;
             let read = answer
                 .runs
                 .into_iter()
@@ -375,7 +375,7 @@ impl Session {
     /// victims; otherwise as [`Session::accept`].
     pub async fn answer_reclaim(&self, ticket: TicketId, runs: &[RunId]) -> Result<Vec<RunId>> {
         let runs = runs.iter().map(write_run).collect();
-        self.say_to(ticket, Answer::Accept(fw::ReclaimRuns { runs }))
+        self.send_reclaim_answer(ticket, Answer::Accept(fw::ReclaimRuns { runs }))
             .await
     }
 
@@ -390,7 +390,7 @@ impl Session {
         agents: &[AgentId],
     ) -> Result<Vec<RunId>> {
         let agent_ids = agents.iter().map(ToString::to_string).collect();
-        self.say_to(ticket, Answer::Counter(fw::ReclaimAgents { agent_ids }))
+        self.send_reclaim_answer(ticket, Answer::Counter(fw::ReclaimAgents { agent_ids }))
             .await
     }
 
@@ -400,7 +400,7 @@ impl Session {
     /// # Errors
     /// As [`Session::answer_reclaim`].
     pub async fn decline_reclaim(&self, ticket: TicketId, reason: &str) -> Result<Vec<RunId>> {
-        self.say_to(ticket, Answer::Decline(reason.to_owned()))
+        self.send_reclaim_answer(ticket, Answer::Decline(reason.to_owned()))
             .await
     }
 
@@ -410,13 +410,13 @@ impl Session {
         self.core.view().claims()
     }
 
-    async fn say_to(&self, ticket: TicketId, answer: Answer) -> Result<Vec<RunId>> {
+    async fn send_reclaim_answer(&self, ticket: TicketId, answer: Answer) -> Result<Vec<RunId>> {
         let request = fw::AnswerReclaimRequest {
             header: None,
             ticket: ticket.to_string(),
             answer: Some(answer),
         };
-        let answer = ask(&self.core, request).await?;
+        let answer = invoke(&self.core, request).await?;
         let runs = answer.runs.into_iter();
         runs.map(|run| wire::run_from(Some(run))).collect()
     }
@@ -453,20 +453,20 @@ impl Session {
 
     /// Acknowledges several status updates.
     pub fn acknowledge_all(&self, items: impl IntoIterator<Item = (RunId, u64)>) {
-        let mut known_here = Vec::new();
+        let mut to_send = Vec::new();
         {
             let mut view = self.core.view();
             for (run, sequence) in items {
                 if sequence == 0 {
-                    // Found out by the session itself: the master has nothing to forget.
+                    // The SDK generated this update, so the master expects no acknowledgement.
                     view.forget(&run);
                 } else {
                     view.handled(&run, sequence);
-                    known_here.push((run, sequence));
+                    to_send.push((run, sequence));
                 }
             }
         }
-        crate::acknowledge::acknowledge(&self.core, known_here);
+        crate::acknowledge::acknowledge(&self.core, to_send);
     }
 
     /// Streams a run's logs from its agent. A run is forgotten once its end is acknowledged; to
@@ -502,7 +502,7 @@ impl Session {
             runs: vec![write_run(run)],
             ..fw::ReconcileRequest::default()
         };
-        let answer = ask(&self.core, request).await?;
+        let answer = invoke(&self.core, request).await?;
         let found = answer.runs.into_iter().map(|status| status.node_address);
         let mut found = found.filter(|address| !address.is_empty());
         found.next().ok_or_else(|| {
@@ -513,9 +513,9 @@ impl Session {
         })
     }
 
-    /// Waits until all acknowledgements so far are committed, or until `longest` has elapsed.
-    pub async fn acknowledged(&self, longest: Duration) {
-        crate::acknowledge::flush(&self.core, longest).await;
+    /// Waits until all acknowledgements so far are committed, or until `timeout` has elapsed.
+    pub async fn acknowledged(&self, timeout: Duration) {
+        crate::acknowledge::flush(&self.core, timeout).await;
     }
 
     /// Returns the framework's key-value store.
@@ -530,7 +530,7 @@ impl Session {
     /// As [`Session::accept`].
     pub async fn update_roles(&self, roles: &[&str]) -> Result<()> {
         let named: Vec<String> = roles.iter().map(|role| (*role).to_owned()).collect();
-        let checked = roles_of(&named)?;
+        let checked = parse_roles(&named)?;
         let config = &self.core.config;
         let suppressed = self.core.view().suppressed.clone();
         let request = fw::UpdateFrameworkRequest {
@@ -547,7 +547,7 @@ impl Session {
             labels: config.labels.clone(),
             service_address: config.service_address.clone(),
         };
-        ask(&self.core, request).await?;
+        invoke(&self.core, request).await?;
         *self.core.roles.lock() = checked;
         Ok(())
     }
@@ -555,7 +555,7 @@ impl Session {
     /// Makes a run id that no process of this framework has used or will use.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if `name` cannot begin a task id; or why the session is over.
+    /// [`Error::Invalid`] if `name` is not a valid prefix of a task id.
     pub(crate) fn new_run(&self, name: &str) -> Result<RunId> {
         let incarnation = self.incarnation().unwrap_or(0);
         let number = self.core.next_run_number();
@@ -573,8 +573,8 @@ impl Session {
     /// # Errors
     /// As [`Session::accept`]. Succeeds if the framework is already torn down.
     pub async fn teardown(&self) -> Result<()> {
-        self.core.ask_teardown();
-        match ask(&self.core, fw::TeardownRequest { header: None }).await {
+        self.core.request_teardown();
+        match invoke(&self.core, fw::TeardownRequest { header: None }).await {
             Ok(_) | Err(Error::TornDown) => {
                 self.core.close(Error::TornDown);
                 Ok(())

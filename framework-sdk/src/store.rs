@@ -9,14 +9,13 @@ use std::time::Duration;
 use mete_model::Code;
 use mete_proto::framework::v1 as fw;
 
-use crate::calls::ask;
+use crate::calls::invoke;
 use crate::core::Core;
 use crate::error::{Error, KeyConflict, Result};
 
-const KEYS_AT_ONCE: usize = 8;
+const MAX_KEYS_PER_GET: usize = 8;
 
-/// Records asked for in one page.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,12 +137,12 @@ impl Store {
     /// As [`Store::get`].
     pub async fn get_all(&self, keys: Vec<Vec<u8>>) -> Result<Vec<Option<Record>>> {
         let mut records = Vec::with_capacity(keys.len());
-        for part in keys.chunks(KEYS_AT_ONCE) {
+        for part in keys.chunks(MAX_KEYS_PER_GET) {
             let request = fw::StoreGetRequest {
                 header: None,
                 keys: part.iter().cloned().map(Into::into).collect(),
             };
-            let answer = ask(&self.core, request).await?;
+            let answer = invoke(&self.core, request).await?;
             if answer.items.len() != part.len() {
                 return Err(Error::Protocol(format!(
                     "the store read requested {} keys but returned {} items",
@@ -183,10 +182,10 @@ impl Store {
                 header: None,
                 prefix: prefix.clone().into(),
                 page_token: page_token.clone(),
-                page_size: PAGE,
+                page_size: PAGE_SIZE,
                 keys_only,
             };
-            let answer = ask(&self.core, request).await?;
+            let answer = invoke(&self.core, request).await?;
             records.extend(answer.items.into_iter().map(record));
             if answer.next_page_token.is_empty() {
                 return Ok(records);
@@ -206,22 +205,22 @@ impl Store {
     /// [`Error::Conflict`] with every key whose revision differs, [`Error::Refused`] with
     /// `STORE_FULL`, [`Error::Invalid`], or the error that closed the session.
     pub async fn write(&self, write: Write) -> Result<u64> {
-        written(ask(&self.core, write.request()).await?)
+        write_result(invoke(&self.core, write.request()).await?)
     }
 
-    /// Like [`Store::write`], but waits at most `longest`. Without a timeout, a write blocks for as
+    /// Like [`Store::write`], but waits at most `timeout`. Without a timeout, a write blocks for as
     /// long as there is no leader or the master's disk is full.
     ///
     /// # Errors
     /// As [`Store::write`], and [`Error::Unavailable`] with the last reason received. With
     /// `UNKNOWN`, the write may have been applied or may still be, ahead of every later write. With
     /// any other code, it was not applied and never will be.
-    pub async fn write_within(&self, write: Write, longest: Duration) -> Result<u64> {
-        written(crate::calls::ask_within(&self.core, write.request(), longest).await?)
+    pub async fn write_within(&self, write: Write, timeout: Duration) -> Result<u64> {
+        write_result(crate::calls::invoke_within(&self.core, write.request(), timeout).await?)
     }
 }
 
-fn written(answer: fw::StoreWriteResponse) -> Result<u64> {
+fn write_result(answer: fw::StoreWriteResponse) -> Result<u64> {
     let Err(reason) = crate::wire::verdict_from(answer.verdict) else {
         return Ok(answer.revision);
     };

@@ -104,8 +104,8 @@ impl TaskSpec {
     /// Lets another run replace this one once its agent has been unreachable for this long. By
     /// default none may until the agent returns or is gone. See [`crate::Launch::replaces`].
     #[must_use]
-    pub fn replace_after(mut self, patience: Duration) -> Self {
-        self.run.partition.replace_after = Some(crate::util::span(patience));
+    pub fn replace_after(mut self, timeout: Duration) -> Self {
+        self.run.partition.replace_after = Some(crate::util::span(timeout));
         self
     }
 
@@ -120,8 +120,8 @@ impl TaskSpec {
     /// agent is down. Use this self-fencing for work that must never run twice. The timeout must
     /// not exceed `replace_after`. Containers do not support it.
     #[must_use]
-    pub fn stop_if_silent(mut self, silence: Duration) -> Self {
-        self.run.partition.stop_if_silent = Some(crate::util::span(silence));
+    pub fn stop_if_silent(mut self, timeout: Duration) -> Self {
+        self.run.partition.stop_if_silent = Some(crate::util::span(timeout));
         self
     }
 
@@ -142,8 +142,8 @@ impl TaskSpec {
 
     /// Limits concurrent processes and threads. 0 means the node's limit, which is the maximum.
     #[must_use]
-    pub fn pids_limit(mut self, most: u32) -> Self {
-        self.run.pids_limit = (most > 0).then_some(most);
+    pub fn pids_limit(mut self, max: u32) -> Self {
+        self.run.pids_limit = (max > 0).then_some(max);
         self
     }
 
@@ -301,7 +301,7 @@ pub struct RunInfo {
 }
 
 impl RunInfo {
-    /// Nothing known but the name.
+    /// A run of which only the id is known.
     pub(crate) fn unknown(run: RunId) -> Self {
         Self {
             run,

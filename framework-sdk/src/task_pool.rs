@@ -25,15 +25,15 @@ use crate::task::{Launch, RunInfo, TaskSpec, TaskUpdate};
 
 mod group;
 
-use group::{Away, Found, Group};
+use group::{Adoption, Displaced, Group};
 
 /// How long unused offers are refused while a launch may still be refused.
 const REFUSE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The label that says which kind a task of a pool is.
+/// The label that holds a pool task's kind.
 pub(crate) const KIND: &str = "pool";
 
-/// The label, and the environment variable `METE_INDEX`, that count the tasks of a kind from 0.
+/// The label that holds a task's index within its kind, from 0. `METE_INDEX` has the same value.
 pub(crate) const INDEX: &str = "pool-index";
 
 /// The desired state of one kind of task.
@@ -199,17 +199,18 @@ impl TaskPool {
         self.handle.clone()
     }
 
-    /// Brings every kind nearer to what is wanted: stops what is too many, asks for what is due.
-    async fn settle(&mut self, session: &Session) -> Result<()> {
+    /// Moves each kind towards its desired state: stops surplus tasks and claims resources for
+    /// those that are due.
+    async fn reconcile(&mut self, session: &Session) -> Result<()> {
         let wanted = self.handle.shared().wanted.clone();
         for name in wanted.keys() {
             self.groups.entry(name.clone()).or_default();
         }
         for group in self.groups.values_mut() {
-            group.settle_away(|run| match session.run(run) {
-                None => Away::Over,
-                Some(info) if info.replaceable.is_some() => Away::Replaceable,
-                Some(_) => Away::Back,
+            group.reconcile_displaced(|run| match session.run(run) {
+                None => Displaced::Ended,
+                Some(info) if info.replaceable.is_some() => Displaced::Replaceable,
+                Some(_) => Displaced::Returned,
             });
         }
         let now = Instant::now();
@@ -227,15 +228,15 @@ impl TaskPool {
                     let due = group.due(now);
                     if due > 0 || session.claim(name).is_some() {
                         let claim = wanted.claim.clone();
-                        let mut asked = session.want_remaining(name, claim.clone(), due).await;
+                        let mut result = session.want_remaining(name, claim.clone(), due).await;
                         // The role's max_band may have been lowered since the pool started.
                         for band in [Band::Production, Band::Batch] {
-                            if asked.as_ref().is_err_and(Error::is_band_refused) {
+                            if result.as_ref().is_err_and(Error::is_band_refused) {
                                 let lower = claim.clone().band(band);
-                                asked = session.want_remaining(name, lower, due).await;
+                                result = session.want_remaining(name, lower, due).await;
                             }
                         }
-                        asked?;
+                        result?;
                     }
                 }
                 None => withdraw.push(name.clone()),
@@ -245,7 +246,7 @@ impl TaskPool {
             .withdraw(withdraw.iter().map(String::as_str))
             .await?;
         if !kill.is_empty() {
-            // Verdicts do not matter: what is not over is found here again.
+            // Ignore the verdicts: a run that survives is killed again on the next pass.
             session.kill(&kill, None, "task pool scaled down").await?;
         }
         if !replaced.is_empty() {
@@ -259,16 +260,16 @@ impl TaskPool {
         Ok(())
     }
 
-    /// Empties the places of runs that may be replaced.
-    async fn lose(&mut self, runs: &[RunId], session: &Session) -> Result<()> {
+    /// Vacates the indices of replaceable runs.
+    async fn vacate(&mut self, runs: &[RunId], session: &Session) -> Result<()> {
         for run in runs {
             for group in self.groups.values_mut() {
-                if group.may_be_replaced(run) {
+                if group.displace(run) {
                     break;
                 }
             }
         }
-        self.settle(session).await
+        self.reconcile(session).await
     }
 
     fn publish(&self, wanted: &BTreeMap<String, Wanted>, now: Instant) {
@@ -286,11 +287,11 @@ impl Framework for TaskPool {
         self.handle.shared().waiting.clear();
         // The master repeats the notices of drains that are still in effect.
         self.drains.clear();
-        // As the session knows it now: the snapshot may be older than the last launches.
+        // Use the session's current view, because the snapshot may predate the last launches.
         for group in self.groups.values_mut() {
             group.forget_unsent(|run| session.run(run).is_some());
         }
-        let mut doubled = Vec::new();
+        let mut duplicates = Vec::new();
         let live = connected.snapshot.runs.iter();
         let live = live.filter(|run| !run.phase.is_terminal());
         let replaced: BTreeSet<RunId> = live.filter_map(|run| run.replaces.clone()).collect();
@@ -309,18 +310,18 @@ impl Framework for TaskPool {
             if run.replaceable.is_some() {
                 replaceable.push(run.run.clone());
             }
-            if group.find(index, &run.run, run.phase) == Found::Another {
+            if group.adopt(index, &run.run, run.phase) == Adoption::Duplicate {
                 if may_overlap {
                     group.add_outgoing(index, run.run);
                 } else {
-                    doubled.push(run.run);
+                    duplicates.push(run.run);
                 }
             }
         }
-        if !doubled.is_empty() {
-            session.kill(&doubled, None, "doubled").await?;
+        if !duplicates.is_empty() {
+            session.kill(&duplicates, None, "doubled").await?;
         }
-        self.lose(&replaceable, session).await
+        self.vacate(&replaceable, session).await
     }
 
     async fn offers(&mut self, session: &Session, offers: &mut Offers) -> Result<()> {
@@ -354,8 +355,8 @@ impl Framework for TaskPool {
                 group.started(index, run);
             }
         }
-        // A launch that is refused later wants again what it wanted, and so changes no demand: what
-        // is hidden until demand changes would stay hidden.
+        // A launch that is refused later does not change the demand, so a filter that lasts until
+        // demand changes would never be lifted.
         let refuse = if !skipped.is_empty() || self.groups.values().any(Group::may_be_refused) {
             crate::Refuse::For(REFUSE_INTERVAL)
         } else {
@@ -385,12 +386,12 @@ impl Framework for TaskPool {
             let run = update.run();
             for (name, group) in &mut self.groups {
                 let pause = pauses.get(name).copied().unwrap_or_default();
-                if group.heard(&run, update, pause, now) {
+                if group.apply_update(&run, update, pause, now) {
                     break;
                 }
             }
         }
-        self.settle(session).await
+        self.reconcile(session).await
     }
 
     async fn refused(&mut self, session: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {
@@ -400,7 +401,7 @@ impl Framework for TaskPool {
                 group.not_granted(&verdict.run);
             }
         }
-        self.settle(session).await
+        self.reconcile(session).await
     }
 
     async fn waiting(&mut self, session: &Session, waiting: Waiting) -> Result<()> {
@@ -414,11 +415,11 @@ impl Framework for TaskPool {
     }
 
     async fn agent_changed(&mut self, session: &Session, _change: AgentChanged) -> Result<()> {
-        self.settle(session).await
+        self.reconcile(session).await
     }
 
     async fn replaceable(&mut self, session: &Session, runs: Replaceable) -> Result<()> {
-        self.lose(&runs.runs, session).await
+        self.vacate(&runs.runs, session).await
     }
 
     /// Kills the victims at once, because pool tasks never finish, unless they wait for their
@@ -434,20 +435,19 @@ impl Framework for TaskPool {
             let reason = format!("makes room for {}", notice.because);
             session.kill(&kill, None, &reason).await?;
         }
-        self.settle(session).await
+        self.reconcile(session).await
     }
 
     async fn tick(&mut self, session: &Session) -> Result<()> {
-        self.settle(session).await
+        self.reconcile(session).await
     }
 }
 
-/// Whether a run in this phase does its work.
-fn works(phase: TaskPhase) -> bool {
+fn is_running(phase: TaskPhase) -> bool {
     phase == TaskPhase::Running
 }
 
-/// What a status says about an end, for people.
+/// Describes a terminal update for display.
 fn end_text(run: &RunId, update: &TaskUpdate) -> String {
     match update.reason {
         Some(reason) => format!("{run} {} ({reason}) {}", update.phase, update.message),

@@ -7,7 +7,7 @@ use mete_model::RunId;
 use mete_proto::convert::write_run;
 use mete_proto::framework::v1 as fw;
 
-use crate::calls::ask_within;
+use crate::calls::invoke_within;
 use crate::error::{Error, Result};
 use crate::session::Session;
 use crate::util::span;
@@ -38,7 +38,7 @@ impl Session {
             time_limit_ms: limit.map_or(0, |limit| span(limit).0),
             labels,
         };
-        match ask_within(&self.core, request, TIMEOUT).await {
+        match invoke_within(&self.core, request, TIMEOUT).await {
             Err(Error::Refused(reason)) if reason.code == "GRPC_Unimplemented" => {
                 let detail = "the masters cannot change time limits; upgrade them first";
                 Err(Error::Refused(Reason::new(Code::Unsupported, detail)))

@@ -13,13 +13,13 @@ use crate::event::{AgentChanged, Replaceable, Snapshot};
 use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
 use crate::wire::SnapshotRun;
 
-/// Ended runs that are remembered, so that a late duplicate is known as one.
-const ENDED_KEPT: usize = 65_536;
+/// How many ended runs are remembered in order to detect late duplicates.
+const MAX_ENDED: usize = 65_536;
 
-/// What to do with a status that came in.
+/// How to treat a received status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Receipt {
-    /// Not seen before: hand it over.
+    /// Not seen before: deliver it.
     New,
     /// Already on its way to the handler.
     Duplicate,
@@ -30,18 +30,18 @@ pub(crate) enum Receipt {
 #[derive(Debug)]
 struct Run {
     info: RunInfo,
-    /// Highest sequence that came in.
+    /// The highest sequence number received.
     received: u64,
     /// Highest sequence whose handler returned.
     handled: u64,
     /// Sent, and not known to be committed yet.
     launching: bool,
-    /// An end came in; the handler may not know yet.
+    /// A terminal update was received, but may not be delivered yet.
     ending: bool,
-    /// The end was handed over.
+    /// The terminal update was delivered.
     ended: bool,
-    /// A snapshot below this revision need not have the run. While it is launching: what had come
-    /// in when it was sent, so it is committed later than that.
+    /// A snapshot below this revision may lack the run. For a launch in flight, it is the latest
+    /// revision received before sending, which precedes the commit.
     since: u64,
 }
 
@@ -56,14 +56,14 @@ pub(crate) struct View {
     ended: HashMap<RunId, u64>,
     ended_order: VecDeque<RunId>,
     pub(crate) demand_version: u64,
-    /// Highest revision of anything that came in.
+    /// The highest revision received.
     pub(crate) revision: u64,
-    /// Everything up to this revision came in.
+    /// All events up to this revision were received.
     complete: u64,
     pub(crate) suppressed: Vec<String>,
 }
 
-/// A snapshot as it came, before it is joined with what is known.
+/// A snapshot before it is merged into the view.
 #[derive(Default)]
 pub(crate) struct ReceivedSnapshot {
     pub(crate) runs: Vec<SnapshotRun>,
@@ -75,12 +75,12 @@ pub(crate) struct ReceivedSnapshot {
 }
 
 impl View {
-    /// Tasks that are not over, launches on their way included.
+    /// The number of live tasks, including launches in flight.
     pub(crate) fn live(&self) -> usize {
         self.live
     }
 
-    /// Tasks that the claims still want, launches on their way left out.
+    /// The number of tasks that the claims still need, excluding launches in flight.
     pub(crate) fn wanted(&self) -> u64 {
         self.claims
             .values()
@@ -91,8 +91,8 @@ impl View {
             .sum()
     }
 
-    /// Notes that an event of this revision came in; 0 = it belongs to none.
-    pub(crate) fn heard(&mut self, revision: u64) {
+    /// Records the revision of a received event; 0 = it has none.
+    pub(crate) fn observe_revision(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         // There may be more of the same revision, but none of an earlier one.
         self.complete = self.complete.max(revision.saturating_sub(1));
@@ -115,7 +115,7 @@ impl View {
         self.claims.get(id)
     }
 
-    /// Tasks launched for a claim, those on their way included.
+    /// The number of tasks launched for a claim, including those in flight.
     pub(crate) fn launched_for(&self, id: &ClaimId) -> u32 {
         let committed = self.claims.get(id).map_or(0, |info| info.launched);
         let launching = self.launching.get(id).copied().unwrap_or(0);
@@ -144,7 +144,7 @@ impl View {
         }
     }
 
-    /// Runs that are not over, in no order.
+    /// The live runs, in arbitrary order.
     pub(crate) fn live_runs(&self) -> impl Iterator<Item = &RunInfo> {
         self.runs
             .values()
@@ -152,7 +152,7 @@ impl View {
             .map(|run| &run.info)
     }
 
-    /// What an offer for this claim may have been made for, the newest first.
+    /// The shapes that an offer for this claim may have been made for, newest first.
     pub(crate) fn shapes(&self, id: &ClaimId) -> Vec<Shape> {
         let infos = self
             .declaring
@@ -162,7 +162,7 @@ impl View {
         infos.map(|info| info.claim.shape.clone()).collect()
     }
 
-    /// Notes claims that are about to be sent.
+    /// Records claims that are about to be sent.
     pub(crate) fn declaring(&mut self, upsert: &[mete_model::Claim]) {
         let infos = upsert.iter().map(|claim| {
             let info = ClaimInfo {
@@ -175,7 +175,7 @@ impl View {
     }
 
     /// The claims that were sent last are confirmed or refused.
-    pub(crate) fn no_longer_declaring(&mut self) {
+    pub(crate) fn clear_declaring(&mut self) {
         self.declaring.clear();
     }
 
@@ -184,7 +184,7 @@ impl View {
             match self.claims.get_mut(&claim.id) {
                 Some(known) => known.claim = claim.clone(),
                 None => {
-                    // What was launched for it before the reply came counts.
+                    // Count the launches that preceded the reply.
                     let sent = self.declaring.get(&claim.id);
                     let info = ClaimInfo {
                         claim: claim.clone(),
@@ -199,7 +199,7 @@ impl View {
         }
     }
 
-    /// Notes launches that are about to be sent. A run that is known already stays as it is.
+    /// Records launches that are about to be sent. Known runs are left unchanged.
     pub(crate) fn launching(&mut self, infos: impl IntoIterator<Item = RunInfo>) {
         for info in infos {
             if self.runs.contains_key(&info.run) || self.ended.contains_key(&info.run) {
@@ -238,12 +238,12 @@ impl View {
         }
     }
 
-    /// The launch was refused, or nobody will ever answer it.
+    /// Removes a launch that was refused or will never be answered.
     pub(crate) fn refused(&mut self, run: &RunId) {
         let still_open = self.runs.get(run).is_some_and(|known| known.launching);
         if still_open && let Some(known) = self.runs.remove(run) {
             self.live -= 1;
-            self.no_longer_launching(known.info.claim.as_ref());
+            self.decrement_launching(known.info.claim.as_ref());
         }
     }
 
@@ -253,7 +253,7 @@ impl View {
         };
         known.launching = false;
         let claim = known.info.claim.clone();
-        self.no_longer_launching(claim.as_ref());
+        self.decrement_launching(claim.as_ref());
         if count_down
             && let Some(id) = claim
             && let Some(info) = self
@@ -265,7 +265,7 @@ impl View {
         }
     }
 
-    fn no_longer_launching(&mut self, claim: Option<&ClaimId>) {
+    fn decrement_launching(&mut self, claim: Option<&ClaimId>) {
         if let Some(id) = claim
             && let Some(count) = self.launching.get_mut(id)
         {
@@ -276,11 +276,11 @@ impl View {
         }
     }
 
-    /// Notes a status as it comes in, fills in what the launch knew, and says what to do with it.
+    /// Records and classifies a received status, and fills in its claim and agent.
     pub(crate) fn receive(&mut self, update: &mut TaskUpdate) -> Receipt {
         let run = update.run();
         if let Some(last) = self.ended.get(&run) {
-            // Nothing comes after an end: whatever this is, it was dealt with.
+            // The run's end was handled, so no further status is delivered.
             return if update.sequence <= *last {
                 Receipt::Handled
             } else {
@@ -309,8 +309,8 @@ impl View {
         Receipt::New
     }
 
-    /// Notes that a status is being handed to its handler.
-    pub(crate) fn transfer(&mut self, update: &TaskUpdate) {
+    /// Records that a status is being delivered to its handler.
+    pub(crate) fn mark_delivered(&mut self, update: &TaskUpdate) {
         if let Some(known) = self.runs.get_mut(&update.run()) {
             known.info.phase = update.phase;
             if update.phase.is_terminal() && !known.ended {
@@ -335,17 +335,17 @@ impl View {
 
     /// The master has an acknowledgement up to `sequence`; an ended run may now be forgotten.
     pub(crate) fn acknowledged(&mut self, run: &RunId, sequence: u64) {
-        let over = self
+        let is_done = self
             .runs
             .get(run)
             .is_some_and(|known| known.ended && known.received <= sequence);
-        if !over {
+        if !is_done {
             return;
         }
         self.runs.remove(run);
         self.ended.insert(run.clone(), sequence);
         self.ended_order.push_back(run.clone());
-        while self.ended_order.len() > ENDED_KEPT {
+        while self.ended_order.len() > MAX_ENDED {
             if let Some(oldest) = self.ended_order.pop_front() {
                 self.ended.remove(&oldest);
             }
@@ -357,15 +357,15 @@ impl View {
         self.acknowledged(run, last);
     }
 
-    pub(crate) fn replaceable(&mut self, told: &Replaceable) {
-        for run in &told.runs {
+    pub(crate) fn replaceable(&mut self, event: &Replaceable) {
+        for run in &event.runs {
             if let Some(known) = self.runs.get_mut(run) {
-                known.info.replaceable = Some(told.since);
+                known.info.replaceable = Some(event.since);
             }
         }
     }
 
-    /// Another run has taken its place, or it may not be replaced after all.
+    /// Clears the mark of a run that was replaced or is no longer replaceable.
     pub(crate) fn not_replaceable(&mut self, run: &RunId) {
         if let Some(known) = self.runs.get_mut(run) {
             known.info.replaceable = None;
@@ -385,30 +385,30 @@ impl View {
 
     /// Merges a snapshot into the cache. Returns the unhandled statuses, including `Lost` ones for
     /// runs that the master does not know.
-    pub(crate) fn restore(&mut self, arrived: ReceivedSnapshot) -> Vec<TaskUpdate> {
-        let mut open = Vec::new();
-        let mut named = HashSet::new();
-        for run in arrived.runs {
-            named.insert(run.info.run.clone());
-            open.extend(self.restore_run(run, arrived.revision));
+    pub(crate) fn restore(&mut self, snapshot: ReceivedSnapshot) -> Vec<TaskUpdate> {
+        let mut unhandled = Vec::new();
+        let mut listed = HashSet::new();
+        for run in snapshot.runs {
+            listed.insert(run.info.run.clone());
+            unhandled.extend(self.restore_run(run, snapshot.revision));
         }
-        // Also of changes only, a snapshot names every claim.
+        // Even an incremental snapshot lists every claim.
         self.claims.clear();
-        for info in arrived.claims {
+        for info in snapshot.claims {
             self.claims.insert(info.claim.id.clone(), info);
         }
-        self.demand_version = self.demand_version.max(arrived.demand_version);
-        self.suppressed = arrived.suppressed;
-        self.revision = self.revision.max(arrived.revision);
-        self.complete = self.complete.max(arrived.revision);
-        if !arrived.changes_only {
-            open.extend(self.vanished(&named, arrived.revision));
+        self.demand_version = self.demand_version.max(snapshot.demand_version);
+        self.suppressed = snapshot.suppressed;
+        self.revision = self.revision.max(snapshot.revision);
+        self.complete = self.complete.max(snapshot.revision);
+        if !snapshot.changes_only {
+            unhandled.extend(self.lost_updates(&listed, snapshot.revision));
         }
-        open
+        unhandled
     }
 
-    fn restore_run(&mut self, arrived: SnapshotRun, revision: u64) -> Vec<TaskUpdate> {
-        let id = arrived.info.run.clone();
+    fn restore_run(&mut self, snapshot: SnapshotRun, revision: u64) -> Vec<TaskUpdate> {
+        let id = snapshot.info.run.clone();
         if self.ended.contains_key(&id) {
             // Its end was handled; the acknowledgement is in the log behind this snapshot.
             return Vec::new();
@@ -418,9 +418,9 @@ impl View {
         let live = &mut self.live;
         let known = self.runs.entry(id).or_insert_with(|| {
             *live += 1;
-            let mut run = Run::new(arrived.info.clone(), false);
-            run.received = arrived.acknowledged;
-            run.handled = arrived.acknowledged;
+            let mut run = Run::new(snapshot.info.clone(), false);
+            run.received = snapshot.acknowledged;
+            run.handled = snapshot.acknowledged;
             if run.info.phase.is_terminal() {
                 // Its end is among the statuses that follow.
                 run.info.phase = TaskPhase::Running;
@@ -430,27 +430,30 @@ impl View {
         let phase = known.info.phase;
         known.info = RunInfo {
             phase,
-            ..arrived.info
+            ..snapshot.info
         };
         known.since = known.since.max(revision);
-        let mut open = Vec::new();
-        for mut update in arrived.unacknowledged {
+        let mut unhandled = Vec::new();
+        for mut update in snapshot.unacknowledged {
             if self.receive(&mut update) == Receipt::New {
-                open.push(update);
+                unhandled.push(update);
             }
         }
-        open
+        unhandled
     }
 
     /// Builds `Lost` updates for cached runs that a full snapshot omits.
-    fn vanished(&mut self, named: &HashSet<RunId>, revision: u64) -> Vec<TaskUpdate> {
+    fn lost_updates(&mut self, listed: &HashSet<RunId>, revision: u64) -> Vec<TaskUpdate> {
         let gone = self.runs.values_mut().filter(|run| {
-            !run.launching && !run.ending && run.since <= revision && !named.contains(&run.info.run)
+            !run.launching
+                && !run.ending
+                && run.since <= revision
+                && !listed.contains(&run.info.run)
         });
         let mut updates: Vec<TaskUpdate> = gone
             .map(|run| {
                 run.ending = true;
-                vanished_update(&run.info)
+                lost_update(&run.info)
             })
             .collect();
         updates.sort_by_key(TaskUpdate::run);
@@ -477,7 +480,7 @@ impl Run {
     }
 }
 
-fn vanished_update(info: &RunInfo) -> TaskUpdate {
+fn lost_update(info: &RunInfo) -> TaskUpdate {
     TaskUpdate {
         task: info.run.task.clone(),
         attempt: info.run.attempt,

@@ -35,7 +35,7 @@ fn read<T>(what: &str, read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> R
 }
 
 /// Reads an informational value, or `None` if it is invalid.
-fn told<T>(read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Option<T> {
+fn read_lenient<T>(read: impl FnOnce(At<'_>, &mut Faults) -> Option<T>) -> Option<T> {
     whole(|faults| read(At::root(""), faults)).ok()
 }
 
@@ -50,11 +50,11 @@ pub(crate) fn offer_id_from(id: Option<pb::OfferId>) -> Result<OfferId> {
 
 /// Reads an agent's topology. An invalid one counts as unknown.
 pub(crate) fn topology_from(topology: Option<pb::Topology>) -> Option<Arc<Topology>> {
-    told(|at, faults| read_topology(topology, at, faults)).flatten()
+    read_lenient(|at, faults| read_topology(topology, at, faults)).flatten()
 }
 
 pub(crate) fn devices_from(devices: Vec<pb::Device>) -> Vec<Device> {
-    let read = |device| told(|at, faults| read_device(device, at, faults));
+    let read = |device| read_lenient(|at, faults| read_device(device, at, faults));
     devices.into_iter().filter_map(read).collect()
 }
 
@@ -74,12 +74,12 @@ pub(crate) fn claim_from(status: pb::ClaimStatus) -> Result<ClaimInfo> {
 
 /// `None` for a phase that this release does not know.
 pub(crate) fn phase_from(phase: i32) -> Option<TaskPhase> {
-    told(|at, faults| read_phase(phase, at, faults))
+    read_lenient(|at, faults| read_phase(phase, at, faults))
 }
 
-/// How a process ended; `None` for numbers that no process can end with.
+/// Reads an exit status; `None` if it is out of range.
 pub(crate) fn exit_from(exit: Option<pb::Exit>) -> Option<Exit> {
-    told(|at, faults| read_exit(exit, at, faults)).flatten()
+    read_lenient(|at, faults| read_exit(exit, at, faults)).flatten()
 }
 
 pub(crate) fn status_from(wire: pb::Status) -> Result<TaskUpdate> {
@@ -96,7 +96,7 @@ pub(crate) fn status_from(wire: pb::Status) -> Result<TaskUpdate> {
         source: read_source(wire.source),
         at: Timestamp(wire.at_ms),
         exit: exit_from(wire.exit),
-        usage: told(|at, faults| read_usage(wire.usage, at, faults)).flatten(),
+        usage: read_lenient(|at, faults| read_usage(wire.usage, at, faults)).flatten(),
         coalesced: wire.coalesced,
         agent: agent_from(&wire.agent_id),
         claim: None,
@@ -104,7 +104,7 @@ pub(crate) fn status_from(wire: pb::Status) -> Result<TaskUpdate> {
 }
 
 pub(crate) fn agent_from(text: &str) -> Option<AgentId> {
-    told(|at, faults| read_agent(text, at, faults))
+    read_lenient(|at, faults| read_agent(text, at, faults))
 }
 
 pub(crate) fn condition_from(wire: i32) -> AgentCondition {
@@ -112,14 +112,14 @@ pub(crate) fn condition_from(wire: i32) -> AgentCondition {
         Ok(fw::AgentCondition::Recovering) => AgentCondition::Recovering,
         Ok(fw::AgentCondition::Unreachable) => AgentCondition::Unreachable,
         Ok(fw::AgentCondition::Gone) => AgentCondition::Gone,
-        // A condition of a newer release is none that this one could act on.
+        // This release cannot act on a condition from a newer one.
         Ok(fw::AgentCondition::Ready | fw::AgentCondition::Unspecified) | Err(_) => {
             AgentCondition::Ready
         }
     }
 }
 
-/// A run of a snapshot, how far it is acknowledged, and what is not.
+/// A run in a snapshot, with its acknowledged sequence number and later updates.
 pub(crate) struct SnapshotRun {
     pub info: RunInfo,
     pub acknowledged: u64,
@@ -199,22 +199,22 @@ pub(crate) fn waiting_from(waiting: fw::ClaimWaiting) -> Option<crate::event::Wa
 
 pub(crate) fn reclaim_from(wire: fw::Reclaim) -> Result<Reclaim> {
     let runs = wire.runs.into_iter().map(|run| run_from(Some(run)));
-    let word = |_| malformed("preemption notice", "has an invalid ticket or cause");
+    let invalid = |_| malformed("preemption notice", "has an invalid ticket or cause");
     Ok(Reclaim {
-        ticket: wire.ticket.parse().map_err(word)?,
-        cause: wire.cause.parse().map_err(word)?,
+        ticket: wire.ticket.parse().map_err(invalid)?,
+        cause: wire.cause.parse().map_err(invalid)?,
         deadline: Instant::now() + Duration::from_millis(wire.within_ms),
         runs: runs.collect::<Result<_>>()?,
         because: wire.because,
     })
 }
 
-/// What is enforced, by kind; nothing is promised that cannot be read.
+/// Reads enforcement by kind. An invalid map reads as empty.
 pub(crate) fn enforcement_from(kinds: &BTreeMap<String, i32>) -> BTreeMap<String, Enforcement> {
-    told(|at, faults| read_enforcement(kinds, at, faults)).unwrap_or_default()
+    read_lenient(|at, faults| read_enforcement(kinds, at, faults)).unwrap_or_default()
 }
 
-/// `Ok` for a verdict that says OK, else why not.
+/// Converts a verdict to `Ok` or the reason for the refusal.
 pub(crate) fn verdict_from(wire: Option<pb::Verdict>) -> Result<(), Reason> {
     let Some(wire) = wire else {
         return Err(Reason::new(

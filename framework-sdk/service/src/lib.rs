@@ -20,16 +20,16 @@ pub struct Service {
     pub name: String,
     /// How many run at the same time.
     pub count: u32,
-    /// What each needs.
+    /// The resources of each task.
     pub claim: Claim,
-    /// What each runs.
+    /// The spec of each task.
     pub task: TaskSpec,
 }
 
 /// The framework's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where masters may be, `host:port` each.
+    /// The masters' addresses, as `host:port`.
     pub masters: Vec<String>,
     /// The framework's name.
     pub name: String,
@@ -54,11 +54,11 @@ impl Config {
     }
 }
 
-/// A pool that keeps these running, and the handle that changes it while it does. It is a
-/// [`mete_sdk::Framework`]: give it to a [`Runner`].
+/// Creates a pool for these services, and a handle to change it. The pool is a
+/// [`mete_sdk::Framework`]: pass it to a [`Runner`].
 ///
 /// # Errors
-/// A service whose name or claim is not permitted.
+/// A service has an invalid name, claim or spec.
 pub fn pool(services: impl IntoIterator<Item = Service>) -> Result<(PoolHandle, TaskPool)> {
     let pool = TaskPool::new();
     let handle = pool.handle();
@@ -77,10 +77,10 @@ fn runner(config: &Config) -> Runner {
         .tick(TICK)
 }
 
-/// A framework that is ready to run, and the handle that changes it while it does.
+/// Returns a handle to the pool and a future that runs the framework.
 ///
 /// # Errors
-/// A service whose name or claim is not permitted.
+/// A service has an invalid name, claim or spec.
 pub fn prepare(config: Config) -> Result<(PoolHandle, impl Future<Output = Result<()>>)> {
     let runner = runner(&config);
     let (handle, pool) = pool(config.services)?;

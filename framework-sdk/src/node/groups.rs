@@ -23,7 +23,9 @@ use tokio_stream::{StreamExt, once};
 use tonic::transport::Channel;
 
 use super::NodeClient;
-use super::sessions::{MAX_CHUNK_BYTES, MAX_QUEUED_CHUNKS, down, reference, refused, up};
+use super::sessions::{
+    MAX_CHUNK_BYTES, MAX_QUEUED_CHUNKS, copy_from_node, copy_to_node, node_error, reference,
+};
 use crate::core::backoff;
 use crate::error::{Error, Reason, Result};
 
@@ -99,8 +101,8 @@ impl Groups {
     /// [`Error::Unavailable`] each time the node is unreachable; the next call retries, with
     /// backoff. [`Error::Refused`] if the agent does not have the run or is too old for groups.
     pub async fn next(&mut self) -> Result<Option<GroupState>> {
-        let told = self.read().await;
-        match &told {
+        let state = self.read().await;
+        match &state {
             Ok(_) => self.backoff.reset(),
             Err(Error::Unavailable(_)) => {
                 self.stream = None;
@@ -108,7 +110,7 @@ impl Groups {
             }
             Err(_) => self.stream = None,
         }
-        told
+        state
     }
 
     async fn read(&mut self) -> Result<Option<GroupState>> {
@@ -117,16 +119,19 @@ impl Groups {
             None => {
                 let answer = self.node.groups_client().await?;
                 let answer = { answer }.groups(self.request.clone()).await;
-                let opened = answer.map_err(|status| refused(&status))?.into_inner();
+                let opened = answer.map_err(|status| node_error(&status))?.into_inner();
                 self.stream.insert(opened)
             }
         };
-        let told = stream.message().await.map_err(|status| refused(&status))?;
-        if told.is_none() && self.request.run.is_none() {
+        let state = stream
+            .message()
+            .await
+            .map_err(|status| node_error(&status))?;
+        if state.is_none() && self.request.run.is_none() {
             let text = "the agent closed the stream of container states";
             return Err(Error::Unavailable(Reason::new(Code::Unreachable, text)));
         }
-        Ok(told)
+        Ok(state)
     }
 }
 
@@ -160,7 +165,7 @@ impl NodeClient {
             time_limit_ms: supplies.time_limit.map(|limit| limit.0),
         };
         let answer = self.groups_client().await?.supply(request).await;
-        answer.map(drop).map_err(|status| refused(&status))
+        answer.map(drop).map_err(|status| node_error(&status))
     }
 
     /// Watches all groups of a framework: reports their current state, then every change.
@@ -197,7 +202,7 @@ impl NodeClient {
         let answer = self.groups_client().await?.usage(request).await;
         answer
             .map(tonic::Response::into_inner)
-            .map_err(|status| refused(&status))
+            .map_err(|status| node_error(&status))
     }
 
     /// Watches the node's health. The agent reports at once, after each change, and about every ten
@@ -213,7 +218,7 @@ impl NodeClient {
             .await;
         answer
             .map(tonic::Response::into_inner)
-            .map_err(|status| refused(&status))
+            .map_err(|status| node_error(&status))
     }
 
     /// Opens a tunnel to the container runtime's streaming server. The caller then requests
@@ -238,11 +243,11 @@ impl NodeClient {
         let requests = once(begin).chain(data);
         let requests = requests.map(|what| pb::TunnelRequest { what: Some(what) });
         let answer = self.groups_client().await?.tunnel(requests).await;
-        let mut outputs = answer.map_err(|status| refused(&status))?.into_inner();
+        let mut outputs = answer.map_err(|status| node_error(&status))?.into_inner();
         let first = tokio::time::timeout(Duration::from_secs(30), outputs.message()).await;
         let first = first
             .unwrap_or(Ok(None))
-            .map_err(|status| refused(&status))?;
+            .map_err(|status| node_error(&status))?;
         let Some(pb::forward_output::What::Url(url)) = first.and_then(|first| first.what) else {
             return Err(Error::Protocol(
                 "the agent did not send the streaming URL for the tunnel".to_owned(),
@@ -250,7 +255,12 @@ impl NodeClient {
         };
         let (stream, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
-        tokio::spawn(async move { tokio::join!(up(reading, sender), down(outputs, writing)) });
+        tokio::spawn(async move {
+            tokio::join!(
+                copy_to_node(reading, sender),
+                copy_from_node(outputs, writing)
+            )
+        });
         Ok(Opened { url, stream })
     }
 }

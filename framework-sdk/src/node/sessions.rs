@@ -141,7 +141,11 @@ impl SessionOutput {
     /// [`Error::Unavailable`] if the connection to the node breaks, which ends the session.
     pub async fn next(&mut self) -> Result<Option<SessionEvent>> {
         loop {
-            let message = self.0.message().await.map_err(|status| refused(&status))?;
+            let message = self
+                .0
+                .message()
+                .await
+                .map_err(|status| node_error(&status))?;
             let Some(message) = message else {
                 return Ok(None);
             };
@@ -152,7 +156,7 @@ impl SessionOutput {
                     exit: wire::exit_from(end.exit),
                     reason: end.reason,
                 },
-                // Of a newer agent.
+                // Skip message types from a newer agent.
                 Some(pb::session_output::What::Begun(_)) | None => continue,
             }));
         }
@@ -166,8 +170,8 @@ fn window(size: WindowSize) -> pb::WindowSize {
     }
 }
 
-/// Why there is no session, or none any more.
-pub(super) fn refused(status: &tonic::Status) -> Error {
+/// Converts the status of a failed node call.
+pub(super) fn node_error(status: &tonic::Status) -> Error {
     if status.code() == tonic::Code::Unimplemented {
         let text = "the node's agent is an older release that does not support this call";
         return Error::Refused(Reason::new(Code::Unsupported, text));
@@ -210,7 +214,7 @@ impl NodeClient {
             time_limit_ms: limit.map_or(0, |limit| crate::util::span(limit).0),
         };
         let answer = self.client().await?.set_time_limit(request).await;
-        answer.map(drop).map_err(|status| refused(&status))
+        answer.map(drop).map_err(|status| node_error(&status))
     }
 
     /// Executes a command inside a running task.
@@ -275,10 +279,15 @@ impl NodeClient {
         let inputs = once(begin).chain(data);
         let requests = inputs.map(|what| pb::ForwardRequest { what: Some(what) });
         let answer = self.client().await?.forward(requests).await;
-        let outputs = answer.map_err(|status| refused(&status))?.into_inner();
+        let outputs = answer.map_err(|status| node_error(&status))?.into_inner();
         let (theirs, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
-        tokio::spawn(async move { tokio::join!(up(reading, sender), down(outputs, writing)) });
+        tokio::spawn(async move {
+            tokio::join!(
+                copy_to_node(reading, sender),
+                copy_from_node(outputs, writing)
+            )
+        });
         Ok(theirs)
     }
 }
@@ -290,7 +299,7 @@ pub(super) fn reference(framework_id: &str, run: &RunId) -> RunRef {
     }
 }
 
-/// The requests of a session: its beginning, then whatever is sent.
+/// A session's request stream: `begin`, followed by the input.
 fn inputs<T: Send + 'static>(
     begin: T,
     input: fn(pb::SessionInput) -> T,
@@ -304,9 +313,12 @@ async fn open(
     input: SessionInput,
     answer: Result<tonic::Response<tonic::Streaming<pb::SessionOutput>>, tonic::Status>,
 ) -> Result<Session> {
-    let answer = answer.map_err(|status| refused(&status))?;
+    let answer = answer.map_err(|status| node_error(&status))?;
     let mut outputs = answer.into_inner();
-    let first = outputs.message().await.map_err(|status| refused(&status))?;
+    let first = outputs
+        .message()
+        .await
+        .map_err(|status| node_error(&status))?;
     let Some(pb::session_output::What::Begun(begun)) = first.and_then(|first| first.what) else {
         return Err(Error::Protocol(
             "the agent did not confirm the start of the session".to_owned(),
@@ -320,8 +332,8 @@ async fn open(
     })
 }
 
-/// Ends when nobody writes any more, or the connection is over.
-pub(super) async fn up(mut from: ReadHalf<DuplexStream>, sender: mpsc::Sender<Bytes>) {
+/// Runs until the local writer or the connection closes.
+pub(super) async fn copy_to_node(mut from: ReadHalf<DuplexStream>, sender: mpsc::Sender<Bytes>) {
     let mut bytes = vec![0; MAX_CHUNK_BYTES];
     while let Ok(read @ 1..) = from.read(&mut bytes).await {
         let piece = bytes.get(..read).unwrap_or_default().to_vec();
@@ -331,7 +343,7 @@ pub(super) async fn up(mut from: ReadHalf<DuplexStream>, sender: mpsc::Sender<By
     }
 }
 
-pub(super) async fn down(
+pub(super) async fn copy_from_node(
     mut outputs: tonic::Streaming<pb::ForwardOutput>,
     mut to: WriteHalf<DuplexStream>,
 ) {
@@ -343,7 +355,7 @@ pub(super) async fn down(
                 }
             }
             Some(pb::forward_output::What::EndOfData(_)) => {
-                // Also what is closed already is closed.
+                // An error means that it is already closed.
                 let _closed = to.shutdown().await;
             }
             Some(

@@ -25,13 +25,11 @@ use crate::session::Session;
 use crate::task::TaskUpdate;
 use crate::warnings::print_without_logger;
 
-/// Statuses handed over at once.
-const UPDATES_AT_ONCE: usize = 4_096;
+const MAX_UPDATE_BATCH: usize = 4_096;
 
-/// Refusals that wait for the handler.
-const REFUSALS_WAITING: usize = 1_024;
+const MAX_QUEUED_REFUSALS: usize = 1_024;
 
-/// How long a handler may go on after the process was told to stop.
+/// How long a handler may keep running after a stop request.
 const HANDLER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Outcome {
@@ -52,8 +50,8 @@ pub(super) struct Handlers<F> {
     connecting: Option<(Connected, Instant)>,
     /// `connected` has succeeded. No other handler runs before that, since it might launch a task
     /// that already runs.
-    told: bool,
-    /// Between tries of `connected`, and before it is called anew after a panic.
+    has_connected: bool,
+    /// The delay before `connected` is called again after an error or a panic.
     backoff: Backoff,
 }
 
@@ -64,7 +62,7 @@ impl<F: Framework> Handlers<F> {
         events: Events,
         tick: Option<Duration>,
     ) -> Self {
-        let (refused, refusals) = mpsc::channel(REFUSALS_WAITING);
+        let (refused, refusals) = mpsc::channel(MAX_QUEUED_REFUSALS);
         let tick = tick.map(|every| {
             let mut interval = tokio::time::interval_at(Instant::now() + every, every);
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +77,7 @@ impl<F: Framework> Handlers<F> {
             refused,
             tick,
             connecting: None,
-            told: false,
+            has_connected: false,
             backoff: backoff(),
         }
     }
@@ -87,7 +85,7 @@ impl<F: Framework> Handlers<F> {
     pub(super) async fn run(mut self, stop: impl Future<Output = ()> + Send) -> Result<()> {
         let mut stop = pin!(stop);
         let session = self.session.clone();
-        // A runner that is dropped leaves no stream behind on which nobody listens.
+        // Dropping the runner must not leave an unread stream open.
         let _ended = SeverOnDrop(session.clone());
         let closed = loop {
             let step = tokio::select! {
@@ -98,18 +96,18 @@ impl<F: Framework> Handlers<F> {
                 }
                 step = self.wait() => step,
             };
-            let mut deal = pin!(self.deal_with(step));
-            let over = tokio::select! {
+            let mut handling = pin!(self.handle(step));
+            let outcome = tokio::select! {
                 biased;
-                over = &mut deal => over,
+                outcome = &mut handling => outcome,
                 () = &mut stop => {
-                    // A handler may finish what it does, but cannot keep the process from ending.
-                    let _ = tokio::time::timeout(HANDLER_STOP_TIMEOUT, &mut deal).await;
+                    // Let the handler finish, but do not let it block shutdown.
+                    let _ = tokio::time::timeout(HANDLER_STOP_TIMEOUT, &mut handling).await;
                     session.disconnect().await;
                     return Ok(());
                 }
             };
-            if let Some(error) = over {
+            if let Some(error) = outcome {
                 break error;
             }
             let fatal = session.core.fatal.lock().take();
@@ -118,7 +116,7 @@ impl<F: Framework> Handlers<F> {
                 break error;
             }
         };
-        let ended_by_us = session.core.teardown_asked() && matches!(closed, Error::TornDown);
+        let ended_by_us = session.core.teardown_requested() && matches!(closed, Error::TornDown);
         if ended_by_us || matches!(closed, Error::Closed) {
             Ok(())
         } else {
@@ -126,7 +124,7 @@ impl<F: Framework> Handlers<F> {
         }
     }
 
-    /// Waits for the next thing to do. Nothing is lost when it is dropped.
+    /// Waits for the next step. Cancel safe.
     async fn wait(&mut self) -> Step {
         let due = self.held.next_due();
         let connect_due = self.connecting.as_ref().map(|(_, due)| *due);
@@ -141,13 +139,13 @@ impl<F: Framework> Handlers<F> {
             event = self.events.next() => Step::Event(event),
             Some(launches) = self.refusals.recv() => Step::Refused(launches),
             () = until(due) => Step::Due,
-            () = ticked(&mut self.tick), if self.told => Step::Tick,
-            () = core.wake.notified(), if self.told => Step::Tick,
+            () = next_tick(&mut self.tick), if self.has_connected => Step::Tick,
+            () = core.wake.notified(), if self.has_connected => Step::Tick,
         }
     }
 
-    /// Gives the reason when the session is over.
-    async fn deal_with(&mut self, step: Step) -> Option<Error> {
+    /// Runs a step. Returns the error if the session has closed.
+    async fn handle(&mut self, step: Step) -> Option<Error> {
         match step {
             Step::Event(None) => return Some(self.session.closed().unwrap_or(Error::Closed)),
             Step::Event(Some(Event::Closed(error))) => return Some(error),
@@ -160,8 +158,8 @@ impl<F: Framework> Handlers<F> {
             }
             Step::Tick => {
                 let call = self.framework.tick(&self.session);
-                let outcome = watched("tick", call).await;
-                self.note(&outcome);
+                let outcome = call_handler("tick", call).await;
+                self.recover_from_panic(&outcome);
             }
         }
         None
@@ -177,47 +175,47 @@ impl<F: Framework> Handlers<F> {
             Event::Offers(offers) => return self.offers(offers).await,
             Event::Update(update) => {
                 let mut updates = vec![update];
-                updates.append(&mut self.events.ready_updates(UPDATES_AT_ONCE - 1));
-                let free = self.held.pass(updates);
-                return self.updates(free, false).await;
+                updates.append(&mut self.events.ready_updates(MAX_UPDATE_BATCH - 1));
+                let ready = self.held.pass(updates);
+                return self.updates(ready, false).await;
             }
             Event::Rescinded(rescinded) => {
-                watched("rescinded", self.framework.rescinded(session, rescinded)).await
+                call_handler("rescinded", self.framework.rescinded(session, rescinded)).await
             }
             Event::AgentChanged(change) => {
-                watched(
+                call_handler(
                     "agent_changed",
                     self.framework.agent_changed(session, change),
                 )
                 .await
             }
             Event::Replaceable(runs) => {
-                watched("replaceable", self.framework.replaceable(session, runs)).await
+                call_handler("replaceable", self.framework.replaceable(session, runs)).await
             }
             Event::Reclaim(notice) => {
-                watched("reclaim", self.framework.reclaim(session, notice)).await
+                call_handler("reclaim", self.framework.reclaim(session, notice)).await
             }
             Event::Waiting(waiting) => {
-                watched("waiting", self.framework.waiting(session, waiting)).await
+                call_handler("waiting", self.framework.waiting(session, waiting)).await
             }
             Event::Disconnected(why) => {
                 tracing::info!(framework = session.name(), why, "stream lost; reconnecting");
-                watched("disconnected", self.framework.disconnected(session, why)).await
+                call_handler("disconnected", self.framework.disconnected(session, why)).await
             }
             Event::Closed(_) => return,
         };
-        self.note(&outcome);
+        self.recover_from_panic(&outcome);
     }
 
-    /// One try to tell the framework where things stand; what fails is due again later.
+    /// Calls `connected` once, and schedules a retry if it fails.
     async fn connect(&mut self) {
         let Some((connected, _)) = self.connecting.take() else {
             return;
         };
         let call = self.framework.connected(&self.session, connected.clone());
-        match watched("connected", call).await {
+        match call_handler("connected", call).await {
             Outcome::Done => {
-                self.told = true;
+                self.has_connected = true;
                 self.backoff.reset();
             }
             Outcome::Failed | Outcome::Panicked => {
@@ -229,8 +227,9 @@ impl<F: Framework> Handlers<F> {
     async fn offers(&mut self, offers: Vec<Offer>) {
         let mut offers = Offers::new(&self.session, offers);
         let began = Instant::now();
-        let outcome = watched("offers", self.framework.offers(&self.session, &mut offers)).await;
-        warn_when_close(&offers, began);
+        let outcome =
+            call_handler("offers", self.framework.offers(&self.session, &mut offers)).await;
+        warn_if_slow(&offers, began);
         match outcome {
             Outcome::Done => {}
             Outcome::Failed => offers.decline_briefly("the framework's handler failed"),
@@ -239,8 +238,8 @@ impl<F: Framework> Handlers<F> {
                 offers.decline_briefly("the framework's handler panicked");
             }
         }
-        self.note(&outcome);
-        // The session being over is heard as an event of its own.
+        self.recover_from_panic(&outcome);
+        // A closed session is reported by its own event.
         let Ok(submitted) = offers.submit().await else {
             return;
         };
@@ -271,18 +270,18 @@ impl<F: Framework> Handlers<F> {
             }
         }
         let call = self.framework.refused(&self.session, launches);
-        let outcome = watched("refused", call).await;
-        self.note(&outcome);
+        let outcome = call_handler("refused", call).await;
+        self.recover_from_panic(&outcome);
     }
 
-    /// Hands statuses over, acknowledges what was handled, and holds what was not.
-    async fn updates(&mut self, updates: Vec<TaskUpdate>, again: bool) {
+    /// Delivers updates, acknowledges the handled ones and holds the rest for redelivery.
+    async fn updates(&mut self, updates: Vec<TaskUpdate>, is_redelivery: bool) {
         if updates.is_empty() {
             return;
         }
         let runs: Vec<RunId> = distinct_runs(&updates);
         let call = self.framework.updates(&self.session, updates.clone());
-        let outcome = watched("update", call).await;
+        let outcome = call_handler("update", call).await;
         let failed = match outcome {
             Outcome::Done => {
                 let done = updates.iter().map(|update| (update.run(), update.sequence));
@@ -297,15 +296,15 @@ impl<F: Framework> Handlers<F> {
                     .collect()
             }
         };
-        if again {
-            self.held.tried(&runs, failed);
+        if is_redelivery {
+            self.held.finish_retry(&runs, failed);
         } else {
             self.held.hold(failed);
         }
-        self.note(&outcome);
+        self.recover_from_panic(&outcome);
     }
 
-    fn note(&mut self, outcome: &Outcome) {
+    fn recover_from_panic(&mut self, outcome: &Outcome) {
         if matches!(outcome, Outcome::Panicked) {
             // The framework's state may be inconsistent, so deliver a new snapshot.
             let connected = Connected {
@@ -317,7 +316,7 @@ impl<F: Framework> Handlers<F> {
     }
 }
 
-/// Closes the session when the runner ends, in whatever way; after a polite end it changes nothing.
+/// Closes the session however the runner ends. It has no effect after a graceful shutdown.
 struct SeverOnDrop(Session);
 
 impl Drop for SeverOnDrop {
@@ -347,7 +346,7 @@ async fn until(due: Option<Instant>) {
     }
 }
 
-async fn ticked(tick: &mut Option<Interval>) {
+async fn next_tick(tick: &mut Option<Interval>) {
     match tick {
         Some(tick) => {
             tick.tick().await;
@@ -356,8 +355,8 @@ async fn ticked(tick: &mut Option<Interval>) {
     }
 }
 
-/// Calls a handler; an error or a panic of it is logged and goes no further.
-async fn watched(name: &str, call: impl Future<Output = Result<()>>) -> Outcome {
+/// Awaits a handler, catching and logging an error or panic.
+async fn call_handler(name: &str, call: impl Future<Output = Result<()>>) -> Outcome {
     let mut call = pin!(call);
     let outcome = std::future::poll_fn(|cx| {
         match std::panic::catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx))) {
@@ -370,7 +369,7 @@ async fn watched(name: &str, call: impl Future<Output = Result<()>>) -> Outcome 
     match outcome {
         Ok(Ok(())) => Outcome::Done,
         Ok(Err(error)) => {
-            // A session that is over fails every handler; that is told once, at its end.
+            // A closed session fails every handler. The runner reports that once, on exit.
             if !error.is_final() {
                 tracing::warn!(handler = name, %error, "handler failed");
                 print_without_logger(&format!("the {name} handler failed: {error}"));
@@ -395,16 +394,16 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 }
 
 /// Warns when a handler has used most of its offers' lifetime.
-fn warn_when_close(offers: &Offers, began: Instant) {
+fn warn_if_slow(offers: &Offers, began: Instant) {
     let Some(deadline) = offers.first_deadline() else {
         return;
     };
-    let life = deadline.saturating_duration_since(began);
+    let lifetime = deadline.saturating_duration_since(began);
     let took = began.elapsed();
-    if took * 5 >= life * 4 && !life.is_zero() {
+    if took * 5 >= lifetime * 4 && !lifetime.is_zero() {
         tracing::warn!(
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
-            life_ms = u64::try_from(life.as_millis()).unwrap_or(u64::MAX),
+            life_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX),
             "the offers handler used most of the offers' lifetime"
         );
     }

@@ -28,14 +28,14 @@ impl Held {
         if self.runs.is_empty() {
             return updates;
         }
-        let mut free = Vec::with_capacity(updates.len());
+        let mut ready = Vec::with_capacity(updates.len());
         for update in updates {
             match self.runs.get_mut(&update.run()) {
                 Some(held) => held.updates.push(update),
-                None => free.push(update),
+                None => ready.push(update),
             }
         }
-        free
+        ready
     }
 
     /// Holds statuses that failed, in order.
@@ -58,7 +58,7 @@ impl Held {
         self.runs.values().filter_map(|held| held.due).min()
     }
 
-    /// What is due; it stays held, so that later statuses of its runs wait behind it.
+    /// Takes the updates that are due. Their runs stay held, so later updates wait behind them.
     pub(super) fn due(&mut self) -> Vec<TaskUpdate> {
         let now = Instant::now();
         let mut updates = Vec::new();
@@ -71,8 +71,8 @@ impl Held {
         updates
     }
 
-    /// After another try: runs that are through are free again, the others wait longer.
-    pub(super) fn tried(&mut self, runs: &[RunId], failed: Vec<TaskUpdate>) {
+    /// Ends a redelivery: releases the runs that succeeded and backs off the others.
+    pub(super) fn finish_retry(&mut self, runs: &[RunId], failed: Vec<TaskUpdate>) {
         self.hold(failed);
         for run in runs {
             if self

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mete_model::{RunId, TaskPhase};
 use tokio::time::Instant;
 
-use super::{GroupStatus, end_text, works};
+use super::{GroupStatus, end_text, is_running};
 use crate::task::{AgentCondition, RunInfo, TaskUpdate};
 
 /// A run that lasts this long resets the restart backoff.
@@ -18,47 +18,46 @@ const MIN_UPTIME: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 enum IndexState {
     Empty {
-        /// `None` = at once.
+        /// `None` = immediately.
         due: Option<Instant>,
         failures: u32,
     },
     Taken {
         run: RunId,
         phase: TaskPhase,
-        /// Since it does its work.
+        /// When it started running.
         since: Option<Instant>,
         failures: u32,
     },
 }
 
-/// What was found out about a run of a snapshot.
+/// The result of adopting a run from a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// It has its place.
-    Placed,
-    /// Another run has this place.
-    Another,
+pub(super) enum Adoption {
+    /// The run holds its index.
+    Adopted,
+    /// Another run holds the index.
+    Duplicate,
 }
 
 /// The state of a run that has lost its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Away {
-    /// Nothing of it is left.
-    Over,
+pub(super) enum Displaced {
+    /// It has ended.
+    Ended,
     /// It may be replaced.
     Replaceable,
-    /// It lives, and may not be replaced any more.
-    Back,
+    /// It is live and no longer replaceable.
+    Returned,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Group {
     count: u32,
-    places: BTreeMap<u32, IndexState>,
+    indices: BTreeMap<u32, IndexState>,
     by_run: BTreeMap<RunId, u32>,
-    /// Runs that lost their place because they may be replaced, oldest first: they may live, and
-    /// come back.
-    away: BTreeMap<u32, Vec<RunId>>,
+    /// Replaceable runs that lost their index, oldest first. They may still be live and return.
+    displaced: BTreeMap<u32, Vec<RunId>>,
     /// Runs that continue until another run of their index is up.
     outgoing: BTreeMap<RunId, u32>,
     restarts: u64,
@@ -66,28 +65,28 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// How many there shall be. Surplus places go when their runs are over.
+    /// Sets the desired count. Surplus indices are removed once their runs end.
     pub(super) fn resize(&mut self, count: u32) {
         self.count = count;
         for index in 0..count {
-            self.places.entry(index).or_insert(IndexState::Empty {
+            self.indices.entry(index).or_insert(IndexState::Empty {
                 due: None,
                 failures: 0,
             });
         }
-        self.places
-            .retain(|index, place| *index < count || matches!(place, IndexState::Taken { .. }));
+        self.indices
+            .retain(|index, state| *index < count || matches!(state, IndexState::Taken { .. }));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.places.is_empty() && self.away.is_empty() && self.outgoing.is_empty()
+        self.indices.is_empty() && self.displaced.is_empty() && self.outgoing.is_empty()
     }
 
     /// Adds a second run of an index; [`Self::hand_over`] decides which one stays.
     pub(super) fn add_outgoing(&mut self, index: u32, run: RunId) {
         self.outgoing.insert(run, index);
         // Leave time for the drain notices that follow a snapshot.
-        if let Some(IndexState::Taken { since, .. }) = self.places.get_mut(&index) {
+        if let Some(IndexState::Taken { since, .. }) = self.indices.get_mut(&index) {
             *since = since.map(|_| Instant::now());
         }
     }
@@ -116,19 +115,20 @@ impl Group {
             else {
                 continue;
             };
-            let is_replaced = match self.places.get(&index).filter(|_| index < self.count) {
+            let is_replaced = match self.indices.get(&index).filter(|_| index < self.count) {
                 None => true,
                 // A snapshot has given the index back.
                 Some(IndexState::Taken { run, .. }) if *run == old => continue,
                 Some(IndexState::Taken { run, since, .. }) => {
                     since.is_some_and(|since| now.duration_since(since) >= MIN_UPTIME)
                         && live(run).is_some_and(|it| {
-                            works(it.phase) && it.agent_condition != AgentCondition::Unreachable
+                            is_running(it.phase)
+                                && it.agent_condition != AgentCondition::Unreachable
                         })
                 }
                 Some(IndexState::Empty { .. }) if draining.contains(&old) => false,
                 Some(IndexState::Empty { .. }) => {
-                    self.find(index, &old, phase);
+                    self.adopt(index, &old, phase);
                     continue;
                 }
             };
@@ -138,26 +138,26 @@ impl Group {
         replaced
     }
 
-    /// Runs beyond the count that nobody has asked to stop, or that have not stopped.
+    /// The runs beyond the count that still need a kill request.
     pub(super) fn surplus(&self) -> Vec<RunId> {
-        let surplus = self.places.range(self.count..);
-        let away = self.away.range(self.count..);
-        let away = away.flat_map(|(_, runs)| runs.iter().cloned());
+        let surplus = self.indices.range(self.count..);
+        let displaced = self.displaced.range(self.count..);
+        let displaced = displaced.flat_map(|(_, runs)| runs.iter().cloned());
         surplus
-            .filter_map(|(_, place)| match place {
+            .filter_map(|(_, state)| match state {
                 IndexState::Taken { run, phase, .. } if *phase != TaskPhase::Finishing => {
                     Some(run.clone())
                 }
                 IndexState::Taken { .. } | IndexState::Empty { .. } => None,
             })
-            .chain(away)
+            .chain(displaced)
             .collect()
     }
 
-    fn due_places(&self, now: Instant) -> impl Iterator<Item = u32> + '_ {
-        self.places
+    fn due_indices(&self, now: Instant) -> impl Iterator<Item = u32> + '_ {
+        self.indices
             .range(..self.count)
-            .filter(move |(_, place)| match place {
+            .filter(move |(_, state)| match state {
                 IndexState::Empty { due, .. } => due.is_none_or(|due| due <= now),
                 IndexState::Taken { .. } => false,
             })
@@ -166,124 +166,127 @@ impl Group {
 
     /// How many tasks are to be started now.
     pub(super) fn due(&self, now: Instant) -> u32 {
-        u32::try_from(self.due_places(now).count()).unwrap_or(u32::MAX)
+        u32::try_from(self.due_indices(now).count()).unwrap_or(u32::MAX)
     }
 
     pub(super) fn next_due(&self, now: Instant) -> Option<u32> {
-        self.due_places(now).next()
+        self.due_indices(now).next()
     }
 
-    /// A launch may still be refused: its place is due again then.
+    /// Whether a launch may still be refused, which would make its index due again.
     pub(super) fn may_be_refused(&self) -> bool {
-        self.places.values().any(
-            |place| matches!(place, IndexState::Taken { phase, .. } if *phase == TaskPhase::Staging),
+        self.indices.values().any(
+            |state| matches!(state, IndexState::Taken { phase, .. } if *phase == TaskPhase::Staging),
         )
     }
 
     pub(super) fn started(&mut self, index: u32, run: RunId) {
-        let failures = match self.places.get(&index) {
+        let failures = match self.indices.get(&index) {
             Some(IndexState::Empty { failures, .. } | IndexState::Taken { failures, .. }) => {
                 *failures
             }
             None => 0,
         };
         self.by_run.insert(run.clone(), index);
-        let place = IndexState::Taken {
+        let state = IndexState::Taken {
             run,
             phase: TaskPhase::Staging,
             since: None,
             failures,
         };
-        self.places.insert(index, place);
+        self.indices.insert(index, state);
     }
 
-    /// The run of this kind may be replaced: its place is due at once. Says whether it is one.
-    pub(super) fn may_be_replaced(&mut self, run: &RunId) -> bool {
+    /// Vacates a replaceable run's index, without backoff. Returns whether the run is in this
+    /// group.
+    pub(super) fn displace(&mut self, run: &RunId) -> bool {
         let Some(index) = self.by_run.get(run).copied() else {
             return false;
         };
-        let Some(IndexState::Taken { failures, .. }) = self.places.get(&index) else {
+        let Some(IndexState::Taken { failures, .. }) = self.indices.get(&index) else {
             return false;
         };
         let failures = *failures;
-        // One that is too many anyway is not replaced: it goes when its agent is back.
+        // A surplus run is not replaced. It is stopped when its agent returns.
         if index < self.count {
             self.by_run.remove(run);
-            self.away.entry(index).or_default().push(run.clone());
+            self.displaced.entry(index).or_default().push(run.clone());
             let due = None;
-            self.places
+            self.indices
                 .insert(index, IndexState::Empty { due, failures });
         }
         true
     }
 
-    /// A snapshot has this run at this index, and another that took its place.
+    /// Records a run from a snapshot that another run has replaced.
     pub(super) fn was_replaced(&mut self, index: u32, run: &RunId) {
-        let away = self.away.entry(index).or_default();
-        if !away.contains(run) {
-            away.push(run.clone());
+        let displaced = self.displaced.entry(index).or_default();
+        if !displaced.contains(run) {
+            displaced.push(run.clone());
         }
     }
 
-    /// The run whose place the next one at this index takes.
+    /// The run that the next launch at this index replaces.
     pub(super) fn replaces(
         &self,
         index: u32,
         is_replaceable: impl Fn(&RunId) -> bool,
     ) -> Option<RunId> {
-        let mut away = self.away.get(&index)?.iter().rev();
-        away.find(|run| is_replaceable(run)).cloned()
+        let mut displaced = self.displaced.get(&index)?.iter().rev();
+        displaced.find(|run| is_replaceable(run)).cloned()
     }
 
-    /// Forgets runs that were away and are over, and gives those their place again that live, may
-    /// not be replaced any more, and were not: their agent is back.
-    pub(super) fn settle_away(&mut self, how: impl Fn(&RunId) -> Away) {
-        for (index, mut runs) in std::mem::take(&mut self.away) {
-            runs.retain(|run| how(run) != Away::Over);
+    /// Forgets displaced runs that have ended. A run whose agent has returned gets its index back
+    /// if that is vacant.
+    pub(super) fn reconcile_displaced(&mut self, state_of: impl Fn(&RunId) -> Displaced) {
+        for (index, mut runs) in std::mem::take(&mut self.displaced) {
+            runs.retain(|run| state_of(run) != Displaced::Ended);
             let empty = matches!(
-                self.places.get(&index),
+                self.indices.get(&index),
                 None | Some(IndexState::Empty { .. })
             );
-            let back = runs.iter().position(|run| how(run) == Away::Back);
-            if let (true, Some(at)) = (empty, back) {
+            let returned = runs
+                .iter()
+                .position(|run| state_of(run) == Displaced::Returned);
+            if let (true, Some(at)) = (empty, returned) {
                 let run = runs.remove(at);
                 self.started(index, run);
             }
             if !runs.is_empty() {
-                self.away.insert(index, runs);
+                self.displaced.insert(index, runs);
             }
         }
     }
 
-    /// A snapshot has this run at this index.
-    pub(super) fn find(&mut self, index: u32, found: &RunId, found_phase: TaskPhase) -> Found {
-        match self.places.get_mut(&index) {
+    /// Adopts a run from a snapshot at this index.
+    pub(super) fn adopt(&mut self, index: u32, found: &RunId, found_phase: TaskPhase) -> Adoption {
+        match self.indices.get_mut(&index) {
             Some(IndexState::Taken {
                 run, phase, since, ..
             }) if run == found => {
                 *phase = found_phase;
-                *since = since.or_else(|| works(found_phase).then(Instant::now));
-                Found::Placed
+                *since = since.or_else(|| is_running(found_phase).then(Instant::now));
+                Adoption::Adopted
             }
-            Some(IndexState::Taken { .. }) => Found::Another,
+            Some(IndexState::Taken { .. }) => Adoption::Duplicate,
             Some(IndexState::Empty { .. }) | None => {
                 self.started(index, found.clone());
-                if let Some(IndexState::Taken { phase, since, .. }) = self.places.get_mut(&index) {
+                if let Some(IndexState::Taken { phase, since, .. }) = self.indices.get_mut(&index) {
                     *phase = found_phase;
-                    *since = works(found_phase).then(Instant::now);
+                    *since = is_running(found_phase).then(Instant::now);
                 }
-                Found::Placed
+                Adoption::Adopted
             }
         }
     }
 
-    /// Empties the places of runs that were never heard of and that the session does not know
-    /// either: they were not sent, or refused.
+    /// Vacates the indices of staging runs that the session does not know. Their launches were
+    /// refused or never sent.
     pub(super) fn forget_unsent(&mut self, is_known: impl Fn(&RunId) -> bool) {
         let unsent: Vec<RunId> = self
-            .places
+            .indices
             .values()
-            .filter_map(|place| match place {
+            .filter_map(|state| match state {
                 IndexState::Taken {
                     run,
                     phase: TaskPhase::Staging,
@@ -297,8 +300,8 @@ impl Group {
         }
     }
 
-    /// Whether the run is one of this kind.
-    pub(super) fn heard(
+    /// Applies a status update. Returns whether the run is in this group.
+    pub(super) fn apply_update(
         &mut self,
         run: &RunId,
         update: &TaskUpdate,
@@ -313,39 +316,39 @@ impl Group {
             since,
             failures,
             ..
-        }) = self.places.get_mut(&index)
+        }) = self.indices.get_mut(&index)
         else {
             return false;
         };
         if !update.phase.is_terminal() {
             *phase = update.phase;
-            if works(update.phase) && since.is_none() {
+            if is_running(update.phase) && since.is_none() {
                 *since = Some(now);
             }
             return true;
         }
-        let long = since.is_some_and(|since| now.duration_since(since) >= BACKOFF_RESET_AFTER);
-        let failures = if long { 0 } else { *failures };
+        let ran_long = since.is_some_and(|since| now.duration_since(since) >= BACKOFF_RESET_AFTER);
+        let failures = if ran_long { 0 } else { *failures };
         self.by_run.remove(run);
         self.restarts += 1;
         self.last_end = end_text(run, update);
-        let place = IndexState::Empty {
+        let state = IndexState::Empty {
             due: Some(now + pause_after(failures, pause)),
             failures: failures.saturating_add(1),
         };
-        self.places.insert(index, place);
+        self.indices.insert(index, state);
         true
     }
 
-    /// The launch was not granted: the place is due again at once.
+    /// Vacates the index of a refused launch, without backoff.
     pub(super) fn not_granted(&mut self, run: &RunId) {
         let Some(index) = self.by_run.remove(run) else {
             return;
         };
-        if let Some(IndexState::Taken { failures, .. }) = self.places.get(&index) {
+        if let Some(IndexState::Taken { failures, .. }) = self.indices.get(&index) {
             let failures = *failures;
             let due = None;
-            self.places
+            self.indices
                 .insert(index, IndexState::Empty { due, failures });
         }
     }
@@ -359,9 +362,9 @@ impl Group {
             last_end: self.last_end.clone(),
             ..GroupStatus::default()
         };
-        for place in self.places.values() {
-            let counter = match place {
-                IndexState::Taken { phase, .. } if works(*phase) => &mut status.running,
+        for state in self.indices.values() {
+            let counter = match state {
+                IndexState::Taken { phase, .. } if is_running(*phase) => &mut status.running,
                 IndexState::Taken { .. } => &mut status.moving,
                 IndexState::Empty { due: Some(due), .. } if *due > now => &mut status.pausing,
                 IndexState::Empty { .. } => &mut status.waiting,
@@ -373,8 +376,8 @@ impl Group {
 }
 
 /// Doubles with each quick failure.
-fn pause_after(failures: u32, (first, most): (Duration, Duration)) -> Duration {
-    first.saturating_mul(1 << failures.min(16)).min(most)
+fn pause_after(failures: u32, (first, max): (Duration, Duration)) -> Duration {
+    first.saturating_mul(1 << failures.min(16)).min(max)
 }
 
 #[cfg(test)]
@@ -389,7 +392,7 @@ mod tests {
         text.parse().expect("a run")
     }
 
-    fn says(run: &RunId, phase: TaskPhase) -> TaskUpdate {
+    fn update(run: &RunId, phase: TaskPhase) -> TaskUpdate {
         TaskUpdate {
             task: run.task.clone(),
             attempt: run.attempt,
@@ -408,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_fails_quickly_waits_longer_each_time_and_one_that_ran_long_does_not() {
+    fn backoff_grows_and_resets() {
         let mut group = Group::default();
         group.resize(1);
         let mut now = Instant::now();
@@ -417,11 +420,11 @@ mod tests {
             let id = run(&format!("web#{attempt}"));
             assert_eq!(group.next_due(now), Some(0));
             group.started(0, id.clone());
-            group.heard(&id, &says(&id, TaskPhase::Running), PAUSE, now);
+            group.apply_update(&id, &update(&id, TaskPhase::Running), PAUSE, now);
             if attempt == 4 {
                 now += BACKOFF_RESET_AFTER;
             }
-            group.heard(&id, &says(&id, TaskPhase::Failed), PAUSE, now);
+            group.apply_update(&id, &update(&id, TaskPhase::Failed), PAUSE, now);
             let mut waited = Duration::ZERO;
             while group.due(now) == 0 {
                 now += Duration::from_millis(500);
@@ -433,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_smaller_count_stops_the_highest_indices_and_keeps_the_rest() {
+    fn scale_down_stops_highest_indices() {
         let mut group = Group::default();
         group.resize(3);
         for index in 0..3 {
@@ -443,15 +446,15 @@ mod tests {
         assert_eq!(group.surplus(), [run("web-1#1"), run("web-2#1")]);
         let now = Instant::now();
         for id in group.surplus() {
-            group.heard(&id, &says(&id, TaskPhase::Killed), PAUSE, now);
+            group.apply_update(&id, &update(&id, TaskPhase::Killed), PAUSE, now);
         }
         group.resize(1);
-        assert_eq!(group.places.len(), 1);
+        assert_eq!(group.indices.len(), 1);
         assert_eq!(group.due(now), 0);
     }
 
     #[test]
-    fn a_pool_that_restarts_during_a_handover_stops_the_draining_run() {
+    fn handover_survives_pool_restart() {
         let (old, new) = (run("old#1"), run("new#1"));
         let live = |run: &RunId| {
             Some(RunInfo {
@@ -463,7 +466,7 @@ mod tests {
             let mut group = Group::default();
             group.resize(1);
             let start = Instant::now();
-            group.find(0, first, TaskPhase::Running);
+            group.adopt(0, first, TaskPhase::Running);
             group.add_outgoing(0, second.clone());
             let draining = BTreeSet::from([&old]);
             assert_eq!(group.hand_over(&BTreeSet::new(), live, start), []);
@@ -475,24 +478,24 @@ mod tests {
     }
 
     #[test]
-    fn a_second_run_of_one_index_is_told_apart() {
+    fn duplicate_index_is_detected() {
         let mut group = Group::default();
         assert_eq!(
-            group.find(0, &run("a#1"), TaskPhase::Running),
-            Found::Placed
+            group.adopt(0, &run("a#1"), TaskPhase::Running),
+            Adoption::Adopted
         );
         assert_eq!(
-            group.find(0, &run("a#1"), TaskPhase::Running),
-            Found::Placed
+            group.adopt(0, &run("a#1"), TaskPhase::Running),
+            Adoption::Adopted
         );
         assert_eq!(
-            group.find(0, &run("b#1"), TaskPhase::Running),
-            Found::Another
+            group.adopt(0, &run("b#1"), TaskPhase::Running),
+            Adoption::Duplicate
         );
     }
 
     #[test]
-    fn a_launch_that_was_not_granted_is_due_at_once_and_counts_as_no_failure() {
+    fn refused_launch_has_no_backoff() {
         let mut group = Group::default();
         group.resize(1);
         group.started(0, run("a#1"));
@@ -503,7 +506,7 @@ mod tests {
         assert!(!group.may_be_refused());
         assert_eq!(group.due(now), 1);
         assert_eq!(group.restarts, 0);
-        // Nor does one that was noted and never sent.
+        // The same holds for a launch that was recorded but never sent.
         group.started(0, run("b#1"));
         group.forget_unsent(|known| *known == run("b#1"));
         assert_eq!(group.due(now), 0);
@@ -512,51 +515,51 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_may_be_replaced_gives_its_place_away_and_takes_it_again_when_it_is_back() {
+    fn returned_run_regains_its_index() {
         let mut group = Group::default();
         group.resize(1);
         let (old, new) = (run("old#1"), run("new#1"));
         let now = Instant::now();
         group.started(0, old.clone());
-        assert!(!group.may_be_replaced(&new), "none of this kind");
-        assert!(group.may_be_replaced(&old));
+        assert!(!group.displace(&new), "none of this kind");
+        assert!(group.displace(&old));
         assert_eq!(group.due(now), 1, "at once, without a pause");
         assert_eq!(group.replaces(0, |run| *run == old), Some(old.clone()));
         assert_eq!(group.replaces(0, |_| false), None);
 
-        // Its agent came back before anybody took its place.
-        group.settle_away(|_| Away::Back);
+        // Its agent returns before a replacement starts.
+        group.reconcile_displaced(|_| Displaced::Returned);
         assert_eq!((group.due(now), group.restarts), (0, 0));
-        assert!(group.heard(&old, &says(&old, TaskPhase::Running), PAUSE, now));
+        assert!(group.apply_update(&old, &update(&old, TaskPhase::Running), PAUSE, now));
 
-        // Lost again, and replaced: the old one is of no concern while the new one is there.
-        assert!(group.may_be_replaced(&old));
+        // Lost again and replaced. The old run is ignored while the new one holds the index.
+        assert!(group.displace(&old));
         group.started(0, new.clone());
-        group.settle_away(|_| Away::Back);
-        assert!(!group.heard(&old, &says(&old, TaskPhase::Finishing), PAUSE, now));
+        group.reconcile_displaced(|_| Displaced::Returned);
+        assert!(!group.apply_update(&old, &update(&old, TaskPhase::Finishing), PAUSE, now));
         assert_eq!(group.due(now), 0);
 
-        // The oldest stays: the new one is ended, and nothing new is begun.
-        group.heard(&new, &says(&new, TaskPhase::Killed), PAUSE, now);
-        group.settle_away(|_| Away::Back);
+        // The oldest run is kept: the new one is killed, and no other starts.
+        group.apply_update(&new, &update(&new, TaskPhase::Killed), PAUSE, now);
+        group.reconcile_displaced(|_| Displaced::Returned);
         assert_eq!(group.due(now + PAUSE.1), 0);
-        group.heard(&old, &says(&old, TaskPhase::Killed), PAUSE, now);
+        group.apply_update(&old, &update(&old, TaskPhase::Killed), PAUSE, now);
         assert_eq!(group.due(now + PAUSE.1), 1);
     }
 
     #[test]
-    fn runs_that_are_away_are_stopped_with_their_places_and_forgotten_when_over() {
+    fn scale_down_stops_displaced_runs() {
         let mut group = Group::default();
         group.resize(2);
         let (old, new) = (run("old#1"), run("new#1"));
         group.started(1, old.clone());
-        group.may_be_replaced(&old);
+        group.displace(&old);
         group.started(1, new.clone());
         group.resize(1);
         assert_eq!(group.surplus(), [new.clone(), old.clone()]);
-        assert!(group.may_be_replaced(&new), "of this kind, and too many");
+        assert!(group.displace(&new), "of this kind, and too many");
         assert_eq!(group.surplus(), [new.clone(), old.clone()]);
-        group.settle_away(|_| Away::Over);
+        group.reconcile_displaced(|_| Displaced::Ended);
         assert_eq!(group.surplus(), [new]);
     }
 }

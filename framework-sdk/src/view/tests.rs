@@ -33,7 +33,7 @@ fn status(id: &str, sequence: u64, phase: TaskPhase) -> TaskUpdate {
     TaskUpdate {
         sequence,
         phase,
-        ..vanished_update(&RunInfo::unknown(run(id)))
+        ..lost_update(&RunInfo::unknown(run(id)))
     }
 }
 
@@ -44,7 +44,7 @@ fn view_with_claim() -> View {
 }
 
 #[test]
-fn a_launch_counts_from_the_moment_it_is_sent_and_only_once() {
+fn launch_counts_once_when_sent() {
     let mut view = view_with_claim();
     view.launching([launch("t#1", "c")]);
     assert_eq!((view.live(), view.wanted()), (1, 1));
@@ -58,35 +58,35 @@ fn a_launch_counts_from_the_moment_it_is_sent_and_only_once() {
 }
 
 #[test]
-fn a_refused_launch_is_wanted_again() {
+fn refused_launch_is_wanted_again() {
     let mut view = view_with_claim();
     view.launching([launch("t#1", "c")]);
     view.refused(&run("t#1"));
     assert_eq!((view.live(), view.wanted()), (0, 2));
-    // A second word about it changes nothing.
+    // A repeated refusal changes nothing.
     view.refused(&run("t#1"));
     assert_eq!(view.live(), 0);
 }
 
 #[test]
-fn a_task_is_live_until_its_end_was_handed_over() {
+fn task_is_live_until_delivered_end() {
     let mut view = view_with_claim();
     view.launching([launch("t#1", "c")]);
     let mut end = status("t#1", 1, TaskPhase::Finished);
     assert_eq!(view.receive(&mut end), Receipt::New);
     assert_eq!(view.live(), 1);
-    view.transfer(&end);
-    view.transfer(&end);
+    view.mark_delivered(&end);
+    view.mark_delivered(&end);
     assert_eq!(view.live(), 0);
 }
 
 #[test]
-fn duplicates_are_known_before_during_and_after_handling() {
+fn duplicates_are_always_detected() {
     let mut view = view_with_claim();
     let mut end = status("t#1", 3, TaskPhase::Finished);
     assert_eq!(view.receive(&mut end), Receipt::New);
     assert_eq!(view.receive(&mut end.clone()), Receipt::Duplicate);
-    view.transfer(&end);
+    view.mark_delivered(&end);
     view.handled(&end.run(), 3);
     assert_eq!(view.receive(&mut end.clone()), Receipt::Handled);
     view.acknowledged(&end.run(), 3);
@@ -97,21 +97,21 @@ fn duplicates_are_known_before_during_and_after_handling() {
 #[test]
 fn memory_of_ended_runs_is_bounded() {
     let mut view = View::default();
-    for number in 0..ENDED_KEPT + 10 {
+    for number in 0..MAX_ENDED + 10 {
         let task = TaskId::new(&format!("t{number}")).expect("an id");
         let mut end = status("t#1", 1, TaskPhase::Finished);
         end.task = task;
         view.receive(&mut end);
-        view.transfer(&end);
+        view.mark_delivered(&end);
         view.handled(&end.run(), 1);
         view.acknowledged(&end.run(), 1);
     }
-    assert_eq!(view.ended.len(), ENDED_KEPT);
+    assert_eq!(view.ended.len(), MAX_ENDED);
     assert!(view.runs.is_empty());
 }
 
 #[test]
-fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
+fn full_snapshot_detects_lost_runs() {
     let mut view = view_with_claim();
     view.launching([
         launch("in#1", "c"),
@@ -121,7 +121,7 @@ fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
     view.launched(&run("late#1"), 90);
     view.launched(&run("old#1"), 10);
 
-    let open = view.restore(ReceivedSnapshot {
+    let unhandled = view.restore(ReceivedSnapshot {
         runs: vec![SnapshotRun {
             info: launch("in#1", "c"),
             acknowledged: 0,
@@ -133,12 +133,12 @@ fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
     });
 
     // `old` was committed before the snapshot and is not in it; `late` came after it.
-    let told: Vec<(String, TaskPhase)> = open
+    let updates: Vec<(String, TaskPhase)> = unhandled
         .iter()
         .map(|update| (update.run().to_string(), update.phase))
         .collect();
     assert_eq!(
-        told,
+        updates,
         [
             ("in#1".to_owned(), TaskPhase::Running),
             ("old#1".to_owned(), TaskPhase::Lost)
@@ -151,19 +151,19 @@ fn a_snapshot_counts_its_own_launches_and_finds_what_vanished() {
 }
 
 #[test]
-fn a_snapshot_of_changes_only_takes_no_run_away_and_names_every_claim() {
+fn incremental_snapshot_keeps_runs() {
     let mut view = view_with_claim();
     view.declared(&[claim("gone", 3, 0).claim], &[]);
     view.launching([launch("t#1", "c")]);
     view.launched(&run("t#1"), 10);
     assert_eq!((view.live(), view.wanted()), (1, 4));
-    let open = view.restore(ReceivedSnapshot {
+    let unhandled = view.restore(ReceivedSnapshot {
         revision: 50,
         changes_only: true,
         claims: vec![claim("c", 2, 1)],
         ..ReceivedSnapshot::default()
     });
-    assert!(open.is_empty());
+    assert!(unhandled.is_empty());
     assert_eq!(
         (view.live(), view.wanted()),
         (1, 1),

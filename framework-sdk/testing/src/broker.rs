@@ -116,9 +116,8 @@ impl Builder {
         };
         let cluster = [7; 16];
         let store = MemoryStore::found(&disk, cluster, config.node).expect("an empty disk");
-        let mint = SeededIds::new(self.seed);
-        let opened =
-            server::open_on(&config, Box::new(store), Box::new(mint)).expect("a good disk");
+        let ids = SeededIds::new(self.seed);
+        let opened = server::open_on(&config, Box::new(store), Box::new(ids)).expect("a good disk");
         let faults = Faults::default();
         let broker = TestBroker {
             master: Mutex::new(Some(Master::start(opened, &net))),
@@ -145,7 +144,7 @@ impl Builder {
 struct Master {
     handle: mete_broker::handle::Handle,
     serving: JoinHandle<()>,
-    /// Dropping it ends the loop at once: what is not on the disk is gone.
+    /// Dropping it ends the loop immediately, which loses whatever is not on disk.
     crash: oneshot::Sender<()>,
     ended: oneshot::Receiver<()>,
 }
@@ -188,7 +187,7 @@ impl Master {
 #[derive(Debug)]
 struct Node {
     key: NodeKey,
-    described: NodeBuilder,
+    spec: NodeBuilder,
     running: Option<JoinHandle<()>>,
     state: watch::Receiver<AgentState>,
 }
@@ -332,7 +331,7 @@ impl TestBroker {
         self.net.close(MASTER);
         master.serving.abort();
         drop(master.crash);
-        // It ends at its next await; a sender that is gone means the same.
+        // The loop ends at its next await. A dropped sender also means that it has ended.
         let _ = master.ended.await;
         self.disk.crash(0);
     }
@@ -343,8 +342,8 @@ impl TestBroker {
     /// If the master cannot recover from its disk.
     pub async fn start_leader(&self) {
         let store = MemoryStore::open(&self.disk).expect("the disk opens after a power cut");
-        let mint = SeededIds::new(self.seed.wrapping_add(self.disk.operations().0));
-        let opened = server::open_on(&self.config, Box::new(store), Box::new(mint))
+        let ids = SeededIds::new(self.seed.wrapping_add(self.disk.operations().0));
+        let opened = server::open_on(&self.config, Box::new(store), Box::new(ids))
             .expect("the state is rebuilt after a power cut");
         *self.master.lock().await = Some(Master::start(opened, &self.net));
     }
@@ -387,8 +386,8 @@ impl TestBroker {
             path: role.to_owned(),
             ..SetRoleRequest::default()
         };
-        let made = AdminServiceClient::new(channel).set_role(request).await;
-        made.expect("the role path must be valid");
+        let result = AdminServiceClient::new(channel).set_role(request).await;
+        result.expect("the role path must be valid");
     }
 
     /// Creates a role, or changes the fields set in `patch`, such as its guarantee, limit or grace.
@@ -410,40 +409,40 @@ impl TestBroker {
     ///
     /// # Panics
     /// If it does not connect in time.
-    pub async fn add_node(&self, name: &str, described: NodeBuilder) {
+    pub async fn add_node(&self, name: &str, spec: NodeBuilder) {
         let key = NodeKey(uuid::Uuid::from_u128(
             u128::from(self.seed) << 64 | u128::from(hash(name)),
         ));
-        self.start_node(name, key, described).await;
+        self.start_node(name, key, spec).await;
     }
 
-    async fn start_node(&self, name: &str, key: NodeKey, described: NodeBuilder) {
+    async fn start_node(&self, name: &str, key: NodeKey, spec: NodeBuilder) {
         let agent = FakeAgent {
             node_key: key,
             node_name: name.to_owned(),
-            inventory: described.inventory(),
+            inventory: spec.inventory(),
             masters: vec![MASTER.to_owned()],
             dial: self.dial(),
-            start_delay: described.start_delay,
+            start_delay: spec.start_delay,
             beacon: Duration::from_secs(3),
             clock: virtual_clock,
         };
-        let (state, seen) = watch::channel(AgentState::default());
-        let unsaid = described.unsaid;
+        let (state, observed) = watch::channel(AgentState::default());
+        let default_task = spec.default_task;
         let running = tokio::spawn(async move {
             let forever = std::future::pending::<()>();
-            agent.run_playing(unsaid, state, forever).await;
+            agent.run_playing(default_task, state, forever).await;
         });
-        let linked = seen.clone();
+        let linked = observed.clone();
         wait::until(&format!("node {name} to connect"), READY_TIMEOUT, || {
             linked.borrow().linked
         })
         .await;
         let node = Node {
             key,
-            described,
+            spec,
             running: Some(running),
-            state: seen,
+            state: observed,
         };
         self.nodes.lock().await.insert(name.to_owned(), node);
     }
@@ -472,7 +471,7 @@ impl TestBroker {
         };
         match lost {
             Some(node) => {
-                self.start_node(name, node.key, node.described).await;
+                self.start_node(name, node.key, node.spec).await;
                 true
             }
             None => false,
@@ -495,8 +494,8 @@ impl TestBroker {
     /// The number of tasks currently on the simulated agents.
     pub async fn running_on_nodes(&self) -> usize {
         let nodes = self.nodes.lock().await;
-        let here = nodes.values().filter(|node| node.running.is_some());
-        here.map(|node| node.state.borrow().live_runs).sum()
+        let running = nodes.values().filter(|node| node.running.is_some());
+        running.map(|node| node.state.borrow().live_runs).sum()
     }
 
     /// Rescinds every outstanding offer.
@@ -517,7 +516,7 @@ impl TestBroker {
             offers,
             dry_run: false,
         };
-        // Those that no longer stand are told one by one, and that is no fault.
+        // Expired offers get individual verdicts and do not fail the call.
         if let Err(error) = AdminServiceClient::new(channel)
             .rescind_offers(request)
             .await
@@ -581,11 +580,11 @@ pub struct Running {
 
 impl Running {
     /// # Panics
-    /// For names that are not permitted: a defect of the test.
+    /// If the framework's name is invalid.
     fn start<F: Framework>(runner: Runner, framework: F) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let stopping = async move {
-            // Only an order stops it; a test that drops its end does not.
+            // Only an explicit request stops it. Dropping the sender does not.
             if stopped.await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -603,10 +602,10 @@ impl Running {
         running: impl Future<Output = Result<()>> + Send + 'static,
     ) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
-        let polite = session.clone();
+        let to_disconnect = session.clone();
         let end = tokio::spawn(async move {
             let stopping = async move {
-                // Only an order stops it; a test that drops its end does not.
+                // Only an explicit request stops it. Dropping the sender does not.
                 if stopped.await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -614,7 +613,7 @@ impl Running {
             tokio::select! {
                 end = running => end,
                 () = stopping => {
-                    polite.disconnect().await;
+                    to_disconnect.disconnect().await;
                     Ok(())
                 }
             }
@@ -647,11 +646,11 @@ impl Running {
     /// As [`Runner::run`].
     ///
     /// # Panics
-    /// When it has not ended after `longest`, or the runner itself panicked.
-    pub async fn ended(&mut self, longest: Duration) -> Result<()> {
-        match tokio::time::timeout(longest, &mut self.end).await {
+    /// If it has not ended within `timeout`, or the runner itself panicked.
+    pub async fn ended(&mut self, timeout: Duration) -> Result<()> {
+        match tokio::time::timeout(timeout, &mut self.end).await {
             Ok(end) => end.expect("the runner does not panic"),
-            Err(_) => panic!("the framework has not ended after {longest:?}"),
+            Err(_) => panic!("the framework has not ended after {timeout:?}"),
         }
     }
 

@@ -143,25 +143,25 @@ impl Cluster {
         name: &str,
         describe: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) {
-        let described = describe(NodeBuilder::new());
+        let spec = describe(NodeBuilder::new());
         let agent = FakeAgent {
             node_key: NodeKey(uuid::Uuid::new_v4()),
             node_name: name.to_owned(),
-            inventory: described.inventory(),
+            inventory: spec.inventory(),
             masters: vec![self.address.clone()],
             dial: mete_client::dialer(),
-            start_delay: described.start_delay,
+            start_delay: spec.start_delay,
             beacon: Duration::from_secs(3),
             clock: wall_clock,
         };
-        let (state, seen) = watch::channel(AgentState::default());
-        let unsaid = described.unsaid;
+        let (state, observed) = watch::channel(AgentState::default());
+        let default_task = spec.default_task;
         self.nodes.push(tokio::spawn(async move {
             let forever = std::future::pending::<()>();
-            agent.run_playing(unsaid, state, forever).await;
+            agent.run_playing(default_task, state, forever).await;
         }));
         let what = format!("node {name} to connect");
-        wait::until(&what, TIMEOUT, || seen.borrow().linked).await;
+        wait::until(&what, TIMEOUT, || observed.borrow().linked).await;
     }
 }
 

@@ -44,11 +44,11 @@ pub const NAME: &str = "framework";
 /// How a framework treats its tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
-    /// Each is launched once; one that is lost is over.
+    /// Each task is launched once, and not relaunched if it is lost.
     Once,
     /// Each is launched until it has finished.
     UntilFinished,
-    /// So many run at all times.
+    /// A fixed number of tasks runs at all times.
     Always,
 }
 
@@ -160,10 +160,10 @@ impl<S: Fn(&TestBroker) -> Running + Send + Sync> Subject for WithOwnLoop<S> {
 
 /// One framework in one script.
 struct Trial<'a> {
-    /// The present process of the framework.
+    /// The framework's current process.
     running: Process,
     broker: TestBroker,
-    /// What the framework was told, over all its processes.
+    /// The events delivered to the framework, across all its processes.
     log: Log,
     subject: &'a dyn Subject,
 }
@@ -187,7 +187,7 @@ impl<'a> Trial<'a> {
             if !script.keeps_faults() {
                 trial.broker.heal();
             }
-            trial.judge(expect).await
+            trial.check_convergence(expect).await
         };
         match result.await {
             Ok(()) => Ok(trial.log),
@@ -202,7 +202,7 @@ impl<'a> Trial<'a> {
         Ok(std::mem::replace(&mut self.running, next))
     }
 
-    /// The process dies on the spot and another one of the same name starts.
+    /// Crashes the process and starts another with the same name.
     fn restart(&mut self) -> Result<(), String> {
         match self.next_process()? {
             Process::Simulated(running) => running.crash(),
@@ -211,7 +211,7 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Another process starts while the first one lives: the first one must stop, and say why.
+    /// Starts a second process and checks that the first one stops as superseded.
     async fn take_over(&mut self) -> Result<(), String> {
         let older = self.next_process()?;
         self.until("the older process to stop", || older.is_over())
@@ -243,25 +243,26 @@ impl<'a> Trial<'a> {
         })
     }
 
-    async fn judge(&self, expect: Expect) -> Result<(), String> {
+    async fn check_convergence(&self, expect: Expect) -> Result<(), String> {
         let (faults, log) = (self.broker.faults().clone(), self.log.clone());
         match expect.work {
             Work::Once | Work::UntilFinished => {
                 let all = |count: usize| count >= expect.tasks;
                 self.until("all tasks to end and be reported", || {
                     let tasks = faults.tasks();
-                    let over = match expect.work {
+                    let done = match expect.work {
                         Work::UntilFinished => tasks.finished(),
                         Work::Once | Work::Always => tasks.launched(),
                     };
-                    all(over) && tasks.live() == 0 && (!log.is_watching() || all(log.ended()))
+                    all(done) && tasks.live() == 0 && (!log.is_watching() || all(log.ended()))
                 })
                 .await?;
             }
             Work::Always => {
-                self.steady(expect.tasks, "all tasks to run").await?;
+                self.wait_for_running(expect.tasks, "all tasks to run")
+                    .await?;
                 self.broker.advance(STEADY_FOR).await;
-                self.steady(expect.tasks, "all tasks to keep running")
+                self.wait_for_running(expect.tasks, "all tasks to keep running")
                     .await?;
             }
         }
@@ -280,14 +281,14 @@ impl<'a> Trial<'a> {
         self.verdict(expect)
     }
 
-    /// Waits until exactly so many tasks run, as their framework was told and as the nodes have it.
-    async fn steady(&self, tasks: usize, what: &str) -> Result<(), String> {
+    /// Waits until exactly `tasks` tasks run, both as reported to the framework and on the nodes.
+    async fn wait_for_running(&self, tasks: usize, what: &str) -> Result<(), String> {
         let began = tokio::time::Instant::now();
         loop {
             self.until(what, || {
-                let told = self.broker.tasks();
-                told.running() == tasks
-                    && told.live() == tasks
+                let reported = self.broker.tasks();
+                reported.running() == tasks
+                    && reported.live() == tasks
                     && self.running.exit_code().is_none()
             })
             .await?;
@@ -306,17 +307,17 @@ impl<'a> Trial<'a> {
     }
 
     fn verdict(&self, expect: Expect) -> Result<(), String> {
-        let mut wrong = self.log.wrong();
+        let mut violations = self.log.wrong();
         let tasks = self.broker.tasks();
         let wanted = match expect.work {
             Work::Once => expect.tasks,
             Work::UntilFinished | Work::Always => {
-                let again = tasks.in_phase(TaskPhase::Lost) + tasks.given_up();
-                expect.tasks.saturating_add(again)
+                let relaunched = tasks.in_phase(TaskPhase::Lost) + tasks.given_up();
+                expect.tasks.saturating_add(relaunched)
             }
         };
         if tasks.launched() != wanted {
-            wrong.push(format!(
+            violations.push(format!(
                 "{} tasks were launched, expected {wanted}",
                 tasks.launched()
             ));
@@ -327,19 +328,20 @@ impl<'a> Trial<'a> {
                 let count = finished.entry(run.task.clone()).or_default();
                 *count += usize::from(*phase == TaskPhase::Finished);
             }
-            let odd = finished.iter().filter(|(_, count)| **count != 1);
-            wrong.extend(odd.map(|(task, count)| format!("{task} finished {count} times")));
+            let miscounted = finished.iter().filter(|(_, count)| **count != 1);
+            violations
+                .extend(miscounted.map(|(task, count)| format!("{task} finished {count} times")));
         }
-        let risen = self.broker.faults().risen();
-        if !risen.is_empty() {
-            wrong.push(format!(
-                "two different terminal phases were reported for {risen:?}"
+        let conflicting = self.broker.faults().risen();
+        if !conflicting.is_empty() {
+            violations.push(format!(
+                "two different terminal phases were reported for {conflicting:?}"
             ));
         }
-        if wrong.is_empty() {
+        if violations.is_empty() {
             Ok(())
         } else {
-            Err(wrong.join("\n"))
+            Err(violations.join("\n"))
         }
     }
 

@@ -75,8 +75,8 @@ struct Rules {
     delay_updates: Duration,
     resumes: Resumes,
     /// The snapshot that each framework last received.
-    openings: BTreeMap<String, SentSnapshot>,
-    /// The first `STATUSES_KEPT` forwarded statuses, with their frameworks.
+    snapshots: BTreeMap<String, SentSnapshot>,
+    /// The first `MAX_STATUSES` forwarded statuses, with their frameworks.
     statuses: Vec<(String, fw::Event)>,
     tasks: Tasks,
     offers: BTreeSet<OfferId>,
@@ -87,11 +87,11 @@ struct Rules {
     torn_down: BTreeSet<String>,
     /// The subscriptions with incarnation 0, which is how a new process begins.
     registrations: u64,
-    doubled: Vec<RunId>,
+    conflicting_ends: Vec<RunId>,
 }
 
 /// Maximum statuses kept for replay.
-const STATUSES_KEPT: usize = 10_000;
+const MAX_STATUSES: usize = 10_000;
 
 /// The snapshot sent to a framework at one revision.
 #[derive(Clone, Debug, Default)]
@@ -102,11 +102,11 @@ struct SentSnapshot {
 
 /// Filters the initial snapshot of one event stream.
 #[derive(Debug, Default)]
-pub(crate) struct Opening {
-    /// Only what differs from this is passed on.
+pub(crate) struct SnapshotFilter {
+    /// If set, only the runs that differ from it are forwarded.
     before: Option<SentSnapshot>,
     now: SentSnapshot,
-    /// The broker itself tells only what changed.
+    /// The master itself sends only the changes.
     changes_only: bool,
 }
 
@@ -114,9 +114,9 @@ pub(crate) struct Opening {
 #[derive(Clone, Debug)]
 pub struct Faults {
     rules: Arc<Mutex<Rules>>,
-    /// Rises with each order to drop all streams.
+    /// Incremented to drop all streams.
     drops: watch::Sender<u64>,
-    /// Rises with each order to tell every status again.
+    /// Incremented to replay all statuses.
     replays: watch::Sender<u64>,
     /// Nothing passes in either direction.
     silent: watch::Sender<bool>,
@@ -233,14 +233,14 @@ impl Faults {
     /// Runs that were reported in two different terminal phases. This must always be empty.
     #[must_use]
     pub fn risen(&self) -> Vec<RunId> {
-        self.rules().doubled.clone()
+        self.rules().conflicting_ends.clone()
     }
 
     pub(crate) fn offers_seen(&self) -> Vec<OfferId> {
         self.rules().offers.iter().copied().collect()
     }
 
-    pub(crate) fn fate(&self, method: Method) -> CallFaults {
+    pub(crate) fn next_call_faults(&self, method: Method) -> CallFaults {
         let mut rules = self.rules();
         *rules.calls.entry(method).or_default() += 1;
         CallFaults {
@@ -260,50 +260,50 @@ impl Faults {
         self.rules().delay_updates
     }
 
-    /// What the broker is asked instead of `resume_revision`.
-    pub(crate) fn resume_revision(&self, asked: u64) -> u64 {
+    /// The resume revision to forward to the master.
+    pub(crate) fn resume_revision(&self, requested: u64) -> u64 {
         match self.rules().resumes {
-            Resumes::AsTheBroker => asked,
-            // The changes are worked out here, from everything.
+            Resumes::AsTheBroker => requested,
+            // The proxy computes the changes from a full snapshot.
             Resumes::WithEverything | Resumes::WithChanges => 0,
         }
     }
 
     /// Handles a stream's `Subscribed` message, and sets in it whether only changes follow.
-    pub(crate) fn begin_opening(&self, hello: &mut fw::Subscribed, resume: u64) -> Opening {
+    pub(crate) fn begin_snapshot(&self, hello: &mut fw::Subscribed, resume: u64) -> SnapshotFilter {
         let rules = self.rules();
-        let before = rules.openings.get(&hello.framework_id);
-        let known = before.filter(|told| resume > 0 && told.revision <= resume);
-        let mut opening = Opening {
+        let before = rules.snapshots.get(&hello.framework_id);
+        let known = before.filter(|sent| resume > 0 && sent.revision <= resume);
+        let mut filter = SnapshotFilter {
             changes_only: hello.changes_only,
-            ..Opening::default()
+            ..SnapshotFilter::default()
         };
-        if opening.changes_only {
-            opening.now = before.cloned().unwrap_or_default();
+        if filter.changes_only {
+            filter.now = before.cloned().unwrap_or_default();
         } else if rules.resumes == Resumes::WithChanges && known.is_some() {
-            opening.before = known.cloned();
+            filter.before = known.cloned();
             hello.changes_only = true;
         }
-        opening
+        filter
     }
 
-    pub(crate) fn end_opening(&self, framework: &str, mut opening: Opening, revision: u64) {
-        opening.now.revision = revision;
+    pub(crate) fn end_snapshot(&self, framework: &str, mut filter: SnapshotFilter, revision: u64) {
+        filter.now.revision = revision;
         let mut rules = self.rules();
-        rules.openings.insert(framework.to_owned(), opening.now);
+        rules.snapshots.insert(framework.to_owned(), filter.now);
     }
 
-    pub(crate) fn keep_status(&self, framework: &str, event: &fw::Event) {
+    pub(crate) fn save_for_replay(&self, framework: &str, event: &fw::Event) {
         let mut rules = self.rules();
-        if rules.statuses.len() < STATUSES_KEPT {
+        if rules.statuses.len() < MAX_STATUSES {
             rules.statuses.push((framework.to_owned(), event.clone()));
         }
     }
 
-    pub(crate) fn kept_statuses(&self, framework: &str) -> Vec<fw::Event> {
+    pub(crate) fn statuses_to_replay(&self, framework: &str) -> Vec<fw::Event> {
         let rules = self.rules();
-        let kept = rules.statuses.iter().filter(|(of, _)| of == framework);
-        kept.map(|(_, event)| event.clone()).collect()
+        let recorded = rules.statuses.iter().filter(|(of, _)| of == framework);
+        recorded.map(|(_, event)| event.clone()).collect()
     }
 
     pub(crate) fn replays(&self) -> watch::Receiver<u64> {
@@ -320,13 +320,13 @@ impl Faults {
         drop(silent.wait_for(|silent| !*silent).await);
     }
 
-    pub(crate) fn saw_event(&self, framework: &str, event: &fw::Event) {
+    pub(crate) fn record_event(&self, framework: &str, event: &fw::Event) {
         use fw::event::Event;
         match &event.event {
-            Some(Event::Status(status)) => self.saw_status(framework, status),
+            Some(Event::Status(status)) => self.record_status(framework, status),
             Some(Event::Snapshot(page)) => {
                 for run in &page.runs {
-                    self.saw_phase(framework, run.run.as_ref(), run.phase, run.last_sequence);
+                    self.record_phase(framework, run.run.as_ref(), run.phase, run.last_sequence);
                 }
             }
             Some(Event::Offers(offers)) => {
@@ -338,8 +338,8 @@ impl Faults {
             }
             Some(Event::Reclaim(notice)) => {
                 let runs = notice.runs.iter().filter_map(run_id);
-                let asked = runs.map(|run| (framework.to_owned(), run));
-                self.rules().tasks.asked.extend(asked);
+                let victims = runs.map(|run| (framework.to_owned(), run));
+                self.rules().tasks.asked.extend(victims);
             }
             Some(
                 Event::Subscribed(_)
@@ -354,12 +354,12 @@ impl Faults {
         }
     }
 
-    fn saw_status(&self, framework: &str, status: &pb::Status) {
+    fn record_status(&self, framework: &str, status: &pb::Status) {
         let run = status.run.as_ref().and_then(|run| run.run.as_ref());
-        self.saw_phase(framework, run, status.phase, status.sequence);
+        self.record_phase(framework, run, status.phase, status.sequence);
     }
 
-    fn saw_phase(&self, framework: &str, run: Option<&pb::Run>, phase: i32, sequence: u64) {
+    fn record_phase(&self, framework: &str, run: Option<&pb::Run>, phase: i32, sequence: u64) {
         let Some(run) = run.and_then(run_id) else {
             return;
         };
@@ -369,12 +369,12 @@ impl Faults {
         let key = (framework.to_owned(), run.clone());
         let before = rules.tasks.by_run.get(&key).copied();
         match before {
-            // Told again, or an older status that comes behind a snapshot.
+            // A duplicate, or an older status that follows a snapshot.
             Some(before) if before >= phase && !before.is_terminal() => {}
-            // An end may be told often; only another end, or work after it, is a defect.
+            // A terminal update may be repeated. Only a different terminal phase is a violation.
             Some(before) if before.is_terminal() => {
                 if phase.is_terminal() && phase != before {
-                    rules.doubled.push(run);
+                    rules.conflicting_ends.push(run);
                 }
             }
             Some(_) | None => {
@@ -386,11 +386,11 @@ impl Faults {
         }
     }
 
-    pub(crate) fn saw_granted(&self, framework: &str, run: Option<&pb::Run>) {
-        self.saw_phase(framework, run, pb::TaskPhase::Staging.into(), 0);
+    pub(crate) fn record_grant(&self, framework: &str, run: Option<&pb::Run>) {
+        self.record_phase(framework, run, pb::TaskPhase::Staging.into(), 0);
     }
 
-    pub(crate) fn saw_subscribe(&self, request: &fw::SubscribeRequest) {
+    pub(crate) fn record_subscribe(&self, request: &fw::SubscribeRequest) {
         self.rules().registrations += u64::from(request.incarnation == 0);
     }
 
@@ -398,7 +398,7 @@ impl Faults {
         self.rules().registrations
     }
 
-    pub(crate) fn saw_teardown(&self, framework: String) {
+    pub(crate) fn record_teardown(&self, framework: String) {
         self.rules().torn_down.insert(framework);
     }
 
@@ -406,7 +406,7 @@ impl Faults {
         !self.rules().torn_down.is_empty()
     }
 
-    pub(crate) fn saw_acknowledged(&self, framework: &str, items: &[fw::RunSequence]) {
+    pub(crate) fn record_acknowledged(&self, framework: &str, items: &[fw::RunSequence]) {
         let mut rules = self.rules();
         for item in items {
             if let Some(run) = item.run.as_ref().and_then(run_id) {
@@ -428,7 +428,7 @@ fn take_one(counts: &mut BTreeMap<Method, u32>, method: Method) -> bool {
     }
 }
 
-impl Opening {
+impl SnapshotFilter {
     /// Filters a snapshot page. It keeps all claims, since a missing one counts as withdrawn, and
     /// the runs that may have changed.
     pub(crate) fn filter_page(&mut self, page: &mut fw::Snapshot) {
@@ -440,7 +440,7 @@ impl Opening {
             now.runs.insert(id.clone(), run.clone());
             before
                 .as_ref()
-                .is_none_or(|told| told.runs.get(&id) != Some(run))
+                .is_none_or(|sent| sent.runs.get(&id) != Some(run))
         });
     }
 }

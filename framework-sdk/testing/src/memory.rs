@@ -19,7 +19,7 @@ use tonic::transport::Endpoint;
 /// Bytes that a pipe holds before its writer waits.
 const PIPE_BYTES: usize = 1 << 20;
 
-/// Connections that wait to be taken.
+/// Maximum connections that wait to be accepted.
 const BACKLOG: usize = 1_024;
 
 type Listeners = HashMap<String, mpsc::Sender<DuplexStream>>;
@@ -84,7 +84,7 @@ impl Dial for MemoryNet {
     }
 }
 
-/// What the transport asks for a connection, first and again.
+/// Opens a channel's first connection and its reconnections.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
     pub(crate) net: MemoryNet,

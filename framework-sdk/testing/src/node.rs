@@ -16,7 +16,7 @@ pub struct NodeBuilder {
     devices: Vec<(String, u32)>,
     labels: Vec<(String, String)>,
     pub(crate) start_delay: Duration,
-    pub(crate) unsaid: FakeTask,
+    pub(crate) default_task: FakeTask,
 }
 
 impl Default for NodeBuilder {
@@ -35,7 +35,7 @@ impl NodeBuilder {
             devices: Vec::new(),
             labels: Vec::new(),
             start_delay: Duration::from_millis(5),
-            unsaid: FakeTask {
+            default_task: FakeTask {
                 run: mete_model::Span::seconds(2),
                 exit_code: 0,
             },
@@ -109,7 +109,7 @@ impl NodeBuilder {
     #[must_use]
     pub fn tasks_run(mut self, run: Duration, exit_code: u8) -> Self {
         let run = u64::try_from(run.as_millis()).unwrap_or(u64::MAX);
-        self.unsaid = FakeTask {
+        self.default_task = FakeTask {
             run: mete_model::Span(run),
             exit_code,
         };
@@ -117,7 +117,7 @@ impl NodeBuilder {
     }
 
     /// # Panics
-    /// For a device class that is not permitted: a defect of the test.
+    /// If a device class is invalid.
     pub(crate) fn inventory(&self) -> Inventory {
         let mut devices = Vec::new();
         for (class, count) in &self.devices {

@@ -13,9 +13,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::faults::{Faults, Method, Opening};
+use crate::faults::{Faults, Method, SnapshotFilter};
 
-/// Events on their way to one framework.
+/// Maximum buffered events per framework.
 const EVENT_BUFFER: usize = 1_024;
 
 #[derive(Clone, Debug)]
@@ -25,27 +25,31 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    async fn pass<T, F>(&self, method: Method, send: impl Fn() -> F) -> Result<Response<T>, Status>
+    async fn forward_call<T, F>(
+        &self,
+        method: Method,
+        send: impl Fn() -> F,
+    ) -> Result<Response<T>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         self.faults.while_silent().await;
-        let fate = self.faults.fate(method);
-        if !fate.delay.is_zero() {
-            tokio::time::sleep(fate.delay).await;
+        let injected = self.faults.next_call_faults(method);
+        if !injected.delay.is_zero() {
+            tokio::time::sleep(injected.delay).await;
         }
-        if let Some(code) = fate.refuse {
+        if let Some(code) = injected.refuse {
             return Err(status::refuse(code, "injected fault: call refused"));
         }
-        if fate.lose_request {
+        if injected.lose_request {
             return Err(Status::unavailable("injected fault: request lost"));
         }
         let mut answer = send().await;
-        if fate.twice {
+        if injected.twice {
             answer = send().await;
         }
         self.faults.while_silent().await;
-        if fate.lose_reply {
+        if injected.lose_reply {
             return Err(Status::unavailable("injected fault: reply lost"));
         }
         answer
@@ -59,7 +63,7 @@ macro_rules! proxied {
             type SubscribeStream = ReceiverStream<Result<fw::Event, Status>>;
             type CallsStream = Answers<Self>;
 
-            /// Each call goes on alone, so that the faults know it.
+            /// Forwards each call as a unary RPC, so that faults apply to it individually.
             async fn calls(
                 &self,
                 request: Request<Streaming<fw::Call>>,
@@ -73,7 +77,7 @@ macro_rules! proxied {
                 &self,
                 request: Request<fw::SubscribeRequest>,
             ) -> Result<Response<Self::SubscribeStream>, Status> {
-                self.faults.saw_subscribe(request.get_ref());
+                self.faults.record_subscribe(request.get_ref());
                 self.faults.while_silent().await;
                 let mut broker = self.broker.clone();
                 let mut request = request.into_inner();
@@ -100,7 +104,7 @@ macro_rules! proxied {
             ) -> Result<Response<fw::$answer>, Status> {
                 let request = request.into_inner();
                 let answer = self
-                    .pass(Method::$name, || {
+                    .forward_call(Method::$name, || {
                         let mut broker = self.broker.clone();
                         $($sent(&request, &self.faults);)?
                         let request = request.clone();
@@ -137,18 +141,18 @@ proxied! {
     teardown Teardown TeardownRequest TeardownResponse nothing torn_down;
 }
 
-/// What went through and tells nothing of tasks.
+/// The recorder for calls that do not affect task states.
 fn nothing<R, A>(_: &R, _: &A, _: &Faults) {}
 
 fn accepted(request: &fw::AcceptRequest, answer: &fw::AcceptResponse, faults: &Faults) {
-    saw(&request.header, &request.launches, &answer.launches, faults);
+    record_launches(&request.header, &request.launches, &answer.launches, faults);
 }
 
 fn granted(request: &fw::GrantRequest, answer: &fw::GrantResponse, faults: &Faults) {
-    saw(&request.header, &request.launches, &answer.launches, faults);
+    record_launches(&request.header, &request.launches, &answer.launches, faults);
 }
 
-fn saw(
+fn record_launches(
     header: &Option<fw::CallHeader>,
     launches: &[fw::Launch],
     verdicts: &[fw::LaunchVerdict],
@@ -158,18 +162,18 @@ fn saw(
     for (launch, verdict) in launches.iter().zip(verdicts) {
         let verdict = verdict.verdict.as_ref();
         if verdict.is_some_and(|verdict| verdict.code == "OK") {
-            faults.saw_granted(&header.framework_id, launch.run.as_ref());
+            faults.record_grant(&header.framework_id, launch.run.as_ref());
         }
     }
 }
 
 fn torn_down(request: &fw::TeardownRequest, faults: &Faults) {
-    faults.saw_teardown(request.header.clone().unwrap_or_default().framework_id);
+    faults.record_teardown(request.header.clone().unwrap_or_default().framework_id);
 }
 
 fn acknowledged(request: &fw::AcknowledgeRequest, faults: &Faults) {
     let header = request.header.clone().unwrap_or_default();
-    faults.saw_acknowledged(&header.framework_id, &request.items);
+    faults.record_acknowledged(&header.framework_id, &request.items);
 }
 
 async fn forward(
@@ -181,7 +185,7 @@ async fn forward(
     let mut drops = faults.drops();
     let mut replays = faults.replays();
     let mut framework = String::new();
-    let mut opening = Opening::default();
+    let mut filter = SnapshotFilter::default();
     loop {
         let message = tokio::select! {
             message = stream.message() => message,
@@ -192,7 +196,7 @@ async fn forward(
                 return;
             }
             Ok(()) = replays.changed() => {
-                for event in faults.kept_statuses(&framework) {
+                for event in faults.statuses_to_replay(&framework) {
                     if sender.send(Ok(event)).await.is_err() {
                         return;
                     }
@@ -213,12 +217,12 @@ async fn forward(
         if let Some(Event::Subscribed(hello)) = &event.event {
             framework.clone_from(&hello.framework_id);
         }
-        // All of it, before anything is left out.
-        faults.saw_event(&framework, &event);
+        // Record the event before it is filtered.
+        faults.record_event(&framework, &event);
         let is_status = matches!(event.event, Some(Event::Status(_)));
-        opening.pass(&faults, &framework, &mut event, resume);
+        filter.apply(&faults, &framework, &mut event, resume);
         if is_status {
-            faults.keep_status(&framework, &event);
+            faults.save_for_replay(&framework, &event);
             let delay = faults.update_delay();
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
@@ -233,16 +237,16 @@ async fn forward(
     }
 }
 
-impl Opening {
-    /// Takes in what belongs to the opening of a stream, and leaves of it what is passed on.
-    fn pass(&mut self, faults: &Faults, framework: &str, event: &mut fw::Event, asked: u64) {
+impl SnapshotFilter {
+    /// Records and filters the events of a stream's initial snapshot.
+    fn apply(&mut self, faults: &Faults, framework: &str, event: &mut fw::Event, resume: u64) {
         match &mut event.event {
             Some(Event::Subscribed(hello)) => {
-                *self = faults.begin_opening(hello, asked);
+                *self = faults.begin_snapshot(hello, resume);
             }
             Some(Event::Snapshot(page)) => self.filter_page(page),
             Some(Event::SnapshotEnd(end)) => {
-                faults.end_opening(framework, std::mem::take(self), end.revision);
+                faults.end_snapshot(framework, std::mem::take(self), end.revision);
             }
             Some(
                 Event::Status(_)

@@ -10,9 +10,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Waits until `condition` holds.
 ///
 /// # Panics
-/// If `longest` elapses first. The message includes `what`.
-pub async fn until(what: &str, longest: Duration, condition: impl FnMut() -> bool) {
-    if let Err(late) = try_until(what, longest, condition).await {
+/// If `timeout` elapses first. The message includes `what`.
+pub async fn until(what: &str, timeout: Duration, condition: impl FnMut() -> bool) {
+    if let Err(late) = try_until(what, timeout, condition).await {
         panic!("{late}");
     }
 }
@@ -23,13 +23,13 @@ pub async fn until(what: &str, longest: Duration, condition: impl FnMut() -> boo
 /// A message with `what` and the timeout.
 pub async fn try_until(
     what: &str,
-    longest: Duration,
+    timeout: Duration,
     mut condition: impl FnMut() -> bool,
 ) -> Result<(), String> {
     let began = Instant::now();
     while !condition() {
-        if began.elapsed() >= longest {
-            return Err(format!("timed out after {longest:?} waiting for: {what}"));
+        if began.elapsed() >= timeout {
+            return Err(format!("timed out after {timeout:?} waiting for: {what}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -3,21 +3,21 @@
 use crate::scripted::*;
 use mete_sdk::Session;
 
-/// Says whether the call came on a stream of calls.
+/// Returns whether the call arrived on the call stream.
 async fn suppress_on_stream(session: &Session, broker: &mut Broker) -> bool {
-    let before = broker.alone();
+    let before = broker.unary_calls();
     let caller = session.clone();
     let suppress = tokio::spawn(async move { caller.suppress(&[]).await });
-    let asked = broker.call().await;
-    assert_eq!(asked.name(), "Suppress");
-    asked.pass();
-    let answered = soon("the answer", suppress).await;
-    answered.expect("no panic").expect("suppressed");
-    broker.alone() == before
+    let call = broker.call().await;
+    assert_eq!(call.name(), "Suppress");
+    call.pass();
+    let result = soon("the answer", suppress).await;
+    result.expect("no panic").expect("suppressed");
+    broker.unary_calls() == before
 }
 
 #[tokio::test]
-async fn calls_share_a_stream_where_there_is_one_and_go_alone_where_there_is_none() {
+async fn calls_fall_back_to_unary() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     soon("a call on the stream", async {
@@ -32,7 +32,7 @@ async fn calls_share_a_stream_where_there_is_one_and_go_alone_where_there_is_non
     .await;
     session.sever();
 
-    // A master of a release that knows no such stream.
+    // An older master, which has no call stream.
     let (session, _events, _stream) = broker.connected().await;
     for _ in 0..3 {
         assert!(!suppress_on_stream(&session, &mut broker).await);

@@ -122,14 +122,14 @@ async fn serve(answers: Vec<Result<Answer, Status>>) -> (Agent, NodeClient) {
 }
 
 #[tokio::test]
-async fn a_broken_log_goes_on_where_it_stopped_and_ends_with_a_reason() {
+async fn broken_stream_resumes_at_position() {
     let (agent, client) = serve(vec![
         Ok(vec![
             lines("one", "p1"),
             Err(Status::unavailable("cable cut")),
         ]),
         Err(Status::unavailable("still cut")),
-        // An end without a last word is a break as well.
+        // A stream that closes without an end message also counts as broken.
         Ok(vec![lines("two", "p2")]),
         Ok(vec![end("finished, exit 0")]),
     ])
@@ -140,28 +140,28 @@ async fn a_broken_log_goes_on_where_it_stopped_and_ends_with_a_reason() {
         ..LogOptions::default()
     };
     let mut logs = client.logs("f-1", &"t#1".parse().expect("a run"), options);
-    let mut heard = Vec::new();
+    let mut chunks = Vec::new();
     while let Some(chunk) = logs.next().await.expect("it gets there") {
-        heard.push(match chunk {
+        chunks.push(match chunk {
             LogChunk::Lines(lines) => String::from_utf8_lossy(&lines[0].text).into_owned(),
             LogChunk::Preparing(preparing) => preparing.stage,
             LogChunk::End(end) => end.reason,
         });
     }
-    assert_eq!(heard, ["one", "two", "finished, exit 0"]);
+    assert_eq!(chunks, ["one", "two", "finished, exit 0"]);
 
     let requests = agent.requests.lock();
-    let asked: Vec<(&[u8], Option<u64>)> = requests
+    let positions: Vec<(&[u8], Option<u64>)> = requests
         .iter()
         .map(|request| (request.resume.as_ref(), request.tail_lines))
         .collect();
     let expected: [(&[u8], Option<u64>); 4] =
         [(b"", Some(10)), (b"p1", None), (b"p1", None), (b"p2", None)];
-    assert_eq!(asked, expected, "never from the start again");
+    assert_eq!(positions, expected, "never from the start again");
 }
 
 #[tokio::test]
-async fn a_run_that_the_agent_does_not_have_is_refused_at_once() {
+async fn unknown_run_is_not_retried() {
     let (agent, client) = serve(vec![Err(Status::not_found("no such run"))]).await;
     let mut logs = client.logs("f-1", &"t#1".parse().expect("a run"), LogOptions::default());
     let refused = logs.next().await.expect_err("refused");
@@ -171,7 +171,7 @@ async fn a_run_that_the_agent_does_not_have_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn an_agent_of_a_release_without_sessions_is_told_from_a_refusal() {
+async fn old_agent_reports_unsupported() {
     let (_agent, client) = serve(Vec::new()).await;
     let run = "t#1".parse().expect("a run");
     let exec = Exec {

@@ -10,10 +10,9 @@ use mete_sdk::store::Write;
 use mete_sdk::{Claim, Code, Event, Session, TaskPhase};
 use tonic::Code as Grpc;
 
-/// Until the broker has taken it, what was handled is acknowledged again, whatever it says
-/// meanwhile.
+/// Acknowledgements are retried until the master accepts them, whatever the error.
 #[tokio::test]
-async fn acknowledgements_that_were_refused_are_kept_and_come_again() {
+async fn refused_acknowledgements_are_retried() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
     stream.status("t#1", 1, Phase::Running).await;
@@ -33,7 +32,7 @@ async fn acknowledgements_that_were_refused_are_kept_and_come_again() {
         assert_eq!(call.name(), "Acknowledge", "{what}");
         call.fail(status);
     }
-    // Over a reconnect, together with what was handled meanwhile.
+    // They survive a reconnection, along with the updates handled meanwhile.
     let held = broker.call().await;
     stream.status("u#1", 1, Phase::Running).await;
     assert!(matches!(next(&mut events).await, Event::Update(_)));
@@ -41,45 +40,45 @@ async fn acknowledgements_that_were_refused_are_kept_and_come_again() {
     held.fail(refusal(Grpc::Internal, "INTERNAL"));
     drop(stream);
     let _stream = broker.attempt().await.serve(1).await;
-    let mut taken = Vec::new();
-    while taken.len() < 2 {
+    let mut acknowledged = Vec::new();
+    while acknowledged.len() < 2 {
         let (request, reply) = next_call!(broker, Acknowledge);
         let runs = request.items.iter().filter_map(|item| item.run.clone());
-        taken.extend(runs.map(|run| run.task));
+        acknowledged.extend(runs.map(|run| run.task));
         let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
     }
-    taken.sort();
-    assert_eq!(taken, ["t", "u"]);
+    acknowledged.sort();
+    assert_eq!(acknowledged, ["t", "u"]);
     soon("the end", session.acknowledged(Duration::from_secs(9))).await;
 }
 
 #[tokio::test]
-async fn one_acknowledgement_that_is_wrong_holds_up_no_other() {
+async fn invalid_acknowledgement_blocks_no_other() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let run = |name: &str| format!("{name}#1").parse().expect("a run");
     session.acknowledge_all(["a", "b", "wrong", "z"].map(|name| (run(name), 1)));
-    let mut taken = Vec::new();
-    while taken.len() < 3 {
+    let mut acknowledged = Vec::new();
+    while acknowledged.len() < 3 {
         let (request, reply) = next_call!(broker, Acknowledge);
         let runs = request.items.iter().filter_map(|item| item.run.clone());
         let tasks: Vec<String> = runs.map(|run| run.task).collect();
         let answer = if tasks.iter().any(|task| task == "wrong") {
             Err(refusal(Grpc::InvalidArgument, "INVALID"))
         } else {
-            taken.extend(tasks);
+            acknowledged.extend(tasks);
             Ok(fw::AcknowledgeResponse::default())
         };
         let _ = reply.send(answer);
     }
-    taken.sort();
-    assert_eq!(taken, ["a", "b", "z"]);
+    acknowledged.sort();
+    assert_eq!(acknowledged, ["a", "b", "z"]);
 }
 
-/// A master may have passed the number of a call that it refuses for now: what comes after would be
-/// done first.
+/// A master may skip the number of a temporarily refused call, and would then apply later calls
+/// first.
 #[tokio::test]
-async fn a_call_that_is_refused_for_now_is_repeated_at_its_place() {
+async fn busy_call_keeps_its_order() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let caller = session.clone();
@@ -94,7 +93,7 @@ async fn a_call_that_is_refused_for_now_is_repeated_at_its_place() {
     tokio::task::yield_now().await;
     again.fail(refusal(Grpc::ResourceExhausted, "BUSY"));
 
-    // The second one has its number and waits: only the first is heard until it is answered.
+    // The second call has its number, but is not sent until the first is answered.
     let again = broker.call().await;
     assert_eq!((again.name(), again.header().call), ("Suppress", 1));
     again.pass();
@@ -108,15 +107,15 @@ async fn a_call_that_is_refused_for_now_is_repeated_at_its_place() {
 }
 
 #[tokio::test]
-async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
+async fn timed_out_write_leaves_no_gap() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
-    let writing = |session: &Session, longest: u64| {
+    let writing = |session: &Session, timeout: u64| {
         let store = session.store();
-        let longest = Duration::from_millis(longest);
+        let timeout = Duration::from_millis(timeout);
         tokio::spawn(async move {
             store
-                .write_within(Write::new().put("k", "v"), longest)
+                .write_within(Write::new().put("k", "v"), timeout)
                 .await
         })
     };
@@ -134,7 +133,7 @@ async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
     let write = writing(&session, 50);
     let call = broker.call().await;
     assert_eq!((call.header().call, call.header().answered), (2, 1));
-    // This one may have been done: nobody can tell, and it goes on being asked.
+    // This write's outcome is unknown, so it keeps being retried.
     let unknown = joined("the answer", write).await;
     let Err(Error::Unavailable(reason)) = unknown else {
         panic!("{unknown:?}")
@@ -147,7 +146,7 @@ async fn a_write_gives_up_in_time_when_nothing_was_written_and_leaves_no_gap() {
 }
 
 #[tokio::test]
-async fn runs_are_killed_by_their_labels_and_each_gets_its_verdict() {
+async fn kill_selects_runs_by_label() {
     let mut broker = Broker::start().await;
     let labelled = |id: &str, job: &str| fw::RunStatus {
         labels: [("job", job), ("kind", "test")]
@@ -178,9 +177,9 @@ async fn runs_are_killed_by_their_labels_and_each_gets_its_verdict() {
     assert!(reason.is(Code::AlreadyTerminal), "{reason}");
 }
 
-/// `resume_revision` names a point up to which everything came in.
+/// `resume_revision` is the revision up to which every event was received.
 #[tokio::test]
-async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
+async fn reconnect_merges_incremental_snapshot() {
     let mut broker = Broker::start().await;
     let (session, mut events) = Session::open(broker.config()).expect("good");
     let first = broker.attempt().await;
@@ -198,7 +197,7 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
     // There may be more of revision 50 that did not come through.
     let attempt = broker.attempt().await;
     assert_eq!(attempt.request.resume_revision, 49);
-    // Half an opening counts for nothing.
+    // An incomplete snapshot does not advance the revision.
     let half = attempt.open();
     half.send_at(90, Wire::Subscribed(subscribed(1))).await;
     half.send_at(90, Wire::Snapshot(fw::Snapshot::default()))
@@ -207,16 +206,16 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
     let attempt = broker.attempt().await;
     assert_eq!(attempt.request.resume_revision, 49);
 
-    // Runs that are as they were are left out; claims never are.
+    // Unchanged runs are omitted, but claims never are.
     let changes = snapshot_of(vec![finished("b#1")], vec![claim("c", 3, 2)]);
     let hello = fw::Subscribed {
         changes_only: true,
         ..subscribed(1)
     };
     let stream = attempt.open();
-    stream.greet(hello, changes, 90).await;
+    stream.send_snapshot(hello, changes, 90).await;
     let connected = next_event!(events, Connected);
-    // The framework is told everything all the same.
+    // The framework still gets the full state.
     let snapshot = connected.snapshot;
     assert_eq!((snapshot.runs.len(), snapshot.claims.len()), (2, 1));
     assert_eq!(snapshot.revision, 90);
@@ -225,9 +224,9 @@ async fn a_reconnect_asks_for_what_changed_and_tells_everything() {
     assert_eq!(session.live_tasks(), 1);
 }
 
-/// A master that always tells everything is right as well: what is not in it is gone.
+/// A master may answer with a full snapshot. Runs that it omits are lost.
 #[tokio::test]
-async fn a_reconnect_that_asks_for_what_changed_takes_everything_instead() {
+async fn reconnect_accepts_full_snapshot() {
     let mut broker = Broker::start().await;
     let snapshot = snapshot_of(vec![live("a#1"), live("b#1")], Vec::new());
     let (_session, mut events, stream) = broker.connected_with(snapshot).await;
@@ -242,10 +241,10 @@ async fn a_reconnect_that_asks_for_what_changed_takes_everything_instead() {
     assert_eq!((update.task.as_str(), update.phase), ("a", TaskPhase::Lost));
 }
 
-/// A handler that waits for an answer, with more events waiting than are kept, must not keep its
-/// own session from finding the new leader.
+/// A handler that awaits a call while the event queue is full must not keep its session from
+/// finding the new leader.
 #[tokio::test]
-async fn a_flood_of_events_does_not_keep_the_session_from_its_new_leader() {
+async fn full_event_queue_allows_failover() {
     let mut old = Broker::start().await;
     let mut new = Broker::start().await;
     let (session, mut events, stream) = old.connected().await;
@@ -258,7 +257,7 @@ async fn a_flood_of_events_does_not_keep_the_session_from_its_new_leader() {
     });
     let want = spawn_want(&session, "c", Claim::cpus(1));
     let call = old.call().await;
-    // Until nothing more is read.
+    // Wait until the driver stops reading.
     soon("the flood to stand", async {
         while session.live_tasks() < 65_536 {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -27,10 +27,10 @@ enum Received {
     Tick,
 }
 
-/// A framework that tells the test everything and fails when it is told to.
+/// A framework that reports each handler call to the test and fails on demand.
 struct Probe {
-    heard: mpsc::Sender<Received>,
-    /// Updates of this task fail so many times.
+    sender: mpsc::Sender<Received>,
+    /// A task, and how many of its updates are still to fail.
     fail: (String, Arc<AtomicU32>),
     panics: Arc<AtomicU32>,
     launch: bool,
@@ -38,18 +38,18 @@ struct Probe {
 
 impl Probe {
     fn new() -> (Self, mpsc::Receiver<Received>) {
-        let (heard, hears) = mpsc::channel(1_024);
+        let (sender, received) = mpsc::channel(1_024);
         let probe = Self {
-            heard,
+            sender,
             fail: (String::new(), Arc::default()),
             panics: Arc::default(),
             launch: false,
         };
-        (probe, hears)
+        (probe, received)
     }
 
-    async fn tell(&self, heard: Received) {
-        self.heard.send(heard).await.expect("the test listens");
+    async fn report(&self, event: Received) {
+        self.sender.send(event).await.expect("the test listens");
     }
 }
 
@@ -63,12 +63,12 @@ fn take_one(counter: &AtomicU32) -> bool {
 
 impl Framework for Probe {
     async fn connected(&mut self, _: &Session, _: Connected) -> Result<()> {
-        self.tell(Received::Connected).await;
+        self.report(Received::Connected).await;
         Ok(())
     }
 
     async fn offers(&mut self, _: &Session, offers: &mut Offers) -> Result<()> {
-        self.tell(Received::Offers(offers.iter().count())).await;
+        self.report(Received::Offers(offers.iter().count())).await;
         while self.launch
             && let Some(slot) = offers.take("c")
         {
@@ -79,7 +79,7 @@ impl Framework for Probe {
     }
 
     async fn update(&mut self, _: &Session, update: TaskUpdate) -> Result<()> {
-        self.tell(Received::Update(update.task.to_string(), update.sequence))
+        self.report(Received::Update(update.task.to_string(), update.sequence))
             .await;
         if take_one(&self.panics) {
             panic!("told to");
@@ -93,20 +93,20 @@ impl Framework for Probe {
     async fn refused(&mut self, _: &Session, launches: Vec<LaunchVerdict>) -> Result<()> {
         for verdict in launches {
             let reason = verdict.outcome.expect_err("refused");
-            self.tell(Received::Refused(reason.code)).await;
+            self.report(Received::Refused(reason.code)).await;
         }
         Ok(())
     }
 
     async fn tick(&mut self, _: &Session) -> Result<()> {
-        self.tell(Received::Tick).await;
+        self.report(Received::Tick).await;
         Ok(())
     }
 }
 
 struct Running {
     session: Session,
-    hears: mpsc::Receiver<Received>,
+    received: mpsc::Receiver<Received>,
     stop: oneshot::Sender<()>,
     end: tokio::task::JoinHandle<Result<()>>,
     stream: Stream,
@@ -118,7 +118,7 @@ impl Running {
         snapshot: fw::Snapshot,
         make: impl FnOnce(&mut Probe),
     ) -> Self {
-        let (mut probe, hears) = Probe::new();
+        let (mut probe, received) = Probe::new();
         make(&mut probe);
         let (stop, stopped) = oneshot::channel::<()>();
         let runner = runner(broker, "hello");
@@ -131,17 +131,17 @@ impl Running {
         let stream = broker.attempt().await.serve_with(1, snapshot, 1).await;
         let mut running = Self {
             session,
-            hears,
+            received,
             stop,
             end,
             stream,
         };
-        assert_eq!(running.hear().await, Received::Connected);
+        assert_eq!(running.next_received().await, Received::Connected);
         running
     }
 
-    async fn hear(&mut self) -> Received {
-        soon("the framework", self.hears.recv())
+    async fn next_received(&mut self) -> Received {
+        soon("the framework", self.received.recv())
             .await
             .expect("it runs")
     }
@@ -161,19 +161,19 @@ fn update(task: &str, sequence: u64) -> Received {
 }
 
 #[tokio::test]
-async fn a_status_is_acknowledged_after_its_handler_returned_ok_and_not_before() {
+async fn acknowledgement_follows_handler_success() {
     let mut broker = Broker::start().await;
     let fails = Arc::new(AtomicU32::new(2));
-    let told = Arc::clone(&fails);
+    let probe_fails = Arc::clone(&fails);
     let mut running = Running::start(&mut broker, fw::Snapshot::default(), |probe| {
-        probe.fail = ("bad".to_owned(), told);
+        probe.fail = ("bad".to_owned(), probe_fails);
     })
     .await;
     running.stream.status("bad#1", 1, Phase::Running).await;
     running.stream.status("bad#1", 2, Phase::Finished).await;
     running.stream.status("good#1", 1, Phase::Running).await;
 
-    let mut heard = Vec::new();
+    let mut events = Vec::new();
     let mut acknowledged = Vec::new();
     while acknowledged.len() < 2 {
         let (request, reply) = next_call!(broker, Acknowledge);
@@ -192,12 +192,12 @@ async fn a_status_is_acknowledged_after_its_handler_returned_ok_and_not_before()
         }
         let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
     }
-    while let Ok(event) = running.hears.try_recv() {
-        heard.push(event);
+    while let Ok(event) = running.received.try_recv() {
+        events.push(event);
     }
     // The good run did not wait for the bad one, and the bad one kept its order.
     assert_eq!(acknowledged[0], ("good".to_owned(), 1));
-    let bad: Vec<&Received> = heard
+    let bad: Vec<&Received> = events
         .iter()
         .filter(|event| matches!(event, Received::Update(task, _) if task == "bad"))
         .collect();
@@ -213,23 +213,23 @@ async fn a_status_is_acknowledged_after_its_handler_returned_ok_and_not_before()
 }
 
 #[tokio::test]
-async fn a_panic_is_survived_and_the_framework_hears_anew_where_things_stand() {
+async fn panic_redelivers_the_snapshot() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, fw::Snapshot::default(), |probe| {
         probe.panics = Arc::new(AtomicU32::new(1));
     })
     .await;
     running.stream.status("t#1", 1, Phase::Running).await;
-    assert_eq!(running.hear().await, update("t", 1));
-    assert_eq!(running.hear().await, Received::Connected);
-    assert_eq!(running.hear().await, update("t", 1));
+    assert_eq!(running.next_received().await, update("t", 1));
+    assert_eq!(running.next_received().await, Received::Connected);
+    assert_eq!(running.next_received().await, update("t", 1));
     // The only call is the acknowledgement: no kill, no teardown.
     assert_eq!(broker.call().await.name(), "Acknowledge");
     assert!(!running.end.is_finished());
 }
 
 #[tokio::test]
-async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() {
+async fn one_concurrent_accept_per_agent() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, with_claim(), |probe| probe.launch = true).await;
     let offers = vec![
@@ -239,7 +239,7 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
         offer(4, 3, "other", 1, 10_000),
     ];
     running.stream.offers(offers).await;
-    assert_eq!(running.hear().await, Received::Offers(4));
+    assert_eq!(running.next_received().await, Received::Offers(4));
 
     let mut accepts = Vec::new();
     let mut declined = Vec::new();
@@ -290,7 +290,7 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
         let _ = reply.send(Ok(accepted(9, count, code)));
     }
     assert_eq!(
-        running.hear().await,
+        running.next_received().await,
         Received::Refused("NAMES_TAKEN".to_owned())
     );
     assert_eq!(
@@ -299,14 +299,14 @@ async fn offers_of_one_agent_go_in_one_accept_and_those_of_two_in_two_at_once() 
     );
 }
 
-/// Case 37: the reply to an accept is lost; the same call comes again and launches nothing twice.
+/// If the reply to an accept is lost, the same call is resent and launches nothing twice.
 #[tokio::test]
-async fn an_accept_whose_reply_is_lost_comes_again_unchanged() {
+async fn accept_is_resent_unchanged() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, with_claim(), |probe| probe.launch = true).await;
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
     running.stream.offers(offers).await;
-    assert_eq!(running.hear().await, Received::Offers(1));
+    assert_eq!(running.next_received().await, Received::Offers(1));
     let (first, reply) = next_call!(broker, Accept);
     let _ = reply.send(Err(tonic::Status::unavailable("lost")));
     let (again, reply) = next_call!(broker, Accept);
@@ -317,29 +317,29 @@ async fn an_accept_whose_reply_is_lost_comes_again_unchanged() {
     assert_eq!(first.launches, again.launches);
     let _ = reply.send(Ok(accepted(9, 1, "OK")));
     running.stream.status("t-1-1#1", 1, Phase::Running).await;
-    assert_eq!(running.hear().await, update("t-1-1", 1));
+    assert_eq!(running.next_received().await, update("t-1-1", 1));
     assert_eq!(running.session.live_tasks(), 1);
 }
 
 #[tokio::test]
-async fn a_polite_stop_acknowledges_what_was_handled_and_leaves_tasks_alone() {
+async fn graceful_stop_only_acknowledges() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, fw::Snapshot::default(), |_| {}).await;
     running.stream.status("t#1", 1, Phase::Running).await;
-    assert_eq!(running.hear().await, update("t", 1));
+    assert_eq!(running.next_received().await, update("t", 1));
     running.stop.send(()).expect("it runs");
     let call = broker.call().await;
     assert_eq!(call.name(), "Acknowledge");
     call.pass();
     joined("the end", running.end).await.expect("a polite end");
     running.stream.hung_up().await;
-    broker.no_call();
+    broker.assert_no_call();
 }
 
 #[tokio::test]
-async fn a_stop_is_heard_although_the_framework_cannot_be_told_where_things_stand() {
-    struct Deaf;
-    impl Framework for Deaf {
+async fn stop_works_while_connected_fails() {
+    struct NeverConnects;
+    impl Framework for NeverConnects {
         async fn connected(&mut self, _: &Session, _: Connected) -> Result<()> {
             Err(Error::handler("never"))
         }
@@ -354,7 +354,7 @@ async fn a_stop_is_heard_although_the_framework_cannot_be_told_where_things_stan
     let (stop, stopped) = oneshot::channel::<()>();
     let runner = runner(&broker, "deaf");
     let stopping = async move { drop(stopped.await) };
-    let (session, end) = runner.spawn(Deaf, stopping).expect("good");
+    let (session, end) = runner.spawn(NeverConnects, stopping).expect("good");
     let _stream = broker.attempt().await.serve(1).await;
     soon("the session", session.ready()).await.expect("stands");
     stop.send(()).expect("it runs");
@@ -363,25 +363,25 @@ async fn a_stop_is_heard_although_the_framework_cannot_be_told_where_things_stan
 
 /// A framework that knows nothing of its tasks yet would start them a second time.
 #[tokio::test]
-async fn nothing_is_asked_of_a_framework_before_it_has_heard_where_things_stand() {
+async fn connected_precedes_other_handlers() {
     let mut broker = Broker::start().await;
-    let (probe, mut hears) = Probe::new();
+    let (probe, mut received) = Probe::new();
     let runner = runner(&broker, "hello").tick(std::time::Duration::from_millis(1));
     let (session, _end) = runner.spawn(probe, std::future::pending()).expect("good");
     session.wake();
-    // The subscription waits: so long there is nothing to be told.
+    // No handler runs while the subscription is pending.
     let attempt = broker.attempt().await;
-    assert!(hears.try_recv().is_err());
+    assert!(received.try_recv().is_err());
     let stream = attempt.open();
-    // Everything at once, the offer last: it still comes after where things stand.
-    stream.greet(subscribed(2), with_claim(), 1).await;
+    // An offer sent right behind the snapshot must not overtake it.
+    stream.send_snapshot(subscribed(2), with_claim(), 1).await;
     let offers = vec![offer(1, 1, "c", 1, 10_000)];
     stream.offers(offers).await;
-    let first = soon("the framework", hears.recv()).await;
+    let first = soon("the framework", received.recv()).await;
     assert_eq!(first, Some(Received::Connected));
-    let mut heard = Vec::new();
-    while !(heard.contains(&Received::Tick) && heard.contains(&Received::Offers(1))) {
-        heard.extend(soon("offers and ticks", hears.recv()).await);
+    let mut events = Vec::new();
+    while !(events.contains(&Received::Tick) && events.contains(&Received::Offers(1))) {
+        events.extend(soon("offers and ticks", received.recv()).await);
     }
 }
 
@@ -390,11 +390,11 @@ async fn waking_calls_tick() {
     let mut broker = Broker::start().await;
     let mut running = Running::start(&mut broker, fw::Snapshot::default(), |_| {}).await;
     running.session.wake();
-    assert_eq!(running.hear().await, Received::Tick);
+    assert_eq!(running.next_received().await, Received::Tick);
 }
 
 #[tokio::test]
-async fn somebody_elses_teardown_is_an_error_of_its_own() {
+async fn external_teardown_is_an_error() {
     let mut broker = Broker::start().await;
     let running = Running::start(&mut broker, fw::Snapshot::default(), |_| {}).await;
     running.stream.moved("TORN_DOWN", "").await;

@@ -21,7 +21,7 @@ fn demand_reply(revision: u64, version: u64) -> fw::UpdateDemandResponse {
 }
 
 #[tokio::test]
-async fn a_redirect_is_followed_to_the_leader() {
+async fn redirect_is_followed() {
     let mut follower = Broker::start().await;
     let mut leader = Broker::start().await;
     let (session, mut events) = Session::open(follower.config()).expect("good");
@@ -42,23 +42,23 @@ async fn a_redirect_is_followed_to_the_leader() {
 }
 
 #[tokio::test]
-async fn a_master_that_is_not_there_costs_one_try() {
+async fn unreachable_master_is_skipped() {
     let mut broker = Broker::start().await;
     // Bound but not listening: connections are refused, and no other test can take the port.
     let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
     closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
-    let nobody = closed.local_addr().expect("bound").to_string();
+    let unreachable = closed.local_addr().expect("bound").to_string();
     let mut config = broker.config();
-    config.masters.insert(0, nobody);
+    config.masters.insert(0, unreachable);
     let (_session, mut events) = Session::open(config).expect("good");
 
     let _stream = broker.attempt().await.serve(1).await;
     assert!(matches!(next(&mut events).await, Event::Connected(_)));
 }
 
-/// Case 51: nothing but a teardown makes a client forget who it is.
+/// Only a teardown makes a client discard its identity.
 #[tokio::test]
-async fn whatever_ends_a_stream_the_same_process_comes_back_as_itself() {
+async fn reconnect_keeps_the_incarnation() {
     let mut broker = Broker::start().await;
     let (_session, mut events) = Session::open(broker.config()).expect("good");
     let first = broker.attempt().await;
@@ -90,9 +90,9 @@ async fn whatever_ends_a_stream_the_same_process_comes_back_as_itself() {
     }
 }
 
-/// Case 55: a connection on which nothing comes is found out without help.
+/// The client detects an idle connection without an error from the transport.
 #[tokio::test]
-async fn silence_is_a_dead_stream() {
+async fn heartbeat_timeout_reconnects() {
     let mut broker = Broker::start().await;
     let mut config = broker.config();
     config.silence = Duration::from_millis(200);
@@ -105,9 +105,9 @@ async fn silence_is_a_dead_stream() {
     silent.hung_up().await;
 }
 
-/// Case 55: a master that stands still takes connections, and answers none.
+/// A frozen master accepts connections but never answers.
 #[tokio::test]
-async fn after_a_leader_that_stands_still_the_others_are_asked_first() {
+async fn frozen_leader_is_tried_last() {
     let (mut frozen, mut other) = (Broker::start().await, Broker::start().await);
     let mut config = frozen.config();
     config.masters.push(other.address.clone());
@@ -122,11 +122,11 @@ async fn after_a_leader_that_stands_still_the_others_are_asked_first() {
 
     let _stream = other.attempt().await.serve(1).await;
     assert!(matches!(next(&mut events).await, Event::Connected(_)));
-    frozen.not_attempted();
+    frozen.assert_no_subscription();
 }
 
 #[tokio::test]
-async fn a_newer_process_stops_this_one_and_it_does_not_fight() {
+async fn superseded_session_closes() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
     stream.moved("STALE_INCARNATION", "").await;
@@ -139,11 +139,11 @@ async fn a_newer_process_stops_this_one_and_it_does_not_fight() {
     assert!(soon("the end", events.next()).await.is_none());
     let refused = session.want("c", Claim::cpus(1)).await.expect_err("over");
     assert!(matches!(refused, Error::Superseded), "{refused:?}");
-    broker.no_call();
+    broker.assert_no_call();
 }
 
 #[tokio::test]
-async fn a_fenced_call_stops_the_session_as_well() {
+async fn fenced_call_reports_superseded() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let call = tokio::spawn(async move { session.revive(&[]).await });
@@ -155,9 +155,9 @@ async fn a_fenced_call_stops_the_session_as_well() {
     assert!(matches!(answer, Err(Error::Superseded)), "{answer:?}");
 }
 
-/// Case 45: a lost reply is asked for again under the same number.
+/// After a lost reply, the call is resent with the same number.
 #[tokio::test]
-async fn a_call_keeps_its_number_until_it_is_answered() {
+async fn retry_keeps_the_call_number() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let want = spawn_want(&session, "c", Claim::cpus(1));
@@ -183,14 +183,14 @@ async fn a_call_keeps_its_number_until_it_is_answered() {
 }
 
 #[tokio::test]
-async fn a_call_that_was_given_up_leaves_no_gap() {
+async fn cancelled_call_leaves_no_gap() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let caller = session.clone();
-    let given_up = tokio::spawn(async move { caller.suppress(&[]).await });
+    let cancelled = tokio::spawn(async move { caller.suppress(&[]).await });
     let first = broker.call().await;
-    given_up.abort();
-    assert!(given_up.await.expect_err("aborted").is_cancelled());
+    cancelled.abort();
+    assert!(cancelled.await.expect_err("aborted").is_cancelled());
     first.fail(tonic::Status::unavailable("lost"));
 
     let again = broker.call().await;
@@ -205,7 +205,7 @@ async fn a_call_that_was_given_up_leaves_no_gap() {
 }
 
 #[tokio::test]
-async fn calls_in_flight_move_to_the_new_leader_with_the_stream() {
+async fn pending_calls_follow_the_leader() {
     let mut old = Broker::start().await;
     let mut new = Broker::start().await;
     let (session, mut events, stream) = old.connected().await;
@@ -222,7 +222,7 @@ async fn calls_in_flight_move_to_the_new_leader_with_the_stream() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_told_to_go_elsewhere_takes_the_stream_along() {
+async fn redirected_call_moves_the_stream() {
     let mut old = Broker::start().await;
     let mut new = Broker::start().await;
     let (session, _events, stream) = old.connected().await;
@@ -236,7 +236,7 @@ async fn a_call_that_is_told_to_go_elsewhere_takes_the_stream_along() {
 }
 
 #[tokio::test]
-async fn declaring_what_stands_sends_nothing() {
+async fn unchanged_demand_is_not_resent() {
     let mut broker = Broker::start().await;
     let snapshot = fw::Snapshot {
         claims: vec![claim("greetings", 3, 3)],
@@ -249,7 +249,7 @@ async fn declaring_what_stands_sends_nothing() {
         .await
         .expect("stands already");
     assert_eq!(session.wanted(), 0);
-    broker.no_call();
+    broker.assert_no_call();
 
     let caller = session.clone();
     let more = tokio::spawn(async move { caller.want_more("greetings", 2).await });
@@ -260,9 +260,9 @@ async fn declaring_what_stands_sends_nothing() {
     assert_eq!(session.wanted(), 2);
 }
 
-/// A large one comes in several events, and what one event carries is no whole.
+/// A large bundle spans several events.
 #[tokio::test]
-async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
+async fn bundle_uses_one_accept() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
     let wanting = spawn_want(&session, "c", Claim::cpus(1).together(3));
@@ -306,7 +306,7 @@ async fn a_bundle_is_handed_over_whole_and_goes_out_in_one_accept() {
 
 /// The broker makes offers as soon as it has a claim, and they have a queue of their own.
 #[tokio::test]
-async fn an_offer_that_overtakes_the_reply_to_its_claim_is_used_and_counts() {
+async fn offer_may_overtake_claim_reply() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
     let wanting = spawn_want(&session, "c", Claim::cpus(1).count(2));
@@ -333,14 +333,14 @@ async fn an_offer_that_overtakes_the_reply_to_its_claim_is_used_and_counts() {
 }
 
 #[tokio::test]
-async fn changes_that_wait_go_out_together_and_each_hears_of_its_own_fault() {
+async fn merged_changes_get_separate_results() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let want = |id| spawn_want(&session, id, Claim::cpus(1));
     let first = want("first");
     let sent = broker.call().await;
     let (good, bad) = (want("good"), want("bad"));
-    // One thread: after this both have asked, and wait behind the first one.
+    // The runtime has one thread, so both changes are queued behind the first after this.
     tokio::task::yield_now().await;
     sent.pass();
 
@@ -363,18 +363,18 @@ async fn changes_that_wait_go_out_together_and_each_hears_of_its_own_fault() {
 }
 
 #[tokio::test]
-async fn duplicates_are_filtered_and_handled_ones_acknowledged_again() {
+async fn duplicates_are_dropped_and_reacknowledged() {
     let mut broker = Broker::start().await;
     let (session, mut events, stream) = broker.connected().await;
     stream.status("t#1", 1, Phase::Running).await;
     stream.status("t#1", 1, Phase::Running).await;
     stream.status("t#1", 2, Phase::Finished).await;
-    let mut heard = Vec::new();
+    let mut updates = Vec::new();
     for _ in 0..2 {
         let update = next_event!(events, Update);
-        heard.push((update.sequence, update.phase));
+        updates.push((update.sequence, update.phase));
     }
-    assert_eq!(heard, [(1, TaskPhase::Running), (2, TaskPhase::Finished)]);
+    assert_eq!(updates, [(1, TaskPhase::Running), (2, TaskPhase::Finished)]);
 
     session.acknowledge(&"t#1".parse().expect("a run"), 2);
     let (request, reply) = next_call!(broker, Acknowledge);
@@ -382,7 +382,7 @@ async fn duplicates_are_filtered_and_handled_ones_acknowledged_again() {
     assert_eq!(request.items[0].sequence, 2);
     let _ = reply.send(Ok(fw::AcknowledgeResponse::default()));
 
-    // The broker did not hear it after all.
+    // The master resends the update, as if the acknowledgement were lost.
     stream.status("t#1", 2, Phase::Finished).await;
     let (request, _) = next_call!(broker, Acknowledge);
     assert_eq!(request.items[0].sequence, 2);
@@ -390,7 +390,7 @@ async fn duplicates_are_filtered_and_handled_ones_acknowledged_again() {
 }
 
 #[tokio::test]
-async fn many_acknowledgements_travel_in_few_calls() {
+async fn acknowledgements_are_batched() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let run = |number: u32| {
@@ -414,9 +414,9 @@ async fn many_acknowledgements_travel_in_few_calls() {
     assert_eq!(seventh.expect("there").sequence, 5, "cumulative");
 }
 
-/// Case 33: a backlog of statuses does not make offers stale, and stale ones are not handed over.
+/// A backlog of statuses does not make offers stale, and expired offers are not delivered.
 #[tokio::test]
-async fn offers_overtake_statuses_and_lapsed_ones_are_dropped() {
+async fn valid_offers_overtake_statuses() {
     let mut broker = Broker::start().await;
     let (_session, mut events, stream) = broker.connected().await;
     for number in 0..5_000 {
@@ -427,16 +427,16 @@ async fn offers_overtake_statuses_and_lapsed_ones_are_dropped() {
     let offers = vec![offer(1, 1, "c", 1, 0), offer(2, 1, "c", 1, 10_000)];
     stream.offers(offers).await;
 
-    // At the latest when all is here, the offer is the very next thing.
+    // Once the offer has arrived, it is the next event.
     let mut statuses = 0;
-    let standing = loop {
+    let delivered = loop {
         match next(&mut events).await {
             Event::Update(_) => statuses += 1,
             Event::Offers(offers) => break offers,
             other => panic!("unexpected {other:?}"),
         }
     };
-    let numbers: Vec<u64> = standing.iter().map(|offer| offer.id.number).collect();
+    let numbers: Vec<u64> = delivered.iter().map(|offer| offer.id.number).collect();
     assert_eq!(numbers, [2], "the lapsed one is dropped");
     while statuses < 5_000 {
         assert!(matches!(next(&mut events).await, Event::Update(_)));
@@ -445,7 +445,7 @@ async fn offers_overtake_statuses_and_lapsed_ones_are_dropped() {
 }
 
 #[tokio::test]
-async fn a_snapshot_brings_what_was_missed_and_says_what_is_gone() {
+async fn snapshot_reports_missed_ends() {
     let mut broker = Broker::start().await;
     let snapshot = snapshot_of(
         vec![live("ended#1"), live("gone#1"), live("stays#1")],
@@ -461,14 +461,14 @@ async fn a_snapshot_brings_what_was_missed_and_says_what_is_gone() {
     let connected = next_event!(events, Connected);
     assert_eq!(connected.snapshot.revision, 60);
 
-    let mut told = Vec::new();
+    let mut updates = Vec::new();
     for _ in 0..2 {
         let update = next_event!(events, Update);
-        told.push((update.task.to_string(), update.phase, update.reason));
+        updates.push((update.task.to_string(), update.phase, update.reason));
     }
-    told.sort();
+    updates.sort();
     assert_eq!(
-        told,
+        updates,
         [
             ("ended".to_owned(), TaskPhase::Finished, None),
             ("gone".to_owned(), TaskPhase::Lost, Some(Code::NotFound)),
@@ -478,7 +478,7 @@ async fn a_snapshot_brings_what_was_missed_and_says_what_is_gone() {
 }
 
 #[tokio::test]
-async fn what_a_newer_broker_says_is_passed_over_and_costs_nothing() {
+async fn unknown_values_are_tolerated() {
     let mut broker = Broker::start().await;
     let (_session, mut events, stream) = broker.connected().await;
     let mut unknown_phase = status("t#1", 1, Phase::Running);
@@ -497,7 +497,7 @@ async fn what_a_newer_broker_says_is_passed_over_and_costs_nothing() {
 }
 
 #[tokio::test]
-async fn a_teardown_whose_reply_is_lost_is_a_teardown() {
+async fn teardown_survives_lost_reply() {
     let mut broker = Broker::start().await;
     let (session, mut events, _stream) = broker.connected().await;
     let caller = session.clone();
@@ -513,7 +513,7 @@ async fn a_teardown_whose_reply_is_lost_is_a_teardown() {
 }
 
 #[tokio::test]
-async fn the_store_reads_writes_and_names_conflicts() {
+async fn store_reports_conflicts_and_paginates() {
     let mut broker = Broker::start().await;
     let (session, _events, _stream) = broker.connected().await;
     let store = session.store();

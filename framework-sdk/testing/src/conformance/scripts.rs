@@ -10,9 +10,9 @@ use crate::faults::{Method, Resumes};
 /// Calls that launch: on offers, and without.
 const LAUNCHES: [Method; 2] = [Method::Accept, Method::Grant];
 
-fn each_launch(mut breaks: impl FnMut(Method)) {
+fn each_launch(mut inject: impl FnMut(Method)) {
     for method in LAUNCHES {
-        breaks(method);
+        inject(method);
     }
 }
 
@@ -188,7 +188,7 @@ impl Script {
         failures
     }
 
-    /// Makes everything go wrong that the script says.
+    /// Injects the script's faults.
     #[expect(
         clippy::too_many_lines,
         reason = "a flat table: one short arm for each script"
@@ -435,12 +435,12 @@ async fn before_offers(trial: &Trial<'_>) -> Result<(), String> {
     let faults = trial.broker.faults();
     faults.lose_requests(Method::UpdateDemand, u32::MAX);
     let requests = [Method::UpdateDemand, Method::Accept, Method::Grant];
-    let asked = || requests.iter().any(|method| faults.calls(*method) > 0);
-    trial.until("a claim or a launch", asked).await
+    let has_requested = || requests.iter().any(|method| faults.calls(*method) > 0);
+    trial.until("a claim or a launch", has_requested).await
 }
 
 async fn running(trial: &Trial<'_>) -> Result<(), String> {
-    // A framework that was reconnecting may first hear of a task when it has finished.
+    // A reconnecting framework may get its first update after the task has finished.
     let has_run = || {
         let tasks = trial.broker.tasks();
         tasks.running() + tasks.finished() > 0

@@ -52,8 +52,8 @@ pub(super) struct Delivery {
 
 #[derive(Debug, Default)]
 struct Observed {
-    /// Highest sequence handled, and whether it was an end, by process: another one knows nothing
-    /// of what the first one was told.
+    /// The highest handled sequence number and whether it was terminal. It is tracked per process,
+    /// because a new process may receive the same updates again.
     by_run: BTreeMap<(u32, RunId), (u64, bool)>,
     processes: u32,
     /// Runs whose end was handled by any process.
@@ -61,79 +61,79 @@ struct Observed {
     connected: u32,
     offers: u32,
     updates: u32,
-    wrong: Vec<String>,
+    violations: Vec<String>,
     failures: Failures,
 }
 
 /// A record of what a framework received, across all its processes. Clones share the same log.
 #[derive(Clone, Debug)]
 pub struct Log {
-    told: Arc<Mutex<Observed>>,
+    observed: Arc<Mutex<Observed>>,
 }
 
 impl Log {
     pub(super) fn new(failures: Failures) -> Self {
-        let told = Observed {
+        let observed = Observed {
             failures,
             ..Observed::default()
         };
         Self {
-            told: Arc::new(Mutex::new(told)),
+            observed: Arc::new(Mutex::new(observed)),
         }
     }
 
-    fn told(&self) -> MutexGuard<'_, Observed> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of `connected` calls that reached the framework.
     #[must_use]
     pub fn connected(&self) -> u32 {
-        self.told().connected
+        self.observed().connected
     }
 
     /// The number of `offers` calls.
     #[must_use]
     pub fn offers(&self) -> u32 {
-        self.told().offers
+        self.observed().offers
     }
 
     /// The number of status updates delivered to the framework.
     #[must_use]
     pub fn updates(&self) -> u32 {
-        self.told().updates
+        self.observed().updates
     }
 
     /// The number of runs whose terminal update was delivered.
     #[must_use]
     pub fn ended(&self) -> usize {
-        self.told().ended.len()
+        self.observed().ended.len()
     }
 
     /// The observed violations of the SDK's delivery guarantees.
     #[must_use]
     pub fn wrong(&self) -> Vec<String> {
-        self.told().wrong.clone()
+        self.observed().violations.clone()
     }
 
     pub(super) fn add_violation(&self, text: String) {
-        self.told().wrong.push(text);
+        self.observed().violations.push(text);
     }
 
     /// Whether any process reports its handler calls.
     pub(super) fn is_watching(&self) -> bool {
-        self.told().processes > 0
+        self.observed().processes > 0
     }
 
     pub(super) fn new_process(&self) -> u32 {
-        let mut told = self.told();
-        told.processes += 1;
-        told.processes
+        let mut observed = self.observed();
+        observed.processes += 1;
+        observed.processes
     }
 
     fn fails(&self, which: impl FnOnce(&mut Failures) -> &mut u32) -> bool {
-        let mut told = self.told();
-        let left = which(&mut told.failures);
+        let mut observed = self.observed();
+        let left = which(&mut observed.failures);
         let fails = *left > 0;
         *left = left.saturating_sub(1);
         fails
@@ -143,12 +143,12 @@ impl Log {
         if self.fails(|left| &mut left.connected_errors) {
             return Injected::Error;
         }
-        self.told().connected += 1;
+        self.observed().connected += 1;
         Injected::Nothing
     }
 
     pub(super) fn before_offers(&self) -> Injected {
-        self.told().offers += 1;
+        self.observed().offers += 1;
         if self.fails(|left| &mut left.offers_errors) {
             return Injected::Error;
         }
@@ -171,20 +171,21 @@ impl Log {
         if self.fails(|left| &mut left.update_panics) {
             return Injected::Panic;
         }
-        let mut told = self.told();
-        told.updates += 1;
+        let mut observed = self.observed();
+        observed.updates += 1;
         let (run, sequence) = (&update.run, update.sequence);
-        if let Some((before, over)) = told.by_run.get(&(process, run.clone())).copied() {
-            if over {
+        if let Some((before, has_ended)) = observed.by_run.get(&(process, run.clone())).copied() {
+            if has_ended {
                 let text = format!("{run}: sequence {sequence} arrived after its terminal update");
-                told.wrong.push(text);
+                observed.violations.push(text);
             } else if sequence <= before && sequence > 0 {
-                told.wrong
+                observed
+                    .violations
                     .push(format!("{run}: sequence {sequence} came after {before}"));
             }
         }
         if update.is_terminal {
-            *told.ended.entry(run.clone()).or_default() += 1;
+            *observed.ended.entry(run.clone()).or_default() += 1;
         }
         Injected::Nothing
     }
@@ -192,7 +193,9 @@ impl Log {
     /// Notes that the handler succeeded. Until then the SDK may deliver the status again.
     pub(super) fn after_update(&self, process: u32, update: Delivery) {
         let handled = (update.sequence, update.is_terminal);
-        self.told().by_run.insert((process, update.run), handled);
+        self.observed()
+            .by_run
+            .insert((process, update.run), handled);
     }
 }
 

@@ -37,7 +37,7 @@ impl Framework for Hello {
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test(start_paused = true)]
-async fn hello_runs_its_three_tasks_and_ends_itself() {
+async fn hello_runs_and_tears_down() {
     let broker = TestBroker::builder()
         .node("n1", |node| node.cpus(8).gpus(2, "a100"))
         .start()
@@ -78,7 +78,7 @@ impl Framework for FailsOnce {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_status_whose_handler_failed_may_be_delivered_again() {
+async fn redelivery_is_no_violation() {
     let result = conform_to(Script::Nothing, FailsOnce::default, Expect::once(3)).await;
     assert_eq!(result.expect("no violation").wrong(), [""; 0]);
 }
@@ -99,12 +99,12 @@ fn running_in(pool: &PoolHandle) -> u32 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_survives_every_fault_script() {
+async fn pool_survives_every_fault_script() {
     conformance(|| pool_of_four(web()).1, Expect::always(4)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_keeps_its_tasks_running_whatever_ends() {
+async fn pool_restarts_and_adopts_tasks() {
     let broker = TestBroker::builder()
         .nodes("n", 2, |node| node.tasks_run(Duration::ZERO, 0))
         .start()
@@ -144,7 +144,7 @@ async fn a_pool_keeps_its_tasks_running_whatever_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restart() {
+async fn pool_replaces_unreachable_tasks() {
     let small = |node: mete_testing::NodeBuilder| node.cpus(2).tasks_run(Duration::ZERO, 0);
     let broker = TestBroker::builder().nodes("n", 2, small).start().await;
     let (handle, pool) = pool_of_four(web().replace_after(MINUTE));
@@ -176,7 +176,7 @@ async fn a_pool_replaces_what_is_out_of_reach_and_keeps_both_over_its_own_restar
         "nobody knows how the first two are"
     );
 
-    // Another process finds both runs of a place, and ends neither.
+    // A new process finds both runs of an index and kills neither.
     running.crash();
     let (handle, pool) = pool_of_four(web().replace_after(MINUTE));
     let _second = broker.run_as("pool", pool);
@@ -221,7 +221,7 @@ impl Framework for Forgetful {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_framework_that_doubles_its_tasks_is_found_out() {
+async fn duplicated_tasks_are_detected() {
     let expect = Expect::once(3);
     let processes = std::sync::atomic::AtomicU32::new(0);
     let make = || Forgetful(processes.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
@@ -235,7 +235,7 @@ async fn a_framework_that_doubles_its_tasks_is_found_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_framework_that_loses_tasks_is_found_out() {
+async fn lost_tasks_are_detected() {
     let expect = Expect::once(4).and_ends();
     let why = conform_to(Script::Nothing, || Hello, expect)
         .await
@@ -244,7 +244,7 @@ async fn a_framework_that_loses_tasks_is_found_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_scripts_do_what_they_say() {
+async fn scripts_cause_reconnections() {
     let expect = Expect::once(3).and_ends();
     let connected = async |script| {
         let log = conform_to(script, || Hello, expect).await.expect("hello");

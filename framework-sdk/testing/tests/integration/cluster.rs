@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Runs three tasks that go on until they are stopped, and tells how many run.
+/// Runs three tasks that never exit, and reports how many are running.
 struct Three {
     running: watch::Sender<usize>,
 }
@@ -36,7 +36,7 @@ impl Framework for Three {
 }
 
 #[tokio::test]
-async fn tasks_and_their_framework_outlive_a_restart_of_the_master_on_its_directory() {
+async fn tasks_survive_master_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut cluster = Cluster::start(directory.path()).await.expect("a master");
     cluster.add_role("dev").await.expect("a role");

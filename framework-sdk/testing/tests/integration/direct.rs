@@ -10,7 +10,7 @@ use mete_sdk::{
 };
 use mete_testing::{Expect, TestBroker, broker, conformance};
 
-/// Five tasks, each on the node that has the most room at that moment.
+/// Places five tasks, each on the node with the most free CPU.
 #[derive(Debug, Default)]
 struct Chooser {
     placed: BTreeSet<RunId>,
@@ -28,10 +28,9 @@ fn launch(name: &str) -> Launch {
     Launch::new(RunId::new(task, 1), Arc::new(spec.run))
 }
 
-/// Room on the emptiest node.
-fn most_room(view: &mut FreeView, shape: &Shape) -> Option<Spot> {
-    let most = view.agents().max_by_key(|agent| agent.free.cpu)?.agent;
-    view.take(most, shape)
+fn take_from_emptiest(view: &mut FreeView, shape: &Shape) -> Option<Spot> {
+    let emptiest = view.agents().max_by_key(|agent| agent.free.cpu)?.agent;
+    view.take(emptiest, shape)
 }
 
 impl Framework for Chooser {
@@ -39,7 +38,7 @@ impl Framework for Chooser {
         s.want("work", claim()).await
     }
 
-    // What is offered goes back: it chooses itself.
+    // Declines all offers, since it uses direct grants.
     async fn offers(&mut self, _: &Session, _: &mut Offers) -> Result<()> {
         Ok(())
     }
@@ -59,7 +58,7 @@ impl Framework for Chooser {
         let (mut view, shape) = (s.free().await?, claim().shape()?);
         let work = ClaimId::new("work")?;
         for launch in missing {
-            let Some(spot) = most_room(&mut view, &shape) else {
+            let Some(spot) = take_from_emptiest(&mut view, &shape) else {
                 break;
             };
             let grant = Grant::new("dev")?.launch(spot, Some(work.clone()), launch);
@@ -68,7 +67,7 @@ impl Framework for Chooser {
                 let known = Some(Code::AlreadyExists);
                 if verdict
                     .outcome
-                    .map_or_else(|no| no.known_code() == known, |_| true)
+                    .map_or_else(|reason| reason.known_code() == known, |_| true)
                 {
                     self.placed.insert(verdict.run);
                 }
@@ -79,7 +78,7 @@ impl Framework for Chooser {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_framework_that_chooses_itself_survives_every_fault_script() {
+async fn direct_grants_survive_faults() {
     conformance(Chooser::default, Expect::once(TASKS as usize)).await;
 }
 
@@ -88,13 +87,13 @@ async fn open(broker: &TestBroker, name: &str) -> Session {
     config.dial = broker.dial();
     let (session, events) = Session::open(config).expect("a good configuration");
     session.ready().await.expect("a session");
-    // Nobody reads what happens to the tasks here: it stays owed.
+    // The tests read no events, so the updates stay unacknowledged.
     drop(events);
     session
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_that_choose_the_same_one_is_refused_and_finds_another_place() {
+async fn conflicting_grant_succeeds_elsewhere() {
     let broker = TestBroker::builder()
         .nodes("n", 2, |node| node.cpus(2).memory_gib(4))
         .start()
@@ -106,7 +105,9 @@ async fn of_two_that_choose_the_same_one_is_refused_and_finds_another_place() {
         second.free().await.expect("a view"),
     ];
     assert_eq!(views[0].agents().count(), 2);
-    let spots = views.each_mut().map(|view| most_room(view, &shape));
+    let spots = views
+        .each_mut()
+        .map(|view| take_from_emptiest(view, &shape));
     assert_eq!(spots[0], spots[1], "both see the same");
     let [spot, same] = spots.map(|spot| spot.expect("room"));
 
@@ -125,15 +126,15 @@ async fn of_two_that_choose_the_same_one_is_refused_and_finds_another_place() {
     let before = view.revision();
     second.refresh(view).await.expect("what has changed");
     assert!(view.revision() > before && view.agents().count() == 2);
-    let other = most_room(view, &shape).expect("the other node is free");
+    let other = take_from_emptiest(view, &shape).expect("the other node is free");
     let granted = second.grant(grant(other, "t2")).await.expect("verdicts");
     assert!(granted[0].outcome.is_ok(), "{granted:?}");
     second.refresh(view).await.expect("what has changed");
-    assert!(most_room(view, &shape).is_none());
+    assert!(take_from_emptiest(view, &shape).is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_direct_grant_must_match_the_gpu_models_of_its_claim() {
+async fn grant_must_match_gpu_models() {
     let broker = TestBroker::builder().node("n", |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));
     let broker = broker.start().await;
     let session = open(&broker, "first").await;
@@ -159,7 +160,7 @@ async fn a_direct_grant_must_match_the_gpu_models_of_its_claim() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn packing_a_plain_offer_respects_gpu_models() {
+async fn plain_offer_respects_gpu_models() {
     // The offer cap is a share of the cluster, and must cover a whole node.
     let broker =
         TestBroker::builder().nodes("n", 16, |node| node.cpus(4).gpus(1, "a100").gpus(1, "t4"));

@@ -51,7 +51,7 @@ async fn one_node() -> TestBroker {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_name_ends_the_runner_and_a_refused_spec_does_not() {
+async fn only_invalid_name_ends_runner() {
     let broker = one_node().await;
     let run = |spec: TaskSpec| {
         broker.run(each(move |offers, slot| {
@@ -73,7 +73,7 @@ async fn an_invalid_name_ends_the_runner_and_a_refused_spec_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slots_that_try_launch_left_unused_are_offered_again() {
+async fn unused_slots_are_offered_again() {
     let broker = one_node().await;
     let mut invalid = vec![
         TaskSpec::command("a b", ["true"]),
@@ -89,7 +89,7 @@ async fn slots_that_try_launch_left_unused_are_offered_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_and_refused_offers_are_repeated_at_a_bounded_rate() {
+async fn repeated_offers_are_rate_limited() {
     for reuses_id in [false, true] {
         let broker = TestBroker::builder().nodes("n", 100, |it| it).start().await;
         let slots = Arc::new(AtomicU32::new(0));
@@ -108,7 +108,7 @@ async fn unused_and_refused_offers_are_repeated_at_a_bounded_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pool_learns_why_its_tasks_wait() {
+async fn pool_reports_why_tasks_wait() {
     let broker = one_node().await;
     let pool = TaskPool::new();
     let handle = pool.handle();
@@ -129,7 +129,7 @@ async fn a_pool_learns_why_its_tasks_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_away_after_an_election_makes_no_claim_infeasible() {
+async fn absent_node_is_not_infeasible() {
     let broker = TestBroker::builder().nodes("n", 2, |it| it).start().await;
     broker.stop_leader().await;
     assert!(broker.lose_node("n1").await);

@@ -84,7 +84,7 @@ macro_rules! scripted {
                 )*}
             }
 
-            /// Answers with what an empty answer of its kind is.
+            /// Answers with the default response of its type.
             pub(crate) fn pass(self) {
                 match self {$(
                     Self::$variant(_, reply) => drop(reply.send(Ok(fw::$answer::default()))),
@@ -105,7 +105,7 @@ macro_rules! scripted {
                 if !*streams.borrow() {
                     return Err(Status::unimplemented("a release from before"));
                 }
-                let ended = async move { drop(streams.wait_for(|carried| !carried).await) };
+                let ended = async move { drop(streams.wait_for(|enabled| !enabled).await) };
                 let answers = Answers::new(Arc::new(self.clone()), request.into_inner(), ended);
                 Ok(Response::new(answers))
             }
@@ -125,9 +125,9 @@ macro_rules! scripted {
                 &self,
                 request: Request<fw::$request>,
             ) -> Result<Response<fw::$answer>, Status> {
-                // What comes on a stream has no head of its own.
+                // A call on the call stream has no metadata.
                 if !request.metadata().is_empty() {
-                    self.alone.fetch_add(1, Ordering::Relaxed);
+                    self.unary_calls.fetch_add(1, Ordering::Relaxed);
                 }
                 let (reply, answer) = oneshot::channel();
                 let call = Call::$variant(request.into_inner(), reply);
@@ -176,7 +176,7 @@ impl Attempt {
         let _ = self.reply.send(Err(status));
     }
 
-    /// Opens the stream and says nothing on it.
+    /// Opens the stream without sending anything.
     pub(crate) fn open(self) -> Stream {
         let (sender, receiver) = mpsc::channel(16_384);
         let _ = self.reply.send(Ok(receiver));
@@ -197,7 +197,7 @@ impl Attempt {
     ) -> Stream {
         let stream = self.open();
         stream
-            .greet(subscribed(incarnation), snapshot, revision)
+            .send_snapshot(subscribed(incarnation), snapshot, revision)
             .await;
         stream
     }
@@ -234,12 +234,17 @@ impl Stream {
             waiting: Vec::new(),
             event: Some(event),
         };
-        // A client that has hung up is the test's to find out.
+        // The test itself checks whether the client has disconnected.
         let _ = self.sender.send(Ok(event)).await;
     }
 
     /// Sends what every stream starts with.
-    pub(crate) async fn greet(&self, hello: fw::Subscribed, snapshot: fw::Snapshot, revision: u64) {
+    pub(crate) async fn send_snapshot(
+        &self,
+        hello: fw::Subscribed,
+        snapshot: fw::Snapshot,
+        revision: u64,
+    ) {
         let end = fw::SnapshotEnd { revision };
         self.send(Wire::Subscribed(hello)).await;
         self.send(Wire::Snapshot(snapshot)).await;
@@ -386,8 +391,8 @@ pub(crate) fn refusal(grpc: tonic::Code, code: &str) -> Status {
 }
 
 pub(crate) fn not_leader(leader: &str) -> Status {
-    let facts = HashMap::from([("leader_address".to_owned(), leader.to_owned())]);
-    let details = ErrorDetails::with_error_info("NOT_LEADER", "mete", facts);
+    let metadata = HashMap::from([("leader_address".to_owned(), leader.to_owned())]);
+    let details = ErrorDetails::with_error_info("NOT_LEADER", "mete", metadata);
     Status::with_error_details(tonic::Code::Unavailable, "said so", details)
 }
 
@@ -396,7 +401,7 @@ struct Service {
     attempts: mpsc::Sender<Attempt>,
     calls: mpsc::Sender<Call>,
     streams: watch::Receiver<bool>,
-    alone: Arc<AtomicU64>,
+    unary_calls: Arc<AtomicU64>,
 }
 
 /// A listening broker, seen from the test.
@@ -405,9 +410,9 @@ pub(crate) struct Broker {
     pub(crate) address: String,
     attempts: mpsc::Receiver<Attempt>,
     calls: mpsc::Receiver<Call>,
-    /// Whether it carries calls on streams; those that are open end with it.
+    /// Whether call streams are supported. Clearing it ends the open ones.
     pub(crate) streams: watch::Sender<bool>,
-    alone: Arc<AtomicU64>,
+    unary_calls: Arc<AtomicU64>,
 }
 
 impl Broker {
@@ -419,12 +424,12 @@ impl Broker {
         let (attempts, attempted) = mpsc::channel(64);
         let (calls, called) = mpsc::channel(64);
         let streams = watch::Sender::new(true);
-        let alone = Arc::<AtomicU64>::default();
+        let unary_calls = Arc::<AtomicU64>::default();
         let service = Service {
             attempts,
             calls,
             streams: streams.subscribe(),
-            alone: Arc::clone(&alone),
+            unary_calls: Arc::clone(&unary_calls),
         };
         let service = FrameworkServiceServer::new(service).max_decoding_message_size(8 << 20);
         tokio::spawn(
@@ -437,7 +442,7 @@ impl Broker {
             attempts: attempted,
             calls: called,
             streams,
-            alone,
+            unary_calls,
         }
     }
 
@@ -447,13 +452,13 @@ impl Broker {
             .expect("the server runs")
     }
 
-    /// Calls that came on no stream.
-    pub(crate) fn alone(&self) -> u64 {
-        self.alone.load(Ordering::Relaxed)
+    /// The number of calls that arrived as unary RPCs.
+    pub(crate) fn unary_calls(&self) -> u64 {
+        self.unary_calls.load(Ordering::Relaxed)
     }
 
-    /// Nobody has tried to subscribe since the last attempt that was taken.
-    pub(crate) fn not_attempted(&mut self) {
+    /// Asserts that no subscription is pending.
+    pub(crate) fn assert_no_subscription(&mut self) {
         assert!(self.attempts.try_recv().is_err(), "unexpected subscription");
     }
 
@@ -463,14 +468,14 @@ impl Broker {
             .expect("the server runs")
     }
 
-    /// Takes no call for as long as it takes another one to come through.
-    pub(crate) fn no_call(&mut self) {
+    /// Asserts that no call is pending.
+    pub(crate) fn assert_no_call(&mut self) {
         if let Ok(call) = self.calls.try_recv() {
             panic!("unexpected call {}", call.name());
         }
     }
 
-    /// Waits so long for a call, and refuses it for now.
+    /// Waits up to `time` for a call and refuses it with `BUSY`.
     pub(crate) async fn refuse_for(&mut self, time: Duration) {
         if let Ok(Some(call)) = tokio::time::timeout(time, self.calls.recv()).await {
             call.fail(refusal(tonic::Code::ResourceExhausted, "BUSY"));
@@ -481,7 +486,7 @@ impl Broker {
         SessionConfig::new(vec![self.address.clone()], "hello", "dev")
     }
 
-    /// A session that stands.
+    /// Opens a session and waits until it is connected.
     pub(crate) async fn connected(&mut self) -> (Session, Events, Stream) {
         self.connected_with(fw::Snapshot::default()).await
     }
