@@ -14,7 +14,7 @@ use crate::util::MANAGER;
 
 /// Reads the Node if the pod requests a resource that no agent has. If that fails, the resource
 /// still counts as a device and the pod waits.
-pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
+pub(crate) async fn discover(shared: &Shared, pod: &Pod, node: &str) {
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
     wants.retain(|want| !shared.capacity.lock().has_class(&want.class));
     if wants.is_empty() || shared.is_kubelet_mode() {
@@ -22,16 +22,17 @@ pub(crate) async fn learn(shared: &Shared, pod: &Pod, node: &str) {
     }
     let nodes: Api<Node> = Api::all(shared.client.clone());
     if let Ok(node) = nodes.get(node).await {
-        note(shared, &node);
+        record(shared, &node);
     }
 }
 
 /// Records the advertised resources of one of our nodes.
-pub(crate) fn note(shared: &Shared, node: &Node) {
+pub(crate) fn record(shared: &Shared, node: &Node) {
     let others = node.managed_fields().iter();
     let others = others.filter(|it| it.manager.as_deref() != Some(MANAGER));
-    let written = others.filter_map(|it| it.fields_v1.as_ref()?.0.pointer("/f:status/f:capacity"));
-    let fields = written
+    let capacities =
+        others.filter_map(|it| it.fields_v1.as_ref()?.0.pointer("/f:status/f:capacity"));
+    let fields = capacities
         .filter_map(|it| it.as_object())
         .flat_map(|it| it.keys());
     for class in fields.filter_map(|field| class_of(field.strip_prefix("f:")?).ok()) {

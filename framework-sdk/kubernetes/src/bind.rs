@@ -22,10 +22,10 @@ use crate::pod::fields::{
     ATTEMPT, OWNER, REBOOTED, ended_attempt, is_copy, is_waiting, node_of, uid_of,
 };
 use crate::shared::Shared;
-use crate::status_writer::write_with;
+use crate::status_writer::patch_pod;
 use crate::{advertised, demand, kubelet, pod};
 
-/// Attempts at a grant whose resources others take first.
+/// Maximum attempts at a grant when other tasks take its resources first.
 const MAX_TRIES: u32 = 4;
 
 /// Timeout for the master's verdict. It is below the scheduler's timeout for the extender.
@@ -51,18 +51,18 @@ pub(crate) struct BindRequest {
 }
 
 /// Binds a pod to a node.
-pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<(), Refusal> {
+pub(crate) async fn bind(shared: &Arc<Shared>, request: &BindRequest) -> Result<(), Refusal> {
     if let Some(pod) = shared
         .pods
-        .get(&asked.uid)
+        .get(&request.uid)
         .filter(|_| shared.is_kubelet_mode())
     {
-        shared.kubelet.gangs.barrier(&pod, &asked.node).await?;
+        shared.kubelet.gangs.barrier(&pod, &request.node).await?;
     }
-    let _one_at_a_time = shared.grants.lock(&asked.uid).await;
-    let pod = waiting(shared, asked).await?;
+    let _guard = shared.grants.lock(&request.uid).await;
+    let pod = pod_to_bind(shared, request).await?;
     match node_of(&pod) {
-        Some(node) if node == asked.node => return Ok(()),
+        Some(node) if node == request.node => return Ok(()),
         Some(node) => {
             return Err(Refusal::new(
                 Code::Conflict,
@@ -72,38 +72,40 @@ pub(crate) async fn bind(shared: &Arc<Shared>, asked: &BindRequest) -> Result<()
         None => {}
     }
     if shared.is_kubelet_mode() {
-        return kubelet::bind(shared, &pod, asked).await;
+        return kubelet::bind(shared, &pod, request).await;
     }
-    if !shared.nodes.contains(&asked.node) {
-        return post(shared, asked, json!({})).await.map_err(BindError::why);
+    if !shared.nodes.contains(&request.node) {
+        return post_binding(shared, request, json!({}))
+            .await
+            .map_err(BindError::into_refusal);
     }
-    let run = commit(shared, &pod, &asked.node).await?;
-    post_granted(shared, &pod, asked, &run).await
+    let run = commit(shared, &pod, &request.node).await?;
+    post_granted(shared, &pod, request, &run).await
 }
 
 /// Posts the Binding of a pod that has its grant, and releases the grant if that is refused.
 pub(crate) async fn post_granted(
     shared: &Shared,
     pod: &Pod,
-    asked: &BindRequest,
+    request: &BindRequest,
     run: &RunId,
 ) -> Result<(), Refusal> {
     let granted = shared.session.run(run).map(|info| info.resources);
     let granted = granted.unwrap_or_default();
     let text = serde_json::to_string(&granted).unwrap_or_default();
-    let notes =
+    let annotations =
         json!({ GRANTED: text, ATTEMPT: run.attempt.to_string(), OWNER: run.task.as_str() });
-    match post(shared, asked, notes).await {
+    match post_binding(shared, request, annotations).await {
         Ok(()) => {
             let mut bound = pod.clone();
-            bound.spec.get_or_insert_default().node_name = Some(asked.node.clone());
+            bound.spec.get_or_insert_default().node_name = Some(request.node.clone());
             bound
                 .metadata
                 .annotations
                 .get_or_insert_default()
                 .insert(GRANTED.to_owned(), text);
-            shared.pods.lock().note(&bound);
-            if let Some(names) = names_of(&granted) {
+            shared.pods.lock().store(&bound);
+            if let Some(names) = granted_message(&granted) {
                 shared.publish_event(pod, ("Granted", &names), false);
             }
             Ok(())
@@ -112,7 +114,7 @@ pub(crate) async fn post_granted(
             release(shared, run, "the pod could not be bound").await;
             Err(why)
         }
-        // The next bind of this pod finds the run, and so does the pod if it is bound.
+        // Keep the run: either the pod is bound, or its next bind reuses it.
         Err(BindError::Unknown(why)) => Err(why),
     }
 }
@@ -120,15 +122,15 @@ pub(crate) async fn post_granted(
 /// The pod to bind. A pending pod that never had a run comes from the cache, which is safe because
 /// the API server refuses a stale Binding. Otherwise the cache may lag behind an earlier Binding,
 /// so the pod is read.
-async fn waiting(shared: &Shared, asked: &BindRequest) -> Result<Arc<Pod>, Refusal> {
-    let run = shared.runs.run_of(&asked.uid);
-    let is_first = run.is_ok_and(|(run, standing)| standing.is_none() && run.attempt == 1);
-    let known = shared.pods.get(&asked.uid).filter(|pod| is_waiting(pod));
-    // Which ResourceClaims it has may have been written a moment ago.
-    if let Some(pod) = known.filter(|pod| is_first && !dra::has_claims(shared, pod)) {
+async fn pod_to_bind(shared: &Shared, request: &BindRequest) -> Result<Arc<Pod>, Refusal> {
+    let run = shared.runs.run_of(&request.uid);
+    let is_first = run.is_ok_and(|(run, live)| live.is_none() && run.attempt == 1);
+    let cached = shared.pods.get(&request.uid).filter(|pod| is_waiting(pod));
+    // The cache may not show the pod's ResourceClaims yet.
+    if let Some(pod) = cached.filter(|pod| is_first && !dra::has_claims(shared, pod)) {
         return Ok(pod);
     }
-    read_pod(shared, (&asked.namespace, &asked.name), &asked.uid).await
+    read_pod(shared, (&request.namespace, &request.name), &request.uid).await
 }
 
 /// Reads a pod from the API server into the cache.
@@ -141,7 +143,7 @@ pub(crate) async fn read_pod(
     found
         .map_err(|error| Refusal::new(Code::Busy, format!("cannot read the pod: {error}")))?
         .filter(|pod| uid_of(pod) == uid)
-        .inspect(|pod| shared.pods.lock().note(pod))
+        .inspect(|pod| shared.pods.lock().store(pod))
         .map(Arc::new)
         .ok_or_else(|| Refusal::new(Code::NotFound, "the pod was deleted"))
 }
@@ -154,9 +156,9 @@ enum BindError {
 }
 
 impl BindError {
-    fn why(self) -> Refusal {
-        let (Self::Refused(why) | Self::Unknown(why)) = self;
-        why
+    fn into_refusal(self) -> Refusal {
+        let (Self::Refused(refusal) | Self::Unknown(refusal)) = self;
+        refusal
     }
 }
 
@@ -165,21 +167,26 @@ impl BindError {
 ///
 /// # Errors
 /// The API server refused the patch.
-pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<(), String> {
+pub(crate) async fn annotate_grant(
+    shared: &Shared,
+    pod: &Pod,
+    info: &RunInfo,
+) -> Result<(), String> {
     let (granted, names) = (
         serde_json::to_string(&info.resources).unwrap_or_default(),
-        names_of(&info.resources),
+        granted_message(&info.resources),
     );
-    let is_shown = pod::note(pod, GRANTED).map_or(names.is_none(), |shown| shown == granted);
-    let is_on_its_way = shared.grants.in_flight(&info.run).is_some();
-    if is_on_its_way || (is_shown && !is_copy(pod) && ended_attempt(pod).is_none()) {
+    let is_current =
+        pod::annotation(pod, GRANTED).map_or(names.is_none(), |value| value == granted);
+    let is_in_flight = shared.grants.in_flight(&info.run).is_some();
+    if is_in_flight || (is_current && !is_copy(pod) && ended_attempt(pod).is_none()) {
         return Ok(());
     }
-    let notes =
+    let annotations =
         json!({ GRANTED: granted, ATTEMPT: info.run.attempt.to_string(), OWNER: uid_of(pod) });
-    let begun = ended_attempt(pod).map(|_| json!({ "type": REBOOTED, "$patch": "delete" }));
-    let status = begun.map_or(json!({}), |begun| json!({ "conditions": [begun] }));
-    write_with(shared, pod, notes, status).await?;
+    let removal = ended_attempt(pod).map(|_| json!({ "type": REBOOTED, "$patch": "delete" }));
+    let status = removal.map_or(json!({}), |removal| json!({ "conditions": [removal] }));
+    patch_pod(shared, pod, annotations, status).await?;
     if let Some(names) = names {
         shared.publish_event(pod, ("Granted", &names), false);
     }
@@ -187,7 +194,7 @@ pub(crate) async fn show_grant(shared: &Shared, pod: &Pod, info: &RunInfo) -> Re
 }
 
 /// The event text for granted cores and devices; `None` if there are none.
-fn names_of(granted: &Resources) -> Option<String> {
+fn granted_message(granted: &Resources) -> Option<String> {
     let cores = &granted.cores;
     let cores = (!cores.is_empty()).then(|| format!("cores {cores}"));
     let devices = granted.devices.iter();
@@ -200,20 +207,20 @@ fn names_of(granted: &Resources) -> Option<String> {
 pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
     let uid = uid_of(pod);
     let _binding = demand::Binding::new(shared, uid, node);
-    advertised::learn(shared, pod, node).await;
+    advertised::discover(shared, pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
-    let mut last = Refusal::new(
+    let mut last_refusal = Refusal::new(
         Code::NamesTaken,
         "other tasks took the node's resources first",
     );
-    for tried in 0..MAX_TRIES {
-        let (mut run, standing) = shared.runs.run_of(uid)?;
-        if let Some(info) = standing {
+    for retry in 0..MAX_TRIES {
+        let (mut run, live) = shared.runs.run_of(uid)?;
+        if let Some(info) = live {
             let is_ending = info.phase == TaskPhase::Finishing || shared.runs.is_released(&run);
             if !is_ending {
                 let has = |device| info.resources.devices.contains(device);
-                let is_there = node_of_run(&info).as_deref() == Some(node);
-                if is_there && chosen.devices.iter().all(has) {
+                let is_on_node = node_of_run(&info).as_deref() == Some(node);
+                if is_on_node && chosen.devices.iter().all(has) {
                     match verdict(shared, &run).await? {
                         Ok(()) => return Ok(run),
                         Err(_refused) => continue,
@@ -223,14 +230,14 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
             }
             run.attempt = run.attempt.saturating_add(1);
         }
-        begin(shared, pod, (&run, node, &chosen)).await?;
+        start_grant(shared, pod, (&run, node, &chosen)).await?;
         let Err(reason) = verdict(shared, &run).await? else {
             return Ok(run);
         };
         match reason.known_code() {
-            // Its end is known already: another attempt is another run.
+            // The masters have recorded this attempt's end, so try the next one.
             Some(Code::AlreadyExists) => {}
-            // The last one: a pod of the same kind has taken what was left of their claim.
+            // `NotOffered` means that an equal pod used up the shared claim.
             Some(
                 Code::NamesTaken
                 | Code::NamesOffered
@@ -239,22 +246,22 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
                 | Code::NotOffered,
             ) => {
                 shared.capacity.request_refresh();
-                if tried + 1 < MAX_TRIES {
+                if retry + 1 < MAX_TRIES {
                     // In a large cluster, the next refresh takes up to a second.
-                    tokio::time::sleep(Duration::from_millis(200 << tried)).await;
+                    tokio::time::sleep(Duration::from_millis(200 << retry)).await;
                 }
             }
             _ => return Err(reason.into()),
         }
         if reason.is(Code::NotEnough) {
-            last = reason.into();
+            last_refusal = reason.into();
         }
     }
-    Err(last)
+    Err(last_refusal)
 }
 
 /// Reserves the pod's resources in the view and sends the grant.
-async fn begin(
+async fn start_grant(
     shared: &Arc<Shared>,
     pod: &Pod,
     (run, node, chosen): (&RunId, &str, &Chosen),
@@ -281,7 +288,7 @@ pub(crate) fn is_node_critical(pod: &Pod) -> bool {
         == Some(NODE_CRITICAL)
 }
 
-/// What is launched for a pod on a node.
+/// Builds the launch for a pod on a node.
 pub(crate) async fn launch_of(
     shared: &Shared,
     pod: &Pod,
@@ -298,15 +305,15 @@ pub(crate) async fn launch_of(
         );
         return dra::label_claims(shared, pod, launch).await;
     }
-    let facts = shared.nodes.facts(node);
-    let facts = facts.ok_or_else(|| {
+    let node_info = shared.nodes.node_info(node);
+    let node_info = node_info.ok_or_else(|| {
         Refusal::new(
             Code::Busy,
             "the framework has no agent registered for the node",
         )
     })?;
     pod::forbidden_sysctls(pod, &shared.config.allowed_sysctls).map_or(Ok(()), Err)?;
-    let mut task = pod::task_of(pod, &facts).map_err(pod::refusal)?;
+    let mut task = pod::task_of(pod, &node_info).map_err(pod::refusal)?;
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }
@@ -320,11 +327,11 @@ pub(crate) async fn launch_of(
 
 /// Sends a grant in a background task. It survives a caller's timeout, and the next bind finds it.
 pub(crate) fn send(shared: &Arc<Shared>, run: &RunId, grant: Grant) {
-    let leaves = shared.grants.begin(run);
+    let send_at = shared.grants.begin(run);
     shared.runs.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
     tokio::spawn(async move {
-        sleep_until(leaves).await;
+        sleep_until(send_at).await;
         let granted = match shared.session.grant(grant).await {
             Ok(verdicts) => match verdicts.into_iter().next() {
                 Some(verdict) => verdict.outcome.map(drop),
@@ -341,7 +348,7 @@ pub(crate) fn send(shared: &Arc<Shared>, run: &RunId, grant: Grant) {
         match &granted {
             Ok(()) => shared.capacity.lock().granted(&run),
             Err(reason) => {
-                shared.capacity.lock().put_back(&run);
+                shared.capacity.lock().unreserve(&run);
                 if !reason.is(Code::AlreadyExists) {
                     shared.runs.not_attempted(&run);
                 }
@@ -362,10 +369,10 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, Refusal> {
         return Ok(String::new());
     };
     let classes: Api<RuntimeClass> = Api::all(shared.client.clone());
-    let unread =
+    let read_error =
         |error: kube::Error| Refusal::new(Code::Busy, format!("RuntimeClass {name}: {error}"));
     let gone = || Refusal::new(Code::NotFound, format!("RuntimeClass {name} not found"));
-    let class = classes.get_opt(name).await.map_err(unread)?;
+    let class = classes.get_opt(name).await.map_err(read_error)?;
     Ok(class.ok_or_else(gone)?.handler)
 }
 
@@ -374,14 +381,14 @@ async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, Refusal> {
 /// # Errors
 /// No master answered in time.
 pub(crate) async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), Reason>, Refusal> {
-    let granting = shared.grants.in_flight(run);
-    let Some(mut granting) = granting else {
+    let receiver = shared.grants.in_flight(run);
+    let Some(mut receiver) = receiver else {
         let gone = Reason::new(Code::AlreadyTerminal, "the run has ended");
         return Ok(shared.session.run(run).map(drop).ok_or(gone));
     };
-    let known = tokio::time::timeout(VERDICT_TIMEOUT, granting.wait_for(Option::is_some)).await;
-    match known {
-        Ok(Ok(known)) => Ok(known.clone().unwrap_or(Ok(()))),
+    let result = tokio::time::timeout(VERDICT_TIMEOUT, receiver.wait_for(Option::is_some)).await;
+    match result {
+        Ok(Ok(result)) => Ok(result.clone().unwrap_or(Ok(()))),
         Ok(Err(_)) | Err(_) => Err(Refusal::new(
             Code::NoLeader,
             "no master has confirmed the pod's grant yet",
@@ -393,47 +400,51 @@ pub(crate) async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), R
 pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     shared.runs.mark_released(run);
     let (session, run, why) = (shared.session.clone(), run.clone(), why.to_owned());
-    // Spawned, because the caller may time out while the masters are down, and nobody asks twice.
+    // Spawned, because the caller may time out while the masters are down and does not retry.
     let killed = tokio::spawn(async move {
         if let Err(error) = session.kill(std::slice::from_ref(&run), None, &why).await {
-            // It repeats itself until a master has answered: the session is over.
+            // The SDK retries until a master answers, so the session has ended.
             tracing::warn!(%error, %run, "cannot release a grant");
         }
     });
-    let _only_at_shutdown = killed.await;
+    let _cancelled_at_shutdown = killed.await;
 }
 
 /// Posts the Binding, which adds the annotations to the pod. An existing Binding to the same node
 /// counts as success.
-async fn post(shared: &Shared, asked: &BindRequest, annotations: Value) -> Result<(), BindError> {
-    let pods = shared.pods_in(&asked.namespace);
+async fn post_binding(
+    shared: &Shared,
+    request: &BindRequest,
+    annotations: Value,
+) -> Result<(), BindError> {
+    let pods = shared.pods_in(&request.namespace);
     let binding = json!({
         "apiVersion": "v1",
         "kind": "Binding",
         "metadata": {
-            "name": asked.name, "namespace": asked.namespace, "uid": asked.uid,
+            "name": request.name, "namespace": request.namespace, "uid": request.uid,
             "annotations": annotations,
         },
-        "target": { "apiVersion": "v1", "kind": "Node", "name": asked.node },
+        "target": { "apiVersion": "v1", "kind": "Node", "name": request.node },
     });
     let params = PostParams::default();
     let posted: Result<serde_json::Value, _> = pods
-        .create_subresource("binding", &asked.name, &params, &binding)
+        .create_subresource("binding", &request.name, &params, &binding)
         .await;
     let Err(error) = posted else { return Ok(()) };
     // The response may have been lost, or the bind repeated: check the pod.
-    let pod = pods.get_opt(&asked.name).await.map_err(|error| {
+    let pod = pods.get_opt(&request.name).await.map_err(|error| {
         let why = format!("cannot check whether the pod is bound: {error}");
         BindError::Unknown(Refusal::new(Code::Busy, why))
     })?;
-    let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(&asked.uid);
+    let is_same = |pod: &Pod| pod.metadata.uid.as_deref() == Some(&request.uid);
     let is_bound = pod.filter(is_same);
-    if is_bound.as_ref().and_then(node_of) == Some(&asked.node) {
+    if is_bound.as_ref().and_then(node_of) == Some(&request.node) {
         return Ok(());
     }
     let why = Refusal::new(Code::Conflict, format!("the binding was refused: {error}"));
     // A Binding without a definite answer may still take effect.
-    let is_refused = matches!(&error, kube::Error::Api(answer) if answer.code < 500);
+    let is_refused = matches!(&error, kube::Error::Api(response) if response.code < 500);
     Err(match is_refused {
         true => BindError::Refused(why),
         false => BindError::Unknown(why),

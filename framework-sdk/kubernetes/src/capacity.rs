@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use crate::config::Mode;
 use crate::error::Refusal;
 
-/// An older view says nothing about which agents are alive.
+/// An older view cannot show which agents are alive.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 const MAX_NAME_LEN: usize = 253;
@@ -30,17 +30,17 @@ const MAX_NAME_LEN: usize = 253;
 pub(crate) struct NodeCapacity {
     pub(crate) agent: Arc<FreeAgent>,
     /// Free or offered to this framework, and not reserved for a pod.
-    pub(crate) room: Resources,
+    pub(crate) available: Resources,
     /// The number of task slots on offer.
     pub(crate) offered: u32,
 }
 
-/// Why a pod cannot be on a node.
+/// Why a pod does not fit on a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
     /// The node has no agent, or its agent accepts no tasks.
     #[error("AGENT_UNAVAILABLE: the node's agent is not accepting tasks")]
-    Away,
+    Unavailable,
     /// The node lacks free resources.
     #[error("{code}: {0}", code = .0.code())]
     Short(Miss),
@@ -52,7 +52,7 @@ pub(crate) enum Obstacle {
 impl From<Obstacle> for Refusal {
     fn from(obstacle: Obstacle) -> Self {
         let code = match &obstacle {
-            Obstacle::Away => Code::AgentUnavailable,
+            Obstacle::Unavailable => Code::AgentUnavailable,
             Obstacle::Short(miss) => miss.code(),
             Obstacle::Taken(_) => Code::NamesTaken,
         };
@@ -86,7 +86,7 @@ impl FitCache {
         self.nodes.hasher().hash_one(node)
     }
 
-    /// The node has less room than it had, or may have.
+    /// Invalidates a node whose free resources may have shrunk.
     fn forget(&mut self, node: &str) {
         self.nodes.remove(&self.key(node));
     }
@@ -98,22 +98,22 @@ pub(crate) struct Capacity {
     nodes: HashMap<String, NodeCapacity>,
     names: BTreeMap<AgentId, String>,
     offers: BTreeMap<OfferId, Offer>,
-    taken: BTreeMap<RunId, Reserved>,
-    looks: u64,
-    fitting: FitCache,
+    reserved: BTreeMap<RunId, Reserved>,
+    generation: u64,
+    fit_cache: FitCache,
 }
 
 impl Capacity {
     /// Marks the start of a refresh. Later grants may be missing from its result.
     pub(crate) fn start_refresh(&mut self) {
-        self.looks = self.looks.saturating_add(1);
+        self.generation = self.generation.saturating_add(1);
     }
 
     /// Applies the result of a refresh. Returns whether a node came or went.
-    fn seen<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
-        let looks = self.looks;
-        self.taken
-            .retain(|_, taken| taken.granted.is_none_or(|at| at >= looks));
+    fn apply_view<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
+        let generation = self.generation;
+        self.reserved
+            .retain(|_, reserved| reserved.granted.is_none_or(|at| at >= generation));
         self.names.clear();
         let before = std::mem::take(&mut self.nodes);
         for agent in agents {
@@ -128,27 +128,30 @@ impl Capacity {
             self.names.insert(agent.agent, name.clone());
             let same = before.get(&name).map(|it| &it.agent);
             let same = same.filter(|it| ***it == *agent).cloned();
-            let place = NodeCapacity {
-                room: agent.free.clone(),
+            let node_capacity = NodeCapacity {
+                available: agent.free.clone(),
                 agent: same.unwrap_or_else(|| Arc::new(agent.clone())),
                 offered: 0,
             };
-            self.nodes.insert(name, place);
+            self.nodes.insert(name, node_capacity);
         }
         let offers = std::mem::take(&mut self.offers);
         self.offer(offers.into_values());
-        for taken in self.taken.values() {
-            if let Some(name) = self.names.get(&taken.agent)
-                && let Some(place) = self.nodes.get_mut(name)
+        for reserved in self.reserved.values() {
+            if let Some(name) = self.names.get(&reserved.agent)
+                && let Some(node_capacity) = self.nodes.get_mut(name)
             {
-                place.room.saturating_subtract(&taken.resources);
+                node_capacity
+                    .available
+                    .saturating_subtract(&reserved.resources);
             }
         }
         for (name, old) in &before {
-            let is_same =
-                |new: &NodeCapacity| Arc::ptr_eq(&new.agent, &old.agent) && new.room == old.room;
+            let is_same = |new: &NodeCapacity| {
+                Arc::ptr_eq(&new.agent, &old.agent) && new.available == old.available
+            };
             if !self.nodes.get(name).is_some_and(is_same) {
-                self.fitting.forget(name);
+                self.fit_cache.forget(name);
             }
         }
         before.len() != self.nodes.len() || before.keys().any(|it| !self.nodes.contains_key(it))
@@ -157,9 +160,9 @@ impl Capacity {
     /// Adds offers, whose resources the master's view does not count as free.
     pub(crate) fn offer(&mut self, offers: impl IntoIterator<Item = Offer>) {
         for offer in offers {
-            if let Some(place) = self.node_mut(offer.agent) {
-                place.room.add(&offer.resources);
-                place.offered = place.offered.saturating_add(offer.slots);
+            if let Some(node_capacity) = self.node_mut(offer.agent) {
+                node_capacity.available.add(&offer.resources);
+                node_capacity.offered = node_capacity.offered.saturating_add(offer.slots);
             }
             self.offers.insert(offer.id, offer);
         }
@@ -173,7 +176,7 @@ impl Capacity {
         self.offers().any(|offer| is_for(offer, claim))
     }
 
-    /// The part of each agent's room that is offered for other claims than this one.
+    /// Each agent's resources that are offered for other claims.
     pub(crate) fn offered_to_others(&self, claim: &str) -> BTreeMap<AgentId, Resources> {
         let mut all: BTreeMap<AgentId, Resources> = BTreeMap::new();
         for offer in self.offers().filter(|offer| !is_for(offer, claim)) {
@@ -188,9 +191,11 @@ impl Capacity {
             let Some(offer) = self.offers.remove(id) else {
                 continue;
             };
-            if let Some(place) = self.node_mut(offer.agent) {
-                place.room.saturating_subtract(&offer.resources);
-                place.offered = place.offered.saturating_sub(offer.slots);
+            if let Some(node_capacity) = self.node_mut(offer.agent) {
+                node_capacity
+                    .available
+                    .saturating_subtract(&offer.resources);
+                node_capacity.offered = node_capacity.offered.saturating_sub(offer.slots);
             }
         }
     }
@@ -203,24 +208,27 @@ impl Capacity {
 
     /// Removes the offers that expire within this time, to be declined. The master takes an expired
     /// offer as a sign of an unresponsive framework.
-    pub(crate) fn take_lapsing(&mut self, within: Duration) -> Vec<OfferId> {
+    pub(crate) fn take_expiring(&mut self, within: Duration) -> Vec<OfferId> {
         let offers = self.offers.values();
-        let ends = offers.filter(|offer| offer.expires_in() < within);
-        let ends: Vec<OfferId> = ends.map(|offer| offer.id).collect();
-        self.withdraw(&ends);
-        ends
+        let expiring = offers.filter(|offer| offer.expires_in() < within);
+        let expiring: Vec<OfferId> = expiring.map(|offer| offer.id).collect();
+        self.withdraw(&expiring);
+        expiring
     }
 
     /// A node for modification. Invalidates its cached fit.
     fn node_mut(&mut self, agent: AgentId) -> Option<&mut NodeCapacity> {
         let name = self.names.get(&agent)?;
-        self.fitting.forget(name);
+        self.fit_cache.forget(name);
         self.nodes.get_mut(name)
     }
 
     /// The agents with reservations that no refresh has confirmed yet.
     pub(crate) fn unsettled(&self) -> BTreeSet<AgentId> {
-        self.taken.values().map(|taken| taken.agent).collect()
+        self.reserved
+            .values()
+            .map(|reserved| reserved.agent)
+            .collect()
     }
 
     /// All nodes by name.
@@ -234,42 +242,42 @@ impl Capacity {
         all.any(|device| device.class.is_within(class))
     }
 
-    /// Whether a pod of this shape can be there now.
+    /// Fits a shape into a node's available resources.
     fn fit(&self, node: &str, shape: &Shape) -> Result<Resources, Obstacle> {
-        let place = self.nodes.get(node).ok_or(Obstacle::Away)?;
-        let topology = place.agent.topology.as_deref();
-        fit_on(shape, &place.room, topology).map_err(Obstacle::Short)
+        let node_capacity = self.nodes.get(node).ok_or(Obstacle::Unavailable)?;
+        let topology = node_capacity.agent.topology.as_deref();
+        fit_on(shape, &node_capacity.available, topology).map_err(Obstacle::Short)
     }
 
     /// The nodes on which a shape does not fit, each with the reason.
-    pub(crate) fn misfits<'a>(
+    pub(crate) fn unfit_nodes<'a>(
         &mut self,
         nodes: &[&'a str],
         shape: &Shape,
     ) -> BTreeMap<&'a str, Obstacle> {
-        if self.fitting.shape != *shape {
-            self.fitting.shape.clone_from(shape);
-            self.fitting.nodes.clear();
+        if self.fit_cache.shape != *shape {
+            self.fit_cache.shape.clone_from(shape);
+            self.fit_cache.nodes.clear();
         }
-        let mut misfits = BTreeMap::new();
+        let mut unfit_nodes = BTreeMap::new();
         for node in nodes {
-            let key = self.fitting.key(node);
-            if self.fitting.nodes.contains(&key) {
+            let key = self.fit_cache.key(node);
+            if self.fit_cache.nodes.contains(&key) {
                 continue;
             }
             match self.fit(node, shape) {
-                Ok(_) => drop(self.fitting.nodes.insert(key)),
-                Err(obstacle) => drop(misfits.insert(*node, obstacle)),
+                Ok(_) => drop(self.fit_cache.nodes.insert(key)),
+                Err(obstacle) => drop(unfit_nodes.insert(*node, obstacle)),
             }
         }
-        misfits
+        unfit_nodes
     }
 
     /// Scores nodes from 1 to 10, omitting zeros. Nodes with an offer rank higher, and so do those
     /// with the fewest cores left over (best fit).
     pub(crate) fn scores<'a>(&self, mut nodes: Vec<&'a str>, shape: &Shape) -> Vec<(&'a str, u32)> {
         if shape.cores == 0 {
-            // Offers alone count, and they are on few nodes.
+            // Only offers affect the score, and few nodes have any.
             let offered = self
                 .offers
                 .values()
@@ -282,21 +290,25 @@ impl Capacity {
     }
 
     fn score(&self, node: &str, shape: &Shape) -> u32 {
-        let Some(place) = self.nodes.get(node) else {
+        let Some(node_capacity) = self.nodes.get(node) else {
             return 0;
         };
-        let offered = if place.offered > 0 { 5 } else { 0 };
-        let all = place.agent.total.cores.len();
+        let offered = if node_capacity.offered > 0 { 5 } else { 0 };
+        let all = node_capacity.agent.total.cores.len();
         if shape.cores == 0 || all == 0 {
             return offered;
         }
-        let left = place.room.cores.len().saturating_sub(shape.cores);
+        let left = node_capacity
+            .available
+            .cores
+            .len()
+            .saturating_sub(shape.cores);
         let empty = left.saturating_mul(5).checked_div(all).unwrap_or(0);
         offered + 5_u32.saturating_sub(empty)
     }
 
     /// Reserves exactly `devices`, plus resources for `shape`, until [`Capacity::granted`] or
-    /// [`Capacity::put_back`].
+    /// [`Capacity::unreserve`].
     pub(crate) fn take(
         &mut self,
         run: &RunId,
@@ -321,32 +333,32 @@ impl Capacity {
         let others = claim
             .filter(|_| has_names)
             .map(|claim| self.offered_to_others(claim.as_str()));
-        self.put_back(run);
-        self.fitting.forget(node);
-        let place = self.nodes.get_mut(node).ok_or(Obstacle::Away)?;
+        self.unreserve(run);
+        self.fit_cache.forget(node);
+        let node_capacity = self.nodes.get_mut(node).ok_or(Obstacle::Unavailable)?;
         let named = Resources {
-            counters: place.room.counters.of(devices),
+            counters: node_capacity.available.counters.of(devices),
             devices: devices.to_vec(),
             ..Resources::default()
         };
-        let mut rest = place.room.clone();
+        let mut rest = node_capacity.available.clone();
         rest.subtract(&named).map_err(Obstacle::Taken)?;
-        // One that a view and an offer both name is counted twice for a moment.
+        // A device can briefly be listed twice, by the view and by an offer.
         rest.devices
             .retain(|it| devices.iter().all(|named| named.id != it.id));
-        let topology = place.agent.topology.as_deref();
+        let topology = node_capacity.agent.topology.as_deref();
         let preferred = others.and_then(|others| {
             let mut own = rest.clone();
-            own.saturating_subtract(others.get(&place.agent.agent)?);
+            own.saturating_subtract(others.get(&node_capacity.agent.agent)?);
             fit_on(shape, &own, topology).ok()
         });
         let mut resources = preferred
             .map_or_else(|| fit_on(shape, &rest, topology), Ok)
             .map_err(Obstacle::Short)?;
         resources.add(&named);
-        place.room.saturating_subtract(&resources);
-        let agent = &place.agent;
-        self.taken.insert(
+        node_capacity.available.saturating_subtract(&resources);
+        let agent = &node_capacity.agent;
+        self.reserved.insert(
             run.clone(),
             Reserved {
                 agent: agent.agent,
@@ -365,17 +377,17 @@ impl Capacity {
 
     /// Marks a reservation as committed. The next refresh drops it.
     pub(crate) fn granted(&mut self, run: &RunId) {
-        if let Some(taken) = self.taken.get_mut(run) {
-            taken.granted = Some(self.looks);
+        if let Some(reserved) = self.reserved.get_mut(run) {
+            reserved.granted = Some(self.generation);
         }
     }
 
     /// Releases a reservation.
-    pub(crate) fn put_back(&mut self, run: &RunId) {
-        if let Some(taken) = self.taken.remove(run)
-            && let Some(place) = self.node_mut(taken.agent)
+    pub(crate) fn unreserve(&mut self, run: &RunId) {
+        if let Some(reserved) = self.reserved.remove(run)
+            && let Some(node_capacity) = self.node_mut(reserved.agent)
         {
-            place.room.add(&taken.resources);
+            node_capacity.available.add(&reserved.resources);
         }
     }
 }
@@ -387,18 +399,18 @@ fn is_for(offer: &Offer, claim: &str) -> bool {
 /// An agent's virtual Node name. A name that Kubernetes would refuse is sanitized and gets part of the
 /// agent's id, which keeps it unique.
 fn node_name(node: &str, agent: AgentId) -> String {
-    let is_plain = |sign: char| sign.is_ascii_lowercase() || sign.is_ascii_digit();
+    let is_plain = |ch: char| ch.is_ascii_lowercase() || ch.is_ascii_digit();
     let is_part = |part: &str| {
         part.starts_with(is_plain)
             && part.ends_with(is_plain)
-            && part.chars().all(|sign| is_plain(sign) || sign == '-')
+            && part.chars().all(|ch| is_plain(ch) || ch == '-')
     };
     if node.len() <= MAX_NAME_LEN && node.split('.').all(is_part) {
         return node.to_owned();
     }
-    let lower = node.chars().map(|sign| sign.to_ascii_lowercase());
+    let lower = node.chars().map(|ch| ch.to_ascii_lowercase());
     let plain: String = lower
-        .map(|sign| if is_plain(sign) { sign } else { '-' })
+        .map(|ch| if is_plain(ch) { ch } else { '-' })
         .take(MAX_NAME_LEN - 10)
         .collect();
     let id: String = agent.0.simple().to_string().chars().take(8).collect();
@@ -435,7 +447,7 @@ impl CapacityView {
 
     /// Applies the master's view. Returns whether a node came or went.
     pub(crate) fn update(&self, view: &FreeView) -> bool {
-        let has_other_nodes = self.lock().seen(view.agents());
+        let has_other_nodes = self.lock().apply_view(view.agents());
         *self.refreshed.lock() = Some(Instant::now());
         has_other_nodes
     }
@@ -483,32 +495,35 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_had_room_a_moment_ago_does_not_pass_for_that() {
+    fn fit_cache_follows_capacity_changes() {
         let [small, large] = [600, 1_200].map(|milli| Shape {
             cpu: MilliCpu(milli),
             ..Shape::default()
         });
         let run = RunId::new(TaskId::new("pod").expect("a name"), 1);
-        let fits = |places: &mut Capacity, shape| places.misfits(&["a"], shape).is_empty();
-        let mut places = Capacity::default();
-        places.seen([&agent(1_000)]);
+        let fits = |capacity: &mut Capacity, shape| capacity.unfit_nodes(&["a"], shape).is_empty();
+        let mut capacity = Capacity::default();
+        capacity.apply_view([&agent(1_000)]);
 
-        assert!(fits(&mut places, &small) && !fits(&mut places, &large));
-        assert!(fits(&mut places, &small));
-        places.take(&run, "a", &small, &[]).expect("room");
-        assert!(!fits(&mut places, &small), "another pod has it");
-        places.put_back(&run);
-        assert!(fits(&mut places, &small));
-        places.seen([&agent(500)]);
-        assert!(!fits(&mut places, &small), "another framework has it");
-        places.seen([&agent(1_000)]);
-        assert!(fits(&mut places, &small));
-        places.seen([]);
-        assert_eq!(places.misfits(&["a"], &small)["a"], Obstacle::Away);
+        assert!(fits(&mut capacity, &small) && !fits(&mut capacity, &large));
+        assert!(fits(&mut capacity, &small));
+        capacity.take(&run, "a", &small, &[]).expect("room");
+        assert!(!fits(&mut capacity, &small), "another pod has it");
+        capacity.unreserve(&run);
+        assert!(fits(&mut capacity, &small));
+        capacity.apply_view([&agent(500)]);
+        assert!(!fits(&mut capacity, &small), "another framework has it");
+        capacity.apply_view([&agent(1_000)]);
+        assert!(fits(&mut capacity, &small));
+        capacity.apply_view([]);
+        assert_eq!(
+            capacity.unfit_nodes(&["a"], &small)["a"],
+            Obstacle::Unavailable
+        );
     }
 
     #[test]
-    fn names_that_kubernetes_takes_stay_and_others_stay_apart() {
+    fn sanitizes_invalid_node_names() {
         let agent = "0a1b2c3d-0000-4000-8000-000000000000".parse();
         let agent: AgentId = agent.expect("an id");
         for name in ["n1", "node-1.example.com", "10"] {

@@ -25,34 +25,39 @@ use crate::shared::Shared;
 /// Backoff after a signer has denied a request.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(300);
 
-type Fault = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// One certificate of a pod, from request to request.
+/// The state of one pod certificate across renewals.
 #[derive(Clone, Default)]
 struct Certificate {
     /// The current credential, and when to renew it.
     issued: Option<(Credential, Timestamp)>,
     /// The name and key of the pending request.
-    asked: Option<(String, String)>,
-    refused: Option<Instant>,
+    pending: Option<(String, String)>,
+    refused_at: Option<Instant>,
 }
 
 impl Certificate {
     fn is_due(&self, now: Timestamp) -> bool {
         let is_old = self.issued.as_ref().is_none_or(|(_, at)| *at <= now);
-        let may_ask = self.refused.is_none_or(|at| at.elapsed() > REFUSAL_BACKOFF);
-        is_old && may_ask && self.asked.is_none()
+        let may_request = self
+            .refused_at
+            .is_none_or(|at| at.elapsed() > REFUSAL_BACKOFF);
+        is_old && may_request && self.pending.is_none()
     }
 
     /// Applies the status of the pending request. The error is the signer's refusal.
-    fn hear(&mut self, status: PodCertificateRequestStatus) -> Result<(), String> {
+    fn apply_status(&mut self, status: PodCertificateRequestStatus) -> Result<(), String> {
         let mut conditions = status.conditions.iter().flatten();
-        if let Some(no) = conditions.find(|it| matches!(&*it.type_, "Denied" | "Failed")) {
-            (self.asked, self.refused) = (None, Some(Instant::now()));
-            return Err(format!("{}: {}: {}", no.type_, no.reason, no.message));
+        if let Some(denial) = conditions.find(|it| matches!(&*it.type_, "Denied" | "Failed")) {
+            (self.pending, self.refused_at) = (None, Some(Instant::now()));
+            return Err(format!(
+                "{}: {}: {}",
+                denial.type_, denial.reason, denial.message
+            ));
         }
         if let Some((chain, refresh)) = status.certificate_chain.zip(status.begin_refresh_at)
-            && let Some((_, key)) = self.asked.take()
+            && let Some((_, key)) = self.pending.take()
         {
             self.issued = Some((Credential { key, chain }, refresh.0));
         }
@@ -73,19 +78,24 @@ impl Issuer {
         pod: &Pod,
     ) -> Vec<(PodCertificateProjection, Credential)> {
         let mut all = Vec::new();
-        for (index, wanted) in certificates_of(pod).into_iter().enumerate() {
+        for (index, projection) in certificates_of(pod).into_iter().enumerate() {
             let key = (pod.uid().unwrap_or_default(), index);
-            let known = self.0.lock().get(&key).cloned();
-            let mut one = known.unwrap_or_default();
-            if let Err(why) = advance(shared, pod, wanted, &mut one).await {
+            let cached = self.0.lock().get(&key).cloned();
+            let mut certificate = cached.unwrap_or_default();
+            if let Err(why) = advance(shared, pod, projection, &mut certificate).await {
                 let why = format!(
                     "cannot get a certificate from signer {}: {why}",
-                    wanted.signer_name
+                    projection.signer_name
                 );
                 shared.publish_event(pod, ("FailedCertificate", &why), true);
             }
-            all.extend(one.issued.clone().map(|(it, _)| (wanted.clone(), it)));
-            self.0.lock().insert(key, one);
+            all.extend(
+                certificate
+                    .issued
+                    .clone()
+                    .map(|(it, _)| (projection.clone(), it)),
+            );
+            self.0.lock().insert(key, certificate);
         }
         all
     }
@@ -98,23 +108,23 @@ impl Issuer {
 async fn advance(
     shared: &Shared,
     pod: &Pod,
-    wanted: &PodCertificateProjection,
-    one: &mut Certificate,
-) -> Result<(), Fault> {
+    projection: &PodCertificateProjection,
+    certificate: &mut Certificate,
+) -> Result<(), BoxError> {
     let requests: Api<PodCertificateRequest> =
         Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
-    if let Some((name, _)) = &one.asked {
+    if let Some((name, _)) = &certificate.pending {
         match requests.get_opt(name).await? {
-            Some(request) => one.hear(request.status.unwrap_or_default())?,
-            // Old requests are cleared away, answered or not.
-            None => one.asked = None,
+            Some(request) => certificate.apply_status(request.status.unwrap_or_default())?,
+            // Kubernetes garbage-collects old requests, even unanswered ones.
+            None => certificate.pending = None,
         }
     }
-    if one.is_due(Timestamp::now()) {
-        let key = KeyPair::generate_for(algorithm_of(&wanted.key_type)?)?;
-        let request = request(shared, pod, wanted, &key).await?;
-        let made = requests.create(&PostParams::default(), &request).await?;
-        one.asked = Some((made.name_any(), key.serialize_pem()));
+    if certificate.is_due(Timestamp::now()) {
+        let key = KeyPair::generate_for(algorithm_of(&projection.key_type)?)?;
+        let request = request(shared, pod, projection, &key).await?;
+        let created = requests.create(&PostParams::default(), &request).await?;
+        certificate.pending = Some((created.name_any(), key.serialize_pem()));
     }
     Ok(())
 }
@@ -122,9 +132,9 @@ async fn advance(
 async fn request(
     shared: &Shared,
     pod: &Pod,
-    wanted: &PodCertificateProjection,
+    projection: &PodCertificateProjection,
     key: &KeyPair,
-) -> Result<PodCertificateRequest, Fault> {
+) -> Result<PodCertificateRequest, BoxError> {
     let (namespace, name) = namespace_and_name(pod);
     let nodes: Api<Node> = Api::all(shared.client.clone());
     let node = nodes.get_metadata(node_of(pod).unwrap_or_default()).await?;
@@ -144,9 +154,9 @@ async fn request(
             ..ObjectMeta::default()
         },
         spec: PodCertificateRequestSpec {
-            signer_name: wanted.signer_name.clone(),
-            max_expiration_seconds: wanted.max_expiration_seconds,
-            unverified_user_annotations: wanted.user_annotations.clone(),
+            signer_name: projection.signer_name.clone(),
+            max_expiration_seconds: projection.max_expiration_seconds,
+            unverified_user_annotations: projection.user_annotations.clone(),
             pod_name: name.to_owned(),
             pod_uid: pod.uid().unwrap_or_default(),
             node_name: node.name_any(),
@@ -166,24 +176,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_keeps_its_certificate_until_the_next_is_issued() {
+    fn certificate_stays_until_renewed() {
         let (early, refresh) = ("2026-01-01T00:00:00Z", "2026-01-01T12:00:00Z");
-        let is_due = |one: &Certificate, at: &str| one.is_due(at.parse().expect("a time"));
-        let answer = |one: &mut Certificate, key: &str, status: Value| {
-            one.asked = Some((String::new(), key.to_owned()));
-            let heard = one.hear(serde_json::from_value(status).expect("a status"));
-            let (has, _) = one.issued.clone().expect("a certificate");
-            (heard.is_ok(), has.key + &has.chain)
+        let is_due =
+            |certificate: &Certificate, at: &str| certificate.is_due(at.parse().expect("a time"));
+        let respond = |certificate: &mut Certificate, key: &str, status: Value| {
+            certificate.pending = Some((String::new(), key.to_owned()));
+            let result =
+                certificate.apply_status(serde_json::from_value(status).expect("a status"));
+            let (credential, _) = certificate.issued.clone().expect("a certificate");
+            (result.is_ok(), credential.key + &credential.chain)
         };
         let issued = |chain| json!({ "certificateChain": chain, "beginRefreshAt": refresh });
-        let mut one = Certificate::default();
-        assert_eq!(answer(&mut one, "a", issued("1")), (true, "a1".into()));
-        assert!(!is_due(&one, early) && is_due(&one, refresh));
-        assert_eq!(answer(&mut one, "b", json!({})), (true, "a1".into()));
-        assert!(!is_due(&one, refresh), "one request at a time");
+        let mut certificate = Certificate::default();
+        assert_eq!(
+            respond(&mut certificate, "a", issued("1")),
+            (true, "a1".into())
+        );
+        assert!(!is_due(&certificate, early) && is_due(&certificate, refresh));
+        assert_eq!(
+            respond(&mut certificate, "b", json!({})),
+            (true, "a1".into())
+        );
+        assert!(!is_due(&certificate, refresh), "one request at a time");
         let denied = json!({ "conditions": [{ "type": "Denied", "lastTransitionTime": early }] });
-        assert_eq!(answer(&mut one, "b", denied), (false, "a1".into()));
-        assert!(!is_due(&one, refresh), "not at once");
-        assert_eq!(answer(&mut one, "c", issued("2")), (true, "c2".into()));
+        assert_eq!(respond(&mut certificate, "b", denied), (false, "a1".into()));
+        assert!(!is_due(&certificate, refresh), "not at once");
+        assert_eq!(
+            respond(&mut certificate, "c", issued("2")),
+            (true, "c2".into())
+        );
     }
 }

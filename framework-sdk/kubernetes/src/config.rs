@@ -21,14 +21,14 @@ pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(8);
 /// The scheduler of pods that name none.
 pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
-/// Who runs the pods.
+/// The backend that runs the pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The agents do, and each appears as a virtual node.
+    /// The agents run them, and each appears as a virtual node.
     #[default]
     Virtual,
-    /// The cluster's own kubelets do, and the agents beside them account for the resources.
+    /// The cluster's own kubelets run them, and an agent on each node accounts for the resources.
     Kubelet,
 }
 
@@ -37,11 +37,11 @@ pub enum Mode {
 pub struct Config {
     /// The broker session. Its first role is charged for namespaces without a role of their own.
     pub session: SessionConfig,
-    /// Who runs the pods.
+    /// Whether kubelets or agents run the pods.
     pub mode: Mode,
     /// The name of the scheduler that calls the extender; see [`Config::scheduler_name`].
     pub scheduler: Option<String>,
-    /// Runs in a pod beside its kube-scheduler, whose Lease decides which replica is active.
+    /// Runs in a pod with its kube-scheduler, whose Lease decides which replica is active.
     pub sidecar: bool,
     /// How long other tasks may run on a kubelet's node after it is cordoned.
     pub cordon_grace: Duration,
@@ -52,11 +52,11 @@ pub struct Config {
     /// The kubeconfig file. The default is `KUBECONFIG`, then the user's file, then the in-cluster
     /// credentials.
     pub kubeconfig: Option<PathBuf>,
-    /// Which context of the file; `None` = its current one.
+    /// The kubeconfig context. The default is the current one.
     pub context: Option<String>,
     /// The nodes' kubelet API, for logs and exec; `None` disables it.
     pub interface: Option<Interface>,
-    /// Set in a secure cluster. Without it, the extender serves anybody in plaintext.
+    /// Set in a secure cluster. Without it, the extender is plaintext and unauthenticated.
     pub extender_tls: Option<ExtenderTls>,
     /// The pods' DNS servers. The default is the `kube-dns` Service, then the node's resolver.
     pub cluster_dns: Vec<String>,
@@ -124,17 +124,17 @@ impl Config {
         Some(self.namespaces.get(namespace).or_else(longest)?)
     }
 
-    /// Makes the client of the API server.
+    /// Creates the API server client.
     ///
     /// # Errors
-    /// [`Error::Credentials`], with what is wrong.
+    /// [`Error::Credentials`] if the kubeconfig is missing or invalid.
     pub async fn client(&self) -> Result<Client, Error> {
-        Ok(self.reach(Some(API_TIMEOUT)).await?.0)
+        Ok(self.connect(Some(API_TIMEOUT)).await?.0)
     }
 
     /// Returns a client with this read timeout, and the API server's `host:port`. Watches need no
     /// read timeout, since they detect a dead connection themselves.
-    pub(crate) async fn reach(
+    pub(crate) async fn connect(
         &self,
         read_timeout: Option<Duration>,
     ) -> Result<(Client, String), Error> {
@@ -144,23 +144,23 @@ impl Config {
         };
         let mut config = match &self.kubeconfig {
             Some(path) => {
-                let file = Kubeconfig::read_from(path).map_err(unusable)?;
+                let file = Kubeconfig::read_from(path).map_err(credentials_error)?;
                 let config = kube::Config::from_custom_kubeconfig(file, &options).await;
-                config.map_err(unusable)?
+                config.map_err(credentials_error)?
             }
             None if self.context.is_some() => {
                 let config = kube::Config::from_kubeconfig(&options).await;
-                config.map_err(unusable)?
+                config.map_err(credentials_error)?
             }
-            None => kube::Config::infer().await.map_err(unusable)?,
+            None => kube::Config::infer().await.map_err(credentials_error)?,
         };
         let url = &config.cluster_url;
-        let usual = if url.scheme_str() == Some("http") {
+        let default_port = if url.scheme_str() == Some("http") {
             80
         } else {
             443
         };
-        let port = url.port_u16().unwrap_or(usual);
+        let port = url.port_u16().unwrap_or(default_port);
         let address = format!("{}:{port}", url.host().unwrap_or_default());
         // Like kubectl, ignore the environment's proxy for a server on this machine.
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -174,16 +174,23 @@ impl Config {
             config.proxy_url = None;
         }
         if let Some(proxy) = config.proxy_url.take_if(|it| it.scheme().is_none()) {
-            config.proxy_url = Some(format!("http://{proxy}").parse().map_err(unusable)?);
+            config.proxy_url = Some(
+                format!("http://{proxy}")
+                    .parse()
+                    .map_err(credentials_error)?,
+            );
         }
         config.connect_timeout = Some(API_TIMEOUT);
         config.read_timeout = read_timeout;
         config.reset_reader_on_write = true;
-        Ok((Client::try_from(config).map_err(unusable)?, address))
+        Ok((
+            Client::try_from(config).map_err(credentials_error)?,
+            address,
+        ))
     }
 }
 
-fn unusable(error: impl ToString) -> Error {
+fn credentials_error(error: impl ToString) -> Error {
     Error::Credentials(error.to_string())
 }
 
@@ -192,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maps_a_namespace_by_name_then_by_the_longest_pattern() {
+    fn exact_name_beats_longest_pattern() {
         let mut config = Config::new(Vec::new(), "default");
         let mapped = [
             ("*", "all"),

@@ -18,10 +18,10 @@ use mete_sdk::{Claim, Result, Shape};
 
 use crate::dra::{bridged, demand_of, has_claims};
 use crate::placement::{self, Cluster, Pace, Rules, constraints};
-use crate::pod::fields::is_over;
+use crate::pod::fields::is_finished;
 use crate::pod::resource_of;
 use crate::shared::{Request, Shared};
-use crate::util::{hash, rest};
+use crate::util::{hash, throttle};
 use crate::{advertised, kubelet, why};
 
 /// Minimum time between two passes, which batches changes.
@@ -52,37 +52,37 @@ impl Drop for Binding<'_> {
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let (watched, watches) = placement::watch(
         &client,
-        |node| advertised::note(shared, node),
+        |node| advertised::record(shared, node),
         || shared.requests.notify(),
         || shared.requests.invalidate(),
     );
-    let keep = async {
+    let declare_loop = async {
         watched.until_listed().await;
         shared.watched.get_or_init(|| watched);
-        shared.until_begun().await;
-        keep(shared).await;
+        shared.until_ready().await;
+        declare_loop(shared).await;
     };
-    tokio::join!(watches, keep);
+    tokio::join!(watches, declare_loop);
 }
 
-async fn keep(shared: &Shared) {
+async fn declare_loop(shared: &Shared) {
     loop {
-        let begun = Instant::now();
-        let wanted = wanted(shared, None);
-        let took = begun.elapsed();
-        match declare(shared, &wanted).await {
+        let started_at = Instant::now();
+        let desired_claims = desired_claims(shared, None);
+        let elapsed = started_at.elapsed();
+        match declare(shared, &desired_claims).await {
             Ok(()) => shared.requests.changed().await,
             Err(error) => {
                 tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
-        rest(took, BATCH_WINDOW).await;
+        throttle(elapsed, BATCH_WINDOW).await;
     }
 }
 
-async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Result<()> {
-    for (id, (claim, count)) in wanted {
+async fn declare(shared: &Shared, desired: &BTreeMap<String, (Claim, u32)>) -> Result<()> {
+    for (id, (claim, count)) in desired {
         let declared = shared
             .session
             .want_remaining(id, claim.clone(), *count)
@@ -91,25 +91,25 @@ async fn declare(shared: &Shared, wanted: &BTreeMap<String, (Claim, u32)>) -> Re
             if error.is_retryable() || error.is_final() {
                 return Err(error);
             }
-            // The others are not to wait for one that cannot be.
+            // One invalid claim must not block the others.
             tracing::warn!(%error, id, "the claim for pending pods was rejected");
         }
     }
-    let stands = shared.session.claims();
-    let names = stands.iter().map(|info| info.claim.id.as_str());
-    let over = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !wanted.contains_key(*id));
-    let over: Vec<&str> = over.collect();
-    if over.is_empty() || (shared.is_kubelet_mode() && !shared.kubelet.has_recovered()) {
+    let current = shared.session.claims();
+    let names = current.iter().map(|info| info.claim.id.as_str());
+    let obsolete = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !desired.contains_key(*id));
+    let obsolete: Vec<&str> = obsolete.collect();
+    if obsolete.is_empty() || (shared.is_kubelet_mode() && !shared.kubelet.has_recovered()) {
         return Ok(());
     }
-    shared.session.withdraw(over).await
+    shared.session.withdraw(obsolete).await
 }
 
 /// The claims of all pods that have no run yet, with their counts, or `only` that one.
-fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
+fn desired_claims(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
     let pods: Vec<Arc<Pod>> = {
-        let book = shared.pods.lock();
-        let live = book.pods().values().filter(|pod| !is_over(pod));
+        let cache = shared.pods.lock();
+        let live = cache.pods().values().filter(|pod| !is_finished(pod));
         live.cloned().collect()
     };
     let mut groups = groups(shared, &pods);
@@ -127,7 +127,7 @@ fn wanted(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)>
     let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
         let (mut nodes, pace) = cluster.eligible(&request.rules);
-        // The scheduler has decided for these, perhaps on newer facts.
+        // The scheduler has already chosen these nodes, perhaps from newer state.
         let chosen: Vec<&String> = uids.iter().filter_map(|uid| binding.get(*uid)).collect();
         let mut others = uids.len().saturating_sub(chosen.len());
         if shared.is_kubelet_mode() {
@@ -167,7 +167,7 @@ fn groups<'a>(
 ) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
     let waiting = pods.iter().filter_map(|pod| {
         let uid = pod.metadata.uid.as_deref()?;
-        let is_wanted = shared.is_ours(pod) || shared.is_to_admit(pod);
+        let is_wanted = shared.is_ours(pod) || shared.needs_admission(pod);
         (is_wanted && shared.runs.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
     });
     let waiting: Vec<_> = waiting.collect();
@@ -185,7 +185,7 @@ fn groups<'a>(
     shared.requests.group(pods, waiting, compute, is_cacheable)
 }
 
-/// The claim for a request on those of these nodes that take work; `None` if none does.
+/// The claim for a request on those of `nodes` that accept tasks; `None` if none does.
 pub(crate) fn claim_on(
     shared: &Shared,
     request: &Request,
@@ -214,14 +214,14 @@ pub(crate) async fn claim_of(
     };
     if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
         // Count all equal pods, since many may be bound at once.
-        let mut all = wanted(shared, Some(&id));
+        let mut all = desired_claims(shared, Some(&id));
         if all.is_empty() {
             // That pass may have found new anti-affinity terms.
             id = claim_name(shared, pod, shape);
-            all = wanted(shared, Some(&id));
+            all = desired_claims(shared, Some(&id));
         }
-        let alone = || Some((claim_on(shared, &request, &[node].into())?, 1));
-        let (claim, count) = all.remove(&id).or_else(alone)?;
+        let single = || Some((claim_on(shared, &request, &[node].into())?, 1));
+        let (claim, count) = all.remove(&id).or_else(single)?;
         if let Err(error) = shared.session.want_remaining(&id, claim, count).await {
             tracing::warn!(%error, id, "cannot declare the claim for a pod");
         }

@@ -40,7 +40,7 @@ pub struct Interface {
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
-    /// 0 = any free one.
+    /// 0 means any free port.
     first_port: u16,
     pub(crate) certificates: Certificates,
 }
@@ -55,7 +55,11 @@ impl Interface {
     ///
     /// # Errors
     /// A file or the cluster's client CA cannot be read.
-    pub(crate) async fn find(&self, client: &Client, api_server: &str) -> Result<Endpoint, Error> {
+    pub(crate) async fn resolve(
+        &self,
+        client: &Client,
+        api_server: &str,
+    ) -> Result<Endpoint, Error> {
         let listen = match self.listen {
             Some(listen) => listen,
             None => SocketAddr::new(own_address(api_server).await?, 0),
@@ -63,7 +67,7 @@ impl Interface {
         let client_authority = client_authority(client, self.client_authority.as_ref()).await?;
         let (chain, key) = match &self.certificate {
             Some((chain, key)) => (read(chain)?, read(key)?),
-            None => made(listen.ip())?,
+            None => self_signed(listen.ip())?,
         };
         Ok(Endpoint {
             address: listen.ip(),
@@ -108,31 +112,31 @@ pub(crate) async fn client_authority(
 }
 
 /// A self-signed certificate. API servers verify it only if configured to.
-fn made(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
-    let made = rcgen::generate_simple_self_signed([address.to_string()]);
-    let made = made.map_err(|error| Error::Credentials(error.to_string()))?;
-    let key = made.signing_key.serialize_pem();
-    Ok((made.cert.pem().into_bytes(), key.into_bytes()))
+fn self_signed(address: IpAddr) -> Result<(Vec<u8>, Vec<u8>), Error> {
+    let generated = rcgen::generate_simple_self_signed([address.to_string()]);
+    let generated = generated.map_err(|error| Error::Credentials(error.to_string()))?;
+    let key = generated.signing_key.serialize_pem();
+    Ok((generated.cert.pem().into_bytes(), key.into_bytes()))
 }
 
 impl Endpoint {
     /// Opens the port of one more node.
     ///
     /// # Errors
-    /// None is free.
+    /// No port is free.
     pub(crate) async fn open(&self) -> io::Result<TcpListener> {
         let last = match self.first_port {
             0 => 0,
             first => first.saturating_add(MAX_PORTS),
         };
-        let mut refused = io::Error::from(io::ErrorKind::AddrInUse);
+        let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for port in self.first_port..=last {
             match TcpListener::bind((self.address, port)).await {
                 Ok(listener) => return Ok(listener),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => refused = error,
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => last_error = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 }

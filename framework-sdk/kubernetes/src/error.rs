@@ -8,7 +8,7 @@ use mete_sdk::{Code, Reason};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The session with the broker is over.
+    /// The broker session has ended.
     #[error(transparent)]
     Session(#[from] mete_sdk::Error),
     /// The API server is unreachable, or the credentials are missing or unreadable.

@@ -56,7 +56,7 @@ impl Evictions {
             }
             let task = tokio::spawn(async move {
                 // A late eviction would delete the pod whose status records the preemption.
-                let _either_way = timeout_at(
+                let _elapsed = timeout_at(
                     notice.deadline,
                     keep_evicting(&shared, &uid, notice.deadline),
                 )
@@ -71,7 +71,7 @@ async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
     // An agent enforces the deadline itself; a kubelet knows only the pod's grace period.
     let deadline = shared.is_kubelet_mode().then_some(deadline);
     loop {
-        // The watch may not know it yet.
+        // The pod may not be in the cache yet.
         if let Some(pod) = shared.pods.get(uid)
             && ((shared.is_kubelet_mode() && is_node_bound(&pod))
                 || evict(shared, &pod, deadline).await)
@@ -109,8 +109,8 @@ pub(crate) async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>)
     };
     match pods.evict(name, &params).await {
         Ok(_) => true,
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => true,
-        Err(kube::Error::Api(answer)) if answer.code == 429 => false,
+        Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409) => true,
+        Err(kube::Error::Api(response)) if response.code == 429 => false,
         Err(error) => {
             tracing::warn!(%error, pod = name_of(pod), "cannot evict a pod; retrying");
             false

@@ -1,7 +1,7 @@
 //! The kube-scheduler's HTTP extender: filter, prioritize and bind.
 //!
 //! Requests are JSON with Go's field names. With `nodeCacheCapable`, they carry only node names.
-//! Beside virtual nodes, other nodes always pass the filter.
+//! With virtual nodes, all other nodes pass the filter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ struct ExtenderArgs<'a, P> {
 
 /// Just enough of a pod to find it in the cache.
 #[derive(Debug, Deserialize)]
-struct Named {
+struct PodRef {
     metadata: Version,
     #[serde(default)]
     spec: OldSpec,
@@ -62,13 +62,13 @@ struct Version {
     resource_version: Option<String>,
 }
 
-type Answer<T> = Result<T, (StatusCode, String)>;
+type HttpResult<T> = Result<T, (StatusCode, String)>;
 
 impl<'a> ExtenderArgs<'a, Arc<Pod>> {
     /// Parses the whole pod only if the cache lacks this version.
-    fn read(shared: &Shared, body: &'a [u8]) -> Answer<Self> {
+    fn read(shared: &Shared, body: &'a [u8]) -> HttpResult<Self> {
         let bad = |error: serde_json::Error| (StatusCode::BAD_REQUEST, error.to_string());
-        let ExtenderArgs::<Named> {
+        let ExtenderArgs::<PodRef> {
             pod, node_names, ..
         } = serde_json::from_slice(body).map_err(bad)?;
         let has_workload_ref = pod.spec.workload_ref.is_some();
@@ -76,8 +76,8 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
             uid,
             resource_version,
         } = pod.metadata;
-        let known = uid.and_then(|uid| shared.pods.get(&uid));
-        let pod = match known.filter(|it| it.metadata.resource_version == resource_version) {
+        let cached = uid.and_then(|uid| shared.pods.get(&uid));
+        let pod = match cached.filter(|it| it.metadata.resource_version == resource_version) {
             Some(pod) => pod,
             None => Arc::new(
                 serde_json::from_slice::<ExtenderArgs<'_, Pod>>(body)
@@ -95,7 +95,7 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Filtered<'a> {
+struct FilterResult<'a> {
     node_names: Vec<&'a str>,
     failed_nodes: BTreeMap<&'a str, String>,
     failed_and_unresolvable_nodes: BTreeMap<&'a str, String>,
@@ -104,14 +104,14 @@ struct Filtered<'a> {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Scored<'a> {
+struct HostPriority<'a> {
     host: &'a str,
     score: u32,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Binding {
+struct BindingArgs {
     pod_name: String,
     pod_namespace: String,
     #[serde(rename = "PodUID")]
@@ -121,7 +121,7 @@ struct Binding {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Bound {
+struct BindingResult {
     error: String,
 }
 
@@ -130,7 +130,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
     let routes = Router::new()
         .route("/filter", post(filter))
         .route("/prioritize", post(prioritize))
-        .route("/bind", post(bound))
+        .route("/bind", post(handle_bind))
         .route("/pods/{namespace}/{name}", get(why::pod))
         .route("/healthz", get(|| async { "ok" }))
         .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
@@ -142,97 +142,104 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
     served.map_err(|error| Error::Listener(error.to_string()))
 }
 
-async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = ExtenderArgs::read(&shared, &body)?;
-    Ok(Json(filtered(&shared, asked).await).into_response())
+async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> HttpResult<Response> {
+    let args = ExtenderArgs::read(&shared, &body)?;
+    Ok(Json(filtered(&shared, args).await).into_response())
 }
 
-async fn filtered<'a>(shared: &Shared, asked: ExtenderArgs<'a, Arc<Pod>>) -> Filtered<'a> {
-    let mut answer = Filtered::default();
-    if !shared.has_begun() {
-        "BUSY: the framework is starting".clone_into(&mut answer.error);
-        return answer;
+async fn filtered<'a>(shared: &Shared, args: ExtenderArgs<'a, Arc<Pod>>) -> FilterResult<'a> {
+    let mut response = FilterResult::default();
+    if !shared.is_ready() {
+        "BUSY: the framework is starting".clone_into(&mut response.error);
+        return response;
     }
-    let Some(names) = asked.node_names else {
-        "the extender must be configured with nodeCacheCapable: true".clone_into(&mut answer.error);
-        return answer;
+    let Some(names) = args.node_names else {
+        "the extender must be configured with nodeCacheCapable: true"
+            .clone_into(&mut response.error);
+        return response;
     };
     if shared.is_kubelet_mode() {
-        let refused = if asked.has_workload_ref && kubelet::gang::Group::of(&asked.pod).is_none() {
+        let refused = if args.has_workload_ref && kubelet::gang::Group::of(&args.pod).is_none() {
             let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
                        mete/gang-size, with size 1 for a pod that may start alone";
             let why = Refusal::new(Code::Unsupported, why);
             names.iter().map(|name| (*name, why.clone())).collect()
         } else {
-            kubelet::filter(shared, &asked.pod, &names).await
+            kubelet::filter(shared, &args.pod, &names).await
         };
-        answer.node_names = names
+        response.node_names = names
             .into_iter()
             .filter(|it| !refused.contains_key(it))
             .collect();
         // Unresolvable, because the scheduler's own preemption knows nothing of quota.
-        answer.failed_and_unresolvable_nodes = refused
+        response.failed_and_unresolvable_nodes = refused
             .into_iter()
             .map(|(name, why)| (name, why.message))
             .collect();
-        return answer;
+        return response;
     }
     if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
-        advertised::learn(shared, &asked.pod, node).await;
+        advertised::discover(shared, &args.pod, node).await;
     }
-    let shape = own_shape(shared, &asked.pod).map_err(|why| Refusal::new(Code::Invalid, why));
-    let shape = shape.and_then(|shape| shared.unsupported(&asked.pod).map_or(Ok(shape), Err));
+    let shape = own_shape(shared, &args.pod).map_err(|why| Refusal::new(Code::Invalid, why));
+    let shape = shape.and_then(|shape| shared.unsupported(&args.pod).map_or(Ok(shape), Err));
     let is_fresh = shared.capacity.is_fresh();
-    let misfits = shape.map(|shape| shared.capacity.lock().misfits(&names, &shape));
+    let unfit_nodes = shape.map(|shape| shared.capacity.lock().unfit_nodes(&names, &shape));
     for name in names {
-        let obstacle = match misfits.as_ref().map(|misfits| misfits.get(name)) {
+        let obstacle = match unfit_nodes
+            .as_ref()
+            .map(|unfit_nodes| unfit_nodes.get(name))
+        {
             Ok(None) if is_fresh => None,
             _ if !shared.nodes.contains(name) => None,
-            Ok(None) => Some((&mut answer.failed_nodes, NO_LEADER.to_owned())),
-            Ok(Some(obstacle)) => Some((&mut answer.failed_nodes, obstacle.to_string())),
-            Err(why) => Some((&mut answer.failed_and_unresolvable_nodes, why.to_string())),
+            Ok(None) => Some((&mut response.failed_nodes, NO_LEADER.to_owned())),
+            Ok(Some(obstacle)) => Some((&mut response.failed_nodes, obstacle.to_string())),
+            Err(why) => Some((&mut response.failed_and_unresolvable_nodes, why.to_string())),
         };
         match obstacle {
             Some((failed, why)) => drop(failed.insert(name, why)),
-            None => answer.node_names.push(name),
+            None => response.node_names.push(name),
         }
     }
-    answer
+    response
 }
 
-async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> Answer<Response> {
-    let asked = ExtenderArgs::read(&shared, &body)?;
-    let shape = own_shape(&shared, &asked.pod).unwrap_or_default();
-    let names = asked.node_names.unwrap_or_default();
+async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> HttpResult<Response> {
+    let args = ExtenderArgs::read(&shared, &body)?;
+    let shape = own_shape(&shared, &args.pod).unwrap_or_default();
+    let names = args.node_names.unwrap_or_default();
     let scores = match shared.is_kubelet_mode() {
         true => kubelet::scores(&shared, names, &shape),
         false => shared.capacity.lock().scores(names, &shape),
     };
     let scored = scores
         .into_iter()
-        .map(|(host, score)| Scored { host, score });
+        .map(|(host, score)| HostPriority { host, score });
     Ok(Json(scored.collect::<Vec<_>>()).into_response())
 }
 
-async fn bound(State(shared): State<Arc<Shared>>, Json(asked): Json<Binding>) -> Json<Bound> {
-    if !shared.has_begun() {
+async fn handle_bind(
+    State(shared): State<Arc<Shared>>,
+    Json(args): Json<BindingArgs>,
+) -> Json<BindingResult> {
+    if !shared.is_ready() {
         let error = "BUSY: the framework is starting".to_owned();
-        return Json(Bound { error });
+        return Json(BindingResult { error });
     }
-    let asked = BindRequest {
-        namespace: asked.pod_namespace,
-        name: asked.pod_name,
-        uid: asked.pod_uid,
-        node: asked.node,
+    let args = BindRequest {
+        namespace: args.pod_namespace,
+        name: args.pod_name,
+        uid: args.pod_uid,
+        node: args.node,
     };
     // Spawned, so that a scheduler that disconnects leaves no pod half bound.
-    let bound = tokio::spawn(async move { bind(&shared, &asked).await });
+    let bound = tokio::spawn(async move { bind(&shared, &args).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),
         Ok(Err(why)) => why.message,
         Err(panic) => format!("INTERNAL: {panic}"),
     };
-    Json(Bound { error })
+    Json(BindingResult { error })
 }
 
 #[cfg(test)]
@@ -243,33 +250,33 @@ mod tests {
     fn finds_a_workload_reference() {
         let pod = r#"{"metadata":{},"spec":{"workloadRef":{"name":"a","podGroup":"b"}}}"#;
         for (pod, expected) in [(pod, true), (r#"{"metadata":{},"spec":{}}"#, false)] {
-            let pod: Named = serde_json::from_str(pod).expect("a pod");
+            let pod: PodRef = serde_json::from_str(pod).expect("a pod");
             assert_eq!(pod.spec.workload_ref.is_some(), expected);
         }
     }
 
     #[test]
-    fn the_words_are_those_of_the_scheduler() {
-        let asked = r#"{"Pod":{"metadata":{"name":"a"}},"Nodes":null,"NodeNames":["n1"]}"#;
-        let asked: ExtenderArgs<'_, Pod> = serde_json::from_str(asked).expect("a question");
-        assert_eq!(asked.node_names.as_deref(), Some(&["n1"][..]));
-        let asked = r#"{"PodName":"a","PodNamespace":"b","PodUID":"c","Node":"d"}"#;
-        let asked: Binding = serde_json::from_str(asked).expect("a binding");
-        assert_eq!(asked.pod_uid, "c");
-        let answer = serde_json::to_string(&Filtered::default()).expect("JSON");
-        let words = [
+    fn field_names_match_the_scheduler() {
+        let args = r#"{"Pod":{"metadata":{"name":"a"}},"Nodes":null,"NodeNames":["n1"]}"#;
+        let args: ExtenderArgs<'_, Pod> = serde_json::from_str(args).expect("a question");
+        assert_eq!(args.node_names.as_deref(), Some(&["n1"][..]));
+        let args = r#"{"PodName":"a","PodNamespace":"b","PodUID":"c","Node":"d"}"#;
+        let args: BindingArgs = serde_json::from_str(args).expect("a binding");
+        assert_eq!(args.pod_uid, "c");
+        let response = serde_json::to_string(&FilterResult::default()).expect("JSON");
+        let fields = [
             "NodeNames",
             "FailedNodes",
             "FailedAndUnresolvableNodes",
             "Error",
         ];
         assert!(
-            words
+            fields
                 .iter()
-                .all(|word| answer.contains(&format!("\"{word}\""))),
-            "{answer}"
+                .all(|field| response.contains(&format!("\"{field}\""))),
+            "{response}"
         );
-        let bound = Bound {
+        let bound = BindingResult {
             error: String::new(),
         };
         assert_eq!(

@@ -41,7 +41,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the scheduler's 90 s, so that it is the one to close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Warnings about clients are rate-limited, because anybody can cause them.
+/// Warnings are rate-limited, because unauthenticated clients can cause them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const EXPIRY_WARNING_DAYS: i64 = 30;
 /// The first byte that a TLS client sends.
@@ -143,19 +143,19 @@ struct Server {
 impl Server {
     async fn connection(self: Arc<Self>, stream: TcpStream, from: SocketAddr) {
         let handshake = Box::pin(self.handshake(stream, from));
-        let (stream, who) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        let (stream, peer) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(accepted)) => accepted,
             Ok(Err(error)) => return self.warn(from, &format!("TLS handshake failed: {error}")),
-            Err(_late) => return,
+            Err(_elapsed) => return,
         };
-        let idle = who.as_ref().map_or(HANDSHAKE_TIMEOUT, |_| IDLE_TIMEOUT);
-        let slot = match &who {
-            Some(who) => self.limits.connect(who.name.clone(), Class::Daemon),
+        let idle = peer.as_ref().map_or(HANDSHAKE_TIMEOUT, |_| IDLE_TIMEOUT);
+        let slot = match &peer {
+            Some(peer) => self.limits.connect(peer.name.clone(), Class::Daemon),
             None => self.limits.connect(from.ip().to_string(), Class::Anonymous),
         };
         let service = service_fn(move |request: Request<Incoming>| {
-            let (server, who) = (Arc::clone(&self), slot.admit().map(|()| who.clone()));
-            async move { Ok::<_, Infallible>(Box::pin(server.reply(who, from, request)).await) }
+            let (server, peer) = (Arc::clone(&self), slot.admit().map(|()| peer.clone()));
+            async move { Ok::<_, Infallible>(Box::pin(server.reply(peer, from, request)).await) }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -185,16 +185,21 @@ impl Server {
         if let Some(warning) = certificate.and_then(|it| expiry_warning(it, now)) {
             self.warn(from, &warning);
         }
-        let who = certificate.and_then(subject);
-        Ok((Box::new(stream) as Stream, who))
+        let peer = certificate.and_then(subject);
+        Ok((Box::new(stream) as Stream, peer))
     }
 
-    async fn reply(&self, who: Admitted, from: SocketAddr, request: Request<Incoming>) -> Response {
+    async fn reply(
+        &self,
+        peer: Admitted,
+        from: SocketAddr,
+        request: Request<Incoming>,
+    ) -> Response {
         let close = [(header::CONNECTION, "close")];
         if request.uri().path() == "/healthz" {
             return (close, "ok").into_response();
         }
-        self.answer(who, request)
+        self.route(peer, request)
             .await
             .unwrap_or_else(|(status, text)| {
                 // The scheduler reports only the status.
@@ -203,16 +208,16 @@ impl Server {
             })
     }
 
-    async fn answer(
+    async fn route(
         &self,
-        who: Admitted,
+        peer: Admitted,
         request: Request<Incoming>,
     ) -> Result<Response, (StatusCode, String)> {
-        let who = who.map_err(|why| (StatusCode::TOO_MANY_REQUESTS, format!("BUSY: {why}")))?;
-        let who = who.ok_or_else(|| (StatusCode::UNAUTHORIZED, NO_CERTIFICATE.to_owned()))?;
+        let peer = peer.map_err(|why| (StatusCode::TOO_MANY_REQUESTS, format!("BUSY: {why}")))?;
+        let peer = peer.ok_or_else(|| (StatusCode::UNAUTHORIZED, NO_CERTIFICATE.to_owned()))?;
         let review = self
             .reviews
-            .ask(&self.client, (who.clone(), BIND_PODS), None);
+            .is_allowed(&self.client, (peer.clone(), BIND_PODS), None);
         if !review
             .await
             .map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, why))?
@@ -220,12 +225,12 @@ impl Server {
             let text = format!(
                 "DENIED: {:?} may not create pods/binding; a Kubernetes admin can bind it to the \
                  ClusterRole system:kube-scheduler",
-                who.name
+                peer.name
             );
             return Err((StatusCode::FORBIDDEN, text));
         }
-        let answered = self.routes.call(request).await;
-        answered.map_err(|never| match never {})
+        let response = self.routes.call(request).await;
+        response.map_err(|never| match never {})
     }
 
     fn warn(&self, from: SocketAddr, text: &str) {
@@ -250,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warns_in_the_last_thirty_days_of_a_certificate() -> Result<(), rcgen::Error> {
+    fn warns_thirty_days_before_expiry() -> Result<(), rcgen::Error> {
         let mut params = rcgen::CertificateParams::new(Vec::<String>::new())?;
         params.not_after = rcgen::date_time_ymd(2030, 1, 31);
         let certificate = params.self_signed(&rcgen::KeyPair::generate()?)?;

@@ -19,20 +19,20 @@ pub(crate) async fn addresses(address: &str) -> Vec<IpAddr> {
     found
 }
 
-pub(crate) fn facts(
-    (name, place): (&str, &NodeCapacity),
+pub(crate) fn node_info(
+    (name, node_capacity): (&str, &NodeCapacity),
     addresses: &[IpAddr],
-    common: &NodeDefaults,
+    defaults: &NodeDefaults,
     config: &Config,
 ) -> NodeInfo {
-    let total = &place.agent.total;
+    let total = &node_capacity.agent.total;
     NodeInfo {
         name: name.to_owned(),
         addresses: addresses.iter().map(ToString::to_string).collect(),
         cpu_milli: total.cpu.0,
         memory_bytes: total.memory.0,
         disk_bytes: total.disk.0,
-        cluster_dns: common.dns.clone(),
+        cluster_dns: defaults.dns.clone(),
         cluster_domain: config.cluster_domain.clone(),
     }
 }

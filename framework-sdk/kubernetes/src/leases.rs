@@ -20,7 +20,7 @@ use crate::util::{MANAGER, hash};
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// After this long without a renewal, a cluster may have marked the node unreachable.
-pub(crate) const LAPSE_AFTER: Duration = Duration::from_secs(20);
+pub(crate) const EXPIRE_AFTER: Duration = Duration::from_secs(20);
 
 const NAMESPACE: &str = "kube-node-lease";
 
@@ -35,15 +35,15 @@ const ALIVE_FOR: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 struct Lease {
     uid: String,
-    heard: Option<Instant>,
+    last_seen: Option<Instant>,
     renewed: Option<Instant>,
-    /// Of the object as it was written last.
+    /// The resource version of the last write.
     version: Option<String>,
-    own_uid: Option<String>,
+    lease_uid: Option<String>,
     /// The Lease had to be recreated, as happens when its node is deleted.
-    was_gone: bool,
+    was_recreated: bool,
     /// Its expiry has been reported.
-    is_told: bool,
+    expiry_reported: bool,
 }
 
 impl Lease {
@@ -51,19 +51,20 @@ impl Lease {
     /// expired or was deleted since the last call.
     fn mark_alive(&mut self, uid: &str) -> bool {
         uid.clone_into(&mut self.uid);
-        self.heard = Some(Instant::now());
-        let has_lapsed = self.renewed.is_some_and(|at| at.elapsed() > LAPSE_AFTER);
-        std::mem::take(&mut self.was_gone)
-            || (has_lapsed && !std::mem::replace(&mut self.is_told, true))
+        self.last_seen = Some(Instant::now());
+        let has_expired = self.renewed.is_some_and(|at| at.elapsed() > EXPIRE_AFTER);
+        std::mem::take(&mut self.was_recreated)
+            || (has_expired && !std::mem::replace(&mut self.expiry_reported, true))
     }
 
     /// Each Lease has its own phase within [`RENEW_INTERVAL`], by a hash of its name, so that nodes
     /// created together do not renew together.
-    fn is_due(&self, name: &str, (begun, now): (Instant, Instant)) -> bool {
+    fn is_due(&self, name: &str, (started_at, now): (Instant, Instant)) -> bool {
         let period = RENEW_INTERVAL.as_millis();
-        let turn = |at: Instant| ((at - begun).as_millis() + u128::from(hash(name))) / period;
-        let is_heard = self.heard.is_some_and(|at| now - at < ALIVE_FOR);
-        is_heard && self.renewed.is_none_or(|at| turn(at) < turn(now))
+        let period_of =
+            |at: Instant| ((at - started_at).as_millis() + u128::from(hash(name))) / period;
+        let is_alive = self.last_seen.is_some_and(|at| now - at < ALIVE_FOR);
+        is_alive && self.renewed.is_none_or(|at| period_of(at) < period_of(now))
     }
 }
 
@@ -87,18 +88,18 @@ impl Leases {
 
     /// Renews the Leases that are due, forever.
     pub(crate) async fn run(&self, client: &Client) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let due = due(&self.0.lock(), (begun, Instant::now()));
+            let due = due(&self.0.lock(), (started_at, Instant::now()));
             let renewed = due.into_iter().map(|(name, lease)| async move {
                 match renew(client, &name, &lease).await {
                     Ok(written) => {
                         if let Some(lease) = self.0.lock().get_mut(&name) {
                             lease.renewed = Some(Instant::now());
-                            lease.is_told = false;
-                            lease.was_gone |=
-                                lease.own_uid.is_some() && lease.own_uid != written.metadata.uid;
-                            lease.own_uid = written.metadata.uid;
+                            lease.expiry_reported = false;
+                            lease.was_recreated |= lease.lease_uid.is_some()
+                                && lease.lease_uid != written.metadata.uid;
+                            lease.lease_uid = written.metadata.uid;
                             lease.version = written.metadata.resource_version;
                         }
                     }
@@ -136,11 +137,11 @@ async fn renew(client: &Client, name: &str, last: &Lease) -> kube::Result<LeaseO
     });
     // An update without managed fields costs the API server a fraction of a server-side apply.
     if last.version.is_some()
-        && let Ok(mut whole) = LeaseObject::deserialize(&lease)
+        && let Ok(mut object) = LeaseObject::deserialize(&lease)
     {
-        whole.metadata.resource_version.clone_from(&last.version);
-        whole.metadata.managed_fields = Some(vec![ManagedFieldsEntry::default()]);
-        if let Ok(written) = leases.replace(name, &PostParams::default(), &whole).await {
+        object.metadata.resource_version.clone_from(&last.version);
+        object.metadata.managed_fields = Some(vec![ManagedFieldsEntry::default()]);
+        if let Ok(written) = leases.replace(name, &PostParams::default(), &object).await {
             return Ok(written);
         }
     }
@@ -153,18 +154,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_that_were_made_together_are_renewed_apart_and_each_in_time() {
-        let begun = Instant::now();
+    fn renewals_are_staggered_and_timely() {
+        let started_at = Instant::now();
         let lease = Lease {
-            heard: Some(begun),
-            renewed: Some(begun),
+            last_seen: Some(started_at),
+            renewed: Some(started_at),
             ..Lease::default()
         };
         let names = (0..1_000).map(|number| format!("node-{number}"));
         let mut all: BTreeMap<_, _> = names.map(|name| (name, lease.clone())).collect();
-        for look in 1..40 {
-            let now = begun + POLL_INTERVAL * look;
-            let due = due(&all, (begun, now));
+        for poll in 1..40 {
+            let now = started_at + POLL_INTERVAL * poll;
+            let due = due(&all, (started_at, now));
             assert!(due.len() < 200, "{} at once", due.len());
             for (name, _) in due {
                 all.entry(name).or_default().renewed = Some(now);

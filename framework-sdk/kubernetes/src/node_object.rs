@@ -31,36 +31,40 @@ pub(crate) struct NodeDefaults {
     /// The cluster's DNS servers. If empty, pods use the node's.
     pub(crate) dns: Vec<String>,
     /// Maximum number of pods per node.
-    pub(crate) most_pods: u32,
+    pub(crate) max_pods: u32,
     /// What `kubectl get nodes` shows: a version that the API server's checks permit.
     pub(crate) version: String,
 }
 
 /// The object for the create call.
-pub(crate) fn created(name: &str, place: &NodeCapacity) -> Value {
-    let mut node = applied(name, place);
-    let provider = format!("mete://{}", place.agent.agent);
-    node["spec"] = json!({ "taints": taints(place), "providerID": provider });
+pub(crate) fn new_node(name: &str, node_capacity: &NodeCapacity) -> Value {
+    let mut node = metadata_patch(name, node_capacity);
+    let provider = format!("mete://{}", node_capacity.agent.agent);
+    node["spec"] = json!({ "taints": taints(node_capacity), "providerID": provider });
     node
 }
 
 /// The agent's taints.
-pub(crate) fn taints(place: &NodeCapacity) -> Vec<Taint> {
-    let taints = place.agent.labels.iter().filter_map(|(label, value)| {
-        let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
-        is_label(&key, value).then(|| Taint {
-            key,
-            value: Some(value.clone()).filter(|it| !it.is_empty()),
-            effect: "NoSchedule".to_owned(),
-            ..Taint::default()
-        })
-    });
+pub(crate) fn taints(node_capacity: &NodeCapacity) -> Vec<Taint> {
+    let taints = node_capacity
+        .agent
+        .labels
+        .iter()
+        .filter_map(|(label, value)| {
+            let key = format!("{PREFIX}{}", label.strip_prefix(TAINT)?);
+            is_label(&key, value).then(|| Taint {
+                key,
+                value: Some(value.clone()).filter(|it| !it.is_empty()),
+                effect: "NoSchedule".to_owned(),
+                ..Taint::default()
+            })
+        });
     taints.collect()
 }
 
 /// Labels and annotations.
-pub(crate) fn applied(name: &str, place: &NodeCapacity) -> Value {
-    let agent = &place.agent;
+pub(crate) fn metadata_patch(name: &str, node_capacity: &NodeCapacity) -> Value {
+    let agent = &node_capacity.agent;
     let arch = match agent
         .labels
         .get("arch")
@@ -77,11 +81,11 @@ pub(crate) fn applied(name: &str, place: &NodeCapacity) -> Value {
             labels.insert(key, value.clone());
         }
     }
-    for (of_ours, standard) in [
+    for (agent_label, standard) in [
         ("zone", "topology.kubernetes.io/zone"),
         ("region", "topology.kubernetes.io/region"),
     ] {
-        if let Some(value) = agent.labels.get(of_ours)
+        if let Some(value) = agent.labels.get(agent_label)
             && is_label(standard, value)
         {
             labels.insert(standard.to_owned(), value.clone());
@@ -97,24 +101,33 @@ pub(crate) fn applied(name: &str, place: &NodeCapacity) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Node",
-        "metadata": { "name": name, "labels": labels, "annotations": annotations(place) },
+        "metadata": { "name": name, "labels": labels, "annotations": annotations(node_capacity) },
     })
 }
 
-fn annotations(place: &NodeCapacity) -> BTreeMap<String, String> {
+fn annotations(node_capacity: &NodeCapacity) -> BTreeMap<String, String> {
     let mut all = BTreeMap::from([
         (
             format!("{PREFIX}topology-epoch"),
-            place.agent.topology_epoch.to_string(),
+            node_capacity.agent.topology_epoch.to_string(),
         ),
-        // A pod that waits is tried again when its node changes, also when all that has changed is
-        // that there is an offer for it.
-        (format!("{PREFIX}offered"), place.offered.to_string()),
+        // Makes a new offer change the Node, so that the scheduler retries pending pods.
+        (
+            format!("{PREFIX}offered"),
+            node_capacity.offered.to_string(),
+        ),
     ]);
     let mut free: BTreeMap<u32, u32> = BTreeMap::new();
-    let cores = place.agent.topology.iter().flat_map(|all| &all.cores);
+    let cores = node_capacity
+        .agent
+        .topology
+        .iter()
+        .flat_map(|all| &all.cores);
     for core in cores {
-        let threads = core.threads.intersection(&place.room.cores).len();
+        let threads = core
+            .threads
+            .intersection(&node_capacity.available.cores)
+            .len();
         *free.entry(core.node.unwrap_or(0)).or_default() += threads;
     }
     if !free.is_empty() {
@@ -127,22 +140,26 @@ fn annotations(place: &NodeCapacity) -> BTreeMap<String, String> {
 
 /// A node's `capacity` and `allocatable`. Allocatable is what is free for this framework plus
 /// `held`, which it has been granted there.
-pub(crate) fn amounts(place: &NodeCapacity, held: &Resources, common: &NodeDefaults) -> Value {
-    let mut ours = place.room.clone();
-    ours.add(held);
+pub(crate) fn amounts(
+    node_capacity: &NodeCapacity,
+    held: &Resources,
+    defaults: &NodeDefaults,
+) -> Value {
+    let mut allocatable = node_capacity.available.clone();
+    allocatable.add(held);
     json!({
-        "capacity": list(&place.agent.total, common),
-        "allocatable": list(&ours, common),
+        "capacity": list(&node_capacity.agent.total, defaults),
+        "allocatable": list(&allocatable, defaults),
     })
 }
 
-fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
+fn list(resources: &Resources, defaults: &NodeDefaults) -> Map<String, Value> {
     let mut list = Map::new();
     let mut put = |name: String, amount: String| list.insert(name, amount.into());
     put("cpu".to_owned(), format!("{}m", resources.cpu.0));
     put("memory".to_owned(), resources.memory.0.to_string());
     put("ephemeral-storage".to_owned(), resources.disk.0.to_string());
-    put("pods".to_owned(), common.most_pods.to_string());
+    put("pods".to_owned(), defaults.max_pods.to_string());
     let mut pages: BTreeMap<u64, u64> = BTreeMap::new();
     for (of, amount) in resources.local.iter() {
         if let Some(size) = of.page {
@@ -163,18 +180,22 @@ fn list(resources: &Resources, common: &NodeDefaults) -> Map<String, Value> {
 
 /// The status without the resource amounts and the conditions.
 pub(crate) fn status(
-    (name, place): (&str, &NodeCapacity),
+    (name, node_capacity): (&str, &NodeCapacity),
     kubelet_address: Option<SocketAddr>,
-    common: &NodeDefaults,
+    defaults: &NodeDefaults,
 ) -> Value {
-    let runtime = place.agent.labels.get(RUNTIME).map_or("", String::as_str);
-    let id = place.agent.agent.to_string();
+    let runtime = node_capacity
+        .agent
+        .labels
+        .get(RUNTIME)
+        .map_or("", String::as_str);
+    let id = node_capacity.agent.agent.to_string();
     let mut status = json!({
         "nodeInfo": {
             "machineID": id, "systemUUID": id, "bootID": "", "kernelVersion": "", "osImage": "mete",
-            "containerRuntimeVersion": format!("{runtime}://"), "kubeletVersion": common.version,
+            "containerRuntimeVersion": format!("{runtime}://"), "kubeletVersion": defaults.version,
             "kubeProxyVersion": "", "operatingSystem": "linux",
-            "architecture": applied(name, place)["metadata"]["labels"]["kubernetes.io/arch"],
+            "architecture": metadata_patch(name, node_capacity)["metadata"]["labels"]["kubernetes.io/arch"],
         },
     });
     let mut addresses = vec![json!({ "type": "Hostname", "address": name })];
@@ -186,16 +207,16 @@ pub(crate) fn status(
     status
 }
 
-/// As the API server writes times: whole seconds.
-pub(crate) fn second(at: Timestamp) -> String {
+/// Formats a time in whole seconds, like the API server.
+pub(crate) fn format_time(at: Timestamp) -> String {
     Timestamp::from_second(at.as_second()).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
-/// Whether Kubernetes takes this as a label.
+/// Whether this is a valid Kubernetes label.
 fn is_label(key: &str, value: &str) -> bool {
     let is_word = |text: &str| {
-        let all = |sign: char| sign.is_ascii_alphanumeric() || "-_.".contains(sign);
-        let ends = |sign: char| sign.is_ascii_alphanumeric();
+        let all = |ch: char| ch.is_ascii_alphanumeric() || "-_.".contains(ch);
+        let ends = |ch: char| ch.is_ascii_alphanumeric();
         text.len() <= 63 && text.chars().all(all) && text.starts_with(ends) && text.ends_with(ends)
     };
     let name = key.split_once('/').map_or(key, |(_, name)| name);
@@ -207,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_that_kubernetes_refuses_are_left_out() {
+    fn rejects_invalid_labels() {
         assert!(is_label("mete/zone", "a"));
         assert!(is_label("mete/gpu", ""));
         for (key, value) in [
@@ -221,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_pages_have_the_names_of_kubernetes() {
+    fn page_sizes_use_kubernetes_notation() {
         assert_eq!(
             [2 << 20, 1 << 30, 64 << 10].map(|size| Bytes(size).short()),
             ["2Mi", "1Gi", "64Ki"]

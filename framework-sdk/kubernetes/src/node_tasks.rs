@@ -42,7 +42,7 @@ pub(crate) struct NodeTasks {
 impl NodeTasks {
     pub(crate) async fn open(
         shared: &Arc<Shared>,
-        serving: Option<&Endpoint>,
+        endpoint: Option<&Endpoint>,
         (node, agent): (&str, &str),
     ) -> Self {
         let mut tasks = JoinSet::new();
@@ -51,11 +51,11 @@ impl NodeTasks {
         if !agent.is_empty() {
             tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
             tasks.spawn(Health::follow(shared.session.node(agent), reports));
-            let _late = tokio::time::timeout(FIRST_REPORT_TIMEOUT, health.changed()).await;
+            let _elapsed = tokio::time::timeout(FIRST_REPORT_TIMEOUT, health.changed()).await;
         }
         let mut kubelet_address = None;
-        if let Some(serving) = serving {
-            match serve(shared, serving, (node, agent), &mut tasks).await {
+        if let Some(endpoint) = endpoint {
+            match serve(shared, endpoint, (node, agent), &mut tasks).await {
                 Ok(address) => kubelet_address = Some(address),
                 Err(why) => tracing::warn!(node, why, "cannot serve logs and exec for a node"),
             }
@@ -72,17 +72,17 @@ impl NodeTasks {
 
 async fn serve(
     shared: &Arc<Shared>,
-    serving: &Endpoint,
+    endpoint: &Endpoint,
     (node, agent): (&str, &str),
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, String> {
     let framework_id = shared.session.framework_id();
     let framework_id = framework_id.ok_or("the framework has not registered with a master yet")?;
     let rules = Rules::Cluster(shared.client.clone());
-    let access = Access::new(&serving.certificates, rules).map_err(|error| error.to_string())?;
-    let listener = serving.open().await.map_err(|error| error.to_string())?;
+    let access = Access::new(&endpoint.certificates, rules).map_err(|error| error.to_string())?;
+    let listener = endpoint.open().await.map_err(|error| error.to_string())?;
     let address = listener.local_addr().map_err(|error| error.to_string())?;
-    let pods = OfNode {
+    let pods = NodePods {
         shared: Arc::clone(shared),
         node: node.to_owned(),
     };
@@ -107,7 +107,7 @@ async fn follow(shared: Arc<Shared>, agent: String) {
                     shared.queue.add(uid);
                 }
             }
-            // It has waited already.
+            // The stream has already backed off.
             Ok(None) | Err(Error::Unavailable(_)) => {}
             Err(error) => {
                 tracing::warn!(%error, agent, "cannot watch an agent's containers; retrying");
@@ -118,15 +118,15 @@ async fn follow(shared: Arc<Shared>, agent: String) {
 }
 
 /// The pods of one node.
-struct OfNode {
+struct NodePods {
     shared: Arc<Shared>,
     node: String,
 }
 
-impl Pods for OfNode {
+impl Pods for NodePods {
     fn pods(&self) -> Vec<Arc<Pod>> {
-        let book = self.shared.pods.lock();
-        let pods = book.pods().values();
+        let cache = self.shared.pods.lock();
+        let pods = cache.pods().values();
         pods.filter(|pod| node_of(pod) == Some(&self.node))
             .cloned()
             .collect()

@@ -25,13 +25,15 @@ use serde_json::{Value, json};
 use self::ownership::{VERSION_MARK, create, delete, disown, is_virtual};
 use crate::capacity::NodeCapacity;
 use crate::endpoint::Endpoint;
-use crate::facts::facts;
-use crate::leases::{LAPSE_AFTER, RENEW_INTERVAL};
-use crate::node_object::{AGENT, NodeDefaults, PREFIX, amounts, applied, second, status, taints};
+use crate::facts::node_info;
+use crate::leases::{EXPIRE_AFTER, RENEW_INTERVAL};
+use crate::node_object::{
+    AGENT, NodeDefaults, PREFIX, amounts, format_time, metadata_patch, status, taints,
+};
 use crate::node_tasks::{Condition, NodeTasks};
 use crate::pod::fields::node_of;
 use crate::shared::Shared;
-use crate::util::{MANAGER, rest};
+use crate::util::{MANAGER, throttle};
 
 /// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
@@ -54,86 +56,92 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an agent may be absent before its Node is deleted.
 const DELETE_AFTER: Duration = Duration::from_secs(600);
 
-/// A node as it was written last.
+/// The last written state of a node.
 #[derive(Debug)]
 struct SyncedNode {
     uid: String,
-    place: Option<NodeCapacity>,
+    capacity: Option<NodeCapacity>,
     object: Value,
     amounts: Value,
     /// The capacity and held resources from which `object` and `amounts` were built.
-    shown: Option<(NodeCapacity, Resources)>,
-    /// Those of its taints that are ours.
+    built_from: Option<(NodeCapacity, Resources)>,
+    /// The taints that the framework manages.
     taints: Vec<Taint>,
     conditions: Vec<Condition>,
-    /// The Node as the watch showed it last.
+    /// The Node's latest version from the watch.
     observed: Option<Arc<Node>>,
-    /// When its status was last written; `touched` is the last write of any part.
+    /// When its status was last written; `last_write` covers any part.
     written: Option<Instant>,
-    touched: Option<Instant>,
-    /// Since when grants have been on their way there without a break.
+    last_write: Option<Instant>,
+    /// Since when it has continuously had grants in flight.
     unsettled: Option<Instant>,
-    alive: Instant,
-    front: Option<NodeTasks>,
+    last_seen: Instant,
+    tasks: Option<NodeTasks>,
 }
 
 /// The input for syncing one node.
 struct SyncInput {
     name: String,
-    place: Option<NodeCapacity>,
+    capacity: Option<NodeCapacity>,
     held: Resources,
     is_settled: bool,
     observed: Option<Arc<Node>>,
-    kept: Option<SyncedNode>,
+    synced: Option<SyncedNode>,
 }
 
 /// Runs the controller.
 pub(crate) async fn run(shared: &Arc<Shared>) {
-    let mut kept = BTreeMap::new();
-    let mut common = begin(shared, &mut kept).await;
-    let serving = serving(shared).await;
+    let mut synced = BTreeMap::new();
+    let mut defaults = adopt_nodes(shared, &mut synced).await;
+    let endpoint = endpoint(shared).await;
     let (mut dns_due, mut skipped) = (Instant::now(), BTreeSet::new());
     loop {
-        let asked = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes.changed());
-        let _either_way = asked.await.is_ok();
+        let changed = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes.changed());
+        let _elapsed = changed.await.is_ok();
         if !shared.capacity.is_fresh() {
             continue;
         }
         if dns_due <= Instant::now() {
-            if let Some(servers) = dns(shared).await.filter(|it| *it != common.dns) {
+            if let Some(servers) = dns(shared).await.filter(|it| *it != defaults.dns) {
                 tracing::info!(?servers, "new pods use these DNS servers");
-                common.dns = servers;
-                kept.values_mut().for_each(|it| it.shown = None);
+                defaults.dns = servers;
+                synced.values_mut().for_each(|it| it.built_from = None);
             }
             dns_due = Instant::now() + DNS_INTERVAL;
         }
-        let (begun, basis) = (Instant::now(), (&common, serving.as_ref()));
-        let mut looks = sync_inputs(shared, &mut kept);
-        for look in looks.extract_if(.., |it| {
+        let (started_at, basis) = (Instant::now(), (&defaults, endpoint.as_ref()));
+        let mut inputs = sync_inputs(shared, &mut synced);
+        for input in inputs.extract_if(.., |it| {
             it.observed.as_deref().is_some_and(|node| !is_virtual(node))
         }) {
-            disown(shared, &look.name);
-            if skipped.insert(look.name.clone()) {
+            disown(shared, &input.name);
+            if skipped.insert(input.name.clone()) {
                 tracing::warn!(
-                    node = look.name,
+                    node = input.name,
                     "the Node belongs to a kubelet, so its agent gets no pods; use --mode kubelet"
                 );
             }
         }
-        let took = begun.elapsed();
-        let written = looks.into_iter().map(|look| sync_node(shared, basis, look));
+        let elapsed = started_at.elapsed();
+        let written = inputs
+            .into_iter()
+            .map(|input| sync_node(shared, basis, input));
         let written = futures_util::stream::iter(written).buffer_unordered(MAX_CONCURRENT);
         let written: Vec<_> = written.collect().await;
-        kept.extend(written.into_iter().flatten());
-        shared.begin();
-        // Each write lets the scheduler try again: what changes together is written together.
-        let for_all = PAUSE_PER_NODE.saturating_mul(u32::try_from(kept.len()).unwrap_or(u32::MAX));
-        rest(took, for_all.clamp(WRITE_INTERVAL.0 / 10, WRITE_INTERVAL.0)).await;
+        synced.extend(written.into_iter().flatten());
+        shared.mark_ready();
+        // Each write makes the scheduler retry pods, so batch changes.
+        let pause = PAUSE_PER_NODE.saturating_mul(u32::try_from(synced.len()).unwrap_or(u32::MAX));
+        throttle(
+            elapsed,
+            pause.clamp(WRITE_INTERVAL.0 / 10, WRITE_INTERVAL.0),
+        )
+        .await;
     }
 }
 
 /// Adopts the Nodes of previous processes, and reads the cluster's version.
-async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> NodeDefaults {
+async fn adopt_nodes(shared: &Shared, synced: &mut BTreeMap<String, SyncedNode>) -> NodeDefaults {
     let nodes: Api<Node> = Api::all(shared.client.clone());
     loop {
         let version = shared.client.apiserver_version().await;
@@ -143,13 +151,13 @@ async fn begin(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Node
                 for node in ours.into_iter().filter(is_virtual) {
                     let name = node.metadata.name.clone().unwrap_or_default();
                     shared.nodes.insert(&name);
-                    kept.insert(name, SyncedNode::found(node));
+                    synced.insert(name, SyncedNode::new(node));
                 }
                 let plain = version.git_version.split(['+', '-']).next();
                 let release = env!("CARGO_PKG_VERSION");
                 return NodeDefaults {
                     dns: Vec::new(),
-                    most_pods: shared.config.most_pods,
+                    max_pods: shared.config.most_pods,
                     version: format!("{}{VERSION_MARK}{release}", plain.unwrap_or("v0.0.0")),
                 };
             }
@@ -185,11 +193,11 @@ async fn dns(shared: &Shared) -> Option<Vec<String>> {
 }
 
 /// Sets up the kubelet API's address and certificates; `None` if it is disabled.
-async fn serving(shared: &Shared) -> Option<Endpoint> {
+async fn endpoint(shared: &Shared) -> Option<Endpoint> {
     let interface = shared.config.interface.as_ref()?;
     loop {
-        match interface.find(&shared.client, &shared.api_server).await {
-            Ok(serving) => return Some(serving),
+        match interface.resolve(&shared.client, &shared.api_server).await {
+            Ok(endpoint) => return Some(endpoint),
             Err(error) => tracing::warn!(%error, "cannot set up the kubelet API; retrying"),
         }
         tokio::time::sleep(RENEW_INTERVAL).await;
@@ -199,18 +207,18 @@ async fn serving(shared: &Shared) -> Option<Endpoint> {
 impl SyncedNode {
     /// Records that the agent is alive.
     fn mark_alive(&mut self, shared: &Shared, name: &str) {
-        let was_away = self.alive.elapsed() > LAPSE_AFTER;
-        self.alive = Instant::now();
-        let has_lapsed = shared.leases.mark_alive(name, &self.uid);
-        if was_away || has_lapsed {
-            // Others may have said meanwhile that it is not ready, or have deleted it.
+        let was_absent = self.last_seen.elapsed() > EXPIRE_AFTER;
+        self.last_seen = Instant::now();
+        let has_expired = shared.leases.mark_alive(name, &self.uid);
+        if was_absent || has_expired {
+            // The Node may have been marked not ready or deleted meanwhile.
             self.written = None;
         }
     }
 
     /// The conditions that hold now.
     fn conditions(&self) -> Vec<Condition> {
-        self.front
+        self.tasks
             .iter()
             .flat_map(|it| it.health.borrow().conditions())
             .collect()
@@ -230,20 +238,20 @@ impl SyncedNode {
     }
 
     /// Whether the Node is up to date.
-    fn shows(&self, place: &NodeCapacity, held: &Resources) -> bool {
+    fn is_current(&self, capacity: &NodeCapacity, held: &Resources) -> bool {
         let is_recent = self
             .written
             .is_some_and(|at| at.elapsed() < WRITE_INTERVAL.1);
         is_recent
             && self.conditions == self.conditions()
             && self
-                .shown
+                .built_from
                 .as_ref()
-                .is_some_and(|it| it.0 == *place && it.1 == *held)
+                .is_some_and(|it| it.0 == *capacity && it.1 == *held)
     }
 
     /// Whether the write should wait for grants in flight.
-    fn settles(&mut self, is_settled: bool) -> bool {
+    fn should_wait(&mut self, is_settled: bool) -> bool {
         self.unsettled = (!is_settled).then(|| self.unsettled.unwrap_or_else(Instant::now));
         self.written.is_some()
             && self
@@ -251,27 +259,27 @@ impl SyncedNode {
                 .is_some_and(|at| at.elapsed() < SETTLE_TIMEOUT)
     }
 
-    fn found(node: Node) -> Self {
+    fn new(node: Node) -> Self {
         Self {
             taints: taints_of(&node).0,
             uid: node.metadata.uid.unwrap_or_default(),
-            place: None,
+            capacity: None,
             object: Value::Null,
             amounts: Value::Null,
-            shown: None,
+            built_from: None,
             conditions: Vec::new(),
             observed: None,
             written: None,
-            touched: None,
+            last_write: None,
             unsettled: None,
-            alive: Instant::now(),
-            front: None,
+            last_seen: Instant::now(),
+            tasks: None,
         }
     }
 }
 
 /// Collects the input for every current or former node.
-fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<SyncInput> {
+fn sync_inputs(shared: &Shared, synced: &mut BTreeMap<String, SyncedNode>) -> Vec<SyncInput> {
     let mut held: BTreeMap<AgentId, Resources> = BTreeMap::new();
     let mut alive = BTreeSet::new();
     shared.session.for_each_run(|info| {
@@ -282,99 +290,117 @@ fn sync_inputs(shared: &Shared, kept: &mut BTreeMap<String, SyncedNode>) -> Vec<
             }
         }
     });
-    let places = shared.capacity.lock();
-    let names = places.nodes().keys().chain(kept.keys()).cloned();
+    let view = shared.capacity.lock();
+    let names = view.nodes().keys().chain(synced.keys()).cloned();
     let names: BTreeSet<String> = names.collect();
-    let unsettled = places.unsettled();
-    let looks = names.into_iter().map(|name| {
-        let kept = kept.remove(&name);
+    let unsettled = view.unsettled();
+    let inputs = names.into_iter().map(|name| {
+        let synced = synced.remove(&name);
         // An agent that takes no new tasks is missing from the view, but its runs or its health
         // reports show it alive.
         let last = || {
-            let kept = kept.as_ref()?;
-            let is_full = kept.front.as_ref()?.health.borrow().reports_disk_pressure();
-            let mut place = kept
-                .place
+            let synced = synced.as_ref()?;
+            let is_full = synced
+                .tasks
+                .as_ref()?
+                .health
+                .borrow()
+                .reports_disk_pressure();
+            let mut capacity = synced
+                .capacity
                 .clone()
                 .filter(|it| is_full || alive.contains(&it.agent.agent))?;
-            place.room = Resources::default();
-            let labels = &mut Arc::make_mut(&mut place.agent).labels;
+            capacity.available = Resources::default();
+            let labels = &mut Arc::make_mut(&mut capacity.agent).labels;
             labels.insert(format!("{TAINT}unavailable"), String::new());
-            Some(place)
+            Some(capacity)
         };
-        let place = places.nodes().get(&name).cloned().or_else(last);
+        let capacity = view.nodes().get(&name).cloned().or_else(last);
         SyncInput {
-            held: place
+            held: capacity
                 .as_ref()
                 .and_then(|it| held.remove(&it.agent.agent))
                 .unwrap_or_default(),
-            is_settled: place.iter().all(|it| !unsettled.contains(&it.agent.agent)),
+            is_settled: capacity
+                .iter()
+                .all(|it| !unsettled.contains(&it.agent.agent)),
             observed: shared.watched.get().and_then(|it| it.node(&name)),
-            place,
+            capacity,
             name,
-            kept,
+            synced,
         }
     });
-    looks.collect()
+    inputs.collect()
 }
 
 /// Syncs one node. Returns `None` if it does not exist afterwards.
 async fn sync_node(
     shared: &Arc<Shared>,
-    (common, serving): (&NodeDefaults, Option<&Endpoint>),
-    look: SyncInput,
+    (defaults, endpoint): (&NodeDefaults, Option<&Endpoint>),
+    input: SyncInput,
 ) -> Option<(String, SyncedNode)> {
     let SyncInput {
         name,
-        place,
+        capacity,
         held,
         is_settled,
         observed,
-        kept,
-    } = look;
-    let Some(place) = place else {
+        synced,
+    } = input;
+    let Some(capacity) = capacity else {
         shared.leases.remove(&name);
-        let kept = kept?;
-        if kept.alive.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
+        let synced = synced?;
+        if synced.last_seen.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
             return match delete(shared, &name).await {
                 Ok(()) => None,
-                Err(_) => Some((name, kept)),
+                Err(_) => Some((name, synced)),
             };
         }
-        return Some((name, kept));
+        return Some((name, synced));
     };
-    let mut kept = match kept {
-        Some(kept) => kept,
-        None => match create(shared, &name, &place).await {
-            Ok(node) => SyncedNode::found(node),
+    let mut synced = match synced {
+        Some(synced) => synced,
+        None => match create(shared, &name, &capacity).await {
+            Ok(node) => SyncedNode::new(node),
             Err(why) => {
                 tracing::warn!(node = name, why, "cannot create the Node for an agent");
                 return None;
             }
         },
     };
-    kept.mark_alive(shared, &name);
-    kept.observe(observed);
-    if kept.settles(is_settled) || kept.shows(&place, &held) {
-        return Some((name, kept));
+    synced.mark_alive(shared, &name);
+    synced.observe(observed);
+    if synced.should_wait(is_settled) || synced.is_current(&capacity, &held) {
+        return Some((name, synced));
     }
-    let agent = &place.agent.node_address;
-    let front = match kept.front.take().filter(|front| front.agent == *agent) {
-        Some(front) => front,
+    let agent = &capacity.agent.node_address;
+    let tasks = match synced.tasks.take().filter(|tasks| tasks.agent == *agent) {
+        Some(tasks) => tasks,
         None => {
             // The kubelet API gets a new port.
-            kept.written = None;
-            NodeTasks::open(shared, serving, (&name, agent)).await
+            synced.written = None;
+            NodeTasks::open(shared, endpoint, (&name, agent)).await
         }
     };
-    let known = facts((&name, &place), &front.addresses, common, &shared.config);
-    shared.nodes.set_facts(known);
-    kept.front = Some(front);
-    let written = write(&shared.client, common, (&name, &place, &held), &mut kept).await;
+    let info = node_info(
+        (&name, &capacity),
+        &tasks.addresses,
+        defaults,
+        &shared.config,
+    );
+    shared.nodes.set_node_info(info);
+    synced.tasks = Some(tasks);
+    let written = write(
+        &shared.client,
+        defaults,
+        (&name, &capacity, &held),
+        &mut synced,
+    )
+    .await;
     if let Err(error) = written {
         let nodes: Api<Node> = Api::all(shared.client.clone());
         let is_gone = |found: Option<Node>| {
-            found.is_none_or(|it| it.metadata.uid.as_ref() != Some(&kept.uid))
+            found.is_none_or(|it| it.metadata.uid.as_ref() != Some(&synced.uid))
         };
         if matches!(error, kube::Error::Api(_)) && nodes.get_opt(&name).await.is_ok_and(is_gone) {
             // The next pass creates it again, unless a kubelet has done so.
@@ -383,8 +409,8 @@ async fn sync_node(
         }
         tracing::warn!(%error, node = name, "cannot update a Node");
     }
-    kept.place = Some(place);
-    Some((name, kept))
+    synced.capacity = Some(capacity);
+    Some((name, synced))
 }
 
 /// Splits a node's taints into ours and others'.
@@ -413,69 +439,75 @@ async fn write_taints(nodes: &Api<Node>, name: &str, ours: &[Taint]) -> kube::Re
 
 async fn write(
     client: &Client,
-    common: &NodeDefaults,
-    (name, place, held): (&str, &NodeCapacity, &Resources),
-    kept: &mut SyncedNode,
+    defaults: &NodeDefaults,
+    (name, capacity, held): (&str, &NodeCapacity, &Resources),
+    synced: &mut SyncedNode,
 ) -> kube::Result<()> {
     let nodes: Api<Node> = Api::all(client.clone());
     let params = PatchParams::apply(MANAGER).force();
 
-    kept.shown = None;
-    let last = kept.written.map(|at| at.elapsed());
+    synced.built_from = None;
+    let last = synced.written.map(|at| at.elapsed());
     if last.is_some()
-        && kept
-            .touched
+        && synced
+            .last_write
             .is_some_and(|at| at.elapsed() < WRITE_INTERVAL.0)
     {
         return Ok(());
     }
-    let taints = taints(place);
-    if taints != kept.taints {
+    let taints = taints(capacity);
+    if taints != synced.taints {
         write_taints(&nodes, name, &taints).await?;
-        kept.taints = taints;
+        synced.taints = taints;
     }
-    let (mut object, amounts) = (applied(name, place), amounts(place, held, common));
+    let (mut object, amounts) = (
+        metadata_patch(name, capacity),
+        amounts(capacity, held, defaults),
+    );
     // With the UID, a write fails if the Node was deleted or replaced.
-    object["metadata"]["uid"] = kept.uid.clone().into();
-    if object != kept.object {
+    object["metadata"]["uid"] = synced.uid.clone().into();
+    if object != synced.object {
         nodes.patch(name, &params, &Patch::Apply(&object)).await?;
-        kept.object = object;
-        kept.touched = Some(Instant::now());
+        synced.object = object;
+        synced.last_write = Some(Instant::now());
     }
-    let conditions = kept.conditions();
-    if amounts == kept.amounts
-        && conditions == kept.conditions
+    let conditions = synced.conditions();
+    if amounts == synced.amounts
+        && conditions == synced.conditions
         && last.is_some_and(|last| last < WRITE_INTERVAL.1)
     {
-        kept.shown = Some((place.clone(), held.clone()));
+        synced.built_from = Some((capacity.clone(), held.clone()));
         return Ok(());
     }
-    let kubelet_address = kept.front.as_ref().and_then(|front| front.kubelet_address);
-    let now = second(Timestamp::now());
-    let mut status = status((name, place), kubelet_address, common);
+    let kubelet_address = synced
+        .tasks
+        .as_ref()
+        .and_then(|tasks| tasks.kubelet_address);
+    let now = format_time(Timestamp::now());
+    let mut status = status((name, capacity), kubelet_address, defaults);
     status["conditions"] = conditions
         .iter()
-        .map(|it| it.to_json(kept.observed.as_deref(), &now))
+        .map(|it| it.to_json(synced.observed.as_deref(), &now))
         .collect();
     for list in ["capacity", "allocatable"] {
         status[list] = amounts[list].clone();
     }
     let patch = json!({
-        "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "uid": kept.uid },
+        "apiVersion": "v1", "kind": "Node", "metadata": { "name": name, "uid": synced.uid },
         "status": status,
     });
     nodes
         .patch_status(name, &params, &Patch::Apply(&patch))
         .await?;
-    (kept.amounts, kept.conditions) = (amounts, conditions);
-    kept.written = Some(Instant::now());
-    kept.touched = kept.written;
+    (synced.amounts, synced.conditions) = (amounts, conditions);
+    synced.written = Some(Instant::now());
+    synced.last_write = synced.written;
     Ok(())
 }
 
 fn has_pods(shared: &Shared, node: &str) -> bool {
-    let book = shared.pods.lock();
-    !book.is_complete() || book.pods().values().any(|pod| node_of(pod) == Some(node))
+    let cache = shared.pods.lock();
+    !cache.is_complete() || cache.pods().values().any(|pod| node_of(pod) == Some(node))
 }
 
 /// Deletes all our Nodes after a teardown. Kubernetes then removes their Leases and pods.

@@ -18,7 +18,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 pub(crate) async fn without_pod(shared: &Shared, uid: &str) -> Result<bool, String> {
     if let Some(update) = shared.runs.reported(uid) {
         if let Some(info) = shared.session.unacknowledged_run(&update.run())
-            && is_there(shared, &info).await?
+            && pod_exists(shared, &info).await?
         {
             return Err("the pod is not in the cache yet".to_owned());
         }
@@ -27,7 +27,7 @@ pub(crate) async fn without_pod(shared: &Shared, uid: &str) -> Result<bool, Stri
     let Ok((run, Some(info))) = shared.runs.run_of(uid) else {
         return Ok(true);
     };
-    if !shared.runs.is_released(&run) && !is_there(shared, &info).await? {
+    if !shared.runs.is_released(&run) && !pod_exists(shared, &info).await? {
         release(shared, &run, "its pod is gone").await;
     }
     Ok(false)
@@ -35,12 +35,12 @@ pub(crate) async fn without_pod(shared: &Shared, uid: &str) -> Result<bool, Stri
 
 /// Scans for orphaned runs forever.
 pub(crate) async fn run(shared: &Shared) {
-    shared.until_begun().await;
-    let mut alone = BTreeMap::new();
+    shared.until_ready().await;
+    let mut orphan_scans = BTreeMap::new();
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
         // This may wait for a master.
-        end_orphans(shared, &mut alone).await;
+        end_orphans(shared, &mut orphan_scans).await;
     }
 }
 
@@ -49,17 +49,17 @@ pub(crate) async fn run(shared: &Shared) {
 pub(crate) async fn unbound(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
     // Wait for a bind in progress.
     let uid = uid_of(pod);
-    let _one_at_a_time = shared.grants.lock(uid).await;
-    let is_here = |pod: &Pod| shared.own_node_of(pod).is_some();
-    if shared.pods.get(uid).is_some_and(|pod| is_here(&pod)) {
+    let _guard = shared.grants.lock(uid).await;
+    let is_on_own_node = |pod: &Pod| shared.own_node_of(pod).is_some();
+    if shared.pods.get(uid).is_some_and(|pod| is_on_own_node(&pod)) {
         shared.queue.add(uid.to_owned());
         return Ok(());
     }
     if update.is_terminal() {
         let found = fetch(shared, namespace_and_name(pod)).await?;
         let found = found.filter(|found| found.metadata.uid == pod.metadata.uid);
-        if let Some(found) = found.filter(is_here) {
-            shared.pods.lock().note(&found);
+        if let Some(found) = found.filter(is_on_own_node) {
+            shared.pods.lock().store(&found);
             return Err("the pod was bound in the meantime".to_owned());
         }
     }
@@ -77,7 +77,7 @@ pub(crate) async fn fetch(
 }
 
 /// Asks the API server whether a run's pod exists. A stale cache must never kill a run.
-async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
+async fn pod_exists(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     if shared.pods.lock().was_deleted(info.run.task.as_str()) {
         return Ok(false);
     }
@@ -87,21 +87,21 @@ async fn is_there(shared: &Shared, info: &RunInfo) -> Result<bool, String> {
     let found = fetch(shared, (namespace, name)).await?;
     let pod = found.filter(|pod| pod.metadata.uid.as_deref() == Some(info.run.task.as_str()));
     if let Some(pod) = &pod {
-        shared.pods.lock().note(pod);
+        shared.pods.lock().store(pod);
     }
     Ok(pod.is_some())
 }
 
-/// Whether a pod is bound to where its run is. It may have gone to a node that is not ours.
-fn is_a_pods(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
+/// Whether the pod is bound to its run's node. It may have gone to a node that is not ours.
+fn matches_pod(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
     let node = node_of_run(info);
     is_newest && node.is_some() && pod.and_then(node_of) == node.as_deref()
 }
 
 /// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
 /// framework was down, or a newer attempt exists.
-async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
-    let mut now = BTreeMap::new();
+async fn end_orphans(shared: &Shared, orphan_scans: &mut BTreeMap<RunId, u32>) {
+    let mut current = BTreeMap::new();
     for info in shared.session.snapshot().runs {
         let uid = info.run.task.as_str();
         if info.phase.is_terminal() || shared.runs.is_released(&info.run) || is_reservation(uid) {
@@ -111,23 +111,27 @@ async fn end_orphans(shared: &Shared, alone: &mut BTreeMap<RunId, u32>) {
             let newest = shared.newest_run(uid);
             let pod = shared.pods.get(uid);
             let is_newest = newest.is_none_or(|newest| newest == info.run);
-            is_a_pods(&info, is_newest, pod.as_deref())
+            matches_pod(&info, is_newest, pod.as_deref())
         };
         if has_pod() || shared.kubelet.gangs.is_starting(uid) {
             continue;
         }
-        let looks = alone.get(&info.run).copied().unwrap_or(0).saturating_add(1);
-        now.insert(info.run.clone(), looks);
-        if looks <= 2 {
+        let scans = orphan_scans
+            .get(&info.run)
+            .copied()
+            .unwrap_or(0)
+            .saturating_add(1);
+        current.insert(info.run.clone(), scans);
+        if scans <= 2 {
             continue;
         }
         // Exclude a concurrent bind, and do not trust the cache.
-        let _one_at_a_time = shared.grants.lock(uid).await;
-        match is_there(shared, &info).await {
+        let _guard = shared.grants.lock(uid).await;
+        match pod_exists(shared, &info).await {
             Ok(true) if has_pod() => {}
             Ok(_) => release(shared, &info.run, "no pod is bound to it").await,
             Err(why) => tracing::debug!(why, run = %info.run, "cannot look up the run's pod"),
         }
     }
-    *alone = now;
+    *orphan_scans = current;
 }

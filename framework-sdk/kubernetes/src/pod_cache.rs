@@ -20,8 +20,8 @@ type Pods = BTreeMap<String, Arc<Pod>>;
 #[derive(Debug, Default)]
 pub(crate) struct PodCache {
     pods: Pods,
-    /// A list that is still coming in.
-    coming: Option<Pods>,
+    /// The list in progress.
+    relist: Option<Pods>,
     /// At least one list was complete.
     complete: bool,
     /// The UIDs of the pods that were deleted last.
@@ -33,10 +33,10 @@ impl PodCache {
     pub(crate) fn apply(&mut self, event: Event<Pod>) -> BTreeSet<String> {
         let mut changed = BTreeSet::new();
         match event {
-            Event::Init => self.coming = Some(Pods::new()),
-            Event::InitApply(pod) => self.coming.get_or_insert_default().extend(entry(pod)),
+            Event::Init => self.relist = Some(Pods::new()),
+            Event::InitApply(pod) => self.relist.get_or_insert_default().extend(entry(pod)),
             Event::InitDone => {
-                let old = std::mem::replace(&mut self.pods, self.coming.take().unwrap_or_default());
+                let old = std::mem::replace(&mut self.pods, self.relist.take().unwrap_or_default());
                 changed.extend(old.into_keys().chain(self.pods.keys().cloned()));
                 self.complete = true;
             }
@@ -59,7 +59,7 @@ impl PodCache {
     }
 
     /// Stores a pod from a direct read or write, which may be ahead of the watch.
-    pub(crate) fn note(&mut self, pod: &Pod) {
+    pub(crate) fn store(&mut self, pod: &Pod) {
         if let Some((uid, pod)) = entry(pod.clone()).filter(|(uid, _)| !self.was_deleted(uid)) {
             self.put(uid, pod);
         }
@@ -74,8 +74,8 @@ impl PodCache {
     fn put(&mut self, uid: String, pod: Arc<Pod>) {
         let version =
             |pod: &Pod| -> Option<u64> { pod.metadata.resource_version.as_deref()?.parse().ok() };
-        let known = self.pods.get(&uid).and_then(|known| version(known));
-        if version(&pod).is_none_or(|new| known.is_none_or(|known| known <= new)) {
+        let cached = self.pods.get(&uid).and_then(|cached| version(cached));
+        if version(&pod).is_none_or(|new| cached.is_none_or(|cached| cached <= new)) {
             self.pods.insert(uid, pod);
         }
     }
@@ -121,15 +121,15 @@ mod tests {
     }
 
     #[test]
-    fn a_late_response_does_not_bring_a_deleted_pod_back() {
+    fn late_response_cannot_restore_deleted_pod() {
         let mut cache = PodCache::default();
         cache.apply(Event::Delete(pod("a")));
-        cache.note(&pod("a"));
+        cache.store(&pod("a"));
         assert!(cache.pods().is_empty());
     }
 
     #[test]
-    fn a_list_that_is_not_complete_loses_nobody() {
+    fn partial_relist_drops_no_pod() {
         let mut cache = PodCache::default();
         cache.apply(Event::Init);
         cache.apply(Event::InitApply(pod("a")));

@@ -32,13 +32,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between full rewrites, which repair edits and deletions.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the quotas of all namespaces that have a role of their own.
+/// Maintains the quotas of all namespaces that are mapped by name.
 pub(crate) async fn run(shared: &Shared) {
     if let Err(error) = remove_unmapped(shared).await {
         // The permissions of virtual nodes do not include this.
         tracing::debug!(%error, "cannot remove the ResourceQuotas of unmapped namespaces");
     }
-    if named(shared).next().is_none() {
+    if mapped_namespaces(shared).next().is_none() {
         return std::future::pending().await;
     }
     loop {
@@ -50,7 +50,7 @@ pub(crate) async fn run(shared: &Shared) {
 }
 
 /// The namespaces that are mapped by name, with their roles.
-fn named(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
+fn mapped_namespaces(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
     shared
         .config
         .namespaces
@@ -60,7 +60,7 @@ fn named(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
 
 /// Deletes the quotas that were written for namespaces that are no longer mapped.
 async fn remove_unmapped(shared: &Shared) -> kube::Result<()> {
-    shared.until_begun().await;
+    shared.until_ready().await;
     let ours = ListParams::default().fields(&format!("metadata.name={NAME}"));
     for quota in Api::<ResourceQuota>::all(shared.client.clone())
         .list(&ours)
@@ -90,20 +90,20 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let mut roles: BTreeMap<String, Role> = BTreeMap::new();
     let mut written: BTreeMap<&str, Value> = BTreeMap::new();
     let mut revision = 0;
-    let mut look = tokio::time::interval(SYNC_INTERVAL);
-    let mut anew = tokio::time::interval(RESYNC_INTERVAL);
+    let mut sync = tokio::time::interval(SYNC_INTERVAL);
+    let mut resync = tokio::time::interval(RESYNC_INTERVAL);
     loop {
         tokio::select! {
-            told = stream.message() => {
-                let told = told.map_err(|status| status.to_string())?;
-                let told = told.ok_or("the master closed the role watch")?;
-                revision = told.targets_revision;
-                roles.extend(told.put.into_iter().map(|role| (role.path.clone(), role)));
-                told.removed.iter().for_each(|path| drop(roles.remove(path)));
+            update = stream.message() => {
+                let update = update.map_err(|status| status.to_string())?;
+                let update = update.ok_or("the master closed the role watch")?;
+                revision = update.targets_revision;
+                roles.extend(update.put.into_iter().map(|role| (role.path.clone(), role)));
+                update.removed.iter().for_each(|path| drop(roles.remove(path)));
             }
-            _ = anew.tick() => written.clear(),
-            _ = look.tick() => {
-                for (namespace, path) in named(shared) {
+            _ = resync.tick() => written.clear(),
+            _ = sync.tick() => {
+                for (namespace, path) in mapped_namespaces(shared) {
                     let Some(quota) = roles.get(path).map(quota) else { continue };
                     if written.get(namespace.as_str()) != Some(&quota)
                         && write(shared, namespace, quota.clone(), revision).await
@@ -116,7 +116,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     }
 }
 
-/// Whether it is written.
+/// Returns whether the write succeeded.
 async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64) -> bool {
     quota["metadata"]["annotations"][format!("{PREFIX}revision")] = revision.to_string().into();
     quota["metadata"]["annotations"][FRAMEWORK] = shared.config.session.name.as_str().into();
@@ -150,7 +150,7 @@ fn quota(role: &Role) -> Value {
         Some((format!("requests.{name}"), amount.into()))
     });
     let hard: Map<String, Value> = limits.collect();
-    let told = |of: fn(&RoleNumbers) -> u64| {
+    let summary = |of: fn(&RoleNumbers) -> u64| {
         let all = role.numbers.iter();
         let all = all.filter_map(|numbers| amount(&numbers.kind, of(numbers)));
         let all: Vec<String> = all
@@ -163,11 +163,11 @@ fn quota(role: &Role) -> Value {
         "kind": "ResourceQuota",
         "metadata": { "name": NAME, "annotations": {
             format!("{PREFIX}role"): role.path,
-            format!("{PREFIX}guarantee"): told(|it| it.guarantee),
-            format!("{PREFIX}target"): told(|it| it.target),
-            format!("{PREFIX}used"): told(|it| it.used),
-            format!("{PREFIX}borrowed"): told(|it| it.borrowed),
-            format!("{PREFIX}lent"): told(|it| it.lent),
+            format!("{PREFIX}guarantee"): summary(|it| it.guarantee),
+            format!("{PREFIX}target"): summary(|it| it.target),
+            format!("{PREFIX}used"): summary(|it| it.used),
+            format!("{PREFIX}borrowed"): summary(|it| it.borrowed),
+            format!("{PREFIX}lent"): summary(|it| it.lent),
         }},
         "spec": { "hard": hard },
     })
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_hard_and_the_rest_is_told() {
+    fn mirrors_limit_and_annotates_usage() {
         let numbers = |kind: &str, limit: Option<u64>, used: u64| RoleNumbers {
             kind: kind.to_owned(),
             limit,
@@ -202,11 +202,16 @@ mod tests {
         let hard = json!({ "requests.cpu": "1500m", "requests.nvidia.example/gpu": "2" });
         assert_eq!(quota["spec"]["hard"], hard);
         let used = "cpu=200m,memory=4096,nvidia.example/gpu=1";
-        let notes = &quota["metadata"]["annotations"];
-        assert_eq!(notes["mete/used"], used);
+        let annotations = &quota["metadata"]["annotations"];
+        assert_eq!(annotations["mete/used"], used);
         for (name, cpu) in [("target", 400), ("borrowed", 600), ("lent", 800)] {
-            let told = notes[format!("mete/{name}")].as_str().unwrap_or_default();
-            assert!(told.starts_with(&format!("cpu={cpu}m,")), "{name}: {told}");
+            let value = annotations[format!("mete/{name}")]
+                .as_str()
+                .unwrap_or_default();
+            assert!(
+                value.starts_with(&format!("cpu={cpu}m,")),
+                "{name}: {value}"
+            );
         }
     }
 }

@@ -10,15 +10,15 @@ use mete_sdk::{Code, TaskUpdate};
 use serde_json::{Value, json};
 
 use crate::pod::RESTARTS;
-use crate::pod::fields::{REBOOTED, is_over};
+use crate::pod::fields::{REBOOTED, is_finished};
 use crate::shared::Shared;
-use crate::status_writer::write_with;
+use crate::status_writer::patch_pod;
 
-/// A pod with the size that it had, which need not be the one that it asks for.
-pub(crate) fn as_it_ran(pod: &Pod) -> Pod {
+/// The pod with its actual resources, which differ from its spec during a resize.
+pub(crate) fn with_actual_size(pod: &Pod) -> Pod {
     let mut pod = pod.clone();
     if let (Some(spec), Some(status)) = (&mut pod.spec, &pod.status) {
-        let steps = spec
+        let init_containers = spec
             .init_containers
             .iter_mut()
             .flatten()
@@ -27,7 +27,7 @@ pub(crate) fn as_it_ran(pod: &Pod) -> Pod {
             .containers
             .iter_mut()
             .zip(status.container_statuses.iter().flatten());
-        for (container, status) in steps.chain(others) {
+        for (container, status) in init_containers.chain(others) {
             container.resources = status.resources.clone().or(container.resources.take());
         }
     }
@@ -35,13 +35,13 @@ pub(crate) fn as_it_ran(pod: &Pod) -> Pod {
 }
 
 /// Whether the pod is restarted after this terminal status.
-pub(crate) fn outlives(pod: &Pod, update: &TaskUpdate) -> bool {
+pub(crate) fn should_restart(pod: &Pod, update: &TaskUpdate) -> bool {
     let policy = pod
         .spec
         .as_ref()
         .and_then(|spec| spec.restart_policy.as_deref());
-    let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
-    update.reason == Some(Code::NodeRebooted) && policy != Some("Never") && !is_leaving
+    let is_terminating = pod.metadata.deletion_timestamp.is_some() || is_finished(pod);
+    update.reason == Some(Code::NodeRebooted) && policy != Some("Never") && !is_terminating
 }
 
 /// Records in the pod's status that its containers wait for a restart.
@@ -50,16 +50,16 @@ pub(crate) fn outlives(pod: &Pod, update: &TaskUpdate) -> bool {
 /// The API server refused the patch.
 pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Result<(), String> {
     let status = pod.status.clone().unwrap_or_default();
-    let steps = status.init_container_statuses.unwrap_or_default();
+    let init_containers = status.init_container_statuses.unwrap_or_default();
     let containers = status.container_statuses.unwrap_or_default();
-    let begun = steps
+    let started = init_containers
         .iter()
         .chain(&containers)
         .filter(|it| it.container_id.is_some());
-    let restarts: BTreeMap<_, _> = begun
+    let restarts: BTreeMap<_, _> = started
         .map(|it| (&it.name, it.restart_count.saturating_add(1)))
         .collect();
-    let notes = json!({ RESTARTS: json!(restarts).to_string() });
+    let annotations = json!({ RESTARTS: json!(restarts).to_string() });
     let attempt = update.attempt.to_string();
     let marked = json!({ "type": REBOOTED, "status": "True", "message": attempt });
     let unready = |kind| json!({ "type": kind, "status": "False", "reason": "NodeRebooted" });
@@ -67,7 +67,7 @@ pub(crate) async fn mark(shared: &Shared, pod: &Pod, update: &TaskUpdate) -> Res
         "containerStatuses": containers.iter().map(waiting).collect::<Vec<_>>(),
         "conditions": [unready("Ready"), unready("ContainersReady"), marked],
     });
-    write_with(shared, pod, notes, status).await?;
+    patch_pod(shared, pod, annotations, status).await?;
     shared.publish_event(pod, ("NodeRebooted", "Restarting containers"), true);
     Ok(())
 }

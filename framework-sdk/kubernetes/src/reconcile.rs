@@ -14,24 +14,24 @@ use mete_sdk::{Code, RunId, RunInfo, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::bind::{commit, show_grant};
+use crate::bind::{annotate_grant, commit};
 use crate::error::Refusal;
 use crate::orphans::{self, fetch, unbound};
 use crate::pod::fields::{
-    ended_attempt, has_run, is_over, name_of, namespace_and_name, node_of, uid_of,
+    ended_attempt, has_run, is_finished, name_of, namespace_and_name, node_of, uid_of,
 };
 use crate::pod::{collide, host_ports};
 use crate::reboot;
 use crate::resize::Resizer;
 use crate::shared::Shared;
-use crate::status_writer::{StatusWriter, write};
-use crate::supply::Supplier;
+use crate::status_writer::{StatusWriter, patch_status};
+use crate::supply::SecretSync;
 use crate::util::{delete_params, ignore_stale};
 
-/// Interval between scans for secrets and files that need a refresh.
+/// Interval between scans for secrets and files that are due for a refresh.
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A pod that was bound by others fails after this long without room.
+/// A pod that others bound fails after this long without free resources.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while a run's end or its acknowledgement is in flight.
@@ -41,7 +41,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Reconciler {
     shared: Arc<Shared>,
     status: StatusWriter,
-    supplier: Supplier,
+    secrets: SecretSync,
     resizer: Resizer,
     /// The grace in seconds with which each run was killed.
     kills: Mutex<BTreeMap<RunId, i64>>,
@@ -54,24 +54,24 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
     let reconciler = Arc::new(Reconciler {
         shared: Arc::clone(shared),
         status: StatusWriter::default(),
-        supplier: Supplier::new(shared.client.clone()),
+        secrets: SecretSync::new(shared.client.clone()),
         resizer: Resizer::default(),
         kills: Mutex::default(),
         refused: Mutex::default(),
     });
     // Until runs, pods and nodes are all known, a pod's run or node would seem to be missing.
-    let queue = shared.queue.run(shared.until_begun(), |uid| {
+    let queue = shared.queue.run(shared.until_ready(), |uid| {
         let reconciler = Arc::clone(&reconciler);
         async move { reconciler.reconcile(&uid).await }
     });
-    tokio::join!(queue, orphans::run(shared), reconciler.refresh_supplies());
+    tokio::join!(queue, orphans::run(shared), reconciler.refresh_secrets());
 }
 
 impl Reconciler {
-    async fn refresh_supplies(&self) {
+    async fn refresh_secrets(&self) {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            for uid in self.supplier.due() {
+            for uid in self.secrets.due() {
                 self.shared.queue.add(uid);
             }
         }
@@ -98,32 +98,34 @@ impl Reconciler {
         };
         if let Some(update) = update
             .as_ref()
-            .filter(|update| reboot::outlives(&pod, update))
+            .filter(|update| reboot::should_restart(&pod, update))
         {
             reboot::mark(shared, &pod, update).await?;
             shared.runs.acknowledge(update);
             shared.queue.add(uid.to_owned());
             return Ok(());
         }
-        let (run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
-        let is_last = |ended: &u32| standing.is_none() && run.attempt <= ended.saturating_add(1);
+        let (run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
+        let is_last = |ended: &u32| live.is_none() && run.attempt <= ended.saturating_add(1);
         if let Some(ended) = ended_attempt(&pod).filter(is_last)
-            && shared.is_to_admit(&pod)
+            && shared.needs_admission(&pod)
         {
             return readmit(shared, &pod, node, &RunId::new(run.task, ended)).await;
         }
-        let sizing = match &standing {
+        let resize_state = match &live {
             Some(info) => self.resizer.resize(shared, &pod, info).await,
             None => None,
         };
-        let (update, lacks) = (update.as_ref(), self.supplier.lacks(uid));
-        let synced = self.status.sync(shared, &pod, update, sizing, lacks);
+        let (update, missing) = (update.as_ref(), self.secrets.missing(uid));
+        let synced = self
+            .status
+            .sync(shared, &pod, update, resize_state, missing);
         synced.await?;
-        self.keep_up(&pod, node, update).await
+        self.sync_lifecycle(&pod, node, update).await
     }
 
     /// Handles deletion, secret delivery and admission for a pod on one of our nodes.
-    async fn keep_up(
+    async fn sync_lifecycle(
         &self,
         pod: &Pod,
         node: &str,
@@ -131,10 +133,10 @@ impl Reconciler {
     ) -> Result<(), String> {
         let shared = &self.shared;
         let uid = uid_of(pod);
-        let (run, standing) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
+        let (run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         // The run may have ended since `update` was read.
         let is_unrecorded = || {
-            let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_over(pod);
+            let has_end = update.is_some_and(TaskUpdate::is_terminal) || is_finished(pod);
             let is_unrecorded = !has_end && shared.is_ending(uid);
             if is_unrecorded {
                 shared.queue.add_after(uid, RECHECK_INTERVAL);
@@ -142,54 +144,54 @@ impl Reconciler {
             is_unrecorded
         };
         if pod.metadata.deletion_timestamp.is_some() {
-            return match standing {
+            return match live {
                 Some(info) => {
-                    self.end(pod, &info).await?;
+                    self.kill(pod, &info).await?;
                     // Its tokens must last through a long grace period.
                     let group = shared.runs.group(&info.run);
                     match group.is_some_and(|group| !group.awaits_supplies && !group.over) {
-                        true => self.supplier.supply(shared, pod, &info).await,
+                        true => self.secrets.sync(shared, pod, &info).await,
                         false => Ok(()),
                     }
                 }
-                // How it ended is about to be heard, and is written before the pod goes.
+                // The terminal status is about to arrive, and must be written first.
                 None if is_unrecorded() => Ok(()),
                 None => remove(shared, pod).await,
             };
         }
-        if let Some(info) = standing {
-            show_grant(shared, pod, &info).await?;
-            // A simulated agent takes no supplies.
-            let is_served = !shared.agent_of(&info).is_empty();
-            return if is_served {
-                self.supplier.supply(shared, pod, &info).await
+        if let Some(info) = live {
+            annotate_grant(shared, pod, &info).await?;
+            // A simulated agent has no address to send secrets to.
+            let has_address = !shared.agent_address(&info).is_empty();
+            return if has_address {
+                self.secrets.sync(shared, pod, &info).await
             } else {
                 Ok(())
             };
         }
-        let is_done = update.is_some() || is_over(pod) || is_unrecorded();
+        let is_done = update.is_some() || is_finished(pod) || is_unrecorded();
         if is_done {
             return Ok(());
         }
-        if run.attempt == 1 && shared.is_to_admit(pod) {
+        if run.attempt == 1 && shared.needs_admission(pod) {
             return self.admit(pod, node).await;
         }
-        // The watch may be behind what was written of its end a moment ago.
+        // The cache may not show a terminal status that was just written.
         let found = fetch(shared, namespace_and_name(pod)).await?;
-        if found.is_none_or(|found| is_over(&found)) {
+        if found.is_none_or(|found| is_finished(&found)) {
             return Ok(());
         }
         // The outcome is unknown, and a pod must not run twice.
         let message = "the broker has no record of this pod's run";
         let status = json!({ "phase": "Failed", "reason": "Lost", "message": message });
-        write(shared, pod, status).await
+        patch_status(shared, pod, status).await
     }
 
     /// Kills the run of a terminating pod with the pod's grace period.
-    async fn end(&self, pod: &Pod, info: &RunInfo) -> Result<(), String> {
+    async fn kill(&self, pod: &Pod, info: &RunInfo) -> Result<(), String> {
         let shared = &self.shared;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
-        // The time runs since it was asked first; a later deletion may shorten it.
+        // The grace period runs from the first kill; a later deletion may shorten it.
         let before = self.kills.lock().get(&info.run).copied();
         if before.is_some_and(|before| before <= grace) {
             return Ok(());
@@ -212,7 +214,7 @@ impl Reconciler {
     async fn admit(&self, pod: &Pod, node: &str) -> Result<(), String> {
         let shared = &self.shared;
         let uid = uid_of(pod);
-        let _one_at_a_time = shared.grants.lock(uid).await;
+        let _guard = shared.grants.lock(uid).await;
         let granted = match taken_port(shared, pod) {
             Some(port) => {
                 let why = format!("another pod uses port {port} on {node}");
@@ -231,7 +233,7 @@ impl Reconciler {
             }
             shared.publish_event(pod, ("Unsupported", &refusal.message), true);
             let status = json!({ "reason": "Unsupported", "message": refusal.message });
-            return write(shared, pod, status).await;
+            return patch_status(shared, pod, status).await;
         }
         let Refusal { code, message: why } = refusal;
         // When many pods are bound at once, the claim may not count all of them yet.
@@ -264,7 +266,7 @@ impl Reconciler {
             _ => "UnexpectedAdmissionError",
         };
         let status = json!({ "phase": "Failed", "reason": reason, "message": why });
-        write(shared, pod, status).await
+        patch_status(shared, pod, status).await
     }
 
     /// How long a pod's admission has been failing, counted from the first call.
@@ -278,7 +280,7 @@ impl Reconciler {
     fn forget(&self, uid: &str) {
         self.shared.runs.forget(uid);
         self.status.forget(uid);
-        self.supplier.forget(uid);
+        self.secrets.forget(uid);
         self.resizer.forget(uid);
         self.refused.lock().remove(uid);
         self.kills.lock().retain(|run, _| run.task.as_str() != uid);
@@ -299,15 +301,15 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
 /// Grants a pod a new run after a reboot. It waits indefinitely, since devices return only with
 /// their plugins, which may be pods themselves.
 async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> Result<(), String> {
-    let _one_at_a_time = shared.grants.lock(ended.task.as_str()).await;
+    let _guard = shared.grants.lock(ended.task.as_str()).await;
     shared.runs.attempted(ended);
-    let Err(why) = commit(shared, &reboot::as_it_ran(pod), node).await else {
+    let Err(why) = commit(shared, &reboot::with_actual_size(pod), node).await else {
         return Ok(());
     };
     if why.is_permanent() {
         let status =
             json!({ "phase": "Failed", "reason": "NODE_REBOOTED", "message": why.message });
-        return write(shared, pod, status).await;
+        return patch_status(shared, pod, status).await;
     }
     shared.publish_event(pod, ("AwaitingResources", &why.message), true);
     Err(why.message)
@@ -320,19 +322,20 @@ fn taken_port(shared: &Shared, pod: &Pod) -> Option<u16> {
         .as_ref()
         .map(host_ports)
         .filter(|own| !own.is_empty())?;
-    let turn = |pod: &Pod| {
+    let precedence = |pod: &Pod| {
         (
             !has_run(pod),
             pod.metadata.creation_timestamp.clone(),
             pod.metadata.uid.clone(),
         )
     };
-    let book = shared.pods.lock();
-    let beside = book
+    let cache = shared.pods.lock();
+    let on_node = cache
         .pods()
         .values()
-        .filter(|it| node_of(it) == node_of(pod) && !is_over(it));
-    let before = beside.filter(|it| it.metadata.uid != pod.metadata.uid && turn(it) < turn(pod));
+        .filter(|it| node_of(it) == node_of(pod) && !is_finished(it));
+    let before = on_node
+        .filter(|it| it.metadata.uid != pod.metadata.uid && precedence(it) < precedence(pod));
     let mut taken = before.flat_map(|it| &it.spec).flat_map(host_ports);
     taken
         .find(|it| own.iter().any(|own| collide(own, it)))

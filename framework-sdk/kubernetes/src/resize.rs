@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::capacity::{NodeCapacity, Obstacle};
 use crate::pod::fields::node_of;
-use crate::pod::{ResizeState, TargetSize, wanted};
+use crate::pod::{ResizeState, TargetSize, target_size};
 use crate::shared::Shared;
 
 /// Timeout for the master's answer. The pod's status waits meanwhile.
@@ -37,72 +37,83 @@ impl Resizer {
     ) -> Option<ResizeState> {
         let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
         let group = shared.runs.group(&info.run)?;
-        let now = size_of(&group)?;
-        let wanted = match wanted(pod, &shared.nodes.facts(node)?, &info.resources, &now) {
-            Ok(wanted) => wanted,
+        let current = size_of(&group)?;
+        let target = match target_size(
+            pod,
+            &shared.nodes.node_info(node)?,
+            &info.resources,
+            &current,
+        ) {
+            Ok(target) => target,
             Err(why) => return Some(ResizeState::Infeasible(why.to_string())),
         };
-        let (shape, grant) = (&wanted.shape, &info.resources);
+        let (shape, grant) = (&target.shape, &info.resources);
         let is_granted = (shape.cores, shape.cpu, shape.memory)
             == (grant.cores.len(), grant.shared_cpu(), grant.memory);
-        let asked = self
+        let is_committed = self
             .sizes
             .lock()
             .get(&info.run)
-            .map(|last| *last == wanted.group);
-        let has_it = wanted.group == now && group.resize_fault.is_empty() && asked != Some(false);
-        let runs = info.phase == TaskPhase::Running;
-        if has_it && (is_granted || !runs) {
-            return Some(ResizeState::InForce);
+            .map(|last| *last == target.group);
+        let is_applied =
+            target.group == current && group.resize_fault.is_empty() && is_committed != Some(false);
+        let is_running = info.phase == TaskPhase::Running;
+        if is_applied && (is_granted || !is_running) {
+            return Some(ResizeState::Applied);
         }
-        if is_granted && asked == Some(true) {
+        if is_granted && is_committed == Some(true) {
             return Some(ResizeState::InProgress(group.resize_fault));
         }
-        if !runs {
+        if !is_running {
             return Some(ResizeState::Deferred(
                 "the pod's containers are not running".to_owned(),
             ));
         }
-        let sizing = match self.ask(shared, node, info, wanted).await {
-            Ok(()) if has_it => ResizeState::InForce,
+        let resize_state = match self.commit(shared, node, info, target).await {
+            Ok(()) if is_applied => ResizeState::Applied,
             Ok(()) => ResizeState::InProgress(String::new()),
             Err(refused) => refused,
         };
-        if matches!(sizing, ResizeState::Deferred(_)) {
+        if matches!(resize_state, ResizeState::Deferred(_)) {
             shared.queue.add_after(uid, RETRY_INTERVAL);
         }
-        Some(sizing)
+        Some(resize_state)
     }
 
     /// Commits a size.
-    async fn ask(
+    async fn commit(
         &self,
         shared: &Shared,
         node: &str,
         info: &RunInfo,
-        wanted: TargetSize,
+        target: TargetSize,
     ) -> Result<(), ResizeState> {
-        let place = shared.capacity.lock().nodes().get(node).cloned();
-        let place = place.ok_or_else(|| ResizeState::Deferred(Obstacle::Away.to_string()))?;
+        let node_capacity = shared.capacity.lock().nodes().get(node).cloned();
+        let node_capacity = node_capacity
+            .ok_or_else(|| ResizeState::Deferred(Obstacle::Unavailable.to_string()))?;
         let short = |miss| Obstacle::Short(miss).to_string();
         let shape = Shape {
             devices: Vec::new(),
-            ..wanted.shape
+            ..target.shape
         };
-        fit_on(&shape, &place.agent.total, place.agent.topology.as_deref())
-            .map_err(|miss| ResizeState::Infeasible(short(miss)))?;
+        fit_on(
+            &shape,
+            &node_capacity.agent.total,
+            node_capacity.agent.topology.as_deref(),
+        )
+        .map_err(|miss| ResizeState::Infeasible(short(miss)))?;
         let size = Size {
-            resources: refit(&shape, &info.resources, &place)
+            resources: refit(&shape, &info.resources, &node_capacity)
                 .map_err(|miss| ResizeState::Deferred(short(miss)))?,
-            group: wanted.group,
-            restart: wanted.restart,
+            group: target.group,
+            restart: target.restart,
         };
-        // Without an answer it may be committed all the same.
+        // The size may be committed even if the call times out.
         self.sizes.lock().remove(&info.run);
-        let answer =
+        let response =
             tokio::time::timeout(CALL_TIMEOUT, shared.session.resize(&info.run, &size)).await;
         shared.capacity.request_refresh();
-        match answer {
+        match response {
             Ok(Ok(())) => {
                 self.sizes.lock().insert(info.run.clone(), size.group);
                 Ok(())
@@ -111,7 +122,7 @@ impl Resizer {
                 Err(ResizeState::Infeasible(error.to_string()))
             }
             Ok(Err(error)) => Err(ResizeState::Deferred(error.to_string())),
-            Err(_late) => Err(ResizeState::Deferred(format!(
+            Err(_elapsed) => Err(ResizeState::Deferred(format!(
                 "{}: no master has answered yet",
                 Code::NoLeader
             ))),
@@ -128,10 +139,10 @@ impl Resizer {
 pub(crate) fn refit(
     shape: &Shape,
     grant: &Resources,
-    place: &NodeCapacity,
+    node_capacity: &NodeCapacity,
 ) -> Result<Resources, Miss> {
-    let total = &place.agent.total;
-    let topology = place.agent.topology.as_deref();
+    let total = &node_capacity.agent.total;
+    let topology = node_capacity.agent.topology.as_deref();
     if topology.is_some_and(|topology| !topology.isolated().is_empty()) {
         // The master counts isolated CPUs with all others.
         let cpu = shape.cpu.saturating_sub(grant.shared_cpu());
@@ -140,11 +151,11 @@ pub(crate) fn refit(
                 cpu,
                 ..Shape::default()
             },
-            &place.room,
+            &node_capacity.available,
             topology,
         )?;
     }
-    let room = Resources {
+    let available = Resources {
         cpu: total.cpu,
         memory: total.memory,
         local: in_proportion(grant, shape.memory),
@@ -155,12 +166,12 @@ pub(crate) fn refit(
             shape,
             &Resources {
                 cores,
-                ..room.clone()
+                ..available.clone()
             },
             topology,
         )
     };
-    let free = place.room.cores.difference(&grant.cores);
+    let free = node_capacity.available.cores.difference(&grant.cores);
     let more = match shape.cores.saturating_sub(grant.cores.len()) {
         0 => CpuSet::new(),
         cores => {
@@ -180,7 +191,7 @@ pub(crate) fn refit(
         cpu: found.cpu,
         memory: found.memory,
         cores: found.cores,
-        ..room
+        ..available
     })
 }
 
@@ -194,7 +205,7 @@ pub(crate) fn in_proportion(grant: &Resources, memory: Bytes) -> Local {
         }
         let part = u128::from(amount) * u128::from(new) / u128::from(old.max(1));
         let part = u64::try_from(part).unwrap_or(new);
-        // So the last one gets what rounding has left.
+        // The last node gets the rounding remainder.
         (old, new) = (old.saturating_sub(amount), new.saturating_sub(part));
         (*of, part)
     });
@@ -208,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_stays_on_its_numa_nodes_and_adds_up() {
+    fn memory_keeps_its_numa_proportions() {
         let on = |first, second| -> Local {
             [
                 (NodeMemory::ordinary(0), first),

@@ -17,7 +17,7 @@ use crate::config::{API_TIMEOUT, Config, Mode};
 use crate::error::Error;
 use crate::evict::Evictions;
 use crate::shared::Shared;
-use crate::util::rest;
+use crate::util::throttle;
 use crate::{demand, dra, extender, kubelet, nodes, quota, reconcile, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
@@ -26,10 +26,10 @@ const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Dura
 /// How long the master should not repeat a declined offer.
 const DECLINE_FOR: Duration = Duration::from_secs(5);
 
-/// Runs until `stop`; pods go on. `ready` is called once nodes can be used and pods are known.
+/// Runs until `stop`, leaving pods running. Calls `ready` once nodes and pods are loaded.
 ///
 /// # Errors
-/// No credentials, or why the session is over.
+/// The credentials are unusable, or the broker session has ended.
 pub async fn run(
     config: Config,
     listener: TcpListener,
@@ -57,8 +57,8 @@ async fn run_until(
     ready: impl FnOnce() + Send,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let reached = config.reach(Some(API_TIMEOUT)).await?;
-    let (watching, _) = config.reach(None).await?;
+    let reached = config.connect(Some(API_TIMEOUT)).await?;
+    let (watch_client, _) = config.connect(None).await?;
     if config.session.service_address.is_empty() {
         let address = listener.local_addr();
         let address = address.map_err(|error| Error::Listener(error.to_string()))?;
@@ -76,52 +76,52 @@ async fn run_until(
     }
     let (session, events) = Session::open(config.session.clone())?;
     let shared = Arc::new(Shared::new(config, reached, session.clone()));
-    let begun = async {
+    let startup = async {
         let starting = readiness(|| Err("waiting for the masters and the API server".to_owned()));
-        shared.until_begun().await;
+        shared.until_ready().await;
         drop(starting);
         ready();
         std::future::pending::<Result<(), Error>>().await
     };
     // Separate tasks, so that a pass over all pods or nodes delays them only by its locks.
-    let mut beside = tokio::task::JoinSet::new();
+    let mut tasks = tokio::task::JoinSet::new();
     let own = Arc::clone(&shared);
-    beside.spawn(async move {
+    tasks.spawn(async move {
         tokio::join!(own.leases.run(&own.client), standby::hold(&own));
         Err(mete_sdk::Error::Closed.into())
     });
-    beside.spawn(extender::serve(Arc::clone(&shared), listener));
+    tasks.spawn(extender::serve(Arc::clone(&shared), listener));
     let is_virtual = !shared.is_kubelet_mode();
-    let ended = tokio::select! {
+    let result = tokio::select! {
         () = stop => Ok(()),
-        ended = listen(&shared, events) => ended,
+        result = handle_events(&shared, events) => result,
         () = refresh_capacity(&shared) => Ok(()),
-        () = Box::pin(dra::run(&shared, watching.clone())) => Ok(()),
-        () = Box::pin(demand::run(&shared, watching.clone())) => Ok(()),
-        () = watch(&shared, watching) => Ok(()),
-        Some(ended) = beside.join_next() => ended.unwrap_or(Err(mete_sdk::Error::Closed.into())),
+        () = Box::pin(dra::run(&shared, watch_client.clone())) => Ok(()),
+        () = Box::pin(demand::run(&shared, watch_client.clone())) => Ok(()),
+        () = watch_pods(&shared, watch_client) => Ok(()),
+        Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)), if is_virtual => Ok(()),
         () = Box::pin(reconcile::run(&shared)), if is_virtual => Ok(()),
         () = Box::pin(kubelet::run(&shared)), if !is_virtual => Ok(()),
-        ended = begun => ended,
+        result = startup => result,
     };
-    beside.shutdown().await;
+    tasks.shutdown().await;
     if is_virtual
-        && ended
+        && result
             .as_ref()
             .is_err_and(|error| error.code() == Code::TornDown)
     {
         nodes::remove_all(&shared).await;
     }
-    if ended.is_ok() {
+    if result.is_ok() {
         session.disconnect().await;
     }
-    ended
+    result
 }
 
 /// Handles the broker's events.
-async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
+async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
     let mut _connection = None;
     let mut evictions = Evictions::default();
     while let Some(event) = events.next().await {
@@ -168,7 +168,7 @@ async fn listen(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
             }
             Event::AgentChanged(_) => shared.nodes.notify(),
             Event::Closed(error) => return Err(error.into()),
-            // Where another run may take a pod's place, Kubernetes decides.
+            // Kubernetes decides when to replace a pod.
             Event::Replaceable(_) | Event::Waiting(_) | _ => {}
         }
     }
@@ -181,7 +181,7 @@ async fn refresh_capacity(shared: &Shared) {
     loop {
         shared.capacity.lock().start_refresh();
         let refreshed = shared.session.refresh(&mut view).await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         match refreshed {
             Ok(()) => {
                 if shared.capacity.update(&view) {
@@ -191,26 +191,28 @@ async fn refresh_capacity(shared: &Shared) {
             }
             Err(error) => tracing::warn!(%error, "cannot refresh free resources; retrying"),
         }
-        let took = begun.elapsed();
-        let lapsing = shared.capacity.lock().take_lapsing(REFRESH_INTERVAL.1 * 2);
+        let elapsed = started_at.elapsed();
+        let expiring = shared.capacity.lock().take_expiring(REFRESH_INTERVAL.1 * 2);
         let why = "the scheduler placed no pod on this node";
         let declined = shared
             .session
-            .decline(&lapsing, why, Refuse::For(DECLINE_FOR));
+            .decline(&expiring, why, Refuse::For(DECLINE_FOR));
         if let Err(error) = declined.await {
             tracing::debug!(%error, "cannot decline offers; they will expire");
         }
-        let asked = tokio::time::timeout(REFRESH_INTERVAL.1, shared.capacity.refresh_requested());
-        if asked.await.is_ok() {
+        let requested =
+            tokio::time::timeout(REFRESH_INTERVAL.1, shared.capacity.refresh_requested());
+        if requested.await.is_ok() {
             // A requested refresh is never later than a periodic one.
-            let _rested =
-                tokio::time::timeout(REFRESH_INTERVAL.1, rest(took, REFRESH_INTERVAL.0)).await;
+            let _elapsed =
+                tokio::time::timeout(REFRESH_INTERVAL.1, throttle(elapsed, REFRESH_INTERVAL.0))
+                    .await;
         }
     }
 }
 
 /// Fills the pod cache, and queues the pods that change.
-async fn watch(shared: &Shared, client: Client) {
+async fn watch_pods(shared: &Shared, client: Client) {
     let events = watcher(Api::<Pod>::all(client), watcher::Config::default());
     let mut events = events.default_backoff().boxed();
     while let Some(event) = events.next().await {

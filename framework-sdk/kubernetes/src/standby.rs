@@ -21,7 +21,7 @@ use crate::util::{MANAGER, hash};
 /// Interval between renewals, and between a standby's polls.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Well within the 40 s that the leases of nodes last.
+/// Well below the 40 s duration of node Leases.
 const LEASE_DURATION: Duration = Duration::from_secs(12);
 
 /// The Lease of one framework.
@@ -34,13 +34,13 @@ impl LeaderLease {
     fn of(client: Client, config: &Config) -> Self {
         Self {
             leases: Api::namespaced(client, namespace(config.mode)),
-            // Names of frameworks have signs that Kubernetes does not take.
+            // A framework's name may have characters that Kubernetes rejects.
             name: format!("mete-{:016x}", hash(&config.session.name)),
         }
     }
 
-    /// With a `version` it is refused if somebody else has written the Lease since.
-    async fn take(&self, holder: &str, version: Option<&str>) -> kube::Result<()> {
+    /// With a `version`, this fails if the Lease has been written since.
+    async fn acquire(&self, holder: &str, version: Option<&str>) -> kube::Result<()> {
         let mut lease = json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
@@ -69,11 +69,11 @@ pub(crate) async fn hold(shared: &Shared) {
         return std::future::pending().await;
     }
     let lease = LeaderLease::of(shared.client.clone(), &shared.config);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        if (shared.capacity.is_fresh() || begun.elapsed() < LEASE_DURATION)
+        if (shared.capacity.is_fresh() || started_at.elapsed() < LEASE_DURATION)
             && let Err(error) = lease
-                .take(&shared.config.session.service_address, None)
+                .acquire(&shared.config.session.service_address, None)
                 .await
         {
             tracing::warn!(%error, "cannot renew the framework's Lease; a standby may take over");
@@ -85,7 +85,7 @@ pub(crate) async fn hold(shared: &Shared) {
 /// Waits until the Lease has been unchanged for 12 s, then takes it.
 ///
 /// # Errors
-/// [`Error::Credentials`], with what is wrong.
+/// [`Error::Credentials`] if the kubeconfig is missing or invalid.
 pub async fn stand_by(config: &Config) -> Result<(), Error> {
     let lease = LeaderLease::of(config.client().await?, config);
     let (mut seen, mut since) = (None, Instant::now());
@@ -94,7 +94,7 @@ pub async fn stand_by(config: &Config) -> Result<(), Error> {
         match found.map(|found| found?.metadata.resource_version) {
             Ok(version) if version != seen => (seen, since) = (version, Instant::now()),
             Ok(_) if since.elapsed() < LEASE_DURATION => {}
-            Ok(version) => match lease.take("a standby", version.as_deref()).await {
+            Ok(version) => match lease.acquire("a standby", version.as_deref()).await {
                 Ok(()) => return Ok(()),
                 Err(error) => tracing::warn!(%error, "cannot acquire the framework's Lease"),
             },

@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::dra;
-use crate::pod::fields::{is_over, namespace_and_name, node_of, uid_of};
+use crate::pod::fields::{is_finished, namespace_and_name, node_of, uid_of};
 use crate::pod::{Missing, NodeInfo, ResizeState, StatusInputs, events_of, status_of};
 use crate::shared::Shared;
 use crate::work_queue::WorkQueue;
 
-/// For an agent to say how the containers of a group have ended.
+/// Timeout for fetching a run's final container states from its agent.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For an agent that is restarting. After that, the broker's status alone decides the pod's.
+/// How long to wait for a restarting agent before using only the broker's status.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay for changes that are not urgent. Every write is sent to all watchers of pods.
@@ -41,14 +41,14 @@ impl StatusWriter {
     /// Updates the pod's status and acknowledges the broker's status.
     ///
     /// # Errors
-    /// The API server did not take it, or the agent does not yet say how the containers ended.
+    /// The write failed, or the agent has not reported the final container states yet.
     pub(crate) async fn sync(
         &self,
         shared: &Shared,
         pod: &Pod,
         update: Option<&TaskUpdate>,
-        sizing: Option<ResizeState>,
-        lacks: Option<Missing>,
+        resize_state: Option<ResizeState>,
+        missing: Option<Missing>,
     ) -> Result<(), String> {
         let uid = uid_of(pod);
         let run = update.map(TaskUpdate::run);
@@ -57,7 +57,7 @@ impl StatusWriter {
         };
         let is_end = update.is_some_and(TaskUpdate::is_terminal);
         let mut group = shared.runs.group(&run);
-        if is_end && !is_over(pod) && group.as_ref().is_none_or(|group| !group.over) {
+        if is_end && !is_finished(pod) && group.as_ref().is_none_or(|group| !group.over) {
             match last_state(shared, &run).await {
                 Ok(last) => group = last.or(group),
                 Err(why) if shared.runs.reported_for(uid) < AGENT_TIMEOUT => return Err(why),
@@ -67,12 +67,12 @@ impl StatusWriter {
             }
         }
         // The reason for the end arrives from the masters shortly after.
-        let waits = !is_end && group.as_ref().is_some_and(|group| group.over);
-        let is_heard_of = update.is_some() || group.is_some();
-        // What is over stays as it ended.
-        if is_heard_of && !waits && !is_over(pod) {
+        let awaits_reason = !is_end && group.as_ref().is_some_and(|group| group.over);
+        let has_report = update.is_some() || group.is_some();
+        // A terminal status is final.
+        if has_report && !awaits_reason && !is_finished(pod) {
             let node = node_of(pod).unwrap_or_default();
-            let facts = shared.nodes.facts(node).unwrap_or_else(|| NodeInfo {
+            let node_info = shared.nodes.node_info(node).unwrap_or_else(|| NodeInfo {
                 name: node.to_owned(),
                 ..NodeInfo::default()
             });
@@ -83,23 +83,23 @@ impl StatusWriter {
                 &StatusInputs {
                     group: group.as_ref(),
                     update,
-                    lacks: lacks.as_ref(),
-                    node: &facts,
+                    missing: missing.as_ref(),
+                    node: &node_info,
                     now_ms,
                 },
             );
-            if let Some(sizing) = sizing {
-                sizing.write_into(pod, &mut status, now_ms);
+            if let Some(resize_state) = resize_state {
+                resize_state.write_into(pod, &mut status, now_ms);
             }
-            dra::show(shared, pod, group.as_ref(), &mut status);
+            dra::add_health(shared, pod, group.as_ref(), &mut status);
             if let Some(changes) = changes(pod.status.as_ref(), &status) {
                 let can_wait = !is_end && !is_urgent(pod.status.as_ref(), &status);
                 if can_wait && self.is_deferred(&shared.queue, uid) {
                     return Ok(());
                 }
-                write(shared, pod, changes).await?;
-                for news in events_of(pod.status.as_ref(), &status) {
-                    shared.publish_event(pod, (news.reason, &news.text), news.is_warning);
+                patch_status(shared, pod, changes).await?;
+                for event in events_of(pod.status.as_ref(), &status) {
+                    shared.publish_event(pod, (event.reason, &event.text), event.is_warning);
                 }
             }
             self.forget(uid);
@@ -127,7 +127,7 @@ impl StatusWriter {
     }
 }
 
-/// Asks the agent how the containers of an ended run have ended. `None`: it will never say.
+/// Fetches an ended run's final container states; `None` if the agent will never have them.
 ///
 /// # Errors
 /// The agent does not answer now.
@@ -135,7 +135,7 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
     let Some(info) = shared.session.unacknowledged_run(run) else {
         return Ok(None);
     };
-    let address = shared.agent_of(&info);
+    let address = shared.agent_address(&info);
     if info.agent_condition == AgentCondition::Gone || address.is_empty() {
         return Ok(None);
     }
@@ -154,9 +154,9 @@ async fn last_state(shared: &Shared, run: &RunId) -> Result<Option<GroupState>, 
             }
         }
     };
-    let answer = tokio::time::timeout(CALL_TIMEOUT, last).await;
-    let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
-    answer.map_err(|why| format!("agent {address} did not report the pod's final state: {why}"))
+    let response = tokio::time::timeout(CALL_TIMEOUT, last).await;
+    let response = response.unwrap_or_else(|timed_out| Err(timed_out.to_string()));
+    response.map_err(|why| format!("agent {address} did not report the pod's final state: {why}"))
 }
 
 /// Whether others wait for this change: the phase, readiness, or a container's exit or restart.
@@ -165,37 +165,39 @@ fn is_urgent(before: Option<&PodStatus>, status: &PodStatus) -> bool {
         let mut all = status.conditions.iter().flatten();
         all.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     };
-    let ends = |status: &PodStatus| {
-        let steps = status.init_container_statuses.iter().flatten();
-        let all = steps.chain(status.container_statuses.iter().flatten());
-        let ends = all.map(|one| {
+    let exits = |status: &PodStatus| {
+        let init_containers = status.init_container_statuses.iter().flatten();
+        let all = init_containers.chain(status.container_statuses.iter().flatten());
+        let exits = all.map(|one| {
             let state = one.state.as_ref();
             let has_ended = state.is_some_and(|state| state.terminated.is_some());
             (has_ended, one.restart_count)
         });
-        // A pod of which nothing was told yet has none.
-        let ends = ends.filter(|(has_ended, restarts)| *has_ended || *restarts > 0);
-        ends.collect::<Vec<_>>()
+        // Makes a status without containers equal to one without exits.
+        let exits = exits.filter(|(has_ended, restarts)| *has_ended || *restarts > 0);
+        exits.collect::<Vec<_>>()
     };
-    // Whoever debugs a pod waits for that.
-    let guests = |status: &PodStatus| {
+    // `kubectl debug` waits for these.
+    let ephemeral = |status: &PodStatus| {
         let all = status.ephemeral_container_statuses.iter().flatten();
         let all = all.map(|one| (one.name.clone(), one.state.clone()));
         all.collect::<Vec<_>>()
     };
     let Some(before) = before else { return true };
-    // So does whoever updated a running pod, for its generation or a resize condition.
-    let answers = |status: &PodStatus| {
+    // A client that updated a running pod waits for its generation or a resize condition.
+    let update_progress = |status: &PodStatus| {
         (
             status.observed_generation,
             status.conditions.as_ref().map(Vec::len),
         )
     };
-    let runs = status.phase.as_deref() == Some("Running");
-    if guests(before) != guests(status) || (runs && answers(before) != answers(status)) {
+    let running = status.phase.as_deref() == Some("Running");
+    if ephemeral(before) != ephemeral(status)
+        || (running && update_progress(before) != update_progress(status))
+    {
         return true;
     }
-    before.phase != status.phase || ready(before) != ready(status) || ends(before) != ends(status)
+    before.phase != status.phase || ready(before) != ready(status) || exits(before) != exits(status)
 }
 
 /// The patch from `before` to `status`; `None` if it is empty.
@@ -207,16 +209,16 @@ fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
     let mut changes = Map::new();
     for (key, new) in status {
         let old = &before[&key];
-        let is_nothing = new.is_null() || new.as_array().is_some_and(Vec::is_empty);
-        if *old == new || is_nothing {
+        let is_empty = new.is_null() || new.as_array().is_some_and(Vec::is_empty);
+        if *old == new || is_empty {
             continue;
         }
         let new = if let Value::Array(all) = new {
-            part_of(&key, old, all)
+            list_patch(&key, old, all)
         } else {
             new
         };
-        // The same in another order.
+        // An empty patch means that only the order changed.
         if new.as_array().is_none_or(|all| !all.is_empty()) {
             changes.insert(key, new);
         }
@@ -225,19 +227,19 @@ fn changes(before: Option<&PodStatus>, status: &PodStatus) -> Option<Value> {
 }
 
 /// The patch for one list.
-fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
+fn list_patch(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
     if key == "conditions" {
-        // Others have conditions of their own there.
-        let known = old.as_array().map(Vec::as_slice).unwrap_or_default();
-        let gone = known
+        // Other controllers own some of the conditions.
+        let existing = old.as_array().map(Vec::as_slice).unwrap_or_default();
+        let gone = existing
             .iter()
             .filter(|old| new.iter().all(|it| it["type"] != old["type"]));
         let gone: Vec<Value> = gone
             .map(|old| json!({ "type": old["type"], "$patch": "delete" }))
             .collect();
-        new.retain(|condition| !known.contains(condition));
+        new.retain(|condition| !existing.contains(condition));
         for condition in new.iter_mut().filter_map(Value::as_object_mut) {
-            // What a patch does not name would stay: why it was false before.
+            // Clear the old reason and message, which the merge would keep.
             for field in ["reason", "message"] {
                 condition.entry(field).or_insert(Value::Null);
             }
@@ -253,19 +255,19 @@ fn part_of(key: &str, old: &Value, mut new: Vec<Value>) -> Value {
 ///
 /// # Errors
 /// The API server refused the patch.
-pub(crate) async fn write(shared: &Shared, pod: &Pod, status: Value) -> Result<(), String> {
-    write_with(shared, pod, json!({}), status).await
+pub(crate) async fn patch_status(shared: &Shared, pod: &Pod, status: Value) -> Result<(), String> {
+    patch_pod(shared, pod, json!({}), status).await
 }
 
-/// As [`write()`], with annotations; those that are null go.
-pub(crate) async fn write_with(
+/// As [`patch_status`], and also sets annotations. A null value removes one.
+pub(crate) async fn patch_pod(
     shared: &Shared,
     pod: &Pod,
-    notes: Value,
+    annotations: Value,
     status: Value,
 ) -> Result<(), String> {
     let (namespace, name) = namespace_and_name(pod);
-    let metadata = json!({ "uid": pod.metadata.uid, "annotations": notes });
+    let metadata = json!({ "uid": pod.metadata.uid, "annotations": annotations });
     let patch = json!({ "metadata": metadata, "status": status });
     let pods = shared.pods_in(namespace);
     let patch = Patch::Strategic(&patch);
@@ -274,12 +276,12 @@ pub(crate) async fn write_with(
         .await;
     match written {
         Ok(pod) => {
-            shared.pods.lock().note(&pod);
+            shared.pods.lock().store(&pod);
             Ok(())
         }
-        Err(kube::Error::Api(answer)) if answer.code == 404 => Ok(()),
+        Err(kube::Error::Api(response)) if response.code == 404 => Ok(()),
         Err(error) => {
-            let is_conflict = matches!(&error, kube::Error::Api(answer) if answer.code == 409);
+            let is_conflict = matches!(&error, kube::Error::Api(response) if response.code == 409);
             let found = pods
                 .get_opt(name)
                 .await
@@ -302,8 +304,8 @@ mod tests {
     }
 
     #[test]
-    fn steps_on_the_way_can_wait_and_what_others_act_upon_cannot() {
-        let told = |phase: &str, ready: &str, container: Value| {
+    fn phase_readiness_and_exits_are_urgent() {
+        let build = |phase: &str, ready: &str, container: Value| {
             status(json!({
                 "phase": phase, "conditions": [{ "type": "Ready", "status": ready }],
                 "containerStatuses": [{
@@ -312,22 +314,22 @@ mod tests {
                 }],
             }))
         };
-        let made = status(json!({ "phase": "Pending" }));
-        let waits = told("Pending", "False", json!({ "waiting": {} }));
-        let runs = told("Running", "False", json!({ "running": {} }));
-        let ready = told("Running", "True", json!({ "running": {} }));
-        let ended = told(
+        let created = status(json!({ "phase": "Pending" }));
+        let waiting = build("Pending", "False", json!({ "waiting": {} }));
+        let running = build("Running", "False", json!({ "running": {} }));
+        let ready = build("Running", "True", json!({ "running": {} }));
+        let ended = build(
             "Running",
             "False",
             json!({ "terminated": { "exitCode": 1 } }),
         );
-        assert!(!is_urgent(Some(&made), &waits));
-        assert!(is_urgent(Some(&waits), &runs) && is_urgent(Some(&runs), &ready));
-        assert!(is_urgent(Some(&runs), &ended) && !is_urgent(Some(&ended), &ended));
+        assert!(!is_urgent(Some(&created), &waiting));
+        assert!(is_urgent(Some(&waiting), &running) && is_urgent(Some(&running), &ready));
+        assert!(is_urgent(Some(&running), &ended) && !is_urgent(Some(&ended), &ended));
     }
 
     #[test]
-    fn only_what_is_new_is_written() {
+    fn patches_only_changed_fields() {
         let condition = |kind: &str, holds: &str| json!({ "type": kind, "status": holds });
         let before = status(json!({
             "phase": "Pending", "qosClass": "Burstable", "podIPs": [{ "ip": "10.0.0.1" }],
@@ -338,10 +340,10 @@ mod tests {
             "phase": "Running", "qosClass": "Burstable", "podIPs": [{ "ip": "10.0.0.2" }],
             "conditions": [condition("PodScheduled", "True"), condition("Ready", "True")],
         }));
-        let wanted = json!({
+        let expected = json!({
             "phase": "Running", "podIPs": [{ "$patch": "replace" }, { "ip": "10.0.0.2" }],
             "conditions": [{ "type": "Ready", "status": "True", "reason": null, "message": null }],
         });
-        assert_eq!(changes(Some(&before), &after), Some(wanted));
+        assert_eq!(changes(Some(&before), &after), Some(expected));
     }
 }

@@ -7,11 +7,11 @@ use kube::api::{DeleteParams, Preconditions};
 /// The field manager for server-side apply.
 pub(crate) const MANAGER: &str = "mete";
 
-/// Pauses after a pass over all pods or nodes that lasted `took`: at least `least`, and in a large
+/// Pauses after a pass over all pods or nodes that lasted `elapsed`: at least `min`, and in a large
 /// cluster long enough that such passes use 2% of a core.
-pub(crate) async fn rest(took: Duration, least: Duration) {
+pub(crate) async fn throttle(elapsed: Duration, min: Duration) {
     const MAX_PAUSE: Duration = Duration::from_secs(2);
-    tokio::time::sleep(took.saturating_mul(50).min(MAX_PAUSE).max(least)).await;
+    tokio::time::sleep(elapsed.saturating_mul(50).min(MAX_PAUSE).max(min)).await;
 }
 
 /// FNV-1a: the same in every release.
@@ -35,7 +35,7 @@ pub(crate) fn delete_params(uid: Option<String>) -> DeleteParams {
 /// Ignores 404 and 409: the object is gone or has changed, and its watch will report that.
 pub(crate) fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
     match written {
-        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(()),
+        Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409) => Ok(()),
         written => written.map(drop),
     }
 }

@@ -27,7 +27,7 @@ pub(crate) use self::names::name_pods;
 pub use self::names::{Mention, mention};
 use crate::demand::claim_name;
 use crate::dra::demand_of;
-use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
+use crate::pod::fields::{is_finished, is_waiting, namespace_and_name, node_of};
 use crate::pod::{NodeInfo, shape_of, task_of};
 use crate::shared::Shared;
 
@@ -48,7 +48,7 @@ const MAX_BODY_LEN: usize = 1 << 20;
 pub struct Known {
     /// "Pending", "Running", "Succeeded", "Failed".
     pub phase: String,
-    /// The node that it is bound to; none = it waits.
+    /// The pod's node; `None` while it is pending.
     pub node: Option<String>,
     /// The node does not belong to mete.
     #[serde(default)]
@@ -64,7 +64,7 @@ pub struct Known {
 pub struct Obstacle {
     /// Stable code.
     pub code: String,
-    /// A sentence.
+    /// The explanation.
     pub detail: String,
 }
 
@@ -79,17 +79,17 @@ pub enum Unknown {
     Away(String),
 }
 
-/// Answers for one pod.
+/// Serves `GET /pods/NAMESPACE/NAME` for `mete why pod`.
 pub(crate) async fn pod(
     State(shared): State<Arc<Shared>>,
     Path((namespace, name)): Path<(String, String)>,
 ) -> Result<Json<Known>, StatusCode> {
     let found = {
-        let book = shared.pods.lock();
-        if !book.is_complete() {
+        let cache = shared.pods.lock();
+        if !cache.is_complete() {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
-        let mut pods = book.pods().values();
+        let mut pods = cache.pods().values();
         pods.find(|pod| namespace_and_name(pod) == (namespace.as_str(), name.as_str()))
             .cloned()
     };
@@ -110,19 +110,21 @@ pub(crate) async fn pod(
 /// # Errors
 /// See [`Unknown`].
 pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Result<Known, Unknown> {
-    let away = |why: &dyn std::fmt::Display| Unknown::Away(why.to_string());
-    let is_plain = |sign: char| sign.is_ascii_alphanumeric() || "-.".contains(sign);
+    let unavailable = |why: &dyn std::fmt::Display| Unknown::Away(why.to_string());
+    let is_plain = |ch: char| ch.is_ascii_alphanumeric() || "-.".contains(ch);
     let is_name =
         |text: &str| text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain);
     if !is_name(namespace) || !is_name(name) {
         return Err(Unknown::NoPod);
     }
     let config = kube::Config::from_kubeconfig(&KubeConfigOptions::default()).await;
-    let client = Client::try_from(config.map_err(|error| away(&error))?);
-    let pods: Api<Pod> = Api::namespaced(client.map_err(|error| away(&error))?, namespace);
+    let client = Client::try_from(config.map_err(|error| unavailable(&error))?);
+    let pods: Api<Pod> = Api::namespaced(client.map_err(|error| unavailable(&error))?, namespace);
     let found = tokio::time::timeout(CALL_TIMEOUT, pods.get_opt(name)).await;
-    let found = found.map_err(|_late| away(&"the API server timed out"))?;
-    let pod = found.map_err(|error| away(&error))?.ok_or(Unknown::NoPod)?;
+    let found = found.map_err(|_elapsed| unavailable(&"the API server timed out"))?;
+    let pod = found
+        .map_err(|error| unavailable(&error))?
+        .ok_or(Unknown::NoPod)?;
     let is_virtual = scheduler.is_none();
     Ok(describe(
         &pod,
@@ -150,8 +152,8 @@ fn obstacle(code: Code, detail: impl Into<String>) -> Obstacle {
 
 /// The obstacles that follow from a pod's spec and status.
 fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
-    let mut all = troubles(pod);
-    let (Some(spec), false) = (&pod.spec, is_over(pod)) else {
+    let mut all = status_obstacles(pod);
+    let (Some(spec), false) = (&pod.spec, is_finished(pod)) else {
         return all;
     };
     if pod.metadata.deletion_timestamp.is_some() {
@@ -177,22 +179,22 @@ fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
         _ if !is_virtual => {}
         Err(why) => all.push(obstacle(Code::Invalid, why.to_string())),
         Ok(_) => {
-            let cannot = task_of(pod, &NodeInfo::default()).err();
-            let cannot = cannot.into_iter().flatten();
-            all.extend(cannot.map(|it| obstacle(Code::Unsupported, it.to_string())));
+            let unsupported = task_of(pod, &NodeInfo::default()).err();
+            let unsupported = unsupported.into_iter().flatten();
+            all.extend(unsupported.map(|it| obstacle(Code::Unsupported, it.to_string())));
         }
     }
-    all.extend(said(pod));
+    all.extend(scheduler_obstacle(pod));
     all
 }
 
 /// The reasons in a pod's status why it failed or its containers wait.
-fn troubles(pod: &Pod) -> Vec<Obstacle> {
+fn status_obstacles(pod: &Pod) -> Vec<Obstacle> {
     let Some(status) = &pod.status else {
         return Vec::new();
     };
-    let steps = status.init_container_statuses.iter().flatten();
-    let waiting = steps
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let waiting = init_containers
         .chain(status.container_statuses.iter().flatten())
         .filter_map(|one| {
             let waiting = one.state.as_ref()?.waiting.as_ref()?;
@@ -210,7 +212,7 @@ fn troubles(pod: &Pod) -> Vec<Obstacle> {
     let refused =
         refused.map(|(reason, text)| obstacle(Code::AlreadyTerminal, format!("{reason}: {text}")));
     refused
-        .filter(|_| is_over(pod))
+        .filter(|_| is_finished(pod))
         .into_iter()
         .chain(waiting)
         .collect()
@@ -218,11 +220,11 @@ fn troubles(pod: &Pod) -> Vec<Obstacle> {
 
 /// The scheduler's message. Its first reason code is the extender's answer; without one, the
 /// scheduler's own filters rejected the pod.
-fn said(pod: &Pod) -> Option<Obstacle> {
+fn scheduler_obstacle(pod: &Pod) -> Option<Obstacle> {
     let conditions = pod.status.as_ref()?.conditions.as_ref()?;
     let scheduled = conditions.iter().find(|it| it.type_ == "PodScheduled")?;
     let message = scheduled.message.as_deref().filter(|it| !it.is_empty())?;
-    let words = message.split(|sign: char| !sign.is_ascii_uppercase() && sign != '_');
+    let words = message.split(|ch: char| !ch.is_ascii_uppercase() && ch != '_');
     let mut codes = words.filter(|word| word.len() > 3).map(str::parse::<Code>);
     let code = codes.find_map(Result::ok).unwrap_or(Code::Constrained);
     Some(obstacle(code, format!("the scheduler says: {message}")))
@@ -233,35 +235,35 @@ fn said(pod: &Pod) -> Option<Obstacle> {
 /// # Errors
 /// See [`Unknown`].
 pub async fn ask(address: &str, namespace: &str, name: &str) -> Result<Known, Unknown> {
-    let away = |why: &dyn std::fmt::Display| Unknown::Away(format!("{address}: {why}"));
-    let asked = async {
+    let unavailable = |why: &dyn std::fmt::Display| Unknown::Away(format!("{address}: {why}"));
+    let call = async {
         let stream = TcpStream::connect(address).await;
-        let stream = TokioIo::new(stream.map_err(|error| away(&error))?);
+        let stream = TokioIo::new(stream.map_err(|error| unavailable(&error))?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
             .await
-            .map_err(|error| away(&error))?;
+            .map_err(|error| unavailable(&error))?;
         tokio::spawn(connection);
         let part =
             |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
         let request = hyper::Request::get(format!("/pods/{}/{}", part(namespace), part(name)))
             .header("host", address)
             .body(Empty::<Bytes>::new())
-            .map_err(|error| away(&error))?;
-        let answer = sender.send_request(request).await;
-        let answer = answer.map_err(|error| away(&error))?;
-        match answer.status() {
+            .map_err(|error| unavailable(&error))?;
+        let response = sender.send_request(request).await;
+        let response = response.map_err(|error| unavailable(&error))?;
+        match response.status() {
             StatusCode::NOT_FOUND => return Err(Unknown::NoPod),
-            status if !status.is_success() => return Err(away(&status)),
+            status if !status.is_success() => return Err(unavailable(&status)),
             _ => {}
         }
-        let body = Limited::new(answer.into_body(), MAX_BODY_LEN)
+        let body = Limited::new(response.into_body(), MAX_BODY_LEN)
             .collect()
             .await;
-        let body = body.map_err(|error| away(&error))?.to_bytes();
-        serde_json::from_slice(&body).map_err(|error| away(&error))
+        let body = body.map_err(|error| unavailable(&error))?.to_bytes();
+        serde_json::from_slice(&body).map_err(|error| unavailable(&error))
     };
-    let answered = tokio::time::timeout(CALL_TIMEOUT, asked).await;
-    answered.unwrap_or_else(|_late| Err(away(&"timed out")))
+    let result = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    result.unwrap_or_else(|_elapsed| Err(unavailable(&"timed out")))
 }
 
 #[cfg(test)]
@@ -270,9 +272,9 @@ mod tests {
 
     use super::*;
 
-    fn codes(spec: serde_json::Value, said: &str) -> Vec<String> {
+    fn codes(spec: serde_json::Value, message: &str) -> Vec<String> {
         let pod = json!({ "metadata": {}, "spec": spec, "status": { "conditions": [
-            { "type": "PodScheduled", "status": "False", "message": said },
+            { "type": "PodScheduled", "status": "False", "message": message },
         ]}});
         let pod: Pod = serde_json::from_value(pod).expect("a pod");
         let all = obstacles(&pod, DEFAULT_SCHEDULER, true).into_iter();
@@ -280,13 +282,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_waits_has_every_obstacle_named() {
+    fn lists_obstacles_of_pending_pod() {
         let plain = json!({ "containers": [] });
         assert!(codes(plain.clone(), "").is_empty());
-        let said = "0/2 nodes are available: 1 QUOTA_LIMIT: kubernetes has 2 cpu, 1 other.";
-        assert_eq!(codes(plain.clone(), said), ["QUOTA_LIMIT"]);
-        let said = "0/2 nodes are available: 2 node(s) had untolerated taint(s).";
-        assert_eq!(codes(plain, said), ["CONSTRAINED"]);
+        let message = "0/2 nodes are available: 1 QUOTA_LIMIT: kubernetes has 2 cpu, 1 other.";
+        assert_eq!(codes(plain.clone(), message), ["QUOTA_LIMIT"]);
+        let message = "0/2 nodes are available: 2 node(s) had untolerated taint(s).";
+        assert_eq!(codes(plain, message), ["CONSTRAINED"]);
         let claimed = json!({ "name": "data", "persistentVolumeClaim": { "claimName": "data" } });
         let gated = json!({ "containers": [], "schedulingGates": [{ "name": "a/b" }],
             "volumes": [claimed] });

@@ -89,8 +89,8 @@ impl WorkQueue {
             let (task, outcome) = tokio::select! {
                 Some(uid) = next => {
                     let work = tokio::time::timeout(RECONCILE_TIMEOUT, reconcile(uid.clone()));
-                    let late = |_| Err("the reconcile timed out".to_owned());
-                    let task = tasks.spawn(async move { work.await.unwrap_or_else(late) });
+                    let timed_out = |_| Err("the reconcile timed out".to_owned());
+                    let task = tasks.spawn(async move { work.await.unwrap_or_else(timed_out) });
                     uids.insert(task.id(), uid.clone());
                     busy.insert(uid);
                     continue;
@@ -128,19 +128,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn reconciles_a_pod_serially_and_retries_with_backoff() {
+    async fn reconciles_serially_with_backoff() {
         let queue = WorkQueue::default();
-        let (begun, starts) = (Instant::now(), RefCell::new(Vec::new()));
+        let (started_at, starts) = (Instant::now(), RefCell::new(Vec::new()));
         let seconds = Duration::from_secs;
         queue.add("a".to_owned());
         queue.add_after("a", seconds(20));
         assert_eq!(
             *queue.backlog.lock(),
-            BTreeMap::from([("a".to_owned(), begun)])
+            BTreeMap::from([("a".to_owned(), started_at)])
         );
 
         let run = queue.run(sleep(seconds(5)), |uid| {
-            starts.borrow_mut().push(begun.elapsed().as_secs());
+            starts.borrow_mut().push(started_at.elapsed().as_secs());
             if starts.borrow().len() == 1 {
                 queue.add(uid);
             }

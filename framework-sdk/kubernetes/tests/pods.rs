@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerState, Pod, PodStatus, Secret, Service};
 use mete_kubernetes::pod::{
-    NodeInfo, Objects, Qos, Source as Fetched, StatusInputs, Token, events_of, qos_of, shape_of,
-    status_of, supplies_of, task_of, wants_of,
+    NodeInfo, Objects, Qos, Source as Fetched, StatusInputs, Token, events_of, payload_of, qos_of,
+    references_of, shape_of, status_of, task_of,
 };
 use mete_sdk::model::container::{GroupNetwork, Restart, Source};
 use mete_sdk::model::{Bytes, ContainerGroup, MilliCpu, Span, StatusSource, Timestamp};
@@ -46,9 +46,9 @@ fn group(pod: &Pod) -> ContainerGroup {
 }
 
 #[test]
-fn requests_are_summed_as_the_stock_scheduler_does() {
+fn sums_requests_like_the_scheduler() {
     let cases = [
-        // Steps one after another need no more than the largest; one that stays counts with all.
+        // Only the largest init container counts, but a sidecar adds to all later ones.
         (
             "containers: [{name: a, resources: {requests: {cpu: 500m, memory: 1Gi}}},
               {name: b, resources: {requests: {cpu: 1.5}}}]
@@ -90,7 +90,7 @@ overhead: {cpu: 250m}",
 }
 
 #[test]
-fn whole_cores_go_to_the_containers_that_are_promised_them() {
+fn guaranteed_whole_cpus_are_exclusive() {
     let pod = with_spec(
         "containers: [{name: a, image: x, resources: {limits: {cpu: 2, memory: 1Gi}}},
   {name: b, image: x, resources: {limits: {cpu: 500m, memory: 1Gi}}}]",
@@ -101,14 +101,14 @@ fn whole_cores_go_to_the_containers_that_are_promised_them() {
 }
 
 #[test]
-fn annotations_say_who_is_pinned_and_how_and_wrong_ones_are_named() {
-    let shape = |notes: &[(&str, &str)]| {
+fn parses_pinning_annotations() {
+    let shape = |annotations: &[(&str, &str)]| {
         let mut pod =
             with_spec("containers: [{name: a, resources: {requests: {cpu: 2}}}, {name: b}]");
-        let notes = notes
+        let annotations = annotations
             .iter()
             .map(|(key, value)| (format!("mete/{key}"), (*value).to_owned()));
-        pod.metadata.annotations = Some(notes.collect());
+        pod.metadata.annotations = Some(annotations.collect());
         shape_of(&pod)
     };
     assert_eq!(shape(&[]).expect("a shape").cores, 0);
@@ -120,19 +120,19 @@ fn annotations_say_who_is_pinned_and_how_and_wrong_ones_are_named() {
     .expect("a shape");
     assert_eq!((pinned.cores, pinned.cpu), (2, MilliCpu(1)));
     assert!(pinned.layout.whole_cores && pinned.layout.align.is_some_and(|it| it.required));
-    for wrong in [
+    for invalid in [
         ("exclusive-cores", "b"),
         ("exclusive-cores", "c"),
         ("smt", "whole"),
         ("align", "rack"),
     ] {
-        let obstacle = shape(&[wrong]).expect_err("it cannot be");
-        assert!(obstacle.field.contains(wrong.0), "{obstacle}");
+        let obstacle = shape(&[invalid]).expect_err("it cannot be");
+        assert!(obstacle.field.contains(invalid.0), "{obstacle}");
     }
 }
 
-/// As a controller makes it, with what the API server adds by itself.
-const USUAL: &str = r#"
+/// A controller's pod, with the fields that the API server adds.
+const TYPICAL: &str = r#"
 metadata:
   name: web-5d8c-x2x
   namespace: shop
@@ -189,7 +189,7 @@ fn objects(pod: &Pod) -> Objects {
 spec: {clusterIP: 10.96.1.1, ports: [{port: 5432}]}",
     )
     .expect("a service");
-    let tokens = wants_of(pod).tokens.into_iter();
+    let tokens = references_of(pod).tokens.into_iter();
     let token = Token {
         text: "a.b.c".to_owned(),
         renew_at: Instant::now(),
@@ -209,8 +209,8 @@ spec: {clusterIP: 10.96.1.1, ports: [{port: 5432}]}",
 }
 
 #[test]
-fn a_usual_pod_becomes_a_group_that_holds_no_secret() {
-    let pod = pod(USUAL);
+fn typical_pod_translates_without_secrets() {
+    let pod = pod(TYPICAL);
     let task = task_of(&pod, &node()).expect("nothing is in its way");
     assert_eq!(task.run.kill_grace, Some(Span::seconds(45)));
     let group = group(&pod);
@@ -243,12 +243,12 @@ fn a_usual_pod_becomes_a_group_that_holds_no_secret() {
 }
 
 #[test]
-fn what_is_sent_has_all_variables_and_files() {
-    let pod = pod(USUAL);
+fn payload_has_variables_and_files() {
+    let pod = pod(TYPICAL);
     let objects = objects(&pod);
-    let (supplies, missing) = supplies_of(&pod, &node(), &objects, &[]);
+    let (payload, missing) = payload_of(&pod, &node(), &objects, &[]);
     assert_eq!(missing, []);
-    let web = &supplies.containers["web"];
+    let web = &payload.containers["web"];
     for (name, value) in [
         ("POD", "web-5d8c-x2x"),
         ("TEAM", "blue"),
@@ -272,8 +272,8 @@ fn what_is_sent_has_all_variables_and_files() {
     ];
     assert_eq!(web.command, command);
     assert_eq!(web.paths["/data"], "web-5d8c-x2x/data");
-    assert_eq!(supplies.containers["migrate"].arguments, ["--to", "9"]);
-    let files = &supplies.volumes[0].files;
+    assert_eq!(payload.containers["migrate"].arguments, ["--to", "9"]);
+    let files = &payload.volumes[0].files;
     let files: Vec<(&str, &[u8], u32)> = files
         .iter()
         .map(|file| (&*file.path, &*file.content, file.mode))
@@ -288,14 +288,14 @@ fn what_is_sent_has_all_variables_and_files() {
 
     let mut without = objects;
     without.secrets.clear();
-    let (supplies, missing) = supplies_of(&pod, &node(), &without, &[]);
+    let (payload, missing) = payload_of(&pod, &node(), &without, &[]);
     assert_eq!(missing[0].why, "secret \"keys\" not found");
     assert_eq!(missing[0].container.as_deref(), Some("web"));
-    assert!(supplies.containers["web"].unchanged && !supplies.containers["migrate"].unchanged);
+    assert!(payload.containers["web"].unchanged && !payload.containers["migrate"].unchanged);
 }
 
 #[test]
-fn an_optional_source_is_emptied_when_deleted_but_not_when_its_fetch_fails() {
+fn failed_fetch_preserves_optional_source() {
     let pod = with_spec(
         "containers: [{name: a}]
 volumes: [{name: v, projected: {sources: [
@@ -303,8 +303,8 @@ volumes: [{name: v, projected: {sources: [
     );
     let mut objects = objects(&pod);
     for partial in [false, true] {
-        let (supplies, missing) = supplies_of(&pod, &node(), &objects, &[]);
-        let volume = &supplies.volumes[0];
+        let (payload, missing) = payload_of(&pod, &node(), &objects, &[]);
+        let volume = &payload.volumes[0];
         assert_eq!((volume.partial, missing.len()), (partial, partial.into()));
         assert_eq!(volume.files[0].path, "token");
         let extra = Fetched::ConfigMap("extra".to_owned());
@@ -313,7 +313,7 @@ volumes: [{name: v, projected: {sources: [
 }
 
 #[test]
-fn every_obstacle_is_named_with_its_field() {
+fn lists_every_unsupported_field() {
     let pod = with_spec(
         "hostUsers: false
 containers: [{name: a, livenessProbe: {tcpSocket: {port: web}}}]
@@ -334,7 +334,7 @@ volumes: [{name: a, persistentVolumeClaim: {claimName: x}},
 }
 
 #[test]
-fn who_joins_a_pod_is_sent_with_what_he_needs_and_has_a_status_of_his_own() {
+fn ephemeral_container_gets_variables_and_status() {
     let pod = with_spec(
         "containers: [{name: a}]
 activeDeadlineSeconds: 60
@@ -343,31 +343,31 @@ ephemeralContainers:
    env: [{name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]}
 - {name: waits, image: tools, envFrom: [{secretRef: {name: gone}}]}",
     );
-    let (supplies, missing) = supplies_of(&pod, &node(), &Objects::default(), &[]);
+    let (payload, missing) = payload_of(&pod, &node(), &Objects::default(), &[]);
     assert_eq!(missing, []);
-    assert_eq!(supplies.time_limit, Some(Span::seconds(60)));
-    let guests: Vec<_> = supplies.guests.iter().collect();
-    let [guest] = guests[..] else {
-        panic!("one lacks a secret: {guests:?}");
+    assert_eq!(payload.time_limit, Some(Span::seconds(60)));
+    let ephemeral: Vec<_> = payload.guests.iter().collect();
+    let [added] = ephemeral[..] else {
+        panic!("one lacks a secret: {ephemeral:?}");
     };
-    assert_eq!((&*guest.container.image, &*guest.beside), ("tools", "a"));
-    assert!(guest.container.stdin);
-    assert_eq!(supplies.containers["look"].environment["POD"], "web-0");
+    assert_eq!((&*added.container.image, &*added.beside), ("tools", "a"));
+    assert!(added.container.stdin);
+    assert_eq!(payload.containers["look"].environment["POD"], "web-0");
 
-    let running = |name| heard(name, ContainerPhase::Running, 0);
+    let running = |name| reported(name, ContainerPhase::Running, 0);
     let status = status(&pod, vec![running("a"), running("look")], false, 2_000_000);
     assert_eq!(status.container_statuses.map(|all| all.len()), Some(1));
-    let guests = status.ephemeral_container_statuses.expect("both");
+    let ephemeral = status.ephemeral_container_statuses.expect("both");
     let runs = |at: usize| {
-        guests[at]
+        ephemeral[at]
             .state
             .as_ref()
             .is_some_and(|it| it.running.is_some())
     };
-    assert!(runs(0) && !runs(1), "{guests:?}");
+    assert!(runs(0) && !runs(1), "{ephemeral:?}");
 }
 
-fn heard(name: &str, phase: ContainerPhase, exit_code: i32) -> AgentState {
+fn reported(name: &str, phase: ContainerPhase, exit_code: i32) -> AgentState {
     AgentState {
         name: name.to_owned(),
         phase: phase.into(),
@@ -388,57 +388,57 @@ fn status(pod: &Pod, containers: Vec<AgentState>, over: bool, now_ms: u64) -> Po
         over,
         ..GroupState::default()
     };
-    let told = StatusInputs {
+    let inputs = StatusInputs {
         group: Some(&group),
         update: None,
-        lacks: None,
+        missing: None,
         node: &node(),
         now_ms,
     };
-    status_of(pod, &told)
+    status_of(pod, &inputs)
 }
 
-/// A container in short: it waits, waits to begin anew, runs or has ended; and with which code.
-fn short(name: &str, text: &str) -> AgentState {
+/// Parses `w` (waiting), `aCODE` (waiting to restart), `r` (running) or `eCODE` (exited).
+fn parse_state(name: &str, text: &str) -> AgentState {
     let code = |text: &str| text.parse().expect("a code");
     match text.split_at(1) {
-        ("w", _) => heard(name, ContainerPhase::Waiting, 0),
+        ("w", _) => reported(name, ContainerPhase::Waiting, 0),
         ("a", exit) => AgentState {
-            before: Some(Box::new(heard("", ContainerPhase::Ended, code(exit)))),
-            ..heard(name, ContainerPhase::Waiting, 0)
+            before: Some(Box::new(reported("", ContainerPhase::Ended, code(exit)))),
+            ..reported(name, ContainerPhase::Waiting, 0)
         },
-        ("r", _) => heard(name, ContainerPhase::Running, 0),
-        (_, exit) => heard(name, ContainerPhase::Ended, code(exit)),
+        ("r", _) => reported(name, ContainerPhase::Running, 0),
+        (_, exit) => reported(name, ContainerPhase::Ended, code(exit)),
     }
 }
 
 #[test]
-fn what_happens_to_containers_is_told_once() {
+fn container_events_are_emitted_once() {
     let pod = with_spec("containers: [{name: a}]");
-    let at = |heard: AgentState| status(&pod, vec![heard], false, 2_000_000);
+    let at = |reported: AgentState| status(&pod, vec![reported], false, 2_000_000);
     let crashed = AgentState {
         reason: "CrashLoopBackOff".to_owned(),
-        ..short("a", "a1")
+        ..parse_state("a", "a1")
     };
-    let told = |before: &PodStatus, now: &PodStatus| -> Vec<&str> {
-        let news = events_of(Some(before), now);
-        news.iter().map(|news| news.reason).collect()
+    let reasons = |before: &PodStatus, now: &PodStatus| -> Vec<&str> {
+        let events = events_of(Some(before), now);
+        events.iter().map(|events| events.reason).collect()
     };
-    let unmade = AgentState {
+    let uncreated = AgentState {
         id: String::new(),
-        ..short("a", "w")
+        ..parse_state("a", "w")
     };
-    let (new, runs, crashed) = (at(unmade), at(short("a", "r")), at(crashed));
+    let (new, runs, crashed) = (at(uncreated), at(parse_state("a", "r")), at(crashed));
     assert_eq!(events_of(None, &new), []);
-    assert_eq!(told(&new, &runs), ["Started"]);
-    assert_eq!(told(&runs, &runs), [""; 0]);
-    assert_eq!(told(&runs, &crashed), ["BackOff"]);
-    assert_eq!(told(&crashed, &crashed), [""; 0]);
+    assert_eq!(reasons(&new, &runs), ["Started"]);
+    assert_eq!(reasons(&runs, &runs), [""; 0]);
+    assert_eq!(reasons(&runs, &crashed), ["BackOff"]);
+    assert_eq!(reasons(&crashed, &crashed), [""; 0]);
 }
 
 #[test]
-fn the_phase_follows_the_containers() {
-    // Of a step before the start and two containers.
+fn phase_follows_containers() {
+    // The states of one init container and two main containers.
     for (policy, containers, over, phase) in [
         ("Always", ["r", "w", "w"], false, "Pending"),
         ("Always", ["e0", "r", "w"], false, "Pending"),
@@ -455,15 +455,19 @@ fn the_phase_follows_the_containers() {
 initContainers: [{{name: step}}]
 containers: [{{name: a}}, {{name: b}}]"
         ));
-        let [step, a, b] = containers;
-        let heard = vec![short("step", step), short("a", a), short("b", b)];
-        let found = status(&pod, heard, over, 2_000_000).phase;
+        let [init_container, a, b] = containers;
+        let reported = vec![
+            parse_state("step", init_container),
+            parse_state("a", a),
+            parse_state("b", b),
+        ];
+        let found = status(&pod, reported, over, 2_000_000).phase;
         assert_eq!(found.as_deref(), Some(phase), "{policy}: {containers:?}");
     }
 }
 
 #[test]
-fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
+fn preserves_foreign_fields_and_terminal_phase() {
     let mut pod =
         with_spec("containers: [{name: a}]\nreadinessGates: [{conditionType: example.com/open}]");
     let condition = |status: &PodStatus, kind: &str| {
@@ -478,7 +482,7 @@ fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
         )
         .expect("a status"),
     );
-    let running = || vec![heard("a", ContainerPhase::Running, 0)];
+    let running = || vec![reported("a", ContainerPhase::Running, 0)];
     let first = status(&pod, running(), false, 2_000_000);
     assert_eq!(first.qos_class.as_deref(), Some("BestEffort"));
     assert_eq!(first.pod_ip.as_deref(), Some("10.9.0.2"));
@@ -489,7 +493,7 @@ fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
         Some("ReadinessGatesNotReady")
     );
 
-    // Nothing has changed, and so has no time.
+    // Without a change, the transition times stay the same.
     pod.status = Some(first.clone());
     assert_eq!(status(&pod, running(), false, 9_000_000), first);
 
@@ -512,7 +516,7 @@ fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
     pod.status = Some(ready);
     let failed = status(
         &pod,
-        vec![heard("a", ContainerPhase::Ended, 137)],
+        vec![reported("a", ContainerPhase::Ended, 137)],
         true,
         9_000_000,
     );
@@ -528,35 +532,38 @@ fn a_status_keeps_what_is_not_its_own_and_an_end_for_ever() {
 }
 
 #[test]
-fn a_failed_sidecar_does_not_fail_its_pod() {
+fn sidecar_failure_is_ignored() {
     let pod = with_spec(
         "restartPolicy: Never
 initContainers: [{name: side, restartPolicy: Always}]
 containers: [{name: a}]",
     );
     for (over, phase) in [(false, "Running"), (true, "Succeeded")] {
-        let heard = vec![short("side", "e143"), short("a", "e0")];
-        let found = status(&pod, heard, over, 2_000_000).phase;
+        let reported = vec![parse_state("side", "e143"), parse_state("a", "e0")];
+        let found = status(&pod, reported, over, 2_000_000).phase;
         assert_eq!(found.as_deref(), Some(phase));
     }
 }
 
 #[test]
-fn without_the_agent_only_exit_codes_that_follow_from_the_end_are_reported() {
+fn infers_exit_codes_without_the_agent() {
     use TaskPhase::{Failed, Finished, Lost};
     // The containers as last reported, the end of the run, and the pod's phase and exit codes.
-    for (known, (phase, exit), expected) in [
+    for (states, (phase, exit), expected) in [
         (&["r"][..], (Finished, Some(0)), "Succeeded 0"),
         (&["w", "e1"], (Finished, Some(0)), "Succeeded 0 0"),
         (&["r"], (Failed, Some(42)), "Failed 42"),
         (&["r", "e0"], (Failed, Some(42)), "Failed unknown 0"),
         (&["r"], (Lost, None), "Failed unknown"),
     ] {
-        let names = &["a", "b"][..known.len()];
+        let names = &["a", "b"][..states.len()];
         let containers = names.join("}, {name: ");
         let mut pod = with_spec(&format!("containers: [{{name: {containers}}}]"));
-        let heard = names.iter().zip(known).map(|(name, it)| short(name, it));
-        pod.status = Some(status(&pod, heard.collect(), false, 2_000_000));
+        let reported = names
+            .iter()
+            .zip(states)
+            .map(|(name, it)| parse_state(name, it));
+        pod.status = Some(status(&pod, reported.collect(), false, 2_000_000));
         let update = TaskUpdate {
             task: TaskId::new("u-1").expect("a name"),
             attempt: 1,
@@ -572,14 +579,14 @@ fn without_the_agent_only_exit_codes_that_follow_from_the_end_are_reported() {
             agent: None,
             claim: None,
         };
-        let told = StatusInputs {
+        let inputs = StatusInputs {
             group: None,
             update: Some(&update),
-            lacks: None,
+            missing: None,
             node: &node(),
             now_ms: 4_000_000,
         };
-        let status = status_of(&pod, &told);
+        let status = status_of(&pod, &inputs);
         let ends = status.container_statuses.into_iter().flatten();
         let codes = ends.map(|it| it.state.and_then(|it| it.terminated).expect("an end"));
         let codes = codes.map(|end| match end.reason.as_deref() {

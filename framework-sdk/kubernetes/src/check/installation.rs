@@ -55,7 +55,9 @@ pub(super) async fn check(
         .filter(|it| it.metadata.deletion_timestamp.is_none())
     {
         match problem(pod) {
-            Some((fact, fix)) => findings.push(warn(&format!("pod {}", pod.name_any()), fact, fix)),
+            Some((detail, fix)) => {
+                findings.push(warn(&format!("pod {}", pod.name_any()), detail, fix))
+            }
             None => ready.push(pod.name_any()),
         }
     }

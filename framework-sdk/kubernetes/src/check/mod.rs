@@ -44,29 +44,29 @@ pub struct Finding {
     pub what: String,
     /// What was observed.
     pub fact: String,
-    /// What follows from it.
+    /// Whether it passed.
     pub verdict: Verdict,
 }
 
-fn ok(what: &str, fact: impl Into<String>) -> Finding {
+fn ok(what: &str, detail: impl Into<String>) -> Finding {
     Finding {
         what: what.to_owned(),
-        fact: fact.into(),
+        fact: detail.into(),
         verdict: Verdict::Ok,
     }
 }
 
-fn warn(what: &str, fact: impl Into<String>, fix: impl Into<String>) -> Finding {
+fn warn(what: &str, detail: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding {
         verdict: Verdict::Warn(fix.into()),
-        ..ok(what, fact)
+        ..ok(what, detail)
     }
 }
 
-fn fail(what: &str, fact: impl Into<String>, fix: impl Into<String>) -> Finding {
+fn fail(what: &str, detail: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding {
         verdict: Verdict::Fail(fix.into()),
-        ..ok(what, fact)
+        ..ok(what, detail)
     }
 }
 
@@ -75,8 +75,8 @@ pub(crate) fn api_error(error: kube::Error) -> Error {
 }
 
 fn message(error: kube::Error) -> String {
-    if let kube::Error::Api(answer) = error {
-        answer.message
+    if let kube::Error::Api(response) = error {
+        response.message
     } else {
         error.to_string()
     }
@@ -88,9 +88,9 @@ fn message(error: kube::Error) -> String {
 /// The API server does not answer.
 pub async fn virtual_nodes(client: &Client) -> Result<Vec<Finding>, Error> {
     let mut findings = vec![version(client).await?.0];
-    for right @ (_, resource, verbs) in access::rights(Mode::Virtual) {
+    for permission @ (_, resource, verbs) in access::permissions_for(Mode::Virtual) {
         let what = format!("may {} {resource}", verbs.join(", "));
-        let refused = refused_verbs(client, right, Mode::Virtual).await?;
+        let refused = refused_verbs(client, permission, Mode::Virtual).await?;
         findings.push(match refused.as_str() {
             "" => ok(&what, ""),
             _ => fail(
@@ -165,17 +165,17 @@ fn leading_number(text: &str) -> Option<u32> {
 
 async fn permissions(client: &Client) -> Result<Finding, Error> {
     // One rule from each of the scheduler's built-in roles.
-    const SCHEDULER: &[access::Right] = &[
+    const SCHEDULER: &[access::Permission] = &[
         ("apps", "replicasets", &["watch"]),
         ("", "persistentvolumes", &["update"]),
     ];
     let account = format!("ServiceAccount {SYSTEM_NAMESPACE}/{NAME}");
-    for right in access::rights(Mode::Kubelet).chain(SCHEDULER) {
-        let refused = refused_verbs(client, right, Mode::Kubelet).await?;
+    for permission in access::permissions_for(Mode::Kubelet).chain(SCHEDULER) {
+        let refused = refused_verbs(client, permission, Mode::Kubelet).await?;
         if !refused.is_empty() {
             return Ok(fail(
                 "permissions",
-                format!("{account} may not {refused} {}", right.1),
+                format!("{account} may not {refused} {}", permission.1),
                 REAPPLY,
             ));
         }
@@ -186,7 +186,7 @@ async fn permissions(client: &Client) -> Result<Finding, Error> {
 /// Lists the verbs that are refused to the client or, in kubelet mode, to mete's ServiceAccount.
 async fn refused_verbs(
     client: &Client,
-    &(group, resource, verbs): &access::Right,
+    &(group, resource, verbs): &access::Permission,
     mode: Mode,
 ) -> Result<String, Error> {
     let (name, part) = resource.split_once('/').unwrap_or((resource, ""));

@@ -50,11 +50,15 @@ pub(super) async fn check(client: &Client, rows: Vec<Row>) -> Result<Vec<Finding
         findings.extend(compare(node, &agents, reserved.contains(&node.name_any())));
     }
     for (node, agents) in paired {
-        let (what, fact) = (
+        let (what, detail) = (
             format!("agent {}", agents[0].name),
             format!("this cluster has no Node {node}"),
         );
-        findings.push(warn(&what, fact, "set kubelet.node_name in its agent.toml"));
+        findings.push(warn(
+            &what,
+            detail,
+            "set kubelet.node_name in its agent.toml",
+        ));
     }
     Ok(findings)
 }
@@ -72,13 +76,13 @@ fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
         }
         [agent] => agent,
         [one, other, ..] => {
-            let fact = format!(
+            let detail = format!(
                 "agents {} and {} are both paired with it",
                 one.name, other.name
             );
             return vec![fail(
                 what,
-                fact,
+                detail,
                 "remove one with mete node rm, or correct its kubelet.node_name",
             )];
         }
@@ -107,7 +111,7 @@ fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
     let cpu = allocatable("cpu").and_then(milli).unwrap_or(0);
     let memory = allocatable("memory").and_then(whole).unwrap_or(0);
     let total = agent.total.clone().unwrap_or_default();
-    let fact = format!(
+    let detail = format!(
         "agent {name} has {} CPUs and {}; allocatable are {} and {}",
         MilliCpu(total.cpu_milli),
         Bytes(total.memory_bytes),
@@ -117,9 +121,9 @@ fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
     if !is_reserved && (total.cpu_milli > cpu || total.memory_bytes > memory) {
         let fix = "the difference is not reserved: read the framework's log, or raise the agent's \
                    node.reserved_cpus and node.reserved_memory";
-        findings.push(warn(what, fact, fix));
+        findings.push(warn(what, detail, fix));
     } else if findings.is_empty() {
-        findings.push(ok(what, fact));
+        findings.push(ok(what, detail));
     }
     findings
 }

@@ -24,7 +24,7 @@ use crate::shared::Shared;
 /// Each DeviceClass is an extended resource of this prefix and its name.
 const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
-/// A ResourceClaim as a pod names it.
+/// A pod's reference to a ResourceClaim.
 #[derive(Debug)]
 pub(super) struct PodClaim {
     /// The name in the pod's spec.
@@ -35,16 +35,18 @@ pub(super) struct PodClaim {
 }
 
 /// A pod's claims: those in its spec, and the scheduler's claim for its extended resources.
-pub(super) fn named(pod: &Pod) -> Vec<PodClaim> {
+pub(super) fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
     let (mut all, status) = (Vec::new(), pod.status.as_ref());
     let Some(spec) = &pod.spec else { return all };
     for claim in spec.resource_claims.iter().flatten() {
-        let made = status
+        let generated = status
             .into_iter()
             .flat_map(|it| &it.resource_claim_statuses);
-        let made = made.flatten().find(|made| made.name == claim.name);
-        let name = match made.map(|made| &made.resource_claim_name) {
-            // Its controller has found that none is needed.
+        let generated = generated
+            .flatten()
+            .find(|generated| generated.name == claim.name);
+        let name = match generated.map(|generated| &generated.resource_claim_name) {
+            // The ResourceClaim controller decided that no claim is needed.
             Some(None) => continue,
             Some(name) => name,
             None => &claim.resource_claim_name,
@@ -64,30 +66,30 @@ pub(super) fn named(pod: &Pod) -> Vec<PodClaim> {
             uses: uses.collect(),
         });
     }
-    if let Some(made) = status.and_then(|it| it.extended_resource_claim_status.as_ref()) {
-        let uses = made.request_mappings.iter().map(|used| ClaimUse {
+    if let Some(generated) = status.and_then(|it| it.extended_resource_claim_status.as_ref()) {
+        let uses = generated.request_mappings.iter().map(|used| ClaimUse {
             container: used.container_name.clone(),
             request: used.request_name.clone(),
         });
         all.push(PodClaim {
-            alias: made.resource_claim_name.clone(),
-            name: Some(made.resource_claim_name.clone()),
+            alias: generated.resource_claim_name.clone(),
+            name: Some(generated.resource_claim_name.clone()),
             uses: uses.collect(),
         });
     }
     all
 }
 
-/// A claim of a pod as the watch knows it.
-pub(super) fn watched(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
+/// A pod's ResourceClaim from the cache.
+pub(super) fn cached_claim(shared: &Shared, pod: &Pod, name: &str) -> Option<Arc<ResourceClaim>> {
     let name = ObjectRef::new(name).within(namespace_and_name(pod).0);
     shared.dra.get()?.claims.get(&name)
 }
 
 /// The device of an agent that the scheduler has chosen.
 pub(super) fn device_of(shared: &Shared, result: &DeviceRequestAllocationResult) -> Option<Device> {
-    let places = shared.capacity.lock();
-    let mut devices = places.nodes().get(&result.pool)?.agent.devices.iter();
+    let capacity = shared.capacity.lock();
+    let mut devices = capacity.nodes().get(&result.pool)?.agent.devices.iter();
     devices
         .find(|it| device_name(&it.id) == result.device)
         .cloned()
@@ -111,25 +113,25 @@ pub(crate) fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
 }
 
 /// The mete device class of a DRA-backed extended resource.
-fn class_behind(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
+fn backing_class(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
     let resource = resource_of(&want.class);
     let class = shared.dra.get()?.classes.find(|class| {
-        let said = class
+        let mapped = class
             .spec
             .as_ref()
             .and_then(|it| it.extended_resource_name.as_ref());
-        said == Some(&resource) || resource.strip_prefix(IMPLICIT) == Some(&class.name_any())
+        mapped == Some(&resource) || resource.strip_prefix(IMPLICIT) == Some(&class.name_any())
     })?;
     ClassPath::new(class.annotations().get(CLASS)?).ok()
 }
 
 /// Whether a pod has claims, or gets one when it is scheduled.
 pub(crate) fn has_claims(shared: &Shared, pod: &Pod) -> bool {
-    !named(pod).is_empty() || !bridged(shared, pod).is_empty()
+    !pod_claims(pod).is_empty() || !bridged(shared, pod).is_empty()
 }
 
-/// The scheduler has made the claim for its extended resources.
-fn is_made(pod: &Pod) -> bool {
+/// Whether the scheduler has created the claim for the pod's extended resources.
+fn has_extended_claim(pod: &Pod) -> bool {
     pod.status
         .as_ref()
         .is_some_and(|it| it.extended_resource_claim_status.is_some())
@@ -147,21 +149,21 @@ pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     Ok(shape)
 }
 
-/// What a pod that waits asks the broker for: with the devices of agents that its claims want.
-/// `None`: it cannot start, because its requests are invalid or a ResourceClaim is missing.
+/// A pending pod's demand, including the agent devices that its ResourceClaims request. `None` if
+/// its requests are invalid or a ResourceClaim is missing.
 pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
-    let names = named(pod).into_iter().map(|it| it.name);
+    let names = pod_claims(pod).into_iter().map(|it| it.name);
     let names: BTreeSet<String> = names.collect::<Option<_>>()?;
     let mut shape = own_shape(shared, pod).ok()?;
-    if !is_made(pod) {
+    if !has_extended_claim(pod) {
         let wants = bridged(shared, pod).into_iter();
         add(
-            wants.filter_map(|it| Some((class_behind(shared, &it)?, it.count.into()))),
+            wants.filter_map(|it| Some((backing_class(shared, &it)?, it.count.into()))),
             &mut shape,
         );
     }
     for name in &names {
-        let claim = watched(shared, pod, name)?;
+        let claim = cached_claim(shared, pod, name)?;
         // Preemption cannot free devices that another pod holds through the same claim.
         if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
             add_wants(shared, &claim, &mut shape);
@@ -172,11 +174,11 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
 
 /// The DeviceClass and count of a request. Among alternatives, it is the chosen one, or else the
 /// last, which is the pod's minimum.
-fn asked<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
+fn class_and_count<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Option<(&'a str, i64)> {
     if let Some(exact) = &request.exactly {
         // Preempt nothing for a request that would be refused.
-        let takes = exact.admin_access != Some(true);
-        return takes.then_some((&exact.device_class_name, exact.count.unwrap_or(1)));
+        let is_supported = exact.admin_access != Some(true);
+        return is_supported.then_some((&exact.device_class_name, exact.count.unwrap_or(1)));
     }
     let mut all = request.first_available.iter().flatten();
     let one = all.rfind(|one| chosen.is_none_or(|name| name == one.name))?;
@@ -194,7 +196,9 @@ fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
     let requests = devices.flat_map(|it| &it.requests).flatten();
     let mut wants = Vec::new();
     if results(claim).next().is_none() {
-        let all = requests.clone().filter_map(|request| asked(request, None));
+        let all = requests
+            .clone()
+            .filter_map(|request| class_and_count(request, None));
         wants.extend(all.filter_map(|(name, count)| Some((class_of(name)?, count))));
     }
     for result in results(claim).filter(|result| result.driver == DRIVER) {
@@ -204,7 +208,7 @@ fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
         let mut names = result.request.split('/');
         let (name, alternative) = (names.next(), names.next());
         let request = requests.clone().find(|it| Some(&*it.name) == name);
-        let class = request.and_then(|request| class_of(asked(request, alternative)?.0));
+        let class = request.and_then(|request| class_of(class_and_count(request, alternative)?.0));
         let class = class.filter(|class| device.class.is_within(class));
         wants.push((class.unwrap_or(device.class), 1));
     }
@@ -229,23 +233,23 @@ fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
 /// Reads a pod's claims from the API server, since the scheduler has only just written them. Each
 /// must be reserved for the pod.
 async fn read(shared: &Shared, pod: &Pod) -> Result<Vec<(ResourceClaim, Vec<ClaimUse>)>, Refusal> {
-    let waits =
+    let busy =
         |name: &str, why: &str| Refusal::new(Code::Busy, format!("ResourceClaim {name} {why}"));
     let mut uses: BTreeMap<String, Vec<ClaimUse>> = BTreeMap::new();
-    for one in named(pod) {
-        let name = one
+    for claim_ref in pod_claims(pod) {
+        let name = claim_ref
             .name
-            .ok_or_else(|| waits(&one.alias, "has not been created yet"))?;
-        uses.entry(name).or_default().extend(one.uses);
+            .ok_or_else(|| busy(&claim_ref.alias, "has not been created yet"))?;
+        uses.entry(name).or_default().extend(claim_ref.uses);
     }
     let mut all = Vec::new();
     for (name, uses) in uses {
         let claims: Api<ResourceClaim> =
             Api::namespaced(shared.client.clone(), namespace_and_name(pod).0);
         let claim = claims.get(&name).await;
-        let claim = claim.map_err(|error| waits(&name, &format!("cannot be read: {error}")))?;
+        let claim = claim.map_err(|error| busy(&name, &format!("cannot be read: {error}")))?;
         if !users(&claim).any(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
-            return Err(waits(&name, "is not reserved for this pod"));
+            return Err(busy(&name, "is not reserved for this pod"));
         }
         all.push((claim, uses));
     }
@@ -262,7 +266,7 @@ async fn read_or_warn(
     })
 }
 
-/// What a pod is to be granted on a node.
+/// The resources to grant to a pod on a node.
 #[derive(Debug)]
 pub(crate) struct Chosen {
     /// The resources that need no particular names.
@@ -287,7 +291,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     }
     let (mut devices, mut demand) = (Vec::new(), shape.clone());
     let claims = read_or_warn(shared, pod).await?;
-    if !is_made(pod) && !bridged(shared, pod).is_empty() {
+    if !has_extended_claim(pod) && !bridged(shared, pod).is_empty() {
         let why = "only the scheduler can allocate a DeviceClass's extended resources";
         return Err(Refusal::new(Code::Unsupported, why));
     }
@@ -300,7 +304,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 return Err(refuse(Code::Unsupported, why));
             }
             if !shared.capacity.lock().nodes().contains_key(node) {
-                return Err(crate::capacity::Obstacle::Away.into());
+                return Err(crate::capacity::Obstacle::Unavailable.into());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
             let Some(Device {
@@ -333,7 +337,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     })
 }
 
-/// Tells the agent beside a kubelet which devices belong to which of a pod's claims.
+/// Labels a launch with each device's ResourceClaim, for the agent on a kubelet's node.
 pub(crate) async fn label_claims(
     shared: &Shared,
     pod: &Pod,
@@ -362,7 +366,7 @@ pub(crate) async fn label_claims(
     Ok(launch)
 }
 
-/// What other drivers have to prepare for a pod.
+/// The pod's claims that other drivers must prepare.
 ///
 /// # Errors
 /// A claim cannot be read, or is not the pod's.

@@ -6,18 +6,26 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceHealth, ResourceStatus}
 use k8s_openapi::api::resource::v1::DeviceRequestAllocationResult;
 use mete_sdk::node::groups::{DeviceHealth, GroupState};
 
-use super::claims::{device_of, named, watched};
+use super::claims::{cached_claim, device_of, pod_claims};
 use super::{DRIVER, results};
 use crate::shared::Shared;
 
 /// Adds device health to a status. `group` has the reports of other drivers.
-pub(crate) fn show(shared: &Shared, pod: &Pod, group: Option<&GroupState>, status: &mut PodStatus) {
-    let mut of_containers: BTreeMap<String, Vec<ResourceStatus>> = BTreeMap::new();
-    for one in named(pod) {
-        let Some(claim) = one.name.and_then(|name| watched(shared, pod, &name)) else {
+pub(crate) fn add_health(
+    shared: &Shared,
+    pod: &Pod,
+    group: Option<&GroupState>,
+    status: &mut PodStatus,
+) {
+    let mut by_container: BTreeMap<String, Vec<ResourceStatus>> = BTreeMap::new();
+    for claim_ref in pod_claims(pod) {
+        let Some(claim) = claim_ref
+            .name
+            .and_then(|name| cached_claim(shared, pod, &name))
+        else {
             continue;
         };
-        for used in one.uses {
+        for used in claim_ref.uses {
             let request = used.request.as_str();
             let devices = results(&claim)
                 .filter(|it| request.is_empty() || it.request.split('/').next() == Some(request));
@@ -26,15 +34,12 @@ pub(crate) fn show(shared: &Shared, pod: &Pod, group: Option<&GroupState>, statu
             devices.dedup_by(|a, b| a.resource_id == b.resource_id);
             let status = ResourceStatus {
                 name: match request {
-                    "" => format!("claim:{}", one.alias),
-                    request => format!("claim:{}/{request}", one.alias),
+                    "" => format!("claim:{}", claim_ref.alias),
+                    request => format!("claim:{}/{request}", claim_ref.alias),
                 },
                 resources: (!devices.is_empty()).then_some(devices),
             };
-            of_containers
-                .entry(used.container)
-                .or_default()
-                .push(status);
+            by_container.entry(used.container).or_default().push(status);
         }
     }
     let all = [
@@ -42,7 +47,7 @@ pub(crate) fn show(shared: &Shared, pod: &Pod, group: Option<&GroupState>, statu
         &mut status.container_statuses,
     ];
     for container in all.into_iter().flatten().flatten() {
-        container.allocated_resources_status = of_containers.remove(&container.name);
+        container.allocated_resources_status = by_container.remove(&container.name);
     }
 }
 
@@ -52,7 +57,7 @@ fn health(
     result: &DeviceRequestAllocationResult,
 ) -> ResourceHealth {
     let resource_id = format!("{}/{}/{}", result.driver, result.pool, result.device);
-    let known = if result.driver == DRIVER {
+    let report = if result.driver == DRIVER {
         device_of(shared, result).map(|device| DeviceHealth {
             healthy: device.healthy,
             message: String::new(),
@@ -60,14 +65,14 @@ fn health(
     } else {
         group.and_then(|group| group.health.get(&resource_id).cloned())
     };
-    let health = match &known {
-        Some(known) if known.healthy => "Healthy",
+    let health = match &report {
+        Some(report) if report.healthy => "Healthy",
         Some(_) => "Unhealthy",
         None => "Unknown",
     };
     ResourceHealth {
         health: Some(health.to_owned()),
-        message: known.map(|it| it.message).filter(|it| !it.is_empty()),
+        message: report.map(|it| it.message).filter(|it| !it.is_empty()),
         resource_id,
     }
 }

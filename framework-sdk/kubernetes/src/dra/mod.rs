@@ -25,7 +25,7 @@ use serde_json::json;
 pub(crate) use self::claims::{
     Chosen, bridged, chosen, demand_of, for_drivers, has_claims, label_claims, own_shape,
 };
-pub(crate) use self::health::show;
+pub(crate) use self::health::add_health;
 use crate::reflect::follow;
 use crate::shared::{DraStores, Shared};
 use crate::util::ignore_stale;
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Watches DRA objects with `client`, publishes slices and clears unused allocations.
 pub(crate) async fn run(shared: &Shared, client: Client) {
     let all = watcher::Config::default;
-    let (claims, of_claims) = follow(
+    let (claims, claim_watch) = follow(
         &client,
         all(),
         |_| (),
@@ -49,29 +49,34 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
             shared.requests.notify();
         },
     );
-    let (classes, of_classes) = follow(&client, all(), |_| (), |_| shared.requests.notify());
+    let (classes, class_watch) = follow(&client, all(), |_| (), |_| shared.requests.notify());
     let ours = all().fields(&format!("spec.driver={DRIVER}"));
-    let (slices, of_slices) = follow(&client, ours, |_| (), |_| ());
-    let known = shared.dra.get_or_init(|| DraStores {
+    let (slices, slice_watch) = follow(&client, ours, |_| (), |_| ());
+    let stores = shared.dra.get_or_init(|| DraStores {
         claims,
         classes,
         slices,
     });
-    tokio::join!(of_claims, of_classes, of_slices, keep(shared, known));
+    tokio::join!(
+        claim_watch,
+        class_watch,
+        slice_watch,
+        sync_loop(shared, stores)
+    );
 }
 
-async fn keep(shared: &Shared, known: &DraStores) {
-    shared.until_begun().await;
-    // Their writers are there for as long as this runs.
+async fn sync_loop(shared: &Shared, stores: &DraStores) {
+    shared.until_ready().await;
+    // These cannot fail, because the stores' writers outlive this loop.
     let _never = tokio::join!(
-        known.claims.wait_until_ready(),
-        known.classes.wait_until_ready(),
-        known.slices.wait_until_ready(),
+        stores.claims.wait_until_ready(),
+        stores.classes.wait_until_ready(),
+        stores.slices.wait_until_ready(),
     );
     loop {
-        // Slices first: the next choice is to be made from what is there now.
-        let published = slices::publish(shared, known).await;
-        if let Err(error) = published.and(clear_unused_allocations(shared, known).await) {
+        // Publish first, so that the scheduler reallocates from current slices.
+        let published = slices::publish(shared, stores).await;
+        if let Err(error) = published.and(clear_unused_allocations(shared, stores).await) {
             tracing::warn!(%error, "cannot update ResourceSlices or ResourceClaims; retrying");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -80,9 +85,9 @@ async fn keep(shared: &Shared, known: &DraStores) {
 }
 
 /// Clears allocations of agents' devices that are reserved for no pod, as after a failed bind.
-async fn clear_unused_allocations(shared: &Shared, known: &DraStores) -> kube::Result<()> {
+async fn clear_unused_allocations(shared: &Shared, stores: &DraStores) -> kube::Result<()> {
     let mut outcome = Ok(());
-    for claim in known.claims.state() {
+    for claim in stores.claims.state() {
         if users(&claim).next().is_some() || !results(&claim).any(|it| it.driver == DRIVER) {
             continue;
         }

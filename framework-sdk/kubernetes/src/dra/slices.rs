@@ -32,10 +32,10 @@ const MAX_VALUE_LEN: usize = 64;
 
 const MAX_CONCURRENT: usize = 16;
 
-/// On a slice: a digest of its whole pool, to tell whether that has changed.
+/// Slice annotation: a digest of the whole pool, to detect changes.
 const DIGEST: &str = "mete/digest";
 
-/// A device, and its NUMA node if that is one.
+/// A device and its NUMA node, if it has exactly one.
 type Listed<'a> = (&'a Device, Option<u32>);
 
 /// A pool that must be rewritten.
@@ -48,14 +48,14 @@ struct Change {
 }
 
 /// Writes the pools that changed. One failed write does not stop the others.
-pub(super) async fn publish(shared: &Shared, known: &DraStores) -> kube::Result<()> {
+pub(super) async fn publish(shared: &Shared, stores: &DraStores) -> kube::Result<()> {
     if !shared.capacity.is_fresh() {
         return Ok(());
     }
-    let changes = changes(shared, known);
+    let changes = changes(shared, stores);
     let nodes: BTreeSet<&str> = changes.iter().map(|change| &*change.node).collect();
-    for claim in known.claims.state() {
-        // A device of theirs may have failed.
+    for claim in stores.claims.state() {
+        // One of the claim's devices may have failed.
         if results(&claim).any(|it| it.driver == DRIVER && nodes.contains(&*it.pool)) {
             requeue_users(shared, &claim);
         }
@@ -63,39 +63,49 @@ pub(super) async fn publish(shared: &Shared, known: &DraStores) -> kube::Result<
     let written = futures_util::stream::iter(changes).map(|change| write(shared, change));
     let mut written: Vec<_> = written.buffer_unordered(MAX_CONCURRENT).collect().await;
     let classes: Api<DeviceClass> = Api::all(shared.client.clone());
-    for (name, class) in missing_classes(shared, known) {
+    for (name, class) in missing_classes(shared, stores) {
         let (params, object) = (PatchParams::apply(MANAGER), device_class(&name, &class));
-        let made = classes.patch(&name, &params, &Patch::Apply(object)).await;
-        written.push(ignore_stale(made));
+        let result = classes.patch(&name, &params, &Patch::Apply(object)).await;
+        written.push(ignore_stale(result));
     }
     written.into_iter().collect()
 }
 
-/// By node, what pods were granted by way of a ResourceClaim.
-fn held(shared: &Shared, known: &DraStores) -> BTreeMap<String, BTreeSet<DeviceId>> {
-    let mut held: BTreeMap<String, BTreeSet<DeviceId>> = BTreeMap::new();
-    for claim in known.claims.state() {
+/// The devices granted through ResourceClaims, by node.
+fn held_devices(shared: &Shared, stores: &DraStores) -> BTreeMap<String, BTreeSet<DeviceId>> {
+    let mut held_devices: BTreeMap<String, BTreeSet<DeviceId>> = BTreeMap::new();
+    for claim in stores.claims.state() {
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             let runs = users(&claim).filter_map(|uid| shared.runs.run_of(uid).ok()?.1);
             let ids = runs.flat_map(|run| run.resources.devices).map(|it| it.id);
             let ids = ids.filter(|id| device_name(id) == result.device);
-            held.entry(result.pool.clone()).or_default().extend(ids);
+            held_devices
+                .entry(result.pool.clone())
+                .or_default()
+                .extend(ids);
         }
     }
-    held
+    held_devices
 }
 
-fn listed<'a>(place: &'a NodeCapacity, held: Option<&BTreeSet<DeviceId>>) -> Vec<Listed<'a>> {
-    let numa = |id: &DeviceId| match place.agent.topology.as_ref()?.devices.get(id)?[..] {
+fn available_devices<'a>(
+    node_capacity: &'a NodeCapacity,
+    held_devices: Option<&BTreeSet<DeviceId>>,
+) -> Vec<Listed<'a>> {
+    let numa = |id: &DeviceId| match node_capacity.agent.topology.as_ref()?.devices.get(id)?[..] {
         [node] => Some(node),
         _ => None,
     };
-    let free = place.room.devices.iter().filter(|it| it.milli >= WHOLE);
+    let free = node_capacity
+        .available
+        .devices
+        .iter()
+        .filter(|it| it.milli >= WHOLE);
     let ours: BTreeSet<&DeviceId> = free
         .map(|it| &it.id)
-        .chain(held.into_iter().flatten())
+        .chain(held_devices.into_iter().flatten())
         .collect();
-    let devices = place.agent.devices.iter();
+    let devices = node_capacity.agent.devices.iter();
     devices
         .filter(|it| {
             it.healthy && it.class.as_str().len() <= MAX_VALUE_LEN && ours.contains(&it.id)
@@ -104,21 +114,25 @@ fn listed<'a>(place: &'a NodeCapacity, held: Option<&BTreeSet<DeviceId>>) -> Vec
         .collect()
 }
 
-fn changes(shared: &Shared, known: &DraStores) -> Vec<Change> {
+fn changes(shared: &Shared, stores: &DraStores) -> Vec<Change> {
     let mut pools: BTreeMap<String, Vec<Arc<ResourceSlice>>> = BTreeMap::new();
-    for slice in known.slices.state() {
+    for slice in stores.slices.state() {
         pools
             .entry(slice.spec.pool.name.clone())
             .or_default()
             .push(slice);
     }
-    let (held, mut changes) = (held(shared, known), Vec::new());
-    for (node, place) in shared.capacity.lock().nodes() {
-        if place.agent.devices.is_empty() || !shared.nodes.contains(node) {
+    let (held_devices, mut changes) = (held_devices(shared, stores), Vec::new());
+    for (node, node_capacity) in shared.capacity.lock().nodes() {
+        if node_capacity.agent.devices.is_empty() || !shared.nodes.contains(node) {
             continue;
         }
         let before = pools.remove(node).unwrap_or_default();
-        if let Some(after) = pool(node, &listed(place, held.get(node)), &before) {
+        if let Some(after) = pool(
+            node,
+            &available_devices(node_capacity, held_devices.get(node)),
+            &before,
+        ) {
             let node = node.clone();
             changes.push(Change {
                 node,
@@ -135,13 +149,13 @@ fn changes(shared: &Shared, known: &DraStores) -> Vec<Change> {
     changes
 }
 
-/// The slices of a node's next generation; `None` = those that are there will do.
+/// The slices of a pool's next generation; `None` if the current ones are up to date.
 fn pool(
     node: &str,
     devices: &[Listed<'_>],
     before: &[Arc<ResourceSlice>],
 ) -> Option<BTreeMap<String, Value>> {
-    // Another release may have another digest, and then writes once more.
+    // The digest may differ between releases, which only costs one extra write.
     let mut digest = DefaultHasher::new();
     devices.hash(&mut digest);
     let digest = format!("{:016x}", digest.finish());
@@ -151,10 +165,10 @@ fn pool(
         .map(|it| it.spec.pool.generation)
         .max()
         .unwrap_or(0);
-    let is_good = |slice: &Arc<ResourceSlice>| {
+    let is_current = |slice: &Arc<ResourceSlice>| {
         slice.spec.pool.generation == newest && slice.annotations().get(DIGEST) == Some(&digest)
     };
-    if before.len() == count && before.iter().all(is_good) {
+    if before.len() == count && before.iter().all(is_current) {
         return None;
     }
     let generation = newest.saturating_add(1);
@@ -181,13 +195,13 @@ fn pool(
 fn device((device, numa): &Listed<'_>) -> Value {
     let text = |text: &str| (text.len() <= MAX_VALUE_LEN).then(|| json!({ "string": text }));
     let own = device.attributes.iter().filter_map(|(name, value)| {
-        let name = name.replace(|sign: char| !sign.is_ascii_alphanumeric(), "_");
-        let begins_well = name.starts_with(|sign: char| !sign.is_ascii_digit());
+        let name = name.replace(|ch: char| !ch.is_ascii_alphanumeric(), "_");
+        let has_valid_start = name.starts_with(|ch: char| !ch.is_ascii_digit());
         let number = value.parse::<i64>().ok().map(|it| json!({ "int": it }));
         let value = number.or_else(|| text(value))?;
-        (begins_well && name.len() <= MAX_NAME_LEN).then_some((name, value))
+        (has_valid_start && name.len() <= MAX_NAME_LEN).then_some((name, value))
     });
-    let usual = [
+    let standard = [
         ("id", text(device.id.as_str())),
         ("class", text(device.class.as_str())),
         (
@@ -195,8 +209,8 @@ fn device((device, numa): &Listed<'_>) -> Value {
             numa.map(|node| json!({ "int": node })),
         ),
     ];
-    let mut attributes: Map<String, Value> = own.take(MAX_ATTRIBUTES - usual.len()).collect();
-    for (name, value) in usual {
+    let mut attributes: Map<String, Value> = own.take(MAX_ATTRIBUTES - standard.len()).collect();
+    for (name, value) in standard {
         attributes.extend(value.map(|value| (name.to_owned(), value)));
     }
     json!({ "name": device_name(&device.id), "attributes": attributes })
@@ -218,9 +232,9 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
 }
 
 /// The device classes and their ancestors that lack a DeviceClass, by its name.
-fn missing_classes(shared: &Shared, known: &DraStores) -> BTreeMap<String, String> {
-    let places = shared.capacity.lock();
-    let devices = places.nodes().values().flat_map(|it| &it.agent.devices);
+fn missing_classes(shared: &Shared, stores: &DraStores) -> BTreeMap<String, String> {
+    let capacity = shared.capacity.lock();
+    let devices = capacity.nodes().values().flat_map(|it| &it.agent.devices);
     let classes: BTreeSet<&ClassPath> = devices.map(|device| &device.class).collect();
     let classes = classes.into_iter().map(ClassPath::as_str);
     let all = classes
@@ -233,7 +247,7 @@ fn missing_classes(shared: &Shared, known: &DraStores) -> BTreeMap<String, Strin
         (format!("mete.{}", parts.join(".")), class.to_owned())
     });
     named
-        .filter(|(name, _)| known.classes.get(&ObjectRef::new(name)).is_none())
+        .filter(|(name, _)| stores.classes.get(&ObjectRef::new(name)).is_none())
         .collect()
 }
 
@@ -247,18 +261,18 @@ fn device_class(name: &str, class: &str) -> Value {
     })
 }
 
-/// What a device is called in its pool. Claims keep it, so it is the same in every release.
+/// A device's name in its pool. ResourceClaims store it, so it must be stable across releases.
 pub(super) fn device_name(id: &DeviceId) -> String {
     label(id.as_str())
 }
 
-/// A text as a DNS label. One that had to be changed ends with its hash, so that no two become one.
+/// Converts text to a DNS label. A modified name gets a hash suffix to stay unique.
 fn label(text: &str) -> String {
     let plain = text
         .chars()
         .take(46)
-        .map(|sign| match sign.is_ascii_alphanumeric() {
-            true => sign.to_ascii_lowercase(),
+        .map(|ch| match ch.is_ascii_alphanumeric() {
+            true => ch.to_ascii_lowercase(),
             false => '-',
         });
     match plain.collect::<String>().trim_matches('-') {
@@ -282,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_kubernetes_takes_stay_and_others_stay_apart() {
+    fn sanitized_labels_stay_unique() {
         assert_eq!(label("gpu-0"), "gpu-0");
         assert_eq!(label("A"), "a-af63fc4c860222ec");
         assert_ne!(label("gpu/0"), label("gpu.0"));
@@ -291,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_are_typed_and_those_that_would_be_refused_are_left_out() {
+    fn types_attributes_and_drops_invalid_ones() {
         let (mut one, long) = (gpu("g"), "x".repeat(65));
         for (name, value) in [("memory-mib", "80"), ("3d", "yes"), ("note", &long)] {
             one.attributes.insert(name.to_owned(), value.to_owned());
@@ -304,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_of_several_slices_is_written_whole_and_only_when_it_has_changed() {
+    fn pool_is_rewritten_only_on_change() {
         let all: Vec<Device> = (0..129).map(|it| gpu(&format!("g{it}"))).collect();
         let all: Vec<Listed<'_>> = all.iter().map(|device| (device, None)).collect();
         let written = |devices: &[Listed<'_>], before: &[Arc<ResourceSlice>]| {

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::Code;
 
 use crate::error::Refusal;
-use crate::pod::fields::{is_over, node_of};
+use crate::pod::fields::{is_finished, node_of};
 use crate::pod::{Accounted, milli, whole};
 
 /// Amounts by resource name: CPU in thousandths, all else in whole units.
@@ -19,7 +19,7 @@ pub(super) const CPU: &str = "cpu";
 pub(super) const MEMORY: &str = "memory";
 pub(super) const PODS: &str = "pods";
 
-/// A pod's requests, including its place in the pod count.
+/// A pod's requests, including one slot of the pod count.
 pub(super) fn requests(pod: &Pod) -> Amounts {
     let mut requests = Accounted::requests(pod);
     requests.insert(PODS.to_owned(), 1);
@@ -36,7 +36,7 @@ pub(super) fn allocatable(node: &Node, resource: &str) -> Option<u64> {
     }
 }
 
-/// Uses the stock scheduler's words, which people and tools search for.
+/// Uses the stock scheduler's wording, which people and tools search for.
 pub(super) fn insufficient(resource: &str) -> Refusal {
     let code = match resource {
         PODS => return Refusal::new(Code::NoCapacity, "Too many pods"),
@@ -50,7 +50,7 @@ pub(super) fn insufficient(resource: &str) -> Refusal {
 }
 
 #[derive(Debug)]
-struct Placed {
+struct PodUsage {
     requests: Amounts,
     is_bound: bool,
     is_terminating: bool,
@@ -61,12 +61,12 @@ struct Placed {
 pub(super) struct Requested {
     pub(super) all: u64,
     /// Without terminating pods.
-    pub(super) staying: u64,
+    pub(super) non_terminating: u64,
 }
 
 #[derive(Debug, Default)]
 struct NodeUsage {
-    pods: HashMap<String, Placed>,
+    pods: HashMap<String, PodUsage>,
     totals: BTreeMap<String, Requested>,
 }
 
@@ -79,7 +79,7 @@ impl NodeUsage {
                 let total = totals.entry(name).or_default();
                 total.all = total.all.saturating_add(*amount);
                 if !pod.is_terminating {
-                    total.staying = total.staying.saturating_add(*amount);
+                    total.non_terminating = total.non_terminating.saturating_add(*amount);
                 }
             }
         }
@@ -90,19 +90,19 @@ impl NodeUsage {
     }
 }
 
-/// What the pods on each node request.
+/// The total pod requests on each node.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     nodes: HashMap<String, NodeUsage>,
     /// Each pod's node, by UID.
-    homes: HashMap<String, String>,
+    node_by_pod: HashMap<String, String>,
 }
 
 impl Usage {
     /// Applies a pod's current state; `None` if it is gone.
     pub(super) fn update(&mut self, uid: &str, pod: Option<&Pod>) {
         match pod
-            .filter(|pod| !is_over(pod))
+            .filter(|pod| !is_finished(pod))
             .map(|pod| (pod, node_of(pod)))
         {
             Some((pod, Some(node))) => self.insert(uid, pod, node),
@@ -113,15 +113,19 @@ impl Usage {
 
     /// Counts a pod on a node, to which it need not be bound yet.
     pub(super) fn insert(&mut self, uid: &str, pod: &Pod, node: &str) {
-        if self.homes.get(uid).is_some_and(|home| home != node) {
+        if self
+            .node_by_pod
+            .get(uid)
+            .is_some_and(|current| current != node)
+        {
             self.remove(uid);
         }
-        let placed = Placed {
+        let placed = PodUsage {
             requests: requests(pod),
             is_bound: node_of(pod).is_some(),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
         };
-        self.homes.insert(uid.to_owned(), node.to_owned());
+        self.node_by_pod.insert(uid.to_owned(), node.to_owned());
         let usage = self.nodes.entry(node.to_owned()).or_default();
         usage.pods.insert(uid.to_owned(), placed);
         usage.sum();
@@ -130,7 +134,7 @@ impl Usage {
     /// Stops counting a pod unless it is bound.
     pub(super) fn remove_unbound(&mut self, uid: &str) {
         let placed = self
-            .homes
+            .node_by_pod
             .get(uid)
             .and_then(|node| self.nodes.get(node)?.pods.get(uid));
         if placed.is_some_and(|it| !it.is_bound) {
@@ -139,7 +143,7 @@ impl Usage {
     }
 
     fn remove(&mut self, uid: &str) {
-        if let Some(node) = self.homes.remove(uid)
+        if let Some(node) = self.node_by_pod.remove(uid)
             && let Some(usage) = self.nodes.get_mut(&node)
         {
             usage.pods.remove(uid);
@@ -151,7 +155,7 @@ impl Usage {
     }
 
     pub(super) fn contains(&self, uid: &str) -> bool {
-        self.homes.contains_key(uid)
+        self.node_by_pod.contains_key(uid)
     }
 
     pub(super) fn pods_on(&self, node: &str) -> Vec<String> {
@@ -175,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_a_pod_from_its_bind_until_it_has_finished() {
+    fn counts_pod_from_bind_to_finish() {
         let pod = |metadata: Value, node: &str, phase: &str| -> Pod {
             let containers = json!([{ "name": "a", "resources": { "requests": { "cpu": "2" } } }]);
             let pod = json!({ "metadata": metadata, "status": { "phase": phase },
@@ -183,8 +187,11 @@ mod tests {
             serde_json::from_value(pod).expect("a pod")
         };
         let cpu = |usage: &Usage| {
-            let Requested { all, staying } = usage.requested("n", CPU);
-            (all, staying)
+            let Requested {
+                all,
+                non_terminating,
+            } = usage.requested("n", CPU);
+            (all, non_terminating)
         };
         let (mut usage, pending) = (Usage::default(), pod(json!({}), "", "Pending"));
         usage.insert("a", &pending, "n");

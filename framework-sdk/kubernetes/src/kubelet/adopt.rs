@@ -16,12 +16,12 @@ use crate::error::Refusal;
 use crate::pod::Accounted;
 use crate::shared::Shared;
 
-/// Without `with_names`, or if they are taken, the pod gets no cores, devices or huge pages.
+/// Without `with_exclusive`, or if they are taken, the pod gets no cores, devices or huge pages.
 pub(super) async fn adopt(
     shared: &Arc<Shared>,
     pod: &Pod,
     (run, node): (&RunId, &str),
-    with_names: bool,
+    with_exclusive: bool,
 ) -> Result<(), Refusal> {
     let shape = Accounted::new(pod, false)
         .shape()
@@ -31,12 +31,12 @@ pub(super) async fn adopt(
     };
     let chosen = dra::chosen(shared, pod, node).await;
     // The agent prepares a ResourceClaim only for a run that holds its devices.
-    let needs_names = dra::has_claims(shared, pod)
+    let needs_exclusive = dra::has_claims(shared, pod)
         && pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Pending")
         && !chosen.as_ref().is_ok_and(|it| it.devices.is_empty());
-    let chosen = chosen.ok().filter(|_| with_names || needs_names);
-    let named = chosen.and_then(|chosen| take_names(shared, (run, node), &chosen));
-    if needs_names && named.is_none() {
+    let chosen = chosen.ok().filter(|_| with_exclusive || needs_exclusive);
+    let named = chosen.and_then(|chosen| reserve_exclusive(shared, (run, node), &chosen));
+    if needs_exclusive && named.is_none() {
         return Err(Refusal::new(
             Code::NamesTaken,
             "the devices of the pod's ResourceClaims are not free",
@@ -53,9 +53,9 @@ pub(super) async fn adopt(
     let mut launch = launch_of(shared, pod, run, node, !spot.resources.cores.is_empty());
     if !spot.resources.devices.is_empty() {
         let labelled = dra::label_claims(shared, pod, launch).await;
-        launch = labelled.inspect_err(|_| shared.capacity.lock().put_back(run))?;
+        launch = labelled.inspect_err(|_| shared.capacity.lock().unreserve(run))?;
     }
-    enter(shared, shared.role_for(pod), spot, launch).await
+    commit_adopted(shared, shared.role_for(pod), spot, launch).await
 }
 
 fn amounts(shape: &Shape) -> Resources {
@@ -68,7 +68,11 @@ fn amounts(shape: &Shape) -> Resources {
 }
 
 /// Reserves a pod's cores, devices and huge pages; `None` if it needs none or they are not free.
-fn take_names(shared: &Shared, (run, node): (&RunId, &str), chosen: &Chosen) -> Option<Spot> {
+fn reserve_exclusive(
+    shared: &Shared,
+    (run, node): (&RunId, &str),
+    chosen: &Chosen,
+) -> Option<Spot> {
     let Chosen { shape, devices, .. } = chosen;
     let names = Shape {
         cores: shape.cores,
@@ -94,7 +98,7 @@ fn take_names(shared: &Shared, (run, node): (&RunId, &str), chosen: &Chosen) -> 
 }
 
 /// Commits a grant for resources that are already in use.
-pub(super) async fn enter(
+pub(super) async fn commit_adopted(
     shared: &Arc<Shared>,
     role: &str,
     spot: Spot,

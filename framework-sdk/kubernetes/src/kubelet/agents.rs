@@ -26,7 +26,7 @@ impl PairedAgents {
         self.0.lock().as_ref()?.get(node).cloned()
     }
 
-    /// The place for a grant on a Node, whether or not the resources are free.
+    /// The spot for a grant on a Node, whether or not the resources are free.
     pub(crate) fn spot(&self, node: &str, resources: Resources) -> Option<Spot> {
         let agent = self.get(node)?;
         Some(Spot {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::placement::Cluster;
-use crate::pod::fields::is_over;
+use crate::pod::fields::is_finished;
 use crate::pod::host_ports;
 use crate::shared::Shared;
 
@@ -29,7 +29,7 @@ pub(super) fn with_cluster<T>(
         .pods()
         .values()
         .chain(assumed)
-        .filter(|it| !is_over(it))
+        .filter(|it| !is_finished(it))
         .cloned()
         .collect();
     read(&Cluster::new(&nodes, &pods, namespaces, u32::MAX).of_kubelets())

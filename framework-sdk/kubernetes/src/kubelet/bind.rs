@@ -28,11 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) async fn bind(
     shared: &Arc<Shared>,
     pod: &Pod,
-    asked: &BindRequest,
+    request: &BindRequest,
 ) -> Result<(), Refusal> {
-    let run = reserve(shared, pod, &asked.node).await?;
+    let run = reserve(shared, pod, &request.node).await?;
     // After a failure the pod counts on the node until its next attempt, since it may be bound.
-    post_granted(shared, pod, asked, &run).await
+    post_granted(shared, pod, request, &run).await
 }
 
 /// The names that tie a pod to persistent volumes.
@@ -53,7 +53,7 @@ pub(super) async fn reserve_for_volumes(shared: &Arc<Shared>, pod: &Pod) {
     if !is_waiting(pod) || volume_claims(pod).next().is_none() || has_claims(shared, pod) {
         return;
     }
-    let _one_at_a_time = shared.grants.lock(uid_of(pod)).await;
+    let _guard = shared.grants.lock(uid_of(pod)).await;
     if let Some(node) = shared.kubelet.pending.chosen_node(pod)
         && let Err(why) = reserve(shared, pod, &node).await
     {
@@ -67,15 +67,15 @@ async fn reserve(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, R
         assume(shared, pod, node)?;
         let run = grant(shared, pod, node).await?;
         state.pending.release(uid);
-        until_set_aside(shared, &run).await.map(|()| run)
+        until_prepared(shared, &run).await.map(|()| run)
     });
-    let late = |_| {
+    let timed_out = |_| {
         Err(Refusal::new(
             Code::TimedOut,
             "the masters or the agent have not confirmed the pod's grant yet",
         ))
     };
-    reserved.await.unwrap_or_else(late).inspect_err(|why| {
+    reserved.await.unwrap_or_else(timed_out).inspect_err(|why| {
         state.pending.release(uid);
         state.usage.lock().remove_unbound(uid);
         let is_quota = matches!(
@@ -93,9 +93,9 @@ pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refus
     let (uid, needs) = (uid_of(pod), Needs::of(shared, pod)?);
     {
         let (capacity, mut usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
-        let (node, place) = pair(shared, &capacity, name)?;
+        let (node, node_capacity) = pair(shared, &capacity, name)?;
         usage.remove_unbound(uid);
-        needs.admit(&node, &place.agent, |resource| {
+        needs.admit(&node, &node_capacity.agent, |resource| {
             usage.requested(name, resource).all
         })?;
         usage.insert(uid, pod, name);
@@ -108,14 +108,14 @@ pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refus
 }
 
 async fn grant(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         let granted = commit(shared, pod, node).await;
         let is_short = matches!(
             granted.as_ref().err().and_then(|why| why.code),
             Some(Code::CpuShort | Code::CoresShort | Code::MemoryShort | Code::DeviceShort)
         );
-        if !is_short || begun.elapsed() > VIEW_LAG {
+        if !is_short || started_at.elapsed() > VIEW_LAG {
             return granted;
         }
         shared.capacity.request_refresh();
@@ -124,7 +124,7 @@ async fn grant(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Ref
 }
 
 /// The agent must know a pod's cores and devices before the kubelet starts it.
-async fn until_set_aside(shared: &Shared, run: &RunId) -> Result<(), Refusal> {
+async fn until_prepared(shared: &Shared, run: &RunId) -> Result<(), Refusal> {
     while let Some(info) = shared.session.run(run).filter(|it| !it.phase.is_terminal()) {
         let is_plain = info.resources.cores.is_empty() && info.resources.devices.is_empty();
         if is_plain || info.phase == TaskPhase::Running {

@@ -19,14 +19,14 @@ use super::bind::reserve_for_volumes;
 use super::pods::static_uid;
 use super::reserved::is_reservation;
 use super::resize::ResizeFollower;
-use crate::bind::{release, show_grant};
+use crate::bind::{annotate_grant, release};
 use crate::capacity::node_of_run;
 use crate::evict::delete_within;
-use crate::node_object::second;
+use crate::node_object::format_time;
 use crate::orphans;
-use crate::pod::fields::{is_over, namespace_and_name, node_of, uid_of};
+use crate::pod::fields::{is_finished, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
-use crate::status_writer::write;
+use crate::status_writer::patch_status;
 use crate::util::ignore_stale;
 
 /// An agent can see a pod end this long before the API server does.
@@ -48,7 +48,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         resizes: ResizeFollower::default(),
         unprepared: Mutex::default(),
     });
-    let queue = shared.queue.run(shared.until_begun(), |uid| {
+    let queue = shared.queue.run(shared.until_ready(), |uid| {
         let controller = Arc::clone(&controller);
         async move { Box::pin(controller.reconcile(&uid)).await }
     });
@@ -80,8 +80,8 @@ impl Controller {
             return Ok(());
         };
         match update {
-            Some(end) if end.is_terminal() && !is_over(&pod) => {
-                return self.outlives(&pod, &end).await;
+            Some(end) if end.is_terminal() && !is_finished(&pod) => {
+                return self.handle_run_end(&pod, &end).await;
             }
             Some(update) => shared.runs.acknowledge(&update),
             None => {}
@@ -90,7 +90,7 @@ impl Controller {
     }
 
     /// Handles the end of a run whose pod seems to be alive.
-    async fn outlives(&self, pod: &Pod, end: &TaskUpdate) -> Result<(), String> {
+    async fn handle_run_end(&self, pod: &Pod, end: &TaskUpdate) -> Result<(), String> {
         let (shared, uid) = (&self.shared, uid_of(pod));
         if matches!(
             end.reason,
@@ -119,7 +119,7 @@ impl Controller {
         if let Some(info) = &live {
             if shared.runs.is_released(&run) {
                 // It is about to end.
-            } else if is_over(pod) {
+            } else if is_finished(pod) {
                 release(shared, &run, "its pod has finished").await;
             } else if node_of_run(info).as_deref() != Some(node) {
                 release(shared, &run, "its pod was bound to another node").await;
@@ -131,7 +131,7 @@ impl Controller {
                     shared.queue.add_after(uid, STATUS_LAG);
                 }
                 self.resizes.follow(shared, pod, info).await;
-                return show_grant(
+                return annotate_grant(
                     shared,
                     pod,
                     shared.session.run(&run).as_ref().unwrap_or(info),
@@ -140,16 +140,16 @@ impl Controller {
             }
             run.attempt = run.attempt.saturating_add(1);
         }
-        let is_leaving = pod.metadata.deletion_timestamp.is_some() && run.attempt > 1;
-        if is_over(pod) || is_leaving {
+        let is_terminating = pod.metadata.deletion_timestamp.is_some() && run.attempt > 1;
+        if is_finished(pod) || is_terminating {
             return Ok(());
         }
         if shared.is_ending(uid) {
             shared.queue.add_after(uid, STATUS_LAG / 4);
             return Ok(());
         }
-        let with_names = !self.unprepared.lock().contains(uid);
-        adopt(shared, pod, (&run, node), with_names)
+        let with_exclusive = !self.unprepared.lock().contains(uid);
+        adopt(shared, pod, (&run, node), with_exclusive)
             .await
             .map_err(|why| why.message)
     }
@@ -182,8 +182,8 @@ pub(crate) async fn disrupt(
             .any(|it| it.type_ == "DisruptionTarget" && it.status == "True")
         {
             let condition = json!({ "type": "DisruptionTarget", "status": "True", "reason": reason,
-                "message": message, "lastTransitionTime": second(Timestamp::now()) });
-            write(shared, pod, json!({ "conditions": [condition] })).await?;
+                "message": message, "lastTransitionTime": format_time(Timestamp::now()) });
+            patch_status(shared, pod, json!({ "conditions": [condition] })).await?;
         }
     } else if params.grace_period_seconds.is_none() {
         return Ok(());

@@ -61,9 +61,9 @@ async fn follow(shared: &Shared, address: &str) -> Result<(), Failure> {
     let mut masters = admin(shared.config.session.dial.dial(address).await?);
     let (shortest, longest) = SYNC_INTERVAL;
     loop {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         tokio::time::timeout(CALL_TIMEOUT, shared.paired.refresh(&mut masters)).await??;
-        let mut pause = (begun.elapsed() * 20).clamp(shortest, longest);
+        let mut pause = (started_at.elapsed() * 20).clamp(shortest, longest);
         let nodes = shared.watched.get().map(|watched| watched.nodes());
         for node in nodes.unwrap_or_default() {
             let name = node.name_any();
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_state_that_follows_is_undone() {
+    fn undoes_only_mirrored_states() {
         let agents = [(None, false), (Some(1), true), (Some(1), false)];
         let agents = agents.map(|(drain_deadline_ms, drained_by_cordon)| Agent {
             drain_deadline_ms,

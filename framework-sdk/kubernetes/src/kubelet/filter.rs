@@ -71,8 +71,8 @@ pub(crate) async fn filter<'a>(shared: &Shared, pod: &Pod, names: &[&'a str]) ->
 
 /// The scheduler's watch can be ahead of ours, or behind it.
 async fn until_cached(shared: &Shared, pod: &Pod) -> Result<(), Refusal> {
-    let begun = Instant::now();
-    while begun.elapsed() < BIND_DELAY && !shared.pods.lock().was_deleted(uid_of(pod)) {
+    let started_at = Instant::now();
+    while started_at.elapsed() < BIND_DELAY && !shared.pods.lock().was_deleted(uid_of(pod)) {
         if shared.pods.get(uid_of(pod)).is_some() {
             return Ok(());
         }
@@ -141,9 +141,9 @@ pub(super) fn check<'a>(
                 format!("the pod has its grant on {node}"),
             ));
         }
-        let (node, place) = pair(shared, &capacity, name)?;
+        let (node, node_capacity) = pair(shared, &capacity, name)?;
         let holds = holds.iter().filter(|hold| hold.nodes.contains(name));
-        needs.admit(&node, &place.agent, |resource| {
+        needs.admit(&node, &node_capacity.agent, |resource| {
             let uncounted = holds.clone().filter(|hold| !usage.contains(&hold.uid));
             let held = uncounted.filter_map(|hold| hold.needs.requests.get(resource).copied());
             held.fold(usage.requested(name, resource).all, u64::saturating_add)
@@ -157,16 +157,19 @@ pub(super) fn check<'a>(
                 "a pod of higher priority is making room on the node",
             ));
         }
-        let (mut room, topology) = (place.room.clone(), place.agent.topology.as_deref());
-        if let Some(offered) = withheld.get(&place.agent.agent) {
-            room.saturating_subtract(offered);
+        let (mut available, topology) = (
+            node_capacity.available.clone(),
+            node_capacity.agent.topology.as_deref(),
+        );
+        if let Some(offered) = withheld.get(&node_capacity.agent.agent) {
+            available.saturating_subtract(offered);
         }
         for hold in holds {
-            room.saturating_subtract(
-                &fit_on(&hold.needs.shape, &room, topology).unwrap_or_default(),
+            available.saturating_subtract(
+                &fit_on(&hold.needs.shape, &available, topology).unwrap_or_default(),
             );
         }
-        fit_on(&needs.shape, &room, topology)
+        fit_on(&needs.shape, &available, topology)
             .map(drop)
             .map_err(|miss| Obstacle::Short(miss).into())
     };
@@ -192,9 +195,11 @@ pub(crate) fn scores<'a>(
     let share =
         |free: u64, total: u64| free.min(total).saturating_mul(MAX_SCORE).checked_div(total);
     let scores = names.into_iter().filter_map(|name| {
-        let NodeCapacity { agent, room, .. } = capacity.nodes().get(name)?;
-        let sum =
-            share(room.cpu.0, agent.total.cpu.0)? + share(room.memory.0, agent.total.memory.0)?;
+        let NodeCapacity {
+            agent, available, ..
+        } = capacity.nodes().get(name)?;
+        let sum = share(available.cpu.0, agent.total.cpu.0)?
+            + share(available.memory.0, agent.total.memory.0)?;
         Some((name, u32::try_from(sum / 2).ok()?))
     });
     scores.collect()
@@ -213,8 +218,8 @@ pub(crate) fn slots(shared: &Shared, uids: &[&str]) -> BTreeMap<String, u64> {
         let closed = shared.kubelet.nominations.closed_to(shared, uid_of(&pod));
         let (capacity, usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
         let slots = candidates.difference(&closed).filter_map(|name| {
-            let (node, place) = pair(shared, &capacity, name).ok()?;
-            let slots = needs.slots(&node, &place.agent, &usage);
+            let (node, node_capacity) = pair(shared, &capacity, name).ok()?;
+            let slots = needs.slots(&node, &node_capacity.agent, &usage);
             (slots > 0).then(|| (name.clone(), slots))
         });
         Some(slots.collect())

@@ -46,7 +46,7 @@ pub(crate) use self::pods::{is_node_bound, is_overhead, launch_of, may_pin};
 pub(crate) use self::reserved::is_reservation;
 use crate::pod::fields::is_waiting;
 use crate::shared::Shared;
-use crate::util::rest;
+use crate::util::throttle;
 
 /// Minimum and maximum interval between two passes over the nodes and the refused pods.
 const PASS_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -94,12 +94,12 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
 async fn follow_capacity(shared: &Arc<Shared>) {
     let mut paired = BTreeSet::new();
     loop {
-        let _either_way = tokio::time::timeout(PASS_INTERVAL.1, shared.nodes.changed()).await;
+        let _elapsed = tokio::time::timeout(PASS_INTERVAL.1, shared.nodes.changed()).await;
         let is_known = shared.capacity.is_fresh() && shared.paired.is_listed();
         let Some(watched) = shared.watched.get().filter(|_| is_known) else {
             continue;
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let open: BTreeSet<String> = shared.capacity.lock().nodes().keys().cloned().collect();
         let were_open = shared.nodes.replace(open.clone());
         let names = watched.nodes().into_iter().map(|node| node.name_any());
@@ -115,8 +115,8 @@ async fn follow_capacity(shared: &Arc<Shared>) {
             uids.into_iter().for_each(|uid| shared.queue.add(uid));
             shared.requests.notify();
         }
-        shared.begin();
-        retry::nudge_fitting(shared);
-        rest(begun.elapsed(), PASS_INTERVAL.0).await;
+        shared.mark_ready();
+        retry::retry_fitting(shared);
+        throttle(started_at.elapsed(), PASS_INTERVAL.0).await;
     }
 }

@@ -95,13 +95,13 @@ impl Needs {
         }
     }
 
-    /// At most how many such pods the kubelet would admit if the masters made room.
+    /// The maximum number of such pods that the kubelet would admit after preemption.
     pub(super) fn slots(&self, node: &Node, agent: &FreeAgent, usage: &Usage) -> u64 {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let fitting = |resource: &str| {
             let left = self
                 .limit(node, agent, resource)
-                .saturating_sub(usage.requested(name, resource).staying);
+                .saturating_sub(usage.requested(name, resource).non_terminating);
             let each = self.requests.get(resource);
             each.and_then(|each| left.checked_div(*each))
                 .unwrap_or(u64::MAX)
@@ -120,11 +120,11 @@ impl Needs {
             .requests
             .keys()
             .filter(|it| it.contains('/') && !is_device(it));
-        // If CPU or memory run out first, further victims are pods, which also free their places.
-        let places = match fitting(CPU).min(fitting(MEMORY)) <= fitting(PODS) {
+        // If CPU or memory run out first, further victims are pods, which also free pod slots.
+        let pod_slots = match fitting(CPU).min(fitting(MEMORY)) <= fitting(PODS) {
             true => self.limit(node, agent, PODS),
             false => fitting(PODS),
         };
-        extended.map(|it| fitting(it)).fold(places, u64::min)
+        extended.map(|it| fitting(it)).fold(pod_slots, u64::min)
     }
 }

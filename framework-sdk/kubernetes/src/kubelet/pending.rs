@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn candidates_lapse_when_the_scheduler_stops_calling() {
+    fn candidates_expire_without_filter_calls() {
         let pod = |message: &str| -> Pod {
             let condition = json!({ "type": "PodScheduled", "status": "False",
                 "reason": "Unschedulable", "message": format!("0/1 nodes are available: 1 {message}.") });

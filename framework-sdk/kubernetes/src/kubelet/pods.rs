@@ -11,12 +11,12 @@ use mete_sdk::{Launch, RunId};
 use crate::bind::{NAMESPACE, NODE_CRITICAL, POD, is_node_critical};
 use crate::config::Config;
 use crate::pod::fields::{ATTEMPT, is_copy, namespace_and_name, node_of};
-use crate::pod::{Accounted, note};
+use crate::pod::{Accounted, annotation};
 use crate::shared::Shared;
 
 /// The kubelet's UID of the static pod that this one mirrors.
 pub(super) fn static_uid(pod: &Pod) -> Option<&str> {
-    note(pod, "kubernetes.io/config.mirror")
+    annotation(pod, "kubernetes.io/config.mirror")
 }
 
 /// Whether a pod belongs to its node, so that evicting it would only restart it there.
@@ -36,7 +36,7 @@ pub(crate) fn is_overhead(config: &Config, pod: &Pod) -> bool {
 /// installing mete moves no running pod.
 pub(crate) fn may_pin(config: &Config, pod: &Pod) -> bool {
     let is_placed_by_mete =
-        node_of(pod).is_none() || (note(pod, ATTEMPT).is_some() && !is_copy(pod));
+        node_of(pod).is_none() || (annotation(pod, ATTEMPT).is_some() && !is_copy(pod));
     !is_overhead(config, pod) && (is_placed_by_mete || Accounted::asks_for_cores(pod))
 }
 

@@ -13,7 +13,7 @@ use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu};
 use mete_sdk::{Launch, Resources, TaskSpec};
 
 use super::admission::{CPU, MEMORY, allocatable};
-use super::adopt::enter;
+use super::adopt::commit_adopted;
 use crate::bind::release;
 use crate::capacity::node_of_run;
 use crate::error::Refusal;
@@ -33,7 +33,7 @@ pub(crate) fn is_reservation(task: &str) -> bool {
 }
 
 pub(super) async fn run(shared: &Arc<Shared>) {
-    shared.until_begun().await;
+    shared.until_ready().await;
     loop {
         let (mut wanted, mut outdated) = (wanted(shared), Vec::new());
         shared.session.for_each_run(|info| {
@@ -61,11 +61,14 @@ pub(super) async fn run(shared: &Arc<Shared>) {
 /// Each reservation's node and size, by a task name that depends on both.
 fn wanted(shared: &Shared) -> BTreeMap<String, (String, Resources)> {
     let capacity = shared.capacity.lock();
-    let all = capacity.nodes().iter().filter_map(|(name, place)| {
-        let (node, total) = (shared.watched.get()?.node(name)?, &place.agent.total);
+    let all = capacity.nodes().iter().filter_map(|(name, node_capacity)| {
+        let (node, total) = (
+            shared.watched.get()?.node(name)?,
+            &node_capacity.agent.total,
+        );
         let cpu = total.cpu.0.saturating_sub(allocatable(&node, CPU)?);
         let memory = total.memory.0.saturating_sub(allocatable(&node, MEMORY)?);
-        let key = hash(&format!("{} {cpu} {memory}", place.agent.agent));
+        let key = hash(&format!("{} {cpu} {memory}", node_capacity.agent.agent));
         let resources = Resources {
             cpu: MilliCpu(cpu.max(1)),
             memory: Bytes(memory),
@@ -107,5 +110,5 @@ async fn reserve(
     launch
         .labels
         .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    enter(shared, shared.default_role(), spot, launch).await
+    commit_adopted(shared, shared.default_role(), spot, launch).await
 }

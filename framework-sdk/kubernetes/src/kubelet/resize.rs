@@ -90,8 +90,8 @@ async fn commit(
         }
     } else {
         let capacity = shared.capacity.lock();
-        let place = node_of(pod).and_then(|node| capacity.nodes().get(node));
-        refit(shape, grant, place.ok_or(Obstacle::Away)?).map_err(Obstacle::Short)?
+        let node_capacity = node_of(pod).and_then(|node| capacity.nodes().get(node));
+        refit(shape, grant, node_capacity.ok_or(Obstacle::Unavailable)?).map_err(Obstacle::Short)?
     };
     let size = Size {
         resources,

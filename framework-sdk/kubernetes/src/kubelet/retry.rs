@@ -18,7 +18,7 @@ use super::needs::Needs;
 use super::pending::reached_extender;
 use crate::pod::fields::{name_of, uid_of};
 use crate::shared::Shared;
-use crate::status_writer::write_with;
+use crate::status_writer::patch_pod;
 
 /// Pod annotation: when the framework last asked for a retry.
 const RETRY: &str = "mete/retry";
@@ -31,9 +31,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Asks the scheduler to retry a pod. Returns whether the request was written.
-pub(crate) async fn nudge(shared: &Shared, pod: &Pod) -> bool {
-    let notes = json!({ RETRY: Timestamp::now().to_string() });
-    let written = write_with(shared, pod, notes, json!({})).await;
+pub(crate) async fn request_retry(shared: &Shared, pod: &Pod) -> bool {
+    let annotations = json!({ RETRY: Timestamp::now().to_string() });
+    let written = patch_pod(shared, pod, annotations, json!({})).await;
     written
         .inspect_err(|why| {
             tracing::warn!(
@@ -47,7 +47,7 @@ pub(crate) async fn nudge(shared: &Shared, pod: &Pod) -> bool {
 
 /// Asks for a retry of one pod of each claim that fits now. Its bind makes the scheduler retry the
 /// others.
-pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
+pub(super) fn retry_fitting(shared: &Arc<Shared>) {
     let pending = &shared.kubelet.pending;
     for (claim, pods) in pending.refused() {
         let mut pods = pods.iter().filter_map(|(_, uid)| shared.pods.get(uid));
@@ -63,7 +63,7 @@ pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
         pending.set_refused(uid_of(&pod), None);
         let shared = Arc::clone(shared);
         tokio::spawn(async move {
-            if !nudge(&shared, &pod).await {
+            if !request_retry(&shared, &pod).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 shared
                     .kubelet
@@ -76,7 +76,7 @@ pub(super) fn nudge_fitting(shared: &Arc<Shared>) {
 
 /// Learns the candidate nodes of the pods that an earlier process refused.
 pub(super) async fn recover(shared: &Shared) {
-    shared.until_begun().await;
+    shared.until_ready().await;
     let is_unknown = |pod: &Pod| {
         shared.is_ours(pod)
             && reached_extender(pod) == Some(true)
@@ -86,17 +86,17 @@ pub(super) async fn recover(shared: &Shared) {
     let unknown = |uid: &String| shared.pods.get(uid).filter(|pod| is_unknown(pod));
     let retry = |uid| async move {
         while let Some(pod) = unknown(uid)
-            && !nudge(shared, &pod).await
+            && !request_retry(shared, &pod).await
         {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let all = stream::iter(&uids).for_each_concurrent(MAX_CONCURRENT, retry);
     let _scheduler_retries_the_rest = tokio::time::timeout(RECOVERY_TIMEOUT, all).await;
     loop {
         uids.retain(|uid| unknown(uid).is_some());
-        if uids.is_empty() || begun.elapsed() > RECOVERY_TIMEOUT {
+        if uids.is_empty() || started_at.elapsed() > RECOVERY_TIMEOUT {
             break;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

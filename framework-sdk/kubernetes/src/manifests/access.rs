@@ -8,9 +8,9 @@ use crate::config::Mode;
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// An API group, a resource and verbs.
-pub(crate) type Right = (&'static str, &'static str, &'static [&'static str]);
+pub(crate) type Permission = (&'static str, &'static str, &'static [&'static str]);
 
-const COMMON_RIGHTS: &[Right] = &[
+const COMMON_PERMISSIONS: &[Permission] = &[
     // Pod affinity can select namespaces by label.
     ("", "namespaces", &["list", "watch"]),
     ("", "pods", &["get", "list", "watch", "delete"]),
@@ -18,7 +18,7 @@ const COMMON_RIGHTS: &[Right] = &[
     ("", "pods/binding", &["create"]),
     ("", "pods/eviction", &["create"]),
     ("events.k8s.io", "events", &["create", "patch"]),
-    // Devices; a choice of the scheduler that could not be granted is taken back.
+    // DRA devices. An allocation that cannot be granted is cleared.
     (
         "resource.k8s.io",
         "resourceslices",
@@ -38,7 +38,7 @@ const COMMON_RIGHTS: &[Right] = &[
     ("resource.k8s.io", "resourceclaims/binding", &["patch"]),
 ];
 
-const VIRTUAL_RIGHTS: &[Right] = &[
+const VIRTUAL_PERMISSIONS: &[Permission] = &[
     (
         "",
         "nodes",
@@ -51,7 +51,7 @@ const VIRTUAL_RIGHTS: &[Right] = &[
         &["get", "create", "patch", "update"],
     ),
     ("", "resourcequotas", &["get", "create", "patch"]),
-    // What pods are given: files, variables, logins, tokens.
+    // Pods' files, variables, registry credentials and tokens.
     ("", "configmaps", &["get"]),
     ("", "secrets", &["get"]),
     ("", "services", &["get", "list"]),
@@ -64,11 +64,11 @@ const VIRTUAL_RIGHTS: &[Right] = &[
         "podcertificaterequests",
         &["get", "create"],
     ),
-    // Who may ask a node for logs and sessions, and who may call the extender.
+    // Authorizes clients of the kubelet API and the extender.
     ("authorization.k8s.io", "subjectaccessreviews", &["create"]),
 ];
 
-const KUBELET_RIGHTS: &[Right] = &[
+const KUBELET_PERMISSIONS: &[Permission] = &[
     ("", "nodes", &["get", "list", "watch", "patch"]),
     (
         "",
@@ -80,13 +80,13 @@ const KUBELET_RIGHTS: &[Right] = &[
     ("policy", "poddisruptionbudgets", &["list"]),
 ];
 
-/// What the framework does across the cluster.
-pub(crate) fn rights(mode: Mode) -> impl Iterator<Item = &'static Right> {
+/// The framework's cluster-wide permissions.
+pub(crate) fn permissions_for(mode: Mode) -> impl Iterator<Item = &'static Permission> {
     let own = match mode {
-        Mode::Virtual => VIRTUAL_RIGHTS,
-        Mode::Kubelet => KUBELET_RIGHTS,
+        Mode::Virtual => VIRTUAL_PERMISSIONS,
+        Mode::Kubelet => KUBELET_PERMISSIONS,
     };
-    own.iter().chain(COMMON_RIGHTS)
+    own.iter().chain(COMMON_PERMISSIONS)
 }
 
 pub(super) fn objects(mode: Mode) -> Vec<Value> {
@@ -111,7 +111,7 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
         role(
             "ClusterRole",
             &json!({ "name": name }),
-            rights(mode).map(rule).collect(),
+            permissions_for(mode).map(rule).collect(),
         ),
         binding("ClusterRole", json!({ "name": name }), name),
     ];
@@ -143,6 +143,6 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
     objects
 }
 
-fn rule((group, resource, verbs): &Right) -> Value {
+fn rule((group, resource, verbs): &Permission) -> Value {
     json!({ "apiGroups": [group], "resources": [resource], "verbs": verbs })
 }

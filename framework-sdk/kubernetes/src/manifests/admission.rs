@@ -38,7 +38,7 @@ impl Admission {
                     mutating = Some(version)
                 }
                 Ok(_) => {}
-                Err(kube::Error::Api(answer)) if answer.code == 404 => {}
+                Err(kube::Error::Api(response)) if response.code == 404 => {}
                 Err(error) => return Err(api_error(error)),
             }
         }

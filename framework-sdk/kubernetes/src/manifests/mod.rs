@@ -18,7 +18,7 @@ pub use self::workload::Workload;
 pub(crate) use self::workload::{REPLICA_SELECTOR, security_context};
 use crate::config::{Config, Mode};
 
-/// The namespace of the installation beside kubelets.
+/// The namespace of the installation in kubelet mode.
 pub const SYSTEM_NAMESPACE: &str = "mete-system";
 /// The name of the ServiceAccount, the Deployment and the admission policy.
 pub(crate) const NAME: &str = "mete";
@@ -62,7 +62,7 @@ pub(crate) fn scheduler_lease(scheduler: &str) -> String {
     format!("scheduler-{scheduler}")
 }
 
-/// Gives a [`scheduler`] configuration its own name and Lease, to run beside the default scheduler.
+/// Gives a [`scheduler`] configuration its own name and Lease, to coexist with the default one.
 pub fn rename(scheduler: &mut Value, name: &str, mode: Mode) {
     scheduler["profiles"] = json!([{ "schedulerName": name }]);
     scheduler["leaderElection"] = json!({
@@ -78,7 +78,7 @@ pub fn rename(scheduler: &mut Value, name: &str, mode: Mode) {
 pub fn second_scheduler(extender: &str, kubeconfig: &str, name: &str) -> Value {
     let mut configuration = scheduler(extender, kubeconfig);
     rename(&mut configuration, name, Mode::Kubelet);
-    // The extender must see every node that would do if it had room, since mete makes the room.
+    // The extender must also see full nodes, since mete can preempt on them.
     let without = |plugin: &str| json!({ "disabled": [{ "name": plugin }] });
     configuration["profiles"][0]["plugins"] = json!({
         "multiPoint": without("DefaultPreemption"),

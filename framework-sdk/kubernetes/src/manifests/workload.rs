@@ -100,7 +100,7 @@ impl Workload {
         // This probes the framework: if that dies, the kubelet stops the scheduler, which then
         // releases its Lease.
         scheduler["livenessProbe"] = probe("/healthz", 5, 3);
-        let apart = json!({
+        let anti_affinity = json!({
             "topologyKey": "kubernetes.io/hostname",
             "labelSelector": replicas,
             "matchLabelKeys": ["pod-template-hash"],
@@ -123,7 +123,7 @@ impl Workload {
                 { "key": "CriticalAddonsOnly", "operator": "Exists" },
             ],
             "affinity": { "podAntiAffinity": {
-                "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 100, "podAffinityTerm": apart }],
+                "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 100, "podAffinityTerm": anti_affinity }],
             }},
             "initContainers": [self.framework()],
             "containers": [scheduler],

@@ -5,7 +5,7 @@ use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 
 use crate::capacity::NodeCapacity;
-use crate::node_object::{AGENT, created};
+use crate::node_object::{AGENT, new_node};
 use crate::pod::fields::{node_of, uid_of};
 use crate::shared::Shared;
 use crate::util::{MANAGER, delete_params, ignore_stale};
@@ -23,20 +23,21 @@ pub(super) fn is_virtual(node: &Node) -> bool {
 pub(super) async fn create(
     shared: &Shared,
     name: &str,
-    place: &NodeCapacity,
+    node_capacity: &NodeCapacity,
 ) -> Result<Node, String> {
     let nodes: Api<Node> = Api::all(shared.client.clone());
-    let node = serde_json::from_value(created(name, place)).map_err(|error| error.to_string())?;
+    let node =
+        serde_json::from_value(new_node(name, node_capacity)).map_err(|error| error.to_string())?;
     let params = PostParams {
         field_manager: Some(MANAGER.to_owned()),
         ..PostParams::default()
     };
-    let made = match nodes.create(&params, &node).await {
-        Err(kube::Error::Api(answer)) if answer.code == 409 => nodes.get(name).await,
-        made => made,
+    let created = match nodes.create(&params, &node).await {
+        Err(kube::Error::Api(response)) if response.code == 409 => nodes.get(name).await,
+        created => created,
     };
-    let made = made.map_err(|error| error.to_string())?;
-    if !is_virtual(&made) {
+    let created = created.map_err(|error| error.to_string())?;
+    if !is_virtual(&created) {
         return Err("a Node with this name exists and does not belong to mete".to_owned());
     }
     // Not earlier: the pod controller would fail a kubelet's pods, which have no runs.
@@ -50,7 +51,7 @@ pub(super) async fn create(
     {
         shared.queue.add(uid_of(pod).to_owned());
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Stops maintaining a Node, its Lease and its pods.

@@ -108,16 +108,19 @@ impl<'a> Cluster<'a> {
             Some(name) => self.hosts.get_key_value(name).into_iter().collect(),
             None => self.hosts.iter().collect(),
         };
-        let (attractive, repulsive) = (self.attractive(rules), self.repulsive(rules));
-        let is_first = rules.attracts_itself && attractive.is_empty();
+        let (affinity_domains, anti_affinity_domains) = (
+            self.affinity_domains(rules),
+            self.anti_affinity_domains(rules),
+        );
+        let is_first = rules.attracts_itself && affinity_domains.is_empty();
         hosts.retain(|(_, host)| {
             let is_near = |term: &PodAffinityTerm| {
                 let domain = host.domain(&term.topology_key);
-                domain.is_some_and(|domain| is_first || attractive.contains(&domain))
+                domain.is_some_and(|domain| is_first || affinity_domains.contains(&domain))
             };
             let is_repelled = |term: &PodAffinityTerm| {
                 let domain = host.domain(&term.topology_key);
-                domain.is_some_and(|domain| repulsive.contains(&domain))
+                domain.is_some_and(|domain| anti_affinity_domains.contains(&domain))
             };
             (!self.only_virtual || host.node.labels().contains_key(AGENT))
                 && rules.node.accept(host.node)
@@ -156,7 +159,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The domains with a pod that matches all affinity terms.
-    fn attractive(&self, rules: &Rules) -> Domains<'a> {
+    fn affinity_domains(&self, rules: &Rules) -> Domains<'a> {
         let matchers: Vec<_> = rules.affinity.iter().map(Matcher::new).collect();
         let is_match = |pod: &Pod| matchers.iter().all(|it| self.matches(it, pod));
         let keys = rules.affinity.iter().map(|term| &term.topology_key);
@@ -165,7 +168,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The domains with a pod that this one avoids, or that avoids this one.
-    fn repulsive(&self, rules: &Rules) -> Domains<'a> {
+    fn anti_affinity_domains(&self, rules: &Rules) -> Domains<'a> {
         let avoided = rules.anti_affinity.iter().flat_map(|term| {
             let matcher = Matcher::new(term);
             self.domains_with(&term.topology_key, |pod| self.matches(&matcher, pod))

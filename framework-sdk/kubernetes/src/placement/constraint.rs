@@ -13,39 +13,39 @@ const MAX_NAMES_LEN: usize = 12 << 10;
 /// Labels that may narrow down a long list of names.
 const MAX_LABELS: usize = 16;
 
-/// Constraints that admit the `eligible` nodes among `places`; `None` if there are none. If no
+/// Constraints that admit the `eligible` nodes among `nodes`; `None` if there are none. If no
 /// exact form is short enough, they admit only some of them.
 pub(crate) fn constraints(
-    places: &HashMap<String, NodeCapacity>,
+    nodes: &HashMap<String, NodeCapacity>,
     eligible: &BTreeSet<&str>,
 ) -> Option<Vec<String>> {
-    let wanted = eligible.iter().filter_map(|name| places.get(*name));
+    let wanted = eligible.iter().filter_map(|name| nodes.get(*name));
     let wanted: Vec<&NodeCapacity> = wanted.collect();
     let first = wanted.first()?;
-    if wanted.len() == places.len() {
+    if wanted.len() == nodes.len() {
         return Some(Vec::new());
     }
     let listed = fitting(wanted.iter().copied());
     let is_complete = listed.len() == wanted.len();
     let only_listed = vec![format!("{NODE}={}", listed.join("|"))];
-    if is_complete && wanted.len() <= places.len() / 2 {
+    if is_complete && wanted.len() <= nodes.len() / 2 {
         return Some(only_listed);
     }
     // Name the others instead, after ruling out as many as possible by the agents' labels.
-    let has = |place: &NodeCapacity, (key, value): (&String, &String)| {
-        place.agent.labels.get(key) == Some(value)
+    let has = |node: &NodeCapacity, (key, value): (&String, &String)| {
+        node.agent.labels.get(key) == Some(value)
     };
     let common = first.agent.labels.iter().filter(|label| {
         is_word(label.0, 63)
             && is_word(label.1, 63)
-            && wanted.iter().all(|place| has(place, *label))
-            && !places.values().all(|place| has(place, *label))
+            && wanted.iter().all(|node| has(node, *label))
+            && !nodes.values().all(|node| has(node, *label))
     });
     let common: Vec<_> = common.take(MAX_LABELS).collect();
-    let others = places.iter().filter(|(name, place)| {
-        !eligible.contains(name.as_str()) && common.iter().all(|label| has(place, *label))
+    let others = nodes.iter().filter(|(name, node)| {
+        !eligible.contains(name.as_str()) && common.iter().all(|label| has(node, *label))
     });
-    let others: Vec<&NodeCapacity> = others.map(|(_, place)| place).collect();
+    let others: Vec<&NodeCapacity> = others.map(|(_, node)| node).collect();
     let excluded = fitting(others.iter().copied());
     if excluded.len() < others.len() {
         return Some(only_listed);
@@ -56,8 +56,8 @@ pub(crate) fn constraints(
 }
 
 /// The agents' names in order, as far as they fit into a claim.
-fn fitting<'a>(places: impl Iterator<Item = &'a NodeCapacity>) -> Vec<&'a str> {
-    let names: BTreeSet<&str> = places.map(|place| place.agent.node.as_str()).collect();
+fn fitting<'a>(nodes: impl Iterator<Item = &'a NodeCapacity>) -> Vec<&'a str> {
+    let names: BTreeSet<&str> = nodes.map(|node| node.agent.node.as_str()).collect();
     let mut length = 0;
     let fits = |name: &&str| {
         length += name.len() + 1;

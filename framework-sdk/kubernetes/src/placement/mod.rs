@@ -84,10 +84,11 @@ pub(crate) fn watch(
         });
     };
     let all = watcher::Config::default;
-    let (nodes, of_nodes) = follow(client, all(), trim, move |_| nodes_changed());
-    let (namespaces, of_namespaces) = follow(client, all(), |_| (), move |_| namespaces_changed());
+    let (nodes, node_watch) = follow(client, all(), trim, move |_| nodes_changed());
+    let (namespaces, namespace_watch) =
+        follow(client, all(), |_| (), move |_| namespaces_changed());
     let work = async {
-        tokio::join!(of_nodes, of_namespaces);
+        tokio::join!(node_watch, namespace_watch);
     };
     (Watched { nodes, namespaces }, work)
 }

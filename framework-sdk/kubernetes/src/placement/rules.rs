@@ -102,7 +102,7 @@ impl Rules {
     }
 }
 
-/// Merges `matchLabelKeys` into the selector, and says whether that matches the pod itself.
+/// Merges `matchLabelKeys` into the selector, and returns whether it matches the pod itself.
 fn resolve(spread: &TopologySpreadConstraint, labels: &Labels) -> (TopologySpreadConstraint, bool) {
     let mut spread = spread.clone();
     let keys = spread.match_label_keys.take().into_iter().flatten();

@@ -49,7 +49,7 @@ fn pod(app: &str, spec: &str) -> Arc<Pod> {
     ))
 }
 
-/// The eligible nodes of a web pod, beside the `others`. A node holds three pods.
+/// The eligible nodes of a web pod, given the `others`. A node holds three pods.
 fn eligible(nodes: &[Arc<Node>], spec: &str, others: &[Arc<Pod>]) -> (String, Pace) {
     let own = pod("web", spec);
     let pods = [others, std::slice::from_ref(&own)].concat();
@@ -65,7 +65,7 @@ fn eligible(nodes: &[Arc<Node>], spec: &str, others: &[Arc<Pod>]) -> (String, Pa
 }
 
 #[test]
-fn selectors_and_node_affinity_use_all_labels() {
+fn node_selectors_and_affinity() {
     let terms = |terms: &str| {
         format!("affinity: {{nodeAffinity: {{{REQUIRED}: {{nodeSelectorTerms: [{terms}]}}}}}}")
     };
@@ -97,7 +97,7 @@ fn selectors_and_node_affinity_use_all_labels() {
 }
 
 #[test]
-fn taints_and_cordons_exclude_a_node_unless_tolerated() {
+fn taints_and_cordons_need_tolerations() {
     let tainted = "taints: [{key: gpu, value: only, effect: NoSchedule}]";
     for (node, toleration, is_eligible) in [
         (tainted, "key: other, operator: Exists", false),
@@ -124,7 +124,7 @@ fn taints_and_cordons_exclude_a_node_unless_tolerated() {
 }
 
 #[test]
-fn other_pods_decide_by_ports_counts_affinity_and_spread() {
+fn ports_counts_affinity_and_spread() {
     use Pace::{OneAtATime, OnePerNode, Unlimited};
     let term = |kind: &str, app: &str, key: &str, more: &str| {
         let term = format!("labelSelector: {{matchLabels: {{app: {app}}}}}, topologyKey: {key}");
@@ -203,9 +203,9 @@ fn other_pods_decide_by_ports_counts_affinity_and_spread() {
 }
 
 #[test]
-fn constraints_are_exact_while_they_fit_and_never_admit_too_much() {
+fn constraints_admit_only_eligible_nodes() {
     let name = |index: usize| format!("worker-{index:04}.example.com");
-    let place = |index: usize| {
+    let node = |index: usize| {
         let agent = FreeAgent {
             agent: AgentId(Default::default()),
             node: name(index),
@@ -219,14 +219,14 @@ fn constraints_are_exact_while_they_fit_and_never_admit_too_much() {
                 .map(|(key, value)| (key.to_owned(), value))
                 .into(),
         };
-        let place = NodeCapacity {
+        let node = NodeCapacity {
             agent: Arc::new(agent),
-            room: Resources::default(),
+            available: Resources::default(),
             offered: 0,
         };
-        (name(index), place)
+        (name(index), node)
     };
-    let places: HashMap<String, NodeCapacity> = (0..3000).map(place).collect();
+    let nodes: HashMap<String, NodeCapacity> = (0..3000).map(node).collect();
     type IsEligible = fn(usize) -> bool;
     let cases: [(IsEligible, bool); 5] = [
         (|_| true, true),
@@ -239,11 +239,11 @@ fn constraints_are_exact_while_they_fit_and_never_admit_too_much() {
         let names: Vec<String> = (0..3000).filter(|it| is_eligible(*it)).map(name).collect();
         let eligible: BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let mut parsed = Constraints::default();
-        for text in constraints(&places, &eligible).expect("some are eligible") {
+        for text in constraints(&nodes, &eligible).expect("some are eligible") {
             parsed.add(&text).expect("a constraint");
         }
         assert!(parsed.texts().map(|it| it.len()).sum::<usize>() < 16 << 10);
-        let admitted = places.iter().filter(|it| parsed.admit(&it.1.agent.labels));
+        let admitted = nodes.iter().filter(|it| parsed.admit(&it.1.agent.labels));
         let admitted: BTreeSet<&str> = admitted.map(|it| it.0.as_str()).collect();
         assert!(
             !admitted.is_empty() && admitted.is_subset(&eligible),
@@ -251,5 +251,5 @@ fn constraints_are_exact_while_they_fit_and_never_admit_too_much() {
         );
         assert_eq!(admitted == eligible, is_exact, "{case}");
     }
-    assert_eq!(constraints(&places, &["kubelet"].into()), None);
+    assert_eq!(constraints(&nodes, &["kubelet"].into()), None);
 }

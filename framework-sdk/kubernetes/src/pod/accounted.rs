@@ -12,10 +12,12 @@ use mete_sdk::model::container::{GroupEnd, MOST_CONTAINERS, Restart};
 use mete_sdk::model::text::is_printable;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, GroupSize, MilliCpu, Shape, TaskSpec};
 
-use super::pinning::{EXCLUSIVE, OwnCores, layout, own_cores};
+use super::pinning::{EXCLUSIVE, ExclusiveCores, exclusive_cores, layout};
 use super::quantity::milli;
-use super::resources::{CPU, Of, devices_of, is_sidecar, lasting, of_container, shape_with};
-use super::{Obstacle, TargetSize, note, requests_of, shape_of};
+use super::resources::{
+    AmountKind, CPU, devices_of, is_sidecar, long_running, of_container, shape_with,
+};
+use super::{Obstacle, TargetSize, annotation, requests_of, shape_of};
 
 type Quantities = BTreeMap<String, Quantity>;
 
@@ -64,7 +66,7 @@ impl Accounted {
 
     /// Whether an annotation asks for exclusive cores.
     pub(crate) fn asks_for_cores(pod: &Pod) -> bool {
-        note(pod, EXCLUSIVE).is_some_and(|names| !names.is_empty())
+        annotation(pod, EXCLUSIVE).is_some_and(|names| !names.is_empty())
     }
 
     pub(crate) fn shape(&self) -> Result<Shape, Obstacle> {
@@ -76,7 +78,7 @@ impl Accounted {
         let Some(spec) = &self.0.spec else {
             return TaskSpec::default();
         };
-        let own = own_cores(&self.0, spec).unwrap_or_default();
+        let own = exclusive_cores(&self.0, spec).unwrap_or_default();
         let names: Vec<&str> = own.keys().map(String::as_str).collect();
         let label = (!own.is_empty()).then(|| (EXCLUSIVE.to_owned(), names.join(",")));
         TaskSpec {
@@ -90,9 +92,9 @@ impl Accounted {
     pub(crate) fn size(&self, labels: &BTreeMap<String, String>) -> Option<TargetSize> {
         let spec = self.0.spec.as_ref()?;
         let names = labels.get(EXCLUSIVE).map_or("", String::as_str);
-        let pinned = lasting(spec).filter(|it| names.split(',').any(|name| name == it.name));
+        let pinned = long_running(spec).filter(|it| names.split(',').any(|name| name == it.name));
         let cores = |it| u32::try_from(cpu_of(it).0.div_ceil(1000)).unwrap_or(u32::MAX);
-        let own: OwnCores = pinned.map(|it| (it.name.clone(), cores(it))).collect();
+        let own: ExclusiveCores = pinned.map(|it| (it.name.clone(), cores(it))).collect();
         let mut shape = with_cpu(shape_with(spec, &own).ok()?);
         shape.layout = layout(&self.0, shape.cores > 0).unwrap_or_default();
         shape.devices.clear();
@@ -114,7 +116,7 @@ fn with_cpu(mut shape: Shape) -> Shape {
 
 fn cpu_of(container: &PodContainer) -> MilliCpu {
     MilliCpu(
-        of_container(container, Of::Requests)
+        of_container(container, AmountKind::Requests)
             .remove(CPU)
             .unwrap_or(0)
             .max(2),
@@ -143,7 +145,7 @@ fn allocated(pod: &Pod) -> PodSpec {
             resources: container
                 .resources
                 .as_ref()
-                .map(|it| in_force(it, reported)),
+                .map(|it| effective(it, reported)),
             ..PodContainer::default()
         }
     };
@@ -151,7 +153,7 @@ fn allocated(pod: &Pod) -> PodSpec {
     PodSpec {
         containers: spec.containers.iter().map(reduce).collect(),
         init_containers: Some(spec.init_containers.iter().flatten().map(reduce).collect()),
-        resources: spec.resources.as_ref().map(|it| in_force(it, reported)),
+        resources: spec.resources.as_ref().map(|it| effective(it, reported)),
         overhead: spec.overhead.clone(),
         ..PodSpec::default()
     }
@@ -159,7 +161,7 @@ fn allocated(pod: &Pod) -> PodSpec {
 
 /// Replaces the desired CPU and memory by the larger of the allocated and the actual ones. So a
 /// resize counts once the kubelet has accepted a growth or completed a reduction.
-fn in_force(
+fn effective(
     desired: &ResourceRequirements,
     reported: Option<(&Option<Quantities>, &Option<ResourceRequirements>)>,
 ) -> ResourceRequirements {
@@ -184,14 +186,14 @@ fn in_force(
     resources
 }
 
-fn group(spec: &PodSpec, own: &OwnCores) -> ContainerGroup {
+fn group(spec: &PodSpec, own: &ExclusiveCores) -> ContainerGroup {
     let container = |one: &PodContainer| Container {
         name: one.name.clone(),
         image: (one.image.clone().filter(|it| is_printable(it, 256)))
             .unwrap_or_else(|| "-".to_owned()),
         cpu: cpu_of(one),
         cores: own.get(&one.name).copied().unwrap_or(0),
-        devices: devices_of(&of_container(one, Of::Requests)).unwrap_or_default(),
+        devices: devices_of(&of_container(one, AmountKind::Requests)).unwrap_or_default(),
         restart: if is_sidecar(one) {
             Restart::Always
         } else {
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_many_containers_and_any_resource_name() {
+    fn accepts_any_valid_pod() {
         let resources = json!({ "limits": { "example.com/Odd_Name": "1" } });
         let all = (0..100).map(|at| json!({ "name": format!("c{at}"), "resources": resources }));
         let pod = pod(all.collect(), json!([]));
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_a_resize_only_as_far_as_the_kubelet_has_come() {
+    fn resize_follows_kubelet_progress() {
         for (desired, allocated, actual, counted) in
             [("9", "1", "1", 1), ("2", "2", "1", 2), ("1", "1", "2", 2)]
         {

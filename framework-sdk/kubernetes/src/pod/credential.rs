@@ -7,7 +7,7 @@ use rcgen::SignatureAlgorithm;
 
 use super::{Missing, Objects};
 
-/// What a signer has issued, in PEM.
+/// An issued certificate and its key, in PEM.
 #[derive(Clone)]
 pub struct Credential {
     /// The private key, PKCS #8.
@@ -42,7 +42,7 @@ pub(crate) fn algorithm_of(key_type: &str) -> Result<&'static SignatureAlgorithm
     }
 }
 
-/// Paths and what is in them.
+/// The projection's paths and their contents.
 pub(super) fn files<'a>(
     from: &'a PodCertificateProjection,
     objects: &Objects,

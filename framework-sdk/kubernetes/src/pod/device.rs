@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_class_is_found_by_the_name_that_nodes_show() {
+    fn resource_names_round_trip() {
         for (class, resource) in [
             ("gpu/nvidia.example", "nvidia.example/gpu"),
             ("fpga/large", "mete/fpga.large"),

@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::{
 use super::fields::all_containers;
 use super::objects::{Objects, Source};
 use super::quantity::{milli, whole};
-use super::resources::{Of, of_container};
+use super::resources::{AmountKind, of_container};
 use super::{Missing, NodeInfo};
 
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// The service by which every pod finds the API server, and where it is.
+/// The namespace and name of the API server's Service.
 const API: (&str, &str) = ("default", "kubernetes");
 
 /// The inputs for a pod's variables and files.
@@ -27,8 +27,8 @@ pub(super) struct PodContext<'a> {
     pub(super) addresses: &'a [String],
 }
 
-/// Puts variables in the place of `$(NAME)`; `$$` is a `$`. An unknown name stays as it is.
-pub(super) fn expand(text: &str, known: &dyn Fn(&str) -> Option<String>) -> String {
+/// Expands `$(NAME)`; `$$` escapes a `$`. Unknown names are left unchanged.
+pub(super) fn expand(text: &str, lookup: &dyn Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -40,7 +40,7 @@ pub(super) fn expand(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Stri
             rest = tail;
         } else if let Some((name, tail)) = after.strip_prefix('(').and_then(|it| it.split_once(')'))
         {
-            match known(name) {
+            match lookup(name) {
                 Some(value) => out.push_str(&value),
                 None => out.push_str(&format!("$({name})")),
             }
@@ -54,7 +54,7 @@ pub(super) fn expand(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Stri
     out
 }
 
-/// Variables by which a pod finds services: those of its namespace, and always the API server.
+/// The service link variables: for the pod's namespace, and always for the API server.
 fn services(context: &PodContext<'_>) -> Variables {
     let spec = context.pod.spec.as_ref();
     let links = spec.and_then(|spec| spec.enable_service_links) != Some(false);
@@ -163,34 +163,36 @@ pub(super) fn field(context: &PodContext<'_>, path: &str) -> Option<String> {
 pub(super) fn amount(
     context: &PodContext<'_>,
     own: &str,
-    wanted: &ResourceFieldSelector,
+    reference: &ResourceFieldSelector,
 ) -> Option<String> {
-    let name = wanted
+    let name = reference
         .container_name
         .as_deref()
         .filter(|name| !name.is_empty());
     let spec = context.pod.spec.as_ref()?;
     let container = all_containers(spec).find(|it| it.name == name.unwrap_or(own))?;
-    let (list, resource) = wanted.resource.split_once('.')?;
+    let (list, resource) = reference.resource.split_once('.')?;
     let of = match list {
-        "limits" => Of::Limits,
-        "requests" => Of::Requests,
+        "limits" => AmountKind::Limits,
+        "requests" => AmountKind::Requests,
         _ => return None,
     };
-    let said = of_container(container, of).get(resource).copied();
+    let specified = of_container(container, of).get(resource).copied();
     let is_cpu = resource == "cpu";
-    let known = said.or(match (of, resource) {
-        (Of::Limits, "cpu") => Some(context.node.cpu_milli),
-        (Of::Limits, "memory") => Some(context.node.memory_bytes),
-        (Of::Limits, "ephemeral-storage") => Some(context.node.disk_bytes),
-        (Of::Requests | Of::Limits, _) => None,
+    let value = specified.or(match (of, resource) {
+        (AmountKind::Limits, "cpu") => Some(context.node.cpu_milli),
+        (AmountKind::Limits, "memory") => Some(context.node.memory_bytes),
+        (AmountKind::Limits, "ephemeral-storage") => Some(context.node.disk_bytes),
+        (AmountKind::Requests | AmountKind::Limits, _) => None,
     });
-    let divisor = wanted.divisor.as_ref();
-    // Everything is in whole ones but for CPU, which is in thousandths.
+    let divisor = reference.divisor.as_ref();
+    // CPU is in thousandths, and everything else in whole units.
     let divisor = divisor.and_then(if is_cpu { milli } else { whole });
-    let usual = if is_cpu { 1000 } else { 1 };
-    let divisor = divisor.filter(|divisor| *divisor > 0).unwrap_or(usual);
-    Some(known.unwrap_or(0).div_ceil(divisor).to_string())
+    let default_divisor = if is_cpu { 1000 } else { 1 };
+    let divisor = divisor
+        .filter(|divisor| *divisor > 0)
+        .unwrap_or(default_divisor);
+    Some(value.unwrap_or(0).div_ceil(divisor).to_string())
 }
 
 /// Fails with the kubelet's message for a missing object, or for a missing `key` in one that exists,
@@ -237,13 +239,18 @@ fn from_source(
             return absent("Secret", &key.name, key_in_object, key.optional).map(|()| None);
         };
         Ok(Some(String::from_utf8_lossy(&value.0).into_owned()))
-    } else if let Some(wanted) = &from.field_ref {
-        let path = &wanted.field_path;
+    } else if let Some(reference) = &from.field_ref {
+        let path = &reference.field_path;
         let unsupported = || unknown(&format!("unsupported fieldRef {path}"));
         field(context, path).map(Some).ok_or_else(unsupported)
-    } else if let Some(wanted) = &from.resource_field_ref {
-        let unsupported = || unknown(&format!("unsupported resourceFieldRef {}", wanted.resource));
-        let value = amount(context, container, wanted);
+    } else if let Some(reference) = &from.resource_field_ref {
+        let unsupported = || {
+            unknown(&format!(
+                "unsupported resourceFieldRef {}",
+                reference.resource
+            ))
+        };
+        let value = amount(context, container, reference);
         value.map(Some).ok_or_else(unsupported)
     } else {
         Err(unknown("unsupported valueFrom source"))
@@ -256,28 +263,28 @@ pub(super) fn variables(
     container: &Container,
 ) -> Result<Variables, Missing> {
     context.objects.check(&Source::Services)?;
-    let of_services = services(context);
+    let service_variables = services(context);
     let mut own = Variables::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
-        if let Some(wanted) = &from.config_map_ref {
-            match context.objects.config_map(&wanted.name)? {
+        if let Some(reference) = &from.config_map_ref {
+            match context.objects.config_map(&reference.name)? {
                 Some(map) => own.extend(
                     map.data
                         .iter()
                         .flatten()
                         .map(|(key, value)| (format!("{prefix}{key}"), value.clone())),
                 ),
-                None => absent("ConfigMap", &wanted.name, None, wanted.optional)?,
+                None => absent("ConfigMap", &reference.name, None, reference.optional)?,
             }
         }
-        if let Some(wanted) = &from.secret_ref {
-            match context.objects.secret(&wanted.name)? {
+        if let Some(reference) = &from.secret_ref {
+            match context.objects.secret(&reference.name)? {
                 Some(secret) => own.extend(secret.data.iter().flatten().map(|(key, value)| {
                     let value = String::from_utf8_lossy(&value.0).into_owned();
                     (format!("{prefix}{key}"), value)
                 })),
-                None => absent("Secret", &wanted.name, None, wanted.optional)?,
+                None => absent("Secret", &reference.name, None, reference.optional)?,
             }
         }
     }
@@ -285,10 +292,10 @@ pub(super) fn variables(
         let value = match &variable.value_from {
             Some(from) => from_source(context, &container.name, variable, from)?,
             None => {
-                let known = |name: &str| own.get(name).or(of_services.get(name)).cloned();
+                let lookup = |name: &str| own.get(name).or(service_variables.get(name)).cloned();
                 Some(expand(
                     variable.value.as_deref().unwrap_or_default(),
-                    &known,
+                    &lookup,
                 ))
             }
         };
@@ -296,9 +303,9 @@ pub(super) fn variables(
             own.insert(variable.name.clone(), value);
         }
     }
-    let mut all = of_services;
+    let mut all = service_variables;
     all.extend(own);
-    // No process can be given such a name.
+    // These names are invalid in a process environment.
     all.retain(|name, _| !name.is_empty() && !name.contains(['=', '\0']));
     Ok(all)
 }
@@ -308,9 +315,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_put_in_and_doubled_signs_keep_them_out() {
-        let known = |name: &str| (name == "A").then(|| "1".to_owned());
-        for (text, wanted) in [
+    fn expands_variables_and_escapes() {
+        let lookup = |name: &str| (name == "A").then(|| "1".to_owned());
+        for (text, expected) in [
             ("$(A)", "1"),
             ("x$(A)y$(A)", "x1y1"),
             ("$$(A)", "$(A)"),
@@ -319,7 +326,7 @@ mod tests {
             ("$(A", "$(A"),
             ("", ""),
         ] {
-            assert_eq!(expand(text, &known), wanted, "{text}");
+            assert_eq!(expand(text, &lookup), expected, "{text}");
         }
     }
 }

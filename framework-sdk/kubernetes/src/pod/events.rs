@@ -17,22 +17,22 @@ pub struct PodEvent {
 }
 
 fn statuses(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
-    let steps = status.init_container_statuses.iter().flatten();
-    let guests = status.ephemeral_container_statuses.iter().flatten();
-    steps
+    let init_containers = status.init_container_statuses.iter().flatten();
+    let ephemeral = status.ephemeral_container_statuses.iter().flatten();
+    init_containers
         .chain(status.container_statuses.iter().flatten())
-        .chain(guests)
+        .chain(ephemeral)
 }
 
-/// What has happened between two states of a pod.
+/// The events for the change between two pod statuses.
 #[must_use]
 pub fn events_of(before: Option<&PodStatus>, now: &PodStatus) -> Vec<PodEvent> {
-    let news = |now: &ContainerStatus| {
-        let mut known = before.into_iter().flat_map(statuses);
-        let before = known.find(|status| status.name == now.name);
+    let event = |now: &ContainerStatus| {
+        let mut previous = before.into_iter().flat_map(statuses);
+        let before = previous.find(|status| status.name == now.name);
         event_of(before, now)
     };
-    statuses(now).filter_map(news).collect()
+    statuses(now).filter_map(event).collect()
 }
 
 fn event_of(before: Option<&ContainerStatus>, now: &ContainerStatus) -> Option<PodEvent> {

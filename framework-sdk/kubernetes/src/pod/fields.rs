@@ -22,7 +22,7 @@ pub(crate) fn is_waiting(pod: &Pod) -> bool {
     node_of(pod).is_none()
         && pod.metadata.deletion_timestamp.is_none()
         && !is_gated
-        && !is_over(pod)
+        && !is_finished(pod)
 }
 
 /// The node that a pod is bound to.
@@ -32,7 +32,7 @@ pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
 }
 
 /// Whether a pod's phase is terminal.
-pub(crate) fn is_over(pod: &Pod) -> bool {
+pub(crate) fn is_finished(pod: &Pod) -> bool {
     let phase = pod
         .status
         .as_ref()
@@ -67,21 +67,21 @@ pub(crate) fn name_of(pod: &Pod) -> String {
 
 /// Whether the pod was created with another pod's annotations, as from `kubectl get -o yaml`.
 pub(crate) fn is_copy(pod: &Pod) -> bool {
-    let note = |key: &str| pod.metadata.annotations.as_ref()?.get(key);
+    let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key);
     // Earlier releases wrote no owner. A Binding adds a condition, and a new pod has none.
     let is_new = pod
         .status
         .iter()
         .flat_map(|it| &it.conditions)
         .all(Vec::is_empty);
-    note(ATTEMPT).is_some() && note(OWNER).map_or(is_new, |owner| owner != uid_of(pod))
+    annotation(ATTEMPT).is_some() && annotation(OWNER).map_or(is_new, |owner| owner != uid_of(pod))
 }
 
 /// Whether the pod's object shows that it has had a run.
 pub(crate) fn has_run(pod: &Pod) -> bool {
-    let notes = pod.metadata.annotations.as_ref();
+    let annotations = pod.metadata.annotations.as_ref();
     let status = pod.status.as_ref();
-    (notes.is_some_and(|notes| notes.contains_key(ATTEMPT)) && !is_copy(pod))
+    (annotations.is_some_and(|annotations| annotations.contains_key(ATTEMPT)) && !is_copy(pod))
         || status.is_some_and(|status| status.start_time.is_some())
 }
 
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_a_node_has_had_is_not_taken_for_a_new_one() {
+    fn detects_an_earlier_run() {
         let spec = json!({ "containers": [] });
         let new = json!({ "metadata": { "name": "a" }, "spec": spec });
         assert!(!has_run(&pod(new)));
@@ -118,9 +118,9 @@ mod tests {
             bound["metadata"]["annotations"][OWNER] = owner.into();
             assert_eq!(has_run(&pod(bound.clone())), owner == "a");
         }
-        let began = json!({ "startTime": "2026-01-01T00:00:00Z" });
+        let started = json!({ "startTime": "2026-01-01T00:00:00Z" });
         assert!(has_run(&pod(
-            json!({ "metadata": {}, "spec": spec, "status": began })
+            json!({ "metadata": {}, "spec": spec, "status": started })
         )));
     }
 }

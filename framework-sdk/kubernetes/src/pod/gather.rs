@@ -10,13 +10,13 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use kube::api::{GetParams, ListParams, PostParams};
 use kube::{Api, Client};
 
-use super::objects::{Objects, Source, Token, TokenWanted, wants_of};
+use super::objects::{Objects, Source, Token, TokenSpec, references_of};
 use super::single_flight::{MAX_AGE, SingleFlight};
 
 /// The ConfigMap with the API server's CA certificate.
 pub(crate) const AUTHORITY: &str = "kube-root-ca.crt";
 
-/// The longest that a token is used.
+/// Tokens are renewed at this age at the latest.
 const MAX_TOKEN_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Fetches the objects of pods.
@@ -50,30 +50,32 @@ impl Gatherer {
         self.authorities.get(namespace, MAX_AGE, fetch).await.ok()
     }
 
-    /// Everything that a pod wants, as it is now. A fetch that fails is noted in the result and
-    /// does not stop the others. Tokens in `issued` are reused until they are due.
-    pub async fn gather(&self, pod: &Pod, issued: &BTreeMap<TokenWanted, Token>) -> Objects {
-        let wants = wants_of(pod);
+    /// Fetches all objects that a pod refers to. A failed fetch is recorded in the result and does
+    /// not stop the others. Tokens in `issued` are reused until they are due.
+    pub async fn gather(&self, pod: &Pod, issued: &BTreeMap<TokenSpec, Token>) -> Objects {
+        let references = references_of(pod);
         let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
         let mut objects = Objects::default();
-        for wanted in wants.tokens {
+        for token_spec in references.tokens {
             let token = match issued
-                .get(&wanted)
+                .get(&token_spec)
                 .filter(|it| Instant::now() < it.renew_at)
             {
                 Some(token) => Ok(token.clone()),
-                None => self.token(pod, namespace, &wanted).await,
+                None => self.token(pod, namespace, &token_spec).await,
             };
-            let token = objects.fetched(Source::Token(wanted.clone()), token);
-            objects.tokens.extend(token.map(|token| (wanted, token)));
+            let token = objects.fetched(Source::Token(token_spec.clone()), token);
+            objects
+                .tokens
+                .extend(token.map(|token| (token_spec, token)));
         }
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
-        for name in wants.config_maps {
-            let known = match name.as_str() {
+        for name in references.config_maps {
+            let cached = match name.as_str() {
                 AUTHORITY => self.authority(&maps, namespace).await,
                 _ => None,
             };
-            let map = match known {
+            let map = match cached {
                 Some(map) => Ok(Some(map)),
                 None => maps.get_opt(&name).await,
             };
@@ -83,21 +85,21 @@ impl Gatherer {
                 .extend(map.flatten().map(|it| (name, it)));
         }
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
-        for name in wants.secrets {
+        for name in references.secrets {
             let secret = secrets.get_opt(&name).await;
             let secret = objects.fetched(Source::Secret(name.clone()), secret);
             objects
                 .secrets
                 .extend(secret.flatten().map(|it| (name, it)));
         }
-        if wants.trust {
+        if references.trust {
             let bundles: Api<ClusterTrustBundle> = Api::all(self.client.clone());
             let listed = bundles.list(&ListParams::default()).await;
             let listed = objects.fetched(Source::TrustBundles, listed);
             objects.trust = listed.map(|list| list.items).unwrap_or_default();
         }
-        if wants.services {
-            // No older ones: a service that was made just before a pod is among its variables.
+        if references.services {
+            // Not cached: a Service created just before the pod must appear in its variables.
             let fetch = Box::pin(self.services(namespace));
             let listed = self.services.get(namespace, Duration::ZERO, fetch).await;
             objects.services = objects
@@ -117,15 +119,21 @@ impl Gatherer {
         Ok(services)
     }
 
-    async fn token(&self, pod: &Pod, namespace: &str, wanted: &TokenWanted) -> kube::Result<Token> {
+    async fn token(
+        &self,
+        pod: &Pod,
+        namespace: &str,
+        token_spec: &TokenSpec,
+    ) -> kube::Result<Token> {
         let spec = pod.spec.as_ref();
         let account = spec.and_then(|spec| spec.service_account_name.clone());
         let account = account.filter(|name| !name.is_empty());
         let account = account.unwrap_or_else(|| "default".to_owned());
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
-                audiences: (!wanted.audience.is_empty()).then(|| vec![wanted.audience.clone()]),
-                expiration_seconds: Some(wanted.good_for),
+                audiences: (!token_spec.audience.is_empty())
+                    .then(|| vec![token_spec.audience.clone()]),
+                expiration_seconds: Some(token_spec.good_for),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),
                     kind: Some("Pod".to_owned()),
@@ -139,15 +147,15 @@ impl Gatherer {
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), namespace);
         let parameters = PostParams::default();
         let requested = Instant::now();
-        let made = accounts
+        let response = accounts
             .create_token_request(&account, &parameters, &request)
             .await?;
-        // The API server may shorten the lifetime, and then says so in the spec of its answer.
-        // Unlike the expiry time, that does not depend on the two clocks.
-        let granted = made.spec.and_then(|spec| spec.expiration_seconds);
-        let granted = u64::try_from(granted.unwrap_or(wanted.good_for)).unwrap_or(0);
+        // The API server may shorten the lifetime, and returns it in the response's spec. Unlike
+        // the expiry time, that is immune to clock skew.
+        let granted = response.spec.and_then(|spec| spec.expiration_seconds);
+        let granted = u64::try_from(granted.unwrap_or(token_spec.good_for)).unwrap_or(0);
         Ok(Token {
-            text: made.status.and_then(|it| it.token).unwrap_or_default(),
+            text: response.status.and_then(|it| it.token).unwrap_or_default(),
             renew_at: requested + (Duration::from_secs(granted) / 5 * 4).min(MAX_TOKEN_AGE),
         })
     }

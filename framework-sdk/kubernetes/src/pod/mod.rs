@@ -3,8 +3,8 @@
 //! ```text
 //! shape_of      the resources that the pod's claim asks for
 //! task_of       the task to launch; it holds no secrets, since it enters the Raft log
-//! wants_of      the objects that the pod refers to; Gatherer fetches them
-//! supplies_of   files, variables and registry logins, sent directly to the agent
+//! references_of the objects that the pod refers to; Gatherer fetches them
+//! payload_of    files, variables and registry logins, sent directly to the agent
 //! status_of     the pod's status, from the agent's and the master's reports
 //! ```
 //!
@@ -43,20 +43,20 @@ pub use self::events::{PodEvent, events_of};
 pub(crate) use self::gather::AUTHORITY;
 pub use self::gather::Gatherer;
 pub(crate) use self::network::{collide, host_ports};
-pub use self::objects::{Objects, Source, Token, TokenWanted, Wants, wants_of};
-pub(crate) use self::pinning::note;
+pub use self::objects::{Objects, References, Source, Token, TokenSpec, references_of};
+pub(crate) use self::pinning::annotation;
 pub(crate) use self::quantity::{milli, whole};
 pub(crate) use self::resources::requests_of;
 pub use self::resources::{Qos, qos_of, shape_of};
-pub(crate) use self::size::{ResizeState, TargetSize, wanted};
+pub(crate) use self::size::{ResizeState, TargetSize, target_size};
 pub(crate) use self::status::RESTARTS;
 pub use self::status::{StatusInputs, status_of};
-pub use self::supplies::{Missing, supplies_of};
+pub use self::supplies::{Missing, payload_of};
 pub(crate) use self::sysctls::forbidden_sysctls;
 pub use self::task::task_of;
 pub(crate) use self::task::{refusal, unsupported};
 
-/// What is known of the node that a pod runs on.
+/// The properties of a pod's node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
     /// Its name in Kubernetes.
@@ -79,9 +79,9 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct Obstacle {
-    /// Where, as in the pod's manifest: `spec.containers[0].volumeDevices`.
+    /// The path in the pod's manifest, such as `spec.containers[0].volumeDevices`.
     pub field: String,
-    /// Why not, and what to do if there is something.
+    /// The problem, and its fix if there is one.
     pub why: String,
 }
 

@@ -10,7 +10,7 @@ const MAX_HOSTNAME_LEN: usize = 63;
 /// The kubelet's header, which some programs look for.
 const MANAGED: &str = "# Kubernetes-managed hosts file.";
 /// The kubelet's standard entries.
-const OWN: [(&str, &str); 6] = [
+const STANDARD_HOSTS: [(&str, &str); 6] = [
     ("127.0.0.1", "localhost"),
     ("::1", "localhost ip6-localhost ip6-loopback"),
     ("fe00::0", "ip6-localnet"),
@@ -19,12 +19,12 @@ const OWN: [(&str, &str); 6] = [
     ("fe00::2", "ip6-allrouters"),
 ];
 
-/// What a pod is called.
+/// A pod's host names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hostname {
     /// The hostname that the kernel reports.
     pub(super) short: String,
-    /// With the domain, if it has one.
+    /// The FQDN, if the pod has a subdomain.
     full: Option<String>,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn hostname(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Hostname {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
     let subdomain = spec.subdomain.as_ref().filter(|name| !name.is_empty());
     let domain = domain(node);
-    let full = subdomain.map(|above| format!("{short}.{above}.{namespace}.svc.{domain}"));
+    let full = subdomain.map(|name| format!("{short}.{name}.{namespace}.svc.{domain}"));
     let short = match &full {
         Some(full) if spec.set_hostname_as_fqdn == Some(true) => full.clone(),
         Some(_) | None => short,
@@ -58,12 +58,12 @@ pub(super) fn hostname(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Hostname {
     Hostname { short, full }
 }
 
-/// The pod's `/etc/hosts`; empty with the node's network, unless it adds to that.
+/// The pod's `/etc/hosts`. On the host network, it has only the host aliases.
 pub(super) fn hosts(spec: &PodSpec, name: &Hostname) -> String {
     let mut lines = Vec::new();
     if spec.host_network != Some(true) {
         lines.push(MANAGED.to_owned());
-        lines.extend(OWN.map(|(address, names)| format!("{address}\t{names}")));
+        lines.extend(STANDARD_HOSTS.map(|(address, names)| format!("{address}\t{names}")));
         let names = name.full.iter().filter(|full| **full != name.short);
         let names: Vec<&str> = names.map(String::as_str).chain([&*name.short]).collect();
         lines.push(format!("{{address}}\t{}", names.join("\t")));
@@ -97,14 +97,14 @@ pub(crate) fn collide(one: &HostPort, other: &HostPort) -> bool {
         && (is_any(one) || is_any(other) || one.host_address == other.host_address)
 }
 
-/// Ports of its node that a pod takes, in whichever network it is.
+/// The host ports that a pod occupies, in either network mode.
 pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
-    let steps = spec.init_containers.iter().flatten();
-    let all = steps
+    let init_containers = spec.init_containers.iter().flatten();
+    let all = init_containers
         .filter(|it| super::resources::is_sidecar(it))
         .chain(&spec.containers);
     let all = all.flat_map(|it| &it.ports).flatten();
-    let led = all.filter_map(|port| {
+    let mappings = all.filter_map(|port| {
         Some(HostPort {
             protocol: port.protocol.as_deref().unwrap_or("TCP").to_owned(),
             port: port.container_port.try_into().ok()?,
@@ -112,7 +112,7 @@ pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
             host_address: port.host_ip.clone().unwrap_or_default(),
         })
     });
-    led.collect()
+    mappings.collect()
 }
 
 /// Which DNS settings the pod's `dnsConfig` adds to, if any.
@@ -163,9 +163,9 @@ pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Res
         add(&mut resolver.searches, &more.searches);
         for option in more.options.iter().flatten() {
             let name = option.name.clone().unwrap_or_default();
-            // What is said here stands above what was there.
-            let is_it = |old: &String| old.split(':').next() == Some(&*name);
-            resolver.options.retain(|old| !is_it(old));
+            // The pod's options override the defaults.
+            let has_name = |old: &String| old.split(':').next() == Some(&*name);
+            resolver.options.retain(|old| !has_name(old));
             resolver.options.push(match &option.value {
                 Some(value) => format!("{name}:{value}"),
                 None => name,

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, Pod, PodCertificateProjection, Secret, Service, VolumeProjection,
 };
 
-use super::ephemeral::guests;
+use super::ephemeral::ephemeral_containers;
 use super::fields::all_containers;
 use super::{Credential, Missing};
 
@@ -17,7 +17,7 @@ const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// A token of the pod's service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TokenWanted {
+pub struct TokenSpec {
     /// Its audience; empty means the API server.
     pub audience: String,
     /// Its lifetime in seconds.
@@ -33,7 +33,7 @@ pub struct Token {
     pub renew_at: Instant,
 }
 
-/// Something that is fetched with a call of its own.
+/// An object or list that one API call fetches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// By name.
@@ -41,22 +41,22 @@ pub enum Source {
     /// By name.
     Secret(String),
     /// A token of the pod's service account.
-    Token(TokenWanted),
+    Token(TokenSpec),
     /// The list of ClusterTrustBundles.
     TrustBundles,
     /// The list of services.
     Services,
 }
 
-/// What has to be fetched for a pod.
+/// The objects to fetch for a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wants {
-    /// Of the pod's namespace.
+pub struct References {
+    /// ConfigMaps in the pod's namespace.
     pub config_maps: BTreeSet<String>,
-    /// Of the pod's namespace; those for images too.
+    /// Secrets in the pod's namespace, including image pull secrets.
     pub secrets: BTreeSet<String>,
-    /// Of the pod's service account.
-    pub tokens: BTreeSet<TokenWanted>,
+    /// Tokens of the pod's service account.
+    pub tokens: BTreeSet<TokenSpec>,
     /// Services of the pod's namespace become variables.
     pub services: bool,
     /// The pod projects ClusterTrustBundles.
@@ -65,7 +65,7 @@ pub struct Wants {
     pub address: bool,
 }
 
-/// What was fetched. What is not there is absent.
+/// The fetched objects. Those that do not exist are omitted.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     /// By name.
@@ -73,14 +73,14 @@ pub struct Objects {
     /// By name.
     pub secrets: BTreeMap<String, Secret>,
     /// The tokens themselves.
-    pub tokens: BTreeMap<TokenWanted, Token>,
-    /// Of the pod's namespace, and `kubernetes` of `default`.
+    pub tokens: BTreeMap<TokenSpec, Token>,
+    /// The Services in the pod's namespace, and `default/kubernetes`.
     pub services: Vec<Service>,
-    /// All of the cluster.
+    /// All ClusterTrustBundles.
     pub trust: Vec<ClusterTrustBundle>,
-    /// The pod's own, each with what it was issued for.
+    /// The pod's certificates, each with its projection.
     pub certificates: Vec<(PodCertificateProjection, Credential)>,
-    /// What could not be fetched, and why. It may well exist, so it does not count as absent.
+    /// The errors of failed fetches. These objects may exist, so they do not count as absent.
     pub failed: BTreeMap<Source, String>,
 }
 
@@ -101,7 +101,7 @@ impl Objects {
         Ok(self.secrets.get(name))
     }
 
-    /// The result of a fetch, or `None` after noting its error.
+    /// The result of a fetch, or `None` after recording its error.
     pub(super) fn fetched<T>(&mut self, source: Source, result: kube::Result<T>) -> Option<T> {
         let what = match &source {
             Source::ConfigMap(name) => format!("configmap \"{name}\""),
@@ -110,18 +110,18 @@ impl Objects {
             Source::TrustBundles => "ClusterTrustBundles".to_owned(),
             Source::Services => "services".to_owned(),
         };
-        let note = |error| {
+        let record = |error| {
             self.failed
                 .insert(source, format!("cannot fetch {what}: {error}"))
         };
-        result.map_err(note).ok()
+        result.map_err(record).ok()
     }
 }
 
-pub(super) fn token_wanted(
+pub(super) fn token_spec(
     token: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
-) -> TokenWanted {
-    TokenWanted {
+) -> TokenSpec {
+    TokenSpec {
         audience: token.audience.clone().unwrap_or_default(),
         good_for: token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS),
     }
@@ -129,68 +129,68 @@ pub(super) fn token_wanted(
 
 /// The objects that a pod refers to.
 #[must_use]
-pub fn wants_of(pod: &Pod) -> Wants {
-    let mut wants = Wants::default();
+pub fn references_of(pod: &Pod) -> References {
+    let mut references = References::default();
     let Some(spec) = &pod.spec else {
-        return wants;
+        return references;
     };
-    // Those of the API server are variables in any case.
-    wants.services = true;
+    // Every pod gets the API server's service variables.
+    references.services = true;
     for secret in spec.image_pull_secrets.iter().flatten() {
-        wants.secrets.insert(secret.name.clone());
+        references.secrets.insert(secret.name.clone());
     }
     for container in all_containers(spec) {
-        want_variables(container, &mut wants);
+        add_variables(container, &mut references);
     }
-    for guest in guests(spec) {
-        want_variables(&guest.container, &mut wants);
+    for ephemeral in ephemeral_containers(spec) {
+        add_variables(&ephemeral.container, &mut references);
     }
     for volume in spec.volumes.iter().flatten() {
         if let Some(map) = &volume.config_map {
-            wants.config_maps.insert(map.name.clone());
+            references.config_maps.insert(map.name.clone());
         }
         if let Some(secret) = &volume.secret {
-            wants.secrets.extend(secret.secret_name.clone());
+            references.secrets.extend(secret.secret_name.clone());
         }
         for source in volume.projected.iter().flat_map(|it| &it.sources).flatten() {
-            want_projection(source, &mut wants);
+            add_projection(source, &mut references);
         }
     }
-    wants
+    references
 }
 
-fn want_projection(source: &VolumeProjection, wants: &mut Wants) {
+fn add_projection(source: &VolumeProjection, references: &mut References) {
     if let Some(map) = &source.config_map {
-        wants.config_maps.insert(map.name.clone());
+        references.config_maps.insert(map.name.clone());
     }
     if let Some(secret) = &source.secret {
-        wants.secrets.insert(secret.name.clone());
+        references.secrets.insert(secret.name.clone());
     }
-    wants.trust |= source.cluster_trust_bundle.is_some();
+    references.trust |= source.cluster_trust_bundle.is_some();
     if let Some(token) = &source.service_account_token {
-        wants.tokens.insert(token_wanted(token));
+        references.tokens.insert(token_spec(token));
     }
 }
 
-fn want_variables(container: &Container, wants: &mut Wants) {
+fn add_variables(container: &Container, references: &mut References) {
     for from in container.env_from.iter().flatten() {
         if let Some(map) = &from.config_map_ref {
-            wants.config_maps.insert(map.name.clone());
+            references.config_maps.insert(map.name.clone());
         }
         if let Some(secret) = &from.secret_ref {
-            wants.secrets.insert(secret.name.clone());
+            references.secrets.insert(secret.name.clone());
         }
     }
     let sources = container.env.iter().flatten();
     for from in sources.filter_map(|variable| variable.value_from.as_ref()) {
         if let Some(key) = &from.config_map_key_ref {
-            wants.config_maps.insert(key.name.clone());
+            references.config_maps.insert(key.name.clone());
         }
         if let Some(key) = &from.secret_key_ref {
-            wants.secrets.insert(key.name.clone());
+            references.secrets.insert(key.name.clone());
         }
         if let Some(field) = &from.field_ref {
-            wants.address |= field.field_path.starts_with("status.podIP");
+            references.address |= field.field_path.starts_with("status.podIP");
         }
     }
 }

@@ -41,9 +41,9 @@ impl Outcome<'_> {
             self.end(status, code);
             status.ready |= code.is_some();
         }
-        let is_of_all = main.len() == 1 || self.update.phase == TaskPhase::Finished;
+        let applies_to_all = main.len() == 1 || self.update.phase == TaskPhase::Finished;
         for status in main {
-            self.end(status, exit.filter(|_| is_of_all));
+            self.end(status, exit.filter(|_| applies_to_all));
         }
         for status in ephemeral {
             self.end(status, None);

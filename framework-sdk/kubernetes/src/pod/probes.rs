@@ -67,16 +67,16 @@ fn tcp(tcp: &TCPSocketAction, container: &Container) -> Result<Action, String> {
 }
 
 fn action(probe: &PodProbe, container: &Container) -> Result<Action, String> {
-    if let Some(wanted) = &probe.exec {
-        Ok(exec(wanted))
-    } else if let Some(wanted) = &probe.http_get {
-        http(wanted, container)
-    } else if let Some(wanted) = &probe.tcp_socket {
-        tcp(wanted, container)
-    } else if let Some(wanted) = &probe.grpc {
+    if let Some(spec) = &probe.exec {
+        Ok(exec(spec))
+    } else if let Some(spec) = &probe.http_get {
+        http(spec, container)
+    } else if let Some(spec) = &probe.tcp_socket {
+        tcp(spec, container)
+    } else if let Some(spec) = &probe.grpc {
         Ok(Action::Grpc {
-            port: port(&IntOrString::Int(wanted.port), container)?,
-            service: wanted.service.clone().unwrap_or_default(),
+            port: port(&IntOrString::Int(spec.port), container)?,
+            service: spec.service.clone().unwrap_or_default(),
         })
     } else {
         Err("the probe has no action".to_owned())
@@ -84,13 +84,13 @@ fn action(probe: &PodProbe, container: &Container) -> Result<Action, String> {
 }
 
 fn probe(probe: &PodProbe, container: &Container) -> Result<Probe, String> {
-    let seconds = |value: Option<i32>, usual: u64| {
+    let seconds = |value: Option<i32>, default: u64| {
         let value = value.and_then(|value| u64::try_from(value).ok());
-        Span::seconds(value.filter(|value| *value > 0).unwrap_or(usual))
+        Span::seconds(value.filter(|value| *value > 0).unwrap_or(default))
     };
-    let count = |value: Option<i32>, usual: u32| {
+    let count = |value: Option<i32>, default: u32| {
         let value = value.and_then(|value| u32::try_from(value).ok());
-        value.filter(|value| *value > 0).unwrap_or(usual)
+        value.filter(|value| *value > 0).unwrap_or(default)
     };
     let grace = probe.termination_grace_period_seconds;
     Ok(Probe {
@@ -107,10 +107,10 @@ fn probe(probe: &PodProbe, container: &Container) -> Result<Probe, String> {
 }
 
 pub(super) fn probes(at: &str, container: &Container, obstacles: &mut Obstacles) -> Probes {
-    let mut read = |wanted: &Option<PodProbe>, field: &str| {
-        let read = probe(wanted.as_ref()?, container);
-        let note = |why: String| obstacles.push(Obstacle::new(format!("{at}.{field}"), why));
-        read.map_err(note).ok()
+    let mut read = |spec: &Option<PodProbe>, field: &str| {
+        let read = probe(spec.as_ref()?, container);
+        let record = |why: String| obstacles.push(Obstacle::new(format!("{at}.{field}"), why));
+        read.map_err(record).ok()
     };
     Probes {
         startup: read(&container.startup_probe, "startupProbe"),
@@ -120,14 +120,14 @@ pub(super) fn probes(at: &str, container: &Container, obstacles: &mut Obstacles)
 }
 
 fn hook(hook: &LifecycleHandler, container: &Container) -> Result<Action, String> {
-    if let Some(wanted) = &hook.exec {
-        Ok(exec(wanted))
-    } else if let Some(wanted) = &hook.http_get {
-        http(wanted, container)
-    } else if let Some(wanted) = &hook.tcp_socket {
-        tcp(wanted, container)
-    } else if let Some(wanted) = &hook.sleep {
-        let seconds = u64::try_from(wanted.seconds).unwrap_or(0);
+    if let Some(spec) = &hook.exec {
+        Ok(exec(spec))
+    } else if let Some(spec) = &hook.http_get {
+        http(spec, container)
+    } else if let Some(spec) = &hook.tcp_socket {
+        tcp(spec, container)
+    } else if let Some(spec) = &hook.sleep {
+        let seconds = u64::try_from(spec.seconds).unwrap_or(0);
         Ok(Action::Sleep(Span::seconds(seconds)))
     } else {
         Err("the hook has no action".to_owned())
@@ -142,11 +142,11 @@ pub(super) fn hooks(at: &str, container: &Container, obstacles: &mut Obstacles) 
         let why = "not supported; set STOPSIGNAL in the image";
         obstacles.push(Obstacle::new(format!("{at}.lifecycle.stopSignal"), why));
     }
-    let mut read = |wanted: &Option<LifecycleHandler>, field: &str| {
-        let read = hook(wanted.as_ref()?, container);
+    let mut read = |spec: &Option<LifecycleHandler>, field: &str| {
+        let read = hook(spec.as_ref()?, container);
         let field = format!("{at}.lifecycle.{field}");
-        let note = |why: String| obstacles.push(Obstacle::new(field, why));
-        read.map_err(note).ok()
+        let record = |why: String| obstacles.push(Obstacle::new(field, why));
+        read.map_err(record).ok()
     };
     Hooks {
         post_start: read(&lifecycle.post_start, "postStart"),

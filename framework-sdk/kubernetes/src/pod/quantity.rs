@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 /// Significant digits after the decimal point.
 const MAX_DIGITS: usize = 9;
 
-/// In thousandths, rounded up; `None` for what is no amount.
+/// In thousandths, rounded up; `None` if invalid.
 pub(crate) fn milli(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1000)
 }
@@ -15,24 +15,24 @@ pub(crate) fn whole(quantity: &Quantity) -> Option<u64> {
     read(&quantity.0, 1)
 }
 
-/// `text` × `times`, rounded up; what is too large is the largest.
-fn read(text: &str, times: u128) -> Option<u64> {
+/// `text` × `scale`, rounded up and saturating.
+fn read(text: &str, scale: u128) -> Option<u64> {
     let text = text.trim().trim_start_matches('+');
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
-    let (units, behind) = number.split_once('.').unwrap_or((number, ""));
-    if units.is_empty() && behind.is_empty() {
+    let (units, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if units.is_empty() && fraction.is_empty() {
         return None;
     }
-    let behind: String = behind.chars().take(MAX_DIGITS).collect();
-    let digits: u128 = format!("0{units}{behind}").parse().ok()?;
+    let fraction: String = fraction.chars().take(MAX_DIGITS).collect();
+    let digits: u128 = format!("0{units}{fraction}").parse().ok()?;
     let (up, down) = unit_of(unit)?;
-    let down = down.checked_mul(10_u128.checked_pow(u32::try_from(behind.len()).ok()?)?)?;
-    let whole = digits.saturating_mul(up).saturating_mul(times);
+    let down = down.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
+    let whole = digits.saturating_mul(up).saturating_mul(scale);
     Some(u64::try_from(whole.div_ceil(down)).unwrap_or(u64::MAX))
 }
 
-/// What a unit multiplies with and divides by.
+/// A unit's multiplier and divisor.
 fn unit_of(unit: &str) -> Option<(u128, u128)> {
     let up = |up: u128| Some((up, 1));
     match unit {
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_read_exactly_and_rounded_up() {
+    fn parses_exactly_and_rounds_up() {
         for (text, in_milli, in_whole) in [
             ("500m", 500, 1),
             ("1", 1000, 1),

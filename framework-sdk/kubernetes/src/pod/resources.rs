@@ -11,7 +11,7 @@ use mete_sdk::model::{Bytes, DeviceWant, MilliCpu, Pages, Shape};
 use super::Obstacle;
 use super::device::class_of;
 use super::fields::all_containers;
-use super::pinning::{OwnCores, layout, own_cores};
+use super::pinning::{ExclusiveCores, exclusive_cores, layout};
 use super::quantity::{milli, whole};
 
 pub(super) const CPU: &str = "cpu";
@@ -19,7 +19,7 @@ const MEMORY: &str = "memory";
 const DISK: &str = "ephemeral-storage";
 const PAGES: &str = "hugepages-";
 
-/// Amounts by resource: CPU in thousandths, all else in whole ones.
+/// Amounts by resource: CPU in thousandths, all else in whole units.
 pub(super) type Amounts = BTreeMap<String, u64>;
 
 /// A pod's quality-of-service class.
@@ -27,14 +27,14 @@ pub(super) type Amounts = BTreeMap<String, u64>;
 pub enum Qos {
     /// CPU and memory requests equal their limits.
     Guaranteed,
-    /// Something in between.
+    /// Neither Guaranteed nor BestEffort.
     Burstable,
     /// No CPU or memory requests or limits.
     BestEffort,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Of {
+pub(super) enum AmountKind {
     /// A missing request defaults to the limit.
     Requests,
     Limits,
@@ -42,7 +42,7 @@ pub(super) enum Of {
 
 type Quantities = BTreeMap<String, Quantity>;
 
-fn amounts(resources: Option<&ResourceRequirements>, of: Of) -> Amounts {
+fn amounts(resources: Option<&ResourceRequirements>, of: AmountKind) -> Amounts {
     let Some(resources) = resources else {
         return Amounts::new();
     };
@@ -60,8 +60,8 @@ fn amounts(resources: Option<&ResourceRequirements>, of: Of) -> Amounts {
     };
     let limits = read(&resources.limits);
     match of {
-        Of::Limits => limits,
-        Of::Requests => {
+        AmountKind::Limits => limits,
+        AmountKind::Requests => {
             let mut requests = limits;
             requests.extend(read(&resources.requests));
             requests
@@ -69,8 +69,8 @@ fn amounts(resources: Option<&ResourceRequirements>, of: Of) -> Amounts {
     }
 }
 
-/// What one container asks for, or may use at the most.
-pub(super) fn of_container(container: &Container, of: Of) -> Amounts {
+/// A container's requests or limits.
+pub(super) fn of_container(container: &Container, of: AmountKind) -> Amounts {
     amounts(container.resources.as_ref(), of)
 }
 
@@ -81,9 +81,9 @@ fn add(sum: &mut Amounts, more: &Amounts) {
     }
 }
 
-fn raise(most: &mut Amounts, other: &Amounts) {
+fn max_into(peak: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
-        let entry = most.entry(name.clone()).or_default();
+        let entry = peak.entry(name.clone()).or_default();
         *entry = (*entry).max(*amount);
     }
 }
@@ -94,33 +94,33 @@ pub(super) fn is_sidecar(container: &Container) -> bool {
 }
 
 /// The pod's total: the sum of its containers, or an init container's peak if that is higher.
-pub(super) fn of_pod(spec: &PodSpec, of: Of) -> Amounts {
+pub(super) fn of_pod(spec: &PodSpec, of: AmountKind) -> Amounts {
     let mut all = Amounts::new();
     for container in &spec.containers {
         add(&mut all, &of_container(container, of));
     }
-    let (mut beside, mut most) = (Amounts::new(), Amounts::new());
-    for step in spec.init_containers.iter().flatten() {
-        let own = of_container(step, of);
-        if is_sidecar(step) {
-            add(&mut beside, &own);
+    let (mut sidecars, mut peak) = (Amounts::new(), Amounts::new());
+    for init_container in spec.init_containers.iter().flatten() {
+        let own = of_container(init_container, of);
+        if is_sidecar(init_container) {
+            add(&mut sidecars, &own);
             add(&mut all, &own);
-            raise(&mut most, &beside);
+            max_into(&mut peak, &sidecars);
         } else {
-            let mut during = beside.clone();
+            let mut during = sidecars.clone();
             add(&mut during, &own);
-            raise(&mut most, &during);
+            max_into(&mut peak, &during);
         }
     }
-    raise(&mut all, &most);
-    // What is said of the pod as a whole stands above its containers.
+    max_into(&mut all, &peak);
+    // Pod-level resources override the containers' sum.
     all.extend(amounts(spec.resources.as_ref(), of));
     let overhead = ResourceRequirements {
         requests: spec.overhead.clone(),
         ..ResourceRequirements::default()
     };
-    let overhead = amounts(Some(&overhead), Of::Requests);
-    let counts = |name: &String| of == Of::Requests || all.contains_key(name);
+    let overhead = amounts(Some(&overhead), AmountKind::Requests);
+    let counts = |name: &String| of == AmountKind::Requests || all.contains_key(name);
     let overhead = overhead
         .into_iter()
         .filter(|(name, _)| counts(name))
@@ -131,17 +131,17 @@ pub(super) fn of_pod(spec: &PodSpec, of: Of) -> Amounts {
 
 /// A pod's requests by resource name.
 pub(crate) fn requests_of(spec: &PodSpec) -> BTreeMap<String, u64> {
-    of_pod(spec, Of::Requests)
+    of_pod(spec, AmountKind::Requests)
 }
 
 /// A pod's QoS class, from its status or else computed from its spec.
 #[must_use]
 pub fn qos_of(pod: &Pod) -> Qos {
-    let told = pod
+    let reported = pod
         .status
         .as_ref()
         .and_then(|status| status.qos_class.as_deref());
-    match told {
+    match reported {
         Some("Guaranteed") => return Qos::Guaranteed,
         Some("Burstable") => return Qos::Burstable,
         Some("BestEffort") => return Qos::BestEffort,
@@ -151,9 +151,9 @@ pub fn qos_of(pod: &Pod) -> Qos {
         return Qos::BestEffort;
     };
     let parts = all_containers(spec).map(|container| container.resources.as_ref());
-    let whole = spec.resources.as_ref();
-    let all: Vec<_> = match whole {
-        Some(_) => vec![whole],
+    let pod_level = spec.resources.as_ref();
+    let all: Vec<_> = match pod_level {
+        Some(_) => vec![pod_level],
         None => parts.collect(),
     };
     let of = |resources: Option<&ResourceRequirements>, of| {
@@ -162,12 +162,15 @@ pub fn qos_of(pod: &Pod) -> Qos {
             counted.filter(|(name, amount)| [CPU, MEMORY].contains(&&**name) && *amount > 0);
         counted.collect::<Amounts>()
     };
-    if all.iter().all(|one| of(*one, Of::Requests).is_empty()) {
+    if all
+        .iter()
+        .all(|one| of(*one, AmountKind::Requests).is_empty())
+    {
         return Qos::BestEffort;
     }
     let is_exact = |one: &Option<&ResourceRequirements>| {
-        let limits = of(*one, Of::Limits);
-        limits.len() == 2 && of(*one, Of::Requests) == limits
+        let limits = of(*one, AmountKind::Limits);
+        limits.len() == 2 && of(*one, AmountKind::Requests) == limits
     };
     if all.iter().all(is_exact) {
         Qos::Guaranteed
@@ -177,25 +180,25 @@ pub fn qos_of(pod: &Pod) -> Qos {
 }
 
 /// The long-running containers: main containers, then sidecars.
-pub(super) fn lasting(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    let steps = spec.init_containers.iter().flatten();
+pub(super) fn long_running(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    let init_containers = spec.init_containers.iter().flatten();
     spec.containers
         .iter()
-        .chain(steps.filter(|step| is_sidecar(step)))
+        .chain(init_containers.filter(|init_container| is_sidecar(init_container)))
 }
 
-/// The cores and the shared CPU of a pod whose containers run.
-fn cpus(spec: &PodSpec, own: &OwnCores) -> (u32, MilliCpu) {
+/// A pod's exclusive cores and shared CPU after initialization.
+fn cpus(spec: &PodSpec, own: &ExclusiveCores) -> (u32, MilliCpu) {
     if own.is_empty() {
         return (
             0,
-            MilliCpu(of_pod(spec, Of::Requests).remove(CPU).unwrap_or(0)),
+            MilliCpu(of_pod(spec, AmountKind::Requests).remove(CPU).unwrap_or(0)),
         );
     }
-    let others = lasting(spec).filter(|container| !own.contains_key(&container.name));
-    // Even those that ask for nothing have to run somewhere.
+    let others = long_running(spec).filter(|container| !own.contains_key(&container.name));
+    // A container without a request still needs a shared CPU.
     let others = others.map(|other| {
-        of_container(other, Of::Requests)
+        of_container(other, AmountKind::Requests)
             .remove(CPU)
             .unwrap_or(0)
             .max(1)
@@ -216,21 +219,21 @@ pub fn shape_of(pod: &Pod) -> Result<Shape, Obstacle> {
     let Some(spec) = &pod.spec else {
         return Err(Obstacle::new("spec", "is missing"));
     };
-    let mut shape = shape_with(spec, &own_cores(pod, spec)?)?;
+    let mut shape = shape_with(spec, &exclusive_cores(pod, spec)?)?;
     shape.layout = layout(pod, shape.cores > 0)?;
     if shape.cores > 0 {
-        // A step before the containers runs on all cores, and may need more than they do.
-        let most = of_pod(spec, Of::Requests).remove(CPU).unwrap_or(0);
-        let most = most.saturating_sub(shape.cpu.0).div_ceil(1000);
-        shape.cores = shape.cores.max(u32::try_from(most).unwrap_or(u32::MAX));
+        // An init container runs on all cores, and may need more than the main containers.
+        let peak = of_pod(spec, AmountKind::Requests).remove(CPU).unwrap_or(0);
+        let peak = peak.saturating_sub(shape.cpu.0).div_ceil(1000);
+        shape.cores = shape.cores.max(u32::try_from(peak).unwrap_or(u32::MAX));
     }
     Ok(shape)
 }
 
 /// A pod's shape, given which containers have exclusive cores.
-pub(super) fn shape_with(spec: &PodSpec, own: &OwnCores) -> Result<Shape, Obstacle> {
-    let asked = of_pod(spec, Of::Requests);
-    let amount = |name: &str| asked.get(name).copied().unwrap_or(0);
+pub(super) fn shape_with(spec: &PodSpec, own: &ExclusiveCores) -> Result<Shape, Obstacle> {
+    let requests = of_pod(spec, AmountKind::Requests);
+    let amount = |name: &str| requests.get(name).copied().unwrap_or(0);
     let (cores, cpu) = cpus(spec, own);
     let mut shape = Shape {
         cpu,
@@ -240,10 +243,10 @@ pub(super) fn shape_with(spec: &PodSpec, own: &OwnCores) -> Result<Shape, Obstac
         ..Shape::default()
     };
 
-    shape.devices = devices_of(&asked)?;
-    shape.pages = pages_of(&asked);
+    shape.devices = devices_of(&requests)?;
+    shape.pages = pages_of(&requests);
     if shape.is_zero() {
-        // A claim has to ask for something; this is less than anybody would miss.
+        // A claim cannot be empty, so request a negligible amount.
         shape.cpu = MilliCpu(1);
     }
     Ok(shape)
@@ -284,16 +287,16 @@ fn page_size(resource: &str) -> Option<u64> {
     whole(&Quantity(resource.strip_prefix(PAGES)?.to_owned())).filter(|size| *size > 0)
 }
 
-/// The user of all containers, if it is one.
-pub(super) fn own_user(pod: &Pod) -> Option<i64> {
+/// The user of all containers, if they have the same one.
+pub(super) fn common_user(pod: &Pod) -> Option<i64> {
     let spec = pod.spec.as_ref()?;
-    let whole = spec
+    let pod_user = spec
         .security_context
         .as_ref()
-        .and_then(|whole| whole.run_as_user);
+        .and_then(|pod_user| pod_user.run_as_user);
     let mut users = all_containers(spec).map(|container| {
         let own = container.security_context.as_ref();
-        own.and_then(|own| own.run_as_user).or(whole)
+        own.and_then(|own| own.run_as_user).or(pod_user)
     });
     let first = users.next()??;
     users.all(|user| user == Some(first)).then_some(first)

@@ -28,19 +28,19 @@ impl<T: Clone> SingleFlight<T> {
         age: Duration,
         fetch: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let wanted = Instant::now();
+        let called_at = Instant::now();
         let last = self.of(namespace);
-        // A call that hangs holds up no other for long.
+        // A hung fetch must not block other callers for long.
         let Ok(mut last) = tokio::time::timeout(MAX_AGE, last.lock()).await else {
             return fetch.await;
         };
-        if let Some((asked, answer)) = &*last
-            && *asked + age >= wanted
+        if let Some((fetched_at, value)) = &*last
+            && *fetched_at + age >= called_at
         {
-            return Ok(answer.clone());
+            return Ok(value.clone());
         }
-        let asked = Instant::now();
-        Ok(last.insert((asked, fetch.await?)).1.clone())
+        let fetched_at = Instant::now();
+        Ok(last.insert((fetched_at, fetch.await?)).1.clone())
     }
 
     fn of(&self, namespace: &str) -> Last<T> {
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_comes_while_another_asks_shares_the_next_answer_and_never_gets_an_older_one() {
-        let (answers, calls) = (SingleFlight::default(), Cell::new(0));
+    async fn waiters_share_the_next_fetch() {
+        let (cache, calls) = (SingleFlight::default(), Cell::new(0));
         let fetch = async || {
             calls.set(calls.get() + 1);
             tokio::task::yield_now().await;
             Ok::<u32, ()>(calls.get())
         };
-        let get = |namespace, age| answers.get(namespace, age, fetch());
+        let get = |namespace, age| cache.get(namespace, age, fetch());
 
         let together = join_all([(); 4].map(|()| get("a", Duration::ZERO))).await;
 

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::{
 };
 use mete_sdk::model::{GroupSize, MilliCpu, Resources, Shape};
 
-use super::pinning::{OwnCores, layout, whole_cpus};
-use super::resources::{lasting, qos_of, shape_with};
+use super::pinning::{ExclusiveCores, layout, whole_cpus};
+use super::resources::{long_running, qos_of, shape_with};
 use super::status::time;
 use super::{NodeInfo, Obstacle, task};
 
@@ -27,10 +27,10 @@ pub(crate) struct TargetSize {
 /// The state of a resize.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ResizeState {
-    InForce,
+    Applied,
     /// Granted. Holds the agent's error, if there is one.
     InProgress(String),
-    /// There is no room now.
+    /// The node lacks free resources for now.
     Deferred(String),
     /// It can never fit on this node, or is invalid.
     Infeasible(String),
@@ -38,27 +38,31 @@ pub(crate) enum ResizeState {
 
 /// The target size of a pod whose run has this grant and these limits. Which containers have
 /// exclusive cores was fixed at launch.
-pub(crate) fn wanted(
+pub(crate) fn target_size(
     pod: &Pod,
     node: &NodeInfo,
     grant: &Resources,
-    now: &GroupSize,
+    current: &GroupSize,
 ) -> Result<TargetSize, Obstacle> {
     let spec = pod
         .spec
         .as_ref()
         .ok_or_else(|| Obstacle::new("spec", "is missing"))?;
-    let has_cores = |it: &&Container| now.container(&it.name).is_some_and(|now| now.cores > 0);
-    let own = lasting(spec).filter(has_cores).map(|container| {
+    let has_cores = |it: &&Container| {
+        current
+            .container(&it.name)
+            .is_some_and(|current| current.cores > 0)
+    };
+    let own = long_running(spec).filter(has_cores).map(|container| {
         let name = container.name.clone();
         let why = "the container has exclusive cores and must keep requesting whole CPUs";
         let cores = whole_cpus(container).ok_or_else(|| Obstacle::new(&name, why))?;
         Ok((name, cores))
     });
-    let own: OwnCores = own.collect::<Result<_, Obstacle>>()?;
+    let own: ExclusiveCores = own.collect::<Result<_, Obstacle>>()?;
     let mut shape = shape_with(spec, &own)?;
     if !grant.has_shared_cpu() {
-        // Begun when the other containers were given whole cores to share.
+        // The run was launched with whole cores for the other containers to share.
         let common = u32::try_from(shape.cpu.0.div_ceil(1000)).unwrap_or(u32::MAX);
         (shape.cores, shape.cpu) = (shape.cores.saturating_add(common), MilliCpu::ZERO);
     }
@@ -68,7 +72,7 @@ pub(crate) fn wanted(
     for size in &mut group.containers {
         size.cores = own.get(&size.name).copied().unwrap_or(0);
     }
-    let restart = restarts(spec, now, &group);
+    let restart = restarts(spec, current, &group);
     Ok(TargetSize {
         shape,
         group,
@@ -78,7 +82,7 @@ pub(crate) fn wanted(
 
 /// The containers whose `resizePolicy` requires a restart for this change.
 fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String> {
-    let begins_anew = |container: &&Container| {
+    let must_restart = |container: &&Container| {
         let Some((old, new)) = old
             .container(&container.name)
             .zip(new.container(&container.name))
@@ -92,17 +96,17 @@ fn restarts(spec: &PodSpec, old: &GroupSize, new: &GroupSize) -> BTreeSet<String
             _ => old.memory != new.memory,
         })
     };
-    lasting(spec)
-        .filter(begins_anew)
+    long_running(spec)
+        .filter(must_restart)
         .map(|container| container.name.clone())
         .collect()
 }
 
 impl ResizeState {
-    /// Writes it into a status: what containers are granted, what they have, and the conditions.
+    /// Writes the allocated and actual resources and the resize conditions into a status.
     pub(crate) fn write_into(&self, pod: &Pod, status: &mut PodStatus, now_ms: u64) {
         let Some(spec) = &pod.spec else { return };
-        let steps = status
+        let init_containers = status
             .init_container_statuses
             .iter_mut()
             .flatten()
@@ -112,19 +116,19 @@ impl ResizeState {
             .iter_mut()
             .flatten()
             .zip(&spec.containers);
-        for (status, container) in steps.chain(others) {
-            self.tell_of(container, status);
+        for (status, container) in init_containers.chain(others) {
+            self.write_container(container, status);
         }
         let (kind, reason, message) = match self {
-            Self::InForce => ("", None, None),
+            Self::Applied => ("", None, None),
             Self::InProgress(why) if why.is_empty() => (IN_PROGRESS, None, None),
             Self::InProgress(why) => (IN_PROGRESS, Some("Error"), Some(why)),
             Self::Deferred(why) => (PENDING, Some("Deferred"), Some(why)),
             Self::Infeasible(why) => (PENDING, Some("Infeasible"), Some(why)),
         };
         let all = status.conditions.get_or_insert_default();
-        let known = all.iter().find(|it| it.type_ == kind);
-        let since = known.and_then(|known| known.last_transition_time.clone());
+        let existing = all.iter().find(|it| it.type_ == kind);
+        let since = existing.and_then(|existing| existing.last_transition_time.clone());
         all.retain(|it| it.type_ != PENDING && it.type_ != IN_PROGRESS);
         all.extend((!kind.is_empty()).then(|| PodCondition {
             type_: kind.to_owned(),
@@ -137,13 +141,13 @@ impl ResizeState {
         }));
     }
 
-    fn tell_of(&self, container: &Container, status: &mut ContainerStatus) {
-        let asked = container.resources.clone().unwrap_or_default();
-        if matches!(self, Self::InForce | Self::InProgress(_)) {
-            status.allocated_resources.clone_from(&asked.requests);
+    fn write_container(&self, container: &Container, status: &mut ContainerStatus) {
+        let desired = container.resources.clone().unwrap_or_default();
+        if matches!(self, Self::Applied | Self::InProgress(_)) {
+            status.allocated_resources.clone_from(&desired.requests);
         }
-        if *self == Self::InForce {
-            status.resources = Some(asked);
+        if *self == Self::Applied {
+            status.resources = Some(desired);
         }
     }
 }

@@ -14,21 +14,21 @@ use mete_sdk::TaskUpdate;
 use mete_sdk::model::{Code, TaskPhase};
 use mete_sdk::node::groups::{ContainerPhase, ContainerState as AgentState, GroupState};
 
-use super::ephemeral::guests;
+use super::ephemeral::ephemeral_containers;
 use super::outcome::Outcome;
 use super::resources::is_sidecar;
-use super::{Missing, NodeInfo, note};
+use super::{Missing, NodeInfo, annotation};
 
-/// An annotation: how often each container had begun before the pod's present run, in JSON.
+/// Pod annotation: how often each container started before the current run, as JSON.
 pub(crate) const RESTARTS: &str = "mete/restarts";
 
 /// A pod condition that appears once one of its devices has failed.
 const DEVICES: &str = "mete/DevicesHealthy";
 
-/// A condition of pods that have to leave.
+/// The condition of a pod that is being evicted.
 const DISRUPTED: &str = "DisruptionTarget";
 
-/// How container runtimes write that a signal was the end.
+/// Runtimes report death by a signal as this plus the signal's number.
 pub(super) const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// The default waiting reason.
@@ -42,8 +42,8 @@ pub struct StatusInputs<'a> {
     /// The master's latest task status.
     pub update: Option<&'a TaskUpdate>,
     /// The missing object that keeps the pod from starting.
-    pub lacks: Option<&'a Missing>,
-    /// Where it runs.
+    pub missing: Option<&'a Missing>,
+    /// The pod's node.
     pub node: &'a NodeInfo,
     /// Now, in Unix milliseconds.
     pub now_ms: u64,
@@ -51,82 +51,101 @@ pub struct StatusInputs<'a> {
 
 pub(super) fn time(ms: u64) -> Option<Time> {
     let ms = i64::try_from(ms).ok().filter(|ms| *ms > 0)?;
-    // The API server keeps whole seconds; a part of one would look like a change.
+    // The API server stores whole seconds, so a fraction would look like a change.
     Timestamp::from_second(ms / 1000).ok().map(Time)
 }
 
-/// The status of a pod by what is known of its run.
+/// Computes a pod's status from the state of its run.
 #[must_use]
-pub fn status_of(pod: &Pod, told: &StatusInputs<'_>) -> PodStatus {
+pub fn status_of(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
     let before = pod.status.clone().unwrap_or_default();
     let Some(spec) = &pod.spec else {
         return before;
     };
-    let (mut steps, mut containers, mut guests) = statuses(spec, told, &before);
+    let (mut init_containers, mut containers, mut ephemeral_containers) =
+        statuses(spec, inputs, &before);
     // In a first run, the annotation can only have been copied from another pod.
-    let run = told
+    let run = inputs
         .group
         .and_then(|group| group.run.as_ref()?.run.as_ref());
-    if told.group.is_some() && run.is_none_or(|run| run.attempt > 1) {
-        count_earlier_runs(pod, steps.iter_mut().chain(&mut containers));
+    if inputs.group.is_some() && run.is_none_or(|run| run.attempt > 1) {
+        count_earlier_runs(pod, init_containers.iter_mut().chain(&mut containers));
     }
-    let ending = told.update.filter(|update| update.is_terminal());
-    let is_final = told.group.is_some_and(|group| group.over);
-    if let Some(update) = ending {
-        Outcome { update, is_final }.complete(spec, [&mut steps, &mut containers, &mut guests]);
+    let terminal = inputs.update.filter(|update| update.is_terminal());
+    let is_final = inputs.group.is_some_and(|group| group.over);
+    if let Some(update) = terminal {
+        Outcome { update, is_final }.complete(
+            spec,
+            [
+                &mut init_containers,
+                &mut containers,
+                &mut ephemeral_containers,
+            ],
+        );
     }
-    let is_over = ending.is_some() || is_final;
+    let is_finished = terminal.is_some() || is_final;
     let was_over = matches!(before.phase.as_deref(), Some("Succeeded" | "Failed"));
     let phase = match &before.phase {
         Some(phase) if was_over => phase.clone(),
-        Some(_) | None => phase((pod, spec), &steps, &containers, ending, is_over).to_owned(),
+        Some(_) | None => phase(
+            (pod, spec),
+            &init_containers,
+            &containers,
+            terminal,
+            is_finished,
+        )
+        .to_owned(),
     };
-    let (reason, message) = match ending.filter(|_| phase == "Failed" && !was_over) {
-        Some(ending) => why(ending),
+    let (reason, message) = match terminal.filter(|_| phase == "Failed" && !was_over) {
+        Some(terminal) => failure_reason(terminal),
         // An operator has since allowed what the pod waited for.
         None if before.reason.as_deref() == Some("Unsupported") => {
             (Some(String::new()), Some(String::new()))
         }
         None => (before.reason.clone(), before.message.clone()),
     };
-    let conditions = conditions(pod, spec, told, (&steps, &containers, &phase));
+    let conditions = conditions(pod, spec, inputs, (&init_containers, &containers, &phase));
     let on_host = spec.host_network == Some(true);
-    let own = told
+    let own = inputs
         .group
         .map(|group| group.addresses.clone())
         .unwrap_or_default();
-    let is_ready = told.group.is_some_and(|group| group.ready_ms > 0);
+    let is_ready = inputs.group.is_some_and(|group| group.ready_ms > 0);
     let addresses = match on_host {
-        true if is_ready => told.node.addresses.clone(),
+        true if is_ready => inputs.node.addresses.clone(),
         true => Vec::new(),
         false => own,
     };
-    let hosts = told.node.addresses.iter().cloned();
-    let started = told.group.and_then(|group| time(group.ready_ms));
+    let hosts = inputs.node.addresses.iter().cloned();
+    let started = inputs.group.and_then(|group| time(group.ready_ms));
     PodStatus {
         phase: Some(phase),
         reason,
         message,
         conditions: Some(conditions),
-        host_ip: told.node.addresses.first().cloned().or(before.host_ip),
+        host_ip: inputs.node.addresses.first().cloned().or(before.host_ip),
         host_ips: Some(hosts.map(|ip| HostIP { ip }).collect()),
         pod_ip: addresses.first().cloned().or(before.pod_ip),
         pod_ips: match addresses.is_empty() {
             true => before.pod_ips,
             false => Some(addresses.into_iter().map(|ip| PodIP { ip }).collect()),
         },
-        start_time: before.start_time.or(started).or_else(|| time(told.now_ms)),
-        init_container_statuses: (!steps.is_empty()).then_some(steps),
+        start_time: before
+            .start_time
+            .or(started)
+            .or_else(|| time(inputs.now_ms)),
+        init_container_statuses: (!init_containers.is_empty()).then_some(init_containers),
         container_statuses: Some(containers),
-        ephemeral_container_statuses: (!guests.is_empty()).then_some(guests),
+        ephemeral_container_statuses: (!ephemeral_containers.is_empty())
+            .then_some(ephemeral_containers),
         observed_generation: pod.metadata.generation.or(before.observed_generation),
         ..before
     }
 }
 
-/// A node counts the restarts within a run.
+/// Adds the restarts of earlier runs, since an agent counts only within a run.
 fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut ContainerStatus>) {
-    let earlier = note(pod, RESTARTS).and_then(|text| serde_json::from_str(text).ok());
+    let earlier = annotation(pod, RESTARTS).and_then(|text| serde_json::from_str(text).ok());
     let earlier: BTreeMap<String, u16> = earlier.unwrap_or_default();
     for status in statuses {
         let more = earlier.get(&status.name).copied().unwrap_or(0);
@@ -137,23 +156,27 @@ fn count_earlier_runs<'a>(pod: &Pod, statuses: impl Iterator<Item = &'a mut Cont
 /// The statuses of the init, main and ephemeral containers.
 fn statuses(
     spec: &PodSpec,
-    told: &StatusInputs<'_>,
+    inputs: &StatusInputs<'_>,
     before: &PodStatus,
 ) -> (
     Vec<ContainerStatus>,
     Vec<ContainerStatus>,
     Vec<ContainerStatus>,
 ) {
-    let mut steps: Vec<ContainerStatus> = spec
+    let mut init_containers: Vec<ContainerStatus> = spec
         .init_containers
         .iter()
         .flatten()
-        .map(|step| {
-            let status = container_status(step, told, before.init_container_statuses.as_deref());
-            // One that has done its work is ready.
+        .map(|init_container| {
+            let status = container_status(
+                init_container,
+                inputs,
+                before.init_container_statuses.as_deref(),
+            );
+            // A completed init container counts as ready.
             let is_done = ended(&status).is_some_and(|end| end.exit_code == 0);
             ContainerStatus {
-                ready: status.ready || (is_done && !is_sidecar(step)),
+                ready: status.ready || (is_done && !is_sidecar(init_container)),
                 ..status
             }
         })
@@ -161,31 +184,31 @@ fn statuses(
     let mut containers: Vec<ContainerStatus> = spec
         .containers
         .iter()
-        .map(|container| container_status(container, told, before.container_statuses.as_deref()))
+        .map(|container| container_status(container, inputs, before.container_statuses.as_deref()))
         .collect();
-    let has_steps = !steps.is_empty();
-    for status in steps.iter_mut().chain(&mut containers) {
-        say_why_it_waits(status, has_steps, told.lacks);
+    let has_init = !init_containers.is_empty();
+    for status in init_containers.iter_mut().chain(&mut containers) {
+        refine_waiting_reason(status, has_init, inputs.missing);
     }
-    let guests: Vec<ContainerStatus> = guests(spec)
-        .map(|guest| {
+    let ephemeral_containers: Vec<ContainerStatus> = ephemeral_containers(spec)
+        .map(|ephemeral| {
             let before = before.ephemeral_container_statuses.as_deref();
-            container_status(&guest.container, told, before)
+            container_status(&ephemeral.container, inputs, before)
         })
         .collect();
-    (steps, containers, guests)
+    (init_containers, containers, ephemeral_containers)
 }
 
-fn terminated(heard: &AgentState) -> ContainerStateTerminated {
-    let signal = heard.exit_code - SIGNAL_EXIT_BASE;
+fn terminated(reported: &AgentState) -> ContainerStateTerminated {
+    let signal = reported.exit_code - SIGNAL_EXIT_BASE;
     ContainerStateTerminated {
-        container_id: id(heard),
-        exit_code: heard.exit_code,
-        finished_at: time(heard.ended_ms),
-        message: text(&heard.message),
-        reason: text(&heard.reason),
+        container_id: id(reported),
+        exit_code: reported.exit_code,
+        finished_at: time(reported.ended_ms),
+        message: text(&reported.message),
+        reason: text(&reported.reason),
         signal: (1..=64).contains(&signal).then_some(signal),
-        started_at: time(heard.started_ms),
+        started_at: time(reported.started_ms),
     }
 }
 
@@ -193,26 +216,26 @@ fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn id(heard: &AgentState) -> Option<String> {
-    text(&heard.id).map(|id| format!("containerd://{id}"))
+fn id(reported: &AgentState) -> Option<String> {
+    text(&reported.id).map(|id| format!("containerd://{id}"))
 }
 
-fn state(heard: &AgentState) -> ContainerState {
-    match heard.phase() {
+fn state(reported: &AgentState) -> ContainerState {
+    match reported.phase() {
         ContainerPhase::Running => ContainerState {
             running: Some(ContainerStateRunning {
-                started_at: time(heard.started_ms),
+                started_at: time(reported.started_ms),
             }),
             ..ContainerState::default()
         },
         ContainerPhase::Ended => ContainerState {
-            terminated: Some(terminated(heard)),
+            terminated: Some(terminated(reported)),
             ..ContainerState::default()
         },
         ContainerPhase::Waiting | ContainerPhase::Unspecified => ContainerState {
             waiting: Some(ContainerStateWaiting {
-                message: text(&heard.message),
-                reason: text(&heard.reason),
+                message: text(&reported.message),
+                reason: text(&reported.reason),
             }),
             ..ContainerState::default()
         },
@@ -221,20 +244,20 @@ fn state(heard: &AgentState) -> ContainerState {
 
 fn container_status(
     container: &Container,
-    told: &StatusInputs<'_>,
+    inputs: &StatusInputs<'_>,
     before: Option<&[ContainerStatus]>,
 ) -> ContainerStatus {
-    let all = told.group.map(|group| group.containers.as_slice());
-    let heard = all
+    let all = inputs.group.map(|group| group.containers.as_slice());
+    let reported = all
         .unwrap_or_default()
         .iter()
         .find(|it| it.name == container.name);
-    let known = before
+    let existing = before
         .unwrap_or_default()
         .iter()
         .find(|it| it.name == container.name);
-    let Some(heard) = heard else {
-        return known.cloned().unwrap_or_else(|| ContainerStatus {
+    let Some(reported) = reported else {
+        return existing.cloned().unwrap_or_else(|| ContainerStatus {
             name: container.name.clone(),
             image: container.image.clone().unwrap_or_default(),
             started: Some(false),
@@ -248,37 +271,37 @@ fn container_status(
             ..ContainerStatus::default()
         });
     };
-    let last = heard.before.as_deref().map(state);
+    let last = reported.before.as_deref().map(state);
     ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
-        image_id: heard.image_id.clone(),
-        container_id: id(heard).or_else(|| heard.before.as_deref().and_then(id)),
-        ready: heard.ready,
-        started: Some(heard.started),
-        restart_count: i32::try_from(heard.restarts).unwrap_or(i32::MAX),
-        state: Some(state(heard)),
-        // That of an earlier run stays; the API server writes none as an empty one.
-        last_state: last.or_else(|| known?.last_state.clone()),
-        resources: known.and_then(|known| known.resources.clone()),
-        allocated_resources: known.and_then(|known| known.allocated_resources.clone()),
+        image_id: reported.image_id.clone(),
+        container_id: id(reported).or_else(|| reported.before.as_deref().and_then(id)),
+        ready: reported.ready,
+        started: Some(reported.started),
+        restart_count: i32::try_from(reported.restarts).unwrap_or(i32::MAX),
+        state: Some(state(reported)),
+        // Keep an earlier run's last state. The API server stores a missing one as empty.
+        last_state: last.or_else(|| existing?.last_state.clone()),
+        resources: existing.and_then(|existing| existing.resources.clone()),
+        allocated_resources: existing.and_then(|existing| existing.allocated_resources.clone()),
         ..ContainerStatus::default()
     }
 }
 
 /// Refines `ContainerCreating` to the kubelet's reason for a missing object or pending init
 /// containers.
-fn say_why_it_waits(status: &mut ContainerStatus, has_steps: bool, lacks: Option<&Missing>) {
+fn refine_waiting_reason(status: &mut ContainerStatus, has_init: bool, missing: Option<&Missing>) {
     let state = status.state.as_mut();
     let waiting = state.and_then(|state| state.waiting.as_mut());
     let Some(waiting) = waiting.filter(|it| it.reason.as_deref() == Some(CREATING)) else {
         return;
     };
-    let is_it = |lacks: &&Missing| lacks.container.as_deref() == Some(&*status.name);
-    if let Some(lacks) = lacks.filter(is_it) {
+    let is_own = |missing: &&Missing| missing.container.as_deref() == Some(&*status.name);
+    if let Some(missing) = missing.filter(is_own) {
         waiting.reason = Some("CreateContainerConfigError".to_owned());
-        waiting.message = Some(lacks.why.clone());
-    } else if has_steps {
+        waiting.message = Some(missing.why.clone());
+    } else if has_init {
         waiting.reason = Some("PodInitializing".to_owned());
     }
 }
@@ -287,16 +310,16 @@ fn ended(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
     status.state.as_ref()?.terminated.as_ref()
 }
 
-fn runs(status: &ContainerStatus) -> bool {
+fn is_running(status: &ContainerStatus) -> bool {
     let state = status.state.as_ref();
     state.is_some_and(|state| state.running.is_some())
 }
 
 /// Whether all init containers have succeeded and all sidecars have started.
-fn is_initialized(spec: &PodSpec, steps: &[ContainerStatus]) -> bool {
-    let all = spec.init_containers.iter().flatten().zip(steps);
-    all.into_iter().all(|(step, status)| {
-        if is_sidecar(step) {
+fn is_initialized(spec: &PodSpec, init_containers: &[ContainerStatus]) -> bool {
+    let all = spec.init_containers.iter().flatten().zip(init_containers);
+    all.into_iter().all(|(init_container, status)| {
+        if is_sidecar(init_container) {
             status.started == Some(true)
         } else {
             ended(status).is_some_and(|end| end.exit_code == 0)
@@ -306,23 +329,23 @@ fn is_initialized(spec: &PodSpec, steps: &[ContainerStatus]) -> bool {
 
 fn phase(
     (pod, spec): (&Pod, &PodSpec),
-    steps: &[ContainerStatus],
+    init_containers: &[ContainerStatus],
     containers: &[ContainerStatus],
-    ending: Option<&TaskUpdate>,
-    is_over: bool,
+    terminal: Option<&TaskUpdate>,
+    is_finished: bool,
 ) -> &'static str {
     let has_failed = |status: &ContainerStatus| ended(status).is_some_and(|end| end.exit_code != 0);
-    if is_over {
-        // What never ran has not succeeded, and neither has what was ended on the way.
-        let all_good = containers
+    if is_finished {
+        // A pod fails if a container never ran or its run was interrupted.
+        let all_succeeded = containers
             .iter()
             .all(|status| ended(status).is_some_and(|end| end.exit_code == 0));
-        let is_good = ending.is_none_or(|ending| {
-            let is_asked =
-                pod.metadata.deletion_timestamp.is_some() && ending.phase == TaskPhase::Killed;
-            ending.phase == TaskPhase::Finished || is_asked
+        let ended_cleanly = terminal.is_none_or(|terminal| {
+            let was_deleted =
+                pod.metadata.deletion_timestamp.is_some() && terminal.phase == TaskPhase::Killed;
+            terminal.phase == TaskPhase::Finished || was_deleted
         });
-        return if all_good && is_good {
+        return if all_succeeded && ended_cleanly {
             "Succeeded"
         } else {
             "Failed"
@@ -330,19 +353,22 @@ fn phase(
     }
     let never = spec.restart_policy.as_deref() == Some("Never");
     // A sidecar is restarted, or stopped at the end; its exit code decides nothing.
-    let mut init = spec.init_containers.iter().flatten().zip(steps);
-    if never && init.any(|(step, status)| !is_sidecar(step) && has_failed(status)) {
+    let mut init = spec.init_containers.iter().flatten().zip(init_containers);
+    if never
+        && init.any(|(init_container, status)| !is_sidecar(init_container) && has_failed(status))
+    {
         return "Failed";
     }
-    let was_there = |status: &&ContainerStatus| {
+    let has_started = |status: &&ContainerStatus| {
         let last = status.last_state.as_ref();
-        runs(status)
+        is_running(status)
             || ended(status).is_some()
             || last.is_some_and(|last| last.terminated.is_some())
     };
-    // One that was there once is no reason to call the pod new again.
-    let is_begun = is_initialized(spec, steps) || containers.iter().any(|it| was_there(&it));
-    if is_begun && containers.iter().filter(was_there).count() == containers.len() {
+    // A restarting container does not make the pod Pending again.
+    let is_past_init =
+        is_initialized(spec, init_containers) || containers.iter().any(|it| has_started(&it));
+    if is_past_init && containers.iter().filter(has_started).count() == containers.len() {
         "Running"
     } else {
         "Pending"
@@ -350,17 +376,17 @@ fn phase(
 }
 
 /// The reason and message of a failed pod.
-fn why(ending: &TaskUpdate) -> (Option<String>, Option<String>) {
-    let reason = match ending.reason {
+fn failure_reason(terminal: &TaskUpdate) -> (Option<String>, Option<String>) {
+    let reason = match terminal.reason {
         Some(Code::TimeLimit) => "DeadlineExceeded",
         Some(Code::Evicted) => "Evicted",
-        Some(Code::ExitCode | Code::Signal) | None => return (None, text(&ending.message)),
+        Some(Code::ExitCode | Code::Signal) | None => return (None, text(&terminal.message)),
         Some(code) => code.as_str(),
     };
-    (Some(reason.to_owned()), text(&ending.message))
+    (Some(reason.to_owned()), text(&terminal.message))
 }
 
-/// A reason and a sentence.
+/// The reason and message of a false condition.
 type Fault = (&'static str, String);
 
 fn names<'a>(all: impl Iterator<Item = &'a ContainerStatus>) -> String {
@@ -369,19 +395,19 @@ fn names<'a>(all: impl Iterator<Item = &'a ContainerStatus>) -> String {
 }
 
 /// Why the containers of a pod are not ready, if so.
-fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<Fault> {
+fn unready(spec: &PodSpec, (init_containers, containers, phase): Statuses<'_>) -> Option<Fault> {
     match phase {
         "Succeeded" => return Some(("PodCompleted", String::new())),
         "Failed" => return Some(("PodFailed", String::new())),
         _ => {}
     }
-    let beside = spec.init_containers.iter().flatten().zip(steps);
-    let beside = beside
-        .filter(|(step, _)| is_sidecar(step))
+    let sidecars = spec.init_containers.iter().flatten().zip(init_containers);
+    let sidecars = sidecars
+        .filter(|(init_container, _)| is_sidecar(init_container))
         .map(|(_, status)| status);
     let unready: Vec<&ContainerStatus> = containers
         .iter()
-        .chain(beside)
+        .chain(sidecars)
         .filter(|status| !status.ready)
         .collect();
     let text = format!(
@@ -392,15 +418,17 @@ fn unready(spec: &PodSpec, (steps, containers, phase): Statuses<'_>) -> Option<F
 }
 
 /// Why the pod's readiness gates are not satisfied, if so.
-fn gated(spec: &PodSpec, known: &[PodCondition]) -> Option<Fault> {
-    let is_open = |gate: &&String| {
-        let mut known = known.iter().filter(|condition| condition.type_ == **gate);
-        !known.any(|condition| condition.status == "True")
+fn gated(spec: &PodSpec, existing: &[PodCondition]) -> Option<Fault> {
+    let is_unmet = |gate: &&String| {
+        let mut existing = existing
+            .iter()
+            .filter(|condition| condition.type_ == **gate);
+        !existing.any(|condition| condition.status == "True")
     };
     let gates = spec.readiness_gates.iter().flatten();
     let gates: Vec<&String> = gates
         .map(|gate| &gate.condition_type)
-        .filter(is_open)
+        .filter(is_unmet)
         .collect();
     let text = format!("conditions of readiness gates are not True: {gates:?}");
     (!gates.is_empty()).then_some(("ReadinessGatesNotReady", text))
@@ -411,22 +439,22 @@ type Statuses<'a> = (&'a [ContainerStatus], &'a [ContainerStatus], &'a str);
 fn conditions(
     pod: &Pod,
     spec: &PodSpec,
-    told: &StatusInputs<'_>,
+    inputs: &StatusInputs<'_>,
     all: Statuses<'_>,
 ) -> Vec<PodCondition> {
-    let (steps, _, phase) = all;
+    let (init_containers, _, phase) = all;
     let before = pod
         .status
         .as_ref()
         .and_then(|status| status.conditions.clone());
     let mut conditions = before.unwrap_or_default();
-    let has_sandbox = told
+    let has_sandbox = inputs
         .group
         .is_some_and(|group| group.ready_ms > 0 && !group.over)
-        && !told.update.is_some_and(TaskUpdate::is_terminal);
-    let is_initialized = phase == "Succeeded" || is_initialized(spec, steps);
-    let is_open = |status: &&ContainerStatus| ended(status).is_none_or(|end| end.exit_code != 0);
-    let incomplete = names(steps.iter().filter(is_open));
+        && !inputs.update.is_some_and(TaskUpdate::is_terminal);
+    let is_initialized = phase == "Succeeded" || is_initialized(spec, init_containers);
+    let is_unmet = |status: &&ContainerStatus| ended(status).is_none_or(|end| end.exit_code != 0);
+    let incomplete = names(init_containers.iter().filter(is_unmet));
     let incomplete = format!("containers with incomplete status: {incomplete}");
     let unready = unready(spec, all);
     let gated = gated(spec, &conditions);
@@ -442,10 +470,10 @@ fn conditions(
         ("ContainersReady", unready.clone()),
         ("Ready", unready.or(gated)),
     ] {
-        set(&mut conditions, kind, fault, (told, pod));
+        set_condition(&mut conditions, kind, fault, (inputs, pod));
     }
-    // By this a Job knows that the end is not the pod's fault. The Eviction API sets it by itself.
-    let is_evicted = told
+    // Jobs use this to recognize disruptions. The Eviction API sets it itself.
+    let is_evicted = inputs
         .update
         .is_some_and(|it| it.reason == Some(Code::Evicted));
     if is_evicted
@@ -453,44 +481,46 @@ fn conditions(
             .iter()
             .any(|it| it.type_ == DISRUPTED && it.status == "True")
     {
-        set(&mut conditions, DISRUPTED, None, (told, pod));
+        set_condition(&mut conditions, DISRUPTED, None, (inputs, pod));
     }
-    if let Some(update) = told
+    if let Some(update) = inputs
         .update
         .filter(|update| update.phase == TaskPhase::Running)
     {
         let fault = (update.reason == Some(Code::DeviceGone))
             .then(|| ("DeviceFailed", update.message.clone()));
         if fault.is_some() || conditions.iter().any(|it| it.type_ == DEVICES) {
-            set(&mut conditions, DEVICES, fault, (told, pod));
+            set_condition(&mut conditions, DEVICES, fault, (inputs, pod));
         }
     }
     conditions
 }
 
-/// Puts a condition in its place; the time of its last change is kept where nothing changes.
-fn set(
+/// Adds or replaces a condition. Its transition time changes only with its status.
+fn set_condition(
     all: &mut Vec<PodCondition>,
     kind: &str,
     fault: Option<Fault>,
-    (told, pod): (&StatusInputs<'_>, &Pod),
+    (inputs, pod): (&StatusInputs<'_>, &Pod),
 ) {
     let status = if fault.is_none() { "True" } else { "False" };
     let (reason, message) = fault.unwrap_or_default();
-    let known = all.iter_mut().find(|condition| condition.type_ == kind);
-    let since = known.as_ref().filter(|known| known.status == status);
-    let since = since.and_then(|known| known.last_transition_time.clone());
+    let existing = all.iter_mut().find(|condition| condition.type_ == kind);
+    let since = existing
+        .as_ref()
+        .filter(|existing| existing.status == status);
+    let since = since.and_then(|existing| existing.last_transition_time.clone());
     let new = PodCondition {
         type_: kind.to_owned(),
         status: status.to_owned(),
         reason: text(reason),
         message: text(&message),
-        last_transition_time: since.or_else(|| time(told.now_ms)),
+        last_transition_time: since.or_else(|| time(inputs.now_ms)),
         observed_generation: pod.metadata.generation,
         ..PodCondition::default()
     };
-    match known {
-        Some(known) => *known = new,
+    match existing {
+        Some(existing) => *existing = new,
         None => all.push(new),
     }
 }

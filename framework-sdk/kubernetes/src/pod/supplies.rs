@@ -16,17 +16,17 @@ use serde::Deserialize;
 
 use super::NodeInfo;
 use super::environment::{PodContext, Variables, amount, expand, field, variables};
-use super::ephemeral::{Ephemeral, guests};
+use super::ephemeral::{Ephemeral, ephemeral_containers};
 use super::fields::all_containers;
-use super::objects::{Objects, Source, token_wanted};
-use super::resources::{own_user, qos_of};
+use super::objects::{Objects, Source, token_spec};
+use super::resources::{common_user, qos_of};
 use super::trust::anchors;
 use super::{credential, task};
 
 /// The default file mode. Tokens get a stricter one.
 const DEFAULT_MODE: u32 = 0o644;
 const TOKEN_MODE: u32 = 0o600;
-/// In a secret for images: logins by registry, and the older form without the outer level.
+/// The keys of an image pull secret: the current format, and the legacy one without `auths`.
 const LOGINS: [&str; 2] = [".dockerconfigjson", ".dockercfg"];
 
 /// An object or key that a pod needs and lacks.
@@ -46,13 +46,13 @@ impl Missing {
     }
 }
 
-/// Everything that a node is sent for a pod. `addresses` are the pod's own, as far as the node has
-/// told them ([`Wants::address`](super::Wants) says whether they are needed).
+/// Builds the files, variables and credentials for a pod's agent. `addresses` are the pod's IPs, if
+/// reported yet; see [`References::address`](super::References).
 ///
-/// Also returns what is missing. The volumes and containers that lack something are marked so that
-/// the agent keeps what it has of them. A pod that has not started must wait instead.
+/// Also returns the missing objects. The affected volumes and containers are marked so that the
+/// agent keeps their last content. A pod that has not started must wait instead.
 #[must_use]
-pub fn supplies_of(
+pub fn payload_of(
     pod: &Pod,
     node: &NodeInfo,
     objects: &Objects,
@@ -64,33 +64,33 @@ pub fn supplies_of(
         objects,
         addresses,
     };
-    let (mut supplies, mut missing) = (Supplies::default(), Vec::new());
+    let (mut payload, mut missing) = (Supplies::default(), Vec::new());
     let Some(spec) = &pod.spec else {
-        return (supplies, missing);
+        return (payload, missing);
     };
     let limit = spec.active_deadline_seconds.unwrap_or(0);
-    supplies.time_limit = Some(Span::seconds(u64::try_from(limit).unwrap_or(0)));
+    payload.time_limit = Some(Span::seconds(u64::try_from(limit).unwrap_or(0)));
     for container in all_containers(spec) {
         if let Some(image) = container.image.clone() {
-            supplies.images.insert(container.name.clone(), image);
+            payload.images.insert(container.name.clone(), image);
         }
-        let own = container_supplies(&context, container).unwrap_or_else(|lacks| {
+        let own = container_payload(&context, container).unwrap_or_else(|error| {
             let container = Some(container.name.clone());
-            missing.push(Missing { container, ..lacks });
+            missing.push(Missing { container, ..error });
             ContainerSupplies {
                 unchanged: true,
                 ..ContainerSupplies::default()
             }
         });
-        supplies.containers.insert(container.name.clone(), own);
+        payload.containers.insert(container.name.clone(), own);
     }
-    for guest in guests(spec) {
-        // One that lacks something joins when that is there; the pod itself does not wait for it.
-        if let Ok((own, guest)) = join(&context, spec, guest) {
-            supplies
+    for ephemeral in ephemeral_containers(spec) {
+        // An ephemeral container waits for its missing objects without blocking the pod.
+        if let Ok((own, ephemeral)) = ephemeral_payload(&context, spec, ephemeral) {
+            payload
                 .containers
-                .insert(guest.container.name.clone(), own);
-            supplies.guests.push(guest);
+                .insert(ephemeral.container.name.clone(), own);
+            payload.guests.push(ephemeral);
         }
     }
     for volume in spec.volumes.iter().flatten() {
@@ -100,65 +100,74 @@ pub fn supplies_of(
         let (mut files, mut partial) = (BTreeMap::new(), false);
         for source in sources {
             match source {
-                // Of two files of one name the later counts.
+                // The last file with a given path wins.
                 Ok(more) => files.extend(more.into_iter().map(|it| (it.path.clone(), it))),
-                Err(lacks) => {
-                    missing.push(lacks);
+                Err(error) => {
+                    missing.push(error);
                     partial = true;
                 }
             }
         }
-        supplies.volumes.push(VolumeFiles {
+        payload.volumes.push(VolumeFiles {
             volume: volume.name.clone(),
             files: files.into_values().collect(),
             partial,
         });
     }
-    for wanted in spec.image_pull_secrets.iter().flatten() {
-        // One that is not there may not be needed.
-        match objects.secret(&wanted.name) {
-            Ok(secret) => supplies.logins.extend(secret.into_iter().flat_map(logins)),
-            Err(lacks) => missing.push(lacks),
+    for reference in spec.image_pull_secrets.iter().flatten() {
+        // A missing pull secret is not an error, since it may not be needed.
+        match objects.secret(&reference.name) {
+            Ok(secret) => payload.logins.extend(secret.into_iter().flat_map(logins)),
+            Err(error) => missing.push(error),
         }
     }
-    (supplies, missing)
+    (payload, missing)
 }
 
 /// Translates an ephemeral container and computes the data to send to its agent.
-fn join(
+fn ephemeral_payload(
     context: &PodContext<'_>,
     spec: &PodSpec,
-    guest: Ephemeral,
+    ephemeral: Ephemeral,
 ) -> Result<(ContainerSupplies, groups::Guest), Missing> {
-    let Ephemeral { container, beside } = guest;
-    let own = container_supplies(context, &container)?;
+    let Ephemeral { container, target } = ephemeral;
+    let own = container_payload(context, &container)?;
     let mut obstacles = Vec::new();
     let about = (context.node, qos_of(context.pod));
     let at = format!("spec.ephemeralContainers[{}]", container.name);
     let container = task::container(&at, spec, &container, about, &mut obstacles);
     match obstacles.first() {
         Some(obstacle) => Err(Missing::new(obstacle.to_string())),
-        None => Ok((own, groups::Guest { container, beside })),
+        None => Ok((
+            own,
+            groups::Guest {
+                container,
+                beside: target,
+            },
+        )),
     }
 }
 
-fn container_supplies(
+fn container_payload(
     context: &PodContext<'_>,
     container: &Container,
 ) -> Result<ContainerSupplies, Missing> {
     let environment = variables(context, container)?;
-    let known = |name: &str| environment.get(name).cloned();
-    let words = |words: &Option<Vec<String>>| -> Vec<String> {
-        let words = words.as_deref().unwrap_or_default();
-        if words.iter().any(|word| word.contains('$')) {
-            words.iter().map(|word| expand(word, &known)).collect()
+    let lookup = |name: &str| environment.get(name).cloned();
+    let arguments = |arguments: &Option<Vec<String>>| -> Vec<String> {
+        let arguments = arguments.as_deref().unwrap_or_default();
+        if arguments.iter().any(|argument| argument.contains('$')) {
+            arguments
+                .iter()
+                .map(|argument| expand(argument, &lookup))
+                .collect()
         } else {
             Vec::new()
         }
     };
     Ok(ContainerSupplies {
-        command: words(&container.command),
-        arguments: words(&container.args),
+        command: arguments(&container.command),
+        arguments: arguments(&container.args),
         paths: paths(container, &environment)?,
         environment,
         unchanged: false,
@@ -175,9 +184,9 @@ fn paths(
         let Some(text) = &mount.sub_path_expr else {
             continue;
         };
-        let known = |name: &str| environment.get(name).cloned();
-        let path = expand(text, &known);
-        // What nobody knows would become a directory of that name.
+        let lookup = |name: &str| environment.get(name).cloned();
+        let path = expand(text, &lookup);
+        // An undefined variable would become a literal directory name.
         if path.contains("$(") && !text.contains("$$") {
             let name = &container.name;
             let text = format!("container {name}: undefined variable in subPathExpr {text}");
@@ -235,13 +244,13 @@ fn data_of_secret(secret: &Secret) -> Data {
         .collect()
 }
 
-/// The files that one object gives: all of its keys, or those that are named.
-fn of_object(
+/// The files for an object's keys: all of them, or those in `items`.
+fn object_files(
     what: &str,
     data: Option<Data>,
     items: Option<&Vec<KeyToPath>>,
     is_optional: Option<bool>,
-    usual: FileDefaults,
+    defaults: FileDefaults,
 ) -> Files {
     let is_optional = is_optional == Some(true);
     let Some(data) = data else {
@@ -254,13 +263,15 @@ fn of_object(
     let Some(items) = items.filter(|items| !items.is_empty()) else {
         let all = data.into_iter();
         return Ok(all
-            .map(|(key, value)| usual.file(&key, value, None, None))
+            .map(|(key, value)| defaults.file(&key, value, None, None))
             .collect());
     };
     let mut files = Vec::new();
     for item in items {
         match data.get(&item.key) {
-            Some(value) => files.push(usual.file(&item.path, value.clone(), item.mode, item.user)),
+            Some(value) => {
+                files.push(defaults.file(&item.path, value.clone(), item.mode, item.user))
+            }
             None if is_optional => {}
             None => {
                 let key = &item.key;
@@ -273,14 +284,14 @@ fn of_object(
     Ok(files)
 }
 
-fn of_pod(
+fn downward_api_files(
     context: &PodContext<'_>,
     items: Option<&Vec<DownwardAPIVolumeFile>>,
-    usual: FileDefaults,
+    defaults: FileDefaults,
 ) -> Files {
     let one = |item: &DownwardAPIVolumeFile| {
         let of_field = item.field_ref.as_ref();
-        let of_field = of_field.and_then(|wanted| field(context, &wanted.field_path));
+        let of_field = of_field.and_then(|reference| field(context, &reference.field_path));
         let of_amount = item.resource_field_ref.as_ref();
         let value = of_field.or_else(|| amount(context, "", of_amount?));
         let absent = || {
@@ -290,54 +301,60 @@ fn of_pod(
             ))
         };
         let value = value.ok_or_else(absent)?;
-        Ok(usual.file(&item.path, value.into_bytes(), item.mode, item.user))
+        Ok(defaults.file(&item.path, value.into_bytes(), item.mode, item.user))
     };
     items.into_iter().flatten().map(one).collect()
 }
 
 type Files = Result<Vec<SuppliedFile>, Missing>;
 
-/// Which files of an object are wanted: its name, the keys, and whether it is optional.
+/// An object's name, the selected keys, and whether it is optional.
 type Selection<'a> = (&'a str, Option<&'a Vec<KeyToPath>>, Option<bool>);
 
-fn of_config_map(
+fn config_map_files(
     objects: &Objects,
     (name, items, optional): Selection<'_>,
-    usual: FileDefaults,
+    defaults: FileDefaults,
 ) -> Files {
     let data = objects.config_map(name)?.map(data_of_map);
-    of_object(
+    object_files(
         &format!("configmap \"{name}\""),
         data,
         items,
         optional,
-        usual,
+        defaults,
     )
 }
 
-fn of_secret(
+fn secret_files(
     objects: &Objects,
     (name, items, optional): Selection<'_>,
-    usual: FileDefaults,
+    defaults: FileDefaults,
 ) -> Files {
     let data = objects.secret(name)?.map(data_of_secret);
-    of_object(&format!("secret \"{name}\""), data, items, optional, usual)
+    object_files(
+        &format!("secret \"{name}\""),
+        data,
+        items,
+        optional,
+        defaults,
+    )
 }
 
-/// The files of each source of a volume; `None` for a volume that the node makes by itself.
+/// The files of each source of a volume; `None` if the agent creates the volume itself.
 fn sources(context: &PodContext<'_>, volume: &Volume) -> Option<Vec<Files>> {
     let only = if let Some(from) = &volume.config_map {
         let (mode, user) = (from.default_mode, from.default_user);
         let selection = (&*from.name, from.items.as_ref(), from.optional);
-        of_config_map(context.objects, selection, FileDefaults { mode, user })
+        config_map_files(context.objects, selection, FileDefaults { mode, user })
     } else if let Some(from) = &volume.secret {
         let (mode, user) = (from.default_mode, from.default_user);
         let name = from.secret_name.as_deref().unwrap_or_default();
         let selection = (name, from.items.as_ref(), from.optional);
-        of_secret(context.objects, selection, FileDefaults { mode, user })
+        secret_files(context.objects, selection, FileDefaults { mode, user })
     } else if let Some(from) = &volume.downward_api {
         let (mode, user) = (from.default_mode, from.default_user);
-        of_pod(context, from.items.as_ref(), FileDefaults { mode, user })
+        downward_api_files(context, from.items.as_ref(), FileDefaults { mode, user })
     } else {
         let from = volume.projected.as_ref()?;
         let (mode, user) = (from.default_mode, from.default_user);
@@ -348,41 +365,47 @@ fn sources(context: &PodContext<'_>, volume: &Volume) -> Option<Vec<Files>> {
     Some(vec![only])
 }
 
-fn projected(context: &PodContext<'_>, source: &VolumeProjection, usual: FileDefaults) -> Files {
+fn projected(context: &PodContext<'_>, source: &VolumeProjection, defaults: FileDefaults) -> Files {
     let objects = context.objects;
     let mut files = Vec::new();
     if let Some(from) = &source.config_map {
         let selection = (&*from.name, from.items.as_ref(), from.optional);
-        files.extend(of_config_map(objects, selection, usual)?);
+        files.extend(config_map_files(objects, selection, defaults)?);
     }
     if let Some(from) = &source.secret {
         let selection = (&*from.name, from.items.as_ref(), from.optional);
-        files.extend(of_secret(objects, selection, usual)?);
+        files.extend(secret_files(objects, selection, defaults)?);
     }
     if let Some(from) = &source.downward_api {
-        files.extend(of_pod(context, from.items.as_ref(), usual)?);
+        files.extend(downward_api_files(context, from.items.as_ref(), defaults)?);
     }
     if let Some(from) = &source.cluster_trust_bundle {
         objects.check(&Source::TrustBundles)?;
         let text = anchors(from, &objects.trust)?.into_bytes();
-        files.push(usual.file(&from.path, text, None, from.user));
+        files.push(defaults.file(&from.path, text, None, from.user));
     }
     if let Some(from) = &source.pod_certificate {
-        let user = from.user.or(usual.user).or_else(|| own_user(context.pod));
+        let user = from
+            .user
+            .or(defaults.user)
+            .or_else(|| common_user(context.pod));
         let mode = user.and_then(|_| i32::try_from(TOKEN_MODE).ok());
         for (path, text) in credential::files(from, objects)? {
-            files.push(usual.file(path, text.into_bytes(), mode, user));
+            files.push(defaults.file(path, text.into_bytes(), mode, user));
         }
     }
     if let Some(from) = &source.service_account_token {
-        objects.check(&Source::Token(token_wanted(from)))?;
-        let token = objects.tokens.get(&token_wanted(from));
+        objects.check(&Source::Token(token_spec(from)))?;
+        let token = objects.tokens.get(&token_spec(from));
         let absent = || Missing::new("the pod's service account has no token yet".to_owned());
         let token = token.ok_or_else(absent)?.text.clone().into_bytes();
-        let user = from.user.or(usual.user).or_else(|| own_user(context.pod));
+        let user = from
+            .user
+            .or(defaults.user)
+            .or_else(|| common_user(context.pod));
         // Only the pod's user may read it; without a single user, all of its containers must.
         let mode = user.map_or(DEFAULT_MODE, |_| TOKEN_MODE);
-        files.push(usual.file(&from.path, token, i32::try_from(mode).ok(), user));
+        files.push(defaults.file(&from.path, token, i32::try_from(mode).ok(), user));
     }
     Ok(files)
 }
@@ -432,7 +455,7 @@ fn read_login(registry: &str, login: Login) -> RegistryLogin {
         .strip_suffix("/v1")
         .or(host.strip_suffix("/v2"))
         .unwrap_or(host);
-    // As images name it.
+    // Use the host name that image references have.
     let host = match host {
         "index.docker.io" => "docker.io",
         host => host,

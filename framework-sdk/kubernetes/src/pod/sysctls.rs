@@ -34,7 +34,7 @@ pub(super) fn of(spec: &PodSpec) -> impl Iterator<Item = &Sysctl> {
 /// If a name's first separator is a slash, slashes and dots have swapped roles.
 pub(super) fn dotted(name: &str) -> String {
     let has_slashes = name.chars().find(|it| "./".contains(*it)) == Some('/');
-    let swap = |sign| match sign {
+    let swap = |ch| match ch {
         '/' if has_slashes => '.',
         '.' if has_slashes => '/',
         other => other,

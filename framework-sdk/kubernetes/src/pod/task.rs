@@ -10,24 +10,26 @@ use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Re
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
-use super::pinning::{note, own_cores};
-use super::resources::{Of, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of};
+use super::pinning::{annotation, exclusive_cores};
+use super::resources::{
+    AmountKind, Qos, devices_of, is_sidecar, of_container, of_pod, pages_of, qos_of,
+};
 use super::{NodeInfo, Obstacle, network, probes, security, sysctls, volumes};
 use crate::error::Refusal;
 
-/// The time that Kubernetes gives a pod to stop, where it does not say.
+/// Kubernetes' default termination grace period.
 const DEFAULT_GRACE_SECONDS: u64 = 30;
 /// A year, since a launch timeout cannot be turned off.
 const NO_TIMEOUT: Span = Span::minutes(365 * 24 * 60);
 const TERMINATION_LOG: &str = "/dev/termination-log";
 
-/// Collects everything that stands in the way of a pod.
+/// A pod's invalid or unsupported fields.
 pub(super) type Obstacles = Vec<Obstacle>;
 
-/// What is launched for a pod on a node.
+/// Translates a pod into the task to launch on a node.
 ///
 /// # Errors
-/// All that cannot be done, each with its field and the reason.
+/// All invalid or unsupported fields.
 pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     let Some(spec) = &pod.spec else {
         return Err(vec![Obstacle::new("spec", "is missing")]);
@@ -35,7 +37,7 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     let mut obstacles = obstacles_of(spec);
     let qos = qos_of(pod);
     let mut group = group(pod, spec, node, qos, &mut obstacles);
-    let own = own_cores(pod, spec)
+    let own = exclusive_cores(pod, spec)
         .map_err(|obstacle| obstacles.push(obstacle))
         .unwrap_or_default();
     for container in group.init.iter_mut().chain(&mut group.containers) {
@@ -71,7 +73,7 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
         (NAMESPACE, Some(namespace)),
         (DNS, network::dns_policy(spec, node).map(str::to_owned)),
     ];
-    let annotations = ANNOTATIONS.map(|key| (key, note(pod, key).map(str::to_owned)));
+    let annotations = ANNOTATIONS.map(|key| (key, annotation(pod, key).map(str::to_owned)));
     let labels = labels.into_iter().chain(annotations);
     task.run.labels = labels
         .filter_map(|(key, value)| Some((key.to_owned(), value?)))
@@ -82,13 +84,13 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
 /// The pod-level CPU limit, with the pod's overhead.
 fn cpu_limit(spec: &PodSpec) -> Option<MilliCpu> {
     spec.resources.as_ref()?.limits.as_ref()?.get("cpu")?;
-    of_pod(spec, Of::Limits)
+    of_pod(spec, AmountKind::Limits)
         .remove("cpu")
         .filter(|it| *it > 0)
         .map(MilliCpu)
 }
 
-/// Why none of our nodes can run a pod; `None` if one with room could.
+/// Why no virtual node can run a pod, regardless of free resources.
 pub(crate) fn unsupported(pod: &Pod) -> Option<Refusal> {
     task_of(pod, &NodeInfo::default()).err().map(refusal)
 }
@@ -138,19 +140,26 @@ fn obstacles_of(spec: &PodSpec) -> Obstacles {
     .collect()
 }
 
-fn steps(spec: &PodSpec, about: (&NodeInfo, Qos), obstacles: &mut Obstacles) -> Vec<Container> {
-    let steps = spec.init_containers.iter().flatten().enumerate();
-    let made = steps.map(|(index, step)| {
+fn init_containers(
+    spec: &PodSpec,
+    about: (&NodeInfo, Qos),
+    obstacles: &mut Obstacles,
+) -> Vec<Container> {
+    let init_containers = spec.init_containers.iter().flatten().enumerate();
+    let translated = init_containers.map(|(index, init_container)| {
         let at = format!("spec.initContainers[{index}]");
-        let restart = match (is_sidecar(step), spec.restart_policy.as_deref()) {
+        let restart = match (is_sidecar(init_container), spec.restart_policy.as_deref()) {
             (true, _) => Restart::Always,
             (false, Some("Never")) => Restart::Never,
             (false, _) => Restart::OnFailure,
         };
-        let made = container(&at, spec, step, about, obstacles);
-        Container { restart, ..made }
+        let translated = container(&at, spec, init_container, about, obstacles);
+        Container {
+            restart,
+            ..translated
+        }
     });
-    made.collect()
+    translated.collect()
 }
 
 pub(super) fn group(
@@ -161,21 +170,27 @@ pub(super) fn group(
     obstacles: &mut Obstacles,
 ) -> ContainerGroup {
     let on_host = spec.host_network == Some(true);
-    let init = steps(spec, (node, qos), obstacles);
-    let containers = spec.containers.iter().enumerate().map(|(index, one)| {
+    let init = init_containers(spec, (node, qos), obstacles);
+    let containers = spec.containers.iter().enumerate().map(|(index, source)| {
         let at = format!("spec.containers[{index}]");
-        let policy = one.restart_policy.as_ref().or(spec.restart_policy.as_ref());
+        let policy = source
+            .restart_policy
+            .as_ref()
+            .or(spec.restart_policy.as_ref());
         let restart = match policy.map(String::as_str) {
             Some("Never") => Restart::Never,
             Some("OnFailure") => Restart::OnFailure,
             Some(_) | None => Restart::Always,
         };
-        let made = container(&at, spec, one, (node, qos), obstacles);
-        Container { restart, ..made }
+        let translated = container(&at, spec, source, (node, qos), obstacles);
+        Container {
+            restart,
+            ..translated
+        }
     });
     let containers = containers.collect();
     let hostname = network::hostname(pod, spec, node);
-    let whole = spec.security_context.as_ref();
+    let pod_security = spec.security_context.as_ref();
     ContainerGroup {
         init,
         containers,
@@ -195,41 +210,42 @@ pub(super) fn group(
         hostname: hostname.short,
         resolver: network::resolver(pod, spec, node),
         sysctls: sysctls::of(spec)
-            .map(|one| (sysctls::dotted(&one.name), one.value.clone()))
+            .map(|source| (sysctls::dotted(&source.name), source.value.clone()))
             .collect(),
-        files_group: whole
-            .and_then(|whole| whole.fs_group)
+        files_group: pod_security
+            .and_then(|pod_security| pod_security.fs_group)
             .and_then(|group| u32::try_from(group).ok()),
         awaits_supplies: true,
         ports: network::ports(spec),
         memory_limit: Some(memory_limit(spec)),
-        // Of its class, which is an object of its own.
+        // The caller fills this in from the RuntimeClass.
         handler: String::new(),
     }
 }
 
-/// The sum of all limits for memory; none if any container has none.
+/// The pod-level memory limit or the containers' sum; zero if a container is unlimited.
 fn memory_limit(spec: &PodSpec) -> Bytes {
-    let limit = |container: &PodContainer| of_container(container, Of::Limits).remove("memory");
-    let steps = spec.init_containers.iter().flatten();
-    let mut all = spec.containers.iter().chain(steps);
-    let of_all = of_pod(spec, Of::Limits).remove("memory");
-    let is_said = spec.resources.as_ref().and_then(|all| all.limits.as_ref());
-    let is_said = is_said.is_some_and(|limits| limits.contains_key("memory"));
+    let limit =
+        |container: &PodContainer| of_container(container, AmountKind::Limits).remove("memory");
+    let init_containers = spec.init_containers.iter().flatten();
+    let mut all = spec.containers.iter().chain(init_containers);
+    let of_all = of_pod(spec, AmountKind::Limits).remove("memory");
+    let has_pod_limit = spec.resources.as_ref().and_then(|all| all.limits.as_ref());
+    let has_pod_limit = has_pod_limit.is_some_and(|limits| limits.contains_key("memory"));
     match of_all {
-        Some(limit) if is_said => Bytes(limit),
+        Some(limit) if has_pod_limit => Bytes(limit),
         Some(sum) if all.all(|container| limit(container).is_some()) => Bytes(sum),
         Some(_) | None => Bytes::ZERO,
     }
 }
 
 /// The kubelet's `oom_score_adj`: the smaller the memory request, the earlier the kill.
-fn oom_score(asked: u64, node: &NodeInfo, qos: Qos) -> u32 {
+fn oom_score(requests: u64, node: &NodeInfo, qos: Qos) -> u32 {
     match qos {
         Qos::Guaranteed => 0,
         Qos::BestEffort => 1000,
         Qos::Burstable => {
-            let part = asked.saturating_mul(1000).checked_div(node.memory_bytes);
+            let part = requests.saturating_mul(1000).checked_div(node.memory_bytes);
             let part = u32::try_from(part.unwrap_or(0)).unwrap_or(1000);
             1000_u32.saturating_sub(part).clamp(3, 999)
         }
@@ -239,56 +255,57 @@ fn oom_score(asked: u64, node: &NodeInfo, qos: Qos) -> u32 {
 pub(super) fn container(
     at: &str,
     spec: &PodSpec,
-    one: &PodContainer,
+    source: &PodContainer,
     (node, qos): (&NodeInfo, Qos),
     obstacles: &mut Obstacles,
 ) -> Container {
-    let asked = of_container(one, Of::Requests);
-    let limits = of_container(one, Of::Limits);
+    let requests = of_container(source, AmountKind::Requests);
+    let limits = of_container(source, AmountKind::Limits);
     let of = |amounts: &super::resources::Amounts, name| amounts.get(name).copied().unwrap_or(0);
-    let image = one.image.clone().unwrap_or_default();
+    let image = source.image.clone().unwrap_or_default();
     let is_latest = image.rsplit('/').next().is_some_and(|last| {
         let tag = last.split('@').next().unwrap_or_default();
         !last.contains('@') && (!tag.contains(':') || tag.ends_with(":latest"))
     });
-    let (user, rights) = security::rights(at, spec, one, obstacles);
+    let (user, settings) = security::settings(at, spec, source, obstacles);
     Container {
-        name: one.name.clone(),
-        pull: match one.image_pull_policy.as_deref() {
+        name: source.name.clone(),
+        pull: match source.image_pull_policy.as_deref() {
             Some("Always") => PullImage::Always,
             Some("Never") => PullImage::Never,
             None if is_latest => PullImage::Always,
             Some(_) | None => PullImage::Missing,
         },
         image,
-        // What of them is a variable is filled in with the supplies.
-        command: one.command.clone().unwrap_or_default(),
-        arguments: one.args.clone().unwrap_or_default(),
+        // Arguments with variables are expanded later and sent directly to the agent.
+        command: source.command.clone().unwrap_or_default(),
+        arguments: source.args.clone().unwrap_or_default(),
         environment: BTreeMap::new(),
-        working_directory: one.working_dir.clone().unwrap_or_default(),
+        working_directory: source.working_dir.clone().unwrap_or_default(),
         user,
-        cpu: MilliCpu(of(&asked, "cpu").max(2)),
+        cpu: MilliCpu(of(&requests, "cpu").max(2)),
         cpu_limit: limits.get("cpu").map(|cpu| MilliCpu(*cpu)),
         memory: Bytes(of(&limits, "memory")),
         cores: 0,
-        pages: pages_of(&asked),
-        // What is at fault is told of the whole pod.
-        devices: devices_of(&asked).unwrap_or_default(),
-        mounts: volumes::mounts(at, one, obstacles),
+        pages: pages_of(&requests),
+        // Invalid devices are reported for the whole pod.
+        devices: devices_of(&requests).unwrap_or_default(),
+        mounts: volumes::mounts(at, source, obstacles),
         restart: Restart::Never,
-        security: rights,
-        probes: probes::probes(at, one, obstacles),
-        hooks: probes::hooks(at, one, obstacles),
+        security: settings,
+        probes: probes::probes(at, source, obstacles),
+        hooks: probes::hooks(at, source, obstacles),
         last_word: LastWord {
-            path: match &one.termination_message_path {
+            path: match &source.termination_message_path {
                 Some(path) if !path.is_empty() => path.clone(),
                 Some(_) | None => TERMINATION_LOG.to_owned(),
             },
-            or_output: one.termination_message_policy.as_deref() == Some("FallbackToLogsOnError"),
+            or_output: source.termination_message_policy.as_deref()
+                == Some("FallbackToLogsOnError"),
         },
-        stdin: one.stdin == Some(true),
-        terminal: one.tty == Some(true),
-        stdin_once: one.stdin_once == Some(true),
-        oom_score: oom_score(of(&asked, "memory"), node, qos),
+        stdin: source.stdin == Some(true),
+        terminal: source.tty == Some(true),
+        stdin_once: source.stdin_once == Some(true),
+        oom_score: oom_score(of(&requests, "memory"), node, qos),
     }
 }

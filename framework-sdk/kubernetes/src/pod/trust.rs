@@ -17,36 +17,39 @@ const LINE: usize = 64;
 /// # Errors
 /// No bundle matches and the projection is not optional.
 pub(super) fn anchors(
-    wanted: &ClusterTrustBundleProjection,
+    projection: &ClusterTrustBundleProjection,
     all: &[ClusterTrustBundle],
 ) -> Result<String, Missing> {
-    let meant: Vec<&ClusterTrustBundle> = match (&wanted.name, &wanted.signer_name) {
+    let selected: Vec<&ClusterTrustBundle> = match (&projection.name, &projection.signer_name) {
         (Some(name), _) => {
-            let is_it = |bundle: &&ClusterTrustBundle| bundle.metadata.name.as_ref() == Some(name);
-            all.iter().filter(is_it).collect()
+            let has_name =
+                |bundle: &&ClusterTrustBundle| bundle.metadata.name.as_ref() == Some(name);
+            all.iter().filter(has_name).collect()
         }
         (None, signer) => {
-            // None at all means nothing; one without rules means everything.
-            let selector = wanted.label_selector.clone().map(Selector::try_from);
+            // A missing selector matches nothing; an empty one matches everything.
+            let selector = projection.label_selector.clone().map(Selector::try_from);
             let selector = selector.and_then(Result::ok);
-            let is_meant = |bundle: &&ClusterTrustBundle| {
+            let is_match = |bundle: &&ClusterTrustBundle| {
                 let labels = bundle.metadata.labels.clone().unwrap_or_default();
                 let is_selected = selector.as_ref().is_some_and(|it| it.matches(&labels));
                 is_selected && bundle.spec.signer_name == *signer
             };
-            all.iter().filter(is_meant).collect()
+            all.iter().filter(is_match).collect()
         }
     };
-    if meant.is_empty() && wanted.optional != Some(true) {
-        let name = wanted.name.as_ref().or(wanted.signer_name.as_ref());
+    if selected.is_empty() && projection.optional != Some(true) {
+        let name = projection.name.as_ref().or(projection.signer_name.as_ref());
         let name = name.map_or("", String::as_str);
         return Err(Missing::new(format!(
             "no ClusterTrustBundle matches {name}"
         )));
     }
-    let texts = meant.iter().map(|bundle| bundle.spec.trust_bundle.as_str());
+    let texts = selected
+        .iter()
+        .map(|bundle| bundle.spec.trust_bundle.as_str());
     let certificates: BTreeSet<String> = texts.flat_map(certificates).collect();
-    Ok(certificates.iter().map(|one| written(one)).collect())
+    Ok(certificates.iter().map(|one| to_pem(one)).collect())
 }
 
 /// The base64 body of each certificate in a PEM text.
@@ -56,9 +59,9 @@ fn certificates(text: &str) -> impl Iterator<Item = String> {
     bodies.map(|body| body.split_whitespace().collect())
 }
 
-fn written(letters: &str) -> String {
+fn to_pem(body: &str) -> String {
     let mut text = format!("{BEGIN}\n");
-    for (index, letter) in letters.chars().enumerate() {
+    for (index, letter) in body.chars().enumerate() {
         if index > 0 && index % LINE == 0 {
             text.push('\n');
         }
@@ -81,15 +84,15 @@ mod tests {
     }
 
     #[test]
-    fn bundles_are_found_by_name_or_by_signer_and_labels_and_each_certificate_counts_once() {
+    fn selects_bundles_and_deduplicates() {
         let all = [
             bundle("a", "x/y", "use", "QUJD"),
             bundle("b", "x/y", "use", "QU\nJD"),
             bundle("c", "x/y", "store", "REVG"),
         ];
-        let text = |wanted: serde_json::Value| {
-            let wanted = serde_json::from_value(wanted).expect("a projection");
-            anchors(&wanted, &all).map_err(|missing| missing.why)
+        let text = |projection: serde_json::Value| {
+            let projection = serde_json::from_value(projection).expect("a projection");
+            anchors(&projection, &all).map_err(|missing| missing.why)
         };
         let one = |text: &str| format!("{BEGIN}\n{text}\n{END}\n");
         assert_eq!(

@@ -9,11 +9,11 @@ use mete_sdk::model::Bytes;
 use mete_sdk::model::container::{HostKind, Mount, Propagation, Source, Volume, is_inside};
 
 use super::quantity::whole;
-use super::resources::{Of, of_pod};
+use super::resources::{AmountKind, of_pod};
 use super::task::Obstacles;
 use super::{Obstacle, algorithm_of};
 
-/// What a resource of huge pages and their medium begin with.
+/// The prefixes of a huge page resource and of its emptyDir medium.
 const PAGES: [&str; 2] = ["hugepages-", "HugePages-"];
 
 pub(super) fn volumes(spec: &PodSpec, obstacles: &mut Obstacles) -> Vec<Volume> {
@@ -47,21 +47,21 @@ fn source(spec: &PodSpec, volume: &PodVolume) -> Result<Source, Refused> {
     } else if let Some(empty) = &volume.empty_dir {
         empty_source(spec, empty)
     } else if let Some(host) = &volume.host_path {
-        let word = host.type_.as_deref().unwrap_or_default();
-        let kind = HostKind::named(word);
-        let none = || ("hostPath.type", format!("unknown type {word:?}"));
+        let name = host.type_.as_deref().unwrap_or_default();
+        let kind = HostKind::named(name);
+        let none = || ("hostPath.type", format!("unknown type {name:?}"));
         Ok(Source::Host {
             path: host.path.clone(),
             kind: kind.ok_or_else(none)?,
         })
     } else {
-        let (field, why) = foreign(volume);
+        let (field, why) = unsupported_source(volume);
         Err((field, why.to_owned()))
     }
 }
 
 /// The field of an unsupported volume, and the advice for it.
-fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
+fn unsupported_source(volume: &PodVolume) -> (&'static str, &'static str) {
     let drivers = "CSI and persistent volumes are not supported";
     let removed = "in-tree volume plugins are not supported";
     let mount = "not supported; mount it on the nodes and use hostPath";
@@ -84,9 +84,9 @@ fn foreign(volume: &PodVolume) -> (&'static str, &'static str) {
 
 fn check_projected(projected: &ProjectedVolumeSource) -> Result<(), Refused> {
     for source in projected.sources.iter().flatten() {
-        if let Some(wanted) = &source.pod_certificate {
+        if let Some(projection) = &source.pod_certificate {
             let field = "projected.sources.podCertificate.keyType";
-            algorithm_of(&wanted.key_type).map_err(|why| (field, why))?;
+            algorithm_of(&projection.key_type).map_err(|why| (field, why))?;
         }
     }
     Ok(())
@@ -98,9 +98,11 @@ fn empty_source(spec: &PodSpec, empty: &EmptyDirVolumeSource) -> Result<Source, 
         None | Some("") => (false, 0),
         Some("Memory") => (true, 0),
         Some("HugePages") => {
-            // The one size that the pod asks for.
-            let asked = of_pod(spec, Of::Requests);
-            let mut sizes = asked.keys().filter_map(|name| name.strip_prefix(PAGES[0]));
+            // Use the only page size that the pod requests.
+            let requests = of_pod(spec, AmountKind::Requests);
+            let mut sizes = requests
+                .keys()
+                .filter_map(|name| name.strip_prefix(PAGES[0]));
             let size = sizes.next().and_then(page_size);
             (true, size.ok_or_else(no_pages)?)
         }

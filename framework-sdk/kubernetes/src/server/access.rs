@@ -49,9 +49,9 @@ impl std::fmt::Debug for Certificates {
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct CertificateError {
-    /// Which of them.
+    /// The certificate or key.
     pub what: &'static str,
-    /// What is wrong.
+    /// The problem.
     pub why: String,
 }
 
@@ -82,12 +82,12 @@ pub(crate) struct Subject {
 
 /// A verb, a resource and its subresource.
 pub(crate) type Action = (&'static str, &'static str, &'static str);
-type Question = (Subject, Action);
+type ReviewKey = (Subject, Action);
 
 /// The cached SubjectAccessReviews about one object, or about the whole cluster.
 #[derive(Default)]
 pub(crate) struct Reviews {
-    answers: Mutex<BTreeMap<Question, (bool, Instant)>>,
+    cache: Mutex<BTreeMap<ReviewKey, (bool, Instant)>>,
 }
 
 /// A node's TLS acceptor and authorizer.
@@ -106,7 +106,7 @@ impl std::fmt::Debug for Access {
     }
 }
 
-fn bad<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> CertificateError {
+fn invalid<E: std::fmt::Display>(what: &'static str) -> impl FnOnce(E) -> CertificateError {
     move |error| CertificateError {
         what,
         why: error.to_string(),
@@ -118,9 +118,9 @@ fn read_all(
     text: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    let all = all.map_err(bad(what))?;
+    let all = all.map_err(invalid(what))?;
     if all.is_empty() {
-        return Err(bad(what)("holds no certificate"));
+        return Err(invalid(what)("holds no certificate"));
     }
     Ok(all)
 }
@@ -134,11 +134,11 @@ impl Certificates {
     pub(crate) fn acceptor(&self, allows_anonymous: bool) -> Result<TlsAcceptor, CertificateError> {
         let chain = read_all("the node's certificate", &self.chain)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key);
-        let key = key.map_err(bad("the node's key"))?;
+        let key = key.map_err(invalid("the node's key"))?;
         let what = "the client CA";
         let mut roots = RootCertStore::empty();
         for root in read_all(what, &self.client_authority)? {
-            roots.add(root).map_err(bad(what))?;
+            roots.add(root).map_err(invalid(what))?;
         }
         let provider = Arc::new(ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
@@ -146,14 +146,14 @@ impl Certificates {
             true => verifier.allow_unauthenticated(),
             false => verifier,
         };
-        let verifier = verifier.build().map_err(bad(what))?;
+        let verifier = verifier.build().map_err(invalid(what))?;
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(bad("TLS"))?
+            .map_err(invalid("TLS"))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)
-            .map_err(bad("the node's certificate"))?;
-        // A stream to a container takes over its whole connection, which HTTP/2 has no way for.
+            .map_err(invalid("the node's certificate"))?;
+        // Container streams use connection upgrades, which HTTP/2 lacks.
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config).into())
     }
@@ -163,7 +163,7 @@ impl Access {
     /// Reads the certificates.
     ///
     /// # Errors
-    /// Which of them cannot be used, and why.
+    /// A certificate or key is invalid.
     pub fn new(certificates: &Certificates, rules: Rules) -> Result<Self, CertificateError> {
         Ok(Self {
             acceptor: certificates.acceptor(false)?,
@@ -180,60 +180,62 @@ impl Access {
         let stream = self.acceptor.accept(stream).await?;
         let certificate = stream.get_ref().1.peer_certificates();
         let certificate = certificate.and_then(<[_]>::first);
-        let who = certificate.and_then(subject).unwrap_or_default();
-        Ok((stream, who))
+        let peer = certificate.and_then(subject).unwrap_or_default();
+        Ok((stream, peer))
     }
 
     /// Authorizes a request. The error is the message for the client.
     pub(super) async fn check(
         &self,
-        who: &Subject,
+        peer: &Subject,
         node: &str,
         method: &Method,
         path: &str,
     ) -> Result<(), String> {
-        let (verb, part) = (verb(method), part(path));
+        let (verb, subresource) = (verb(method), subresource(path));
         let is_allowed = match &self.rules {
-            Rules::Names(names) => names.contains(&who.name),
+            Rules::Names(names) => names.contains(&peer.name),
             Rules::Cluster(client) => {
-                let question = (who.clone(), (verb, "nodes", part));
-                self.reviews.ask(client, question, Some(node)).await?
+                let key = (peer.clone(), (verb, "nodes", subresource));
+                self.reviews.is_allowed(client, key, Some(node)).await?
             }
         };
         if is_allowed {
             return Ok(());
         }
-        let name = &who.name;
-        Err(format!("{name:?} may not {verb} nodes/{part} of {node}"))
+        let name = &peer.name;
+        Err(format!(
+            "{name:?} may not {verb} nodes/{subresource} of {node}"
+        ))
     }
 }
 
 impl Reviews {
-    pub(crate) async fn ask(
+    pub(crate) async fn is_allowed(
         &self,
         client: &Client,
-        question: Question,
+        key: ReviewKey,
         object: Option<&str>,
     ) -> Result<bool, String> {
-        let remembered = {
-            let answers = self.answers.lock();
-            answers.get(&question).copied()
+        let cached = {
+            let cache = self.cache.lock();
+            cache.get(&key).copied()
         };
-        if let Some((is_allowed, until)) = remembered
+        if let Some((is_allowed, until)) = cached
             && until > Instant::now()
         {
             return Ok(is_allowed);
         }
-        let (who, (verb, resource, part)) = question.clone();
+        let (peer, (verb, resource, subresource)) = key.clone();
         let review = SubjectAccessReview {
             spec: SubjectAccessReviewSpec {
-                user: Some(who.name),
-                groups: Some(who.groups),
+                user: Some(peer.name),
+                groups: Some(peer.groups),
                 resource_attributes: Some(ResourceAttributes {
                     verb: Some(verb.to_owned()),
                     version: Some("v1".to_owned()),
                     resource: Some(resource.to_owned()),
-                    subresource: Some(part.to_owned()),
+                    subresource: Some(subresource.to_owned()),
                     name: object.map(str::to_owned),
                     ..ResourceAttributes::default()
                 }),
@@ -242,15 +244,15 @@ impl Reviews {
             ..SubjectAccessReview::default()
         };
         let reviews: Api<SubjectAccessReview> = Api::all(client.clone());
-        let answer = reviews.create(&PostParams::default(), &review).await;
-        let answer = answer.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
-        let is_allowed = answer.status.is_some_and(|status| status.allowed);
+        let response = reviews.create(&PostParams::default(), &review).await;
+        let response = response.map_err(|error| format!("SubjectAccessReview failed: {error}"))?;
+        let is_allowed = response.status.is_some_and(|status| status.allowed);
         let time = if is_allowed { CACHE_TTL.0 } else { CACHE_TTL.1 };
-        let mut answers = self.answers.lock();
-        if answers.len() >= MAX_CACHED {
-            answers.clear();
+        let mut cache = self.cache.lock();
+        if cache.len() >= MAX_CACHED {
+            cache.clear();
         }
-        answers.insert(question, (is_allowed, Instant::now() + time));
+        cache.insert(key, (is_allowed, Instant::now() + time));
         Ok(is_allowed)
     }
 }
@@ -267,7 +269,7 @@ fn verb(method: &Method) -> &'static str {
 }
 
 /// The `nodes` subresource of a path.
-fn part(path: &str) -> &'static str {
+fn subresource(path: &str) -> &'static str {
     match path.trim_start_matches('/').split('/').next() {
         Some("stats") => "stats",
         Some("metrics") => "metrics",
@@ -277,7 +279,7 @@ fn part(path: &str) -> &'static str {
     }
 }
 
-/// Name and groups as the cluster reads them out of a certificate.
+/// Reads the user and groups from a certificate, as Kubernetes does.
 pub(crate) fn subject(certificate: &CertificateDer<'_>) -> Option<Subject> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let subject = certificate.subject();

@@ -15,7 +15,7 @@ use mete_sdk::node::{LogChunk, LogLine, LogOptions, LogStream, Logs};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Answer, Found, Query, Refusal, Server};
+use super::{HttpResponse, PodRun, Query, Refusal, Server};
 
 /// Chunks buffered per reader.
 const MAX_CHUNKS: usize = 16;
@@ -27,11 +27,11 @@ const CLOSE_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for the agent's container state.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Pieces = mpsc::Sender<Result<Frame<Bytes>, io::Error>>;
+type ChunkSender = mpsc::Sender<Result<Frame<Bytes>, io::Error>>;
 
 /// The request's options.
 #[derive(Clone, Debug, Default)]
-struct Wanted {
+struct LogRequest {
     follow: bool,
     timestamps: bool,
     tail: Option<u64>,
@@ -43,7 +43,7 @@ struct Wanted {
     until_ns: Option<u64>,
 }
 
-impl Wanted {
+impl LogRequest {
     fn read(query: &Query) -> Result<Self, Refusal> {
         let mut from_ns = 0;
         if let Some(seconds) = query.number("sinceSeconds")? {
@@ -78,14 +78,14 @@ impl Wanted {
         })
     }
 
-    fn wants(&self, line: &LogLine) -> bool {
+    fn includes(&self, line: &LogLine) -> bool {
         line.at_ns >= self.from_ns && self.until_ns.is_none_or(|until| line.at_ns < until)
     }
 
-    /// A line as its reader sees it.
-    fn write(&self, line: &LogLine, begins: bool) -> Vec<u8> {
+    /// Formats a line for the client.
+    fn write(&self, line: &LogLine, at_line_start: bool) -> Vec<u8> {
         let mut text = Vec::with_capacity(line.text.len() + 40);
-        if self.timestamps && begins {
+        if self.timestamps && at_line_start {
             let at = Timestamp::from_nanosecond(line.at_ns.into()).unwrap_or_default();
             text.extend(format!("{at:.9} ").into_bytes());
         }
@@ -97,53 +97,57 @@ impl Wanted {
     }
 }
 
-/// Writes lines, as many bytes as are wanted.
+/// Writes lines up to the request's byte limit.
 struct Writer {
-    wanted: Wanted,
-    pieces: Pieces,
+    request: LogRequest,
+    chunks: ChunkSender,
     /// The next chunk starts a line.
-    begins: bool,
+    at_line_start: bool,
 }
 
 impl Writer {
-    /// Whether more is wanted.
+    /// Returns whether to continue.
     async fn write(&mut self, lines: impl IntoIterator<Item = LogLine>) -> bool {
         let mut text = Vec::new();
-        for line in lines.into_iter().filter(|line| self.wanted.wants(line)) {
-            text.extend(self.wanted.write(&line, self.begins));
-            self.begins = !line.partial;
+        for line in lines.into_iter().filter(|line| self.request.includes(line)) {
+            text.extend(self.request.write(&line, self.at_line_start));
+            self.at_line_start = !line.partial;
         }
-        if let Some(left) = &mut self.wanted.bytes_left {
+        if let Some(left) = &mut self.request.bytes_left {
             text.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
             *left = left.saturating_sub(u64::try_from(text.len()).unwrap_or(u64::MAX));
         }
         if !text.is_empty() {
-            let piece = Ok(Frame::data(text.into()));
-            if self.pieces.send(piece).await.is_err() {
+            let chunk = Ok(Frame::data(text.into()));
+            if self.chunks.send(chunk).await.is_err() {
                 return false;
             }
         }
-        self.wanted.bytes_left != Some(0)
+        self.request.bytes_left != Some(0)
     }
 }
 
 impl Server {
-    /// How a container is now, by its agent.
-    async fn state(&self, found: &Found, name: &str) -> Result<(ContainerState, Groups), Refusal> {
-        let mut groups = self.node.agent.group(&self.node.framework_id, &found.run);
-        let told = tokio::time::timeout(CALL_TIMEOUT, groups.next()).await;
-        let late = |_| {
+    /// Fetches a container's current state from its agent.
+    async fn state(
+        &self,
+        target: &PodRun,
+        name: &str,
+    ) -> Result<(ContainerState, Groups), Refusal> {
+        let mut groups = self.node.agent.group(&self.node.framework_id, &target.run);
+        let report = tokio::time::timeout(CALL_TIMEOUT, groups.next()).await;
+        let timed_out = |_| {
             Refusal(
                 StatusCode::GATEWAY_TIMEOUT,
                 "the agent did not answer in time".to_owned(),
             )
         };
-        let group = told.map_err(late)??.unwrap_or_default();
+        let group = report.map_err(timed_out)??.unwrap_or_default();
         let state = group
             .containers
             .into_iter()
             .find(|state| state.name == name);
-        let pod = found.pod.metadata.name.as_deref().unwrap_or_default();
+        let pod = target.pod.metadata.name.as_deref().unwrap_or_default();
         let absent =
             || Refusal::not_found(format!("container \"{name}\" not found in pod \"{pod}\""));
         Ok((state.ok_or_else(absent)?, groups))
@@ -151,118 +155,120 @@ impl Server {
 
     pub(super) async fn logs(
         &self,
-        found: Found,
+        target: PodRun,
         name: &str,
         query: &Query,
-    ) -> Result<Answer, Refusal> {
-        let mut wanted = Wanted::read(query)?;
-        let (state, groups) = self.state(&found, name).await?;
-        let pod = found.pod.metadata.name.as_deref().unwrap_or_default();
+    ) -> Result<HttpResponse, Refusal> {
+        let mut request = LogRequest::read(query)?;
+        let (state, groups) = self.state(&target, name).await?;
+        let pod = target.pod.metadata.name.as_deref().unwrap_or_default();
         let ns = |ms: u64| ms.saturating_mul(1_000_000);
         let is_previous = query.is_set("previous");
         let is_waiting = state.phase() == ContainerPhase::Waiting;
-        let life = match (&state.before, is_previous) {
+        let start_ms = match (&state.before, is_previous) {
             (Some(before), true) => {
-                wanted.until_ns = (!is_waiting).then(|| ns(begin(Some(before), &state)));
-                wanted.follow = false;
-                begin(None, before)
+                request.until_ns = (!is_waiting).then(|| ns(log_start_ms(Some(before), &state)));
+                request.follow = false;
+                log_start_ms(None, before)
             }
             (None, true) => {
                 let text =
                     format!("previous terminated container \"{name}\" in pod \"{pod}\" not found");
                 return Err(Refusal::bad(text));
             }
-            // It is about to begin anew: its last life is what there is.
-            (Some(before), false) if is_waiting => begin(None, before),
+            // The container is about to restart, so show its last attempt.
+            (Some(before), false) if is_waiting => log_start_ms(None, before),
             (None, false) if is_waiting => {
                 let reason = &state.reason;
                 let text =
                     format!("container \"{name}\" in pod \"{pod}\" is waiting to start: {reason}");
                 return Err(Refusal::bad(text));
             }
-            (before, false) => begin(before.as_deref(), &state),
+            (before, false) => log_start_ms(before.as_deref(), &state),
         };
-        wanted.from_ns = wanted.from_ns.max(ns(life));
+        request.from_ns = request.from_ns.max(ns(start_ms));
         let options = LogOptions {
-            stream: wanted.stream,
-            follow: wanted.follow,
-            tail_lines: wanted.tail.filter(|_| !is_previous),
-            since_ms: Some(wanted.from_ns / 1_000_000),
+            stream: request.stream,
+            follow: request.follow,
+            tail_lines: request.tail.filter(|_| !is_previous),
+            since_ms: Some(request.from_ns / 1_000_000),
             resume: Vec::new(),
             container: name.to_owned(),
         };
         let agent = self.node.agent.clone();
         let framework = self.node.framework_id.clone();
-        let open = move |options| agent.logs(&framework, &found.run, options);
-        let (pieces, receiver) = mpsc::channel(MAX_CHUNKS);
-        let end = pieces.clone();
+        let open = move |options| agent.logs(&framework, &target.run, options);
+        let (chunks, receiver) = mpsc::channel(MAX_CHUNKS);
+        let end = chunks.clone();
         let writer = Writer {
-            wanted,
-            pieces,
-            begins: true,
+            request,
+            chunks,
+            at_line_start: true,
         };
         tokio::spawn(async move {
             let logs = open(options.clone());
             if is_previous {
-                earlier(logs, writer).await;
+                stream_previous(logs, writer).await;
             } else {
-                present(open, (logs, options), writer, (groups, state)).await;
+                stream_current(open, (logs, options), writer, (groups, state)).await;
             }
             tokio::time::sleep(CLOSE_DELAY).await;
             drop(end);
         });
         let body = StreamBody::new(ReceiverStream::new(receiver)).boxed();
-        let mut answer = Response::new(body);
+        let mut response = Response::new(body);
         let kind = header::HeaderValue::from_static("text/plain");
-        answer.headers_mut().insert(header::CONTENT_TYPE, kind);
-        Ok(answer)
+        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+        Ok(response)
     }
 }
 
 /// Where an attempt's log starts, in Unix milliseconds. Output can precede the recorded start and
 /// follow the recorded exit slightly.
-fn begin(earlier: Option<&ContainerState>, life: &ContainerState) -> u64 {
-    match earlier {
-        Some(earlier) => earlier.ended_ms.midpoint(life.started_ms),
-        None if life.restarts == 0 => 0,
-        None => life.started_ms.saturating_sub(50),
+fn log_start_ms(previous: Option<&ContainerState>, attempt: &ContainerState) -> u64 {
+    match previous {
+        Some(previous) => previous.ended_ms.midpoint(attempt.started_ms),
+        None if attempt.restarts == 0 => 0,
+        None => attempt.started_ms.saturating_sub(50),
     }
 }
 
 /// Streams a previous attempt. Its tail is known only after reading all of it.
-async fn earlier(mut logs: Logs, mut writer: Writer) {
-    let most = writer
-        .wanted
+async fn stream_previous(mut logs: Logs, mut writer: Writer) {
+    let max_lines = writer
+        .request
         .tail
         .and_then(|tail| usize::try_from(tail).ok());
-    let mut kept = VecDeque::new();
+    let mut buffer = VecDeque::new();
     while let Ok(Some(LogChunk::Lines(lines))) = logs.next().await {
-        let lines = lines.into_iter().filter(|line| writer.wanted.wants(line));
-        let Some(most) = most else {
+        let lines = lines
+            .into_iter()
+            .filter(|line| writer.request.includes(line));
+        let Some(max_lines) = max_lines else {
             if !writer.write(lines.collect::<Vec<_>>()).await {
                 return;
             }
             continue;
         };
         for line in lines {
-            kept.push_back(line);
-            if kept.len() > most.min(MAX_TAIL_LINES) {
-                kept.pop_front();
+            buffer.push_back(line);
+            if buffer.len() > max_lines.min(MAX_TAIL_LINES) {
+                buffer.pop_front();
             }
         }
     }
-    writer.write(kept).await;
+    writer.write(buffer).await;
 }
 
 /// Waits until the agent reports that this attempt has exited.
-async fn until_over(mut groups: Groups, state: &ContainerState) {
+async fn until_exited(mut groups: Groups, state: &ContainerState) {
     loop {
-        let told = match groups.next().await {
-            Ok(told) => told,
+        let report = match groups.next().await {
+            Ok(report) => report,
             Err(Error::Unavailable(_)) => continue,
             Err(_) => return,
         };
-        let mut all = told.into_iter().flat_map(|group| group.containers);
+        let mut all = report.into_iter().flat_map(|group| group.containers);
         let now = all.find(|container| container.name == state.name);
         if now.is_none_or(|now| now.id != state.id || now.phase() != ContainerPhase::Running) {
             return;
@@ -271,27 +277,27 @@ async fn until_over(mut groups: Groups, state: &ContainerState) {
 }
 
 /// Streams the current attempt. Following stops at its exit, though the log continues.
-async fn present(
+async fn stream_current(
     open: impl Fn(LogOptions) -> Logs,
     (mut logs, options): (Logs, LogOptions),
     mut writer: Writer,
     (groups, state): (Groups, ContainerState),
 ) {
-    let is_wanted = options.follow;
-    let follows = is_wanted && state.phase() == ContainerPhase::Running;
-    let over = async {
+    let follow_requested = options.follow;
+    let follows = follow_requested && state.phase() == ContainerPhase::Running;
+    let exited = async {
         if follows {
-            until_over(groups, &state).await;
-        } else if !is_wanted {
+            until_exited(groups, &state).await;
+        } else if !follow_requested {
             std::future::pending().await
         }
     };
-    tokio::pin!(over);
+    tokio::pin!(exited);
     loop {
         let chunk = tokio::select! {
             chunk = logs.next() => chunk,
-            () = &mut over => break,
-            () = writer.pieces.closed() => return,
+            () = &mut exited => break,
+            () = writer.chunks.closed() => return,
         };
         match chunk {
             Ok(Some(LogChunk::Lines(lines))) => {
@@ -302,12 +308,12 @@ async fn present(
             Ok(Some(LogChunk::Preparing(_))) => {}
             Ok(Some(LogChunk::End(_)) | None) => return,
             Err(error) => {
-                let _gone = writer.pieces.send(Err(io::Error::other(error))).await;
+                let _gone = writer.chunks.send(Err(io::Error::other(error))).await;
                 return;
             }
         }
     }
-    // What it wrote last.
+    // Send the remaining lines.
     let mut rest = open(LogOptions {
         follow: false,
         resume: logs.position().to_vec(),

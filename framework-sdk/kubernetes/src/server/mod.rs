@@ -41,7 +41,7 @@ pub use self::access::{Access, CertificateError, Certificates, Rules};
 use self::stats::Samples;
 use crate::pod::fields::{namespace_and_name, uid_of};
 
-/// Connections to one node at one time.
+/// Maximum concurrent connections per node.
 const MAX_CONNECTIONS: usize = 1_000;
 /// Timeout for the TLS handshake and for a request's head.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,18 +49,18 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
-type Answer = Response<Body>;
+type HttpResponse = Response<Body>;
 
-/// What the framework knows of a virtual node's pods.
+/// Access to a virtual node's pods.
 pub trait Pods: Send + Sync + 'static {
-    /// Those that are bound to the node, with their present status.
+    /// The pods that are bound to the node, with their current status.
     fn pods(&self) -> Vec<Arc<Pod>>;
 
-    /// The run of a pod, by its UID; `None` = nothing of it was launched.
+    /// A pod's run, by UID; `None` if it has not been launched.
     fn run_of(&self, uid: &str) -> Option<RunId>;
 }
 
-/// A virtual node as its server needs it.
+/// The virtual node to serve.
 #[derive(Clone)]
 pub struct Node {
     /// Its name in Kubernetes.
@@ -83,7 +83,7 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// What all requests to one node share.
+/// The state shared by all requests to one node.
 #[derive(Debug)]
 struct Server {
     node: Node,
@@ -121,18 +121,18 @@ impl From<Error> for Refusal {
     }
 }
 
-fn whole(status: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> Answer {
+fn full_response(status: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> HttpResponse {
     let body = Full::new(text.into())
         .map_err(|never| match never {})
         .boxed();
-    let mut answer = Response::new(body);
-    *answer.status_mut() = status;
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
     let kind = header::HeaderValue::from_static(kind);
-    answer.headers_mut().insert(header::CONTENT_TYPE, kind);
-    answer
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
 }
 
-/// The parameters of a request; of those that come more than once all values count.
+/// A request's query parameters, with all values of repeated ones.
 #[derive(Debug, Default)]
 struct Query(BTreeMap<String, Vec<String>>);
 
@@ -165,22 +165,23 @@ impl Query {
 
     fn number(&self, name: &str) -> Result<Option<u64>, Refusal> {
         let read = |text: &str| {
-            let wrong = |_| Refusal::bad(format!("{name}: {text:?} is not a non-negative integer"));
-            text.parse().map_err(wrong)
+            let invalid =
+                |_| Refusal::bad(format!("{name}: {text:?} is not a non-negative integer"));
+            text.parse().map_err(invalid)
         };
         self.get(name).map(read).transpose()
     }
 }
 
-/// A pod that a path names, and the run behind it.
+/// The pod that a path names, and its run.
 #[derive(Debug)]
-struct Found {
+struct PodRun {
     pod: Arc<Pod>,
     run: RunId,
 }
 
 impl Server {
-    fn find(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Found, Refusal> {
+    fn find(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<PodRun, Refusal> {
         let is_named = |pod: &Arc<Pod>| {
             namespace_and_name(pod) == (namespace, name) && uid.is_none_or(|uid| uid_of(pod) == uid)
         };
@@ -191,15 +192,15 @@ impl Server {
             let text = format!("pod \"{name}\" has not been launched yet");
             Refusal(StatusCode::SERVICE_UNAVAILABLE, text)
         })?;
-        Ok(Found { pod, run })
+        Ok(PodRun { pod, run })
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Result<Answer, Refusal> {
+    async fn route(&self, request: Request<Incoming>) -> Result<HttpResponse, Refusal> {
         let path = request.uri().path().trim_matches('/').to_owned();
         let parts: Vec<&str> = path.split('/').collect();
         let is_read = request.method() == Method::GET;
         match parts.as_slice() {
-            ["healthz"] => Ok(whole(StatusCode::OK, "text/plain", "ok")),
+            ["healthz"] => Ok(full_response(StatusCode::OK, "text/plain", "ok")),
             ["pods" | "runningpods"] if is_read => {
                 let pods = self.node.pods.pods();
                 let list = List {
@@ -210,11 +211,11 @@ impl Server {
                 let text = text.map_err(|error| {
                     Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
                 })?;
-                Ok(whole(StatusCode::OK, "application/json", text))
+                Ok(full_response(StatusCode::OK, "application/json", text))
             }
             ["containerLogs", namespace, pod, container] if is_read => {
-                let found = self.find(namespace, pod, None)?;
-                self.logs(found, container, &Query::of(&request)).await
+                let target = self.find(namespace, pod, None)?;
+                self.logs(target, container, &Query::of(&request)).await
             }
             ["stats", "summary"] => self.summary().await,
             ["metrics", "cadvisor"] => self.cadvisor().await,
@@ -225,32 +226,32 @@ impl Server {
                     [uid, container] => (Some(*uid), container),
                     _ => return Err(Refusal::not_found("no such path")),
                 };
-                let found = self.find(namespace, pod, uid)?;
-                self.session(request, found, container, *what == "exec")
+                let target = self.find(namespace, pod, uid)?;
+                self.session(request, target, container, *what == "exec")
                     .await
             }
             ["portForward", namespace, pod, rest @ ..] if rest.len() < 2 => {
-                let found = self.find(namespace, pod, rest.first().copied())?;
-                self.ports(request, found).await
+                let target = self.find(namespace, pod, rest.first().copied())?;
+                self.ports(request, target).await
             }
             _ => Err(Refusal::not_found("no such path")),
         }
     }
 
     /// Authorizes a request, then answers it.
-    async fn reply(&self, who: &Subject, request: Request<Incoming>) -> Answer {
+    async fn reply(&self, peer: &Subject, request: Request<Incoming>) -> HttpResponse {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let answered = match self
+        let result = match self
             .access
-            .check(who, &self.node.name, &method, &path)
+            .check(peer, &self.node.name, &method, &path)
             .await
         {
-            Ok(()) => self.answer(request).await,
+            Ok(()) => self.route(request).await,
             Err(why) => Err(Refusal(StatusCode::FORBIDDEN, why)),
         };
-        answered.unwrap_or_else(|Refusal(status, text)| {
+        result.unwrap_or_else(|Refusal(status, text)| {
             tracing::debug!(node = self.node.name, %method, path, %status, text, "request refused");
-            whole(status, "text/plain", text)
+            full_response(status, "text/plain", text)
         })
     }
 }
@@ -263,39 +264,39 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
         access,
         samples: Samples::default(),
     });
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         // At the limit, new connections wait in the listen queue.
-        let place = Arc::clone(&room).acquire_owned().await;
-        match (listener.accept().await, place) {
-            (Ok((stream, _from)), Ok(place)) => {
-                tokio::spawn(accept(Arc::clone(&server), stream, place));
+        let permit = Arc::clone(&permits).acquire_owned().await;
+        match (listener.accept().await, permit) {
+            (Ok((stream, _from)), Ok(permit)) => {
+                tokio::spawn(accept(Arc::clone(&server), stream, permit));
             }
             (Err(error), _) => {
                 tracing::warn!(node = server.node.name, %error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
-            // Nobody closes it.
+            // The semaphore is never closed.
             (Ok(_), Err(_)) => {}
         }
     }
 }
 
-async fn accept(server: Arc<Server>, stream: TcpStream, place: OwnedSemaphorePermit) {
-    // Small pieces of a terminal are not held back.
-    let _slower = stream.set_nodelay(true);
-    let (stream, who) = match timeout(HANDSHAKE_TIMEOUT, server.access.accept(stream)).await {
-        Ok(Ok(known)) => known,
+async fn accept(server: Arc<Server>, stream: TcpStream, permit: OwnedSemaphorePermit) {
+    // Do not delay small terminal writes.
+    let _best_effort = stream.set_nodelay(true);
+    let (stream, peer) = match timeout(HANDSHAKE_TIMEOUT, server.access.accept(stream)).await {
+        Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
             tracing::debug!(node = server.node.name, %error, "TLS handshake failed");
             return;
         }
-        Err(_late) => return,
+        Err(_elapsed) => return,
     };
-    let _place = place;
+    let _permit = permit;
     let service = service_fn(move |request| {
-        let (server, who) = (Arc::clone(&server), who.clone());
-        async move { Ok::<_, Infallible>(Box::pin(server.reply(&who, request)).await) }
+        let (server, peer) = (Arc::clone(&server), peer.clone());
+        async move { Ok::<_, Infallible>(Box::pin(server.reply(&peer, request)).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

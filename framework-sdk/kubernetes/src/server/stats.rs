@@ -11,7 +11,7 @@ use mete_sdk::node::groups::{GroupUse, ResourceUse, RunRef, UsageResponse};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Answer, Refusal, Server, whole};
+use super::{HttpResponse, Refusal, Server, full_response};
 use crate::pod::fields::all_containers;
 
 /// The previous time and CPU counter of each node, pod and container, for computing rates.
@@ -29,14 +29,14 @@ impl Samples {
     }
 
     /// Drops the samples that were not updated at `at_ms`.
-    fn keep(&self, at_ms: u64) {
+    fn prune(&self, at_ms: u64) {
         let mut all = self.0.lock();
         all.retain(|_, (seen_ms, _)| *seen_ms == at_ms);
     }
 }
 
-/// The pods of a node with what they use.
-type Uses = Vec<(Arc<Pod>, GroupUse)>;
+/// A node's pods with their resource usage.
+type PodUsage = Vec<(Arc<Pod>, GroupUse)>;
 
 fn names(pod: &Pod) -> [&str; 3] {
     let metadata = &pod.metadata;
@@ -51,13 +51,13 @@ fn time(ms: u64) -> String {
         .to_string()
 }
 
-/// Seconds with nine digits behind the point, without going through a float.
+/// Formats seconds with nine decimals, without going through a float.
 fn seconds(ns: u64) -> String {
     format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000)
 }
 
 impl Server {
-    async fn uses(&self) -> Result<(UsageResponse, Uses), Refusal> {
+    async fn pod_usage(&self) -> Result<(UsageResponse, PodUsage), Refusal> {
         let mut usage = self.node.agent.usage(&self.node.framework_id).await?;
         let groups = std::mem::take(&mut usage.groups).into_iter();
         let key = |run: &RunRef| run.run.as_ref().map(|run| (run.task.clone(), run.attempt));
@@ -70,14 +70,14 @@ impl Server {
             let group = groups.remove(&(run.task.to_string(), run.attempt))?;
             Some((pod, group))
         };
-        let uses = self
+        let pod_usage = self
             .node
             .pods
             .pods()
             .into_iter()
             .filter_map(of_pod)
             .collect();
-        Ok((usage, uses))
+        Ok((usage, pod_usage))
     }
 
     fn amounts(&self, of: String, at_ms: u64, used: &ResourceUse) -> (Value, Value) {
@@ -96,12 +96,12 @@ impl Server {
     }
 
     /// `/stats/summary`.
-    pub(super) async fn summary(&self) -> Result<Answer, Refusal> {
-        let (usage, uses) = self.uses().await?;
+    pub(super) async fn summary(&self) -> Result<HttpResponse, Refusal> {
+        let (usage, pod_usage) = self.pod_usage().await?;
         let at_ms = usage.at_ms;
         let of_node = usage.node.unwrap_or_default();
         let (cpu, memory) = self.amounts(String::new(), at_ms, &of_node);
-        let pods = uses.iter().map(|(pod, group)| {
+        let pods = pod_usage.iter().map(|(pod, group)| {
             let [namespace, name, uid] = names(pod);
             let (cpu, memory) = self.amounts(uid.to_owned(), at_ms, &group.all.unwrap_or_default());
             let containers = group.containers.iter().map(|(container, used)| {
@@ -124,18 +124,22 @@ impl Server {
             "node": { "nodeName": self.node.name, "cpu": cpu, "memory": memory },
             "pods": pods.collect::<Vec<_>>(),
         });
-        self.samples.keep(at_ms);
-        Ok(whole(StatusCode::OK, "application/json", text.to_string()))
+        self.samples.prune(at_ms);
+        Ok(full_response(
+            StatusCode::OK,
+            "application/json",
+            text.to_string(),
+        ))
     }
 
-    /// `/metrics/cadvisor`: CPU and memory. Dashboards tell a container from its pod as a whole by
-    /// `container` and `image`, which are empty for that.
-    pub(super) async fn cadvisor(&self) -> Result<Answer, Refusal> {
-        let (usage, uses) = self.uses().await?;
+    /// `/metrics/cadvisor`: CPU and memory. A pod's total has empty `container` and `image` labels,
+    /// which dashboards rely on.
+    pub(super) async fn cadvisor(&self) -> Result<HttpResponse, Refusal> {
+        let (usage, pod_usage) = self.pod_usage().await?;
         let mut cpu = Family::counter("container_cpu_usage_seconds_total", "CPU time");
         let mut memory = Family::gauge("container_memory_usage_bytes", "Memory including caches");
         let mut working = Family::gauge("container_memory_working_set_bytes", "Memory in use");
-        for (pod, group) in &uses {
+        for (pod, group) in &pod_usage {
             let [namespace, name, _] = names(pod);
             let each = group
                 .containers
@@ -151,12 +155,12 @@ impl Server {
                 working.add(&labels, &used.working_set_bytes.to_string(), usage.at_ms);
             }
         }
-        Ok(scraped([cpu, memory, working]))
+        Ok(metrics_response([cpu, memory, working]))
     }
 
     /// `/metrics/resource`.
-    pub(super) async fn metrics(&self) -> Result<Answer, Refusal> {
-        let (usage, uses) = self.uses().await?;
+    pub(super) async fn metrics(&self) -> Result<HttpResponse, Refusal> {
+        let (usage, pod_usage) = self.pod_usage().await?;
         let at = usage.at_ms;
         let node = usage.node.unwrap_or_default();
         let mut cpu = Family::counter("container_cpu_usage_seconds_total", "CPU time");
@@ -164,7 +168,7 @@ impl Server {
         let mut start = Family::gauge("container_start_time_seconds", "Start, Unix time");
         let mut pod_cpu = Family::counter("pod_cpu_usage_seconds_total", "CPU time");
         let mut pod_memory = Family::gauge("pod_memory_working_set_bytes", "Memory in use");
-        for (pod, group) in &uses {
+        for (pod, group) in &pod_usage {
             let [namespace, name, _] = names(pod);
             let of_pod = format!("namespace=\"{namespace}\",pod=\"{name}\"");
             let all = group.all.unwrap_or_default();
@@ -195,13 +199,13 @@ impl Server {
             pod_memory,
             errors,
         ];
-        Ok(scraped(all))
+        Ok(metrics_response(all))
     }
 }
 
-fn scraped(all: impl IntoIterator<Item = Family>) -> Answer {
+fn metrics_response(all: impl IntoIterator<Item = Family>) -> HttpResponse {
     let text: String = all.into_iter().map(|family| family.0).collect();
-    whole(StatusCode::OK, "text/plain; version=0.0.4", text)
+    full_response(StatusCode::OK, "text/plain; version=0.0.4", text)
 }
 
 /// A container's image name, reduced to printable ASCII for use as a label.
@@ -217,7 +221,7 @@ fn image(pod: &Pod, container: &str) -> String {
         .collect()
 }
 
-/// When a container began, in Unix seconds, by the pod's status.
+/// A container's start time from the pod's status, in Unix seconds.
 fn started(pod: &Pod, container: &str) -> Option<i64> {
     let status = pod.status.as_ref()?;
     let all = [&status.container_statuses, &status.init_container_statuses];
@@ -248,7 +252,7 @@ impl Family {
             "" => String::new(),
             labels => format!("{{{labels}}}"),
         };
-        // Text takes whatever it is given.
+        // Writing to a `String` cannot fail.
         let _written = writeln!(text, "{name}{labels} {value} {at_ms}");
     }
 }

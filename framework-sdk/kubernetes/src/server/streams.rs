@@ -9,9 +9,9 @@ use hyper_util::rt::TokioIo;
 use mete_sdk::node::groups::{Opened, Tunnel, TunnelAttach, TunnelExec};
 use tokio::io::copy_bidirectional;
 
-use super::{Answer, Found, Query, Refusal, Server};
+use super::{HttpResponse, PodRun, Query, Refusal, Server};
 
-fn broken(error: impl std::fmt::Display) -> Refusal {
+fn bad_gateway(error: impl std::fmt::Display) -> Refusal {
     let text = format!("cannot open a stream to the container: {error}");
     Refusal(StatusCode::BAD_GATEWAY, text)
 }
@@ -21,15 +21,15 @@ impl Server {
     pub(super) async fn session(
         &self,
         request: Request<Incoming>,
-        found: Found,
+        target: PodRun,
         container: &str,
         is_exec: bool,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<HttpResponse, Refusal> {
         let query = Query::of(&request);
         let container = container.to_owned();
         let terminal = query.is_set("tty");
         let (stdin, stdout) = (query.is_set("input"), query.is_set("output"));
-        // With a terminal both are one.
+        // A terminal merges stderr into stdout.
         let stderr = query.is_set("error") && !terminal;
         if !stdin && !stdout && !stderr {
             return Err(Refusal::bad(
@@ -58,74 +58,77 @@ impl Server {
                 terminal,
             })
         };
-        self.pass_on(request, &found, to).await
+        self.proxy(request, &target, to).await
     }
 
     /// `/portForward`: over SPDY the ports are named within the stream.
     pub(super) async fn ports(
         &self,
         request: Request<Incoming>,
-        found: Found,
-    ) -> Result<Answer, Refusal> {
+        target: PodRun,
+    ) -> Result<HttpResponse, Refusal> {
         let query = Query::of(&request);
         let ports = query.all("port").iter().chain(query.all("ports"));
         let ports = ports.flat_map(|ports| ports.split(','));
         let ports: Result<Vec<u16>, _> = ports.map(str::parse).collect();
         let ports = ports.map_err(|_| Refusal::bad("port must be from 1 to 65535"))?;
-        self.pass_on(request, &found, Tunnel::Ports(ports)).await
+        self.proxy(request, &target, Tunnel::Ports(ports)).await
     }
 
-    async fn pass_on(
+    async fn proxy(
         &self,
         mut request: Request<Incoming>,
-        found: &Found,
+        target: &PodRun,
         to: Tunnel,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<HttpResponse, Refusal> {
         if !request.headers().contains_key(header::UPGRADE) {
             return Err(Refusal::bad("the request must have an Upgrade header"));
         }
         let agent = &self.node.agent;
         let opened = agent
-            .tunnel(&self.node.framework_id, &found.run, to)
+            .tunnel(&self.node.framework_id, &target.run, to)
             .await?;
-        let theirs = ask(&request, opened).await?;
-        if theirs.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(theirs.map(|body| body.map_err(std::io::Error::other).boxed()));
+        let upstream = forward(&request, opened).await?;
+        if upstream.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(upstream.map(|body| body.map_err(std::io::Error::other).boxed()));
         }
-        let mut answer = Response::new(Empty::new().map_err(|never| match never {}).boxed());
-        *answer.status_mut() = theirs.status();
-        *answer.headers_mut() = theirs.headers().clone();
-        let ours = hyper::upgrade::on(&mut request);
-        let theirs = hyper::upgrade::on(theirs);
+        let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed());
+        *response.status_mut() = upstream.status();
+        *response.headers_mut() = upstream.headers().clone();
+        let client = hyper::upgrade::on(&mut request);
+        let upstream = hyper::upgrade::on(upstream);
         tokio::spawn(async move {
-            let (Ok(ours), Ok(theirs)) = tokio::join!(ours, theirs) else {
+            let (Ok(client), Ok(upstream)) = tokio::join!(client, upstream) else {
                 return;
             };
-            let (mut ours, mut theirs) = (TokioIo::new(ours), TokioIo::new(theirs));
-            // Whoever leaves ends it for both.
-            let _left = copy_bidirectional(&mut ours, &mut theirs).await;
+            let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
+            // Either side can close the stream.
+            let _closed = copy_bidirectional(&mut client, &mut upstream).await;
         });
-        Ok(answer)
+        Ok(response)
     }
 }
 
 /// Forwards the client's request to the runtime's streaming URL.
-async fn ask(request: &Request<Incoming>, opened: Opened) -> Result<Response<Incoming>, Refusal> {
-    let url: Uri = opened.url.parse().map_err(broken)?;
+async fn forward(
+    request: &Request<Incoming>,
+    opened: Opened,
+) -> Result<Response<Incoming>, Refusal> {
+    let url: Uri = opened.url.parse().map_err(bad_gateway)?;
     let stream = TokioIo::new(opened.stream);
-    let (mut sender, connection) = http1::handshake(stream).await.map_err(broken)?;
+    let (mut sender, connection) = http1::handshake(stream).await.map_err(bad_gateway)?;
     tokio::spawn(async move {
-        // Its end is seen by who uses it.
-        let _over = connection.with_upgrades().await;
+        // Errors surface through the sender or the upgraded stream.
+        let _closed = connection.with_upgrades().await;
     });
     let path = url.path_and_query().map_or("/", |path| path.as_str());
-    let mut passed = Request::builder().method(request.method()).uri(path);
-    if let Some(headers) = passed.headers_mut() {
+    let mut forwarded = Request::builder().method(request.method()).uri(path);
+    if let Some(headers) = forwarded.headers_mut() {
         headers.clone_from(request.headers());
         let host = url.authority().map_or("", |authority| authority.as_str());
-        headers.insert(header::HOST, host.parse().map_err(broken)?);
+        headers.insert(header::HOST, host.parse().map_err(bad_gateway)?);
         headers.remove(header::AUTHORIZATION);
     }
-    let passed = passed.body(Empty::<Bytes>::new()).map_err(broken)?;
-    sender.send_request(passed).await.map_err(broken)
+    let forwarded = forwarded.body(Empty::<Bytes>::new()).map_err(bad_gateway)?;
+    sender.send_request(forwarded).await.map_err(bad_gateway)
 }

@@ -27,7 +27,7 @@ pub(crate) struct Grants {
     binding: Mutex<BTreeMap<String, String>>,
     in_flight: Mutex<BTreeMap<RunId, watch::Sender<Verdict>>>,
     /// When the last batch was sent, or the next one will be.
-    departure: Mutex<Option<Instant>>,
+    batch_time: Mutex<Option<Instant>>,
 }
 
 impl Grants {
@@ -36,7 +36,7 @@ impl Grants {
             locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             binding: Mutex::default(),
             in_flight: Mutex::default(),
-            departure: Mutex::default(),
+            batch_time: Mutex::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Grants {
         self.in_flight
             .lock()
             .insert(run.clone(), watch::Sender::new(None));
-        departure(&mut self.departure.lock(), Instant::now())
+        batch_time(&mut self.batch_time.lock(), Instant::now())
     }
 
     pub(crate) fn finish(&self, run: &RunId, verdict: Result<(), Reason>) {
@@ -83,7 +83,7 @@ impl Grants {
 }
 
 /// When to send a grant: at once, or with the next batch if one has just been sent.
-fn departure(last: &mut Option<Instant>, now: Instant) -> Instant {
+fn batch_time(last: &mut Option<Instant>, now: Instant) -> Instant {
     let next = match *last {
         Some(ahead) if ahead > now => ahead,
         Some(past) => now.max(past + BATCH_WINDOW),
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lone_grant_leaves_at_once_and_those_behind_it_together() {
-        let (begun, mut last) = (Instant::now(), None);
-        let leaves =
-            [0, 10, 90, 150, 900].map(|at| departure(&mut last, begun + Duration::from_millis(at)));
+    fn batches_grants_after_the_first() {
+        let (started_at, mut last) = (Instant::now(), None);
+        let send_times = [0, 10, 90, 150, 900]
+            .map(|at| batch_time(&mut last, started_at + Duration::from_millis(at)));
         assert_eq!(
-            leaves.map(|at| (at - begun).as_millis()),
+            send_times.map(|at| (at - started_at).as_millis()),
             [0, 100, 100, 200, 900]
         );
     }

@@ -31,7 +31,7 @@ use crate::kubelet::{self, PairedAgents};
 use crate::leases::Leases;
 use crate::placement::Watched;
 use crate::pod::fields::{
-    ATTEMPT, ended_attempt, has_run, is_over, is_waiting, namespace_and_name, node_of,
+    ATTEMPT, ended_attempt, has_run, is_finished, is_waiting, namespace_and_name, node_of,
 };
 use crate::pod::{self, Accounted, Obstacle};
 use crate::pod_cache::PodStore;
@@ -146,15 +146,16 @@ impl Shared {
         }
     }
 
-    /// The newest run of a pod on a node of ours, also when it is over.
+    /// The newest run of a pod on one of our nodes, even if it has ended.
     pub(crate) fn newest_run(&self, uid: &str) -> Option<RunId> {
-        let known = Some(self.runs.attempt(uid));
-        let attempt = known.filter(|attempt| *attempt > 0).or_else(|| {
+        let recorded = Some(self.runs.attempt(uid));
+        let attempt = recorded.filter(|attempt| *attempt > 0).or_else(|| {
             let pod = self.pods.get(uid)?;
             node_of(&pod).filter(|node| self.nodes.contains(node))?;
-            let notes = pod.metadata.annotations.as_ref();
-            let noted = notes.and_then(|notes| notes.get(ATTEMPT)?.parse().ok());
-            Some(noted.unwrap_or(1))
+            let annotations = pod.metadata.annotations.as_ref();
+            let annotated =
+                annotations.and_then(|annotations| annotations.get(ATTEMPT)?.parse().ok());
+            Some(annotated.unwrap_or(1))
         });
         Some(RunId::new(TaskId::new(uid).ok()?, attempt?))
     }
@@ -164,7 +165,7 @@ impl Shared {
         self.session.unacknowledged_run(&self.newest_run(uid)?)
     }
 
-    /// Whether a pod's run is over and that has not been acknowledged yet.
+    /// Whether a pod's run has ended and its end is not yet acknowledged.
     pub(crate) fn is_ending(&self, uid: &str) -> bool {
         let info = self.unacknowledged_run(uid);
         info.is_some_and(|info| info.phase.is_terminal())
@@ -178,12 +179,12 @@ impl Shared {
     }
 
     /// The current address of a run's agent, which can change when the agent restarts.
-    pub(crate) fn agent_of(&self, info: &RunInfo) -> String {
+    pub(crate) fn agent_address(&self, info: &RunInfo) -> String {
         let node = node_of_run(info).unwrap_or_default();
-        let places = self.capacity.lock();
-        let known = places.nodes().get(&node);
-        let known = known.map(|place| place.agent.node_address.clone());
-        known.unwrap_or_else(|| info.node_address.clone())
+        let capacity = self.capacity.lock();
+        let current = capacity.nodes().get(&node);
+        let current = current.map(|node_capacity| node_capacity.agent.node_address.clone());
+        current.unwrap_or_else(|| info.node_address.clone())
     }
 
     /// Publishes an event for a pod in the background. Repeats are aggregated.
@@ -209,11 +210,11 @@ impl Shared {
     }
 
     /// Whether a pod on a virtual node needs a grant: others bound it, or its node rebooted.
-    pub(crate) fn is_to_admit(&self, pod: &Pod) -> bool {
-        let is_here =
+    pub(crate) fn needs_admission(&self, pod: &Pod) -> bool {
+        let is_on_own_node =
             !self.is_kubelet_mode() && node_of(pod).is_some_and(|node| self.nodes.contains(node));
-        let is_leaving = pod.metadata.deletion_timestamp.is_some() || is_over(pod);
-        is_here && !is_leaving && (!has_run(pod) || ended_attempt(pod).is_some())
+        let is_terminating = pod.metadata.deletion_timestamp.is_some() || is_finished(pod);
+        is_on_own_node && !is_terminating && (!has_run(pod) || ended_attempt(pod).is_some())
     }
 
     /// Whether a request is for an extended resource that is advertised and that no agent has.
@@ -224,18 +225,18 @@ impl Shared {
 
     /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the
     /// nodes.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn mark_ready(&self) {
         if self.runs.is_loaded() && self.pods.lock().is_complete() {
             self.ready.send_replace(true);
         }
     }
 
     /// Whether the scheduler can be answered. Earlier, one of our nodes may look foreign.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         *self.ready.borrow()
     }
 
-    pub(crate) async fn until_begun(&self) {
+    pub(crate) async fn until_ready(&self) {
         let _sender_outlives_this = self.ready.subscribe().wait_for(|it| *it).await.is_err();
     }
 }

@@ -12,7 +12,7 @@ use crate::pod::NodeInfo;
 pub(crate) struct OwnNodes {
     /// Includes the virtual nodes whose agents are absent.
     names: Mutex<BTreeSet<String>>,
-    facts: Mutex<BTreeMap<String, NodeInfo>>,
+    node_info: Mutex<BTreeMap<String, NodeInfo>>,
     /// Extended resources that others have advertised on them.
     advertised: Mutex<BTreeSet<ClassPath>>,
     changed: Notify,
@@ -40,12 +40,14 @@ impl OwnNodes {
         self.names.lock().remove(node);
     }
 
-    pub(crate) fn facts(&self, node: &str) -> Option<NodeInfo> {
-        self.facts.lock().get(node).cloned()
+    pub(crate) fn node_info(&self, node: &str) -> Option<NodeInfo> {
+        self.node_info.lock().get(node).cloned()
     }
 
-    pub(crate) fn set_facts(&self, facts: NodeInfo) {
-        self.facts.lock().insert(facts.name.clone(), facts);
+    pub(crate) fn set_node_info(&self, node_info: NodeInfo) {
+        self.node_info
+            .lock()
+            .insert(node_info.name.clone(), node_info);
     }
 
     /// Records an advertised resource, and returns whether it is new.

@@ -53,9 +53,9 @@ impl Requests {
         }
         let mut groups = BTreeMap::new();
         for (uid, pod) in waiting {
-            let kept = before.remove(uid).filter(|(old, _)| Arc::ptr_eq(old, pod));
-            let lasts = kept.is_some() || is_cacheable(pod);
-            let request = match kept {
+            let cached = before.remove(uid).filter(|(old, _)| Arc::ptr_eq(old, pod));
+            let should_cache = cached.is_some() || is_cacheable(pod);
+            let request = match cached {
                 Some((_, request)) => request,
                 None => compute(pod, &cache.terms).map(Arc::new),
             };
@@ -64,7 +64,7 @@ impl Requests {
                 let (_, uids) = group.or_insert_with(|| (Arc::clone(request), Vec::new()));
                 uids.push(uid);
             }
-            if lasts {
+            if should_cache {
                 let entry = (Arc::clone(pod), request);
                 cache.requests.insert(uid.to_owned(), entry);
             }
@@ -77,7 +77,7 @@ impl Requests {
         read(&self.cache.lock().terms)
     }
 
-    /// Has every pod's request computed again.
+    /// Forces every pod's request to be recomputed.
     pub(crate) fn invalidate(&self) {
         self.cache.lock().requests.clear();
         self.notify();

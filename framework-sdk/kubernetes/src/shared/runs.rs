@@ -102,7 +102,7 @@ impl Runs {
         let uid = update.task.to_string();
         let attempt = self.attempt(&uid);
         if update.run().attempt < attempt || self.is_released(&update.run()) {
-            // How an earlier attempt ends says nothing of the pod.
+            // An earlier attempt's status does not affect the pod.
             self.session.acknowledge(&update.run(), update.sequence);
             return;
         }
@@ -113,7 +113,7 @@ impl Runs {
         if let Some((before, _)) = newest
             && before.run() != update.run()
         {
-            // Of an earlier attempt nobody wants to know any more.
+            // The replaced status belongs to an earlier attempt.
             self.session.acknowledge(&before.run(), before.sequence);
         }
     }

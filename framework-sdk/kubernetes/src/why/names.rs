@@ -27,7 +27,7 @@ fn list(names: &BTreeSet<&str>) -> String {
     };
     let stems = names
         .iter()
-        .map(|name| name.trim_end_matches(|sign| sign != '-'));
+        .map(|name| name.trim_end_matches(|ch| ch != '-'));
     join(names, "")
         .or_else(|| join(&stems.collect(), "*"))
         .unwrap_or_else(|| "*".to_owned())

@@ -21,7 +21,7 @@ use crate::shared::Shared;
 /// How long a gang keeps its grant while no further member reaches the barrier.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Place {
+struct Assignment {
     node: String,
     claim: Option<ClaimId>,
 }
@@ -35,9 +35,9 @@ enum Phase {
 
 pub(super) struct Attempt {
     /// By pod UID.
-    places: BTreeMap<String, Place>,
+    assignments: BTreeMap<String, Assignment>,
     phase: Phase,
-    /// The most members that were at the barrier together, and since when.
+    /// The highest number of members at the barrier, and when it was reached.
     progress: (usize, Instant),
 }
 
@@ -48,17 +48,17 @@ fn live_run(shared: &Shared, uid: &str) -> Option<RunInfo> {
 
 impl Attempt {
     pub(super) fn new(members: &[Member], nodes: Vec<String>) -> Self {
-        let places = members.iter().zip(nodes).map(|(member, node)| {
+        let assignments = members.iter().zip(nodes).map(|(member, node)| {
             (
                 uid_of(&member.pod).to_owned(),
-                Place {
+                Assignment {
                     node,
                     claim: ClaimId::new(&member.claim).ok(),
                 },
             )
         });
         Self {
-            places: places.collect(),
+            assignments: assignments.collect(),
             phase: Phase::Planned,
             progress: (0, Instant::now()),
         }
@@ -66,33 +66,33 @@ impl Attempt {
 
     /// The attempt of an earlier process, if pending pods have grants.
     pub(super) fn recover(shared: &Shared, pending: &[Arc<Pod>]) -> Option<Self> {
-        let places = pending.iter().filter_map(|pod| {
+        let assignments = pending.iter().filter_map(|pod| {
             let info = live_run(shared, uid_of(pod))?;
             Some((
                 uid_of(pod).to_owned(),
-                Place {
+                Assignment {
                     node: node_of_run(&info)?,
                     claim: info.claim,
                 },
             ))
         });
-        let places: BTreeMap<_, _> = places.collect();
-        (!places.is_empty()).then(|| Self {
-            places,
+        let assignments: BTreeMap<_, _> = assignments.collect();
+        (!assignments.is_empty()).then(|| Self {
+            assignments,
             phase: Phase::Granted,
             progress: (0, Instant::now()),
         })
     }
 
     pub(super) fn claims(&self) -> impl Iterator<Item = String> {
-        self.places
+        self.assignments
             .values()
             .flat_map(|it| &it.claim)
             .map(ToString::to_string)
     }
 
     pub(super) fn verdict(&self, uid: &str) -> Option<Verdict> {
-        let node = self.places.get(uid)?.node.clone();
+        let node = self.assignments.get(uid)?.node.clone();
         Some(if self.phase == Phase::Binding {
             Verdict::Bind(node)
         } else {
@@ -110,14 +110,14 @@ impl Attempt {
         pending: &[Arc<Pod>],
         missing: usize,
     ) -> Result<(), Refusal> {
-        let own = pending
+        let members = pending
             .iter()
-            .filter_map(|pod| Some((&**pod, self.places.get(uid_of(pod))?)));
-        let own: Vec<(&Pod, &Place)> = own.collect();
+            .filter_map(|pod| Some((&**pod, self.assignments.get(uid_of(pod))?)));
+        let members: Vec<(&Pod, &Assignment)> = members.collect();
         let has_lost_its_grant =
             |pod| self.phase != Phase::Planned && live_run(shared, uid_of(pod)).is_none();
         // Once Bindings are under way, the rest follow, and a lost member is replaced later.
-        let is_short = own.len()
+        let is_short = members.len()
             < if self.phase == Phase::Binding {
                 1
             } else {
@@ -129,49 +129,49 @@ impl Attempt {
                 "one of its pods is gone",
             ));
         }
-        if let Some((pod, place)) = own.iter().find(|(pod, _)| has_lost_its_grant(pod)) {
+        if let Some((pod, assignment)) = members.iter().find(|(pod, _)| has_lost_its_grant(pod)) {
             let why = format!(
                 "pod {} lost its grant on {}",
                 namespace_and_name(pod).1,
-                place.node
+                assignment.node
             );
             return Err(Refusal::new(Code::AlreadyTerminal, why));
         }
         let is_at_barrier = |pod: &Pod| shared.kubelet.gangs.is_at_barrier(uid_of(pod));
-        let arrived = own.iter().filter(|(pod, _)| is_at_barrier(pod)).count();
+        let arrived = members.iter().filter(|(pod, _)| is_at_barrier(pod)).count();
         if arrived > self.progress.0 {
             self.progress = (arrived, Instant::now());
         }
         // The scheduler chooses the devices of ResourceClaims just before it binds.
         if self.phase == Phase::Planned
-            && (arrived == own.len() || !own.iter().any(|(pod, _)| has_claims(shared, pod)))
+            && (arrived == members.len() || !members.iter().any(|(pod, _)| has_claims(shared, pod)))
         {
-            grant(shared, &own).await?;
+            grant(shared, &members).await?;
             self.phase = Phase::Granted;
         }
-        let obstacle = |(pod, place): &(&Pod, &Place)| {
+        let obstacle = |(pod, assignment): &(&Pod, &Assignment)| {
             let why = if self.phase == Phase::Binding {
                 "its Binding failed".to_owned()
             } else if !is_at_barrier(pod) {
                 "the scheduler did not bind it".to_owned()
-            } else if arrived < own.len() {
+            } else if arrived < members.len() {
                 return None;
             } else if live_run(shared, uid_of(pod)).is_none_or(|it| it.phase != TaskPhase::Running)
             {
                 "the agent did not confirm its grant".to_owned()
             } else {
-                let admitted = assume(shared, pod, &place.node);
+                let admitted = assume(shared, pod, &assignment.node);
                 shared.kubelet.pending.release(uid_of(pod));
                 admitted.err()?.message
             };
             Some(format!(
                 "pod {} on {}: {why}",
                 namespace_and_name(pod).1,
-                place.node
+                assignment.node
             ))
         };
-        match own.iter().find_map(obstacle) {
-            None if arrived == own.len() => {
+        match members.iter().find_map(obstacle) {
+            None if arrived == members.len() => {
                 (self.phase, self.progress.1) = (Phase::Binding, Instant::now())
             }
             Some(why) if self.progress.1.elapsed() > PROGRESS_TIMEOUT => {
@@ -184,8 +184,8 @@ impl Attempt {
 
     /// Releases the grants of the members that are not bound.
     pub(super) async fn abort(self, shared: &Shared) {
-        for uid in self.places.keys() {
-            let _one_at_a_time = shared.grants.lock(uid).await;
+        for uid in self.assignments.keys() {
+            let _guard = shared.grants.lock(uid).await;
             shared.kubelet.usage.lock().remove_unbound(uid);
             let is_bound = shared
                 .pods
@@ -199,14 +199,14 @@ impl Attempt {
 }
 
 /// Commits the grants of all members, or of none.
-async fn grant(shared: &Shared, members: &[(&Pod, &Place)]) -> Result<(), Refusal> {
+async fn grant(shared: &Shared, members: &[(&Pod, &Assignment)]) -> Result<(), Refusal> {
     let mut runs = Vec::new();
     let granted = send_grant(shared, members, &mut runs).await;
     for run in &runs {
         match granted {
             Ok(()) => shared.capacity.lock().granted(run),
             // The attempt number stays used, in case the masters know it.
-            Err(_) => shared.capacity.lock().put_back(run),
+            Err(_) => shared.capacity.lock().unreserve(run),
         }
     }
     shared.capacity.request_refresh();
@@ -215,11 +215,11 @@ async fn grant(shared: &Shared, members: &[(&Pod, &Place)]) -> Result<(), Refusa
 
 async fn send_grant(
     shared: &Shared,
-    members: &[(&Pod, &Place)],
+    members: &[(&Pod, &Assignment)],
     reserved: &mut Vec<RunId>,
 ) -> Result<(), Refusal> {
     let mut grant = Grant::new(members.first().map_or("", |(pod, _)| shared.role_for(pod)))?;
-    for (pod, Place { node, claim }) in members {
+    for (pod, Assignment { node, claim }) in members {
         let (mut run, ending) = shared.runs.run_of(uid_of(pod))?;
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;

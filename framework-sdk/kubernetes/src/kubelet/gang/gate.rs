@@ -13,7 +13,7 @@ use crate::error::Refusal;
 use crate::kubelet::filter::Refusals;
 use crate::pod::fields::{node_of, uid_of};
 
-/// Minimum time between two retries of a member whose turn has not changed.
+/// Minimum time between two retries of a member whose verdict has not changed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Below the scheduler's timeout for a bind, which it then repeats.
@@ -53,7 +53,7 @@ fn undecided(group: &Group) -> Refusal {
 }
 
 impl Gate {
-    /// Tells the controller about new offers.
+    /// Wakes the controller after new offers.
     pub(crate) fn offered(&self) {
         if !self.members.lock().is_empty() {
             self.changed.notify_one();

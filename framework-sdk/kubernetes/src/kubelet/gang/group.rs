@@ -11,8 +11,8 @@ use mete_sdk::Code;
 use serde_json::Value;
 
 use crate::error::Refusal;
-use crate::pod::fields::{is_over, is_waiting, namespace_and_name, node_of};
-use crate::pod::note;
+use crate::pod::annotation;
+use crate::pod::fields::{is_finished, is_waiting, namespace_and_name, node_of};
 use crate::util::hash;
 
 const NAME: &str = "mete/gang";
@@ -69,7 +69,7 @@ fn setting<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
     pod.labels()
         .get(key)
         .map(String::as_str)
-        .or_else(|| note(pod, key))
+        .or_else(|| annotation(pod, key))
 }
 
 fn kueue_group(pod: &Pod) -> Option<&str> {
@@ -174,7 +174,7 @@ impl Group {
                 Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
             match groups.get(&self.name).await {
                 Ok(found) => return self.min_of_spec(&found.data["spec"]),
-                Err(kube::Error::Api(answer)) if answer.code == 404 => {}
+                Err(kube::Error::Api(response)) if response.code == 404 => {}
                 Err(error) => {
                     return Err(self.refusal(
                         Code::Busy,
@@ -225,7 +225,7 @@ pub(super) fn started(members: &[Arc<Pod>]) -> usize {
         .flat_map(|pod| pod.owner_references())
         .map(|it| &it.uid)
         .collect();
-    let has_done_its_part = |pod: &Pod| {
+    let has_succeeded = |pod: &Pod| {
         let mut own = pod.owner_references().iter();
         pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Succeeded")
             && (kueue_group(pod).is_some() || own.any(|it| owners.contains(&&it.uid)))
@@ -234,7 +234,7 @@ pub(super) fn started(members: &[Arc<Pod>]) -> usize {
         .iter()
         .filter(|pod| node_of(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
     bound
-        .filter(|pod| !is_over(pod) || has_done_its_part(pod))
+        .filter(|pod| !is_finished(pod) || has_succeeded(pod))
         .count()
 }
 
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kueue_group_is_a_gang_unless_it_starts_gradually() {
+    fn gradual_kueue_group_is_no_gang() {
         let min = |flag: &str| {
             let pod = pod(json!({ "metadata": { "labels": { KUEUE_NAME: "a" },
                 "annotations": { KUEUE_SIZE: "3", flag: "true" } } }));
@@ -301,13 +301,20 @@ mod tests {
     }
 
     #[test]
-    fn a_succeeded_member_counts_only_for_its_own_job() {
+    fn succeeded_member_counts_within_its_job() {
         let member = |job: &str, node: &str, phase: &str| {
             pod(json!({ "metadata": { "ownerReferences": [{ "uid": job }] },
                 "spec": { "nodeName": node }, "status": { "phase": phase } }))
         };
-        let beside = |job, phase| started(&[member("a", "", "Pending"), member(job, "n", phase)]);
-        assert_eq!((beside("b", "Running"), beside("a", "Succeeded")), (1, 1));
-        assert_eq!((beside("a", "Failed"), beside("b", "Succeeded")), (0, 0));
+        let started_with =
+            |job, phase| started(&[member("a", "", "Pending"), member(job, "n", phase)]);
+        assert_eq!(
+            (started_with("b", "Running"), started_with("a", "Succeeded")),
+            (1, 1)
+        );
+        assert_eq!(
+            (started_with("a", "Failed"), started_with("b", "Succeeded")),
+            (0, 0)
+        );
     }
 }

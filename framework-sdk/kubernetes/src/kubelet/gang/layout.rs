@@ -14,7 +14,7 @@ use super::sets::Member;
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
 use crate::shared::Shared;
 
-/// Nodes to try for the first member, whose place can decide that of all others.
+/// Nodes to try for the first member, whose node can determine those of all others.
 const MAX_STARTS: usize = 8;
 
 /// Puts each member into the first of `bins` that its rules allow and for which `take` succeeds.
@@ -76,7 +76,7 @@ pub(super) fn densest(shared: &Shared, members: &[Member]) -> Option<Vec<String>
     })
 }
 
-/// An offer, or what is free on a node.
+/// An offer, or a node's free resources.
 #[derive(Clone)]
 struct Pool {
     agent: Arc<FreeAgent>,
@@ -88,19 +88,22 @@ struct Pool {
 pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<String>> {
     let mut bins = Vec::new();
     let capacity = shared.capacity.lock();
-    for (node, place) in capacity.nodes() {
+    for (node, node_capacity) in capacity.nodes() {
         let pool = |claim, left| {
             (
                 node.clone(),
                 Pool {
-                    agent: Arc::clone(&place.agent),
+                    agent: Arc::clone(&node_capacity.agent),
                     claim,
                     left,
                 },
             )
         };
-        let mut free = place.room.clone();
-        for offer in capacity.offers().filter(|it| it.agent == place.agent.agent) {
+        let mut free = node_capacity.available.clone();
+        for offer in capacity
+            .offers()
+            .filter(|it| it.agent == node_capacity.agent.agent)
+        {
             free.saturating_subtract(&offer.resources);
             bins.push(pool(
                 offer.claim.as_ref().map(ToString::to_string),
@@ -123,7 +126,7 @@ pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<Strin
                     .usage
                     .lock()
                     .requested(name, resource)
-                    .staying,
+                    .non_terminating,
                 u64::saturating_add,
             )
         };

@@ -27,7 +27,7 @@ use self::gate::Verdict;
 use self::group::{CLAIM_PREFIX, Minimums};
 pub(crate) use self::group::{Group, refuse_on_virtual_nodes};
 use super::assumed::with_cluster;
-use super::retry::nudge;
+use super::retry::request_retry;
 use crate::error::Refusal;
 use crate::pod::fields::uid_of;
 use crate::shared::Shared;
@@ -254,14 +254,14 @@ impl Controller {
 
 /// Runs the gang controller.
 pub(super) async fn run(shared: &Arc<Shared>) {
-    shared.until_begun().await;
+    shared.until_ready().await;
     let (gate, mut controller) = (&shared.kubelet.gangs, Controller::default());
     loop {
-        // Until the pods' nodes are known again, the claims of an earlier process keep their places.
+        // Until the pods' nodes are known again, keep an earlier process's claims in the queue.
         let has_recovered = shared.kubelet.has_recovered();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let uids = gate.publish(controller.pass(shared).await);
-        let took = begun.elapsed();
+        let elapsed = started_at.elapsed();
         if !uids.is_empty() {
             shared.requests.notify();
             tokio::spawn(retry(Arc::clone(shared), uids));
@@ -274,7 +274,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         if has_recovered && let Err(error) = sets::retire(shared, &wanted).await {
             tracing::warn!(%error, "cannot withdraw a gang's claim; retrying");
         }
-        tokio::time::sleep(took.clamp(INTERVAL.0, INTERVAL.1)).await;
+        tokio::time::sleep(elapsed.clamp(INTERVAL.0, INTERVAL.1)).await;
         let _or_periodic = tokio::time::timeout(INTERVAL.1, gate.changed.notified()).await;
     }
 }
@@ -283,7 +283,7 @@ async fn retry(shared: Arc<Shared>, uids: Vec<String>) {
     let shared = &shared;
     let one = |uid: String| async move {
         if let Some(pod) = shared.pods.get(&uid)
-            && !nudge(shared, &pod).await
+            && !request_retry(shared, &pod).await
         {
             shared.kubelet.gangs.retry_failed(&uid);
         }

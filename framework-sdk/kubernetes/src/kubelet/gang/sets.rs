@@ -202,7 +202,7 @@ pub(super) async fn declare(
     });
     let claims: Vec<_> = claims
         .collect::<Option<_>>()
-        .ok_or(crate::capacity::Obstacle::Away)?;
+        .ok_or(crate::capacity::Obstacle::Unavailable)?;
     let declared = shared.session.want_all(claims).await;
     declared.map_err(|error| Refusal::new(error.code().unwrap_or(Code::Invalid), error))
 }

@@ -29,7 +29,7 @@ use super::controller::disrupt;
 use super::pending::reached_extender;
 use super::pods::is_overhead;
 use crate::config::API_TIMEOUT;
-use crate::pod::fields::{is_over, name_of, node_of, uid_of};
+use crate::pod::fields::{is_finished, name_of, node_of, uid_of};
 use crate::shared::Shared;
 
 /// A plan must come out of two passes in a row. In between, the view of free resources is refreshed
@@ -40,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 type PlanKey = Vec<String>;
 
 pub(super) async fn run(shared: &Shared) {
-    shared.until_begun().await;
+    shared.until_ready().await;
     let mut proposed = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -66,7 +66,7 @@ pub(super) async fn run(shared: &Shared) {
         let before = std::mem::take(&mut proposed);
         for (role, preemptors) in roles {
             let bound = others.iter().filter(|pod| {
-                node_of(pod).is_some() && !is_over(pod) && !is_overhead(&shared.config, pod)
+                node_of(pod).is_some() && !is_finished(pod) && !is_overhead(&shared.config, pod)
             });
             let bound: Vec<_> = bound
                 .filter(|pod| shared.role_for(pod) == role)
@@ -163,13 +163,13 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         .dial(&address)
         .await
         .map_err(|error| error.to_string())?;
-    let answer = tokio::time::timeout(
+    let response = tokio::time::timeout(
         API_TIMEOUT,
         ExplainServiceClient::new(channel).explain(request),
     )
     .await;
-    let answer = answer
-        .map_err(|late| late.to_string())?
+    let response = response
+        .map_err(|timed_out| timed_out.to_string())?
         .map_err(|status| status.to_string())?;
     let codes = [
         Code::Reclaiming,
@@ -177,7 +177,7 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         Code::Ending,
         Code::NotDecided,
     ];
-    Ok(answer
+    Ok(response
         .get_ref()
         .reasons
         .iter()

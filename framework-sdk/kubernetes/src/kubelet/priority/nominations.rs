@@ -21,7 +21,7 @@ const BACKOFF: Duration = Duration::from_secs(300);
 struct Nomination {
     node: String,
     since: Instant,
-    lasts: Duration,
+    duration: Duration,
 }
 
 /// By pod UID.
@@ -33,7 +33,7 @@ impl Nominations {
         let nomination = Nomination {
             node: node.to_owned(),
             since: Instant::now(),
-            lasts: grace.saturating_add(BIND_TIMEOUT),
+            duration: grace.saturating_add(BIND_TIMEOUT),
         };
         self.0.lock().insert(uid.to_owned(), nomination);
     }
@@ -42,12 +42,12 @@ impl Nominations {
         self.0.lock().remove(uid);
     }
 
-    /// Drops what is out of date. Returns whether there were any nominations.
+    /// Drops stale nominations. Returns whether there were any before.
     pub(super) fn prune(&self, pending: &[Arc<Pod>]) -> bool {
         let mut all = self.0.lock();
         let had_any = !all.is_empty();
         all.retain(|uid, it| {
-            it.since.elapsed() < it.lasts.saturating_add(BACKOFF)
+            it.since.elapsed() < it.duration.saturating_add(BACKOFF)
                 && pending.iter().any(|pod| uid_of(pod) == uid)
         });
         had_any
@@ -64,7 +64,7 @@ impl Nominations {
             .0
             .lock()
             .iter()
-            .filter(|(_, it)| it.since.elapsed() < it.lasts)
+            .filter(|(_, it)| it.since.elapsed() < it.duration)
             .map(|(uid, it)| (uid.clone(), it.node.clone()))
             .collect();
         active

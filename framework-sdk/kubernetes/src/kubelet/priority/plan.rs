@@ -45,15 +45,15 @@ pub(super) struct Planner<'a> {
     nodes: BTreeMap<&'a str, Vec<Bound<'a>>>,
     gangs: BTreeMap<Group, Vec<Arc<Pod>>>,
     /// The UIDs of terminating pods and of planned victims.
-    leaving: BTreeSet<String>,
+    terminating: BTreeSet<String>,
     /// Earlier preemptors and their nodes.
-    arriving: Vec<(Arc<Pod>, String)>,
+    nominated: Vec<(Arc<Pod>, String)>,
 }
 
 impl<'a> Planner<'a> {
     pub(super) fn new(shared: &'a Shared, bound: &'a [Arc<Pod>], budgets: Budgets) -> Self {
         let (mut nodes, mut gangs) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-        let mut leaving = BTreeSet::new();
+        let mut terminating = BTreeSet::new();
         for pod in bound {
             let run = shared
                 .runs
@@ -62,7 +62,7 @@ impl<'a> Planner<'a> {
                 .and_then(|(_, info)| info);
             let gang = Group::of(pod).filter(|_| run.as_ref().is_some_and(is_gang_run));
             if pod.metadata.deletion_timestamp.is_some() {
-                leaving.insert(uid_of(pod).to_owned());
+                terminating.insert(uid_of(pod).to_owned());
             } else if let Some(gang) = &gang {
                 gangs.entry(gang.clone()).or_default().push(Arc::clone(pod));
             }
@@ -77,8 +77,8 @@ impl<'a> Planner<'a> {
                     gang,
                 });
         }
-        let mut arriving = shared.kubelet.nominations.active(shared);
-        arriving.retain(|(pod, _)| {
+        let mut nominated = shared.kubelet.nominations.active(shared);
+        nominated.retain(|(pod, _)| {
             bound
                 .first()
                 .is_some_and(|it| shared.role_for(it) == shared.role_for(pod))
@@ -88,8 +88,8 @@ impl<'a> Planner<'a> {
             budgets,
             nodes,
             gangs,
-            leaving,
-            arriving,
+            terminating,
+            nominated,
         }
     }
 
@@ -105,9 +105,9 @@ impl<'a> Planner<'a> {
                 return None;
             };
             self.budgets.spend(&victims);
-            self.leaving
+            self.terminating
                 .extend(victims.iter().map(|it| uid_of(it).to_owned()));
-            self.arriving.push((Arc::clone(pod), node.clone()));
+            self.nominated.push((Arc::clone(pod), node.clone()));
             Some(Plan {
                 pod: Arc::clone(pod),
                 claim: needs.claim,
@@ -134,7 +134,7 @@ impl<'a> Planner<'a> {
         }
         if depends_on_other_pods(pod) {
             let assumed: Vec<_> = self
-                .arriving
+                .nominated
                 .iter()
                 .map(|(pod, node)| bound_to(pod, node))
                 .collect();
@@ -161,12 +161,12 @@ impl<'a> Planner<'a> {
     }
 
     fn victims_on(&self, name: &str, pod: &Pod, needs: &Needs) -> Option<Vec<Arc<Pod>>> {
-        let (shared, here) = (self.shared, self.nodes.get(name)?);
-        let (node, place) = pair(shared, &shared.capacity.lock(), name)
-            .map(|(node, place)| (node, place.clone()))
+        let (shared, node_pods) = (self.shared, self.nodes.get(name)?);
+        let (node, node_capacity) = pair(shared, &shared.capacity.lock(), name)
+            .map(|(node, node_capacity)| (node, node_capacity.clone()))
             .ok()?;
         let ahead = self
-            .arriving
+            .nominated
             .iter()
             .filter(|(_, node)| node == name)
             .map(|(pod, _)| &**pod);
@@ -177,33 +177,33 @@ impl<'a> Planner<'a> {
             .collect::<Option<_>>()?;
         let ahead: Vec<Amounts> = ahead.map(requests).collect();
         let fits = |victims: &[Arc<Pod>]| {
-            let gone = here.iter().filter(|it| {
-                self.leaving.contains(uid_of(it.pod))
+            let gone = node_pods.iter().filter(|it| {
+                self.terminating.contains(uid_of(it.pod))
                     || victims.iter().any(|pod| Arc::ptr_eq(pod, it.pod))
             });
             let requested = |resource: &str| {
                 let all = shared.kubelet.usage.lock().requested(name, resource).all;
-                let staying = gone
+                let non_terminating = gone
                     .clone()
                     .filter_map(|it| it.requests.get(resource).copied())
                     .fold(all, u64::saturating_sub);
                 ahead
                     .iter()
                     .filter_map(|it| it.get(resource).copied())
-                    .fold(staying, u64::saturating_add)
+                    .fold(non_terminating, u64::saturating_add)
             };
-            let mut room = place.room.clone();
-            gone.clone().for_each(|it| room.add(&it.granted));
-            needs.admit(&node, &place.agent, requested).is_ok()
+            let mut available = node_capacity.available.clone();
+            gone.clone().for_each(|it| available.add(&it.granted));
+            needs.admit(&node, &node_capacity.agent, requested).is_ok()
                 && shapes.iter().all(|shape| {
-                    fit_on(shape, &room, place.agent.topology.as_deref())
-                        .is_ok_and(|part| room.subtract(&part).is_ok())
+                    fit_on(shape, &available, node_capacity.agent.topology.as_deref())
+                        .is_ok_and(|part| available.subtract(&part).is_ok())
                 })
         };
         let mut seen = BTreeSet::new();
-        let units = here
+        let units = node_pods
             .iter()
-            .filter(|it| !self.leaving.contains(uid_of(it.pod)))
+            .filter(|it| !self.terminating.contains(uid_of(it.pod)))
             .filter_map(|it| match &it.gang {
                 Some(gang) => self
                     .gangs

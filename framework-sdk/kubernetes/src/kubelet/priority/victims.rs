@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_budgets_then_high_priorities_then_the_most_pods() {
+    fn ranks_by_budget_priority_and_count() {
         let pods = [("a", 1), ("bb", 2), ("ccc", 3)];
         for (protected, needed, expected) in [
             ("", 0, ""),
