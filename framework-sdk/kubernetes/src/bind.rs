@@ -18,12 +18,13 @@ use tokio::time::sleep_until;
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
 use crate::error::Refusal;
+use crate::patch::patch_pod;
 use crate::pod::fields::{
     ATTEMPT, OWNER, REBOOTED, ended_attempt, is_copy, is_waiting, node_of, uid_of,
 };
 use crate::shared::Shared;
-use crate::status_writer::patch_pod;
-use crate::{advertised, demand, kubelet, pod};
+use crate::virtual_node::advertised;
+use crate::{demand, kubelet, pod};
 
 /// Maximum attempts at a grant when other tasks take its resources first.
 const MAX_TRIES: u32 = 4;

@@ -18,11 +18,13 @@ use mete_sdk::{Claim, Result, Shape};
 
 use crate::dra::{bridged, demand_of, has_claims};
 use crate::placement::{self, Cluster, Pace, Rules, constraints};
-use crate::pod::fields::is_finished;
+use crate::pod::fields::{is_finished, volume_claims};
 use crate::pod::resource_of;
+use crate::pod_group::Group;
 use crate::shared::{Request, Shared};
 use crate::util::{hash, throttle};
-use crate::{advertised, kubelet, why};
+use crate::virtual_node::advertised;
+use crate::{kubelet, why};
 
 /// Minimum time between two passes, which batches changes.
 const BATCH_WINDOW: Duration = Duration::from_millis(50);
@@ -180,8 +182,7 @@ fn groups<'a>(
         Some(request(shared, pod, &shape, terms))
     };
     // ResourceClaims and gangs change while pods do not.
-    let is_cacheable =
-        |pod: &Pod| !has_claims(shared, pod) && kubelet::gang::Group::of(pod).is_none();
+    let is_cacheable = |pod: &Pod| !has_claims(shared, pod) && Group::of(pod).is_none();
     shared.requests.group(pods, waiting, compute, is_cacheable)
 }
 
@@ -271,7 +272,7 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
     let key = serde_json::to_string(&(role, namespace, priority, band, shape, &rules));
     let mut key = key.unwrap_or_default();
     // Volumes narrow a pod's nodes in ways that the rules do not show.
-    key.extend(kubelet::volume_claims(pod).flat_map(|name| [" ", name]));
+    key.extend(volume_claims(pod).flat_map(|name| [" ", name]));
     let id = format!("{CLAIM_PREFIX}{namespace}-{:016x}", hash(&key));
     Request { id, claim, rules }
 }

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
 use tokio::net::TcpListener;
 
+use crate::access::Certificates;
 use crate::error::Error;
-use crate::server::Certificates;
 
 /// The namespace, ConfigMap and key of the cluster's client CA.
 const CLIENT_CA: (&str, &str, &str) = (

@@ -72,3 +72,15 @@ impl From<mete_sdk::Error> for Refusal {
         }
     }
 }
+
+pub(crate) fn api_error(error: kube::Error) -> Error {
+    Error::Credentials(message(error))
+}
+
+pub(crate) fn message(error: kube::Error) -> String {
+    if let kube::Error::Api(response) = error {
+        response.message
+    } else {
+        error.to_string()
+    }
+}

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
@@ -18,10 +18,15 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
 use crate::bind::{BindRequest, bind};
-use crate::dra::own_shape;
+use crate::demand::claim_name;
+use crate::dra::{demand_of, own_shape};
 use crate::error::{Error, Refusal};
+use crate::kubelet;
+use crate::pod::fields::{namespace_and_name, node_of};
+use crate::pod_group::Group;
 use crate::shared::Shared;
-use crate::{advertised, kubelet, why};
+use crate::virtual_node::advertised;
+use crate::why::{Known, describe};
 
 /// Enough for a pod and tens of thousands of node names.
 const MAX_BODY_LEN: usize = 8 << 20;
@@ -131,7 +136,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
         .route("/filter", post(filter))
         .route("/prioritize", post(prioritize))
         .route("/bind", post(handle_bind))
-        .route("/pods/{namespace}/{name}", get(why::pod))
+        .route("/pods/{namespace}/{name}", get(explain))
         .route("/healthz", get(|| async { "ok" }))
         .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
         .with_state(Arc::clone(&shared));
@@ -159,7 +164,7 @@ async fn filtered<'a>(shared: &Shared, args: ExtenderArgs<'a, Arc<Pod>>) -> Filt
         return response;
     };
     if shared.is_kubelet_mode() {
-        let refused = if args.has_workload_ref && kubelet::gang::Group::of(&args.pod).is_none() {
+        let refused = if args.has_workload_ref && Group::of(&args.pod).is_none() {
             let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
                        mete/gang-size, with size 1 for a pod that may start alone";
             let why = Refusal::new(Code::Unsupported, why);
@@ -240,6 +245,31 @@ async fn handle_bind(
         Err(panic) => format!("INTERNAL: {panic}"),
     };
     Json(BindingResult { error })
+}
+
+/// Serves `GET /pods/NAMESPACE/NAME` for `mete why pod`.
+async fn explain(
+    State(shared): State<Arc<Shared>>,
+    Path((namespace, name)): Path<(String, String)>,
+) -> Result<Json<Known>, StatusCode> {
+    let found = {
+        let cache = shared.pods.lock();
+        if !cache.is_complete() {
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
+        }
+        let mut pods = cache.pods().values();
+        pods.find(|pod| namespace_and_name(pod) == (namespace.as_str(), name.as_str()))
+            .cloned()
+    };
+    let pod = found.ok_or(StatusCode::NOT_FOUND)?;
+    let shape = demand_of(&shared, &pod).filter(|_| shared.is_ours(&pod));
+    let claim = shape.map(|shape| claim_name(&shared, &pod, &shape));
+    let scheduler = shared.config.scheduler_name();
+    Ok(Json(Known {
+        is_elsewhere: node_of(&pod).is_some_and(|node| !shared.nodes.contains(node)),
+        claim,
+        ..describe(&pod, scheduler, !shared.is_kubelet_mode())
+    }))
 }
 
 #[cfg(test)]

@@ -29,10 +29,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::access::{Action, Certificates, Reviews, Subject, subject};
 use crate::endpoint;
 use crate::error::Error;
-use crate::server::access::{Action, Reviews, Subject, subject};
-use crate::server::{ACCEPT_BACKOFF, Certificates};
+use crate::util::ACCEPT_BACKOFF;
 
 /// The permission that makes a client a scheduler.
 const BIND_PODS: Action = ("create", "pods", "binding");

@@ -27,10 +27,9 @@
 
 #![forbid(unsafe_code)]
 
-mod advertised;
+mod access;
 mod bind;
 mod capacity;
-mod certificates;
 pub mod check;
 mod config;
 mod demand;
@@ -40,30 +39,24 @@ mod error;
 mod evict;
 mod extender;
 mod extender_tls;
-mod facts;
 mod kubelet;
-mod leases;
 pub mod manifests;
-mod node_object;
-mod node_tasks;
-mod nodes;
+mod masters;
 mod orphans;
+mod patch;
 mod placement;
 pub mod pod;
 mod pod_cache;
+mod pod_group;
 mod quota;
-mod reboot;
-mod reconcile;
+mod refit;
 mod reflect;
-mod resize;
 mod run;
-pub mod server;
 mod shared;
 pub mod sidecar;
 mod standby;
-mod status_writer;
-mod supply;
 mod util;
+mod virtual_node;
 pub mod why;
 mod work_queue;
 
@@ -73,3 +66,4 @@ pub use error::Error;
 pub use extender_tls::ExtenderTls;
 pub use run::run;
 pub use standby::stand_by;
+pub use virtual_node::server;

@@ -8,11 +8,18 @@ use mete_sdk::{RunId, RunInfo, TaskUpdate};
 
 use crate::bind::{NAMESPACE, POD, release};
 use crate::capacity::node_of_run;
-use crate::kubelet::is_reservation;
 use crate::pod::fields::{namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The name prefix of the tasks that hold a kubelet's reserved resources.
+pub(crate) const RESERVATION: &str = "kubelet-reserved";
+
+/// Whether a task holds a kubelet's reservation. It has no pod, but is not an orphan.
+pub(crate) fn is_reservation(task: &str) -> bool {
+    task.starts_with(RESERVATION)
+}
 
 /// Kills the run of a pod that is not in the cache. Returns `true` once no run is left.
 pub(crate) async fn without_pod(shared: &Shared, uid: &str) -> Result<bool, String> {

@@ -15,10 +15,9 @@ use mete_sdk::Connection;
 use mete_sdk::model::ClassPath;
 use serde_json::{Map, Value, json};
 
-use crate::node_object::PREFIX;
 use crate::pod::resource_of;
 use crate::shared::Shared;
-use crate::util::{MANAGER, delete_params, ignore_stale};
+use crate::util::{MANAGER, PREFIX, delete_params, ignore_stale};
 
 const NAME: &str = "mete";
 

@@ -18,7 +18,8 @@ use crate::error::Error;
 use crate::evict::Evictions;
 use crate::shared::Shared;
 use crate::util::throttle;
-use crate::{demand, dra, extender, kubelet, nodes, quota, reconcile, standby, why};
+use crate::virtual_node::{controller, nodes};
+use crate::{demand, dra, extender, kubelet, quota, standby, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
 const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -102,7 +103,7 @@ async fn run_until(
         Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(&shared)) => Ok(()),
         () = Box::pin(nodes::run(&shared)), if is_virtual => Ok(()),
-        () = Box::pin(reconcile::run(&shared)), if is_virtual => Ok(()),
+        () = Box::pin(controller::run(&shared)), if is_virtual => Ok(()),
         () = Box::pin(kubelet::run(&shared)), if !is_virtual => Ok(()),
         result = startup => result,
     };

@@ -1,11 +1,21 @@
-//! Small helpers for pacing, hashing and API calls.
+//! Shared constants, and small helpers for pacing, hashing and API calls.
 
 use std::time::Duration;
 
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, Preconditions};
 
 /// The field manager for server-side apply.
 pub(crate) const MANAGER: &str = "mete";
+
+/// Prefix of mete's labels, annotations and taints.
+pub(crate) const PREFIX: &str = "mete/";
+
+/// Names the agent behind a node; a node without it is not ours.
+pub(crate) const AGENT: &str = "mete/agent";
+
+/// Backoff after a failed accept, usually for lack of file descriptors.
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Pauses after a pass over all pods or nodes that lasted `elapsed`: at least `min`, and in a large
 /// cluster long enough that such passes use 2% of a core.
@@ -38,4 +48,9 @@ pub(crate) fn ignore_stale<T>(written: kube::Result<T>) -> kube::Result<()> {
         Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409) => Ok(()),
         written => written.map(drop),
     }
+}
+
+/// Formats a time in whole seconds, like the API server.
+pub(crate) fn format_time(at: Timestamp) -> String {
+    Timestamp::from_second(at.as_second()).map_or_else(|_| at.to_string(), |at| at.to_string())
 }

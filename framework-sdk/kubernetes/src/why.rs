@@ -7,11 +7,8 @@
 
 mod names;
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
@@ -25,11 +22,8 @@ use tokio::net::TcpStream;
 
 pub(crate) use self::names::name_pods;
 pub use self::names::{Mention, mention};
-use crate::demand::claim_name;
-use crate::dra::demand_of;
-use crate::pod::fields::{is_finished, is_waiting, namespace_and_name, node_of};
+use crate::pod::fields::{is_finished, is_waiting, node_of};
 use crate::pod::{NodeInfo, shape_of, task_of};
-use crate::shared::Shared;
 
 /// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = (mete_client::admin::SERVES_LABEL, "pods");
@@ -79,31 +73,6 @@ pub enum Unknown {
     Away(String),
 }
 
-/// Serves `GET /pods/NAMESPACE/NAME` for `mete why pod`.
-pub(crate) async fn pod(
-    State(shared): State<Arc<Shared>>,
-    Path((namespace, name)): Path<(String, String)>,
-) -> Result<Json<Known>, StatusCode> {
-    let found = {
-        let cache = shared.pods.lock();
-        if !cache.is_complete() {
-            return Err(StatusCode::SERVICE_UNAVAILABLE);
-        }
-        let mut pods = cache.pods().values();
-        pods.find(|pod| namespace_and_name(pod) == (namespace.as_str(), name.as_str()))
-            .cloned()
-    };
-    let pod = found.ok_or(StatusCode::NOT_FOUND)?;
-    let shape = demand_of(&shared, &pod).filter(|_| shared.is_ours(&pod));
-    let claim = shape.map(|shape| claim_name(&shared, &pod, &shape));
-    let scheduler = shared.config.scheduler_name();
-    Ok(Json(Known {
-        is_elsewhere: node_of(&pod).is_some_and(|node| !shared.nodes.contains(node)),
-        claim,
-        ..describe(&pod, scheduler, !shared.is_kubelet_mode())
-    }))
-}
-
 /// Reads a pod with the user's kubeconfig, and returns what follows from the object alone.
 /// `scheduler` is the framework's [`SCHEDULER_LABEL`].
 ///
@@ -133,7 +102,7 @@ pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Resul
     ))
 }
 
-fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
+pub(crate) fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
     let phase = pod.status.as_ref().and_then(|status| status.phase.clone());
     Known {
         phase: phase.unwrap_or_else(|| "Pending".to_owned()),

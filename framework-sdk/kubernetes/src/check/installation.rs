@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
-use super::{Finding, REAPPLY, api_error, fail, leading_number, ok, warn};
+use super::{Finding, REAPPLY, fail, leading_number, ok, warn};
 use crate::config::Config;
-use crate::error::Error;
+use crate::error::{Error, api_error};
 use crate::manifests::{Installed, REPLICA_SELECTOR, SYSTEM_NAMESPACE};
 use crate::sidecar::Election;
 

@@ -18,8 +18,9 @@ use mete_proto::admin::v1::{Filter, Kind};
 use mete_sdk::model::task::NODE_OVERHEAD;
 
 use crate::config::{Config, Mode};
-use crate::error::Error;
+use crate::error::{Error, api_error};
 use crate::manifests::{Installed, NAME, SYSTEM_NAMESPACE, access};
+use crate::masters::{is_connected, rows};
 
 /// The oldest supported minor version of Kubernetes 1.
 const MIN_MINOR_VERSION: u32 = 34;
@@ -67,18 +68,6 @@ fn fail(what: &str, detail: impl Into<String>, fix: impl Into<String>) -> Findin
     Finding {
         verdict: Verdict::Fail(fix.into()),
         ..ok(what, detail)
-    }
-}
-
-pub(crate) fn api_error(error: kube::Error) -> Error {
-    Error::Credentials(message(error))
-}
-
-fn message(error: kube::Error) -> String {
-    if let kube::Error::Api(response) = error {
-        response.message
-    } else {
-        error.to_string()
     }
 }
 
@@ -259,11 +248,6 @@ async fn masters(
     Ok(([roles, framework], found))
 }
 
-async fn rows(cluster: &Cluster, kind: Kind, filter: Filter) -> Result<Vec<Row>, admin::Error> {
-    let (_, objects) = Box::pin(cluster.list(kind, filter)).await?;
-    Ok(objects.into_iter().filter_map(|it| it.object).collect())
-}
-
 /// The first of the framework's roles that does not exist.
 ///
 /// # Errors
@@ -279,17 +263,4 @@ pub async fn missing_role(
             .any(|it| matches!(it, Row::Role(it) if it.path == path))
     };
     Ok(config.session.roles.iter().find(|it| !exists(it)).cloned())
-}
-
-/// Whether a framework has a session with the leader; `None` if it has never subscribed.
-pub(crate) async fn is_connected(
-    cluster: &Cluster,
-    name: &str,
-) -> Result<Option<bool>, admin::Error> {
-    let frameworks = rows(cluster, Kind::Framework, Filter::default()).await?;
-    Ok(frameworks.into_iter().find_map(|row| {
-        let Row::Framework(it) = row else { return None };
-        (it.name == name && it.state != "torn_down")
-            .then(|| it.connected.unwrap_or(it.state == "connected"))
-    }))
 }

@@ -10,8 +10,8 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::kubelet::{NODE_LABEL, NRI_LABEL};
 use mete_sdk::model::{Bytes, MilliCpu};
 
-use super::{Finding, api_error, fail, ok, warn};
-use crate::error::Error;
+use super::{Finding, fail, ok, warn};
+use crate::error::{Error, api_error};
 use crate::pod::{milli, whole};
 
 const PAIR: &str = "start an agent on that machine; if one runs, see mete agent check there";

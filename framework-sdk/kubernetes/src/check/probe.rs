@@ -11,10 +11,11 @@ use mete_proto::admin::v1::{Filter, Kind};
 use serde_json::json;
 
 use super::installation::logs;
-use super::{Finding, REAPPLY, Verdict, api_error, fail, message, ok, rows, warn};
+use super::{Finding, REAPPLY, Verdict, fail, ok, warn};
 use crate::config::{Config, DEFAULT_SCHEDULER};
-use crate::error::Error;
+use crate::error::{Error, api_error, message};
 use crate::manifests::{SYSTEM_NAMESPACE, Workload, security_context};
+use crate::masters::rows;
 
 pub(super) const WHAT: &str = "probe pod";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,7 +13,7 @@ use super::needs::Needs;
 use crate::bind::{BindRequest, commit, post_granted};
 use crate::dra::has_claims;
 use crate::error::Refusal;
-use crate::pod::fields::{is_waiting, uid_of};
+use crate::pod::fields::{is_waiting, uid_of, volume_claims};
 use crate::shared::Shared;
 
 /// Below the scheduler's timeout, after which it no longer counts the pod on the node.
@@ -33,18 +33,6 @@ pub(crate) async fn bind(
     let run = reserve(shared, pod, &request.node).await?;
     // After a failure the pod counts on the node until its next attempt, since it may be bound.
     post_granted(shared, pod, request, &run).await
-}
-
-/// The names that tie a pod to persistent volumes.
-pub(crate) fn volume_claims(pod: &Pod) -> impl Iterator<Item = &str> {
-    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
-    volumes.filter_map(|volume| {
-        let named = volume
-            .persistent_volume_claim
-            .as_ref()
-            .map(|it| it.claim_name.as_str());
-        named.or(volume.ephemeral.as_ref().map(|_| uid_of(pod)))
-    })
 }
 
 /// Commits the grant of a pod with volumes as soon as its node is known. The scheduler provisions

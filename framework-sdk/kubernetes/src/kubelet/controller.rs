@@ -17,17 +17,16 @@ use serde_json::json;
 use super::adopt::adopt;
 use super::bind::reserve_for_volumes;
 use super::pods::static_uid;
-use super::reserved::is_reservation;
 use super::resize::ResizeFollower;
 use crate::bind::{annotate_grant, release};
 use crate::capacity::node_of_run;
 use crate::evict::delete_within;
-use crate::node_object::format_time;
 use crate::orphans;
+use crate::orphans::is_reservation;
+use crate::patch::patch_status;
 use crate::pod::fields::{is_finished, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
-use crate::status_writer::patch_status;
-use crate::util::ignore_stale;
+use crate::util::{format_time, ignore_stale};
 
 /// An agent can see a pod end this long before the API server does.
 const STATUS_LAG: Duration = Duration::from_secs(2);

@@ -39,11 +39,11 @@ use parking_lot::Mutex;
 
 use self::admission::Usage;
 pub(crate) use self::agents::PairedAgents;
-pub(crate) use self::bind::{bind, volume_claims};
+pub(crate) use self::bind::bind;
 pub(crate) use self::filter::{filter, scores, slots};
 use self::pending::Pending;
 pub(crate) use self::pods::{is_node_bound, is_overhead, launch_of, may_pin};
-pub(crate) use self::reserved::is_reservation;
+
 use crate::pod::fields::is_waiting;
 use crate::shared::Shared;
 use crate::util::throttle;

@@ -11,9 +11,9 @@ use super::admission::{Amounts, CPU, MEMORY, PODS, Usage, allocatable, insuffici
 use crate::demand::current_request;
 use crate::dra::{bridged, demand_of, own_shape};
 use crate::error::Refusal;
-use crate::node_object::PREFIX;
 use crate::pod::resource_of;
 use crate::shared::Shared;
+use crate::util::PREFIX;
 
 #[derive(Debug)]
 pub(super) struct Needs {

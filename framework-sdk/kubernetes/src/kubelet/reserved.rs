@@ -17,20 +17,14 @@ use super::adopt::commit_adopted;
 use crate::bind::release;
 use crate::capacity::node_of_run;
 use crate::error::Refusal;
+use crate::orphans::{RESERVATION, is_reservation};
 use crate::shared::Shared;
 use crate::util::hash;
-
-const NAME: &str = "kubelet-reserved";
 
 /// The label of a run that stands for no pod.
 const PLACEHOLDER: &str = "mete/placeholder";
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Whether a task holds a kubelet's reservation.
-pub(crate) fn is_reservation(task: &str) -> bool {
-    task.starts_with(NAME)
-}
 
 pub(super) async fn run(shared: &Arc<Shared>) {
     shared.until_ready().await;
@@ -74,7 +68,12 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (String, Resources)> {
             memory: Bytes(memory),
             ..Resources::default()
         };
-        (cpu > 0 || memory > 0).then(|| (format!("{NAME}-{key:016x}"), (name.clone(), resources)))
+        (cpu > 0 || memory > 0).then(|| {
+            (
+                format!("{RESERVATION}-{key:016x}"),
+                (name.clone(), resources),
+            )
+        })
     });
     all.collect()
 }
@@ -92,7 +91,7 @@ async fn reserve(
         return Ok(());
     };
     let container = Container {
-        name: NAME.to_owned(),
+        name: RESERVATION.to_owned(),
         image: "-".to_owned(),
         ..Container::default()
     };
@@ -101,11 +100,11 @@ async fn reserve(
         handler: HANDLER.to_owned(),
         ..ContainerGroup::default()
     };
-    let mut launch = Launch::new(run, Arc::new(TaskSpec::containers(NAME, group).run));
+    let mut launch = Launch::new(run, Arc::new(TaskSpec::containers(RESERVATION, group).run));
     let labels = [
         (NODE_LABEL, node),
-        (NODE_OVERHEAD, NAME),
-        (PLACEHOLDER, NAME),
+        (NODE_OVERHEAD, RESERVATION),
+        (PLACEHOLDER, RESERVATION),
     ];
     launch
         .labels

@@ -12,7 +12,7 @@ use crate::capacity::Obstacle;
 use crate::error::Refusal;
 use crate::pod::fields::node_of;
 use crate::pod::{Accounted, TargetSize};
-use crate::resize::{in_proportion, refit};
+use crate::refit::{in_proportion, refit};
 use crate::shared::Shared;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

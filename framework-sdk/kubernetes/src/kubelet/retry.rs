@@ -16,9 +16,9 @@ use serde_json::json;
 use super::filter::check;
 use super::needs::Needs;
 use super::pending::reached_extender;
+use crate::patch::patch_pod;
 use crate::pod::fields::{name_of, uid_of};
 use crate::shared::Shared;
-use crate::status_writer::patch_pod;
 
 /// Pod annotation: when the framework last asked for a retry.
 const RETRY: &str = "mete/retry";

@@ -7,9 +7,8 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use super::{NAME, SYSTEM_NAMESPACE};
-use crate::check::api_error;
 use crate::config::{Config, DEFAULT_SCHEDULER};
-use crate::error::Error;
+use crate::error::{Error, api_error};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const MUTATING: &str = "MutatingAdmissionPolicy";

@@ -7,8 +7,7 @@ use kube::{Api, Client};
 
 use super::workload::{FRAMEWORK, SCHEDULER};
 use super::{NAME, SYSTEM_NAMESPACE, Workload};
-use crate::check::api_error;
-use crate::error::Error;
+use crate::error::{Error, api_error};
 
 /// The Deployment in a cluster.
 #[derive(Clone, Debug)]

@@ -12,9 +12,9 @@ use kube::core::SelectorExt as _;
 use super::Labels;
 use super::pod_filter::{Matcher, anti_affinity_of, selector};
 use super::rules::Rules;
-use crate::node_object::AGENT;
 use crate::pod::fields::{namespace_and_name, node_of};
 use crate::pod::{collide, host_ports, requests_of, whole};
+use crate::util::AGENT;
 
 /// How many pods with the same rules the eligible nodes can take together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,8 +24,8 @@ pub(crate) use self::cluster::{Cluster, Pace};
 pub(crate) use self::constraint::constraints;
 pub(crate) use self::pod_filter::anti_affinity_terms;
 pub(crate) use self::rules::Rules;
-use crate::node_object::{AGENT, PREFIX};
 use crate::reflect::follow;
+use crate::util::{AGENT, PREFIX};
 
 type Labels = BTreeMap<String, String>;
 

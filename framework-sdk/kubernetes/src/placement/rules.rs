@@ -12,9 +12,9 @@ use serde::Serialize;
 use super::Labels;
 use super::node_filter::NodeRules;
 use super::pod_filter::{Matcher, affinity_of, anti_affinity_of, selector};
-use crate::node_object::PREFIX;
 use crate::pod::fields::{namespace_and_name, node_of};
 use crate::pod::host_ports;
+use crate::util::PREFIX;
 
 /// Two pods with equal rules are eligible for the same nodes. The pod's own labels are reduced to
 /// what they match, so that the pods of a StatefulSet or an indexed Job stay equal.

@@ -95,6 +95,18 @@ pub(crate) fn ended_attempt(pod: &Pod) -> Option<u32> {
         .ok()
 }
 
+/// The names that tie a pod to persistent volumes.
+pub(crate) fn volume_claims(pod: &Pod) -> impl Iterator<Item = &str> {
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    volumes.filter_map(|volume| {
+        let named = volume
+            .persistent_volume_claim
+            .as_ref()
+            .map(|it| it.claim_name.as_str());
+        named.or(volume.ephemeral.as_ref().map(|_| uid_of(pod)))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -28,13 +28,13 @@ use crate::capacity::{CapacityView, node_of_run};
 use crate::config::{Config, Mode};
 use crate::error::Refusal;
 use crate::kubelet::{self, PairedAgents};
-use crate::leases::Leases;
 use crate::placement::Watched;
 use crate::pod::fields::{
     ATTEMPT, ended_attempt, has_run, is_finished, is_waiting, namespace_and_name, node_of,
 };
 use crate::pod::{self, Accounted, Obstacle};
 use crate::pod_cache::PodStore;
+use crate::virtual_node::leases::Leases;
 use crate::work_queue::WorkQueue;
 
 /// The API server rejects an event with a longer note.
@@ -140,7 +140,7 @@ impl Shared {
     pub(crate) fn unsupported(&self, pod: &Pod) -> Option<Refusal> {
         match self.config.mode {
             Mode::Virtual => pod::unsupported(pod)
-                .or_else(|| crate::kubelet::gang::refuse_on_virtual_nodes(pod))
+                .or_else(|| crate::pod_group::refuse_on_virtual_nodes(pod))
                 .or_else(|| pod::forbidden_sysctls(pod, &self.config.allowed_sysctls)),
             Mode::Kubelet => None,
         }

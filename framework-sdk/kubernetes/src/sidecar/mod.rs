@@ -17,9 +17,9 @@ use mete_client::admin::Cluster;
 use tokio::time::sleep;
 
 pub use self::credentials::{EnrolError, StoredCredentials};
-use crate::check;
 use crate::config::Config;
 use crate::manifests::{SYSTEM_NAMESPACE, scheduler_lease};
+use crate::masters::is_connected;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MASTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ impl Election {
         let (mut suspect, mut since) = (None, Instant::now());
         loop {
             sleep(MASTER_POLL_INTERVAL).await;
-            let leader = match check::is_connected(cluster, &self.framework).await {
+            let leader = match is_connected(cluster, &self.framework).await {
                 Ok(Some(false)) => self.leader().await.ok().flatten(),
                 Ok(_) | Err(_) => None,
             };

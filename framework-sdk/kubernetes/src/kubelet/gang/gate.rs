@@ -8,10 +8,10 @@ use mete_sdk::Code;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::group::Group;
 use crate::error::Refusal;
 use crate::kubelet::filter::Refusals;
 use crate::pod::fields::{node_of, uid_of};
+use crate::pod_group::Group;
 
 /// Minimum time between two retries of a member whose verdict has not changed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

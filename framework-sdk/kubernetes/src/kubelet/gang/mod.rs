@@ -7,7 +7,6 @@
 
 mod attempt;
 mod gate;
-mod group;
 mod layout;
 mod sets;
 
@@ -24,12 +23,11 @@ use mete_sdk::{Code, Refuse, RunInfo};
 use self::attempt::Attempt;
 pub(crate) use self::gate::Gate;
 use self::gate::Verdict;
-use self::group::{CLAIM_PREFIX, Minimums};
-pub(crate) use self::group::{Group, refuse_on_virtual_nodes};
 use super::assumed::with_cluster;
 use super::retry::request_retry;
 use crate::error::Refusal;
 use crate::pod::fields::uid_of;
+use crate::pod_group::{self, CLAIM_PREFIX, Group, Minimums};
 use crate::shared::Shared;
 
 /// Minimum and maximum time between two passes.
@@ -203,7 +201,7 @@ impl Controller {
         }
         let (mut before, mut verdicts) = (std::mem::take(&mut self.gangs), Vec::new());
         for (group, mut pods) in groups {
-            let started = group::started(&pods);
+            let started = pod_group::started(&pods);
             pods.retain(|pod| shared.is_ours(pod));
             if pods.is_empty() {
                 continue;

@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::Sets;
 use mete_sdk::{Claim, Code, Shape, TaskPhase};
 
-use super::group::{CLAIM_PREFIX, Group};
 use crate::demand::{claim_on, current_request};
 use crate::dra::demand_of;
 use crate::error::Refusal;
@@ -16,6 +15,7 @@ use crate::kubelet::filter::{check, slots};
 use crate::kubelet::needs::Needs;
 use crate::placement::Cluster;
 use crate::pod::fields::{namespace_and_name, uid_of};
+use crate::pod_group::{CLAIM_PREFIX, Group};
 use crate::shared::{Request, Shared};
 use crate::util::hash;
 use crate::why::name_pods;

@@ -12,10 +12,11 @@ use crate::dra::demand_of;
 use crate::kubelet::admission::{Amounts, requests};
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
 use crate::kubelet::filter::{check, pair};
-use crate::kubelet::gang::{Group, is_gang_run};
+use crate::kubelet::gang::is_gang_run;
 use crate::kubelet::needs::Needs;
 use crate::placement::Rules;
 use crate::pod::fields::{namespace_and_name, node_of, uid_of};
+use crate::pod_group::Group;
 use crate::shared::Shared;
 
 /// Preemptors per role and pass.

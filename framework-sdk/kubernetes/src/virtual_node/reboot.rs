@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use mete_sdk::{Code, TaskUpdate};
 use serde_json::{Value, json};
 
+use crate::patch::patch_pod;
 use crate::pod::RESTARTS;
 use crate::pod::fields::{REBOOTED, is_finished};
 use crate::shared::Shared;
-use crate::status_writer::patch_pod;
 
 /// The pod with its actual resources, which differ from its spec during a resize.
 pub(crate) fn with_actual_size(pod: &Pod) -> Pod {

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
+use super::node_object::NodeDefaults;
 use crate::capacity::NodeCapacity;
 use crate::config::Config;
-use crate::node_object::NodeDefaults;
 use crate::pod::NodeInfo;
 
 /// Resolves `host:port`.

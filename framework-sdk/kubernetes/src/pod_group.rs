@@ -33,7 +33,7 @@ const MAX_SIZE: usize = 10_000;
 /// How long a PodGroup is cached.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-pub(super) const CLAIM_PREFIX: &str = "gang-";
+pub(crate) const CLAIM_PREFIX: &str = "gang-";
 
 /// Where a group's minimum is stated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,12 +99,12 @@ impl Group {
     }
 
     /// The start of the names of its claims.
-    pub(super) fn claim_prefix(&self) -> String {
+    pub(crate) fn claim_prefix(&self) -> String {
         let key = hash(&format!("{:?}/{}", self.source, self.name));
         format!("{CLAIM_PREFIX}{}-{key:016x}-", self.namespace)
     }
 
-    pub(super) fn refusal(&self, code: Code, text: impl std::fmt::Display) -> Refusal {
+    pub(crate) fn refusal(&self, code: Code, text: impl std::fmt::Display) -> Refusal {
         Refusal::new(code, format!("gang {} {text}", self.name))
     }
 
@@ -192,10 +192,10 @@ impl Group {
 
 /// Caches the minimums from PodGroups. Their APIs are optional, so they are read on demand.
 #[derive(Default)]
-pub(super) struct Minimums(BTreeMap<Group, (Instant, Result<usize, Refusal>)>);
+pub(crate) struct Minimums(BTreeMap<Group, (Instant, Result<usize, Refusal>)>);
 
 impl Minimums {
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &mut self,
         client: &Client,
         group: &Group,
@@ -219,7 +219,7 @@ impl Minimums {
 /// How many members count towards the minimum already. One that succeeded counts for the later pods
 /// of its owner, such as a Job's last completions, but not for a new gang of the same name. In a
 /// Kueue group, whose pods often have no owner, it always counts.
-pub(super) fn started(members: &[Arc<Pod>]) -> usize {
+pub(crate) fn started(members: &[Arc<Pod>]) -> usize {
     let pending = members.iter().filter(|pod| is_waiting(pod));
     let owners: Vec<_> = pending
         .flat_map(|pod| pod.owner_references())

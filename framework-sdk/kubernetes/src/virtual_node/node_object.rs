@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Taint;
-use k8s_openapi::jiff::Timestamp;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::{Resources, model::Bytes};
@@ -15,12 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::capacity::NodeCapacity;
 use crate::pod::resource_of;
-
-/// Prefix of mete's labels, annotations and taints.
-pub(crate) const PREFIX: &str = "mete/";
-
-/// Names the agent behind a node; a node without it is not ours.
-pub(crate) const AGENT: &str = "mete/agent";
+use crate::util::{AGENT, PREFIX};
 
 /// Prefix of the agent labels that are taints.
 const TAINT: &str = "taint/";
@@ -205,11 +199,6 @@ pub(crate) fn status(
     }
     status["addresses"] = addresses.into();
     status
-}
-
-/// Formats a time in whole seconds, like the API server.
-pub(crate) fn format_time(at: Timestamp) -> String {
-    Timestamp::from_second(at.as_second()).map_or_else(|_| at.to_string(), |at| at.to_string())
 }
 
 /// Whether this is a valid Kubernetes label.

@@ -1,7 +1,6 @@
 //! The kubelet's HTTPS API for a virtual node, which the API server calls for kubectl and metrics.
 //!
 //! ```text
-//! access    authentication and authorization
 //! logs      /containerLogs
 //! streams   /exec, /attach, /portForward
 //! stats     /stats/summary, /metrics/resource, /metrics/cadvisor
@@ -9,7 +8,6 @@
 //!
 //! Each node has its own port in the framework's process. All data comes from the node's agent.
 
-pub(crate) mod access;
 mod logs;
 mod stats;
 mod streams;
@@ -36,17 +34,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use self::access::Subject;
-pub use self::access::{Access, CertificateError, Certificates, Rules};
 use self::stats::Samples;
+use crate::access::Subject;
+pub use crate::access::{Access, CertificateError, Certificates, Rules};
 use crate::pod::fields::{namespace_and_name, uid_of};
+use crate::util::ACCEPT_BACKOFF;
 
 /// Maximum concurrent connections per node.
 const MAX_CONNECTIONS: usize = 1_000;
 /// Timeout for the TLS handshake and for a request's head.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Backoff after a failed accept, usually for lack of file descriptors.
-pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = BoxBody<Bytes, io::Error>;
 type HttpResponse = Response<Body>;

@@ -23,17 +23,15 @@ use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
 use self::ownership::{VERSION_MARK, create, delete, disown, is_virtual};
+use super::leases::{EXPIRE_AFTER, RENEW_INTERVAL};
+use super::node_info::node_info;
+use super::node_object::{NodeDefaults, amounts, metadata_patch, status, taints};
+use super::node_tasks::{Condition, NodeTasks};
 use crate::capacity::NodeCapacity;
 use crate::endpoint::Endpoint;
-use crate::facts::node_info;
-use crate::leases::{EXPIRE_AFTER, RENEW_INTERVAL};
-use crate::node_object::{
-    AGENT, NodeDefaults, PREFIX, amounts, format_time, metadata_patch, status, taints,
-};
-use crate::node_tasks::{Condition, NodeTasks};
 use crate::pod::fields::node_of;
 use crate::shared::Shared;
-use crate::util::{MANAGER, throttle};
+use crate::util::{AGENT, MANAGER, PREFIX, format_time, throttle};
 
 /// The Service of the cluster's DNS, by convention.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub(crate) use self::health::{Condition, Health};
+use super::node_info::addresses;
+use super::server::{self, Access, Pods, Rules};
 use crate::endpoint::Endpoint;
-use crate::facts::addresses;
 use crate::pod::fields::node_of;
-use crate::server::{self, Access, Pods, Rules};
 use crate::shared::Shared;
 
 /// Retry interval after an agent refuses the watch.

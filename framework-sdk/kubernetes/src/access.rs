@@ -77,7 +77,7 @@ impl std::fmt::Debug for Rules {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subject {
     pub(crate) name: String,
-    pub(super) groups: Vec<String>,
+    pub(crate) groups: Vec<String>,
 }
 
 /// A verb, a resource and its subresource.
@@ -173,7 +173,7 @@ impl Access {
     }
 
     /// Performs the TLS handshake and identifies the client.
-    pub(super) async fn accept(
+    pub(crate) async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<(TlsStream<TcpStream>, Subject)> {
@@ -185,7 +185,7 @@ impl Access {
     }
 
     /// Authorizes a request. The error is the message for the client.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         peer: &Subject,
         node: &str,

@@ -14,7 +14,7 @@ use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 use parking_lot::Mutex;
 
-use crate::certificates::Issuer;
+use super::certificates::Issuer;
 use crate::dra;
 use crate::pod::fields::{all_containers, node_of, uid_of};
 use crate::pod::{AUTHORITY, Gatherer, Missing, Token, TokenSpec, payload_of, references_of};

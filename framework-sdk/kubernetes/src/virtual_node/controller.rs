@@ -14,18 +14,19 @@ use mete_sdk::{Code, RunId, RunInfo, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::reboot;
+use super::resize::Resizer;
+use super::secrets::SecretSync;
+use super::status_writer::StatusWriter;
 use crate::bind::{annotate_grant, commit};
 use crate::error::Refusal;
 use crate::orphans::{self, fetch, unbound};
+use crate::patch::patch_status;
 use crate::pod::fields::{
     ended_attempt, has_run, is_finished, name_of, namespace_and_name, node_of, uid_of,
 };
 use crate::pod::{collide, host_ports};
-use crate::reboot;
-use crate::resize::Resizer;
 use crate::shared::Shared;
-use crate::status_writer::{StatusWriter, patch_status};
-use crate::supply::SecretSync;
 use crate::util::{delete_params, ignore_stale};
 
 /// Interval between scans for secrets and files that are due for a refresh.

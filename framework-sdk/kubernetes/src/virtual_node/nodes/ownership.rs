@@ -5,10 +5,10 @@ use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 
 use crate::capacity::NodeCapacity;
-use crate::node_object::{AGENT, new_node};
 use crate::pod::fields::{node_of, uid_of};
 use crate::shared::Shared;
-use crate::util::{MANAGER, delete_params, ignore_stale};
+use crate::util::{AGENT, MANAGER, delete_params, ignore_stale};
+use crate::virtual_node::node_object::new_node;
 
 /// Part of a virtual Node's `kubeletVersion`.
 pub(super) const VERSION_MARK: &str = "+mete.";
