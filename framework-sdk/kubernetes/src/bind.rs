@@ -1,4 +1,4 @@
-//! Binds a pod: commits the grant in the broker, then posts the Binding.
+//! The steps of a bind in both modes: commit the grant in the broker, then post the Binding.
 //!
 //! The kube-scheduler repeats a slow bind, so binding is idempotent: the run is named after the
 //! pod's UID. If the Binding is refused, the grant is released.
@@ -7,14 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::node::v1::RuntimeClass;
-use kube::Api;
 use kube::api::PostParams;
-use mete_sdk::model::task::NODE_OVERHEAD;
-use mete_sdk::{Code, Grant, Launch, Reason, Resources, RunId, RunInfo, TaskPhase};
+use mete_sdk::{Code, Grant, Reason, Resources, RunId, RunInfo, TaskPhase};
 use serde_json::{Value, json};
 use tokio::time::sleep_until;
 
+use crate::backend::{Backend, BindRequest};
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
 use crate::error::Refusal;
@@ -23,8 +21,7 @@ use crate::pod::fields::{
     ATTEMPT, OWNER, REBOOTED, ended_attempt, is_copy, is_waiting, node_of, uid_of,
 };
 use crate::shared::Shared;
-use crate::virtual_node::advertised;
-use crate::{demand, kubelet, pod};
+use crate::{demand, pod};
 
 /// Maximum attempts at a grant when other tasks take its resources first.
 const MAX_TRIES: u32 = 4;
@@ -42,46 +39,31 @@ pub(crate) const POD: &str = "pod";
 /// Pod annotation: the granted resources.
 const GRANTED: &str = "mete/granted";
 
-/// The scheduler's bind request.
-#[derive(Clone, Debug)]
-pub(crate) struct BindRequest {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
-    pub(crate) uid: String,
-    pub(crate) node: String,
-}
-
-/// Binds a pod to a node.
-pub(crate) async fn bind(shared: &Arc<Shared>, request: &BindRequest) -> Result<(), Refusal> {
-    if let Some(pod) = shared
-        .pods
-        .get(&request.uid)
-        .filter(|_| shared.is_kubelet_mode())
-    {
-        shared.kubelet.gangs.barrier(&pod, &request.node).await?;
-    }
-    let _guard = shared.grants.lock(&request.uid).await;
+/// The pod of a bind request; `None` if it is already bound to the requested node. The caller holds
+/// the pod's lock.
+pub(crate) async fn unbound_pod(
+    shared: &Shared,
+    request: &BindRequest,
+) -> Result<Option<Arc<Pod>>, Refusal> {
     let pod = pod_to_bind(shared, request).await?;
     match node_of(&pod) {
-        Some(node) if node == request.node => return Ok(()),
-        Some(node) => {
-            return Err(Refusal::new(
-                Code::Conflict,
-                format!("the pod is bound to {node}"),
-            ));
-        }
-        None => {}
+        Some(node) if node == request.node => Ok(None),
+        Some(node) => Err(Refusal::new(
+            Code::Conflict,
+            format!("the pod is bound to {node}"),
+        )),
+        None => Ok(Some(pod)),
     }
-    if shared.is_kubelet_mode() {
-        return kubelet::bind(shared, &pod, request).await;
-    }
-    if !shared.nodes.contains(&request.node) {
-        return post_binding(shared, request, json!({}))
-            .await
-            .map_err(BindError::into_refusal);
-    }
-    let run = commit(shared, &pod, &request.node).await?;
-    post_granted(shared, &pod, request, &run).await
+}
+
+/// Posts the Binding to a node that mete does not manage.
+pub(crate) async fn post_without_grant(
+    shared: &Shared,
+    request: &BindRequest,
+) -> Result<(), Refusal> {
+    post_binding(shared, request, json!({}))
+        .await
+        .map_err(BindError::into_refusal)
 }
 
 /// Posts the Binding of a pod that has its grant, and releases the grant if that is refused.
@@ -205,10 +187,11 @@ fn granted_message(granted: &Resources) -> Option<String> {
 }
 
 /// Returns the pod's run on this node, committing a grant unless it already has one.
-pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+pub(crate) async fn commit(backend: &dyn Backend, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+    let shared = backend.shared();
     let uid = uid_of(pod);
     let _binding = demand::Binding::new(shared, uid, node);
-    advertised::discover(shared, pod, node).await;
+    backend.prepare_grant(pod, node).await;
     let chosen = dra::chosen(shared, pod, node).await?;
     let mut last_refusal = Refusal::new(
         Code::NamesTaken,
@@ -231,7 +214,7 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
             }
             run.attempt = run.attempt.saturating_add(1);
         }
-        start_grant(shared, pod, (&run, node, &chosen)).await?;
+        start_grant(backend, pod, (&run, node, &chosen)).await?;
         let Err(reason) = verdict(shared, &run).await? else {
             return Ok(run);
         };
@@ -263,13 +246,14 @@ pub(crate) async fn commit(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Resul
 
 /// Reserves the pod's resources in the view and sends the grant.
 async fn start_grant(
-    shared: &Arc<Shared>,
+    backend: &dyn Backend,
     pod: &Pod,
     (run, node, chosen): (&RunId, &str, &Chosen),
 ) -> Result<(), Refusal> {
-    let launch = launch_of(shared, pod, run, node).await?;
+    let shared = backend.shared();
+    let launch = backend.build_launch(pod, run, node).await?;
     let grant = Grant::new(shared.role_for(pod))?;
-    let claim = demand::claim_of(shared, pod, &chosen.demand, node).await;
+    let claim = demand::claim_of(backend, pod, &chosen.demand, node).await;
     let spot = shared.capacity.lock().take_for(
         claim.as_ref(),
         run,
@@ -277,7 +261,7 @@ async fn start_grant(
         &chosen.shape,
         &chosen.devices,
     )?;
-    shared.kubelet.pending.release(uid_of(pod));
+    backend.on_reserved(uid_of(pod));
     send(shared, run, grant.launch(spot, claim, launch));
     Ok(())
 }
@@ -287,43 +271,6 @@ pub(crate) fn is_node_critical(pod: &Pod) -> bool {
         .as_ref()
         .and_then(|spec| spec.priority_class_name.as_deref())
         == Some(NODE_CRITICAL)
-}
-
-/// Builds the launch for a pod on a node.
-pub(crate) async fn launch_of(
-    shared: &Shared,
-    pod: &Pod,
-    run: &RunId,
-    node: &str,
-) -> Result<Launch, Refusal> {
-    if shared.is_kubelet_mode() {
-        let launch = kubelet::launch_of(
-            shared,
-            pod,
-            run,
-            node,
-            kubelet::may_pin(&shared.config, pod),
-        );
-        return dra::label_claims(shared, pod, launch).await;
-    }
-    let node_info = shared.nodes.node_info(node);
-    let node_info = node_info.ok_or_else(|| {
-        Refusal::new(
-            Code::Busy,
-            "the framework has no agent registered for the node",
-        )
-    })?;
-    pod::forbidden_sysctls(pod, &shared.config.allowed_sysctls).map_or(Ok(()), Err)?;
-    let mut task = pod::task_of(pod, &node_info).map_err(pod::refusal)?;
-    if let Some(group) = &mut task.run.containers {
-        group.handler = handler_of(shared, pod).await?;
-    }
-    let mut launch = Launch::new(run.clone(), Arc::new(task.run));
-    if is_node_critical(pod) {
-        let (name, value) = (NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
-        launch.labels.insert(name, value);
-    }
-    Ok(launch)
 }
 
 /// Sends a grant in a background task. It survives a caller's timeout, and the next bind finds it.
@@ -358,23 +305,6 @@ pub(crate) fn send(shared: &Arc<Shared>, run: &RunId, grant: Grant) {
         shared.grants.finish(&run, granted);
         shared.nodes.notify();
     });
-}
-
-/// The runtime handler of the pod's RuntimeClass; empty for the default.
-async fn handler_of(shared: &Shared, pod: &Pod) -> Result<String, Refusal> {
-    let class = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.runtime_class_name.as_ref());
-    let Some(name) = class.filter(|name| !name.is_empty()) else {
-        return Ok(String::new());
-    };
-    let classes: Api<RuntimeClass> = Api::all(shared.client.clone());
-    let read_error =
-        |error: kube::Error| Refusal::new(Code::Busy, format!("RuntimeClass {name}: {error}"));
-    let gone = || Refusal::new(Code::NotFound, format!("RuntimeClass {name} not found"));
-    let class = classes.get_opt(name).await.map_err(read_error)?;
-    Ok(class.ok_or_else(gone)?.handler)
 }
 
 /// Waits for the verdict on a run's grant.

@@ -10,14 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mete_proto::kubelet::NODE_LABEL;
-use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::resources::Shortage;
 use mete_sdk::model::{AgentId, ClaimId, ClassPath, DeviceShare, Miss, OfferId, fit_on};
 use mete_sdk::{Code, FreeAgent, FreeView, Offer, Resources, RunId, RunInfo, Shape, Spot};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::config::Mode;
 use crate::error::Refusal;
 
 /// An older view cannot show which agents are alive.
@@ -94,7 +92,6 @@ impl FitCache {
 
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {
-    mode: Mode,
     nodes: HashMap<String, NodeCapacity>,
     names: BTreeMap<AgentId, String>,
     offers: BTreeMap<OfferId, Offer>,
@@ -110,18 +107,18 @@ impl Capacity {
     }
 
     /// Applies the result of a refresh. Returns whether a node came or went.
-    fn apply_view<'a>(&mut self, agents: impl IntoIterator<Item = &'a FreeAgent>) -> bool {
+    fn apply_view<'a>(
+        &mut self,
+        agents: impl IntoIterator<Item = &'a FreeAgent>,
+        node_name: impl Fn(&FreeAgent) -> Option<String>,
+    ) -> bool {
         let generation = self.generation;
         self.reserved
             .retain(|_, reserved| reserved.granted.is_none_or(|at| at >= generation));
         self.names.clear();
         let before = std::mem::take(&mut self.nodes);
         for agent in agents {
-            let name = match self.mode {
-                Mode::Virtual => (agent.labels.contains_key(RUNTIME))
-                    .then(|| node_name(&agent.node, agent.agent)),
-                Mode::Kubelet => agent.labels.get(NODE_LABEL).cloned(),
-            };
+            let name = node_name(agent);
             let Some(name) = name.filter(|name| !self.nodes.contains_key(name)) else {
                 continue;
             };
@@ -398,7 +395,7 @@ fn is_for(offer: &Offer, claim: &str) -> bool {
 
 /// An agent's virtual Node name. A name that Kubernetes would refuse is sanitized and gets part of the
 /// agent's id, which keeps it unique.
-fn node_name(node: &str, agent: AgentId) -> String {
+pub(crate) fn virtual_node_name(node: &str, agent: AgentId) -> String {
     let is_plain = |ch: char| ch.is_ascii_lowercase() || ch.is_ascii_digit();
     let is_part = |part: &str| {
         part.starts_with(is_plain)
@@ -423,7 +420,7 @@ fn node_name(node: &str, agent: AgentId) -> String {
 /// The name of a run's node.
 pub(crate) fn node_of_run(info: &RunInfo) -> Option<String> {
     let paired = info.labels.get(NODE_LABEL).cloned();
-    paired.or_else(|| Some(node_name(&info.node, info.agent?)))
+    paired.or_else(|| Some(virtual_node_name(&info.node, info.agent?)))
 }
 
 /// [`Capacity`] behind a lock, with its age and the signal that requests a refresh.
@@ -435,19 +432,17 @@ pub(crate) struct CapacityView {
 }
 
 impl CapacityView {
-    pub(crate) fn new(mode: Mode) -> Self {
-        let view = Self::default();
-        view.lock().mode = mode;
-        view
-    }
-
     pub(crate) fn lock(&self) -> MutexGuard<'_, Capacity> {
         self.capacity.lock()
     }
 
     /// Applies the master's view. Returns whether a node came or went.
-    pub(crate) fn update(&self, view: &FreeView) -> bool {
-        let has_other_nodes = self.lock().apply_view(view.agents());
+    pub(crate) fn update(
+        &self,
+        view: &FreeView,
+        node_name: impl Fn(&FreeAgent) -> Option<String>,
+    ) -> bool {
+        let has_other_nodes = self.lock().apply_view(view.agents(), node_name);
         *self.refreshed.lock() = Some(Instant::now());
         has_other_nodes
     }
@@ -490,7 +485,7 @@ mod tests {
             free,
             topology: None,
             devices: Vec::new(),
-            labels: [(RUNTIME.to_owned(), "any".to_owned())].into(),
+            labels: BTreeMap::new(),
         }
     }
 
@@ -502,8 +497,9 @@ mod tests {
         });
         let run = RunId::new(TaskId::new("pod").expect("a name"), 1);
         let fits = |capacity: &mut Capacity, shape| capacity.unfit_nodes(&["a"], shape).is_empty();
+        let name = |agent: &FreeAgent| Some(agent.node.clone());
         let mut capacity = Capacity::default();
-        capacity.apply_view([&agent(1_000)]);
+        capacity.apply_view([&agent(1_000)], name);
 
         assert!(fits(&mut capacity, &small) && !fits(&mut capacity, &large));
         assert!(fits(&mut capacity, &small));
@@ -511,11 +507,11 @@ mod tests {
         assert!(!fits(&mut capacity, &small), "another pod has it");
         capacity.unreserve(&run);
         assert!(fits(&mut capacity, &small));
-        capacity.apply_view([&agent(500)]);
+        capacity.apply_view([&agent(500)], name);
         assert!(!fits(&mut capacity, &small), "another framework has it");
-        capacity.apply_view([&agent(1_000)]);
+        capacity.apply_view([&agent(1_000)], name);
         assert!(fits(&mut capacity, &small));
-        capacity.apply_view([]);
+        capacity.apply_view([], name);
         assert_eq!(
             capacity.unfit_nodes(&["a"], &small)["a"],
             Obstacle::Unavailable
@@ -527,11 +523,11 @@ mod tests {
         let agent = "0a1b2c3d-0000-4000-8000-000000000000".parse();
         let agent: AgentId = agent.expect("an id");
         for name in ["n1", "node-1.example.com", "10"] {
-            assert_eq!(node_name(name, agent), name);
+            assert_eq!(virtual_node_name(name, agent), name);
         }
-        assert_eq!(node_name("Rack_7", agent), "rack-7-0a1b2c3d");
-        assert_eq!(node_name("a..b", agent), "a--b-0a1b2c3d");
-        assert_eq!(node_name("_", agent), "node-0a1b2c3d");
-        assert_eq!(node_name(&"x".repeat(300), agent).len(), 252);
+        assert_eq!(virtual_node_name("Rack_7", agent), "rack-7-0a1b2c3d");
+        assert_eq!(virtual_node_name("a..b", agent), "a--b-0a1b2c3d");
+        assert_eq!(virtual_node_name("_", agent), "node-0a1b2c3d");
+        assert_eq!(virtual_node_name(&"x".repeat(300), agent).len(), 252);
     }
 }

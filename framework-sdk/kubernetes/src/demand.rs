@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use kube::Client;
-use mete_proto::kubelet::NODE_LABEL;
 use mete_sdk::model::ClaimId;
-use mete_sdk::model::container::RUNTIME;
 use mete_sdk::{Claim, Result, Shape};
 
+use crate::backend::Backend;
 use crate::dra::{bridged, demand_of, has_claims};
 use crate::placement::{self, Cluster, Pace, Rules, constraints};
 use crate::pod::fields::{is_finished, volume_claims};
@@ -23,8 +22,7 @@ use crate::pod::resource_of;
 use crate::pod_group::Group;
 use crate::shared::{Request, Shared};
 use crate::util::{hash, throttle};
-use crate::virtual_node::advertised;
-use crate::{kubelet, why};
+use crate::why;
 
 /// Minimum time between two passes, which batches changes.
 const BATCH_WINDOW: Duration = Duration::from_millis(50);
@@ -51,29 +49,30 @@ impl Drop for Binding<'_> {
 }
 
 /// Declares the claims whenever pods, nodes or namespaces have changed; watches with `client`.
-pub(crate) async fn run(shared: &Shared, client: Client) {
+pub(crate) async fn run(backend: &dyn Backend, client: Client) {
+    let shared = backend.shared();
     let (watched, watches) = placement::watch(
         &client,
-        |node| advertised::record(shared, node),
+        |node| backend.on_virtual_node(node),
         || shared.requests.notify(),
         || shared.requests.invalidate(),
     );
-    let declare_loop = async {
+    let claims = async {
         watched.until_listed().await;
         shared.watched.get_or_init(|| watched);
         shared.until_ready().await;
-        declare_loop(shared).await;
+        declare_loop(backend).await;
     };
-    tokio::join!(watches, declare_loop);
+    tokio::join!(watches, claims);
 }
 
-async fn declare_loop(shared: &Shared) {
+async fn declare_loop(backend: &dyn Backend) {
     loop {
         let started_at = Instant::now();
-        let desired_claims = desired_claims(shared, None);
+        let desired = desired_claims(backend, None);
         let elapsed = started_at.elapsed();
-        match declare(shared, &desired_claims).await {
-            Ok(()) => shared.requests.changed().await,
+        match declare(backend, &desired).await {
+            Ok(()) => backend.shared().requests.changed().await,
             Err(error) => {
                 tracing::warn!(%error, "cannot declare claims for pending pods; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -83,7 +82,8 @@ async fn declare_loop(shared: &Shared) {
     }
 }
 
-async fn declare(shared: &Shared, desired: &BTreeMap<String, (Claim, u32)>) -> Result<()> {
+async fn declare(backend: &dyn Backend, desired: &BTreeMap<String, (Claim, u32)>) -> Result<()> {
+    let shared = backend.shared();
     for (id, (claim, count)) in desired {
         let declared = shared
             .session
@@ -101,43 +101,35 @@ async fn declare(shared: &Shared, desired: &BTreeMap<String, (Claim, u32)>) -> R
     let names = current.iter().map(|info| info.claim.id.as_str());
     let obsolete = names.filter(|id| id.starts_with(CLAIM_PREFIX) && !desired.contains_key(*id));
     let obsolete: Vec<&str> = obsolete.collect();
-    if obsolete.is_empty() || (shared.is_kubelet_mode() && !shared.kubelet.has_recovered()) {
+    if obsolete.is_empty() || !backend.has_recovered() {
         return Ok(());
     }
     shared.session.withdraw(obsolete).await
 }
 
 /// The claims of all pods that have no run yet, with their counts, or `only` that one.
-fn desired_claims(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
+fn desired_claims(backend: &dyn Backend, only: Option<&str>) -> BTreeMap<String, (Claim, u32)> {
+    let shared = backend.shared();
     let pods: Vec<Arc<Pod>> = {
         let cache = shared.pods.lock();
         let live = cache.pods().values().filter(|pod| !is_finished(pod));
         live.cloned().collect()
     };
-    let mut groups = groups(shared, &pods);
+    let mut groups = groups(backend, &pods);
     groups.retain(|id, _| only.is_none_or(|only| only == id));
     let Some(watched) = shared.watched.get().filter(|_| !groups.is_empty()) else {
         return BTreeMap::new();
     };
     let nodes = watched.nodes();
     let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
-    let cluster = if shared.is_kubelet_mode() {
-        cluster.of_kubelets()
-    } else {
-        cluster
-    };
+    let cluster = backend.scope(cluster);
     let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {
         let (mut nodes, pace) = cluster.eligible(&request.rules);
         // The scheduler has already chosen these nodes, perhaps from newer state.
         let chosen: Vec<&String> = uids.iter().filter_map(|uid| binding.get(*uid)).collect();
-        let mut others = uids.len().saturating_sub(chosen.len());
-        if shared.is_kubelet_mode() {
-            let slots = kubelet::slots(shared, &uids);
-            nodes.retain(|node| slots.contains_key(*node));
-            let slots = slots.into_values().fold(0, u64::saturating_add);
-            others = others.min(usize::try_from(slots).unwrap_or(usize::MAX));
-        }
+        let limit = backend.limit_claim(&uids, &mut nodes);
+        let others = uids.len().saturating_sub(chosen.len()).min(limit);
         let others = match pace {
             _ if nodes.is_empty() => 0,
             Pace::OneAtATime => others.min(1),
@@ -146,10 +138,7 @@ fn desired_claims(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Clai
         nodes.extend(chosen.iter().map(|node| node.as_str()));
         let count = u32::try_from(chosen.len() + others).unwrap_or(u32::MAX);
         let mut claim = claim_on(shared, &request, &nodes)?;
-        if uids
-            .iter()
-            .any(|uid| shared.kubelet.nominations.contains(uid))
-        {
+        if uids.iter().any(|uid| backend.is_nominated(uid)) {
             claim = claim.reserve_after(Duration::ZERO);
         }
         let members: Vec<_> = uids.iter().filter_map(|uid| shared.pods.get(uid)).collect();
@@ -164,21 +153,21 @@ fn desired_claims(shared: &Shared, only: Option<&str>) -> BTreeMap<String, (Clai
 
 /// Groups the pods that need a grant by claim: pending ones, and those bound by others.
 fn groups<'a>(
-    shared: &Shared,
+    backend: &dyn Backend,
     pods: &'a [Arc<Pod>],
 ) -> BTreeMap<String, (Arc<Request>, Vec<&'a str>)> {
+    let shared = backend.shared();
     let waiting = pods.iter().filter_map(|pod| {
         let uid = pod.metadata.uid.as_deref()?;
-        let is_wanted = shared.is_ours(pod) || shared.needs_admission(pod);
+        let is_wanted = shared.is_ours(pod) || backend.needs_admission(pod);
         (is_wanted && shared.runs.run_of(uid).ok()?.1.is_none()).then_some((uid, pod))
     });
     let waiting: Vec<_> = waiting.collect();
-    // The extender reports why an unsupported pod cannot run.
     let compute = |pod: &Pod, terms: &[PodAffinityTerm]| {
-        if shared.is_kubelet_mode() && shared.kubelet.gangs.holds(pod) {
+        if !backend.is_claimable(pod) {
             return None;
         }
-        let shape = demand_of(shared, pod).filter(|_| shared.unsupported(pod).is_none())?;
+        let shape = demand_of(shared, pod)?;
         Some(request(shared, pod, &shape, terms))
     };
     // ResourceClaims and gangs change while pods do not.
@@ -200,11 +189,12 @@ pub(crate) fn claim_on(
 /// The claim that a pod's launch counts against, declared on demand. With `None`, the pod gets only
 /// resources that no other claim is due.
 pub(crate) async fn claim_of(
-    shared: &Shared,
+    backend: &dyn Backend,
     pod: &Pod,
     shape: &Shape,
     node: &str,
 ) -> Option<ClaimId> {
+    let shared = backend.shared();
     let request = current_request(shared, pod, shape);
     let remaining = |id: &str| shared.session.claim(id).map_or(0, |info| info.remaining());
     let mut id = request.id.clone();
@@ -215,11 +205,11 @@ pub(crate) async fn claim_of(
     };
     if usize::try_from(remaining(&id)).is_ok_and(|remaining| remaining < needed) {
         // Count all equal pods, since many may be bound at once.
-        let mut all = desired_claims(shared, Some(&id));
+        let mut all = desired_claims(backend, Some(&id));
         if all.is_empty() {
             // That pass may have found new anti-affinity terms.
             id = claim_name(shared, pod, shape);
-            all = desired_claims(shared, Some(&id));
+            all = desired_claims(backend, Some(&id));
         }
         let single = || Some((claim_on(shared, &request, &[node].into())?, 1));
         let (claim, count) = all.remove(&id).or_else(single)?;
@@ -258,11 +248,7 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         .role(role)
         .priority(priority)
         .label("namespace", namespace)
-        .only_where(if shared.is_kubelet_mode() {
-            NODE_LABEL
-        } else {
-            RUNTIME
-        });
+        .only_where(shared.policy.agent_label());
     for taint in rules.tolerated_agent_taints() {
         claim = claim.tolerate(taint);
     }

@@ -10,7 +10,6 @@ use mete_sdk::{Reclaim, RunId, TicketId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::kubelet::is_node_bound;
 use crate::pod::fields::{name_of, namespace_and_name};
 use crate::shared::Shared;
 use crate::util::delete_params;
@@ -68,13 +67,11 @@ impl Evictions {
 }
 
 async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
-    // An agent enforces the deadline itself; a kubelet knows only the pod's grace period.
-    let deadline = shared.is_kubelet_mode().then_some(deadline);
+    let deadline = shared.policy.shortens_grace_period().then_some(deadline);
     loop {
         // The pod may not be in the cache yet.
         if let Some(pod) = shared.pods.get(uid)
-            && ((shared.is_kubelet_mode() && is_node_bound(&pod))
-                || evict(shared, &pod, deadline).await)
+            && (!shared.policy.is_evictable(&pod) || evict(shared, &pod, deadline).await)
         {
             return;
         }

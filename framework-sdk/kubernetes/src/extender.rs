@@ -1,9 +1,7 @@
 //! The kube-scheduler's HTTP extender: filter, prioritize and bind.
 //!
 //! Requests are JSON with Go's field names. With `nodeCacheCapable`, they carry only node names.
-//! With virtual nodes, all other nodes pass the filter.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::Bytes;
@@ -13,25 +11,21 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::bind::{BindRequest, bind};
+use crate::backend::{Backend, BindRequest, FilterRequest, FilterResult};
 use crate::demand::claim_name;
 use crate::dra::{demand_of, own_shape};
-use crate::error::{Error, Refusal};
-use crate::kubelet;
+use crate::error::Error;
 use crate::pod::fields::{namespace_and_name, node_of};
-use crate::pod_group::Group;
 use crate::shared::Shared;
-use crate::virtual_node::advertised;
-use crate::why::{Known, describe};
+use crate::why::Known;
 
 /// Enough for a pod and tens of thousands of node names.
 const MAX_BODY_LEN: usize = 8 << 20;
 
-const NO_LEADER: &str = "NO_LEADER: no master has reported free resources recently";
+const STARTING: &str = "BUSY: the framework is starting";
 
 /// The scheduler's `ExtenderArgs`. The scheduler blocks on the call, so node names are borrowed;
 /// they never contain JSON escapes.
@@ -98,15 +92,6 @@ impl<'a> ExtenderArgs<'a, Arc<Pod>> {
     }
 }
 
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FilterResult<'a> {
-    node_names: Vec<&'a str>,
-    failed_nodes: BTreeMap<&'a str, String>,
-    failed_and_unresolvable_nodes: BTreeMap<&'a str, String>,
-    error: String,
-}
-
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct HostPriority<'a> {
@@ -131,7 +116,7 @@ struct BindingResult {
 }
 
 /// Answers the scheduler until the listener fails.
-pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<(), Error> {
+pub(crate) async fn serve(backend: Arc<dyn Backend>, listener: TcpListener) -> Result<(), Error> {
     let routes = Router::new()
         .route("/filter", post(filter))
         .route("/prioritize", post(prioritize))
@@ -139,7 +124,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
         .route("/pods/{namespace}/{name}", get(explain))
         .route("/healthz", get(|| async { "ok" }))
         .layer(DefaultBodyLimit::max(MAX_BODY_LEN))
-        .with_state(Arc::clone(&shared));
+        .with_state(Arc::clone(&backend));
+    let shared = backend.shared();
     if let Some(tls) = &shared.config.extender_tls {
         return Box::pin(tls.serve(&shared.client, listener, routes)).await;
     }
@@ -147,76 +133,32 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) -> Result<
     served.map_err(|error| Error::Listener(error.to_string()))
 }
 
-async fn filter(State(shared): State<Arc<Shared>>, body: Bytes) -> HttpResult<Response> {
-    let args = ExtenderArgs::read(&shared, &body)?;
-    Ok(Json(filtered(&shared, args).await).into_response())
-}
-
-async fn filtered<'a>(shared: &Shared, args: ExtenderArgs<'a, Arc<Pod>>) -> FilterResult<'a> {
-    let mut response = FilterResult::default();
-    if !shared.is_ready() {
-        "BUSY: the framework is starting".clone_into(&mut response.error);
-        return response;
-    }
-    let Some(names) = args.node_names else {
-        "the extender must be configured with nodeCacheCapable: true"
-            .clone_into(&mut response.error);
-        return response;
+async fn filter(State(backend): State<Arc<dyn Backend>>, body: Bytes) -> HttpResult<Response> {
+    let args = ExtenderArgs::read(backend.shared(), &body)?;
+    let failure = |error: &str| FilterResult {
+        error: error.to_owned(),
+        ..FilterResult::default()
     };
-    if shared.is_kubelet_mode() {
-        let refused = if args.has_workload_ref && Group::of(&args.pod).is_none() {
-            let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
-                       mete/gang-size, with size 1 for a pod that may start alone";
-            let why = Refusal::new(Code::Unsupported, why);
-            names.iter().map(|name| (*name, why.clone())).collect()
-        } else {
-            kubelet::filter(shared, &args.pod, &names).await
-        };
-        response.node_names = names
-            .into_iter()
-            .filter(|it| !refused.contains_key(it))
-            .collect();
-        // Unresolvable, because the scheduler's own preemption knows nothing of quota.
-        response.failed_and_unresolvable_nodes = refused
-            .into_iter()
-            .map(|(name, why)| (name, why.message))
-            .collect();
-        return response;
-    }
-    if let Some(node) = names.iter().find(|name| shared.nodes.contains(name)) {
-        advertised::discover(shared, &args.pod, node).await;
-    }
-    let shape = own_shape(shared, &args.pod).map_err(|why| Refusal::new(Code::Invalid, why));
-    let shape = shape.and_then(|shape| shared.unsupported(&args.pod).map_or(Ok(shape), Err));
-    let is_fresh = shared.capacity.is_fresh();
-    let unfit_nodes = shape.map(|shape| shared.capacity.lock().unfit_nodes(&names, &shape));
-    for name in names {
-        let obstacle = match unfit_nodes
-            .as_ref()
-            .map(|unfit_nodes| unfit_nodes.get(name))
-        {
-            Ok(None) if is_fresh => None,
-            _ if !shared.nodes.contains(name) => None,
-            Ok(None) => Some((&mut response.failed_nodes, NO_LEADER.to_owned())),
-            Ok(Some(obstacle)) => Some((&mut response.failed_nodes, obstacle.to_string())),
-            Err(why) => Some((&mut response.failed_and_unresolvable_nodes, why.to_string())),
-        };
-        match obstacle {
-            Some((failed, why)) => drop(failed.insert(name, why)),
-            None => response.node_names.push(name),
+    let result = match args.node_names {
+        _ if !backend.shared().is_ready() => failure(STARTING),
+        None => failure("the extender must be configured with nodeCacheCapable: true"),
+        Some(names) => {
+            let request = FilterRequest {
+                pod: &args.pod,
+                names,
+                has_workload_ref: args.has_workload_ref,
+            };
+            backend.filter(request).await
         }
-    }
-    response
+    };
+    Ok(Json(result).into_response())
 }
 
-async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> HttpResult<Response> {
-    let args = ExtenderArgs::read(&shared, &body)?;
-    let shape = own_shape(&shared, &args.pod).unwrap_or_default();
+async fn prioritize(State(backend): State<Arc<dyn Backend>>, body: Bytes) -> HttpResult<Response> {
+    let args = ExtenderArgs::read(backend.shared(), &body)?;
+    let shape = own_shape(backend.shared(), &args.pod).unwrap_or_default();
     let names = args.node_names.unwrap_or_default();
-    let scores = match shared.is_kubelet_mode() {
-        true => kubelet::scores(&shared, names, &shape),
-        false => shared.capacity.lock().scores(names, &shape),
-    };
+    let scores = backend.scores(names, &shape);
     let scored = scores
         .into_iter()
         .map(|(host, score)| HostPriority { host, score });
@@ -224,21 +166,21 @@ async fn prioritize(State(shared): State<Arc<Shared>>, body: Bytes) -> HttpResul
 }
 
 async fn handle_bind(
-    State(shared): State<Arc<Shared>>,
+    State(backend): State<Arc<dyn Backend>>,
     Json(args): Json<BindingArgs>,
 ) -> Json<BindingResult> {
-    if !shared.is_ready() {
-        let error = "BUSY: the framework is starting".to_owned();
+    if !backend.shared().is_ready() {
+        let error = STARTING.to_owned();
         return Json(BindingResult { error });
     }
-    let args = BindRequest {
+    let request = BindRequest {
         namespace: args.pod_namespace,
         name: args.pod_name,
         uid: args.pod_uid,
         node: args.node,
     };
     // Spawned, so that a scheduler that disconnects leaves no pod half bound.
-    let bound = tokio::spawn(async move { bind(&shared, &args).await });
+    let bound = tokio::spawn(async move { backend.bind(&request).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),
         Ok(Err(why)) => why.message,
@@ -249,9 +191,10 @@ async fn handle_bind(
 
 /// Serves `GET /pods/NAMESPACE/NAME` for `mete why pod`.
 async fn explain(
-    State(shared): State<Arc<Shared>>,
+    State(backend): State<Arc<dyn Backend>>,
     Path((namespace, name)): Path<(String, String)>,
 ) -> Result<Json<Known>, StatusCode> {
+    let shared = backend.shared();
     let found = {
         let cache = shared.pods.lock();
         if !cache.is_complete() {
@@ -262,13 +205,12 @@ async fn explain(
             .cloned()
     };
     let pod = found.ok_or(StatusCode::NOT_FOUND)?;
-    let shape = demand_of(&shared, &pod).filter(|_| shared.is_ours(&pod));
-    let claim = shape.map(|shape| claim_name(&shared, &pod, &shape));
-    let scheduler = shared.config.scheduler_name();
+    let shape = demand_of(shared, &pod).filter(|_| shared.is_ours(&pod));
+    let claim = shape.map(|shape| claim_name(shared, &pod, &shape));
     Ok(Json(Known {
         is_elsewhere: node_of(&pod).is_some_and(|node| !shared.nodes.contains(node)),
         claim,
-        ..describe(&pod, scheduler, !shared.is_kubelet_mode())
+        ..backend.describe(&pod)
     }))
 }
 

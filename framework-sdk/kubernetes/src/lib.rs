@@ -5,20 +5,18 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `run`, `shared` | Starts the loops; the state that they share |
+//! | `run`, `shared` | Chooses the backend and starts the loops; the state of both modes |
+//! | `backend` | The interface from the core to a backend |
+//! | `kubelet`, `virtual_node` | The backends, which only `run` names |
 //! | `capacity`, `pod_cache` | Free resources per node; the pod cache |
-//! | `kubelet` | Everything that only kubelet mode needs |
-//! | `nodes`, `node_object`, `leases` | Maintains Node objects and their Leases |
 //! | `demand`, `placement` | Declares pending pods as claims on their eligible nodes |
 //! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
-//! | `extender_tls` | Authenticates the extender's clients in a secure cluster |
-//! | `reconcile`, `orphans`, `work_queue`, `status_writer` | Reconciles each pod with its run |
-//! | `resize`, `reboot`, `evict` | In-place resize, restart after a reboot, and preemption |
-//! | `supply`, `certificates` | Sends secrets and projected files to agents |
-//! | `dra`, `advertised` | Dynamic Resource Allocation; extended resources |
+//! | `extender_tls`, `access`, `endpoint` | TLS and authorization of the extender and kubelet API |
+//! | `work_queue`, `orphans`, `patch`, `refit` | The common parts of the pod controllers |
+//! | `evict`, `dra` | Preemption; Dynamic Resource Allocation |
+//! | `pod_group` | Finds a pod's gang and its minimum size |
 //! | `quota` | Mirrors a role's quota as a ResourceQuota |
-//! | `standby` | Leader election among framework processes |
-//! | [`server`], `endpoint`, `node_tasks` | Each node's kubelet API |
+//! | `standby`, [`sidecar`] | Leader election among framework processes |
 //! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |
 //! | [`why`], [`manifests`], [`check`] | `mete why pod`, `mete kube manifests` and `mete kube check` |
 //!
@@ -28,6 +26,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod backend;
 mod bind;
 mod capacity;
 pub mod check;

@@ -40,14 +40,15 @@ pub(crate) async fn without_pod(shared: &Shared, uid: &str) -> Result<bool, Stri
     Ok(false)
 }
 
-/// Scans for orphaned runs forever.
-pub(crate) async fn run(shared: &Shared) {
+/// Scans for orphaned runs forever. `is_starting` exempts a pod, by UID, that holds its grant
+/// ahead of its bind.
+pub(crate) async fn run(shared: &Shared, is_starting: impl Fn(&str) -> bool) {
     shared.until_ready().await;
     let mut orphan_scans = BTreeMap::new();
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
         // This may wait for a master.
-        end_orphans(shared, &mut orphan_scans).await;
+        end_orphans(shared, &mut orphan_scans, &is_starting).await;
     }
 }
 
@@ -107,7 +108,11 @@ fn matches_pod(info: &RunInfo, is_newest: bool, pod: Option<&Pod>) -> bool {
 
 /// Kills runs that had no pod in three scans: the Binding failed, the pod was deleted while the
 /// framework was down, or a newer attempt exists.
-async fn end_orphans(shared: &Shared, orphan_scans: &mut BTreeMap<RunId, u32>) {
+async fn end_orphans(
+    shared: &Shared,
+    orphan_scans: &mut BTreeMap<RunId, u32>,
+    is_starting: impl Fn(&str) -> bool,
+) {
     let mut current = BTreeMap::new();
     for info in shared.session.snapshot().runs {
         let uid = info.run.task.as_str();
@@ -120,7 +125,7 @@ async fn end_orphans(shared: &Shared, orphan_scans: &mut BTreeMap<RunId, u32>) {
             let is_newest = newest.is_none_or(|newest| newest == info.run);
             matches_pod(&info, is_newest, pod.as_deref())
         };
-        if has_pod() || shared.kubelet.gangs.is_starting(uid) {
+        if has_pod() || is_starting(uid) {
             continue;
         }
         let scans = orphan_scans

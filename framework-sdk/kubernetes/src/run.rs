@@ -1,4 +1,4 @@
-//! The framework's entry point: opens the broker session and the API server clients, and runs all
+//! The framework's entry point: creates the API server clients, chooses the backend, and runs all
 //! loops until one of them ends.
 
 use std::pin::Pin;
@@ -10,16 +10,15 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client};
 use mete_common::metrics::readiness;
-use mete_sdk::{Code, Event, Events, Refuse, Session};
+use mete_sdk::{Code, Event, Events, Refuse};
 use tokio::net::TcpListener;
 
+use crate::backend::Backend;
 use crate::config::{API_TIMEOUT, Config, Mode};
 use crate::error::Error;
 use crate::evict::Evictions;
-use crate::shared::Shared;
 use crate::util::throttle;
-use crate::virtual_node::{controller, nodes};
-use crate::{demand, dra, extender, kubelet, quota, standby, why};
+use crate::{demand, dra, extender, kubelet, quota, standby, virtual_node, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
 const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -58,7 +57,7 @@ async fn run_until(
     ready: impl FnOnce() + Send,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let reached = config.connect(Some(API_TIMEOUT)).await?;
+    let (client, api_server) = config.connect(Some(API_TIMEOUT)).await?;
     let (watch_client, _) = config.connect(None).await?;
     if config.session.service_address.is_empty() {
         let address = listener.local_addr();
@@ -70,13 +69,11 @@ async fn run_until(
             .labels
             .insert(label.to_owned(), value.to_owned());
     }
-    if config.mode == Mode::Kubelet {
-        let labels = [why::SERVES, (why::SCHEDULER_LABEL, config.scheduler_name())];
-        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        config.session.labels.extend(labels);
-    }
-    let (session, events) = Session::open(config.session.clone())?;
-    let shared = Arc::new(Shared::new(config, reached, session.clone()));
+    let (backend, events) = match config.mode {
+        Mode::Kubelet => kubelet::open(config, client)?,
+        Mode::Virtual => virtual_node::open(config, client, api_server)?,
+    };
+    let shared = backend.shared();
     let startup = async {
         let starting = readiness(|| Err("waiting for the masters and the API server".to_owned()));
         shared.until_ready().await;
@@ -86,43 +83,40 @@ async fn run_until(
     };
     // Separate tasks, so that a pass over all pods or nodes delays them only by its locks.
     let mut tasks = tokio::task::JoinSet::new();
-    let own = Arc::clone(&shared);
+    let own = Arc::clone(&backend);
     tasks.spawn(async move {
-        tokio::join!(own.leases.run(&own.client), standby::hold(&own));
+        tokio::join!(own.heartbeat(), standby::hold(own.shared()));
         Err(mete_sdk::Error::Closed.into())
     });
-    tasks.spawn(extender::serve(Arc::clone(&shared), listener));
-    let is_virtual = !shared.is_kubelet_mode();
+    tasks.spawn(extender::serve(Arc::clone(&backend), listener));
     let result = tokio::select! {
         () = stop => Ok(()),
-        result = handle_events(&shared, events) => result,
-        () = refresh_capacity(&shared) => Ok(()),
-        () = Box::pin(dra::run(&shared, watch_client.clone())) => Ok(()),
-        () = Box::pin(demand::run(&shared, watch_client.clone())) => Ok(()),
-        () = watch_pods(&shared, watch_client) => Ok(()),
+        result = handle_events(&*backend, events) => result,
+        () = refresh_capacity(&*backend) => Ok(()),
+        () = Box::pin(dra::run(shared, watch_client.clone())) => Ok(()),
+        () = Box::pin(demand::run(&*backend, watch_client.clone())) => Ok(()),
+        () = watch_pods(&*backend, watch_client) => Ok(()),
         Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
-        () = Box::pin(quota::run(&shared)) => Ok(()),
-        () = Box::pin(nodes::run(&shared)), if is_virtual => Ok(()),
-        () = Box::pin(controller::run(&shared)), if is_virtual => Ok(()),
-        () = Box::pin(kubelet::run(&shared)), if !is_virtual => Ok(()),
+        () = Box::pin(quota::run(shared)) => Ok(()),
+        () = Arc::clone(&backend).run() => Ok(()),
         result = startup => result,
     };
     tasks.shutdown().await;
-    if is_virtual
-        && result
-            .as_ref()
-            .is_err_and(|error| error.code() == Code::TornDown)
+    if result
+        .as_ref()
+        .is_err_and(|error| error.code() == Code::TornDown)
     {
-        nodes::remove_all(&shared).await;
+        backend.tear_down().await;
     }
     if result.is_ok() {
-        session.disconnect().await;
+        shared.session.disconnect().await;
     }
     result
 }
 
 /// Handles the broker's events.
-async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), Error> {
+async fn handle_events(backend: &dyn Backend, mut events: Events) -> Result<(), Error> {
+    let shared = backend.shared();
     let mut _connection = None;
     let mut evictions = Evictions::default();
     while let Some(event) = events.next().await {
@@ -130,19 +124,12 @@ async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), E
             Event::Connected(connected) => {
                 _connection = Some(readiness(|| Ok(())));
                 shared.runs.load(&connected.snapshot);
-                if shared.is_kubelet_mode() {
-                    // Pods come and go while the framework or the masters are down.
-                    shared
-                        .runs
-                        .uids()
-                        .into_iter()
-                        .for_each(|uid| shared.queue.add(uid));
-                }
+                backend.on_connected();
                 shared.capacity.request_refresh();
             }
             Event::Offers(offers) => {
                 shared.capacity.lock().offer(offers);
-                shared.kubelet.gangs.offered();
+                backend.on_offers();
                 shared.nodes.notify();
             }
             Event::Rescinded(rescinded) => {
@@ -151,8 +138,8 @@ async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), E
             }
             Event::Update(update) => {
                 let uid = update.task.to_string();
-                if update.is_terminal() && shared.is_kubelet_mode() {
-                    shared.capacity.request_refresh();
+                if update.is_terminal() {
+                    backend.on_run_ended();
                 }
                 shared.runs.report(update);
                 shared.queue.add(uid);
@@ -161,10 +148,7 @@ async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), E
             Event::Disconnected(why) => {
                 _connection = Some(readiness(|| Err("not connected to a master".to_owned())));
                 shared.capacity.lock().withdraw_all();
-                if shared.is_kubelet_mode() {
-                    // The next stream repeats the open notices, but not a cancellation.
-                    evictions = Evictions::default();
-                }
+                backend.on_disconnected(&mut evictions);
                 tracing::warn!(why, "disconnected from the master; pods keep running");
             }
             Event::AgentChanged(_) => shared.nodes.notify(),
@@ -177,7 +161,8 @@ async fn handle_events(shared: &Arc<Shared>, mut events: Events) -> Result<(), E
 }
 
 /// Refreshes the view of free resources, and declines offers that are about to expire.
-async fn refresh_capacity(shared: &Shared) {
+async fn refresh_capacity(backend: &dyn Backend) {
+    let shared = backend.shared();
     let mut view = mete_sdk::FreeView::default();
     loop {
         shared.capacity.lock().start_refresh();
@@ -185,7 +170,10 @@ async fn refresh_capacity(shared: &Shared) {
         let started_at = Instant::now();
         match refreshed {
             Ok(()) => {
-                if shared.capacity.update(&view) {
+                if shared
+                    .capacity
+                    .update(&view, |agent| backend.node_name(agent))
+                {
                     shared.requests.notify();
                 }
                 shared.nodes.notify();
@@ -213,7 +201,8 @@ async fn refresh_capacity(shared: &Shared) {
 }
 
 /// Fills the pod cache, and queues the pods that change.
-async fn watch_pods(shared: &Shared, client: Client) {
+async fn watch_pods(backend: &dyn Backend, client: Client) {
+    let shared = backend.shared();
     let events = watcher(Api::<Pod>::all(client), watcher::Config::default());
     let mut events = events.default_backoff().boxed();
     while let Some(event) = events.next().await {
@@ -221,11 +210,7 @@ async fn watch_pods(shared: &Shared, client: Client) {
             Ok(event) => {
                 let changed = shared.pods.lock().apply(event);
                 for uid in changed {
-                    if shared.is_kubelet_mode() {
-                        shared
-                            .kubelet
-                            .pod_changed(&uid, shared.pods.get(&uid).as_deref());
-                    }
+                    backend.on_pod_changed(&uid);
                     shared.queue.add(uid);
                 }
                 shared.requests.notify();

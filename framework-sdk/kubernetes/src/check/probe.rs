@@ -14,7 +14,7 @@ use super::installation::logs;
 use super::{Finding, REAPPLY, Verdict, fail, ok, warn};
 use crate::config::{Config, DEFAULT_SCHEDULER};
 use crate::error::{Error, api_error, message};
-use crate::manifests::{SYSTEM_NAMESPACE, Workload, security_context};
+use crate::manifests::{SYSTEM_NAMESPACE, Workload, scheduler_field, security_context};
 use crate::masters::rows;
 
 pub(super) const WHAT: &str = "probe pod";
@@ -63,7 +63,7 @@ pub(super) async fn admission(
         .await
         .map_err(api_error)?;
     let (probe, scheduler) = (pod(DEFAULT_SCHEDULER, workload), config.scheduler_name());
-    let field = format!("schedulerName: {scheduler}");
+    let field = scheduler_field(scheduler);
     let dry_run = PostParams {
         dry_run: true,
         ..PostParams::default()

@@ -280,13 +280,7 @@ pub(crate) struct Chosen {
 /// Reads the scheduler's allocation.
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, Refusal> {
     let mut shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
-    // A kubelet has already chosen an admitted pod's devices, and its agent has withdrawn them.
-    if shared.is_kubelet_mode()
-        && pod
-            .status
-            .as_ref()
-            .is_some_and(|it| it.start_time.is_some())
-    {
+    if shared.policy.has_devices(pod) {
         shape.devices.clear();
     }
     let (mut devices, mut demand) = (Vec::new(), shape.clone());

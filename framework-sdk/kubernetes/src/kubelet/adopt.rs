@@ -9,6 +9,7 @@ use mete_proto::kubelet::NRI_LABEL;
 use mete_sdk::model::task::ADOPTED;
 use mete_sdk::{Code, Grant, Launch, Resources, RunId, Shape, Spot};
 
+use super::KubeletBackend;
 use super::pods::launch_of;
 use crate::bind::{send, verdict};
 use crate::dra::{self, Chosen};
@@ -18,15 +19,16 @@ use crate::shared::Shared;
 
 /// Without `with_exclusive`, or if they are taken, the pod gets no cores, devices or huge pages.
 pub(super) async fn adopt(
-    shared: &Arc<Shared>,
+    backend: &KubeletBackend,
     pod: &Pod,
     (run, node): (&RunId, &str),
     with_exclusive: bool,
 ) -> Result<(), Refusal> {
+    let shared = &backend.shared;
     let shape = Accounted::new(pod, false)
         .shape()
         .map_err(|why| Refusal::new(Code::Invalid, why))?;
-    let Some(plain) = shared.paired.spot(node, amounts(&shape)) else {
+    let Some(plain) = backend.paired.spot(node, amounts(&shape)) else {
         return Ok(());
     };
     let chosen = dra::chosen(shared, pod, node).await;

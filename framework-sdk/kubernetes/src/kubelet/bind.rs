@@ -1,17 +1,19 @@
 //! Binds a pod to a kubelet's node: checks the admission, commits the grant, waits until the agent
 //! has set cores and devices aside, and posts the Binding.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::{Code, RunId, TaskPhase};
+use mete_sdk::{Code, Launch, RunId, TaskPhase};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::KubeletBackend;
 use super::filter::pair;
 use super::needs::Needs;
-use crate::bind::{BindRequest, commit, post_granted};
-use crate::dra::has_claims;
+use super::pods::{launch_of, may_pin};
+use crate::backend::BindRequest;
+use crate::bind::{commit, post_granted, unbound_pod};
+use crate::dra::{has_claims, label_claims};
 use crate::error::Refusal;
 use crate::pod::fields::{is_waiting, uid_of, volume_claims};
 use crate::shared::Shared;
@@ -24,37 +26,53 @@ const VIEW_LAG: Duration = Duration::from_secs(1);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The caller holds the pod's lock.
-pub(crate) async fn bind(
-    shared: &Arc<Shared>,
-    pod: &Pod,
-    request: &BindRequest,
-) -> Result<(), Refusal> {
-    let run = reserve(shared, pod, &request.node).await?;
+pub(super) async fn bind(backend: &KubeletBackend, request: &BindRequest) -> Result<(), Refusal> {
+    let shared = &backend.shared;
+    if let Some(pod) = shared.pods.get(&request.uid) {
+        backend.gangs.barrier(&pod, &request.node).await?;
+    }
+    let _guard = shared.grants.lock(&request.uid).await;
+    let Some(pod) = unbound_pod(shared, request).await? else {
+        return Ok(());
+    };
+    let run = reserve(backend, &pod, &request.node).await?;
     // After a failure the pod counts on the node until its next attempt, since it may be bound.
-    post_granted(shared, pod, request, &run).await
+    post_granted(shared, &pod, request, &run).await
+}
+
+/// Builds the launch for a pod that mete places, with the devices of its ResourceClaims.
+pub(super) async fn build_launch(
+    shared: &Shared,
+    pod: &Pod,
+    run: &RunId,
+    node: &str,
+) -> Result<Launch, Refusal> {
+    let launch = launch_of(shared, pod, run, node, may_pin(&shared.config, pod));
+    label_claims(shared, pod, launch).await
 }
 
 /// Commits the grant of a pod with volumes as soon as its node is known. The scheduler provisions
 /// them before it calls bind, which can take long and ties the pod to that node.
-pub(super) async fn reserve_for_volumes(shared: &Arc<Shared>, pod: &Pod) {
+pub(super) async fn reserve_for_volumes(backend: &KubeletBackend, pod: &Pod) {
+    let shared = &backend.shared;
     if !is_waiting(pod) || volume_claims(pod).next().is_none() || has_claims(shared, pod) {
         return;
     }
     let _guard = shared.grants.lock(uid_of(pod)).await;
-    if let Some(node) = shared.kubelet.pending.chosen_node(pod)
-        && let Err(why) = reserve(shared, pod, &node).await
+    if let Some(node) = backend.pending.chosen_node(pod)
+        && let Err(why) = reserve(backend, pod, &node).await
     {
         tracing::debug!(%why, node, "cannot grant a pod ahead of its bind");
     }
 }
 
-async fn reserve(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
-    let (uid, state) = (uid_of(pod), &shared.kubelet);
+async fn reserve(backend: &KubeletBackend, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+    let shared = &backend.shared;
+    let uid = uid_of(pod);
     let reserved = timeout(GRANT_TIMEOUT, async {
-        assume(shared, pod, node)?;
-        let run = grant(shared, pod, node).await?;
-        state.pending.release(uid);
+        assume(backend, pod, node)?;
+        let run = grant(backend, pod, node).await?;
+        backend.pending.release(uid);
         until_prepared(shared, &run).await.map(|()| run)
     });
     let timed_out = |_| {
@@ -64,23 +82,24 @@ async fn reserve(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, R
         ))
     };
     reserved.await.unwrap_or_else(timed_out).inspect_err(|why| {
-        state.pending.release(uid);
-        state.usage.lock().remove_unbound(uid);
+        backend.pending.release(uid);
+        backend.usage.lock().remove_unbound(uid);
         let is_quota = matches!(
             why.code,
             Some(Code::QuotaLimit | Code::QuotaBorrowExhausted | Code::Order)
         );
         if is_quota && shared.pods.get(uid).is_some() {
-            state.pending.set_over_quota(uid, why.clone());
+            backend.pending.set_over_quota(uid, why.clone());
         }
     })
 }
 
 /// Checks the kubelet's admission and counts the pod on the node, in one step.
-pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refusal> {
+pub(super) fn assume(backend: &KubeletBackend, pod: &Pod, name: &str) -> Result<(), Refusal> {
+    let shared = &backend.shared;
     let (uid, needs) = (uid_of(pod), Needs::of(shared, pod)?);
     {
-        let (capacity, mut usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
+        let (capacity, mut usage) = (shared.capacity.lock(), backend.usage.lock());
         let (node, node_capacity) = pair(shared, &capacity, name)?;
         usage.remove_unbound(uid);
         needs.admit(&node, &node_capacity.agent, |resource| {
@@ -88,17 +107,17 @@ pub(super) fn assume(shared: &Shared, pod: &Pod, name: &str) -> Result<(), Refus
         })?;
         usage.insert(uid, pod, name);
     }
-    shared.kubelet.pending.hold(uid, needs, &[name]);
+    backend.pending.hold(uid, needs, &[name]);
     if shared.pods.get(uid).is_none() {
         return Err(Refusal::new(Code::NotFound, "the pod was deleted"));
     }
     Ok(())
 }
 
-async fn grant(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+async fn grant(backend: &KubeletBackend, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
     let started_at = Instant::now();
     loop {
-        let granted = commit(shared, pod, node).await;
+        let granted = commit(backend, pod, node).await;
         let is_short = matches!(
             granted.as_ref().err().and_then(|why| why.code),
             Some(Code::CpuShort | Code::CoresShort | Code::MemoryShort | Code::DeviceShort)
@@ -106,7 +125,7 @@ async fn grant(shared: &Arc<Shared>, pod: &Pod, node: &str) -> Result<RunId, Ref
         if !is_short || started_at.elapsed() > VIEW_LAG {
             return granted;
         }
-        shared.capacity.request_refresh();
+        backend.shared.capacity.request_refresh();
         sleep(VIEW_LAG / 10).await;
     }
 }

@@ -14,6 +14,7 @@ use mete_sdk::{Code, TaskPhase, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::KubeletBackend;
 use super::adopt::adopt;
 use super::bind::reserve_for_volumes;
 use super::pods::static_uid;
@@ -21,8 +22,7 @@ use super::resize::ResizeFollower;
 use crate::bind::{annotate_grant, release};
 use crate::capacity::node_of_run;
 use crate::evict::delete_within;
-use crate::orphans;
-use crate::orphans::is_reservation;
+use crate::orphans::{self, is_reservation};
 use crate::patch::patch_status;
 use crate::pod::fields::{is_finished, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
@@ -35,15 +35,16 @@ const STATUS_LAG: Duration = Duration::from_secs(2);
 const STOP_GRACE: u32 = 8;
 
 struct Controller {
-    shared: Arc<Shared>,
+    backend: Arc<KubeletBackend>,
     resizes: ResizeFollower,
     /// The pods whose agent could not set their cores or devices aside, by UID.
     unprepared: Mutex<HashSet<String>>,
 }
 
-pub(super) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(backend: &Arc<KubeletBackend>) {
+    let shared = &backend.shared;
     let controller = Arc::new(Controller {
-        shared: Arc::clone(shared),
+        backend: Arc::clone(backend),
         resizes: ResizeFollower::default(),
         unprepared: Mutex::default(),
     });
@@ -51,12 +52,13 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         let controller = Arc::clone(&controller);
         async move { Box::pin(controller.reconcile(&uid)).await }
     });
-    tokio::join!(queue, orphans::run(shared));
+    let orphans = orphans::run(shared, |uid| backend.gangs.is_starting(uid));
+    tokio::join!(queue, orphans);
 }
 
 impl Controller {
     async fn reconcile(&self, uid: &str) -> Result<(), String> {
-        let shared = &self.shared;
+        let shared = &self.backend.shared;
         let update = shared.runs.reported(uid);
         if is_reservation(uid) {
             update.inspect(|update| shared.runs.acknowledge(update));
@@ -65,7 +67,7 @@ impl Controller {
         let Some(pod) = shared.pods.get(uid) else {
             if orphans::without_pod(shared, uid).await? {
                 shared.runs.forget(uid);
-                shared.kubelet.pending.forget(uid);
+                self.backend.pending.forget(uid);
                 self.resizes.forget(uid);
                 self.unprepared.lock().remove(uid);
             }
@@ -75,7 +77,7 @@ impl Controller {
             if let Some(update) = &update {
                 orphans::unbound(shared, &pod, update).await?;
             }
-            reserve_for_volumes(shared, &pod).await;
+            reserve_for_volumes(&self.backend, &pod).await;
             return Ok(());
         };
         match update {
@@ -90,7 +92,7 @@ impl Controller {
 
     /// Handles the end of a run whose pod seems to be alive.
     async fn handle_run_end(&self, pod: &Pod, end: &TaskUpdate) -> Result<(), String> {
-        let (shared, uid) = (&self.shared, uid_of(pod));
+        let (shared, uid) = (&self.backend.shared, uid_of(pod));
         if matches!(
             end.reason,
             Some(Code::Evicted | Code::KilledByOperator | Code::GangBelowMinimum)
@@ -113,7 +115,7 @@ impl Controller {
 
     /// Makes the ledger match a bound pod.
     async fn sync(&self, pod: &Pod, node: &str) -> Result<(), String> {
-        let (shared, uid) = (&self.shared, uid_of(pod));
+        let (shared, uid) = (&self.backend.shared, uid_of(pod));
         let (mut run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         if let Some(info) = &live {
             if shared.runs.is_released(&run) {
@@ -148,7 +150,7 @@ impl Controller {
             return Ok(());
         }
         let with_exclusive = !self.unprepared.lock().contains(uid);
-        adopt(shared, pod, (&run, node), with_exclusive)
+        adopt(&self.backend, pod, (&run, node), with_exclusive)
             .await
             .map_err(|why| why.message)
     }

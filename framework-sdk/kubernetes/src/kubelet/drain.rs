@@ -17,6 +17,7 @@ use mete_sdk::Connection;
 use serde_json::json;
 use tonic::transport::Channel;
 
+use super::KubeletBackend;
 use crate::shared::Shared;
 use crate::util::ignore_stale;
 
@@ -38,13 +39,13 @@ enum Step {
 }
 
 /// Follows the paired agents on whichever master leads.
-pub(crate) async fn run(shared: &Shared) {
-    let mut connection = shared.session.connection();
+pub(super) async fn run(backend: &KubeletBackend) {
+    let mut connection = backend.shared.session.connection();
     loop {
         let current = connection.borrow_and_update().clone();
         let work = async {
             if let Connection::Connected { address } = &current
-                && let Err(error) = follow(shared, address).await
+                && let Err(error) = follow(backend, address).await
             {
                 tracing::warn!(%error, "cannot list the paired agents; retrying");
             }
@@ -57,17 +58,18 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-async fn follow(shared: &Shared, address: &str) -> Result<(), Failure> {
+async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> {
+    let shared = &backend.shared;
     let mut masters = admin(shared.config.session.dial.dial(address).await?);
     let (shortest, longest) = SYNC_INTERVAL;
     loop {
         let started_at = Instant::now();
-        tokio::time::timeout(CALL_TIMEOUT, shared.paired.refresh(&mut masters)).await??;
+        tokio::time::timeout(CALL_TIMEOUT, backend.paired.refresh(&mut masters)).await??;
         let mut pause = (started_at.elapsed() * 20).clamp(shortest, longest);
         let nodes = shared.watched.get().map(|watched| watched.nodes());
         for node in nodes.unwrap_or_default() {
             let name = node.name_any();
-            if let Some(agent) = shared.paired.get(&name)
+            if let Some(agent) = backend.paired.get(&name)
                 && let Err(error) = sync(shared, &mut masters, &node, &agent).await
             {
                 tracing::warn!(%error, node = name, "cannot pass on a cordon or drain; retrying");

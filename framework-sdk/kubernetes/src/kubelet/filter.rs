@@ -8,13 +8,16 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::model::fit_on;
 use mete_sdk::{Code, Connection, Shape, TaskPhase};
 
+use super::KubeletBackend;
 use super::needs::Needs;
 use super::pending::Hold;
+use crate::backend::{FilterRequest, FilterResult};
 use crate::bind::read_pod;
 use crate::capacity::{Capacity, NodeCapacity, Obstacle, node_of_run};
 use crate::dra::has_claims;
 use crate::error::Refusal;
 use crate::pod::fields::{namespace_and_name, uid_of};
+use crate::pod_group::Group;
 use crate::shared::Shared;
 
 /// A bind normally follows its filter call within this time.
@@ -32,28 +35,60 @@ fn refuse_all<'a>(names: &[&'a str], why: &Refusal) -> Refusals<'a> {
 }
 
 /// Answers a filter call.
-pub(crate) async fn filter<'a>(shared: &Shared, pod: &Pod, names: &[&'a str]) -> Refusals<'a> {
-    let (uid, pending) = (uid_of(pod), &shared.kubelet.pending);
+pub(super) async fn filter<'a>(
+    backend: &KubeletBackend,
+    request: FilterRequest<'a>,
+) -> FilterResult<'a> {
+    let FilterRequest {
+        pod,
+        mut names,
+        has_workload_ref,
+    } = request;
+    let refused = if has_workload_ref && Group::of(pod).is_none() {
+        let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
+                   mete/gang-size, with size 1 for a pod that may start alone";
+        refuse_all(&names, &Refusal::new(Code::Unsupported, why))
+    } else {
+        check_and_hold(backend, pod, &names).await
+    };
+    names.retain(|name| !refused.contains_key(name));
+    let messages = refused.into_iter().map(|(name, why)| (name, why.message));
+    FilterResult {
+        node_names: names,
+        // Unresolvable, because the scheduler's own preemption knows nothing of quota.
+        failed_and_unresolvable_nodes: messages.collect(),
+        ..FilterResult::default()
+    }
+}
+
+/// Records a scheduling attempt, and counts the pod on the nodes that pass.
+async fn check_and_hold<'a>(
+    backend: &KubeletBackend,
+    pod: &Pod,
+    names: &[&'a str],
+) -> Refusals<'a> {
+    let shared = &backend.shared;
+    let (uid, pending) = (uid_of(pod), &backend.pending);
     if let Err(why) = until_cached(shared, pod).await {
         return refuse_all(names, &why);
     }
-    shared.kubelet.usage.lock().remove_unbound(uid);
+    backend.usage.lock().remove_unbound(uid);
     pending.record(pod, names);
     shared.requests.notify();
-    if let Some(refused) = shared.kubelet.gangs.filter(pod, names) {
+    if let Some(refused) = backend.gangs.filter(pod, names) {
         return refused;
     }
     let needs = match Needs::of(shared, pod) {
         Ok(needs) => needs,
         Err(why) => return refuse_all(names, &why),
     };
-    let mut refused = check(shared, uid, &needs, names);
+    let mut refused = check(backend, uid, &needs, names);
     let is_undecided = |hold: &Hold| hold.nodes.len() > 1 && hold.since.elapsed() < BIND_DELAY;
     if refused.values().any(|why| why.code == Some(Code::Busy)) {
         while pending.holds().iter().any(is_undecided) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        refused = check(shared, uid, &needs, names);
+        refused = check(backend, uid, &needs, names);
     }
     let passed: Vec<&str> = names
         .iter()
@@ -105,11 +140,12 @@ pub(super) fn pair<'a>(
 
 /// The nodes to which a pod cannot be bound now.
 pub(super) fn check<'a>(
-    shared: &Shared,
+    backend: &KubeletBackend,
     uid: &str,
     needs: &Needs,
     names: &[&'a str],
 ) -> Refusals<'a> {
+    let shared = &backend.shared;
     let is_connected = matches!(
         *shared.session.connection().borrow(),
         Connection::Connected { .. }
@@ -121,12 +157,9 @@ pub(super) fn check<'a>(
         );
     }
     let granted = granted_node(shared, uid).filter(|node| names.contains(&node.as_str()));
-    let closed = shared.kubelet.nominations.closed_to(shared, uid);
-    let (holds, over_quota) = (
-        shared.kubelet.pending.holds(),
-        shared.kubelet.pending.over_quota(uid),
-    );
-    let (capacity, usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
+    let closed = backend.nominations.closed_to(shared, uid);
+    let (holds, over_quota) = (backend.pending.holds(), backend.pending.over_quota(uid));
+    let (capacity, usage) = (shared.capacity.lock(), backend.usage.lock());
     // Only an offer shows that the quota has room again.
     if let Some(why) =
         over_quota.filter(|_| granted.is_none() && !capacity.has_offer_for(&needs.claim))
@@ -206,17 +239,18 @@ pub(crate) fn scores<'a>(
 }
 
 /// For equal pending pods, the nodes where preemption can help, with how many each could admit.
-pub(crate) fn slots(shared: &Shared, uids: &[&str]) -> BTreeMap<String, u64> {
+pub(super) fn slots(backend: &KubeletBackend, uids: &[&str]) -> BTreeMap<String, u64> {
+    let shared = &backend.shared;
     let found = || {
-        let pod = shared.pods.get(shared.kubelet.pending.latest(uids)?)?;
+        let pod = shared.pods.get(backend.pending.latest(uids)?)?;
         // The scheduler itself drops nodes whose DRA devices are taken.
         let candidates = match has_claims(shared, &pod) {
             true => Arc::new(shared.nodes.names()),
-            false => shared.kubelet.pending.candidates(&pod)?,
+            false => backend.pending.candidates(&pod)?,
         };
         let needs = Needs::of(shared, &pod).ok()?;
-        let closed = shared.kubelet.nominations.closed_to(shared, uid_of(&pod));
-        let (capacity, usage) = (shared.capacity.lock(), shared.kubelet.usage.lock());
+        let closed = backend.nominations.closed_to(shared, uid_of(&pod));
+        let (capacity, usage) = (shared.capacity.lock(), backend.usage.lock());
         let slots = candidates.difference(&closed).filter_map(|name| {
             let (node, node_capacity) = pair(shared, &capacity, name).ok()?;
             let slots = needs.slots(&node, &node_capacity.agent, &usage);

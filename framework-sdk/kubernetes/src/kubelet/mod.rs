@@ -2,6 +2,7 @@
 //! resources.
 //!
 //! ```text
+//! backend                    the interface to the core
 //! filter, needs, admission   checks nodes for a pod, as the ledger and the kubelet will
 //! pending, retry             remembers the scheduler's attempts, and asks for the next one
 //! bind                       commits the grant and binds
@@ -15,11 +16,12 @@ mod admission;
 mod adopt;
 mod agents;
 mod assumed;
+mod backend;
 mod bind;
 mod controller;
 mod drain;
 mod filter;
-pub(crate) mod gang;
+mod gang;
 mod needs;
 mod pending;
 mod pods;
@@ -30,72 +32,79 @@ mod retry;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Pod;
-use kube::ResourceExt as _;
+use kube::{Client, ResourceExt as _};
+use mete_sdk::Events;
 use parking_lot::Mutex;
 
 use self::admission::Usage;
-pub(crate) use self::agents::PairedAgents;
-pub(crate) use self::bind::bind;
-pub(crate) use self::filter::{filter, scores, slots};
+use self::agents::PairedAgents;
 use self::pending::Pending;
-pub(crate) use self::pods::{is_node_bound, is_overhead, launch_of, may_pin};
-
-use crate::pod::fields::is_waiting;
+use crate::backend::Backend;
+use crate::config::Config;
+use crate::error::Error;
 use crate::shared::Shared;
 use crate::util::throttle;
+use crate::why;
 
 /// Minimum and maximum interval between two passes over the nodes and the refused pods.
 const PASS_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The shared state that only this mode uses.
-#[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(crate) pending: Pending,
-    pub(crate) gangs: gang::Gate,
-    pub(crate) nominations: priority::Nominations,
+struct KubeletBackend {
+    shared: Arc<Shared>,
+    paired: PairedAgents,
+    pending: Pending,
+    gangs: gang::Gate,
+    nominations: priority::Nominations,
     /// Locked after the capacity.
     usage: Mutex<Usage>,
+    /// The scheduler has had time to filter the pods that an earlier process refused.
     has_recovered: AtomicBool,
 }
 
-impl State {
-    /// Applies a change in the pod cache.
-    pub(crate) fn pod_changed(&self, uid: &str, pod: Option<&Pod>) {
-        self.usage.lock().update(uid, pod);
-        if !pod.is_some_and(is_waiting) {
-            self.pending.forget(uid);
-        }
-    }
-
-    /// Whether the scheduler has had time to filter the pods that an earlier process refused.
-    pub(crate) fn has_recovered(&self) -> bool {
-        self.has_recovered.load(Ordering::Acquire)
-    }
+/// Opens the broker session and creates the backend.
+pub(crate) fn open(
+    mut config: Config,
+    client: Client,
+) -> Result<(Arc<dyn Backend>, Events), Error> {
+    let labels = [why::SERVES, (why::SCHEDULER_LABEL, config.scheduler_name())];
+    let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    config.session.labels.extend(labels);
+    let (shared, events) = Shared::open(config, client, Arc::new(backend::Policy))?;
+    let backend = KubeletBackend {
+        shared,
+        paired: PairedAgents::default(),
+        pending: Pending::default(),
+        gangs: gang::Gate::default(),
+        nominations: priority::Nominations::default(),
+        usage: Mutex::default(),
+        has_recovered: AtomicBool::new(false),
+    };
+    Ok((Arc::new(backend), events))
 }
 
 /// Runs this mode's loops.
-pub(crate) async fn run(shared: &Arc<Shared>) {
+async fn run(backend: &Arc<KubeletBackend>) {
     tokio::join!(
-        follow_capacity(shared),
-        Box::pin(controller::run(shared)),
-        Box::pin(retry::recover(shared)),
-        Box::pin(gang::run(shared)),
-        Box::pin(priority::run(shared)),
-        Box::pin(reserved::run(shared)),
-        Box::pin(drain::run(shared)),
+        follow_capacity(backend),
+        Box::pin(controller::run(backend)),
+        Box::pin(retry::recover(backend)),
+        Box::pin(gang::run(backend)),
+        Box::pin(priority::run(backend)),
+        Box::pin(reserved::run(backend)),
+        Box::pin(drain::run(backend)),
     );
 }
 
 /// Reacts to agents that come and go, and to resources that become free.
-async fn follow_capacity(shared: &Arc<Shared>) {
+async fn follow_capacity(backend: &Arc<KubeletBackend>) {
+    let shared = &backend.shared;
     let mut paired = BTreeSet::new();
     loop {
         let _elapsed = tokio::time::timeout(PASS_INTERVAL.1, shared.nodes.changed()).await;
-        let is_known = shared.capacity.is_fresh() && shared.paired.is_listed();
+        let is_known = shared.capacity.is_fresh() && backend.paired.is_listed();
         let Some(watched) = shared.watched.get().filter(|_| is_known) else {
             continue;
         };
@@ -105,18 +114,20 @@ async fn follow_capacity(shared: &Arc<Shared>) {
         let names = watched.nodes().into_iter().map(|node| node.name_any());
         let were_paired = std::mem::replace(
             &mut paired,
-            names.filter(|it| shared.paired.get(it).is_some()).collect(),
+            names
+                .filter(|it| backend.paired.get(it).is_some())
+                .collect(),
         );
         for node in open
             .difference(&were_open)
             .chain(paired.difference(&were_paired))
         {
-            let uids = shared.kubelet.usage.lock().pods_on(node);
+            let uids = backend.usage.lock().pods_on(node);
             uids.into_iter().for_each(|uid| shared.queue.add(uid));
             shared.requests.notify();
         }
         shared.mark_ready();
-        retry::retry_fitting(shared);
+        retry::retry_fitting(backend);
         throttle(started_at.elapsed(), PASS_INTERVAL.0).await;
     }
 }

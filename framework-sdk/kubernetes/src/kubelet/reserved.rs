@@ -12,6 +12,7 @@ use mete_sdk::model::task::NODE_OVERHEAD;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu};
 use mete_sdk::{Launch, Resources, TaskSpec};
 
+use super::KubeletBackend;
 use super::admission::{CPU, MEMORY, allocatable};
 use super::adopt::commit_adopted;
 use crate::bind::release;
@@ -26,7 +27,8 @@ const PLACEHOLDER: &str = "mete/placeholder";
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(backend: &KubeletBackend) {
+    let shared = &backend.shared;
     shared.until_ready().await;
     loop {
         let (mut wanted, mut outdated) = (wanted(shared), Vec::new());
@@ -38,12 +40,12 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         });
         for (run, node) in outdated {
             // An agent that takes no tasks for now keeps its reservation.
-            if shared.nodes.contains(&node) || shared.paired.get(&node).is_none() {
+            if shared.nodes.contains(&node) || backend.paired.get(&node).is_none() {
                 release(shared, &run, "the node's allocatable has changed").await;
             }
         }
         let all = wanted.into_iter().map(|(task, (node, resources))| async move {
-            if let Err(why) = reserve(shared, &task, &node, resources).await {
+            if let Err(why) = reserve(backend, &task, &node, resources).await {
                 tracing::warn!(%why, node, "cannot account for the kubelet's reservation; retrying");
             }
         });
@@ -79,13 +81,14 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (String, Resources)> {
 }
 
 async fn reserve(
-    shared: &Arc<Shared>,
+    backend: &KubeletBackend,
     task: &str,
     node: &str,
     resources: Resources,
 ) -> Result<(), Refusal> {
+    let shared = &backend.shared;
     let (Some(spot), (run, None)) = (
-        shared.paired.spot(node, resources),
+        backend.paired.spot(node, resources),
         shared.runs.run_of(task)?,
     ) else {
         return Ok(());

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
+use super::KubeletBackend;
 use super::filter::check;
 use super::needs::Needs;
 use super::pending::reached_extender;
@@ -47,8 +48,9 @@ pub(crate) async fn request_retry(shared: &Shared, pod: &Pod) -> bool {
 
 /// Asks for a retry of one pod of each claim that fits now. Its bind makes the scheduler retry the
 /// others.
-pub(super) fn retry_fitting(shared: &Arc<Shared>) {
-    let pending = &shared.kubelet.pending;
+pub(super) fn retry_fitting(backend: &Arc<KubeletBackend>) {
+    let shared = &backend.shared;
+    let pending = &backend.pending;
     for (claim, pods) in pending.refused() {
         let mut pods = pods.iter().filter_map(|(_, uid)| shared.pods.get(uid));
         let Some((candidates, pod)) = pods.find_map(|pod| Some((pending.candidates(&pod)?, pod)))
@@ -56,31 +58,29 @@ pub(super) fn retry_fitting(shared: &Arc<Shared>) {
             continue;
         };
         let names: Vec<&str> = candidates.iter().map(String::as_str).collect();
-        let fits = |needs| check(shared, uid_of(&pod), &needs, &names).len() < names.len();
+        let fits = |needs| check(backend, uid_of(&pod), &needs, &names).len() < names.len();
         if !Needs::of(shared, &pod).is_ok_and(fits) {
             continue;
         }
         pending.set_refused(uid_of(&pod), None);
-        let shared = Arc::clone(shared);
+        let backend = Arc::clone(backend);
         tokio::spawn(async move {
-            if !request_retry(&shared, &pod).await {
+            if !request_retry(&backend.shared, &pod).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                shared
-                    .kubelet
-                    .pending
-                    .set_refused(uid_of(&pod), Some(claim));
+                backend.pending.set_refused(uid_of(&pod), Some(claim));
             }
         });
     }
 }
 
 /// Learns the candidate nodes of the pods that an earlier process refused.
-pub(super) async fn recover(shared: &Shared) {
+pub(super) async fn recover(backend: &KubeletBackend) {
+    let shared = &backend.shared;
     shared.until_ready().await;
     let is_unknown = |pod: &Pod| {
         shared.is_ours(pod)
             && reached_extender(pod) == Some(true)
-            && shared.kubelet.pending.candidates(pod).is_none()
+            && backend.pending.candidates(pod).is_none()
     };
     let mut uids: Vec<String> = shared.pods.lock().pods().keys().cloned().collect();
     let unknown = |uid: &String| shared.pods.get(uid).filter(|pod| is_unknown(pod));
@@ -101,6 +101,6 @@ pub(super) async fn recover(shared: &Shared) {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    shared.kubelet.has_recovered.store(true, Ordering::Release);
+    backend.has_recovered.store(true, Ordering::Release);
     shared.requests.notify();
 }

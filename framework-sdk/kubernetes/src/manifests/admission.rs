@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use super::{NAME, SYSTEM_NAMESPACE};
+use super::{NAME, SYSTEM_NAMESPACE, scheduler_field};
 use crate::config::{Config, DEFAULT_SCHEDULER};
 use crate::error::{Error, api_error};
 
@@ -76,8 +76,9 @@ impl Admission {
             ));
         }
         if self.validating {
+            let field = scheduler_field(scheduler);
             let message = format!(
-                "mete schedules this namespace: set schedulerName: {scheduler} in the spec of the \
+                "mete schedules this namespace: set {field} in the spec of the \
                  pod, or of its workload's pod template"
             );
             let mut spec = selection(config);

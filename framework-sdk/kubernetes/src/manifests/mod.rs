@@ -57,6 +57,12 @@ pub fn kubelet(config: &Config, admission: Admission, workload: Option<&Workload
     objects
 }
 
+/// The part of the validating policy's message by which `mete kube check` recognizes it. Installed
+/// policies contain it, so it must not change.
+pub(crate) fn scheduler_field(scheduler: &str) -> String {
+    format!("schedulerName: {scheduler}")
+}
+
 /// The name of the Lease by which the replicas of a scheduler elect their leader.
 pub(crate) fn scheduler_lease(scheduler: &str) -> String {
     format!("scheduler-{scheduler}")

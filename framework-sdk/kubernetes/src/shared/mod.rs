@@ -1,14 +1,15 @@
 //! Composes the state that the framework's loops share. Each part has its own locks and private
 //! fields; the methods here are the queries that span several parts.
 //!
-//! State that only the pod controller needs is in `reconcile::Reconciler`.
+//! State that only one mode needs is in its backend.
 
 mod grants;
 mod nodes;
+mod policy;
 mod requests;
 mod runs;
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
@@ -16,25 +17,22 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::runtime::reflector::Store;
 use kube::{Api, Client, Resource as _};
 use mete_sdk::model::DeviceWant;
-use mete_sdk::{RunId, RunInfo, Session, Shape, TaskId};
+use mete_sdk::{Events, RunId, RunInfo, Session, Shape, TaskId};
 use tokio::sync::watch;
 
 use self::grants::Grants;
 use self::nodes::OwnNodes;
+pub(crate) use self::policy::PodPolicy;
 pub(crate) use self::requests::Request;
 use self::requests::Requests;
 use self::runs::Runs;
 use crate::capacity::{CapacityView, node_of_run};
-use crate::config::{Config, Mode};
-use crate::error::Refusal;
-use crate::kubelet::{self, PairedAgents};
+use crate::config::Config;
+use crate::error::Error;
 use crate::placement::Watched;
-use crate::pod::fields::{
-    ATTEMPT, ended_attempt, has_run, is_finished, is_waiting, namespace_and_name, node_of,
-};
-use crate::pod::{self, Accounted, Obstacle};
+use crate::pod::Obstacle;
+use crate::pod::fields::{ATTEMPT, is_waiting, namespace_and_name, node_of};
 use crate::pod_cache::PodStore;
-use crate::virtual_node::leases::Leases;
 use crate::work_queue::WorkQueue;
 
 /// The API server rejects an event with a longer note.
@@ -51,63 +49,57 @@ pub(crate) struct DraStores {
 pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) client: Client,
-    /// The API server's `host:port`.
-    pub(crate) api_server: String,
+    pub(crate) policy: Arc<dyn PodPolicy>,
     pub(crate) session: Session,
     pub(crate) pods: PodStore,
     pub(crate) queue: WorkQueue,
     pub(crate) runs: Runs,
     pub(crate) nodes: OwnNodes,
-    pub(crate) leases: Leases,
     pub(crate) capacity: CapacityView,
     pub(crate) requests: Requests,
     pub(crate) grants: Grants,
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
-    pub(crate) kubelet: kubelet::State,
-    pub(crate) paired: PairedAgents,
     recorder: Recorder,
     ready: watch::Sender<bool>,
 }
 
 impl Shared {
-    /// `reached` is the API server's client and its `host:port`.
-    pub(crate) fn new(config: Config, reached: (Client, String), session: Session) -> Self {
-        let (client, api_server) = reached;
+    /// Opens the broker session.
+    pub(crate) fn open(
+        config: Config,
+        client: Client,
+        policy: Arc<dyn PodPolicy>,
+    ) -> Result<(Arc<Self>, Events), Error> {
+        let (session, events) = Session::open(config.session.clone())?;
         let reporter = Reporter {
             controller: "mete".to_owned(),
             instance: Some(config.session.name.clone()),
         };
-        Self {
+        let shared = Self {
             pods: PodStore::default(),
             queue: WorkQueue::default(),
             runs: Runs::new(session.clone()),
             nodes: OwnNodes::default(),
-            leases: Leases::default(),
-            capacity: CapacityView::new(config.mode),
+            capacity: CapacityView::default(),
             requests: Requests::default(),
             grants: Grants::new(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
-            kubelet: kubelet::State::default(),
-            paired: PairedAgents::default(),
             recorder: Recorder::new(client.clone(), reporter),
             ready: watch::Sender::new(false),
             config,
             client,
-            api_server,
+            policy,
             session,
-        }
+        };
+        Ok((Arc::new(shared), events))
     }
 
     /// Pods of a namespace.
     pub(crate) fn pods_in(&self, namespace: &str) -> Api<Pod> {
         Api::namespaced(self.client.clone(), namespace)
-    }
-
-    pub(crate) fn is_kubelet_mode(&self) -> bool {
-        self.config.mode == Mode::Kubelet
     }
 
     pub(crate) fn default_role(&self) -> &str {
@@ -116,10 +108,10 @@ impl Shared {
 
     /// The role that is charged for a pod.
     pub(crate) fn role_for(&self, pod: &Pod) -> &str {
-        let is_overhead = self.is_kubelet_mode() && kubelet::is_overhead(&self.config, pod);
+        let uses_default = self.policy.uses_default_role(&self.config, pod);
         let mapped = self.config.mapped_role(namespace_and_name(pod).0);
         mapped
-            .filter(|_| !is_overhead)
+            .filter(|_| !uses_default)
             .unwrap_or(self.default_role())
     }
 
@@ -130,20 +122,7 @@ impl Shared {
 
     /// The resources that a pod asks for.
     pub(crate) fn shape_of(&self, pod: &Pod) -> Result<Shape, Obstacle> {
-        match self.config.mode {
-            Mode::Virtual => pod::shape_of(pod),
-            Mode::Kubelet => Accounted::new(pod, kubelet::may_pin(&self.config, pod)).shape(),
-        }
-    }
-
-    /// Why none of our nodes can run a pod, whatever room they have.
-    pub(crate) fn unsupported(&self, pod: &Pod) -> Option<Refusal> {
-        match self.config.mode {
-            Mode::Virtual => pod::unsupported(pod)
-                .or_else(|| crate::pod_group::refuse_on_virtual_nodes(pod))
-                .or_else(|| pod::forbidden_sysctls(pod, &self.config.allowed_sysctls)),
-            Mode::Kubelet => None,
-        }
+        self.policy.shape_of(&self.config, pod)
     }
 
     /// The newest run of a pod on one of our nodes, even if it has ended.
@@ -209,18 +188,9 @@ impl Shared {
         });
     }
 
-    /// Whether a pod on a virtual node needs a grant: others bound it, or its node rebooted.
-    pub(crate) fn needs_admission(&self, pod: &Pod) -> bool {
-        let is_on_own_node =
-            !self.is_kubelet_mode() && node_of(pod).is_some_and(|node| self.nodes.contains(node));
-        let is_terminating = pod.metadata.deletion_timestamp.is_some() || is_finished(pod);
-        is_on_own_node && !is_terminating && (!has_run(pod) || ended_attempt(pod).is_some())
-    }
-
     /// Whether a request is for an extended resource that is advertised and that no agent has.
     pub(crate) fn is_advertised(&self, want: &DeviceWant) -> bool {
-        (self.is_kubelet_mode() || self.nodes.advertises(&want.class))
-            && !self.capacity.lock().has_class(&want.class)
+        self.policy.is_advertised(&want.class) && !self.capacity.lock().has_class(&want.class)
     }
 
     /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the

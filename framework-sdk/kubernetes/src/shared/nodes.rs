@@ -1,20 +1,14 @@
-//! The nodes that this framework places pods on, and what is known about them.
+//! The nodes that this framework places pods on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use mete_sdk::model::ClassPath;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::pod::NodeInfo;
 
 #[derive(Debug, Default)]
 pub(crate) struct OwnNodes {
     /// Includes the virtual nodes whose agents are absent.
     names: Mutex<BTreeSet<String>>,
-    node_info: Mutex<BTreeMap<String, NodeInfo>>,
-    /// Extended resources that others have advertised on them.
-    advertised: Mutex<BTreeSet<ClassPath>>,
     changed: Notify,
 }
 
@@ -38,25 +32,6 @@ impl OwnNodes {
 
     pub(crate) fn remove(&self, node: &str) {
         self.names.lock().remove(node);
-    }
-
-    pub(crate) fn node_info(&self, node: &str) -> Option<NodeInfo> {
-        self.node_info.lock().get(node).cloned()
-    }
-
-    pub(crate) fn set_node_info(&self, node_info: NodeInfo) {
-        self.node_info
-            .lock()
-            .insert(node_info.name.clone(), node_info);
-    }
-
-    /// Records an advertised resource, and returns whether it is new.
-    pub(crate) fn advertise(&self, class: ClassPath) -> bool {
-        self.advertised.lock().insert(class)
-    }
-
-    pub(super) fn advertises(&self, class: &ClassPath) -> bool {
-        self.advertised.lock().contains(class)
     }
 
     /// Wakes the node controller.

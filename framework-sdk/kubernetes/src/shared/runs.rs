@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use mete_sdk::node::groups::GroupState;
 use mete_sdk::{RunId, RunInfo, Session, Snapshot, TaskId, TaskUpdate};
 use parking_lot::Mutex;
 
@@ -19,8 +18,6 @@ pub(crate) struct Runs {
     attempts: Mutex<BTreeMap<String, u32>>,
     /// The newest unacknowledged status and when it arrived, by pod UID.
     reports: Mutex<BTreeMap<String, (TaskUpdate, Instant)>>,
-    /// The container states that agents have reported.
-    groups: Mutex<BTreeMap<RunId, GroupState>>,
     /// Runs that belong to no pod and are being killed.
     released: Mutex<BTreeSet<RunId>>,
 }
@@ -32,7 +29,6 @@ impl Runs {
             is_loaded: AtomicBool::new(false),
             attempts: Mutex::default(),
             reports: Mutex::default(),
-            groups: Mutex::default(),
             released: Mutex::default(),
         }
     }
@@ -143,24 +139,9 @@ impl Runs {
         self.session.acknowledge(&update.run(), update.sequence);
     }
 
-    /// A run's container states, if its agent has reported them.
-    pub(crate) fn group(&self, run: &RunId) -> Option<GroupState> {
-        self.groups.lock().get(run).cloned()
-    }
-
-    /// Stores an agent's container states, and returns the UID of their pod.
-    pub(crate) fn set_group(&self, state: GroupState) -> Option<String> {
-        let run = state.run.as_ref()?.run.as_ref()?;
-        let run = RunId::new(TaskId::new(&run.task).ok()?, run.attempt);
-        let uid = run.task.to_string();
-        self.groups.lock().insert(run, state);
-        Some(uid)
-    }
-
     /// Drops the state of a deleted pod.
     pub(crate) fn forget(&self, uid: &str) {
         self.attempts.lock().remove(uid);
         self.released.lock().retain(|run| run.task.as_str() != uid);
-        self.groups.lock().retain(|run, _| run.task.as_str() != uid);
     }
 }

@@ -7,27 +7,28 @@
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt as _};
 
+use super::VirtualBackend;
 use crate::dra::own_shape;
 use crate::pod::class_of;
-use crate::shared::Shared;
 use crate::util::MANAGER;
 
 /// Reads the Node if the pod requests a resource that no agent has. If that fails, the resource
 /// still counts as a device and the pod waits.
-pub(crate) async fn discover(shared: &Shared, pod: &Pod, node: &str) {
+pub(super) async fn discover(backend: &VirtualBackend, pod: &Pod, node: &str) {
+    let shared = &backend.shared;
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
     wants.retain(|want| !shared.capacity.lock().has_class(&want.class));
-    if wants.is_empty() || shared.is_kubelet_mode() {
+    if wants.is_empty() {
         return;
     }
     let nodes: Api<Node> = Api::all(shared.client.clone());
     if let Ok(node) = nodes.get(node).await {
-        record(shared, &node);
+        record(backend, &node);
     }
 }
 
 /// Records the advertised resources of one of our nodes.
-pub(crate) fn record(shared: &Shared, node: &Node) {
+pub(super) fn record(backend: &VirtualBackend, node: &Node) {
     let others = node.managed_fields().iter();
     let others = others.filter(|it| it.manager.as_deref() != Some(MANAGER));
     let capacities =
@@ -36,8 +37,8 @@ pub(crate) fn record(shared: &Shared, node: &Node) {
         .filter_map(|it| it.as_object())
         .flat_map(|it| it.keys());
     for class in fields.filter_map(|field| class_of(field.strip_prefix("f:")?).ok()) {
-        if shared.nodes.advertise(class) {
-            shared.requests.invalidate();
+        if backend.policy.advertise(class) {
+            backend.shared.requests.invalidate();
         }
     }
 }

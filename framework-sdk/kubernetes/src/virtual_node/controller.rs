@@ -14,10 +14,11 @@ use mete_sdk::{Code, RunId, RunInfo, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::reboot;
 use super::resize::Resizer;
 use super::secrets::SecretSync;
 use super::status_writer::StatusWriter;
+use super::{VirtualBackend, reboot};
+use crate::backend::Backend as _;
 use crate::bind::{annotate_grant, commit};
 use crate::error::Refusal;
 use crate::orphans::{self, fetch, unbound};
@@ -40,7 +41,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pod controller's parts.
 struct Reconciler {
-    shared: Arc<Shared>,
+    backend: Arc<VirtualBackend>,
     status: StatusWriter,
     secrets: SecretSync,
     resizer: Resizer,
@@ -51,9 +52,10 @@ struct Reconciler {
 }
 
 /// Runs the controller.
-pub(crate) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(backend: &Arc<VirtualBackend>) {
+    let shared = &backend.shared;
     let reconciler = Arc::new(Reconciler {
-        shared: Arc::clone(shared),
+        backend: Arc::clone(backend),
         status: StatusWriter::default(),
         secrets: SecretSync::new(shared.client.clone()),
         resizer: Resizer::default(),
@@ -65,7 +67,11 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let reconciler = Arc::clone(&reconciler);
         async move { reconciler.reconcile(&uid).await }
     });
-    tokio::join!(queue, orphans::run(shared), reconciler.refresh_secrets());
+    tokio::join!(
+        queue,
+        orphans::run(shared, |_| false),
+        reconciler.refresh_secrets()
+    );
 }
 
 impl Reconciler {
@@ -73,7 +79,7 @@ impl Reconciler {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
             for uid in self.secrets.due() {
-                self.shared.queue.add(uid);
+                self.backend.shared.queue.add(uid);
             }
         }
     }
@@ -83,7 +89,7 @@ impl Reconciler {
     /// # Errors
     /// The caller retries with backoff.
     async fn reconcile(&self, uid: &str) -> Result<(), String> {
-        let shared = &self.shared;
+        let shared = &self.backend.shared;
         let Some(pod) = shared.pods.get(uid) else {
             if orphans::without_pod(shared, uid).await? {
                 self.forget(uid);
@@ -109,18 +115,18 @@ impl Reconciler {
         let (run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         let is_last = |ended: &u32| live.is_none() && run.attempt <= ended.saturating_add(1);
         if let Some(ended) = ended_attempt(&pod).filter(is_last)
-            && shared.needs_admission(&pod)
+            && self.backend.needs_admission(&pod)
         {
-            return readmit(shared, &pod, node, &RunId::new(run.task, ended)).await;
+            return readmit(&self.backend, &pod, node, &RunId::new(run.task, ended)).await;
         }
         let resize_state = match &live {
-            Some(info) => self.resizer.resize(shared, &pod, info).await,
+            Some(info) => self.resizer.resize(&self.backend, &pod, info).await,
             None => None,
         };
         let (update, missing) = (update.as_ref(), self.secrets.missing(uid));
         let synced = self
             .status
-            .sync(shared, &pod, update, resize_state, missing);
+            .sync(&self.backend, &pod, update, resize_state, missing);
         synced.await?;
         self.sync_lifecycle(&pod, node, update).await
     }
@@ -132,7 +138,7 @@ impl Reconciler {
         node: &str,
         update: Option<&TaskUpdate>,
     ) -> Result<(), String> {
-        let shared = &self.shared;
+        let shared = &self.backend.shared;
         let uid = uid_of(pod);
         let (run, live) = shared.runs.run_of(uid).map_err(|error| error.to_string())?;
         // The run may have ended since `update` was read.
@@ -149,9 +155,9 @@ impl Reconciler {
                 Some(info) => {
                     self.kill(pod, &info).await?;
                     // Its tokens must last through a long grace period.
-                    let group = shared.runs.group(&info.run);
+                    let group = self.backend.group(&info.run);
                     match group.is_some_and(|group| !group.awaits_supplies && !group.over) {
-                        true => self.secrets.sync(shared, pod, &info).await,
+                        true => self.secrets.sync(&self.backend, pod, &info).await,
                         false => Ok(()),
                     }
                 }
@@ -165,7 +171,7 @@ impl Reconciler {
             // A simulated agent has no address to send secrets to.
             let has_address = !shared.agent_address(&info).is_empty();
             return if has_address {
-                self.secrets.sync(shared, pod, &info).await
+                self.secrets.sync(&self.backend, pod, &info).await
             } else {
                 Ok(())
             };
@@ -174,7 +180,7 @@ impl Reconciler {
         if is_done {
             return Ok(());
         }
-        if run.attempt == 1 && shared.needs_admission(pod) {
+        if run.attempt == 1 && self.backend.needs_admission(pod) {
             return self.admit(pod, node).await;
         }
         // The cache may not show a terminal status that was just written.
@@ -190,7 +196,7 @@ impl Reconciler {
 
     /// Kills the run of a terminating pod with the pod's grace period.
     async fn kill(&self, pod: &Pod, info: &RunInfo) -> Result<(), String> {
-        let shared = &self.shared;
+        let shared = &self.backend.shared;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
         // The grace period runs from the first kill; a later deletion may shorten it.
         let before = self.kills.lock().get(&info.run).copied();
@@ -213,7 +219,7 @@ impl Reconciler {
 
     /// Commits a grant for a pod that others bound, or fails the pod as the kubelet would.
     async fn admit(&self, pod: &Pod, node: &str) -> Result<(), String> {
-        let shared = &self.shared;
+        let shared = &self.backend.shared;
         let uid = uid_of(pod);
         let _guard = shared.grants.lock(uid).await;
         let granted = match taken_port(shared, pod) {
@@ -221,7 +227,7 @@ impl Reconciler {
                 let why = format!("another pod uses port {port} on {node}");
                 Err(Refusal::new(Code::Conflict, why))
             }
-            None => commit(shared, pod, node).await.map(drop),
+            None => commit(&*self.backend, pod, node).await.map(drop),
         };
         let Err(refusal) = granted else {
             self.refused.lock().remove(uid);
@@ -279,7 +285,8 @@ impl Reconciler {
 
     /// Drops the state of a deleted pod whose runs have ended.
     fn forget(&self, uid: &str) {
-        self.shared.runs.forget(uid);
+        self.backend.shared.runs.forget(uid);
+        self.backend.forget_groups(uid);
         self.status.forget(uid);
         self.secrets.forget(uid);
         self.resizer.forget(uid);
@@ -301,10 +308,16 @@ async fn remove(shared: &Shared, pod: &Pod) -> Result<(), String> {
 
 /// Grants a pod a new run after a reboot. It waits indefinitely, since devices return only with
 /// their plugins, which may be pods themselves.
-async fn readmit(shared: &Arc<Shared>, pod: &Pod, node: &str, ended: &RunId) -> Result<(), String> {
+async fn readmit(
+    backend: &VirtualBackend,
+    pod: &Pod,
+    node: &str,
+    ended: &RunId,
+) -> Result<(), String> {
+    let shared = &backend.shared;
     let _guard = shared.grants.lock(ended.task.as_str()).await;
     shared.runs.attempted(ended);
-    let Err(why) = commit(shared, &reboot::with_actual_size(pod), node).await else {
+    let Err(why) = commit(backend, &reboot::with_actual_size(pod), node).await else {
         return Ok(());
     };
     if why.is_permanent() {

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub(crate) use self::health::{Condition, Health};
+use super::VirtualBackend;
 use super::node_info::addresses;
 use super::server::{self, Access, Pods, Rules};
 use crate::endpoint::Endpoint;
@@ -40,16 +41,17 @@ pub(crate) struct NodeTasks {
 }
 
 impl NodeTasks {
-    pub(crate) async fn open(
-        shared: &Arc<Shared>,
+    pub(super) async fn open(
+        backend: &Arc<VirtualBackend>,
         endpoint: Option<&Endpoint>,
         (node, agent): (&str, &str),
     ) -> Self {
+        let shared = &backend.shared;
         let mut tasks = JoinSet::new();
         let (reports, mut health) = watch::channel(Health::default());
         // A simulated agent has no address.
         if !agent.is_empty() {
-            tasks.spawn(follow(Arc::clone(shared), agent.to_owned()));
+            tasks.spawn(follow(Arc::clone(backend), agent.to_owned()));
             tasks.spawn(Health::follow(shared.session.node(agent), reports));
             let _elapsed = tokio::time::timeout(FIRST_REPORT_TIMEOUT, health.changed()).await;
         }
@@ -97,13 +99,14 @@ async fn serve(
 }
 
 /// Watches an agent's container states until it is dropped.
-async fn follow(shared: Arc<Shared>, agent: String) {
+async fn follow(backend: Arc<VirtualBackend>, agent: String) {
+    let shared = &backend.shared;
     let framework = shared.session.framework_id().unwrap_or_default();
     let mut groups = shared.session.node(&agent).groups(&framework);
     loop {
         match groups.next().await {
             Ok(Some(state)) => {
-                if let Some(uid) = shared.runs.set_group(state) {
+                if let Some(uid) = backend.set_group(state) {
                     shared.queue.add(uid);
                 }
             }

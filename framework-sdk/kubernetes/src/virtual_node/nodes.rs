@@ -23,6 +23,7 @@ use mete_sdk::{AgentCondition, Resources};
 use serde_json::{Value, json};
 
 use self::ownership::{VERSION_MARK, create, delete, disown, is_virtual};
+use super::VirtualBackend;
 use super::leases::{EXPIRE_AFTER, RENEW_INTERVAL};
 use super::node_info::node_info;
 use super::node_object::{NodeDefaults, amounts, metadata_patch, status, taints};
@@ -88,10 +89,11 @@ struct SyncInput {
 }
 
 /// Runs the controller.
-pub(crate) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(backend: &Arc<VirtualBackend>) {
+    let shared = &backend.shared;
     let mut synced = BTreeMap::new();
     let mut defaults = adopt_nodes(shared, &mut synced).await;
-    let endpoint = endpoint(shared).await;
+    let endpoint = endpoint(backend).await;
     let (mut dns_due, mut skipped) = (Instant::now(), BTreeSet::new());
     loop {
         let changed = tokio::time::timeout(WRITE_INTERVAL.0, shared.nodes.changed());
@@ -112,7 +114,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         for input in inputs.extract_if(.., |it| {
             it.observed.as_deref().is_some_and(|node| !is_virtual(node))
         }) {
-            disown(shared, &input.name);
+            disown(backend, &input.name);
             if skipped.insert(input.name.clone()) {
                 tracing::warn!(
                     node = input.name,
@@ -123,7 +125,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) {
         let elapsed = started_at.elapsed();
         let written = inputs
             .into_iter()
-            .map(|input| sync_node(shared, basis, input));
+            .map(|input| sync_node(backend, basis, input));
         let written = futures_util::stream::iter(written).buffer_unordered(MAX_CONCURRENT);
         let written: Vec<_> = written.collect().await;
         synced.extend(written.into_iter().flatten());
@@ -191,10 +193,11 @@ async fn dns(shared: &Shared) -> Option<Vec<String>> {
 }
 
 /// Sets up the kubelet API's address and certificates; `None` if it is disabled.
-async fn endpoint(shared: &Shared) -> Option<Endpoint> {
+async fn endpoint(backend: &VirtualBackend) -> Option<Endpoint> {
+    let shared = &backend.shared;
     let interface = shared.config.interface.as_ref()?;
     loop {
-        match interface.resolve(&shared.client, &shared.api_server).await {
+        match interface.resolve(&shared.client, &backend.api_server).await {
             Ok(endpoint) => return Some(endpoint),
             Err(error) => tracing::warn!(%error, "cannot set up the kubelet API; retrying"),
         }
@@ -204,10 +207,10 @@ async fn endpoint(shared: &Shared) -> Option<Endpoint> {
 
 impl SyncedNode {
     /// Records that the agent is alive.
-    fn mark_alive(&mut self, shared: &Shared, name: &str) {
+    fn mark_alive(&mut self, backend: &VirtualBackend, name: &str) {
         let was_absent = self.last_seen.elapsed() > EXPIRE_AFTER;
         self.last_seen = Instant::now();
-        let has_expired = shared.leases.mark_alive(name, &self.uid);
+        let has_expired = backend.leases.mark_alive(name, &self.uid);
         if was_absent || has_expired {
             // The Node may have been marked not ready or deleted meanwhile.
             self.written = None;
@@ -333,10 +336,11 @@ fn sync_inputs(shared: &Shared, synced: &mut BTreeMap<String, SyncedNode>) -> Ve
 
 /// Syncs one node. Returns `None` if it does not exist afterwards.
 async fn sync_node(
-    shared: &Arc<Shared>,
+    backend: &Arc<VirtualBackend>,
     (defaults, endpoint): (&NodeDefaults, Option<&Endpoint>),
     input: SyncInput,
 ) -> Option<(String, SyncedNode)> {
+    let shared = &backend.shared;
     let SyncInput {
         name,
         capacity,
@@ -346,10 +350,10 @@ async fn sync_node(
         synced,
     } = input;
     let Some(capacity) = capacity else {
-        shared.leases.remove(&name);
+        backend.leases.remove(&name);
         let synced = synced?;
         if synced.last_seen.elapsed() > DELETE_AFTER && !has_pods(shared, &name) {
-            return match delete(shared, &name).await {
+            return match delete(backend, &name).await {
                 Ok(()) => None,
                 Err(_) => Some((name, synced)),
             };
@@ -366,7 +370,7 @@ async fn sync_node(
             }
         },
     };
-    synced.mark_alive(shared, &name);
+    synced.mark_alive(backend, &name);
     synced.observe(observed);
     if synced.should_wait(is_settled) || synced.is_current(&capacity, &held) {
         return Some((name, synced));
@@ -377,7 +381,7 @@ async fn sync_node(
         None => {
             // The kubelet API gets a new port.
             synced.written = None;
-            NodeTasks::open(shared, endpoint, (&name, agent)).await
+            NodeTasks::open(backend, endpoint, (&name, agent)).await
         }
     };
     let info = node_info(
@@ -386,7 +390,7 @@ async fn sync_node(
         defaults,
         &shared.config,
     );
-    shared.nodes.set_node_info(info);
+    backend.set_node_info(info);
     synced.tasks = Some(tasks);
     let written = write(
         &shared.client,
@@ -402,7 +406,7 @@ async fn sync_node(
         };
         if matches!(error, kube::Error::Api(_)) && nodes.get_opt(&name).await.is_ok_and(is_gone) {
             // The next pass creates it again, unless a kubelet has done so.
-            disown(shared, &name);
+            disown(backend, &name);
             return None;
         }
         tracing::warn!(%error, node = name, "cannot update a Node");
@@ -509,13 +513,13 @@ fn has_pods(shared: &Shared, node: &str) -> bool {
 }
 
 /// Deletes all our Nodes after a teardown. Kubernetes then removes their Leases and pods.
-pub(crate) async fn remove_all(shared: &Shared) {
+pub(super) async fn remove_all(backend: &VirtualBackend) {
     let remove = |node: String| async move {
-        if let Err(error) = delete(shared, &node).await {
+        if let Err(error) = delete(backend, &node).await {
             tracing::warn!(%error, node, "cannot delete a Node; use `kubectl delete node`");
         }
     };
-    futures_util::stream::iter(shared.nodes.names())
+    futures_util::stream::iter(backend.shared.nodes.names())
         .for_each_concurrent(MAX_CONCURRENT, remove)
         .await;
 }

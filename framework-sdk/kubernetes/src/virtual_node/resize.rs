@@ -10,6 +10,7 @@ use mete_sdk::node::groups::size_of;
 use mete_sdk::{Code, RunId, RunInfo, Shape, TaskPhase};
 use parking_lot::Mutex;
 
+use super::VirtualBackend;
 use crate::capacity::Obstacle;
 use crate::pod::fields::node_of;
 use crate::pod::{ResizeState, TargetSize, target_size};
@@ -30,21 +31,17 @@ pub(crate) struct Resizer {
 
 impl Resizer {
     /// Requests a resize if one is needed, and returns its state; `None` if that is not known yet.
-    pub(crate) async fn resize(
+    pub(super) async fn resize(
         &self,
-        shared: &Shared,
+        backend: &VirtualBackend,
         pod: &Pod,
         info: &RunInfo,
     ) -> Option<ResizeState> {
+        let shared = &backend.shared;
         let (uid, node) = (info.run.task.as_str(), node_of(pod)?);
-        let group = shared.runs.group(&info.run)?;
+        let group = backend.group(&info.run)?;
         let current = size_of(&group)?;
-        let target = match target_size(
-            pod,
-            &shared.nodes.node_info(node)?,
-            &info.resources,
-            &current,
-        ) {
+        let target = match target_size(pod, &backend.node_info(node)?, &info.resources, &current) {
             Ok(target) => target,
             Err(why) => return Some(ResizeState::Infeasible(why.to_string())),
         };

@@ -14,6 +14,7 @@ use mete_sdk::node::groups::Supplies;
 use mete_sdk::{RunId, RunInfo};
 use parking_lot::Mutex;
 
+use super::VirtualBackend;
 use super::certificates::Issuer;
 use crate::dra;
 use crate::pod::fields::{all_containers, node_of, uid_of};
@@ -92,21 +93,21 @@ impl SecretSync {
     ///
     /// # Errors
     /// An object is missing or a call failed. The caller retries.
-    pub(crate) async fn sync(
+    pub(super) async fn sync(
         &self,
-        shared: &Shared,
+        backend: &VirtualBackend,
         pod: &Pod,
         info: &RunInfo,
     ) -> Result<(), String> {
+        let shared = &backend.shared;
         let uid = uid_of(pod);
         let references = references_of(pod);
         let node = node_of(pod).unwrap_or_default();
-        let node_info = shared
-            .nodes
+        let node_info = backend
             .node_info(node)
             .ok_or("the pod's node is not known yet")?;
         let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-        let group = shared.runs.group(&info.run).unwrap_or_default();
+        let group = backend.group(&info.run).unwrap_or_default();
         let addresses = match on_host {
             true => node_info.addresses.clone(),
             false => group.addresses,

@@ -12,6 +12,7 @@ use mete_sdk::{AgentCondition, Code, RunId, TaskUpdate};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
+use super::VirtualBackend;
 use crate::dra;
 use crate::patch::patch_status;
 use crate::pod::fields::{is_finished, node_of, uid_of};
@@ -42,21 +43,22 @@ impl StatusWriter {
     ///
     /// # Errors
     /// The write failed, or the agent has not reported the final container states yet.
-    pub(crate) async fn sync(
+    pub(super) async fn sync(
         &self,
-        shared: &Shared,
+        backend: &VirtualBackend,
         pod: &Pod,
         update: Option<&TaskUpdate>,
         resize_state: Option<ResizeState>,
         missing: Option<Missing>,
     ) -> Result<(), String> {
+        let shared = &backend.shared;
         let uid = uid_of(pod);
         let run = update.map(TaskUpdate::run);
         let Some(run) = run.or_else(|| shared.newest_run(uid)) else {
             return Ok(());
         };
         let is_end = update.is_some_and(TaskUpdate::is_terminal);
-        let mut group = shared.runs.group(&run);
+        let mut group = backend.group(&run);
         if is_end && !is_finished(pod) && group.as_ref().is_none_or(|group| !group.over) {
             match last_state(shared, &run).await {
                 Ok(last) => group = last.or(group),
@@ -72,7 +74,7 @@ impl StatusWriter {
         // A terminal status is final.
         if has_report && !awaits_reason && !is_finished(pod) {
             let node = node_of(pod).unwrap_or_default();
-            let node_info = shared.nodes.node_info(node).unwrap_or_else(|| NodeInfo {
+            let node_info = backend.node_info(node).unwrap_or_else(|| NodeInfo {
                 name: node.to_owned(),
                 ..NodeInfo::default()
             });

@@ -10,11 +10,12 @@ use mete_sdk::{Code, Grant, RunId, RunInfo, TaskPhase};
 
 use super::gate::Verdict;
 use super::sets::Member;
-use crate::bind::{launch_of, release};
+use crate::bind::release;
 use crate::capacity::node_of_run;
 use crate::dra::{chosen, has_claims};
 use crate::error::Refusal;
-use crate::kubelet::bind::assume;
+use crate::kubelet::KubeletBackend;
+use crate::kubelet::bind::{assume, build_launch};
 use crate::pod::fields::{namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
 
@@ -106,10 +107,11 @@ impl Attempt {
     /// The attempt must be aborted.
     pub(super) async fn advance(
         &mut self,
-        shared: &Shared,
+        backend: &KubeletBackend,
         pending: &[Arc<Pod>],
         missing: usize,
     ) -> Result<(), Refusal> {
+        let shared = &backend.shared;
         let members = pending
             .iter()
             .filter_map(|pod| Some((&**pod, self.assignments.get(uid_of(pod))?)));
@@ -137,7 +139,7 @@ impl Attempt {
             );
             return Err(Refusal::new(Code::AlreadyTerminal, why));
         }
-        let is_at_barrier = |pod: &Pod| shared.kubelet.gangs.is_at_barrier(uid_of(pod));
+        let is_at_barrier = |pod: &Pod| backend.gangs.is_at_barrier(uid_of(pod));
         let arrived = members.iter().filter(|(pod, _)| is_at_barrier(pod)).count();
         if arrived > self.progress.0 {
             self.progress = (arrived, Instant::now());
@@ -160,8 +162,8 @@ impl Attempt {
             {
                 "the agent did not confirm its grant".to_owned()
             } else {
-                let admitted = assume(shared, pod, &assignment.node);
-                shared.kubelet.pending.release(uid_of(pod));
+                let admitted = assume(backend, pod, &assignment.node);
+                backend.pending.release(uid_of(pod));
                 admitted.err()?.message
             };
             Some(format!(
@@ -183,10 +185,11 @@ impl Attempt {
     }
 
     /// Releases the grants of the members that are not bound.
-    pub(super) async fn abort(self, shared: &Shared) {
+    pub(super) async fn abort(self, backend: &KubeletBackend) {
+        let shared = &backend.shared;
         for uid in self.assignments.keys() {
             let _guard = shared.grants.lock(uid).await;
-            shared.kubelet.usage.lock().remove_unbound(uid);
+            backend.usage.lock().remove_unbound(uid);
             let is_bound = shared
                 .pods
                 .get(uid)
@@ -223,7 +226,7 @@ async fn send_grant(
         let (mut run, ending) = shared.runs.run_of(uid_of(pod))?;
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;
-        let launch = launch_of(shared, pod, &run, node).await?;
+        let launch = build_launch(shared, pod, &run, node).await?;
         let spot = shared.capacity.lock().take_for(
             claim.as_ref(),
             &run,

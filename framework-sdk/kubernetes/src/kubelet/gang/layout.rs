@@ -11,6 +11,7 @@ use mete_sdk::model::fit_on;
 use mete_sdk::{FreeAgent, Resources};
 
 use super::sets::Member;
+use crate::kubelet::KubeletBackend;
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
 use crate::shared::Shared;
 
@@ -85,7 +86,8 @@ struct Pool {
 }
 
 /// The layout on the gang's offers, and on free resources where its rules exclude an offer.
-pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<String>> {
+pub(super) fn on_offers(backend: &KubeletBackend, members: &[Member]) -> Option<Vec<String>> {
+    let shared = &backend.shared;
     let mut bins = Vec::new();
     let capacity = shared.capacity.lock();
     for (node, node_capacity) in capacity.nodes() {
@@ -121,8 +123,7 @@ pub(super) fn on_offers(shared: &Shared, members: &[Member]) -> Option<Vec<Strin
                 .iter()
                 .filter_map(|it| it.needs.requests.get(resource).copied());
             own.fold(
-                shared
-                    .kubelet
+                backend
                     .usage
                     .lock()
                     .requested(name, resource)

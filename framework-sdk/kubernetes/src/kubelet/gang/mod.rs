@@ -23,8 +23,10 @@ use mete_sdk::{Code, Refuse, RunInfo};
 use self::attempt::Attempt;
 pub(crate) use self::gate::Gate;
 use self::gate::Verdict;
+use super::KubeletBackend;
 use super::assumed::with_cluster;
 use super::retry::request_retry;
+use crate::backend::Backend as _;
 use crate::error::Refusal;
 use crate::pod::fields::uid_of;
 use crate::pod_group::{self, CLAIM_PREFIX, Group, Minimums};
@@ -69,7 +71,7 @@ impl Gang {
     /// Why the gang waits.
     async fn step(
         &mut self,
-        shared: &Shared,
+        backend: &KubeletBackend,
         group: &Group,
         pending: &[Arc<Pod>],
         missing: usize,
@@ -82,14 +84,14 @@ impl Gang {
         let mut attempt = match self
             .attempt
             .take()
-            .or_else(|| Attempt::recover(shared, pending))
+            .or_else(|| Attempt::recover(&backend.shared, pending))
         {
             Some(attempt) => attempt,
-            None => self.claim(shared, group, pending, missing).await?,
+            None => self.claim(backend, group, pending, missing).await?,
         };
         self.claims = attempt.claims().collect();
-        if let Err(why) = attempt.advance(shared, pending, missing).await {
-            attempt.abort(shared).await;
+        if let Err(why) = attempt.advance(backend, pending, missing).await {
+            attempt.abort(backend).await;
             let why = group.refusal(
                 why.code.unwrap_or(Code::Unknown),
                 format!("could not start and will try again ({why})"),
@@ -106,11 +108,12 @@ impl Gang {
     /// Declares the gang's claims, and plans an attempt once all of them have offers.
     async fn claim(
         &mut self,
-        shared: &Shared,
+        backend: &KubeletBackend,
         group: &Group,
         pending: &[Arc<Pod>],
         missing: usize,
     ) -> Result<Attempt, Refusal> {
+        let shared = &backend.shared;
         if pending.len() < missing {
             let text = format!(
                 "waits for {} more of its pods to be created or ungated",
@@ -119,7 +122,7 @@ impl Gang {
             return Err(group.refusal(Code::GangBelowMinimum, text));
         }
         let members = with_cluster(shared, &[], |cluster| {
-            sets::choose(shared, cluster, group, pending, missing)
+            sets::choose(backend, cluster, group, pending, missing)
         })?;
         if !members
             .iter()
@@ -155,7 +158,7 @@ impl Gang {
             let earlier = self.failure.as_ref().map(|(why, _)| why.clone());
             return Err(earlier.unwrap_or_else(|| group.refusal(Code::GangBelowMinimum, text)));
         }
-        if let Some(nodes) = layout::on_offers(shared, &members) {
+        if let Some(nodes) = layout::on_offers(backend, &members) {
             return Ok(Attempt::new(&members, nodes));
         }
         let why = no_layout("the nodes that have room");
@@ -192,7 +195,8 @@ struct Controller {
 
 impl Controller {
     /// Advances all gangs, and returns the verdicts on their pending pods.
-    async fn pass(&mut self, shared: &Shared) -> Vec<(String, Verdict)> {
+    async fn pass(&mut self, backend: &KubeletBackend) -> Vec<(String, Verdict)> {
+        let shared = &backend.shared;
         let mut groups: BTreeMap<Group, Vec<Arc<Pod>>> = BTreeMap::new();
         for pod in shared.pods.lock().pods().values() {
             if let Some(group) = Group::of(pod) {
@@ -223,7 +227,7 @@ impl Controller {
                 Ok(min) => {
                     let mut gang = before.remove(&group).unwrap_or_default();
                     gang.min = min;
-                    let why = Box::pin(gang.step(shared, &group, &pods, min - started))
+                    let why = Box::pin(gang.step(backend, &group, &pods, min - started))
                         .await
                         .err();
                     self.gangs.insert(group.clone(), gang);
@@ -243,7 +247,7 @@ impl Controller {
         }
         for gang in before.into_values() {
             if let Some(attempt) = gang.attempt {
-                attempt.abort(shared).await;
+                attempt.abort(backend).await;
             }
         }
         verdicts
@@ -251,18 +255,19 @@ impl Controller {
 }
 
 /// Runs the gang controller.
-pub(super) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(backend: &Arc<KubeletBackend>) {
+    let shared = &backend.shared;
     shared.until_ready().await;
-    let (gate, mut controller) = (&shared.kubelet.gangs, Controller::default());
+    let (gate, mut controller) = (&backend.gangs, Controller::default());
     loop {
         // Until the pods' nodes are known again, keep an earlier process's claims in the queue.
-        let has_recovered = shared.kubelet.has_recovered();
+        let has_recovered = backend.has_recovered();
         let started_at = Instant::now();
-        let uids = gate.publish(controller.pass(shared).await);
+        let uids = gate.publish(controller.pass(backend).await);
         let elapsed = started_at.elapsed();
         if !uids.is_empty() {
             shared.requests.notify();
-            tokio::spawn(retry(Arc::clone(shared), uids));
+            tokio::spawn(retry(Arc::clone(backend), uids));
         }
         let wanted: BTreeSet<String> = controller
             .gangs
@@ -277,13 +282,13 @@ pub(super) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-async fn retry(shared: Arc<Shared>, uids: Vec<String>) {
-    let shared = &shared;
+async fn retry(backend: Arc<KubeletBackend>, uids: Vec<String>) {
+    let (shared, gate) = (&backend.shared, &backend.gangs);
     let one = |uid: String| async move {
         if let Some(pod) = shared.pods.get(&uid)
             && !request_retry(shared, &pod).await
         {
-            shared.kubelet.gangs.retry_failed(&uid);
+            gate.retry_failed(&uid);
         }
     };
     stream::iter(uids)

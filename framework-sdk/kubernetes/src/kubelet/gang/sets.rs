@@ -11,6 +11,7 @@ use mete_sdk::{Claim, Code, Shape, TaskPhase};
 use crate::demand::{claim_on, current_request};
 use crate::dra::demand_of;
 use crate::error::Refusal;
+use crate::kubelet::KubeletBackend;
 use crate::kubelet::filter::{check, slots};
 use crate::kubelet::needs::Needs;
 use crate::placement::Cluster;
@@ -35,12 +36,13 @@ pub(super) struct Member {
 
 /// The first `count` of the pending pods that have a node, the most constrained first.
 pub(super) fn choose(
-    shared: &Shared,
+    backend: &KubeletBackend,
     cluster: &Cluster<'_>,
     group: &Group,
     pending: &[Arc<Pod>],
     count: usize,
 ) -> Result<Vec<Member>, Refusal> {
+    let shared = &backend.shared;
     let (mut members, mut obstacle) = (Vec::new(), None);
     let mut nodes_by_request = BTreeMap::new();
     for pod in pending {
@@ -48,11 +50,11 @@ pub(super) fn choose(
             let shape = demand_of(shared, pod)
                 .ok_or_else(|| Refusal::new(Code::NotFound, "a ResourceClaim is missing"))?;
             let request = current_request(shared, pod, &shape);
-            let candidates = shared.kubelet.pending.candidates(pod);
+            let candidates = backend.pending.candidates(pod);
             let key = (request.id.clone(), candidates.is_some());
             let nodes = Arc::clone(nodes_by_request.entry(key).or_insert_with(|| {
                 let (mut nodes, (eligible, _)) = (
-                    slots(shared, &[uid_of(pod)]),
+                    slots(backend, &[uid_of(pod)]),
                     cluster.eligible(&request.rules),
                 );
                 nodes.retain(|node, _| eligible.contains(node.as_str()));
@@ -64,7 +66,7 @@ pub(super) fn choose(
                     .flat_map(|it| it.first())
                     .map(String::as_str)
                     .collect();
-                let why = check(shared, uid_of(pod), &needs, &names)
+                let why = check(backend, uid_of(pod), &needs, &names)
                     .into_values()
                     .next();
                 return Err(why.unwrap_or_else(|| {

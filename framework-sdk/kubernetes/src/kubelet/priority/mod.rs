@@ -22,9 +22,10 @@ use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_proto::explain::v1::{ExplainRequest, Subject};
 use mete_sdk::{Code, Connection};
 
-pub(crate) use self::nominations::Nominations;
+pub(super) use self::nominations::Nominations;
 use self::plan::{Plan, Planner};
 use self::victims::{Budgets, priority};
+use super::KubeletBackend;
 use super::controller::disrupt;
 use super::pending::reached_extender;
 use super::pods::is_overhead;
@@ -39,7 +40,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The UIDs of a preemptor and its victims.
 type PlanKey = Vec<String>;
 
-pub(super) async fn run(shared: &Shared) {
+pub(super) async fn run(backend: &KubeletBackend) {
+    let shared = &backend.shared;
     shared.until_ready().await;
     let mut proposed = BTreeSet::new();
     loop {
@@ -53,11 +55,11 @@ pub(super) async fn run(shared: &Shared) {
             .collect::<Vec<_>>();
         let (pending, others): (Vec<_>, Vec<_>) =
             pods.into_iter().partition(|pod| shared.is_ours(pod));
-        if shared.kubelet.nominations.prune(&pending) {
+        if backend.nominations.prune(&pending) {
             shared.requests.notify();
         }
         let mut roles: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
-        for pod in pending.iter().filter(|pod| may_preempt(shared, pod)) {
+        for pod in pending.iter().filter(|pod| may_preempt(backend, pod)) {
             roles
                 .entry(shared.role_for(pod))
                 .or_default()
@@ -72,7 +74,7 @@ pub(super) async fn run(shared: &Shared) {
                 .filter(|pod| shared.role_for(pod) == role)
                 .cloned()
                 .collect();
-            match pass(shared, preemptors, &bound, &before).await {
+            match pass(backend, preemptors, &bound, &before).await {
                 Ok(plans) => proposed.extend(plans),
                 Err(why) => tracing::warn!(why, role, "cannot preempt pods by priority; retrying"),
             }
@@ -80,23 +82,24 @@ pub(super) async fn run(shared: &Shared) {
     }
 }
 
-fn may_preempt(shared: &Shared, pod: &Pod) -> bool {
+fn may_preempt(backend: &KubeletBackend, pod: &Pod) -> bool {
     pod.spec
         .as_ref()
         .and_then(|it| it.preemption_policy.as_deref())
         != Some("Never")
-        && !shared.kubelet.nominations.contains(uid_of(pod))
-        && !shared.kubelet.gangs.holds(pod)
+        && !backend.nominations.contains(uid_of(pod))
+        && !backend.gangs.holds(pod)
         && reached_extender(pod) == Some(true)
 }
 
 /// Carries out one role's plans that were `proposed` before, and returns the new ones.
 async fn pass(
-    shared: &Shared,
+    backend: &KubeletBackend,
     mut preemptors: Vec<Arc<Pod>>,
     bound: &[Arc<Pod>],
     proposed: &BTreeSet<PlanKey>,
 ) -> Result<Vec<PlanKey>, String> {
+    let shared = &backend.shared;
     let lowest = bound
         .iter()
         .map(|it| priority(it))
@@ -105,7 +108,7 @@ async fn pass(
     preemptors.retain(|pod| priority(pod) > lowest);
     preemptors.sort_by_key(|pod| (Reverse(priority(pod)), pod.creation_timestamp()));
     let plans = |budgets| {
-        let mut plans = Planner::new(shared, bound, budgets).plans(&preemptors);
+        let mut plans = Planner::new(backend, bound, budgets).plans(&preemptors);
         plans.retain(|plan| !plan.victims.is_empty());
         plans
     };
@@ -127,9 +130,9 @@ async fn pass(
             .collect();
         let is_due = proposed.contains(&key) && !postponed.contains(&plan.node);
         if is_due && !is_left_to_masters(shared, &plan.claim).await? {
-            preempt(shared, &plan)
+            preempt(backend, &plan)
                 .await
-                .inspect_err(|_| shared.kubelet.nominations.remove(uid_of(&plan.pod)))?;
+                .inspect_err(|_| backend.nominations.remove(uid_of(&plan.pod)))?;
         } else {
             postponed.insert(plan.node);
             new.push(key);
@@ -184,16 +187,15 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         .any(|it| codes.iter().any(|code| it.code == code.as_str())))
 }
 
-async fn preempt(
-    shared: &Shared,
-    Plan {
+async fn preempt(backend: &KubeletBackend, plan: &Plan) -> Result<(), String> {
+    let shared = &backend.shared;
+    let Plan {
         pod, node, victims, ..
-    }: &Plan,
-) -> Result<(), String> {
+    } = plan;
     if !shared
         .pods
         .get(uid_of(pod))
-        .is_some_and(|pod| shared.is_ours(&pod) && may_preempt(shared, &pod))
+        .is_some_and(|pod| shared.is_ours(&pod) && may_preempt(backend, &pod))
     {
         return Ok(());
     }
@@ -201,7 +203,7 @@ async fn preempt(
         .iter()
         .filter_map(|it| it.spec.as_ref()?.termination_grace_period_seconds)
         .max();
-    shared.kubelet.nominations.insert(
+    backend.nominations.insert(
         uid_of(pod),
         node,
         Duration::from_secs(grace.unwrap_or(0).unsigned_abs()),

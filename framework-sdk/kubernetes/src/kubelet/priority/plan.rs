@@ -9,6 +9,7 @@ use mete_sdk::{Code, Resources};
 
 use super::victims::{Budgets, priority, select};
 use crate::dra::demand_of;
+use crate::kubelet::KubeletBackend;
 use crate::kubelet::admission::{Amounts, requests};
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
 use crate::kubelet::filter::{check, pair};
@@ -17,7 +18,6 @@ use crate::kubelet::needs::Needs;
 use crate::placement::Rules;
 use crate::pod::fields::{namespace_and_name, node_of, uid_of};
 use crate::pod_group::Group;
-use crate::shared::Shared;
 
 /// Preemptors per role and pass.
 const MAX_PLANS: usize = 32;
@@ -41,7 +41,7 @@ struct Bound<'a> {
 }
 
 pub(super) struct Planner<'a> {
-    shared: &'a Shared,
+    backend: &'a KubeletBackend,
     budgets: Budgets,
     nodes: BTreeMap<&'a str, Vec<Bound<'a>>>,
     gangs: BTreeMap<Group, Vec<Arc<Pod>>>,
@@ -52,7 +52,12 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(shared: &'a Shared, bound: &'a [Arc<Pod>], budgets: Budgets) -> Self {
+    pub(super) fn new(
+        backend: &'a KubeletBackend,
+        bound: &'a [Arc<Pod>],
+        budgets: Budgets,
+    ) -> Self {
+        let shared = &backend.shared;
         let (mut nodes, mut gangs) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         let mut terminating = BTreeSet::new();
         for pod in bound {
@@ -78,14 +83,14 @@ impl<'a> Planner<'a> {
                     gang,
                 });
         }
-        let mut nominated = shared.kubelet.nominations.active(shared);
+        let mut nominated = backend.nominations.active(shared);
         nominated.retain(|(pod, _)| {
             bound
                 .first()
                 .is_some_and(|it| shared.role_for(it) == shared.role_for(pod))
         });
         Self {
-            shared,
+            backend,
             budgets,
             nodes,
             gangs,
@@ -98,7 +103,7 @@ impl<'a> Planner<'a> {
     pub(super) fn plans(mut self, preemptors: &[Arc<Pod>]) -> Vec<Plan> {
         let mut skipped_claims = BTreeSet::new();
         let plans = preemptors.iter().filter_map(|pod| {
-            let needs = Needs::of(self.shared, pod)
+            let needs = Needs::of(&self.backend.shared, pod)
                 .ok()
                 .filter(|it| !skipped_claims.contains(&it.claim))?;
             let Some((node, victims)) = self.best_node(pod, &needs) else {
@@ -120,12 +125,12 @@ impl<'a> Planner<'a> {
     }
 
     fn best_node(&self, pod: &Pod, needs: &Needs) -> Option<(String, Vec<Arc<Pod>>)> {
-        let pending = &self.shared.kubelet.pending;
+        let pending = &self.backend.pending;
         let candidates = pending
             .candidates(pod)
             .filter(|_| pending.over_quota(uid_of(pod)).is_none())?;
         let mut names: Vec<&str> = candidates.iter().map(String::as_str).collect();
-        let refused = check(self.shared, uid_of(pod), needs, &names);
+        let refused = check(self.backend, uid_of(pod), needs, &names);
         if refused.len() < names.len()
             || refused
                 .values()
@@ -140,15 +145,17 @@ impl<'a> Planner<'a> {
                 .map(|(pod, node)| bound_to(pod, node))
                 .collect();
             let labels = self
+                .backend
                 .shared
                 .watched
                 .get()?
                 .labels_of(namespace_and_name(pod).0);
             let rules = self
+                .backend
                 .shared
                 .requests
                 .with_terms(|terms| Rules::of(pod, BTreeMap::new(), terms, labels));
-            with_cluster(self.shared, &assumed, |cluster| {
+            with_cluster(&self.backend.shared, &assumed, |cluster| {
                 let (eligible, _) = cluster.eligible(&rules);
                 names.retain(|name| eligible.contains(name));
             });
@@ -162,7 +169,7 @@ impl<'a> Planner<'a> {
     }
 
     fn victims_on(&self, name: &str, pod: &Pod, needs: &Needs) -> Option<Vec<Arc<Pod>>> {
-        let (shared, node_pods) = (self.shared, self.nodes.get(name)?);
+        let (shared, node_pods) = (&self.backend.shared, self.nodes.get(name)?);
         let (node, node_capacity) = pair(shared, &shared.capacity.lock(), name)
             .map(|(node, node_capacity)| (node, node_capacity.clone()))
             .ok()?;
@@ -183,7 +190,7 @@ impl<'a> Planner<'a> {
                     || victims.iter().any(|pod| Arc::ptr_eq(pod, it.pod))
             });
             let requested = |resource: &str| {
-                let all = shared.kubelet.usage.lock().requested(name, resource).all;
+                let all = self.backend.usage.lock().requested(name, resource).all;
                 let non_terminating = gone
                     .clone()
                     .filter_map(|it| it.requests.get(resource).copied())

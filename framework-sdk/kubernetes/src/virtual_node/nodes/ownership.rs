@@ -8,6 +8,7 @@ use crate::capacity::NodeCapacity;
 use crate::pod::fields::{node_of, uid_of};
 use crate::shared::Shared;
 use crate::util::{AGENT, MANAGER, delete_params, ignore_stale};
+use crate::virtual_node::VirtualBackend;
 use crate::virtual_node::node_object::new_node;
 
 /// Part of a virtual Node's `kubeletVersion`.
@@ -55,17 +56,17 @@ pub(super) async fn create(
 }
 
 /// Stops maintaining a Node, its Lease and its pods.
-pub(super) fn disown(shared: &Shared, name: &str) {
-    shared.leases.remove(name);
-    shared.nodes.remove(name);
+pub(super) fn disown(backend: &VirtualBackend, name: &str) {
+    backend.leases.remove(name);
+    backend.shared.nodes.remove(name);
 }
 
 /// Deletes a Node if it is still virtual.
-pub(super) async fn delete(shared: &Shared, name: &str) -> kube::Result<()> {
-    let nodes: Api<Node> = Api::all(shared.client.clone());
+pub(super) async fn delete(backend: &VirtualBackend, name: &str) -> kube::Result<()> {
+    let nodes: Api<Node> = Api::all(backend.shared.client.clone());
     if let Some(node) = nodes.get_opt(name).await?.filter(is_virtual) {
         ignore_stale(nodes.delete(name, &delete_params(node.uid())).await)?;
     }
-    disown(shared, name);
+    disown(backend, name);
     Ok(())
 }
