@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use crate::chaos::is_apart;
+use crate::chaos::has_namespaces;
 use crate::chaos::machines::{Machines, Plan};
-use crate::support::{DESK, Site, command, holds, until};
+use crate::support::{CLIENT, Site, command, holds, until};
 
 /// A site on machines of these names, at 10.77.0.1 and up. None has a default route. Bind both in
 /// this order, so that the site is dropped first.
@@ -17,16 +17,19 @@ fn site_on(names: &[&str]) -> (Machines, Site) {
     };
     let machines = Machines::start(&names.iter().map(plan).collect::<Vec<_>>()).expect("permitted");
     for name in names {
-        site.place(name, machines.way(name));
+        site.set_prefix(name, machines.prefix(name));
     }
     (machines, site)
 }
 
 fn sh(machines: &Machines, name: &str, script: &str) {
-    let way = machines.way(name);
+    let prefix = machines.prefix(name);
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; set -e; {script}");
-    let mut command = Command::new(&way[0]);
-    let status = command.args(&way[1..]).args(["sh", "-c", &script]).status();
+    let mut command = Command::new(&prefix[0]);
+    let status = command
+        .args(&prefix[1..])
+        .args(["sh", "-c", &script])
+        .status();
     assert!(status.expect("nsenter").success(), "{script}");
 }
 
@@ -41,10 +44,10 @@ fn add_other_network(machines: &Machines, name: &str) {
 fn start_master(site: &mut Site, name: &str, init: &[&str]) -> String {
     let state = site.arg(name);
     let init = [&["master", "init", "--state-dir", &state], init].concat();
-    let founded = site.json_on(name, &init);
+    let initialized = site.json_on(name, &init);
     let start = ["master", "start", "--state-dir", &state, "--insecure"];
     site.spawn(name, &[&start[..], &["--listen", "0.0.0.0:7443"]].concat());
-    founded.one()["cluster_id"]
+    initialized.one()["cluster_id"]
         .as_str()
         .expect("an id")
         .to_owned()
@@ -78,11 +81,11 @@ fn wait_for_voters(site: &Site, expected: &[&str]) {
 }
 
 #[test]
-fn daemons_on_all_interfaces_publish_the_network_of_the_cluster() {
-    if !is_apart() {
+fn wildcard_listeners_advertise_cluster_network() {
+    if !has_namespaces() {
         return;
     }
-    let (machines, mut site) = site_on(&["m1", "m2", "m3", "n1", "batch", DESK]);
+    let (machines, mut site) = site_on(&["m1", "m2", "m3", "n1", "batch", CLIENT]);
     for name in ["m1", "m2", "m3", "n1", "batch"] {
         add_other_network(&machines, name);
     }
@@ -100,7 +103,7 @@ fn daemons_on_all_interfaces_publish_the_network_of_the_cluster() {
     start_batch(&mut site, &["--listen", "0.0.0.0:0"]);
     assert_eq!(site.cli("run -- echo hello").done(), "hello");
 
-    // The master that joined has never been told its address at a start.
+    // The master that joined was never started with its address.
     site.until_done(&["admin", "raft", "transfer", "--to", "m3"]);
     until("m3 to lead", || {
         let status = site.json(&["status"]);
@@ -116,11 +119,11 @@ fn daemons_on_all_interfaces_publish_the_network_of_the_cluster() {
 }
 
 #[test]
-fn a_loopback_address_gets_a_warning_and_advertise_gets_through_nat() {
-    if !is_apart() {
+fn loopback_warns_and_advertise_crosses_nat() {
+    if !has_namespaces() {
         return;
     }
-    let (machines, mut site) = site_on(&["m1", "n1", "batch", DESK]);
+    let (machines, mut site) = site_on(&["m1", "n1", "batch", CLIENT]);
     site.set_address("10.77.0.1:7443");
     start_master(&mut site, "m1", &[]);
     wait_for_voters(&site, &["10.77.0.1:7443"]);
@@ -151,11 +154,11 @@ fn a_loopback_address_gets_a_warning_and_advertise_gets_through_nat() {
 }
 
 #[test]
-fn a_dev_cluster_on_all_interfaces_runs_jobs_for_another_machine() {
-    if !is_apart() {
+fn dev_cluster_serves_remote_clients() {
+    if !has_namespaces() {
         return;
     }
-    let (_machines, mut site) = site_on(&["dev", DESK]);
+    let (_machines, mut site) = site_on(&["dev", CLIENT]);
     let dev = [
         "dev",
         "--headless",

@@ -12,8 +12,8 @@ fn is_alive((pid, since): (u32, u64)) -> bool {
     alive_since(pid) == Some(since)
 }
 
-/// A job whose process names itself and ends with this code once it is told to by a file. Told by a
-/// signal it waits for another file.
+/// Submits a job that writes its PID and exits with `code` once `go.NAME` exists. After SIGTERM it
+/// waits for the file `end`.
 fn submit(site: &Site, name: &str, code: u8) -> String {
     let script = format!(
         "trap 'while [ ! -e end ]; do sleep 0.05; done; exit 1' TERM; echo $$ >> pid.{name}; \
@@ -30,7 +30,7 @@ fn submit_and_wait(site: &Site, name: &str, code: u8) -> String {
     job
 }
 
-fn let_go(site: &Site, name: &str) {
+fn release(site: &Site, name: &str) {
     std::fs::write(site.path("work").join(format!("go.{name}")), "").expect("a file");
 }
 
@@ -48,23 +48,23 @@ fn start_master(site: &mut Site, name: &str, directory: &str, listen: &str) {
 
 type Process = (u32, u64);
 
-/// What runs when the backup is taken, and what the backup knows nothing of.
+/// Tasks from before and after a backup.
 struct Fixture {
     site: Site,
     file: String,
-    /// Run from before the backup to the end.
+    /// `web` and `long` run from before the backup to the end of the test.
     web: Process,
     long: (String, Process),
     /// Ends after the backup.
     between: String,
     /// Begins after the backup.
     after: (String, Process),
-    /// The last revision that the old cluster has told.
+    /// The last revision that the old cluster reported.
     revision: u64,
 }
 
-/// A service, a job that goes on and one that ends soon; all known to run.
-fn begin() -> (Site, [String; 2], [Process; 2]) {
+/// Starts a service, a long job and a short job, and waits until the master sees all running.
+fn start_workload() -> (Site, [String; 2], [Process; 2]) {
     let mut site = Site::cluster();
     let work = site.arg("work");
     let script = format!("cd {work}; echo $$ > pid.web; exec sleep 10000");
@@ -81,7 +81,7 @@ fn begin() -> (Site, [String; 2], [Process; 2]) {
     (site, [long, between], processes)
 }
 
-/// Takes a backup, which says the same of itself when it is looked at.
+/// Takes a backup and checks that `inspect` reports the same metadata.
 fn save(site: &Site) -> String {
     let file = site.arg("backup");
     let saved = site.json(&["admin", "snapshot", "save", &file]);
@@ -93,9 +93,9 @@ fn save(site: &Site) -> String {
     let size = std::fs::metadata(&file).expect("the file").len();
     assert_eq!(saved["bytes"], size, "{saved}");
     let again = site.mete(&["admin", "snapshot", "save", &file]);
-    again.refused(1, "ALREADY_EXISTS").says("--force");
-    let seen = site.json(&["admin", "snapshot", "inspect", &file]);
-    let seen = seen.one();
+    again.refused(1, "ALREADY_EXISTS").stderr_has("--force");
+    let inspected = site.json(&["admin", "snapshot", "inspect", &file]);
+    let inspected = inspected.one();
     let same = [
         "cluster_id",
         "index",
@@ -106,40 +106,40 @@ fn save(site: &Site) -> String {
         "taken",
     ];
     for field in same {
-        assert_eq!(seen[field], saved[field], "{field}");
+        assert_eq!(inspected[field], saved[field], "{field}");
     }
     assert_eq!(
-        (&seen["nodes"], &seen["frameworks"]),
+        (&inspected["nodes"], &inspected["frameworks"]),
         (&1.into(), &2.into())
     );
-    assert_eq!(seen["tasks"]["running"], 3, "{seen}");
+    assert_eq!(inspected["tasks"]["running"], 3, "{inspected}");
     file
 }
 
 impl Fixture {
-    fn until_the_loss() -> Self {
-        let (site, [long, between], [web, of_long]) = begin();
+    fn with_backup() -> Self {
+        let (site, [long, between], [web, long_process]) = start_workload();
         let file = save(&site);
-        // What the backup knows nothing of: a job that ends, one that begins, a role.
-        let_go(&site, "between");
+        // Changes after the backup: a job ends, a job starts, and a role is created.
+        release(&site, "between");
         site.wait_for_job(&between, "state", "COMPLETED");
         let after = submit_and_wait(&site, "after", 0);
-        let of_after = site.process("pid.after");
+        let after_process = site.process("pid.after");
         site.mete(&["quota", "set", "forgotten"]).done();
         let refused = site.mete(&["admin", "snapshot", "restore", &file, "--state-dir", "x"]);
-        refused.refused(6, "IN_USE").says("still answers");
+        refused.refused(6, "IN_USE").stderr_has("still answers");
         Self {
             revision: revision(&site),
             site,
             file,
             web,
-            long: (long, of_long),
+            long: (long, long_process),
             between,
-            after: (after, of_after),
+            after: (after, after_process),
         }
     }
 
-    /// The master dies, its directory is gone; another one begins with the backup at its address.
+    /// Destroys the master and its directory, and restores a new master at the same address.
     fn lose_and_restore(&mut self) {
         let site = &mut self.site;
         site.kill("master");
@@ -147,31 +147,29 @@ impl Fixture {
         let directory = site.arg("restored");
         let restore = ["admin", "snapshot", "restore", &self.file, "--state-dir"];
         let restore = [&restore[..], &[&directory]].concat();
-        let founded = site.json(&restore);
-        let founded = founded.one();
-        assert_eq!(founded["id"], 2, "a new master: {founded}");
-        assert_ne!(founded["cluster_id"], founded["from_cluster_id"]);
+        let initialized = site.json(&restore);
+        let initialized = initialized.one();
+        assert_eq!(initialized["id"], 2, "a new master: {initialized}");
+        assert_ne!(initialized["cluster_id"], initialized["from_cluster_id"]);
         site.mete(&restore).refused(1, "STATE_DIRECTORY");
         let address = site.address().to_owned();
         start_master(site, "m2", &directory, &address);
     }
 
-    /// Agent and frameworks come back by themselves.
+    /// Waits for the agent and the frameworks to reconnect.
     fn wait_for_all(&mut self) {
         let site = &mut self.site;
         site.wait_for_node("n1", "ready");
         site.wait_for_batch();
         until("both frameworks to have begun anew", || {
-            let said = ["batch", "web"].map(|name| site.daemon(name).said());
-            let mut said_so = said
-                .iter()
-                .map(|said| said.contains("restored from a backup"));
-            holds(said_so.all(|anew| anew), || said.join("\n"))
+            let log = ["batch", "web"].map(|name| site.daemon(name).log());
+            let mut restored = log.iter().map(|log| log.contains("restored from a backup"));
+            holds(restored.all(|found| found), || log.join("\n"))
         });
     }
 
-    /// Revisions go on above all that were told, and what came after the backup is not known.
-    fn check_what_is_forgotten(&self) {
+    /// Revisions continue above the old cluster's, and changes after the backup are lost.
+    fn check_lost_changes(&self) {
         let site = &self.site;
         assert!(revision(site) > self.revision, "revisions never go back");
         let old = self.revision.to_string();
@@ -182,28 +180,27 @@ impl Fixture {
         assert!(!roles.texts("path").contains(&"forgotten"), "{}", roles.0);
     }
 
-    /// The run that nobody knows is being ended; its name is free and is given again at once.
-    fn give_the_name_again(&self) {
-        let (site, (after, of_first)) = (&self.site, &self.after);
+    /// Reuses the name of the unknown run while that is still being killed.
+    fn reuse_task_name(&self) {
+        let (site, (after, first)) = (&self.site, &self.after);
         std::fs::remove_file(site.path("work/pid.after")).expect("its file");
         assert_eq!(submit(site, "after", 3), *after, "the same name");
         until("the second one to be launched", || {
             let tasks = site.json(&["task", "list", "--framework", "batch"]);
             tasks.find("task", after).map(drop)
         });
-        assert!(is_alive(*of_first), "the first one is still on its way out");
+        assert!(is_alive(*first), "the first one is still on its way out");
         std::fs::write(site.path("work/end"), "").expect("a file");
-        let of_second = site.process("pid.after");
-        assert!(!is_alive(*of_first), "one after the other");
-        assert_ne!(of_second, *of_first);
-        let_go(site, "after");
+        let second = site.process("pid.after");
+        assert!(!is_alive(*first), "one after the other");
+        assert_ne!(second, *first);
+        release(site, "after");
         let waited = site.mete(&["batch", "wait", after, "--timeout", "60s"]);
         assert_eq!(waited.code, 3, "{waited}");
     }
 
-    /// Its end went to the cluster of before, which nobody remembers: the run is lost, and batch
-    /// runs a lost element again.
-    fn check_what_ended_between(&self) {
+    /// Only the old cluster saw this job end, so its run is lost and batch retries the element.
+    fn check_ended_job(&self) {
         let (site, between) = (&self.site, &self.between);
         site.wait_for_job(between, "state", "COMPLETED");
         let shown = site.json(&["batch", "show", between]);
@@ -211,19 +208,19 @@ impl Fixture {
         assert_eq!(element["attempt"], 2, "{element}");
         let events = site.json(&["events", "--since", "1h"]);
         let lost = events.items().iter().find(|event| {
-            let of_it = event["object"] == format!("batch/{between}#1");
-            of_it && event["kind"] == "task_ended"
+            let is_match = event["object"] == format!("batch/{between}#1");
+            is_match && event["kind"] == "task_ended"
         });
-        let told = lost.map(|event| event["message"].to_string());
-        let told = told.unwrap_or_else(|| panic!("{}", events.0));
-        assert!(told.contains("NOT_ON_NODE"), "{told}");
+        let message = lost.map(|event| event["message"].to_string());
+        let message = message.unwrap_or_else(|| panic!("{}", events.0));
+        assert!(message.contains("NOT_ON_NODE"), "{message}");
     }
 
-    /// What ran at the backup and runs on was never started anew, and ends with its own code.
-    fn check_what_runs_on(&self) {
-        let (site, (long, of_long)) = (&self.site, &self.long);
+    /// Tasks that outlive the restore are not restarted, and report their own exit codes.
+    fn check_adopted_tasks(&self) {
+        let (site, (long, long_process)) = (&self.site, &self.long);
         assert!(
-            is_alive(self.web) && is_alive(*of_long),
+            is_alive(self.web) && is_alive(*long_process),
             "the same processes"
         );
         assert_eq!(site.process("pid.web"), self.web, "and no second one");
@@ -231,7 +228,7 @@ impl Fixture {
             let tasks = site.json(&["task", "list", "--framework", "web", "--state", "running"]);
             holds(tasks.items().len() == 1, || tasks.0.to_string())
         });
-        let_go(site, "long");
+        release(site, "long");
         let waited = site.mete(&["batch", "wait", long, "--timeout", "60s"]);
         assert_eq!(waited.code, 7, "{waited}");
         let pids = std::fs::read_to_string(site.path("work/pid.long")).expect("its file");
@@ -240,19 +237,19 @@ impl Fixture {
 }
 
 #[test]
-fn a_restored_cluster_takes_over_the_running_tasks() {
-    let mut story = Fixture::until_the_loss();
-    story.lose_and_restore();
-    story.wait_for_all();
-    story.check_what_is_forgotten();
-    story.give_the_name_again();
-    story.check_what_ended_between();
-    story.check_what_runs_on();
-    let done = story.site.mete(&["run", "--cpus", "0.1", "--", "true"]);
+fn restore_adopts_running_tasks() {
+    let mut fixture = Fixture::with_backup();
+    fixture.lose_and_restore();
+    fixture.wait_for_all();
+    fixture.check_lost_changes();
+    fixture.reuse_task_name();
+    fixture.check_ended_job();
+    fixture.check_adopted_tasks();
+    let done = fixture.site.mete(&["run", "--cpus", "0.1", "--", "true"]);
     done.done();
-    let address = story.site.address().to_owned();
-    grow(&mut story.site, &address);
-    assert!(is_alive(story.web), "the same process to the end");
+    let address = fixture.site.address().to_owned();
+    grow(&mut fixture.site, &address);
+    assert!(is_alive(fixture.web), "the same process to the end");
 }
 
 /// Two more masters join, and the cluster can lose one.
@@ -277,54 +274,54 @@ fn grow(site: &mut Site, address: &str) {
     });
 }
 
-/// A backup from one that follows says so, and how it stands; gives its file, and how it was asked.
-fn save_of_a_follower(trio: &Trio, follower: u64, leader: u64) -> (String, Vec<String>) {
+/// Checks that a follower's backup reports its role and lag. Returns the file and the arguments.
+fn save_from_follower(trio: &Trio, follower: u64, leader: u64) -> (String, Vec<String>) {
     trio.wait_until_caught_up(follower);
-    let (file, at) = (trio.site.arg("backup"), &trio.listens[&follower]);
-    let save = ["admin", "snapshot", "save", &file, "--master", at];
-    // Without --local it is sent on to the leader.
-    let of_leader = trio.site.json(&save);
-    assert_eq!(of_leader.one()["master"], leader, "{}", of_leader.0);
+    let (file, address) = (trio.site.arg("backup"), &trio.listens[&follower]);
+    let save = ["admin", "snapshot", "save", &file, "--master", address];
+    // Without --local, the request goes to the leader.
+    let from_leader = trio.site.json(&save);
+    assert_eq!(from_leader.one()["master"], leader, "{}", from_leader.0);
     let local = [&save[..], &["--local", "--force"]].concat();
-    let of_follower = trio.site.json(&local);
-    let row = of_follower.one();
+    let from_follower = trio.site.json(&local);
+    let row = from_follower.one();
     assert_eq!(
         (&row["master"], &row["leads"]),
         (&follower.into(), &false.into())
     );
     assert!(row["leader_heard_ms"].is_u64(), "{row}");
-    let said = trio.site.mete(&local).done();
+    let output = trio.site.mete(&local).done();
     assert!(
-        said.contains("is not the leader: it last heard from the leader"),
-        "{said}"
+        output.contains("is not the leader: it last heard from the leader"),
+        "{output}"
     );
     let local = local.into_iter().map(str::to_owned).collect();
     (file, local)
 }
 
 #[test]
-fn a_backup_of_a_follower_says_its_lag_and_old_masters_do_not_live_on_beside_what_it_begins() {
+fn restore_from_follower_fences_old_masters() {
     let mut trio = Trio::start(false);
     trio.site.mete(&["quota", "set", "kept"]).done();
     let leader = trio.wait_for_leader();
     let follower = MASTERS.into_iter().find(|m| *m != leader).expect("another");
-    let (file, local) = save_of_a_follower(&trio, follower, leader);
+    let (file, local) = save_from_follower(&trio, follower, leader);
     let directory = trio.site.arg("restored");
     let restore = ["admin", "snapshot", "restore", &file, "--state-dir"];
     let restore = [&restore[..], &[&directory]].concat();
-    // One that is left of three is enough to be asked what the operator means.
+    // One surviving master is enough to block a restore.
     for master in MASTERS.into_iter().filter(|master| *master != follower) {
         trio.kill(master);
     }
     let refused = trio.site.mete(&restore);
     let refused = refused.refused(6, "IN_USE");
-    refused.says(&format!("m{follower} of cluster"));
-    // But it gives its backup without a leader.
+    refused.stderr_has(&format!("m{follower} of cluster"));
+    // It can still take a backup without a leader.
     let local: Vec<&str> = local.iter().map(String::as_str).collect();
     trio.site.mete(&local).done();
     trio.kill(follower);
-    let founded = trio.site.json(&restore);
-    let row = founded.one();
+    let initialized = trio.site.json(&restore);
+    let row = initialized.one();
     assert_eq!(row["id"], 4, "{row}");
     assert_eq!(row["from_cluster_id"], *trio.cluster, "{row}");
     let listen = trio.listens[&leader].clone();
@@ -332,20 +329,20 @@ fn a_backup_of_a_follower_says_its_lag_and_old_masters_do_not_live_on_beside_wha
     let list = trio.site.json(&["quota", "tree", "--master", &listen]);
     assert!(list.texts("path").contains(&"kept"), "{}", list.0);
 
-    // An old one that wakes up finds the new cluster where the others were, and ends.
+    // An old master that restarts finds the new cluster at its peers' addresses, and exits.
     trio.restart(follower);
     let name = format!("m{follower}");
     until("the old master to end", || {
         let status = trio.site.daemon(&name).status();
         holds(status.is_some_and(|status| !status.success()), String::new)
     });
-    let said = trio.site.daemon(&name).said();
-    assert!(said.contains("MASTER_REMOVED"), "{said}");
+    let log = trio.site.daemon(&name).log();
+    assert!(log.contains("MASTER_REMOVED"), "{log}");
     trio.site.daemon("m4").alive().expect("the new one goes on");
 }
 
 #[test]
-fn a_master_that_has_received_nothing_gives_no_backup_of_nothing() {
+fn empty_master_refuses_backup() {
     let mut site = Site::new();
     let (directory, listen) = (site.arg("m2"), format!("127.0.0.1:{}", free_port()));
     let cluster = "00000000-0000-4000-8000-000000000001";
@@ -356,12 +353,14 @@ fn a_master_that_has_received_nothing_gives_no_backup_of_nothing() {
     let file = site.arg("backup");
     let save = ["admin", "snapshot", "save", &file, "--local", "--master"];
     let refused = site.mete(&[&save[..], &[&listen]].concat());
-    refused.refused(3, "NOT_FOUND").says("has not received");
+    refused
+        .refused(3, "NOT_FOUND")
+        .stderr_has("has not received");
     assert!(!site.path("backup").exists());
 }
 
 #[test]
-fn files_that_are_no_good_are_refused_with_a_code_and_nothing_is_left_behind() {
+fn bad_files_are_refused_cleanly() {
     let site = Site::with_master();
     let file = site.arg("backup");
     site.mete(&["admin", "snapshot", "save", &file]).done();
@@ -402,12 +401,14 @@ fn files_that_are_no_good_are_refused_with_a_code_and_nothing_is_left_behind() {
     nowhere.refused(1, "FILE");
     for no_file in ["/dev/null", &site.arg("master")] {
         let refused = site.mete(&["admin", "snapshot", "save", no_file, "--force"]);
-        refused.refused(1, "FILE").says("is not a regular file");
+        refused
+            .refused(1, "FILE")
+            .stderr_has("is not a regular file");
     }
     pipe(&site, &file);
 }
 
-/// Through a pipe it is the same file; nobody else may read the one that was written.
+/// A piped backup is valid too, and a saved file is readable only by its owner.
 fn pipe(site: &Site, file: &str) {
     let script = format!(
         "{} admin snapshot save - > {}",
@@ -419,7 +420,7 @@ fn pipe(site: &Site, file: &str) {
     assert!(piped.status.success(), "{piped:?}");
     site.mete(&["admin", "snapshot", "inspect", &site.arg("piped")])
         .done();
-    let left: Vec<_> = std::fs::read_dir(site.root())
+    let leftovers: Vec<_> = std::fs::read_dir(site.root())
         .expect("the site")
         .flatten()
         .filter(|entry| {
@@ -428,7 +429,7 @@ fn pipe(site: &Site, file: &str) {
                 .is_some_and(|end| end == "new")
         })
         .collect();
-    assert!(left.is_empty(), "{left:?}");
+    assert!(leftovers.is_empty(), "{leftovers:?}");
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::metadata(file)
         .expect("the file")

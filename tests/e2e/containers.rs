@@ -30,26 +30,26 @@ image   = "mete.test/busybox:1"
 command = ["sh", "-c", "echo helping; sleep 1000"]
 "#;
 
-/// The name of a task, once there is such a one.
-fn task(site: &Site, is_it: impl Fn(&Value) -> bool) -> String {
+/// Waits for a matching task and returns its name.
+fn task(site: &Site, matches: impl Fn(&Value) -> bool) -> String {
     until("the task to be there", || {
         let tasks = site.json(&["task", "list"]);
-        let found = tasks.items().iter().find(|task| is_it(task));
+        let found = tasks.items().iter().find(|task| matches(task));
         let name = found.and_then(|task| task["name"].as_str().map(str::to_owned));
         name.ok_or_else(|| tasks.0.to_string())
     })
 }
 
-/// It says "here", and before how far its image had come.
-fn is_fetched(answer: &Answer) {
+/// Asserts that a job printed "here" after the progress of its image pull.
+fn assert_pulled(answer: &Answer) {
     assert_eq!((answer.code, &*answer.stdout), (0, "here\n"), "{answer}");
-    let said = &answer.stderr;
-    assert!(said.contains("pull the image localhost:"), "{answer}");
-    assert!(said.contains(" % of "), "{answer}");
+    let stderr = &answer.stderr;
+    assert!(stderr.contains("pull the image localhost:"), "{answer}");
+    assert!(stderr.contains(" % of "), "{answer}");
 }
 
 #[test]
-fn a_job_runs_in_an_image_on_the_node_that_can() {
+fn job_runs_on_node_with_runtime() {
     let mut site = Site::new();
     let Some(containerd) = Containerd::start(Release::Packaged, &site.path("containerd")) else {
         return;
@@ -69,36 +69,36 @@ fn a_job_runs_in_an_image_on_the_node_that_can() {
     });
 
     let small = ["run", "--cpus", "0.1", "--image", IMAGE];
-    let said = site.mete(&[&small[..], &["--", "sh", "-c", "id; pwd; exit 6"]].concat());
-    assert_eq!(said.code, 6, "{said}");
-    assert!(said.stdout.starts_with("uid=0"), "{said}");
+    let output = site.mete(&[&small[..], &["--", "sh", "-c", "id; pwd; exit 6"]].concat());
+    assert_eq!(output.code, 6, "{output}");
+    assert!(output.stdout.starts_with("uid=0"), "{output}");
     assert!(
-        said.stdout.ends_with("\n/\n"),
-        "the image's directory: {said}"
+        output.stdout.ends_with("\n/\n"),
+        "the image's directory: {output}"
     );
     let serve = "busybox httpd -p 127.0.0.1:$METE_PORT && echo $METE_PORTS";
     let port = site
         .mete(&[&small[..], &["--ports=1", "--", "sh", "-c", serve]].concat())
         .done();
     assert!(port.parse::<u16>().is_ok(), "{port}");
-    // Neither has the image: each fetches it, and says so.
+    // Neither image is cached, so both commands report a pull.
     let image = containerd.serve_image("first");
-    let fetched = [
+    let args = [
         "run", "--cpus", "0.1", "--image", &image, "--", "echo", "here",
     ];
-    is_fetched(&site.mete(&fetched));
+    assert_pulled(&site.mete(&args));
     let image = containerd.serve_image("second");
-    let fetched = [
+    let args = [
         "submit", "--cpus", "0.1", "--image", &image, "--", "echo", "here",
     ];
-    let first = format!("{}#1", site.mete(&fetched).done());
+    let first = format!("{}#1", site.mete(&args).done());
     let fetching = task(&site, |task| task["name"] == first.as_str());
-    is_fetched(&site.mete(&["task", "logs", "-f", &fetching]));
-    a_group(&site);
+    assert_pulled(&site.mete(&["task", "logs", "-f", &fetching]));
+    container_group(&site);
 }
 
 #[test]
-fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
+fn job_survives_registry_and_cni_failures() {
     const DEADLINE: Duration = Duration::from_secs(180);
     let mut site = Site::new();
     let Some(containerd) = site.start_with_containers(Release::Packaged) else {
@@ -115,7 +115,7 @@ fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
     let mut await_retries = |stage: &str, count: usize, error: &str| {
         within(DEADLINE, stage, || {
             let shown = site.daemon("run").alive().expect("the job waits");
-            let log = site.daemon("n1").said();
+            let log = site.daemon("n1").log();
             let retries = log.matches(&format!("{stage} (retrying")).count();
             holds(retries >= count && shown.contains(error), || shown + &log)
         });
@@ -126,14 +126,14 @@ fn a_job_outlasts_a_throttled_registry_and_a_failing_network_plugin() {
     containerd.break_network(false);
     let ended = within(DEADLINE, "the job to end", || {
         let run = site.daemon("run");
-        run.status().ok_or_else(|| run.said())
+        run.status().ok_or_else(|| run.log())
     });
-    let said = site.daemon("run").said();
-    assert!(ended.success() && said.contains("it ran"), "{said}");
+    let output = site.daemon("run").log();
+    assert!(ended.success() && output.contains("it ran"), "{output}");
 }
 
 #[test]
-fn shm_size_sets_the_size_of_a_dev_shm_that_containers_share() {
+fn shm_size_limits_shared_memory() {
     let mut site = Site::new();
     let Some(_containerd) = site.start_with_containers(Release::Packaged) else {
         return;
@@ -163,7 +163,7 @@ fn shm_size_sets_the_size_of_a_dev_shm_that_containers_share() {
 }
 
 #[test]
-fn peak_memory_counts_a_short_spike_but_not_the_page_cache() {
+fn peak_memory_counts_spikes_not_cache() {
     let mut site = Site::new();
     let Some(_containerd) = site.start_with_containers(Release::Packaged) else {
         return;
@@ -187,23 +187,23 @@ fn peak_memory_counts_a_short_spike_but_not_the_page_cache() {
     }
 }
 
-/// A step before, a container beside, and whoever is attached to the first one's input.
-fn a_group(site: &Site) {
+/// Runs an init container and a sidecar, and attaches to the main container's stdin.
+fn container_group(site: &Site) {
     let shared = site.arg("work");
     std::fs::write(site.path("group.toml"), GROUP.replace("SHARED", &shared)).expect("a file");
     let file = site.arg("group.toml");
     let job = site.mete(&["submit", "-i", "-f", &file]).done();
     let task = task(site, |task| task["phase"] == "RUNNING");
-    let beside = ["task", "exec", &task, "--container", "helper", "--", "true"];
+    let exec = ["task", "exec", &task, "--container", "helper", "--", "true"];
     // The task runs with its first container; the others begin a moment later.
-    site.until_done(&beside);
+    site.until_done(&exec);
     until("the helper to be heard", || {
         let logs = site.mete(&["task", "logs", &task, "--container", "helper"]);
         holds(logs.stdout == "helping\n", || logs.to_string())
     });
     site.mete(&["task", "exec", &task, "--", "grep", "step", "/shared/step"])
         .done();
-    let attached = site.fed(&["task", "attach", &task, "-i"], b"typed\n");
+    let attached = site.mete_with_input(&["task", "attach", &task, "-i"], b"typed\n");
     if has_kernel(6, 15) {
         assert_eq!(attached.status.code(), Some(4), "{attached:?}");
     }
@@ -214,7 +214,7 @@ fn a_group(site: &Site) {
 }
 
 #[test]
-fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
+fn container_survives_agent_exit_during_start() {
     for release in Release::ALL {
         let mut site = Site::new();
         let Some(containerd) = site.start_with_containers(release) else {
@@ -224,7 +224,7 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
         containerd.delay_starts(&slow);
         for is_killed in [true, false] {
             std::fs::write(&slow, "").expect("a file");
-            let job = submit_one_that_waits(&site);
+            let job = submit_blocking(&site);
             wait_for_file(&begun);
             task(&site, |task| task["phase"] == "STARTING");
             if is_killed {
@@ -233,15 +233,15 @@ fn a_container_goes_on_though_its_agent_ends_before_the_start_is_answered() {
                 site.daemon("n1").stop();
             }
             site.restart("n1");
-            is_back(&mut site);
+            wait_for_registration(&mut site);
             std::fs::remove_file(&slow).expect("there");
-            has_run_once(&site, &job, &format!("{release:?}, killed: {is_killed}"));
+            assert_ran_once(&site, &job, &format!("{release:?}, killed: {is_killed}"));
         }
     }
 }
 
 #[test]
-fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
+fn interrupted_sandbox_is_not_duplicated() {
     for release in Release::ALL {
         let mut site = Site::new();
         let Some(containerd) = site.start_with_containers(release) else {
@@ -251,17 +251,17 @@ fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
         containerd.delay_sandboxes(&next, &held);
         let submit = |site: &Site| {
             std::fs::write(&next, "").expect("a file");
-            let job = submit_one_that_waits(site);
+            let job = submit_blocking(site);
             until("its sandbox to be under way", || {
                 holds(held.exists(), || containerd.log())
             });
             job
         };
-        let made = || containerd.log().matches("returns sandbox id").count();
+        let sandboxes = || containerd.log().matches("returns sandbox id").count();
         let complete = |all: usize| {
             std::fs::remove_file(&held).expect("there");
             until("the sandbox to be completed", || {
-                holds(made() >= all, || containerd.log())
+                holds(sandboxes() >= all, || containerd.log())
             });
         };
 
@@ -269,28 +269,28 @@ fn a_sandbox_is_completed_without_its_agent_and_the_next_makes_no_second_one() {
         site.kill("n1");
         complete(1);
         site.restart("n1");
-        has_run_once(&site, &job, &format!("{release:?}, completed"));
+        assert_ran_once(&site, &job, &format!("{release:?}, completed"));
 
         let job = submit(&site);
         site.kill("n1");
         site.restart("n1");
-        is_back(&mut site);
+        wait_for_registration(&mut site);
         complete(2);
-        has_run_once(&site, &job, &format!("{release:?}, waited for"));
-        assert_eq!(made(), 2, "{release:?}: a sandbox for each");
+        assert_ran_once(&site, &job, &format!("{release:?}, waited for"));
+        assert_eq!(sandboxes(), 2, "{release:?}: a sandbox for each");
         assert_eq!(containerd.containers(), [""; 0], "{release:?}");
     }
 }
 
-fn is_back(site: &mut Site) {
+fn wait_for_registration(site: &mut Site) {
     until("the next agent to be there", || {
-        let said = site.daemon("n1").said();
-        holds(said.contains("is registered"), || said.clone())
+        let log = site.daemon("n1").log();
+        holds(log.contains("is registered"), || log.clone())
     });
 }
 
-/// A job that writes the file `work/begun`, and waits for [`has_run_once`].
-fn submit_one_that_waits(site: &Site) -> String {
+/// Submits a job that writes `work/begun` and waits for [`assert_ran_once`].
+fn submit_blocking(site: &Site) -> String {
     let mount = format!("{}:/own", site.arg("work"));
     let script = "echo once >> /own/begun; until [ -e /own/go ]; do sleep 0.05; done; exit 7";
     let flags = ["submit", "--cpus", "0.1", "--image", IMAGE];
@@ -298,14 +298,14 @@ fn submit_one_that_waits(site: &Site) -> String {
         .done()
 }
 
-fn has_run_once(site: &Site, job: &str, case: &str) {
+fn assert_ran_once(site: &Site, job: &str, case: &str) {
     let [begun, go] = ["work/begun", "work/go"].map(|it| site.path(it));
     task(site, |task| task["phase"] == "RUNNING");
     std::fs::write(&go, "").expect("a file");
     let ended = site.mete(&["batch", "wait", job, "--timeout", "60s"]);
     assert_eq!(ended.code, 7, "{case}: {ended}");
-    let lives = std::fs::read_to_string(&begun).expect("there");
-    assert_eq!(lives, "once\n", "{case}");
+    let starts = std::fs::read_to_string(&begun).expect("there");
+    assert_eq!(starts, "once\n", "{case}");
     for file in [begun, go] {
         std::fs::remove_file(file).expect("there");
     }

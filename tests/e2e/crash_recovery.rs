@@ -15,7 +15,7 @@ use serde_json::Value;
 
 const ELEMENTS: usize = 1_000;
 
-/// Submits the array; each element adds a line to one file and lingers a moment.
+/// Submits the array. Each element appends a line to one file and sleeps briefly.
 fn submit_array(site: &Site) -> String {
     let script = "echo \"$METE_INDEX $METE_ATTEMPT $$\" >> lines; sleep 0.1; echo >> ended";
     let last = format!("0-{}", ELEMENTS - 1);
@@ -28,8 +28,8 @@ fn lines(site: &Site) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Waits until some of the array is done, and says how much; it must not be over.
-fn wait_for_the_middle(site: &Site) {
+/// Waits until part of the array has run, and asserts that much of it remains.
+fn wait_for_progress(site: &Site) {
     let done = until("some elements to be over", || {
         let done = lines(site).len();
         holds(done >= ELEMENTS / 5, || format!("{done} lines")).map(|()| done)
@@ -94,17 +94,17 @@ fn check_results(site: &Site, array: &str) {
 }
 
 #[test]
-fn an_array_of_a_thousand_processes_gives_a_thousand_results() {
+fn array_completes() {
     let site = Site::cluster();
     let array = submit_array(&site);
     check_results(&site, &array);
 }
 
 #[test]
-fn an_array_is_whole_when_its_agent_is_killed_in_the_middle() {
+fn array_survives_agent_crash() {
     let mut site = Site::cluster();
     let array = submit_array(&site);
-    wait_for_the_middle(&site);
+    wait_for_progress(&site);
     site.kill("n1");
     wait_for_started_elements(&site);
     site.restart("n1");
@@ -113,10 +113,10 @@ fn an_array_is_whole_when_its_agent_is_killed_in_the_middle() {
 }
 
 #[test]
-fn an_array_is_whole_when_the_master_is_killed_in_the_middle() {
+fn array_survives_master_crash() {
     let mut site = Site::cluster();
     let array = submit_array(&site);
-    wait_for_the_middle(&site);
+    wait_for_progress(&site);
     site.kill("master");
     wait_for_started_elements(&site);
     site.restart("master");
@@ -125,10 +125,10 @@ fn an_array_is_whole_when_the_master_is_killed_in_the_middle() {
 }
 
 #[test]
-fn an_array_is_whole_when_the_batch_framework_is_killed_in_the_middle() {
+fn array_survives_framework_crash() {
     let mut site = Site::cluster();
     let array = submit_array(&site);
-    wait_for_the_middle(&site);
+    wait_for_progress(&site);
     site.kill("batch");
     site.restart("batch");
     site.wait_for_batch();
@@ -136,19 +136,19 @@ fn an_array_is_whole_when_the_batch_framework_is_killed_in_the_middle() {
 }
 
 #[test]
-fn who_runs_a_command_gets_its_exit_code_though_the_batch_framework_is_killed_meanwhile() {
+fn run_returns_code_after_framework_crash() {
     let mut site = Site::cluster();
     let script = format!("cd {}; touch begun; sleep 3; exit 9", site.arg("work"));
     site.spawn("run", &["run", "--cpus", "0.1", "--", "sh", "-c", &script]);
     wait_for_file(&site.path("work/begun"));
     site.kill("batch");
     site.restart("batch");
-    let said = site.daemon("run").exits(9);
-    assert!(!said.contains("error["), "{said}");
+    let log = site.daemon("run").exits(9);
+    assert!(!log.contains("error["), "{log}");
 }
 
 #[test]
-fn what_a_job_wrote_is_read_after_its_agent_has_come_back_at_another_address() {
+fn logs_survive_agent_address_change() {
     let mut site = Site::cluster();
     let job = site
         .mete(&["submit", "--cpus", "0.1", "--", "echo", "kept"])
@@ -169,12 +169,12 @@ fn element(site: &Site, name: &str) -> Value {
 }
 
 #[test]
-fn tasks_keep_their_processes_when_their_agent_is_killed_and_report_what_happened_meanwhile() {
+fn tasks_survive_agent_crash() {
     tasks_outlive_their_agent(|_site| ());
 }
 
 #[test]
-fn tasks_keep_their_processes_though_their_agent_has_lost_its_checkpoint() {
+fn tasks_survive_lost_checkpoint() {
     tasks_outlive_their_agent(|site| {
         let files = std::fs::read_dir(site.path("n1")).expect("readable");
         let files = files.flatten().map(|file| file.path());
@@ -206,7 +206,7 @@ fn tasks_outlive_their_agent(meanwhile: impl FnOnce(&Site)) {
         before,
         "the agent's death touches no task"
     );
-    // One ends by itself, one is killed, while nobody watches.
+    // While the agent is down, one task exits and one is killed.
     std::fs::write(site.path("work/go"), "").expect("a file");
     let (killed, _) = before[2];
     let pid = i32::try_from(killed)
@@ -234,25 +234,25 @@ fn tasks_outlive_their_agent(meanwhile: impl FnOnce(&Site)) {
         let element = element(&site, &format!("{long}/{index}"));
         assert_eq!(element["state"], "RUNNING", "{element}");
         assert_eq!(element["attempt"], 1, "{element}");
-        let (pid, at) = before[index];
+        let (pid, start_time) = before[index];
         assert_eq!(
             alive_since(pid),
-            Some(at),
+            Some(start_time),
             "element {index} is the same process"
         );
     }
     site.mete(&["batch", "cancel", &long, "--yes"]).done();
     until("the cancelled tasks to be gone", || {
-        let left: Vec<_> = before
+        let remaining: Vec<_> = before
             .iter()
-            .filter(|(pid, at)| alive_since(*pid) == Some(*at))
+            .filter(|(pid, start_time)| alive_since(*pid) == Some(*start_time))
             .collect();
-        holds(left.is_empty(), || format!("{left:?}"))
+        holds(remaining.is_empty(), || format!("{remaining:?}"))
     });
 }
 
 #[test]
-fn a_task_launched_again_under_its_name_survives_a_restart_of_the_agent() {
+fn second_attempt_survives_agent_restart() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     runtime().block_on(async {
@@ -315,7 +315,7 @@ fn running(site: &Site, framework: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_service_keeps_its_number_over_the_death_of_a_task_and_its_own() {
+fn service_keeps_replica_count() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let flags = [
@@ -367,30 +367,30 @@ fn a_service_keeps_its_number_over_the_death_of_a_task_and_its_own() {
 }
 
 #[test]
-fn a_second_agent_on_the_host_touches_no_task_of_the_first() {
+fn second_agent_leaves_tasks_alone() {
     let mut site = Site::cluster();
     let script = "echo $$ > pid.0; exec sleep 1000";
-    let calm = site.sh("submit --name calm --cpus 0.1", script).done();
+    let job = site.sh("submit --name calm --cpus 0.1", script).done();
     let before = site.processes(1);
     let (state, run, node) = (site.arg("n2"), site.arg("run"), site.node("n2"));
     let start = format!("agent start --state-dir {state} --run-dir {run} --name {node}");
     let start = format!("{start} --listen 127.0.0.1:0");
     let second = site.cli(&start);
-    second.refused(1, "PART_TAKEN").says(&site.node("n1"));
-    // Its tasks have the machine also while it is down.
+    second.refused(1, "PART_TAKEN").stderr_has(&site.node("n1"));
+    // Its tasks hold the machine even while the agent is down.
     site.kill("n1");
     let second = site.cli(&start);
-    second.refused(1, "PART_TAKEN").says("or its tasks");
+    second.refused(1, "PART_TAKEN").stderr_has("or its tasks");
     site.restart("n1");
     site.wait_for_agent("n1");
     assert_eq!(site.processes(1), before);
-    let row = site.job(&calm);
+    let row = site.job(&job);
     assert_eq!(row["running"], 1, "{row}");
-    site.mete(&["batch", "cancel", &calm, "--yes"]).done();
+    site.mete(&["batch", "cancel", &job, "--yes"]).done();
 }
 
 #[test]
-fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
+fn reboot_keeps_id_and_ends_tasks() {
     let mut site = Site::with_master();
     if !site.may_mount() {
         return mete_test_support::skip("another boot id needs root and a mount namespace");
@@ -424,9 +424,9 @@ fn a_node_that_was_started_anew_keeps_its_id_and_ends_what_ran() {
     });
 }
 
-/// `METE_EARLIER` may name the program of an earlier release; else it is this one in another file.
+/// Upgrades from `METE_EARLIER`, or else from a copy of this build.
 #[test]
-fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost() {
+fn agent_upgrade_keeps_tasks_and_cores() {
     let mut site = Site::with_master();
     site.install_earlier(&["n1"]);
     site.start_agent("n1", &[]);
@@ -436,21 +436,24 @@ fn an_agent_is_upgraded_under_its_tasks_with_other_settings_and_no_core_is_lost(
         .mete(&["submit", "--cores=1", "--", "sh", "-c", script])
         .done();
     let before = site.processes(1);
-    let says = |site: &Site, script| {
+    let run_script = |site: &Site, script| {
         site.mete(&["run", "--cpus=0.1", "--", "sh", "-c", script])
             .done()
     };
 
     site.install(crate::support::METE);
     assert_eq!(
-        says(&site, "ulimit -n"),
+        run_script(&site, "ulimit -n"),
         "1024",
         "it works on without its file"
     );
     site.kill("n1");
-    // With a share of the machine it has no cores by name: case A3.
+    // An agent with `--share` has no exclusive cores, but must adopt the pinned task.
     site.start_agent("n1", &["--share=1.5,1GiB", "--ulimit=nofile=200:300"]);
-    assert_eq!(says(&site, "echo $(ulimit -Sn; ulimit -Hn)"), "200 300");
+    assert_eq!(
+        run_script(&site, "echo $(ulimit -Sn; ulimit -Hn)"),
+        "200 300"
+    );
     assert_eq!(site.processes(1), before);
     std::fs::write(site.path("work/end"), "").expect("a file");
     assert_eq!(

@@ -11,27 +11,26 @@ use crate::support::{Site, holds, until};
 use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
 use serde_json::Value;
 
-/// Where plugins expect a kubelet; the site has a directory of its own there.
+/// Where plugins expect a kubelet. A directory of the site is mounted there.
 const KUBELET: &str = "/var/lib/kubelet";
-/// Where drivers say what comes with their devices.
+/// The directory of CDI specs.
 const CDI: &str = "/run/cdi";
 /// The nodes of the plugin's devices.
 const NODES: [&str; 2] = ["/tmp/CDI-Dev-1", "/tmp/CDI-Dev-2"];
-/// The same by their names here.
+/// The ids of those devices in mete.
 const DEVICES: [&str; 2] = ["example.com/resource/Dev-1", "example.com/resource/Dev-2"];
 
-/// A cluster whose agent sees directories of its own where a kubelet's would be, and a plugin
-/// there.
+/// A cluster whose agent has private kubelet directories, and a plugin that uses them.
 struct Fixture {
     site: Site,
     program: PathBuf,
-    way: Vec<String>,
+    prefix: Vec<String>,
     plugin: Option<Child>,
 }
 
 impl Fixture {
-    /// `None`: this machine cannot; that is said.
-    fn begin() -> Option<Self> {
+    /// `None` if the test is skipped.
+    fn start() -> Option<Self> {
         let program = mete_test_support::tool("go/sample-device-plugin")?;
         let mut site = Site::new();
         if !site.may_mount() {
@@ -41,38 +40,38 @@ impl Fixture {
             return None;
         }
         let mut mounts = String::from("set -e; ");
-        for (name, place) in [("kubelet", KUBELET), ("cdi", CDI)] {
-            std::fs::create_dir_all(place).expect("a place to mount at");
+        for (name, mount_point) in [("kubelet", KUBELET), ("cdi", CDI)] {
+            std::fs::create_dir_all(mount_point).expect("a place to mount at");
             let own = site.path(name);
             std::fs::create_dir_all(own.join("device-plugins")).expect("a directory of the site");
-            mounts += &format!("mount --bind {} {place}; ", own.display());
+            mounts += &format!("mount --bind {} {mount_point}; ", own.display());
         }
         mounts += "exec \"$@\"";
-        let way = ["unshare", "--mount", "sh", "-c", &mounts, "sh"];
-        let way: Vec<String> = way.map(str::to_owned).to_vec();
+        let prefix = ["unshare", "--mount", "sh", "-c", &mounts, "sh"];
+        let prefix: Vec<String> = prefix.map(str::to_owned).to_vec();
         site.start_master();
-        site.place("n1", way.clone());
+        site.set_prefix("n1", prefix.clone());
         site.start_agent("n1", &[]);
         site.start_batch();
-        let mut story = Self {
+        let mut fixture = Self {
             site,
             program,
-            way,
+            prefix,
             plugin: None,
         };
-        story.start_plugin();
-        Some(story)
+        fixture.start_plugin();
+        Some(fixture)
     }
 
     fn start_plugin(&mut self) {
         let log = self.site.path("logs/plugin");
         let log = File::options().create(true).append(true).open(log);
-        for at in NODES {
-            // As a driver makes them; the plugin only describes them.
-            let made = Command::new("mknod").args([at, "c", "1", "3"]).output();
-            assert!(made.is_ok() && Path::new(at).exists(), "{made:?}");
+        for node in NODES {
+            // A driver would create these nodes; the plugin only describes them.
+            let output = Command::new("mknod").args([node, "c", "1", "3"]).output();
+            assert!(output.is_ok() && Path::new(node).exists(), "{output:?}");
         }
-        let (first, rest) = self.way.split_first().expect("a command");
+        let (first, rest) = self.prefix.split_first().expect("a command");
         let started = Command::new(first)
             .args(rest)
             .arg(&self.program)
@@ -91,12 +90,12 @@ impl Fixture {
         }
     }
 
-    /// What a monitoring agent hears.
+    /// Queries the pod resources API.
     fn resources(&self, client: &Path) -> Value {
         let socket = self.site.path("kubelet/pod-resources/kubelet.sock");
-        let said = Command::new(client).arg(socket).output().expect("it runs");
-        let error = String::from_utf8_lossy(&said.stderr);
-        serde_json::from_slice(&said.stdout).unwrap_or_else(|_| panic!("{error}"))
+        let output = Command::new(client).arg(socket).output().expect("it runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{error}"))
     }
 }
 
@@ -106,9 +105,9 @@ impl Drop for Fixture {
         for path in ["/tmp/Dev-1", "/tmp/Dev-2"].iter().chain(&NODES) {
             drop(std::fs::remove_file(path));
         }
-        // Only if they are empty: then they are this story's.
-        for place in [CDI, KUBELET] {
-            drop(std::fs::remove_dir(place));
+        // This removes only empty directories, which this test has created.
+        for mount_point in [CDI, KUBELET] {
+            drop(std::fs::remove_dir(mount_point));
         }
     }
 }
@@ -122,7 +121,7 @@ fn start_with(site: &mut Site, settings: &str, flags: &[&str]) {
     site.start_batch();
 }
 
-/// Waits until the node offers so many devices.
+/// Waits until the node offers `count` healthy devices.
 fn wait_for_devices(site: &Site, count: usize) {
     until("the plugin's devices", || {
         let node = site.json(&["node", "show", &site.node("n1")]);
@@ -133,7 +132,7 @@ fn wait_for_devices(site: &Site, count: usize) {
     });
 }
 
-/// Submits a task with one device, which says what it has and goes on until it is told to end.
+/// Submits a task that reports its one device and runs until [`end`].
 fn submit(site: &Site, name: &str, class: &str) {
     let script = format!(
         "echo $$ $METE_DEVICES $CDI_DEVICE$CARDS > {name}.new; mv {name}.new {name}; \
@@ -144,24 +143,24 @@ fn submit(site: &Site, name: &str, class: &str) {
         .done();
 }
 
-/// Of such a task its process, its device, and what the plugin gave as a variable.
+/// Returns the task's PID, its device, and the variable that the plugin set.
 fn task(site: &Site, name: &str) -> (u32, String, String) {
     let text = until("the task to say what it has", || {
         let text = std::fs::read_to_string(site.path("work").join(name));
         text.map_err(|_| site.mete(&["batch", "list", "-A"]).to_string())
     });
     let words: Vec<&str> = text.split_whitespace().collect();
-    let [pid, device, given] = words[..] else {
+    let [pid, device, variable] = words[..] else {
         panic!("three words: {text}");
     };
     (
         pid.parse().expect("a process"),
         device.to_owned(),
-        given.to_owned(),
+        variable.to_owned(),
     )
 }
 
-/// Ends such a task.
+/// Ends a task from [`submit`].
 fn end(site: &Site, name: &str) {
     let path = site.path("work").join(format!("{name}.end"));
     std::fs::write(path, "").expect("a file");
@@ -178,50 +177,54 @@ fn ids(devices: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_published_plugin_gives_devices_to_tasks_that_outlive_it_and_the_agent() {
-    let Some(mut story) = Fixture::begin() else {
+fn tasks_outlive_plugin_and_agent() {
+    let Some(mut fixture) = Fixture::start() else {
         return;
     };
-    wait_for_devices(&story.site, 2);
-    submit(&story.site, "one", "resource");
-    let (pid, device, given) = task(&story.site, "one");
+    wait_for_devices(&fixture.site, 2);
+    submit(&fixture.site, "one", "resource");
+    let (pid, device, variable) = task(&fixture.site, "one");
     let since = alive_since(pid).expect("it lives");
     assert!(DEVICES.contains(&device.as_str()), "{device}");
     let name = device.rsplit('/').next().expect("a name");
-    assert_eq!(given, format!("CDI-{name}"), "by the spec of its driver");
+    assert_eq!(variable, format!("CDI-{name}"), "by the spec of its driver");
 
     if let Some(client) = mete_test_support::tool("go/podresources") {
-        let said = story.resources(&client);
-        let pods = said["pods"].as_array().expect("a list");
-        assert_eq!(pods.len(), 1, "{said}");
-        assert_eq!(ids(&pods[0]["containers"][0]["devices"]), [name], "{said}");
-        let all = ids(&said["allocatable"]["devices"]);
-        assert_eq!(all, ["Dev-1", "Dev-2"], "{said}");
+        let output = fixture.resources(&client);
+        let pods = output["pods"].as_array().expect("a list");
+        assert_eq!(pods.len(), 1, "{output}");
+        assert_eq!(
+            ids(&pods[0]["containers"][0]["devices"]),
+            [name],
+            "{output}"
+        );
+        let all = ids(&output["allocatable"]["devices"]);
+        assert_eq!(all, ["Dev-1", "Dev-2"], "{output}");
     }
 
-    story.site.kill("n1");
-    story.site.restart("n1");
-    story.site.wait_for_agent("n1");
+    fixture.site.kill("n1");
+    fixture.site.restart("n1");
+    fixture.site.wait_for_agent("n1");
     // The plugin sees the new socket and registers again by itself.
-    wait_for_devices(&story.site, 2);
-    story.stop_plugin();
-    wait_for_devices(&story.site, 0);
-    submit(&story.site, "two", "resource");
-    story.start_plugin();
-    let (_, other, _) = task(&story.site, "two");
+    wait_for_devices(&fixture.site, 2);
+    fixture.stop_plugin();
+    wait_for_devices(&fixture.site, 0);
+    submit(&fixture.site, "two", "resource");
+    fixture.start_plugin();
+    let (_, other, _) = task(&fixture.site, "two");
     assert_ne!(device, other, "each has its own");
     assert_eq!(alive_since(pid), Some(since), "it is the same process");
-    end(&story.site, "one");
-    end(&story.site, "two");
+    end(&fixture.site, "one");
+    end(&fixture.site, "two");
     until("the node to hold nothing", || {
-        let nodes = story.site.json(&["node", "list"]);
-        let node = nodes.find("name", &story.site.node("n1"))?;
+        let nodes = fixture.site.json(&["node", "list"]);
+        let node = nodes.find("name", &fixture.site.node("n1"))?;
         holds(node["tasks"] == 0, || node.to_string())
     });
 }
 
 #[test]
-fn a_task_keeps_its_device_over_a_restart_and_gets_another_when_it_fails() {
+fn task_keeps_device_until_it_fails() {
     let mut site = Site::new();
     let directory = site.path("plugins");
     let settings = format!(
@@ -240,9 +243,9 @@ fn a_task_keeps_its_device_over_a_restart_and_gets_another_when_it_fails() {
     let plugin = begin("first");
     wait_for_devices(&site, 2);
     submit(&site, "one", "gpu");
-    let (pid, name, given) = task(&site, "one");
+    let (pid, name, variable) = task(&site, "one");
     let since = alive_since(pid);
-    assert_eq!(plugin.asked(), [format!("allocate {given}")]);
+    assert_eq!(plugin.asked(), [format!("allocate {variable}")]);
 
     drop(plugin);
     site.kill("n1");
@@ -254,9 +257,9 @@ fn a_task_keeps_its_device_over_a_restart_and_gets_another_when_it_fails() {
     assert!(plugin.asked().is_empty(), "and nobody was asked");
 
     std::fs::remove_file(site.path("work/one")).expect("it is there");
-    let left = both().into_iter().filter(|device| device.id != given);
-    let failed = device(&given, false, &[]);
-    plugin.has(left.chain([failed]).collect());
+    let others = both().into_iter().filter(|device| device.id != variable);
+    let failed = device(&variable, false, &[]);
+    plugin.has(others.chain([failed]).collect());
     let (next, other, _) = task(&site, "one");
     assert_ne!((pid, &name), (next, &other), "it was begun anew, elsewhere");
     assert_eq!(alive_since(pid), None);
@@ -264,7 +267,7 @@ fn a_task_keeps_its_device_over_a_restart_and_gets_another_when_it_fails() {
 }
 
 #[test]
-fn a_framework_is_told_of_a_device_that_fails_under_a_task_which_goes_on() {
+fn device_failure_is_reported_to_framework() {
     let mut site = Site::new();
     let directory = site.path("plugins");
     let settings = format!("[devices]\nplugins = \"{}\"\n", directory.display());
@@ -290,17 +293,17 @@ fn a_framework_is_told_of_a_device_that_fails_under_a_task_which_goes_on() {
     wait_for_devices(&site, 1);
     until("nothing to be wrong any more", || {
         let tasks = site.json(&["task", "list", "--state", "running"]);
-        let is_well = tasks.find("reason", "DEVICE_GONE").is_err();
-        holds(is_well, || "DEVICE_GONE is still said".to_owned())
+        let is_cleared = tasks.find("reason", "DEVICE_GONE").is_err();
+        holds(is_cleared, || "DEVICE_GONE is still said".to_owned())
     });
 
     assert_eq!(alive_since(pid), since, "it has gone on");
     end(&site, "one");
 }
 
-/// Case C19: a device is known by its serial, and its number is looked up for each start.
+/// A device is identified by its serial, and its number is resolved at each launch.
 #[test]
-fn a_device_that_has_moved_to_another_number_is_the_same_one() {
+fn renumbered_device_keeps_identity() {
     let mut site = Site::new();
     let link = site.arg("by-serial");
     let settings = format!("[devices]\nparts = [\"SN-7={link}\"]\n");
@@ -321,7 +324,7 @@ fn a_device_that_has_moved_to_another_number_is_the_same_one() {
 }
 
 #[test]
-fn classes_follow_from_attributes_pairs_stay_together_and_an_owner_may_end_with_a_device() {
+fn classes_pairs_and_end_with_device() {
     let mut site = Site::new();
     let directory = site.arg("plugins");
     let settings = format!(
@@ -331,7 +334,7 @@ attributes = ["a.com/gpu=memory_gib:16", "a.com/gpu/c3=memory_gib:80"]
 rules = ["gpu/large:memory_gib>=40"]"#
     );
     start_with(&mut site, &settings, &[]);
-    // By the plugin's advice those with the same digit belong together.
+    // The plugin prefers to allocate devices with the same digit together.
     let all = |failed| {
         ["a1", "a2", "b1", "b2", "c3"]
             .map(|id| device(id, id != failed, &[]))
@@ -363,16 +366,16 @@ rules = ["gpu/large:memory_gib>=40"]"#
         .done();
     let job = "submit --device=gpu/large=1 --end-with-device --no-requeue -- sleep 1000";
     let job = site.cli(job).done();
-    let until_said = |command: &[&str], word: &str| {
+    let wait_for_output = |command: &[&str], word: &str| {
         until(word, || {
-            let said = site.mete(&[command, &[&job]].concat()).to_string();
-            holds(said.contains(word), || said)
+            let output = site.mete(&[command, &[&job]].concat()).to_string();
+            holds(output.contains(word), || output)
         })
     };
-    until_said(&["why", "job", "-o=json"], "QUOTA_LIMIT");
+    wait_for_output(&["why", "job", "-o=json"], "QUOTA_LIMIT");
     site.mete(&["quota", "set", "batch", "--limit=gpu/large=1"])
         .done();
     site.mete(&["batch", "wait", "--for=running", &job]).done();
     plugin.has(all("c3"));
-    until_said(&["batch", "show"], "NODE_FAIL");
+    wait_for_output(&["batch", "show"], "NODE_FAIL");
 }

@@ -18,19 +18,19 @@ use mete_sdk::store::{Store, Write};
 use mete_sdk::{Session, SessionConfig};
 use parking_lot::Mutex;
 
-/// What was acknowledged.
+/// The acknowledged writes.
 #[derive(Debug, Default)]
 struct Acknowledged {
     jobs: Mutex<BTreeSet<String>>,
     records: Mutex<BTreeSet<(String, String)>>,
     /// A refusal that no restart explains.
     refused: Mutex<Option<tonic::Status>>,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
 impl Acknowledged {
-    fn goes_on(&self) -> bool {
-        !self.over.load(Ordering::Relaxed)
+    fn is_running(&self) -> bool {
+        !self.stopped.load(Ordering::Relaxed)
     }
 
     fn check_refusals(&self) {
@@ -49,13 +49,13 @@ fn rounds() -> u32 {
     if is_long { 100 } else { 20 }
 }
 
-/// Submits jobs until it is over; whatever fails is simply not acknowledged.
+/// Submits jobs until stopped. A failed submission counts as unacknowledged.
 async fn submit(address: String, name: String, acknowledged: Arc<Acknowledged>) {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
     let channel = endpoint.expect("an address").connect_lazy();
     let mut batch = BatchServiceClient::new(channel);
     let mut number = 0_u64;
-    while acknowledged.goes_on() {
+    while acknowledged.is_running() {
         number += 1;
         let spec = JobSpec {
             name: name.clone(),
@@ -88,10 +88,10 @@ async fn submit(address: String, name: String, acknowledged: Arc<Acknowledged>) 
     }
 }
 
-/// Writes records until it is over.
+/// Writes records until stopped.
 async fn write(store: Store, name: String, acknowledged: Arc<Acknowledged>) {
     let mut number = 0_u64;
-    while acknowledged.goes_on() {
+    while acknowledged.is_running() {
         number += 1;
         let (key, value) = (
             format!("{name}/{number}"),
@@ -108,18 +108,18 @@ async fn write(store: Store, name: String, acknowledged: Arc<Acknowledged>) {
 }
 
 async fn check_records(store: &Store, acknowledged: &Acknowledged) {
-    // Before the reading: what is acknowledged later need not be in it.
-    let wanted = acknowledged.records.lock().clone();
+    // Copy first: records that are acknowledged later may be missing from the list.
+    let expected = acknowledged.records.lock().clone();
     let records = store
         .list(b"".as_slice())
         .await
         .expect("the store can be read");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("as it was written");
-    let there: BTreeSet<(String, String)> = records
+    let stored: BTreeSet<(String, String)> = records
         .into_iter()
         .map(|record| (text(record.key), text(record.value)))
         .collect();
-    let lost: Vec<_> = wanted.difference(&there).collect();
+    let lost: Vec<_> = expected.difference(&stored).collect();
     assert!(
         lost.is_empty(),
         "{} acknowledged records are lost: {lost:?}",
@@ -127,31 +127,31 @@ async fn check_records(store: &Store, acknowledged: &Acknowledged) {
     );
 }
 
-/// The batch framework is started anew, so that what it says comes from the broker's store.
+/// Restarts the batch framework, so that its job list comes from the broker's store.
 fn check_jobs(site: &mut Site, acknowledged: &Acknowledged) {
     site.restart("batch");
     site.wait_for_batch();
-    // Before the list: what is acknowledged later need not be in it.
-    let wanted = acknowledged.jobs.lock().clone();
+    // Copy first: jobs that are acknowledged later may be missing from the list.
+    let expected = acknowledged.jobs.lock().clone();
     let list = site.json(&["batch", "list", "-A"]);
-    let there: BTreeSet<&str> = list.texts("job").into_iter().collect();
-    let lost: Vec<_> = wanted
+    let stored: BTreeSet<&str> = list.texts("job").into_iter().collect();
+    let lost: Vec<_> = expected
         .iter()
-        .filter(|job| !there.contains(job.as_str()))
+        .filter(|job| !stored.contains(job.as_str()))
         .collect();
     assert!(
         lost.is_empty(),
         "{} acknowledged jobs are lost: {lost:?}",
         lost.len()
     );
-    assert_eq!(there.len(), list.items().len(), "no job is there twice");
+    assert_eq!(stored.len(), list.items().len(), "no job is there twice");
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_the_master_is_killed_again_and_again() {
+fn acknowledged_writes_survive_master_crashes() {
     let mut rng = Rng::from_env();
     let mut site = Site::with_master();
-    // Its own address for its clients, the same over restarts.
+    // A fixed address, so that clients find it after a restart.
     let serving = format!("127.0.0.1:{}", crate::support::free_port());
     site.spawn(
         "batch",
@@ -176,7 +176,7 @@ fn nothing_acknowledged_is_lost_when_the_master_is_killed_again_and_again() {
 
     let mut before = (0, 0);
     for round in 1..=rounds() {
-        // Under load: something is acknowledged between two deaths.
+        // Make sure that some writes succeed between two kills.
         crate::support::until("something to be acknowledged", || {
             acknowledged.check_refusals();
             let now = acknowledged.counts();
@@ -194,7 +194,7 @@ fn nothing_acknowledged_is_lost_when_the_master_is_killed_again_and_again() {
             check_jobs(&mut site, &acknowledged);
         }
     }
-    acknowledged.over.store(true, Ordering::Relaxed);
+    acknowledged.stopped.store(true, Ordering::Relaxed);
     runtime.block_on(check_records(&store, &acknowledged));
     check_jobs(&mut site, &acknowledged);
     let (jobs, records) = acknowledged.counts();

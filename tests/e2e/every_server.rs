@@ -3,8 +3,8 @@
 use crate::support::Site;
 use serde_json::Value;
 
-/// Names of the services that a server lists to a tool which asks for reflection.
-async fn reflected(channel: tonic::transport::Channel) -> Vec<String> {
+/// The services that a server lists through reflection.
+async fn list_services(channel: tonic::transport::Channel) -> Vec<String> {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
@@ -30,7 +30,7 @@ async fn reflected(channel: tonic::transport::Channel) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_server_tells_any_tool_what_it_serves_and_that_it_does() {
+async fn supports_reflection_and_health() {
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_client::HealthClient;
     let site = tokio::task::spawn_blocking(|| Site::dev(&[])).await;
@@ -51,21 +51,21 @@ async fn every_server_tells_any_tool_what_it_serves_and_that_it_does() {
             .check(HealthCheckRequest::default())
             .await;
         assert_eq!(health.expect("health").into_inner().status, 1, "{service}");
-        let services = reflected(channel).await;
+        let services = list_services(channel).await;
         for wanted in [service, "grpc.health.v1.Health"] {
             assert!(services.iter().any(|name| name == wanted), "{services:?}");
         }
-        // What it does not serve it does not list.
+        // Services of other daemons are not listed.
         let foreign = match service {
             "mete.node.v1.NodeService" => "mete.admin.v1.AdminService",
             _ => "mete.node.v1.NodeService",
         };
         assert!(!services.iter().any(|name| name == foreign), "{services:?}");
     }
-    refusals_of_the_node_api(&text(&node)).await;
+    check_node_api_errors(&text(&node)).await;
 }
 
-async fn refusals_of_the_node_api(address: &str) {
+async fn check_node_api_errors(address: &str) {
     use mete_proto::node::v1::LogsRequest;
     use mete_proto::node::v1::node_service_client::NodeServiceClient;
     use mete_proto::types::v1::{Run, RunRef};

@@ -7,19 +7,19 @@ use crate::support::Site;
 
 const EXAMPLES: &str = "framework-sdk/batch/examples";
 
-/// Seconds after which one is ended.
+/// The time limit of one example, in seconds.
 const TIMEOUT: &str = "180";
 
-/// The lines behind the command in the README's first block.
-fn promised(folder: &Path) -> String {
+/// The lines after the command in the README's first block.
+fn expected_output(folder: &Path) -> String {
     let readme = std::fs::read_to_string(folder.join("README.md")).expect("a README");
     let (_, rest) = readme.split_once("$ sh run.sh\n").expect("how to run it");
-    let (printed, _) = rest.split_once("```").expect("the end of the block");
-    printed.to_owned()
+    let (stdout, _) = rest.split_once("```").expect("the end of the block");
+    stdout.to_owned()
 }
 
 #[test]
-fn examples_print_what_their_readmes_say() {
+fn output_matches_readme() {
     let site = Site::dev(&[]);
     let program = Path::new(env!("CARGO_BIN_EXE_mete"));
     let path = std::env::var("PATH").unwrap_or_default();
@@ -32,7 +32,7 @@ fn examples_print_what_their_readmes_say() {
     folders.sort();
     assert!(folders.len() >= 5, "{folders:?}");
     for folder in folders {
-        let ran = Command::new("timeout")
+        let output = Command::new("timeout")
             .args([TIMEOUT, "sh"])
             .arg(folder.join("run.sh"))
             .env("PATH", &path)
@@ -41,9 +41,14 @@ fn examples_print_what_their_readmes_say() {
             .stdin(Stdio::null())
             .output()
             .expect("it runs");
-        let [printed, said] = [&ran.stdout, &ran.stderr].map(|it| String::from_utf8_lossy(it));
+        let [stdout, stderr] =
+            [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
         let name = folder.display();
-        assert!(ran.status.success(), "{name}: {}\n{said}", ran.status);
-        assert_eq!(printed, promised(&folder), "{name}\n{said}");
+        assert!(
+            output.status.success(),
+            "{name}: {}\n{stderr}",
+            output.status
+        );
+        assert_eq!(stdout, expected_output(&folder), "{name}\n{stderr}");
     }
 }

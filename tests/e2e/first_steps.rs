@@ -9,7 +9,7 @@ use crate::support::{Site, holds, until};
 use mete_sdk::Code;
 use serde_json::Value;
 
-/// `mete run` with these flags and this command.
+/// Runs a command with `mete run` and small resources.
 fn run(site: &Site, command: &[&str]) -> crate::support::command::Answer {
     site.mete(
         &[
@@ -35,7 +35,7 @@ fn plain_outputs(site: &Site) {
         "{apart}"
     );
     assert!(apart.stderr.lines().any(|line| line == "err"), "{apart}");
-    // Words go through as they are; nothing is read from here; the task knows what it is.
+    // Arguments pass unchanged, stdin is empty, and `METE_TASK` is set.
     let script = "cat; for word in \"$@\"; do echo \"<$word>\"; done; echo $METE_TASK";
     let words = run(
         site,
@@ -73,18 +73,18 @@ fn plain_outputs(site: &Site) {
     );
 }
 
-fn ends(site: &Site) {
+fn exit_codes(site: &Site) {
     let plain = site.arg("work/plain");
     std::fs::write(&plain, "#!/bin/sh\necho never\n").expect("a file");
     std::fs::set_permissions(&plain, PermissionsExt::from_mode(0o644)).expect("a mode");
-    let ends: [(&[&str], i32); 5] = [
+    let exit_codes: [(&[&str], i32); 5] = [
         (&["false"], 1),
         (&[&plain], 126),
         (&["no-such-command-anywhere"], 127),
         (&["sh", "-c", "kill -9 $$"], 128 + 9),
         (&["sh", "-c", "kill -15 $$"], 128 + 15),
     ];
-    for (command, code) in ends {
+    for (command, code) in exit_codes {
         let answer = run(site, command);
         assert_eq!(answer.code, code, "{answer}");
         assert!(answer.stdout.is_empty(), "{answer}");
@@ -99,23 +99,23 @@ fn ends(site: &Site) {
     assert!(json.stderr.lines().any(|line| line == "hi"), "{json}");
 }
 
-/// The second try comes after a second; a minute would be the pause of an idle framework.
-fn tries_again(site: &Site) {
-    let began = std::time::Instant::now();
+/// The retry must follow after a second, not after an idle framework's one-minute poll.
+fn retries(site: &Site) {
+    let started = std::time::Instant::now();
     let run = "run --retries 1 --cpus 0.1 --memory 32MiB";
     let answer = site.sh(run, "echo once; exit 5");
     assert_eq!(answer.code, 5, "{answer}");
     assert_eq!(answer.stdout.matches("once").count(), 2, "{answer}");
-    let took = began.elapsed();
-    let most = std::time::Duration::from_secs(30);
-    assert!(took < most, "the second try ended after {took:?}");
+    let elapsed = started.elapsed();
+    let limit = std::time::Duration::from_secs(30);
+    assert!(elapsed < limit, "the second try ended after {elapsed:?}");
 }
 
 #[test]
-fn a_command_runs_on_a_dev_cluster_and_its_output_and_exit_code_come_back() {
+fn run_returns_output_and_exit_code() {
     let mut site = Site::dev(&[]);
-    let said = site.daemon("dev").said();
-    let line = said
+    let log = site.daemon("dev").log();
+    let line = log
         .lines()
         .find(|line| line.contains("DevReady"))
         .expect("one line of JSON");
@@ -129,16 +129,16 @@ fn a_command_runs_on_a_dev_cluster_and_its_output_and_exit_code_come_back() {
         "--headless leaves the contexts alone"
     );
     plain_outputs(&site);
-    ends(&site);
-    tries_again(&site);
+    exit_codes(&site);
+    retries(&site);
 }
 
 #[test]
-fn a_dev_cluster_needs_no_root_also_where_root_has_one() {
+fn dev_cluster_runs_without_root() {
     if !rustix::process::geteuid().is_root() {
         return mete_test_support::skip("an ordinary user beside root; all else is without root");
     }
-    // Of the same node names: what root has made must not be in the way.
+    // Both use the same node names, so root's files and cgroups must not conflict.
     let of_root = Site::dev(&[]);
     let site = Site::dev_as_nobody();
     let answer = run(&site, &["sh", "-c", "id -u; echo hello; exit 7"]);
@@ -177,7 +177,7 @@ fn listing(site: &Site, args: &[&str], kind: &str, field: &str, names: &[&str]) 
             "only {field}: {item}"
         );
     }
-    // Offers come and go between two looks.
+    // Offers change between two queries.
     if names.is_empty() {
         return;
     }
@@ -263,9 +263,9 @@ fn events(site: &Site) {
 }
 
 #[test]
-fn every_listing_says_the_same_to_people_and_to_programs() {
+fn listings_agree_across_formats() {
     let site = Site::dev(&["--nodes", "1", "--fake", "2", "--role", "render"]);
-    let calm = site
+    let running = site
         .cli("submit --name calm --cpus 0.1 -- sleep 1000")
         .done();
     let huge = site
@@ -273,11 +273,11 @@ fn every_listing_says_the_same_to_people_and_to_programs() {
         .done();
     until("one to run and one to wait", || {
         let jobs = site.json(&["batch", "list", "-A"]);
-        let (calm, huge) = (jobs.find("job", &calm)?, jobs.find("job", &huge)?);
-        let fine = calm["state"] == "RUNNING" && huge["pending"] != 0;
-        holds(fine, || jobs.0.to_string())
+        let (running, huge) = (jobs.find("job", &running)?, jobs.find("job", &huge)?);
+        let ok = running["state"] == "RUNNING" && huge["pending"] != 0;
+        holds(ok, || jobs.0.to_string())
     });
-    // What is asked, kind of the envelope, the field that names a row, names that must be there.
+    // Arguments, envelope kind, the field that names a row, and the expected names.
     let listings: [(&[&str], &str, &str, &[&str]); 7] = [
         (
             &["node", "list"],
@@ -286,9 +286,9 @@ fn every_listing_says_the_same_to_people_and_to_programs() {
             &["n1", "f00001", "f00002"],
         ),
         (&["framework", "list"], "FrameworkList", "name", &["batch"]),
-        (&["task", "list"], "TaskList", "task", &[&calm]),
-        (&["batch", "list"], "JobList", "job", &[&calm, &huge]),
-        (&["ps", "-A"], "JobList", "job", &[&calm, &huge]),
+        (&["task", "list"], "TaskList", "task", &[&running]),
+        (&["batch", "list"], "JobList", "job", &[&running, &huge]),
+        (&["ps", "-A"], "JobList", "job", &[&running, &huge]),
         (
             &["quota", "tree"],
             "RoleList",
@@ -305,18 +305,18 @@ fn every_listing_says_the_same_to_people_and_to_programs() {
         &site,
         &[
             ("job", &huge),
-            ("job", &calm),
+            ("job", &running),
             ("node", "n1"),
             ("framework", "batch"),
             ("role", "batch"),
-            ("task", &calm),
+            ("task", &running),
         ],
     );
     events(&site);
 }
 
 #[test]
-fn a_unique_prefix_is_as_good_as_a_name() {
+fn unique_prefix_selects_object() {
     let site = Site::dev(&["--nodes", "1", "--fake", "1"]);
     let job = site
         .cli("submit --name prefixed --cpus 0.1 -- sleep 1000")
@@ -333,7 +333,7 @@ fn a_unique_prefix_is_as_good_as_a_name() {
         site.json(&["task", "show", "pref"]).one()["task"],
         job.as_str()
     );
-    // Longer than what the random id of the other node may begin with by chance.
+    // Long enough not to match the other node's random id by chance.
     assert_eq!(
         site.json(&["node", "show", "f0000"]).one()["name"],
         "f00001"
@@ -359,7 +359,7 @@ fn a_unique_prefix_is_as_good_as_a_name() {
 }
 
 #[test]
-fn help_explains_every_code_and_every_command() {
+fn help_covers_codes_and_commands() {
     let site = Site::new();
     for code in Code::ALL {
         let page = site.mete(&["help", code.as_str()]).done();
@@ -405,10 +405,10 @@ fn help_explains_every_code_and_every_command() {
 }
 
 #[test]
-fn the_demo_plays_its_story_and_ends_well() {
+fn demo_succeeds() {
     let site = Site::new();
     let answer = site.mete(&["demo"]);
-    let story = answer.done();
+    let output = answer.done();
     for part in [
         "service",
         "batch",
@@ -416,15 +416,18 @@ fn the_demo_plays_its_story_and_ends_well() {
         "mete task kill",
         "mete quota set",
     ] {
-        assert!(story.contains(part), "{part} in {answer}");
+        assert!(output.contains(part), "{part} in {answer}");
     }
     assert!(!answer.stderr.contains("error["), "{answer}");
-    let left = crate::support::reap::processes_of(site.root());
-    assert!(left.is_empty(), "processes that outlive the demo: {left:?}");
+    let leftover = crate::support::reap::processes_of(site.root());
+    assert!(
+        leftover.is_empty(),
+        "processes that outlive the demo: {leftover:?}"
+    );
 }
 
 #[test]
-fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
+fn dev_clusters_are_isolated() {
     let mut one = Site::dev(&["--nodes", "2"]);
     let other = Site::dev(&["--nodes", "2"]);
     let submit = |site: &Site| {
@@ -435,17 +438,21 @@ fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
     submit(&one);
     submit(&other);
     let (first, second) = (one.process("pid"), other.process("pid"));
-    // Agents of the same name, and nothing shared: each would put its limits over the other's.
-    let (theirs, ours) = (groups(first.0), groups(second.0));
+    // Agents with the same name must not share cgroups, or they would overwrite each other's
+    // limits.
+    let (theirs, ours) = (cgroups(first.0), cgroups(second.0));
     if theirs.is_empty() || ours.is_empty() {
         mete_test_support::skip("control groups of two clusters: none can be written");
     }
     assert!(theirs.is_disjoint(&ours), "{theirs:?} {ours:?}");
     one.daemon("dev").stop();
-    let left: Vec<_> = theirs.iter().filter(|path| path.exists()).collect();
-    assert!(left.is_empty(), "groups of the stopped cluster: {left:?}");
-    assert_eq!(groups(second.0), ours, "those of the other are as before");
-    // Without a state directory nobody could find it again.
+    let leftover: Vec<_> = theirs.iter().filter(|path| path.exists()).collect();
+    assert!(
+        leftover.is_empty(),
+        "groups of the stopped cluster: {leftover:?}"
+    );
+    assert_eq!(cgroups(second.0), ours, "those of the other are as before");
+    // Without a state directory, no later cluster could adopt the task.
     until("the stopped cluster's task to be gone", || {
         holds(alive_since(first.0) != Some(first.1), || {
             format!("{} lives", first.0)
@@ -460,8 +467,8 @@ fn two_dev_clusters_on_one_machine_do_not_meet_and_leave_nothing_behind() {
     assert_eq!(answer.done(), "fine");
 }
 
-/// The agent's own control groups, `mete/<agent>` of each hierarchy, of a process that is a task's.
-fn groups(pid: u32) -> BTreeSet<PathBuf> {
+/// The cgroups `mete/<agent>` that contain a task's process, in all hierarchies.
+fn cgroups(pid: u32) -> BTreeSet<PathBuf> {
     let own = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let agents: BTreeSet<&str> = own
         .lines()
@@ -480,16 +487,16 @@ fn groups(pid: u32) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// What a cluster has outside of its directory: the place in memory for the records of its runs,
-/// and the control groups of its agents.
+/// A cluster's paths outside its directory: the tmpfs directory for run records, and its agents'
+/// cgroups.
 fn outside(home: &Path, tasks: &[(u32, u64)]) -> BTreeSet<PathBuf> {
     let records = std::fs::read_link(home.join("run"));
     assert!(
         records.iter().all(|records| records.is_dir()),
         "{records:?}"
     );
-    let groups = tasks.iter().flat_map(|(pid, _)| groups(*pid));
-    records.into_iter().chain(groups).collect()
+    let cgroups = tasks.iter().flat_map(|(pid, _)| cgroups(*pid));
+    records.into_iter().chain(cgroups).collect()
 }
 
 /// The directories of dev clusters that keep no state.
@@ -501,7 +508,7 @@ fn homes(site: &Site) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_one_is_not_touched() {
+fn dev_cleans_up_only_dead_clusters() {
     let mut site = Site::dev(&["--nodes", "2"]);
     let script = "echo $$ >> pids; exec sleep 1000";
     let flags = [
@@ -512,18 +519,18 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
             let text = std::fs::read_to_string(site.path("work/pids")).unwrap_or_default();
             let pids = text.lines().filter_map(|line| line.parse::<u32>().ok());
             let alive: Vec<_> = pids
-                .filter_map(|pid| alive_since(pid).map(|at| (pid, at)))
+                .filter_map(|pid| alive_since(pid).map(|start_time| (pid, start_time)))
                 .collect();
             holds(alive.len() == count, || text.clone()).map(|()| alive)
         })
     };
     site.mete(&flags).done();
     let dead = started(&site, 2);
-    let [left] = homes(&site).try_into().expect("one directory");
-    let outside = outside(&left, &dead);
+    let [leftover] = homes(&site).try_into().expect("one directory");
+    let outside = outside(&leftover, &dead);
     site.kill("dev");
     assert_eq!(started(&site, 2), dead, "tasks outlive a killed cluster");
-    // Somebody else's that lives, and one without a lock: nothing proves that these are dead.
+    // Without a lock file, nothing proves that a directory's cluster is dead.
     let foreign = site.path("tmp/mete-dev-without-lock");
     std::fs::create_dir(&foreign).expect("a directory");
     site.spawn(
@@ -531,19 +538,19 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
         &["dev", "--listen", "127.0.0.1:0", "--nodes", "1"],
     );
     site.wait_for_log("second", "try: mete run");
-    let said = site.daemon("second").said();
-    let path = left.display().to_string();
-    let lines: Vec<&str> = said.lines().filter(|line| line.contains(&path)).collect();
-    assert_eq!(lines.len(), 1, "said in one line: {said}");
-    assert!(lines[0].contains("2 tasks ended"), "{said}");
-    for (pid, at) in dead {
-        assert_ne!(alive_since(pid), Some(at), "{pid} still runs");
+    let log = site.daemon("second").log();
+    let path = leftover.display().to_string();
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains(&path)).collect();
+    assert_eq!(lines.len(), 1, "said in one line: {log}");
+    assert!(lines[0].contains("2 tasks ended"), "{log}");
+    for (pid, start_time) in dead {
+        assert_ne!(alive_since(pid), Some(start_time), "{pid} still runs");
     }
-    assert!(!left.exists() && foreign.exists(), "{said}");
+    assert!(!leftover.exists() && foreign.exists(), "{log}");
     let still: Vec<_> = outside.iter().filter(|path| path.exists()).collect();
     assert!(still.is_empty(), "{still:?}");
-    // The second one lives: a third finds nothing to clear.
-    let [living] = {
+    // The second cluster is running, so a third has nothing to clean up.
+    let [live] = {
         let mut all = homes(&site);
         all.retain(|path| *path != foreign);
         all.try_into().expect("one directory")
@@ -561,16 +568,16 @@ fn what_a_killed_dev_cluster_has_left_is_cleared_by_the_next_one_and_a_living_on
         ],
     );
     site.wait_for_log("third", "frameworks batch");
-    let said = site.daemon("third").said();
-    assert!(!said.contains("cleaned up"), "{said}");
-    assert!(living.exists(), "the second one's directory");
+    let log = site.daemon("third").log();
+    assert!(!log.contains("cleaned up"), "{log}");
+    assert!(live.exists(), "the second one's directory");
     site.daemon("second")
         .alive()
         .expect("the second one goes on");
 }
 
 #[test]
-fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
+fn dev_state_survives_restart() {
     let mut site = Site::new();
     let state = site.arg("state");
     let listen = format!("127.0.0.1:{}", crate::support::free_port());
@@ -595,8 +602,8 @@ fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
     });
     let before = alive_since(pid);
     assert!(before.is_some(), "it lives");
-    for polite in [true, false] {
-        if polite {
+    for graceful in [true, false] {
+        if graceful {
             site.daemon("dev").stop();
         } else {
             site.kill("dev");
@@ -606,7 +613,7 @@ fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
         assert_eq!(
             alive_since(pid),
             before,
-            "the same process, stopped politely: {polite}"
+            "the same process, stopped politely: {graceful}"
         );
         until("the job to run as before", || {
             let jobs = site.json(&["batch", "list", "-A"]);
@@ -623,7 +630,7 @@ fn what_a_dev_cluster_keeps_in_a_state_directory_is_there_again() {
 }
 
 #[test]
-fn the_bench_of_a_node_starts_real_tasks_and_gives_figures_beside_others() {
+fn node_benchmark_reports_figures() {
     let site = Site::new();
     let flags = ["bench", "node", "--starts", "5", "--at-once", "8"];
     let table = site.mete(&flags);
@@ -643,11 +650,11 @@ fn the_bench_of_a_node_starts_real_tasks_and_gives_figures_beside_others() {
     for name in ["start_p50_ms", "tasks_per_s", "fit_us", "ratio_p50"] {
         assert!(number(name) > 0.0, "{name}: {figures}");
     }
-    let over = number("start_p50_ms") - number("bare_fork_p50_ms");
-    assert!((over - number("over_p50_ms")).abs() < 0.02, "{figures}");
+    let overhead = number("start_p50_ms") - number("bare_fork_p50_ms");
+    assert!((overhead - number("over_p50_ms")).abs() < 0.02, "{figures}");
     let durable = number("durable_start_p99_ms");
     assert!(durable >= number("start_p50_ms"), "{figures}");
-    // Whoever has no runc is told so in its place.
+    // Without runc, these fields hold the reason instead.
     for name in ["oci_p50_ms", "oci_tasks_per_s"] {
         let why = figures[name].as_str();
         assert!(
@@ -657,5 +664,5 @@ fn the_bench_of_a_node_starts_real_tasks_and_gives_figures_beside_others() {
     }
 
     let refused = site.mete(&["bench", "node", "--starts", "0"]);
-    refused.refused(2, "USAGE").says("--starts");
+    refused.refused(2, "USAGE").stderr_has("--starts");
 }

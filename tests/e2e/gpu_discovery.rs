@@ -16,8 +16,8 @@ fn cluster() -> Option<(Site, GpuNode)> {
     let node = GpuNode::new(&site)?;
     // Hides the host's kubelet directory.
     node.sh("mount -t tmpfs empty /var/lib");
-    site.place("n1", node.way());
-    site.place("n2", node.way());
+    site.set_prefix("n1", node.prefix());
+    site.set_prefix("n2", node.prefix());
     site.start_master();
     site.start_batch();
     Some((site, node))
@@ -135,7 +135,7 @@ fn wait_for_sample(site: &Site) {
     });
 }
 
-/// The asked, peak and mean values of a row of `batch stats`.
+/// The requested, peak and mean values of a row of `batch stats`.
 fn stat(site: &Site, job: &str, what: &str) -> [u64; 3] {
     let stats = site.json(&["batch", "stats", job]);
     let mut rows = stats.one()["rows"].as_array().into_iter().flatten();
@@ -144,7 +144,7 @@ fn stat(site: &Site, job: &str, what: &str) -> [u64; 3] {
 }
 
 #[test]
-fn nvidia_gpus_are_found_without_configuration() {
+fn nvidia_needs_no_configuration() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -165,7 +165,7 @@ fn nvidia_gpus_are_found_without_configuration() {
 }
 
 #[test]
-fn mig_instances_replace_their_gpu_while_they_exist() {
+fn mig_instances_replace_their_gpu() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -194,7 +194,7 @@ fn mig_instances_replace_their_gpu_while_they_exist() {
 }
 
 #[test]
-fn failed_gpus_are_withdrawn_and_reported_to_their_task() {
+fn failed_gpus_are_withdrawn() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -216,14 +216,14 @@ fn failed_gpus_are_withdrawn_and_reported_to_their_task() {
             .map(drop)
     });
     for check in ["status --check", "node list --check"] {
-        assert_ne!(site.cli(check).says("has 3 failed devices").code, 0);
+        assert_ne!(site.cli(check).stderr_has("has 3 failed devices").code, 0);
     }
     node.set("1.lost", 0);
     offers(&site, "n1", (3..8).chain([1]).map(uuid));
 }
 
 #[test]
-fn reused_executors_and_replicas_leave_a_failed_gpu() {
+fn executors_and_replicas_leave_failed_gpu() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -248,7 +248,7 @@ fn reused_executors_and_replicas_leave_a_failed_gpu() {
 }
 
 #[test]
-fn a_late_or_mismatched_driver_is_retried_and_ends_no_task() {
+fn driver_errors_are_retried() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -267,7 +267,7 @@ fn a_late_or_mismatched_driver_is_retried_and_ends_no_task() {
 }
 
 #[test]
-fn a_hanging_driver_blocks_only_new_gpu_tasks() {
+fn hung_driver_blocks_only_gpu_launches() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -285,7 +285,7 @@ fn a_hanging_driver_blocks_only_new_gpu_tasks() {
 }
 
 #[test]
-fn a_late_plugin_takes_over_each_gpu_once_it_is_free() {
+fn late_plugin_takes_over_free_gpus() {
     let Some((mut site, _node)) = cluster() else {
         return;
     };
@@ -313,12 +313,12 @@ fn a_late_plugin_takes_over_each_gpu_once_it_is_free() {
 }
 
 #[test]
-fn a_gpu_that_the_last_release_granted_is_not_offered_again() {
+fn granted_gpu_stays_allocated_after_upgrade() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
     site.install_earlier(&["n1"]);
-    site.place("n1", [&node.way(), site.machine("n1")].concat());
+    site.set_prefix("n1", [&node.prefix(), site.machine("n1")].concat());
     start_with(&mut site, "");
     let plugin = plugin(&site, &[uuid(0)]);
     let job = run(&site, "--device=gpu/nvidia.com=1");
@@ -332,7 +332,7 @@ fn a_gpu_that_the_last_release_granted_is_not_offered_again() {
 }
 
 #[test]
-fn static_and_excluded_gpus_hide_the_discovered_ones() {
+fn static_and_excluded_gpus_override_discovery() {
     let Some((mut site, _node)) = cluster() else {
         return;
     };
@@ -368,7 +368,7 @@ attributes = ["{}=owner:lab"]"#,
 }
 
 #[test]
-fn agents_on_one_machine_never_offer_the_same_gpu() {
+fn agents_never_share_gpu() {
     let Some((mut site, _node)) = cluster() else {
         return;
     };
@@ -386,7 +386,7 @@ fn agents_on_one_machine_never_offer_the_same_gpu() {
 }
 
 #[test]
-fn gpus_are_left_to_a_kubelet_or_a_dra_driver() {
+fn defers_to_kubelet_and_dra_driver() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -411,7 +411,7 @@ fn gpus_are_left_to_a_kubelet_or_a_dra_driver() {
 }
 
 #[test]
-fn web_page_shows_the_load_of_a_jobs_own_gpus() {
+fn web_page_shows_gpu_load() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -452,7 +452,7 @@ fn web_page_shows_the_load_of_a_jobs_own_gpus() {
 }
 
 #[test]
-fn batch_stats_shows_gpu_usage_across_restarts() {
+fn usage_survives_restart() {
     let Some((mut site, node)) = cluster() else {
         return;
     };
@@ -479,7 +479,7 @@ fn batch_stats_shows_gpu_usage_across_restarts() {
 }
 
 #[test]
-fn amd_gpus_are_found_and_measured_through_sysfs() {
+fn amd_is_discovered_through_sysfs() {
     let Some((mut site, node)) = cluster() else {
         return;
     };

@@ -37,7 +37,7 @@ fn line_in(site: &Site, name: &str) -> String {
 }
 
 #[test]
-fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
+fn model_and_memory_select_gpus() {
     let mut site = cluster();
     let devices = |flags: &str| {
         site.cli(&format!("run {flags} -- printenv METE_DEVICES"))
@@ -94,7 +94,7 @@ fn jobs_and_services_get_gpus_of_the_requested_models_and_memory() {
 }
 
 #[test]
-fn each_task_gets_the_best_connected_gpus() {
+fn best_connected_gpus_are_chosen() {
     let site = cluster();
     assert_eq!(
         site.cli("run --gpus 2 -- printenv METE_DEVICES").done(),
@@ -136,12 +136,12 @@ fn invalid_gpu_requests_are_refused() {
         ),
     ] {
         let answer = site.cli(&format!("submit {flags} -- true"));
-        assert_eq!(answer.says(message).code, 2, "{answer}");
+        assert_eq!(answer.stderr_has(message).code, 2, "{answer}");
     }
 }
 
 #[test]
-fn replay_reads_columns_by_name_and_lists_of_models() {
+fn replay_parses_columns_and_models() {
     let site = Site::new();
     let nodes = "\u{feff}Model;SN;GPU;CPU milli;memory_mib\r\nT4;a;1;8000;999\r\nV100;b;1;8000;999\r\nP100;c;2;8000;999\r\n";
     let nodes = write(&site, "nodes.csv", nodes);
@@ -158,7 +158,8 @@ fn replay_reads_columns_by_name_and_lists_of_models() {
         assert_eq!(site.json(&replay).one()["placed"], placed);
     }
     let live = site.mete(&[&replay[..], &["--mode", "live"]].concat());
-    live.refused(2, "USAGE").says("no column 'creation_time'");
+    live.refused(2, "USAGE")
+        .stderr_has("no column 'creation_time'");
     for (rows, message) in [
         ("\r\n1,p,1.000,1", "line 3: cpu_milli '1.000'"),
         (
@@ -169,6 +170,6 @@ fn replay_reads_columns_by_name_and_lists_of_models() {
         ("1,p,1,1\n1,p,1,1", "line 3: 'p' is listed twice"),
     ] {
         write(&site, "pods.csv", &format!("{header}\r\n{rows}"));
-        site.mete(&replay).refused(2, "USAGE").says(message);
+        site.mete(&replay).refused(2, "USAGE").stderr_has(message);
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::support::{Rng, Site, holds, until, wait_for_file};
 
-/// As its users write it.
+/// A typical Slurm script.
 const SCRIPT: &str = "#!/bin/bash
 #SBATCH --job-name=sweep
 #SBATCH --array=2-4:2%1
@@ -19,46 +19,46 @@ fn submit(site: &Site, flags: &[&str], script: &str) -> String {
     site.mete(&[&usual[..], flags, &rest[..]].concat()).done()
 }
 
-/// What a job has written into a file of the directory that it was submitted from.
-fn written(site: &Site, name: &str) -> String {
+/// Reads a file in the jobs' working directory.
+fn read_output(site: &Site, name: &str) -> String {
     let text = std::fs::read_to_string(site.path(&format!("work/{name}")));
     text.unwrap_or_else(|error| format!("{name}: {error}"))
 }
 
 #[test]
-fn jobs_wait_for_one_another_and_run_as_scripts_for_slurm() {
+fn dependencies_signals_and_slurm_scripts() {
     let site = Site::dev(&[]);
     let held = submit(&site, &["--name", "held", "--hold"], "true");
     let warned = "trap 'echo warned; exit 0' USR1; echo begun; while :; do sleep 0.1; done";
     let flags = ["--time", "1h", "--signal", "USR1@59m58s", "--out", "%x.out"];
     let warned = submit(&site, &[&["--name", "warned"], &flags[..]].concat(), warned);
-    let told = "trap 'exit 5' USR2; touch told; while :; do sleep 0.1; done";
-    let told = submit(&site, &["--name", "told"], told);
+    let signalled = "trap 'exit 5' USR2; touch told; while :; do sleep 0.1; done";
+    let signalled = submit(&site, &["--name", "told"], signalled);
 
-    // The script's own lines, its arguments, and what it finds in its environment.
+    // The script's directives, arguments and environment.
     std::fs::write(site.path("work/sweep.sh"), SCRIPT).expect("a script");
     let path = site.arg("work/sweep.sh");
     let sweep = site.mete(&["submit", &path, "--cpus", "0.1", "--", "point"]);
-    sweep.says("line 6: --mail-type is ignored");
+    sweep.stderr_has("line 6: --mail-type is ignored");
     let sweep = sweep.done();
-    let behind = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");
+    let dependent = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");
     let never = submit(
         &site,
-        &["--name", "never", "-d", &format!("afterok:{behind}")],
+        &["--name", "never", "-d", &format!("afterok:{dependent}")],
         "",
     );
-    assert_eq!(site.mete(&["batch", "wait", &behind]).code, 3);
+    assert_eq!(site.mete(&["batch", "wait", &dependent]).code, 3);
     for index in [2, 4] {
-        let text = written(&site, &format!("{sweep}_{index}.out"));
+        let text = read_output(&site, &format!("{sweep}_{index}.out"));
         assert_eq!(text, format!("point {index} of 2 in sweep\n"));
     }
     site.wait_for_job(&never, "state", "CANCELLED");
 
     wait_for_file(&site.path("work/told"));
-    site.mete(&["batch", "signal", "USR2", &told]).done();
-    assert_eq!(site.mete(&["batch", "wait", &told]).code, 5);
+    site.mete(&["batch", "signal", "USR2", &signalled]).done();
+    assert_eq!(site.mete(&["batch", "wait", &signalled]).code, 5);
     assert_eq!(site.mete(&["batch", "wait", &warned]).code, 0);
-    assert_eq!(written(&site, "warned.out"), "begun\nwarned\n");
+    assert_eq!(read_output(&site, "warned.out"), "begun\nwarned\n");
 
     let why = site.mete(&["why", "job", &held]);
     assert!(why.stdout.contains("HELD"), "{why}");
@@ -66,8 +66,8 @@ fn jobs_wait_for_one_another_and_run_as_scripts_for_slurm() {
     assert_eq!(site.mete(&["batch", "wait", &held]).code, 0);
 }
 
-/// Loads its data, and doubles numbers. It fails at 13 for good, ends at 5 the first time, and
-/// takes too long at 8 the first time.
+/// An executor that doubles numbers. It always fails on 13. On the first attempt, it exits on 5 and
+/// times out on 8.
 const DOUBLES: &str = r#"echo loaded >&2; echo '{"ready":true}'
 while read -r line; do
   number=${line##*:}; number=${number%\}}
@@ -80,7 +80,7 @@ while read -r line; do
 done"#;
 
 #[test]
-fn programs_that_stay_take_many_tasks_and_lose_none() {
+fn session_loses_no_task() {
     let site = Site::dev(&[]);
     let session = [
         ["batch", "session", "start", "double"],
@@ -123,7 +123,7 @@ fn programs_that_stay_take_many_tasks_and_lose_none() {
 }
 
 #[test]
-fn an_executor_takes_little_of_its_programs_memory() {
+fn executor_uses_little_memory() {
     let site = Site::dev(&[]);
     let path = site.arg("work/executor");
     // Heaps and stacks only. Mapped files hold relocated data, whose size depends on the build profile.
@@ -137,12 +137,15 @@ fn an_executor_takes_little_of_its_programs_memory() {
     ];
     site.mete(&session.concat()).done();
     wait_for_file(&site.path("work/executor"));
-    let kib: u64 = written(&site, "executor").trim().parse().expect("a size");
+    let kib: u64 = read_output(&site, "executor")
+        .trim()
+        .parse()
+        .expect("a size");
     assert!(kib < 4 * 1024, "{kib} KiB");
 }
 
 #[test]
-fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
+fn drain_skips_loading_executors() {
     let site = Site::dev(&[]);
     let loads = format!("echo >{}; exec sleep 1000", site.arg("work/loads"));
     let session = [
@@ -157,9 +160,8 @@ fn a_session_that_is_drained_waits_for_no_program_that_still_loads() {
     site.wait_for_job(&session, "state", "COMPLETED");
 }
 
-// Case 123.
 #[test]
-fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
+fn backfill_does_not_delay_wide_job() {
     let site = Site::with_agents(&["n1"], &["--share", "500m,512MiB"]);
     let runs = submit(&site, &["--gang", "3", "--time", "50m"], "exec sleep 1000");
     site.wait_for_job(&runs, "state", "RUNNING");
@@ -168,7 +170,7 @@ fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
         &["--gang", "5", "--time", "1h"],
         "echo wide >> order",
     );
-    let told = |job: &str, texts: [&str; 2]| {
+    let wait_for_reasons = |job: &str, texts: [&str; 2]| {
         until("a job to be told why it waits", || {
             let why = site.mete(&["why", "job", job]);
             holds(texts.iter().all(|text| why.stdout.contains(text)), || {
@@ -176,21 +178,21 @@ fn a_wide_job_is_told_its_start_and_only_what_is_over_by_then_passes_it() {
             })
         });
     };
-    told(&wide, ["expected start in 49m", "position 1 of 1"]);
+    wait_for_reasons(&wide, ["expected start in 49m", "position 1 of 1"]);
     let long = submit(&site, &["--time", "2h"], "echo long >> order");
     let short = submit(&site, &["--time", "10m"], "echo short >> order");
     site.mete(&["batch", "wait", &short]).done();
-    told(&long, [&wide, "position 2 of 2"]);
+    wait_for_reasons(&long, [&wide, "position 2 of 2"]);
     assert_eq!(site.json(&["batch", "history"]).texts("job"), [&short]);
 
     site.mete(&["batch", "cancel", &runs, "--yes"]).done();
     site.mete(&["batch", "wait", &long]).done();
-    assert!(written(&site, "order").starts_with("short\nwide\n"));
+    assert!(read_output(&site, "order").starts_with("short\nwide\n"));
 }
 
-// Case 125. With METE_LONG=1 it is killed 200 times in 10 000 elements.
+// With METE_LONG=1, the framework is killed 200 times during 10,000 elements.
 #[test]
-fn every_element_runs_once_however_often_the_framework_is_killed() {
+fn elements_run_once_across_crashes() {
     let is_long = mete_test_support::is_long();
     let (kills, elements) = if is_long { (200, 10_000) } else { (10, 500) };
     let (mut site, mut rng) = (Site::cluster(), Rng::from_env());
@@ -202,15 +204,15 @@ fn every_element_runs_once_however_often_the_framework_is_killed() {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         text.lines().filter_map(|line| line.parse().ok()).collect()
     };
-    // Some lie so close together that it dies while it starts.
-    let mut moments: Vec<u64> = (0..kills).map(|_| rng.below(elements - 150)).collect();
-    moments.sort_unstable();
-    for moment in moments {
+    // Some are so close together that the framework is killed during startup.
+    let mut kill_points: Vec<u64> = (0..kills).map(|_| rng.below(elements - 150)).collect();
+    kill_points.sort_unstable();
+    for kill_point in kill_points {
         until("the array to get on", || {
             site.daemon("batch").alive()?;
             let so_far = ran().len() as u64;
-            holds(so_far >= moment, || {
-                format!("{so_far} of {moment} have run")
+            holds(so_far >= kill_point, || {
+                format!("{so_far} of {kill_point} have run")
             })
         });
         site.kill("batch");
@@ -230,7 +232,7 @@ fn every_element_runs_once_however_often_the_framework_is_killed() {
 }
 
 #[test]
-fn an_element_is_held_to_its_limits_of_cpu_and_processes() {
+fn cpu_and_pid_limits_apply() {
     if !rustix::process::geteuid().is_root() {
         return mete_test_support::skip("limits of CPU and processes: they need root");
     }
@@ -249,7 +251,7 @@ fn an_element_is_held_to_its_limits_of_cpu_and_processes() {
 }
 
 #[test]
-fn elements_that_reuse_a_grant_have_ends_and_files_of_their_own_and_run_once() {
+fn reused_grant_keeps_elements_separate() {
     let mut site = Site::cluster();
     let script = "echo $METE_INDEX >> ran; echo $PPID
 case $METE_INDEX in 3) exit 7;; 5) sleep 1000;; 7) [ $METE_ATTEMPT = 2 ] || exit 75;; esac";
@@ -281,7 +283,7 @@ case $METE_INDEX in 3) exit 7;; 5) sleep 1000;; 7) [ $METE_ATTEMPT = 2 ] || exit
 }
 
 #[test]
-fn an_element_leaves_nothing_in_the_grant_that_the_next_one_reuses() {
+fn reused_grant_is_cleaned_between_elements() {
     let site = Site::cluster();
     let script = "flock -n lock true || exit 9; test $METE_MASTER = nowhere || exit 8
 exec 3>lock; flock 3; setsid sleep 1000 &";
@@ -295,7 +297,7 @@ exec 3>lock; flock 3; setsid sleep 1000 &";
 }
 
 #[test]
-fn an_array_says_why_its_executors_do_not_run() {
+fn array_explains_executor_failures() {
     let site = Site::cluster();
     let submit = |flag| {
         site.mete(&["submit", "--array=0-3", "--reuse=1", flag, "--", "true"])
@@ -307,22 +309,22 @@ fn an_array_says_why_its_executors_do_not_run() {
     ] {
         let job = submit(flag);
         until(code, || {
-            let said = site.json(&["batch", "show", &job]).one()[field].to_string();
-            holds(said.contains(code), || said.clone())
+            let output = site.json(&["batch", "show", &job]).one()[field].to_string();
+            holds(output.contains(code), || output.clone())
         });
     }
 }
 
 #[test]
-fn who_waits_for_a_submission_gives_up_in_time() {
+fn submit_wait_times_out() {
     let mut site = Site::with_master();
     site.start_batch();
-    let said = site.mete(&["submit", "--hold", "--wait", "--timeout=3s", "--", "true"]);
-    assert_eq!(said.code, 7, "{said}");
+    let output = site.mete(&["submit", "--hold", "--wait", "--timeout=3s", "--", "true"]);
+    assert_eq!(output.code, 7, "{output}");
 }
 
 #[test]
-fn many_executors_may_die_at_once() {
+fn array_survives_simultaneous_executor_crashes() {
     let site = Site::with_agents(&["n1"], &["--share", "1,1GiB"]);
     let script = "mkdir died$METE_INDEX || exit 0
         until [ $(ls -d died* | wc -l) = 6 ]; do sleep 0.05; done; kill -9 $PPID";
@@ -330,9 +332,8 @@ fn many_executors_may_die_at_once() {
     site.mete(&["batch", "wait", &array]).done();
 }
 
-// Case Q131.
 #[test]
-fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
+fn time_min_shortens_only_backfilled_element() {
     let site = Site::with_agents(&["n1"], &["--share", "500m,512MiB"]);
     let runs = submit(&site, &["--gang", "3", "--time", "40m"], "exec sleep 1000");
     site.wait_for_job(&runs, "state", "RUNNING");
@@ -347,17 +348,21 @@ fn an_element_is_shortened_to_fit_a_hole_and_the_next_has_the_whole_limit() {
     site.mete(&["batch", "wait", &long]).done();
     std::fs::write(site.path("work/go"), "").expect("a file");
     site.mete(&["batch", "wait", &array]).done();
-    let [first, next] =
-        ["limit0", "limit1"].map(|it| written(&site, it).trim().parse::<u32>().expect("seconds"));
+    let [first, next] = ["limit0", "limit1"].map(|it| {
+        read_output(&site, it)
+            .trim()
+            .parse::<u32>()
+            .expect("seconds")
+    });
     assert!((2_100..=2_400).contains(&first), "{first}");
     assert_eq!(next, 3_600);
     site.mete(&["submit", "--time-min", "1m", "--", "true"])
-        .says("--time-min needs a --time");
+        .stderr_has("--time-min needs a --time");
 }
 
 #[test]
-fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_deadline() {
-    let site = lent("10m");
+fn preemption_stops_executors_between_tasks() {
+    let site = cluster_with_guarantee("10m");
     let program = r#"echo '{"ready":true}'; touch here$METE_INDEX
         while read -r task; do sleep 0.2; echo '{"ok":true}'; done; echo bye >> left"#;
     let session = [
@@ -370,8 +375,8 @@ fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_
     std::fs::write(site.path("work/tasks"), "1\n".repeat(2_000)).expect("a file");
     let tasks = site.mete(&["submit", "--session", &session, &site.arg("work/tasks")]);
     site.wait_for_job(&tasks.done(), "state", "RUNNING");
-    // The youngest, which the broker suggests; to the framework they are the dearest.
-    let dear = submit(
+    // The broker suggests these as victims, being the youngest, but the framework values them most.
+    let important = submit(
         &site,
         &["--array", "0-1", "--priority", "5"],
         "touch dear$METE_INDEX; exec sleep 1000",
@@ -388,13 +393,13 @@ fn executors_that_the_framework_chooses_leave_between_two_tasks_long_before_the_
     );
     site.mete(&["batch", "wait", &owner, "--timeout", "45s"])
         .done();
-    assert_eq!(written(&site, "gang"), format!("{owner} 1\n"));
-    assert_eq!(written(&site, "left"), "bye\nbye\n");
-    site.wait_for_job(&dear, "state", "RUNNING");
+    assert_eq!(read_output(&site, "gang"), format!("{owner} 1\n"));
+    assert_eq!(read_output(&site, "left"), "bye\nbye\n");
+    site.wait_for_job(&important, "state", "RUNNING");
 }
 
-/// A node of 0.4 CPUs, of which `service` owns the half and gets it back after so long.
-fn lent(grace: &str) -> Site {
+/// A node of 0.4 CPUs. `service` is guaranteed half, and reclaims it after `grace`.
+fn cluster_with_guarantee(grace: &str) -> Site {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "400m,512MiB"]);
     let quota = format!("quota set service --guarantee=cpu=0.2 --grace {grace}");
@@ -414,8 +419,8 @@ fn lent(grace: &str) -> Site {
 }
 
 #[test]
-fn a_launcher_saves_its_work_and_resumes_though_the_framework_is_killed_meanwhile() {
-    let mut site = lent("10m");
+fn launcher_checkpoints_across_framework_crash() {
+    let mut site = cluster_with_guarantee("10m");
     let script = "[ -e saved ] && { touch resumed; exit; }
         trap 'touch warned; until [ -e go ]; do sleep 0.05; done; touch saved; exit 0' USR1
         touch begun; while :; do sleep 0.05; done";
@@ -424,15 +429,15 @@ fn a_launcher_saves_its_work_and_resumes_though_the_framework_is_killed_meanwhil
         &["--gang=4", "--launcher", "--signal=USR1@10m"],
         script,
     );
-    let there = |site: &Site, name: &str| wait_for_file(&site.path("work").join(name));
-    there(&site, "begun");
+    let wait_for = |site: &Site, name: &str| wait_for_file(&site.path("work").join(name));
+    wait_for(&site, "begun");
     submit(&site, &["--role=service"], "true");
-    there(&site, "warned");
+    wait_for(&site, "warned");
     site.kill("batch");
     std::fs::write(site.path("work/go"), "").expect("a file");
-    there(&site, "saved");
+    wait_for(&site, "saved");
     site.restart("batch");
     site.wait_for_batch();
-    there(&site, "resumed");
+    wait_for(&site, "resumed");
     site.mete(&["batch", "wait", &job]).done();
 }

@@ -4,32 +4,32 @@ use std::path::Path;
 
 use crate::support::{Site, holds, until};
 
-/// A command of the page, and the lines that it shows below it.
-struct Typed {
+/// A command on the page, and its expected output.
+struct Example {
     command: Vec<String>,
-    shown: Vec<String>,
+    expected: Vec<String>,
 }
 
 /// Commands in blocks that begin with "```console".
-fn typed(page: &str) -> Vec<Typed> {
-    let mut all: Vec<Typed> = Vec::new();
+fn examples(page: &str) -> Vec<Example> {
+    let mut all: Vec<Example> = Vec::new();
     let mut is_inside = false;
     for line in page.lines() {
         if line.starts_with("```") {
             is_inside = line == "```console";
         } else if let Some(command) = line.strip_prefix("$ mete ").filter(|_| is_inside) {
-            all.push(Typed {
+            all.push(Example {
                 command: shlex::split(command).expect("balanced quotes"),
-                shown: Vec::new(),
+                expected: Vec::new(),
             });
         } else if let Some(last) = all.last_mut().filter(|_| is_inside) {
-            last.shown.push(line.to_owned());
+            last.expected.push(line.to_owned());
         }
     }
     all
 }
 
-/// `p-3-17`: another one each time.
+/// Whether a word is a plan id such as `p-3-17`, which differs on each run.
 fn is_plan(word: &str) -> bool {
     let numbers = word
         .strip_prefix("p-")
@@ -38,30 +38,30 @@ fn is_plan(word: &str) -> bool {
     numbers.is_some_and(|(term, number)| is_number(term) && is_number(number))
 }
 
-/// Whether a printed line is the one that is shown; `…` stands for any words.
-fn is_shown(shown: &[&str], printed: &[&str]) -> bool {
-    match (shown, printed) {
+/// Whether a printed line matches the expected one, in which `…` stands for any words.
+fn line_matches(expected: &[&str], printed: &[&str]) -> bool {
+    match (expected, printed) {
         ([], []) => true,
         (["…", rest @ ..], _) => (0..=printed.len()).any(|at| {
-            let behind = printed.get(at..).unwrap_or_default();
-            is_shown(rest, behind)
+            let tail = printed.get(at..).unwrap_or_default();
+            line_matches(rest, tail)
         }),
-        ([first, rest @ ..], [word, behind @ ..]) => {
-            (first == word || is_plan(first) && is_plan(word)) && is_shown(rest, behind)
+        ([first, rest @ ..], [word, tail @ ..]) => {
+            (first == word || is_plan(first) && is_plan(word)) && line_matches(rest, tail)
         }
         ([], _) | (_, []) => false,
     }
 }
 
-/// The first line of the page that is not printed behind those before it.
-fn missing(shown: &[String], printed: &str) -> Option<String> {
+/// The first expected line that is not printed in order.
+fn missing(expected: &[String], printed: &str) -> Option<String> {
     let mut lines = printed.lines();
     let words = |line: &str| {
         line.split_whitespace()
             .map(str::to_owned)
             .collect::<Vec<_>>()
     };
-    shown
+    expected
         .iter()
         .filter(|line| !line.is_empty())
         .find_map(|line| {
@@ -69,14 +69,14 @@ fn missing(shown: &[String], printed: &str) -> Option<String> {
             let wanted: Vec<&str> = wanted.iter().map(String::as_str).collect();
             let found = lines.any(|printed| {
                 let printed: Vec<&str> = printed.split_whitespace().collect();
-                is_shown(&wanted, &printed)
+                line_matches(&wanted, &printed)
             });
             (!found).then(|| line.clone())
         })
 }
 
-/// Commands that only look may be repeated until what they show has come.
-fn only_looks(command: &[String]) -> bool {
+/// Read-only commands may be repeated until their output matches.
+fn is_read_only(command: &[String]) -> bool {
     let words: Vec<&str> = command.iter().take(2).map(String::as_str).collect();
     matches!(
         words[..],
@@ -85,12 +85,12 @@ fn only_looks(command: &[String]) -> bool {
 }
 
 #[test]
-fn the_quick_start_works_as_shown() {
+fn quick_start() {
     follow("docs/quick-start.md", &Site::dev(&["--nodes", "1"]));
 }
 
 #[test]
-fn the_worked_example_of_the_quota_is_as_the_page_shows_it() {
+fn quota_example() {
     let site = Site::dev(&[
         "--nodes",
         "0",
@@ -106,21 +106,21 @@ fn the_worked_example_of_the_quota_is_as_the_page_shows_it() {
 
 fn follow(page: &str, site: &Site) {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
-    let all = typed(&std::fs::read_to_string(page).expect("the page"));
+    let all = examples(&std::fs::read_to_string(page).expect("the page"));
     assert!(all.len() >= 10, "the page has {} commands", all.len());
     let mut plan = String::new();
-    for Typed { command, shown } in all {
+    for Example { command, expected } in all {
         let words = command.iter();
         let words = words.map(|word| if is_plan(word) { &plan } else { word });
         let words: Vec<&str> = words.map(String::as_str).collect();
-        let said = until(&format!("what the page shows of {command:?}"), || {
+        let output = until(&format!("what the page shows of {command:?}"), || {
             let answer = site.mete(&words);
             let is_done = answer.code == 0;
-            assert!(is_done || only_looks(&command), "{answer}");
+            assert!(is_done || is_read_only(&command), "{answer}");
             let printed = answer.stdout.clone();
-            let missing = missing(&shown, &printed);
+            let missing = missing(&expected, &printed);
             assert!(
-                missing.is_none() || only_looks(&command),
+                missing.is_none() || is_read_only(&command),
                 "{missing:?}: {answer}"
             );
             holds(is_done && missing.is_none(), || {
@@ -128,7 +128,7 @@ fn follow(page: &str, site: &Site) {
             })?;
             Ok(printed)
         });
-        let mut plans = said.split_whitespace().filter(|word| is_plan(word));
+        let mut plans = output.split_whitespace().filter(|word| is_plan(word));
         if let Some(known) = plans.next_back() {
             known.clone_into(&mut plan);
         }

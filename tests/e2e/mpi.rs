@@ -9,14 +9,14 @@ use crate::support::{DEADLINE, Site, holds, within};
 
 const RING: &str = "framework-sdk/batch/examples/mpi/ring.c";
 
-/// Makes the example with the compiler of one MPI; says so if it is not there.
-fn made(site: &Site, compiler: &str, file: &str) -> Option<String> {
+/// Compiles an MPI program. Reports a skip if the compiler is missing.
+fn compile(site: &Site, compiler: &str, file: &str) -> Option<String> {
     let (program, source) = (site.arg("work/ring"), Path::new(env!("CARGO_MANIFEST_DIR")));
-    let made = Command::new(compiler)
+    let result = Command::new(compiler)
         .args(["-o", &program])
         .arg(source.join(file))
         .status();
-    match made {
+    match result {
         Ok(status) => assert!(status.success(), "{compiler} does not take the example"),
         Err(error) => {
             mete_test_support::skip(format!(
@@ -28,10 +28,10 @@ fn made(site: &Site, compiler: &str, file: &str) -> Option<String> {
     Some(program)
 }
 
-/// Four ranks on two nodes pass a number around and add up, under the launcher of one MPI.
+/// Four ranks on two nodes pass a number around a ring and sum it.
 fn ring(compiler: &str, launcher: &str, keeps_variables: bool) {
     let mut site = Site::new();
-    let Some(program) = made(&site, compiler, RING) else {
+    let Some(program) = compile(&site, compiler, RING) else {
         return;
     };
     site.start_master();
@@ -49,18 +49,18 @@ fn ring(compiler: &str, launcher: &str, keeps_variables: bool) {
         "--memory",
         "400MiB",
     ];
-    // Open MPI asks whether root means it.
+    // Open MPI refuses to run as root without these.
     let root = [
         "OMPI_ALLOW_RUN_AS_ROOT=1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1",
     ];
     let root = ["--env", root[0], "--env", root[1]];
-    // Each rank says whose groups it is in: the variable comes from its element.
-    let say = format!("echo rank of $METE_TASK; exec {program}");
-    let command = ["--", launcher, "sh", "-c", &say];
+    // Each rank prints the task that it runs in; the variable comes from its element.
+    let script = format!("echo rank of $METE_TASK; exec {program}");
+    let command = ["--", launcher, "sh", "-c", &script];
     let answer = site.mete(&[&shape[..], &root, &command].concat());
-    let said = answer.done();
-    assert!(said.contains("ring of 4, sum 6"), "{answer}");
+    let output = answer.done();
+    assert!(output.contains("ring of 4, sum 6"), "{answer}");
     for rank in (0..4).filter(|_| keeps_variables) {
         let line = format!("/{rank}\n");
         assert!(
@@ -71,18 +71,18 @@ fn ring(compiler: &str, launcher: &str, keeps_variables: bool) {
 }
 
 #[test]
-fn a_ring_of_open_mpi_runs_on_the_places_of_a_job() {
+fn open_mpi_ring() {
     ring("mpicc.openmpi", "mpirun.openmpi", true);
 }
 
 #[test]
-fn a_ring_of_mpich_runs_on_the_places_of_a_job() {
-    // This one gives all ranks the variables of the first.
+fn mpich_ring() {
+    // MPICH gives all ranks the first rank's variables.
     ring("mpicc.mpich", "mpirun.mpich", false);
 }
 
 /// Waits until the ranks have made exactly these steps together.
-fn stepped(site: &Site, ranks: usize, steps: &[u32]) {
+fn wait_for_steps(site: &Site, ranks: usize, steps: &[u32]) {
     let sum = ranks * (ranks - 1) / 2;
     let line = |step| format!("step {step}: ring of {ranks}, sum {sum}");
     within(DEADLINE * 3, "the ranks to make a step", || {
@@ -92,23 +92,23 @@ fn stepped(site: &Site, ranks: usize, steps: &[u32]) {
 }
 
 /// Attempt and node of each rank.
-fn places(site: &Site, job: &str) -> Vec<(u64, String)> {
+fn placements(site: &Site, job: &str) -> Vec<(u64, String)> {
     let shown = site.json(&["batch", "show", job]);
     let ranks = shown.one()["elements_list"].as_array().expect("elements");
-    let place = |rank: &serde_json::Value| {
+    let placement = |rank: &serde_json::Value| {
         Some((rank["attempt"].as_u64()?, rank["node"].as_str()?.to_owned()))
     };
-    ranks.iter().filter_map(place).collect()
+    ranks.iter().filter_map(placement).collect()
 }
 
-/// With METE_LONG=1 there are 64 ranks, and no operator says that the node is gone.
+/// With METE_LONG=1 there are 64 ranks, and the lost node is not removed by hand.
 #[test]
-fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies() {
+fn gang_survives_leader_and_agent_loss() {
     let is_long = mete_test_support::is_long();
     let ranks = if is_long { 64 } else { 8 };
     let mut trio = Trio::start(false);
     let site = &mut trio.site;
-    let Some(program) = made(site, "mpicc.openmpi", "tests/e2e/mpi_steps.c") else {
+    let Some(program) = compile(site, "mpicc.openmpi", "tests/e2e/mpi_steps.c") else {
         return;
     };
     let touch = |site: &Site, name: &str| std::fs::write(site.path(name), "").expect("a file");
@@ -129,8 +129,8 @@ fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies(
     assert!(site.json(&["task", "list"]).items().is_empty());
     site.start_agent("n1", &["--share", &share]);
     touch(site, "work/step.0");
-    stepped(site, ranks, &[0]);
-    let first = places(site, &job);
+    wait_for_steps(site, ranks, &[0]);
+    let first = placements(site, &job);
 
     let leader = trio.wait_for_leader();
     trio.kill(leader);
@@ -138,23 +138,23 @@ fn ranks_start_all_or_none_outlive_the_leader_and_start_anew_when_an_agent_dies(
     let site = &mut trio.site;
     site.start_agent("spare", &["--share", &share]);
     touch(site, "work/step.1");
-    stepped(site, ranks, &[0, 1]);
-    assert_eq!(places(site, &job), first);
+    wait_for_steps(site, ranks, &[0, 1]);
+    assert_eq!(placements(site, &job), first);
 
-    // Not the launcher's. Its ranks run on, out of everybody's reach.
+    // Kill an agent other than the launcher's. Its ranks keep running, unreachable.
     let (_, node) = first.last().expect("ranks");
     let dead = names.iter().find(|name| site.node(name) == *node);
     site.kill(dead.expect("one of ours"));
     if !is_long {
         site.until_done(&["node", "rm", node, "--yes"]);
     }
-    stepped(site, ranks, &[0, 1, 0, 1]);
-    let second = places(site, &job);
+    wait_for_steps(site, ranks, &[0, 1, 0, 1]);
+    let second = placements(site, &job);
     assert_eq!(second.len(), ranks);
     assert!(
         second
             .iter()
-            .all(|(attempt, at)| *attempt == 2 && at != node),
+            .all(|(attempt, host)| *attempt == 2 && host != node),
         "{second:?}"
     );
     touch(site, "work/end");

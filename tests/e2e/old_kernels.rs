@@ -28,7 +28,7 @@ fn start(profile: &str) -> Option<Site> {
         return None;
     }
     site.start_master();
-    site.place("n1", vec![filter, profile.to_owned()]);
+    site.set_prefix("n1", vec![filter, profile.to_owned()]);
     site.spawn(
         "n1",
         &agent_args(&site, "start").each_ref().map(String::as_str),

@@ -12,7 +12,7 @@ use crate::support::{NOBODY, Site};
 const CONTROLS: &str = "\u{1b}]0;title\u{7}\u{9b}2J\r\u{7f}";
 
 #[test]
-fn a_jobs_text_cannot_send_commands_to_the_terminal_of_whoever_lists_it() {
+fn control_characters_are_escaped() {
     let site = Site::dev(&[]);
     let program = format!("/missing{CONTROLS}");
     let job = site.mete(&["submit", "--", &program, CONTROLS]).done();
@@ -49,7 +49,7 @@ fn a_jobs_text_cannot_send_commands_to_the_terminal_of_whoever_lists_it() {
 }
 
 #[test]
-fn an_ordinary_users_dev_cluster_refuses_other_ordinary_users() {
+fn dev_cluster_refuses_other_users() {
     if !rustix::process::geteuid().is_root() {
         return skip("two users: only root can act as them");
     }

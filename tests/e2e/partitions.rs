@@ -10,10 +10,10 @@ use crate::support::reap::alive_since;
 use crate::support::{Site, holds, until};
 use serde_json::Value;
 
-/// The least that may be asked for.
+/// The minimum of `--stop-if-silent`.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Starts a service of one task, which writes its process id as a line of a file of that name.
+/// Starts a service with one task, which appends its PID to the file `name`.
 fn serve(site: &mut Site, name: &str, policy: &[&str]) {
     let script = format!(
         "cd {}; echo $$ >> {name}; exec sleep 1000",
@@ -26,7 +26,7 @@ fn serve(site: &mut Site, name: &str, policy: &[&str]) {
     site.spawn(name, &[&flags[..], policy, &command[..]].concat());
 }
 
-/// The processes of a service so far, oldest first, each with its start where it still lives.
+/// All PIDs of a service, oldest first, with the start time of those that are alive.
 fn processes(site: &Site, name: &str) -> Vec<(u32, Option<u64>)> {
     let text = std::fs::read_to_string(site.path(&format!("work/{name}"))).unwrap_or_default();
     let ids = text.lines().filter_map(|line| line.parse().ok());
@@ -64,7 +64,7 @@ fn wait_for_replacement(site: &Site, name: &str) -> (u32, u64) {
 }
 
 #[test]
-fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is_back() {
+fn lost_node_policies_leave_one_copy() {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,512MiB"]);
     let strict = ["--replace-after", "11s", "--stop-if-silent", "10s"];
@@ -85,11 +85,11 @@ fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is
     assert!(shown.contains("stops after 10s without contact"), "{shown}");
     site.start_agent("n2", &["--share", "500m,512MiB"]);
 
-    // While a leader is heard nothing ends, for longer than the silence that is permitted.
-    let watched = Instant::now();
+    // While the leader is reachable, no task stops, even after the silence limit.
+    let start = Instant::now();
     until("time to pass", || {
         assert_eq!(alive_since(old[0].0), Some(old[0].1), "it ended by itself");
-        let passed = watched.elapsed();
+        let passed = start.elapsed();
         holds(passed > SILENCE + Duration::from_secs(2), || {
             format!("{passed:?}")
         })
@@ -125,7 +125,7 @@ fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is
         let gone = |(pid, at): (u32, u64)| alive_since(pid) != Some(at);
         holds(gone(old[1]) && gone(new[2]), || "both live".to_owned())
     });
-    let stays = [new[0], new[1], old[2], old[3]];
+    let survivors = [new[0], new[1], old[2], old[3]];
     until("the ends to be told", || {
         let reason = |name: &str, at: usize| tasks(&site, name)[at]["reason"].clone();
         let reasons = [
@@ -138,16 +138,16 @@ fn tasks_of_a_lost_node_end_themselves_and_are_replaced_and_one_stays_when_it_is
             || format!("{reasons:?}"),
         )
     });
-    // Whoever stays is the only one, and is not started anew.
-    let watched = Instant::now();
+    // Each service has exactly one survivor, which is not restarted.
+    let start = Instant::now();
     until("nothing more to happen", || {
-        for (name, (pid, at)) in names.iter().zip(stays) {
+        for (name, (pid, at)) in names.iter().zip(survivors) {
             assert_eq!(alive_since(pid), Some(at), "{name} stays");
-            let lives = processes(&site, name);
-            let lives = lives.iter().filter(|(_, since)| since.is_some()).count();
-            assert_eq!(lives, 1, "{name} is there once");
+            let alive = processes(&site, name);
+            let alive = alive.iter().filter(|(_, since)| since.is_some()).count();
+            assert_eq!(alive, 1, "{name} is there once");
         }
-        let passed = watched.elapsed();
+        let passed = start.elapsed();
         holds(passed > Duration::from_secs(3), || format!("{passed:?}"))
     });
     let counts = names.map(|name| processes(&site, name).len());

@@ -9,49 +9,49 @@ use crate::support::Site;
 use crate::support::command::Answer;
 
 #[test]
-fn every_scenario_ends_as_it_says() {
+fn examples_meet_expectations() {
     simulate_all("docs/operate/scenarios", 35);
 }
 
 /// Trees and workloads in which an owner could miss its guarantee.
 #[test]
-fn owners_get_their_guarantees_in_every_tree() {
+fn guarantees_hold_in_every_tree() {
     simulate_all("tests/e2e/scenarios/trees", 15);
 }
 
 /// Failures that users of other schedulers have reported.
 #[test]
-fn preemption_takes_what_is_needed_and_no_more() {
+fn preemption_is_minimal() {
     simulate_all("tests/e2e/scenarios/preemption", 20);
 }
 
 #[test]
-fn requests_for_several_gpu_models_respect_the_quota_of_each() {
+fn gpu_alternatives_respect_quotas() {
     simulate_all("tests/e2e/scenarios/models", 10);
 }
 
-fn simulate_all(directory: &str, at_least: usize) {
+fn simulate_all(directory: &str, min_files: usize) {
     let site = Site::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
     let files = std::fs::read_dir(directory).expect("the scenarios");
     let files: BTreeSet<PathBuf> = files.flatten().map(|file| file.path()).collect();
     assert!(
-        files.len() >= at_least,
+        files.len() >= min_files,
         "there are {} scenarios",
         files.len()
     );
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for path in files {
         let answer = site.mete(&["quota", "simulate", &path.to_string_lossy()]);
         if answer.code != 0 {
-            wrong.push(format!("{}: {}", path.display(), answer.stderr));
+            failures.push(format!("{}: {}", path.display(), answer.stderr));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn every_mistake_of_a_scenario_is_named_with_its_place_and_what_would_be_right() {
+fn errors_have_location_and_suggestion() {
     let site = Site::new();
     let path = site.path("wrong.toml");
     let text = "[nodes.n]\ncpu = 4\n[roles.ml]\nguarantee = { cpu = \"many\" }\n\
@@ -61,14 +61,16 @@ fn every_mistake_of_a_scenario_is_named_with_its_place_and_what_would_be_right()
 
     let refused = site.mete(&["quota", "simulate", &path.to_string_lossy()]);
 
-    refused.refused(2, "USAGE").says("6 errors");
-    refused.says("line 2, column 1: unknown key 'cpu'; did you mean 'cpus'?");
+    refused.refused(2, "USAGE").stderr_has("6 errors");
+    refused.stderr_has("line 2, column 1: unknown key 'cpu'; did you mean 'cpus'?");
+    refused.stderr_has(
+        "line 4, column 13: guarantee: cpu=many is not a valid amount: expected KIND=AMOUNT",
+    );
+    refused.stderr_has("line 6, column 8: role: there is no role 'lm'; did you mean 'ml'?");
+    refused.stderr_has("line 9, column 6: at: ");
     refused
-        .says("line 4, column 13: guarantee: cpu=many is not a valid amount: expected KIND=AMOUNT");
-    refused.says("line 6, column 8: role: there is no role 'lm'; did you mean 'ml'?");
-    refused.says("line 9, column 6: at: ");
-    refused.says("line 10, column 10: finish: there is no claim 'trian'; did you mean 'train'?");
-    refused.says("line 12, column 10: target: expected a table of amounts");
+        .stderr_has("line 10, column 10: finish: there is no claim 'trian'; did you mean 'train'?");
+    refused.stderr_has("line 12, column 10: target: expected a table of amounts");
 }
 
 fn simulate(text: &str, flags: &[&str]) -> Answer {
@@ -79,7 +81,7 @@ fn simulate(text: &str, flags: &[&str]) -> Answer {
 }
 
 #[test]
-fn roles_take_percentages_insist_and_other_spellings_of_kinds() {
+fn percentages_insist_and_kind_aliases() {
     let answer = simulate(
         r#"
         root = { insist = true }
@@ -98,7 +100,7 @@ fn roles_take_percentages_insist_and_other_spellings_of_kinds() {
         "#,
         &[],
     );
-    answer.says("role b: the limit of dev/cpuz").done();
+    answer.stderr_has("role b: the limit of dev/cpuz").done();
 }
 
 #[test]
@@ -118,22 +120,22 @@ fn claims_honor_taints_constraints_and_spread() {
     "#;
     simulate(text, &[]).done();
     let refused = simulate(&text.replace("rack:1", "rack:0"), &[]);
-    refused.refused(2, "USAGE").says("spread");
+    refused.refused(2, "USAGE").stderr_has("spread");
 }
 
 #[test]
-fn oversized_clusters_are_refused_with_the_limit() {
+fn oversized_clusters_are_refused() {
     for (node, limit) in [
         ("gpus = 1000000000", "per node exceed the limit of 4096"),
         ("gpus = 4000, count = 9999", "exceed the limit of 500000"),
     ] {
         let refused = simulate(&format!("nodes.n = {{ {node} }}"), &[]);
-        refused.refused(2, "USAGE").says(limit);
+        refused.refused(2, "USAGE").stderr_has(limit);
     }
 }
 
 #[test]
-fn a_table_of_many_roles_needs_little_memory() {
+fn many_roles_need_little_memory() {
     let roles: String = (0..2000).map(|it| format!("[roles.r{it}]\n")).collect();
     let site = Site::new();
     let path = site.arg("roles.toml");

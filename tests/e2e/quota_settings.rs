@@ -33,7 +33,7 @@ fn assert_prints(site: &Site, args: &str, text: &str) {
 }
 
 #[test]
-fn insist_and_percentages_are_shown_planned_and_recorded() {
+fn insist_and_percentages_are_reported() {
     let site = cluster();
     quota(&site, "set / --insist").done();
     quota(&site, "set team --guarantee cpu=50%").done();
@@ -54,11 +54,11 @@ fn insist_and_percentages_are_shown_planned_and_recorded() {
 
     quota(&site, "set team --limit cpu=101%").refused(2, "USAGE");
     let refused = quota(&site, "set team/b --guarantee cpu=80%");
-    refused.refused(2, "INVALID").says("more than 100%");
+    refused.refused(2, "INVALID").stderr_has("more than 100%");
 }
 
 #[test]
-fn an_export_is_read_back_unchanged_and_rebuilds_the_tree() {
+fn export_round_trips() {
     let site = cluster();
     for args in [
         "set / --insist --count mat.lab=20",
@@ -91,11 +91,11 @@ fn an_export_is_read_back_unchanged_and_rebuilds_the_tree() {
 
     std::fs::write(&file, "# nothing\n").expect("written");
     let refused = quota(&site, &format!("plan -f {file} --check"));
-    refused.refused(2, "USAGE").says("has no roles");
+    refused.refused(2, "USAGE").stderr_has("has no roles");
 }
 
 #[test]
-fn obvious_spellings_mean_built_in_kinds_and_other_mistakes_get_a_warning() {
+fn kind_aliases_resolve_and_typos_warn() {
     let site = cluster();
     let limits = || site.json(&["quota", "show", "x"]).one()["quota"]["limit"].to_string();
     let set = quota(&site, "set x --limit CPUs=4,ram=1GiB,gpus=2");
@@ -103,21 +103,21 @@ fn obvious_spellings_mean_built_in_kinds_and_other_mistakes_get_a_warning() {
     let expected = r#"{"cpu":4000,"mem":1073741824,"dev/gpu":2000}"#;
     assert_eq!(limits(), expected);
 
-    quota(&site, "set y --limit memory=100").says("only 100 bytes");
-    quota(&site, "plan y --limit cpuz=1").says("no node offers");
-    quota(&site, "set y --limit count/x=1").says("does not count");
+    quota(&site, "set y --limit memory=100").stderr_has("only 100 bytes");
+    quota(&site, "plan y --limit cpuz=1").stderr_has("no node offers");
+    quota(&site, "set y --limit count/x=1").stderr_has("does not count");
 
     // What an earlier release stored for `cpus=4`.
     quota(&site, "set x --limit dev/cpus=4").done();
     for args in ["tree", "show x", "export"] {
-        quota(&site, args).says("mete quota set x --limit dev/cpus=none");
+        quota(&site, args).stderr_has("mete quota set x --limit dev/cpus=none");
     }
     quota(&site, "set x --limit cpus=none").done();
     assert_eq!(limits(), expected);
 }
 
 #[test]
-fn work_held_back_by_a_limit_counts_as_waiting() {
+fn limited_work_counts_as_waiting() {
     let site = cluster();
     quota(&site, "set team").done();
     quota(&site, "set team/a --limit cpu=4").done();
@@ -132,7 +132,7 @@ fn work_held_back_by_a_limit_counts_as_waiting() {
 }
 
 #[test]
-fn work_above_a_limit_counts_as_waiting_before_the_limit_is_reached() {
+fn excess_demand_waits_below_limit() {
     let site = cluster();
     quota(&site, "set team --limit cpu=20").done();
     for (role, name, tasks, used, waiting) in [

@@ -39,7 +39,7 @@ Errors, waiting claims and ended tasks carry one of these codes. Each links to t
 ";
 
 #[test]
-fn the_reference_pages_match_the_code() {
+fn pages_are_current() {
     let site = Site::new();
     let job_file = mete_batch::submit::job_file::schema().to_value();
     let pages = [

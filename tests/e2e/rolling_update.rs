@@ -14,16 +14,16 @@ use crate::support::{Rng, holds, kube, within};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use serde_json::{Value, json};
 
-/// Rounds where nobody says: each is killed once, and two together.
-const SHORT: u64 = 5;
+/// The default number of rounds, enough to kill each component once and two together.
+const DEFAULT_ROUNDS: u64 = 5;
 
 /// Pods of the Deployment.
 const PODS: usize = 4;
 
-/// An update is completed within this, and all is tidy.
-const BOUND: Duration = Duration::from_secs(120);
+/// The deadline for an update and its cleanup.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Who is killed.
+/// The component to kill.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Framework,
@@ -39,19 +39,18 @@ const VICTIMS: [Victim; 4] = [
     Victim::Leader,
 ];
 
-/// Everything that there is.
-struct Scene {
+struct Fixture {
     trio: Trio,
     plane: ControlPlane,
     containerd: Containerd,
 }
 
-impl Scene {
+impl Fixture {
     fn start() -> Option<Self> {
-        let mut trio = Trio::found(false);
+        let mut trio = Trio::init(false);
         let mut plane = ControlPlane::start(&trio.site.path("plane"))?;
-        let at = trio.site.path("containerd");
-        let containerd = Containerd::start(Release::Packaged, &at)?;
+        let index = trio.site.path("containerd");
+        let containerd = Containerd::start(Release::Packaged, &index)?;
         for master in crate::support::trio::MASTERS {
             trio.start_master(master);
         }
@@ -93,15 +92,15 @@ impl Scene {
     }
 
     fn pods(&self) -> Result<Vec<Value>, String> {
-        let said = self.plane.kubectl(&["get", "pods", "-o", "json"]);
-        let text = String::from_utf8_lossy(&said.stdout);
-        let list: Value = serde_json::from_str(&text).map_err(|_| format!("{said:?}"))?;
+        let output = self.plane.kubectl(&["get", "pods", "-o", "json"]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        let list: Value = serde_json::from_str(&text).map_err(|_| format!("{output:?}"))?;
         Ok(list["items"].as_array().cloned().unwrap_or_default())
     }
 
-    /// All pods are of this revision and run; each has its task and its containers, and nobody else
-    /// has any.
-    fn is_tidy(&self, revision: u64) -> Result<(), String> {
+    /// Checks that all pods run this revision, each with its task and containers, and that no other
+    /// tasks or containers exist.
+    fn check_converged(&self, revision: u64) -> Result<(), String> {
         let pods = self.pods()?;
         let revision = revision.to_string();
         let is_right = |pod: &Value| {
@@ -130,18 +129,18 @@ impl Scene {
         holds(live.len() == PODS && named == uids, || {
             format!("tasks {live:?} of pods {uids:?}")
         })?;
-        // A sandbox and what is in it.
+        // A sandbox and one container for each pod.
         let containers = self.containerd.containers();
         holds(containers.len() == 2 * PODS, || {
             format!("{} containers are there", containers.len())
         })
     }
 
-    /// Each pod says once that it begins: a second word would be a second life.
+    /// Each pod logs its UID at startup, so a duplicate means that it ran twice.
     fn nothing_ran_twice(&self) {
-        let said = std::fs::read_to_string(self.trio.site.path("begun/log"));
+        let log = std::fs::read_to_string(self.trio.site.path("begun/log"));
         let mut counts = BTreeMap::new();
-        for uid in said.expect("pods have begun").lines() {
+        for uid in log.expect("pods have begun").lines() {
             *counts.entry(uid.to_owned()).or_insert(0) += 1;
         }
         let twice: Vec<_> = counts.iter().filter(|(_, count)| **count > 1).collect();
@@ -176,42 +175,44 @@ impl Scene {
 }
 
 #[test]
-fn updates_are_completed_whoever_is_killed() {
-    let Some(mut scene) = Scene::start() else {
+fn completes_despite_crashes() {
+    let Some(mut fixture) = Fixture::start() else {
         return;
     };
-    std::fs::create_dir(scene.trio.site.path("begun")).expect("a directory");
-    let rounds = mete_test_support::env_number("METE_UPDATE_ROUNDS").unwrap_or(SHORT);
+    std::fs::create_dir(fixture.trio.site.path("begun")).expect("a directory");
+    let rounds = mete_test_support::env_number("METE_UPDATE_ROUNDS").unwrap_or(DEFAULT_ROUNDS);
     let seed = mete_test_support::seed();
     let mut rng = Rng::new(seed);
-    scene.update(0);
-    within(BOUND, "the first pods to run", || scene.is_tidy(0));
+    fixture.update(0);
+    within(TIMEOUT, "the first pods to run", || {
+        fixture.check_converged(0)
+    });
     for round in 1..=rounds {
         let mut pause = || Duration::from_millis(rng.below(1_500));
-        let at = usize::try_from(round).expect("a few rounds");
-        let mut victims = vec![VICTIMS[at % 4]];
-        if at % 5 == 0 {
-            victims.push(VICTIMS[(at + at / 5 % 3 + 1) % 4]);
+        let index = usize::try_from(round).expect("a few rounds");
+        let mut victims = vec![VICTIMS[index % 4]];
+        if index % 5 == 0 {
+            victims.push(VICTIMS[(index + index / 5 % 3 + 1) % 4]);
         }
         eprintln!("round {round} of seed {seed}: {victims:?}");
-        scene.update(round);
+        fixture.update(round);
         let mut killed = Vec::new();
         for victim in &victims {
             std::thread::sleep(pause());
-            killed.push((*victim, scene.kill(*victim)));
+            killed.push((*victim, fixture.kill(*victim)));
         }
         for (victim, leader) in killed {
             std::thread::sleep(pause());
-            scene.restart(victim, leader);
+            fixture.restart(victim, leader);
         }
         let what = format!("the update of round {round} to be completed");
-        within(BOUND, &what, || scene.is_tidy(round));
-        scene.nothing_ran_twice();
+        within(TIMEOUT, &what, || fixture.check_converged(round));
+        fixture.nothing_ran_twice();
     }
-    let deleted = scene.plane.kubectl(&["delete", "deployment", "web"]);
+    let deleted = fixture.plane.kubectl(&["delete", "deployment", "web"]);
     assert!(deleted.status.success(), "{deleted:?}");
-    within(BOUND, "nothing to be left", || {
-        let (pods, containers) = (scene.pods()?, scene.containerd.containers());
+    within(TIMEOUT, "nothing to be left", || {
+        let (pods, containers) = (fixture.pods()?, fixture.containerd.containers());
         holds(pods.is_empty() && containers.is_empty(), || {
             format!("{pods:?}, {containers:?}")
         })

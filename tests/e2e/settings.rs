@@ -3,14 +3,14 @@
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
+    reason = "a missing field must fail the test"
 )]
 
 use crate::support::trio::Trio;
 use crate::support::{Site, command, free_port, holds, until};
 
 #[test]
-fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
+fn environment_overrides_files() {
     let mut site = Site::new();
     let (state, agent) = (site.arg("kept"), site.arg("agent"));
     let listen = format!("127.0.0.1:{}", free_port());
@@ -34,14 +34,14 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     let agent = write("agent.toml", text);
 
     let refused = site.mete(&["master", "start", "--config", &wrong]);
-    refused.refused(2, "USAGE").says("2 errors");
-    refused.says("line 5: unknown key 'becaon'; did you mean 'beacon'?");
-    refused.says("line 7: raft.tick: must be between 5ms and 200ms");
+    refused.refused(2, "USAGE").stderr_has("2 errors");
+    refused.stderr_has("line 5: unknown key 'becaon'; did you mean 'beacon'?");
+    refused.stderr_has("line 7: raft.tick: must be between 5ms and 200ms");
     let checked = site.mete(&["config", "validate", &wrong, "--daemon", "master"]);
     checked.refused(2, "USAGE");
     for answer in [&refused, &checked] {
-        let said = answer.stderr.matches("unknown key 'becaon'").count();
-        assert_eq!(said, 1, "each mistake is said once: {answer}");
+        let count = answer.stderr.matches("unknown key 'becaon'").count();
+        assert_eq!(count, 1, "each mistake is said once: {answer}");
     }
 
     site.mete(&["master", "init", "--state-dir", &state]).done();
@@ -52,7 +52,7 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     site.wait_for_agent("n1");
     let node = site.json(&["node", "show", &site.node("n1")]);
     assert_eq!(node.one()["labels"]["rack"], "r3");
-    // The agent hears how often its beacon must come: by its own habit it would be given up.
+    // The agent must adopt the master's heartbeat interval; with its default it would time out.
     let changes = site.mete(&["events", "--since", "10m"]).done();
     assert!(!changes.contains("unreachable"), "{changes}");
     site.kill("n1");
@@ -66,20 +66,20 @@ fn daemons_do_what_their_files_say_and_the_environment_goes_first() {
     let items = answer["items"].as_array().expect("settings");
     let find = |name: &str| items.iter().find(|item| item["name"] == name).expect(name);
     assert_eq!(find("liveness.silence")["value"], "2s");
-    let by = &find("liveness.silence")["origin"];
-    assert_eq!(by, "environment, METE_LIVENESS__SILENCE");
-    let by = find("liveness.beacon")["origin"].to_string();
-    assert!(by.contains("master.toml, line 5"), "{by}");
+    let origin = &find("liveness.silence")["origin"];
+    assert_eq!(origin, "environment, METE_LIVENESS__SILENCE");
+    let origin = find("liveness.beacon")["origin"].to_string();
+    assert!(origin.contains("master.toml, line 5"), "{origin}");
 
     let typo = [("METE_LIVENESS__SILENSE", "2s")];
     let refused = command::run(&site, &["master", "start", "--config", &master], &typo);
     refused
         .refused(2, "USAGE")
-        .says("did you mean 'METE_LIVENESS__SILENCE'?");
+        .stderr_has("did you mean 'METE_LIVENESS__SILENCE'?");
 }
 
 #[test]
-fn an_agent_that_is_checked_is_told_which_masters_it_reaches_and_how_its_clock_is() {
+fn agent_check_reports_masters_and_clock() {
     let mut site = Site::new();
     site.start_master();
     let gone = format!("127.0.0.1:{}", free_port());
@@ -103,17 +103,17 @@ fn an_agent_that_is_checked_is_told_which_masters_it_reaches_and_how_its_clock_i
 }
 
 #[test]
-fn one_master_of_three_shows_what_it_has_and_how_old_that_may_be() {
-    let mut trio = Trio::found(false);
+fn local_reads_work_without_leader() {
+    let mut trio = Trio::init(false);
     trio.start_master(1);
     let local = ["quota", "tree", "--local"];
     until("the master to answer by itself", || {
         let answer = trio.site.mete(&local);
         holds(answer.code == 0, || answer.to_string())
     });
-    trio.site.mete(&local).says("it knows no leader");
+    trio.site.mete(&local).stderr_has("it knows no leader");
     let refused = trio.site.mete(&["node", "list", "--timeout", "4s"]);
-    refused.refused(4, "NO_LEADER").says("--local");
+    refused.refused(4, "NO_LEADER").stderr_has("--local");
     let missing = trio.site.mete(&["quota", "show", "none", "--local"]);
     missing.refused(3, "NOT_FOUND");
     trio.site.mete(&["status", "--local"]).done();

@@ -31,8 +31,8 @@ fn submit(site: &Site, mode: &[String], flag: &str, script: &str) -> String {
     site.mete(&args).done()
 }
 
-/// Waits for a job's end; returns its state and all that `show` says.
-fn end_of(site: &Site, job: &str) -> (String, String) {
+/// Waits for a job to end, and returns its state and the output of `show`.
+fn wait_for_end(site: &Site, job: &str) -> (String, String) {
     until("the job to end", || {
         let shown = site.json(&["batch", "show", job]);
         let state = shown.texts("state").concat();
@@ -41,8 +41,8 @@ fn end_of(site: &Site, job: &str) -> (String, String) {
     })
 }
 
-/// The child needs longer than what a task's leftovers get, and the shell above it has no trap.
-fn a_child_saves_its_work(site: &Site, modes: Modes) {
+/// The child needs more time than leftover processes get, and its parent shell has no trap.
+fn check_child_grace(site: &Site, modes: Modes) {
     for (number, mode) in modes.iter().enumerate() {
         let script = format!(
             "sh -c 'trap \"sleep 3; : > saved{number}; exit\" TERM; : > ready{number}
@@ -51,7 +51,7 @@ fn a_child_saves_its_work(site: &Site, modes: Modes) {
         let job = submit(site, mode, "--time=1h", &script);
         wait_for_file(&site.path(&format!("work/ready{number}")));
         site.mete(&["batch", "cancel", &job, "--yes"]).done();
-        assert_eq!(end_of(site, &job).0, "CANCELLED");
+        assert_eq!(wait_for_end(site, &job).0, "CANCELLED");
         assert!(
             site.path(&format!("work/saved{number}")).exists(),
             "{mode:?}"
@@ -60,17 +60,17 @@ fn a_child_saves_its_work(site: &Site, modes: Modes) {
 }
 
 #[test]
-fn a_child_process_gets_sigterm_and_the_whole_grace() {
-    a_child_saves_its_work(&Site::cluster(), modes(&["", "--reuse=1"]));
+fn process_child_gets_full_grace() {
+    check_child_grace(&Site::cluster(), modes(&["", "--reuse=1"]));
 }
 
 #[test]
-fn a_child_in_a_container_gets_sigterm_and_the_whole_grace() {
-    with_containers(a_child_saves_its_work);
+fn container_child_gets_full_grace() {
+    with_containers(check_child_grace);
 }
 
 #[test]
-fn an_element_whose_executor_is_stopped_saves_its_work_and_runs_again() {
+fn stopped_executor_requeues_element() {
     let site = Site::cluster();
     let script = "[ -e saved ] && exec touch resumed
         trap 'touch saved; exit 0' TERM; touch ready; while :; do sleep 0.05; done";
@@ -79,12 +79,12 @@ fn an_element_whose_executor_is_stopped_saves_its_work_and_runs_again() {
     let tasks = site.json(&["task", "list"]);
     site.mete(&["task", "kill", &tasks.texts("name").concat(), "--yes"])
         .done();
-    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+    assert_eq!(wait_for_end(&site, &job).0, "COMPLETED");
     assert!(site.path("work/resumed").exists());
 }
 
 #[test]
-fn a_cancelled_session_task_signals_a_child_in_another_process_group() {
+fn session_cancel_signals_other_process_groups() {
     let site = Site::cluster();
     let program = r#"echo '{"ready":true}'; read task
         setsid sh -c 'trap "touch saved; exit" TERM; touch ready; while :; do sleep 0.05; done' &
@@ -96,12 +96,12 @@ fn a_cancelled_session_task_signals_a_child_in_another_process_group() {
     let job = job.done();
     wait_for_file(&site.path("work/ready"));
     site.mete(&["batch", "cancel", &job, "--yes"]).done();
-    assert_eq!(end_of(&site, &job).0, "CANCELLED");
+    assert_eq!(wait_for_end(&site, &job).0, "CANCELLED");
     assert!(site.path("work/saved").exists());
 }
 
 #[test]
-fn a_requeue_from_a_trap_at_the_time_limit_outlasts_a_restart() {
+fn requeue_from_trap_survives_restart() {
     let mut site = Site::cluster();
     let script = "[ -e requeued ] && exit 0
         trap '$METE_PROGRAM batch requeue $METE_JOB && touch requeued; sleep 5; exit' TERM
@@ -110,44 +110,44 @@ fn a_requeue_from_a_trap_at_the_time_limit_outlasts_a_restart() {
     wait_for_file(&site.path("work/requeued"));
     site.restart("batch");
     site.wait_for_batch();
-    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+    assert_eq!(wait_for_end(&site, &job).0, "COMPLETED");
 }
 
 /// `tail` keeps its endless line in memory. The shell exits 0 a little later, as after more work.
 const OUT_OF_MEMORY: &str = "tail /dev/zero | cat; sleep 1; exit 0";
 
-fn a_killed_child_fails_the_job(site: &Site, modes: Modes) {
+fn check_child_oom(site: &Site, modes: Modes) {
     for mode in &modes {
         let job = submit(site, mode, "--memory=32MiB", OUT_OF_MEMORY);
-        let (state, shown) = end_of(site, &job);
+        let (state, shown) = wait_for_end(site, &job);
         assert_eq!(state, "OUT_OF_MEMORY", "{mode:?}: {shown}");
         assert_ne!(site.mete(&["batch", "wait", &job]).code, 0);
     }
 }
 
 #[test]
-fn a_child_process_killed_for_memory_fails_the_job() {
+fn process_child_oom_fails_job() {
     if !rustix::process::geteuid().is_root() {
         return mete_test_support::skip("memory limits need root");
     }
     let site = Site::cluster();
-    a_killed_child_fails_the_job(&site, modes(&["", "--gang=2 --launcher"]));
+    check_child_oom(&site, modes(&["", "--gang=2 --launcher"]));
 
     // Only the element that lost a process fails, though all share a cgroup.
     let script = format!("[ $METE_INDEX = 1 ] || exit 0; {OUT_OF_MEMORY}");
     let reuse = modes(&["--reuse=1 --array=0-2"]).concat();
     let job = submit(&site, &reuse, "--memory=32MiB", &script);
-    let (state, shown) = end_of(&site, &job);
+    let (state, shown) = wait_for_end(&site, &job);
     assert_eq!(state, "OUT_OF_MEMORY", "{shown}");
     assert!(shown.contains("\"completed\":2"), "{shown}");
 }
 
 #[test]
-fn a_child_in_a_container_killed_for_memory_fails_the_job() {
-    with_containers(a_killed_child_fails_the_job);
+fn container_child_oom_fails_job() {
+    with_containers(check_child_oom);
 }
 
-fn the_limit_changes(site: &Site, modes: Modes) {
+fn check_limit_change(site: &Site, modes: Modes) {
     let mut jobs = Vec::new();
     for (number, mode) in modes.iter().enumerate() {
         let script = format!(": > ready{number}; exec sleep 1000");
@@ -158,7 +158,7 @@ fn the_limit_changes(site: &Site, modes: Modes) {
     }
     // It starts last and has the old limit, so afterwards that has passed for all.
     let clock = submit(site, &[], "--time=17s", "exec sleep 1000");
-    assert_eq!(end_of(site, &clock).0, "TIMEOUT");
+    assert_eq!(wait_for_end(site, &clock).0, "TIMEOUT");
     for job in &jobs {
         let shown = site.json(&["batch", "show", job]);
         assert_eq!(shown.texts("state"), ["RUNNING"], "{}", shown.0);
@@ -166,24 +166,24 @@ fn the_limit_changes(site: &Site, modes: Modes) {
         site.mete(&["batch", "set", job, "--time=2s"]).done();
     }
     for job in &jobs {
-        let (state, shown) = end_of(site, job);
+        let (state, shown) = wait_for_end(site, job);
         assert_eq!(state, "TIMEOUT", "{shown}");
         assert!(shown.contains("limit of 2s"), "{shown}");
     }
 }
 
 #[test]
-fn a_new_time_limit_reaches_running_processes() {
-    the_limit_changes(&Site::cluster(), modes(&["", "--reuse=1", "--gang=2"]));
+fn new_time_limit_reaches_processes() {
+    check_limit_change(&Site::cluster(), modes(&["", "--reuse=1", "--gang=2"]));
 }
 
 #[test]
-fn a_new_time_limit_reaches_running_containers() {
-    with_containers(the_limit_changes);
+fn new_time_limit_reaches_containers() {
+    with_containers(check_limit_change);
 }
 
 #[test]
-fn the_masters_plan_with_a_new_time_limit() {
+fn forecast_uses_new_time_limit() {
     let site = Site::with_agents(&["n1"], &["--share=100m,512MiB"]);
     let job = submit(&site, &[], "--time=10m", "touch ready; exec sleep 1000");
     wait_for_file(&site.path("work/ready"));
@@ -193,18 +193,18 @@ fn the_masters_plan_with_a_new_time_limit() {
 }
 
 #[test]
-fn a_time_limit_that_cannot_be_delivered_is_an_error() {
+fn undeliverable_time_limit_fails() {
     let mut site = Site::cluster();
     let job = submit(&site, &[], "--time=1h", "touch ready; exec sleep 1000");
     wait_for_file(&site.path("work/ready"));
     site.kill("n1");
-    let said = site.mete(&["batch", "set", &job, "--time=2h"]);
-    assert_ne!(said.code, 0, "{said}");
-    said.says("not confirmed for 1 of the running elements");
+    let output = site.mete(&["batch", "set", &job, "--time=2h"]);
+    assert_ne!(output.code, 0, "{output}");
+    output.stderr_has("not confirmed for 1 of the running elements");
 }
 
 #[test]
-fn limits_signals_and_exec_reach_an_agent_on_a_new_port() {
+fn commands_follow_agent_port_change() {
     let mut site = Site::cluster();
     let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";
     let job = submit(&site, &[], "--time=1h", script);
@@ -214,11 +214,11 @@ fn limits_signals_and_exec_reach_an_agent_on_a_new_port() {
     site.mete(&["batch", "set", &job, "--time=2h"]).done();
     site.mete(&["batch", "exec", &job, "--", "true"]).done();
     site.mete(&["batch", "signal", "USR1", &job]).done();
-    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+    assert_eq!(wait_for_end(&site, &job).0, "COMPLETED");
 }
 
 #[test]
-fn the_warning_signal_follows_a_new_time_limit_across_a_restart() {
+fn warning_signal_follows_new_time_limit() {
     let mut site = Site::cluster();
     let script = "trap 'exit 0' USR1; touch ready; while :; do sleep 0.05; done";
     let warned = modes(&["--signal=USR1@1h"]).concat();
@@ -227,5 +227,5 @@ fn the_warning_signal_follows_a_new_time_limit_across_a_restart() {
     site.mete(&["batch", "set", &job, "--time=1h10s"]).done();
     site.restart("batch");
     site.wait_for_batch();
-    assert_eq!(end_of(&site, &job).0, "COMPLETED");
+    assert_eq!(wait_for_end(&site, &job).0, "COMPLETED");
 }

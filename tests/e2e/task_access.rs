@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use crate::support::schema::Schema;
-use crate::support::terminal::{Typed, size};
+use crate::support::terminal::{Pty, size};
 use crate::support::{Site, holds, until};
 use mete_test_support::skip;
 use rustix::termios::tcsetwinsize;
@@ -22,7 +22,7 @@ fn running(site: &Site, flags: &[&str], script: &str) -> String {
     job
 }
 
-/// Bytes without an order, the same each time.
+/// Deterministic pseudo-random bytes.
 fn noise(size: usize) -> Vec<u8> {
     let mut rng = crate::support::Rng::new(41);
     let mut bytes: Vec<u8> = Vec::with_capacity(size);
@@ -52,9 +52,9 @@ fn codes(site: &Site, job: &str) {
             assert!(answer.stdout.is_empty(), "{answer}");
         }
     }
-    let nobody = site.mete(&["task", "exec", "nobody", "--", "true"]);
-    assert_eq!(nobody.code, 125, "{nobody}");
-    nobody.says("error[NOT_FOUND]");
+    let unknown = site.mete(&["task", "exec", "nobody", "--", "true"]);
+    assert_eq!(unknown.code, 125, "{unknown}");
+    unknown.stderr_has("error[NOT_FOUND]");
     let json = site.sh(&format!("task exec {job} -o json"), "echo hi; exit 3");
     let end = crate::support::command::Envelope::read(&json).one().clone();
     assert_eq!((json.code, &end["exit_by"]), (3, &Value::from("COMMAND")));
@@ -64,28 +64,28 @@ fn codes(site: &Site, job: &str) {
 fn bytes_both_ways(site: &Site, job: &str) {
     let bytes = noise(1 << 20);
     let script = "cat; echo after >&2; cat";
-    let output = site.fed(
+    let output = site.mete_with_input(
         &["task", "exec", job, "-i", "--", "sh", "-c", script],
         &bytes,
     );
     assert!(output.status.success(), "{:?}", output.status);
     assert!(output.stdout == bytes, "{} bytes came", output.stdout.len());
     assert_eq!(output.stderr, b"after\n");
-    // Without -i it reads nothing from here.
-    let output = site.fed(&["task", "exec", job, "--", "cat"], b"not for it");
+    // Without -i, stdin is not forwarded.
+    let output = site.mete_with_input(&["task", "exec", job, "--", "cat"], b"not for it");
     assert!(output.status.success() && output.stdout.is_empty());
     let head = ["task", "exec", job, "-i", "--", "head", "-c", "3"];
-    assert_eq!(site.fed(&head, &bytes).stdout, bytes[..3]);
+    assert_eq!(site.mete_with_input(&head, &bytes).stdout, bytes[..3]);
 }
 
 #[test]
-fn a_command_beside_a_task_is_like_one_here() {
+fn exec_and_copy() {
     let site = Site::cluster();
     let job = running(&site, &[], "exec sleep 1000");
     codes(&site, &job);
     bytes_both_ways(&site, &job);
     files(&site, &job);
-    // Of several elements none is picked.
+    // A job with several elements is ambiguous.
     let several = running(&site, &["--array", "0-1"], "exec sleep 1000");
     until("both run", || {
         let jobs = site.json(&["batch", "list"]);
@@ -94,20 +94,22 @@ fn a_command_beside_a_task_is_like_one_here() {
     });
     let index = ["sh", "-c", "exit $METE_INDEX"];
     let which = site.mete(&[&["batch", "exec", &several, "--"], &index[..]].concat());
-    which.refused(2, "AMBIGUOUS").says(&format!("{several}/1"));
+    which
+        .refused(2, "AMBIGUOUS")
+        .stderr_has(&format!("{several}/1"));
     let second = format!("{several}/1");
     let answer = site.mete(&[&["batch", "exec", &second, "--"], &index[..]].concat());
     assert_eq!(answer.code, 1, "{answer}");
-    // Over, it says so.
+    // A task that has ended is refused.
     site.mete(&["batch", "cancel", &job]).done();
     until("it is refused", || {
         let answer = site.mete(&["task", "exec", &job, "--", "true"]);
-        let is_over = answer.code == 125 && answer.stderr.contains("ALREADY_TERMINAL");
-        holds(is_over, || answer.to_string())
+        let has_ended = answer.code == 125 && answer.stderr.contains("ALREADY_TERMINAL");
+        holds(has_ended, || answer.to_string())
     });
 }
 
-/// Everything below a directory: name, kind and mode, content or where it leads.
+/// Lists a directory tree: each entry's name, type, mode, and content or link target.
 fn tree(root: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     let mut todo = vec![root.to_owned()];
@@ -142,70 +144,70 @@ fn files(site: &Site, job: &str) {
     std::os::unix::fs::symlink("/nowhere", from.join("broken")).expect("a link");
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o750);
     std::fs::set_permissions(from.join("deep/ down/-rf"), mode).expect("a mode");
-    let here = site.arg("work/from");
-    let there = site.arg("work/there");
+    let local = site.arg("work/from");
+    let remote = site.arg("work/there");
     let back = site.arg("work/back");
-    // Under a new name, and then into what is there.
-    site.mete(&["task", "cp", &here, &format!("{job}:{there}")])
+    // Copy to a new name, and then into an existing directory.
+    site.mete(&["task", "cp", &local, &format!("{job}:{remote}")])
         .done();
-    assert_eq!(tree(Path::new(&there)), tree(&from));
-    site.mete(&["task", "cp", &format!("{job}:{there}"), &back])
+    assert_eq!(tree(Path::new(&remote)), tree(&from));
+    site.mete(&["task", "cp", &format!("{job}:{remote}"), &back])
         .done();
     assert_eq!(tree(Path::new(&back)), tree(&from));
-    site.mete(&["task", "cp", &here, &format!("{job}:{there}")])
+    site.mete(&["task", "cp", &local, &format!("{job}:{remote}")])
         .done();
-    assert_eq!(tree(&Path::new(&there).join("from")), tree(&from));
-    site.mete(&["task", "cp", &format!("{job}:{there}/broken"), &back])
+    assert_eq!(tree(&Path::new(&remote).join("from")), tree(&from));
+    site.mete(&["task", "cp", &format!("{job}:{remote}/broken"), &back])
         .done();
     // One file, renamed; and as an archive through a pipe.
-    let file = format!("{job}:{there}/deep/ down/-rf");
+    let file = format!("{job}:{remote}/deep/ down/-rf");
     site.mete(&["task", "cp", &file, &site.arg("work/one")])
         .done();
     let one = std::fs::read_to_string(site.path("work/one")).expect("there");
     assert_eq!(one, "-rf");
-    let archive = site.fed(&["task", "cp", &format!("{job}:{there}/deep"), "-"], b"");
+    let archive = site.mete_with_input(&["task", "cp", &format!("{job}:{remote}/deep"), "-"], b"");
     assert!(archive.status.success(), "{archive:?}");
     let unpacked = site.path("work/unpacked");
     std::fs::create_dir(&unpacked).expect("a directory");
     let target = format!("{job}:{}", unpacked.display());
     assert!(
-        site.fed(&["task", "cp", "-", &target], &archive.stdout)
+        site.mete_with_input(&["task", "cp", "-", &target], &archive.stdout)
             .status
             .success()
     );
     assert_eq!(tree(&unpacked.join("deep")), tree(&from.join("deep")));
     let missing = site.mete(&["task", "cp", &format!("{job}:/no/such"), &back]);
-    missing.refused(1, "FILE").says("o such file");
+    missing.refused(1, "FILE").stderr_has("o such file");
     site.mete(&["task", "cp", "a", "b"]).refused(2, "USAGE");
 }
 
 #[test]
-fn a_terminal_reaches_through_and_is_left_as_it_was_whatever_happens() {
+fn exec_forwards_and_restores_terminal() {
     let mut site = Site::cluster();
     let job = running(&site, &[], "exec sleep 1000");
     let script = "trap 'echo interrupted' INT; stty size; \
                   while read word; do echo \"<$word>\"; stty size; done; exit 9";
     let exec = ["task", "exec", &job, "-it", "--", "sh", "-c", script];
-    let mut typed = Typed::at(&site, &exec);
-    typed.shows("20 70");
-    tcsetwinsize(&typed.screen, size(99, 33)).expect("open");
-    // It is told a moment later.
+    let mut pty = Pty::spawn(&site, &exec);
+    pty.read_until("20 70");
+    tcsetwinsize(&pty.screen, size(99, 33)).expect("open");
+    // The new size arrives asynchronously.
     until("the new size to be known there", || {
-        typed.types("one\r");
-        typed.shows("<one>\r\n");
-        let said = typed.shows("\r\n");
-        holds(said == "33 99", || said)
+        pty.send("one\r");
+        pty.read_until("<one>\r\n");
+        let output = pty.read_until("\r\n");
+        holds(output == "33 99", || output)
     });
-    typed.types("\u{3}");
-    typed.shows("interrupted");
-    typed.types("\u{4}");
-    assert_eq!(typed.ends(), Some(9));
+    pty.send("\u{3}");
+    pty.read_until("interrupted");
+    pty.send("\u{4}");
+    assert_eq!(pty.wait(), Some(9));
 
-    let mut typed = Typed::at(&site, &exec);
-    typed.shows("20 70");
+    let mut pty = Pty::spawn(&site, &exec);
+    pty.read_until("20 70");
     site.kill("n1");
-    typed.shows("error[");
-    assert_eq!(typed.ends(), Some(125));
+    pty.read_until("error[");
+    assert_eq!(pty.wait(), Some(125));
     site.restart("n1");
     site.wait_for_agent("n1");
     let answer = site.mete(&["task", "exec", &job, "--", "sh", "-c", "exit 4"]);
@@ -213,7 +215,7 @@ fn a_terminal_reaches_through_and_is_left_as_it_was_whatever_happens() {
 }
 
 #[test]
-fn a_job_has_the_input_and_the_terminal_that_its_caller_gives_it() {
+fn run_forwards_stdin_and_terminal() {
     let site = Site::cluster();
     let small = ["run", "--cpus", "0.1", "--memory", "64MiB"];
     let lines: String = (0..50_000)
@@ -221,7 +223,7 @@ fn a_job_has_the_input_and_the_terminal_that_its_caller_gives_it() {
         .map(|line| format!("{line:05}\n"))
         .collect();
     let script = "sort; echo sorted >&2; exit 5";
-    let sorted = site.fed(
+    let sorted = site.mete_with_input(
         &[&small[..], &["-i", "--", "sh", "-c", script]].concat(),
         lines.as_bytes(),
     );
@@ -240,34 +242,34 @@ fn a_job_has_the_input_and_the_terminal_that_its_caller_gives_it() {
 
     let script = "printf 'name? '; read name; stty size; echo \"hi $name\"; read key; exit 6";
     let shell = [&small[..], &["-it", "--", "sh", "-c", script]].concat();
-    let mut typed = Typed::at(&site, &shell);
-    typed.shows("name? ");
-    typed.types("you\r");
-    typed.shows("20 70\r\nhi you");
-    // Left and taken up again.
-    typed.types("\u{1d}");
-    typed.shows("mete task attach ");
-    assert_eq!(typed.ends(), Some(0));
+    let mut pty = Pty::spawn(&site, &shell);
+    pty.read_until("name? ");
+    pty.send("you\r");
+    pty.read_until("20 70\r\nhi you");
+    // Detach and reattach.
+    pty.send("\u{1d}");
+    pty.read_until("mete task attach ");
+    assert_eq!(pty.wait(), Some(0));
     let tasks = site.json(&["task", "list", "--state", "running"]);
     let task = tasks.texts("name")[0].to_owned();
-    let mut typed = Typed::at(&site, &["task", "attach", &task]);
-    typed.shows("hi you");
-    typed.types("\r");
-    typed.shows("has ended, exit 6");
-    assert_eq!(typed.ends(), Some(6));
-    // One that is over before anybody can look is shown all the same.
-    let mut typed = Typed::at(
+    let mut pty = Pty::spawn(&site, &["task", "attach", &task]);
+    pty.read_until("hi you");
+    pty.send("\r");
+    pty.read_until("has ended, exit 6");
+    assert_eq!(pty.wait(), Some(6));
+    // The output is shown even if the task ends before the client attaches.
+    let mut pty = Pty::spawn(
         &site,
         &[&small[..], &["-t", "--", "echo", "quick"]].concat(),
     );
-    typed.shows("quick\r");
-    assert_eq!(typed.ends(), Some(0));
+    pty.read_until("quick\r");
+    assert_eq!(pty.wait(), Some(0));
     let several = [&small[..], &["--array", "0-1", "-it", "--", "true"]].concat();
     site.mete(&several).refused(2, "USAGE");
 }
 
 #[test]
-fn ports_of_a_task_are_ports_here_for_many_at_once_until_it_ends() {
+fn port_forward_serves_concurrent_connections() {
     if !Path::new("/bin/busybox").is_file() {
         return skip("ports of a task: there is no busybox that listens in it");
     }
@@ -285,14 +287,14 @@ fn ports_of_a_task_are_ports_here_for_many_at_once_until_it_ends() {
         "ports",
         &["task", "port-forward", &job, &pair, "-o", "json"],
     );
-    let said: Value = until("it says where it listens", || {
-        let said = site.daemon("ports").alive()?;
-        serde_json::from_str(&said).map_err(|_| said)
+    let output: Value = until("it says where it listens", || {
+        let output = site.daemon("ports").alive()?;
+        serde_json::from_str(&output).map_err(|_| output)
     });
-    assert_eq!(schema.faults("ForwardedPortList", &said), [""; 0]);
-    let here = said["items"][0]["name"].as_str().expect("an address");
+    assert_eq!(schema.faults("ForwardedPortList", &output), [""; 0]);
+    let local = output["items"][0]["name"].as_str().expect("an address");
     let mut streams: Vec<TcpStream> = (0..8)
-        .map(|_| TcpStream::connect(here).expect("it listens"))
+        .map(|_| TcpStream::connect(local).expect("it listens"))
         .collect();
     for (number, stream) in (0..).zip(&mut streams) {
         let bytes = [&[number], &noise(300_000)[..]].concat();
@@ -306,7 +308,7 @@ fn ports_of_a_task_are_ports_here_for_many_at_once_until_it_ends() {
     }
     site.mete(&["batch", "cancel", &job]).done();
     until("it notices that the task is over", || {
-        drop(TcpStream::connect(here));
+        drop(TcpStream::connect(local));
         let ended = site.daemon("ports").status();
         holds(ended.is_some_and(|status| !status.success()), || {
             "it listens on".to_owned()

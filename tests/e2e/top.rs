@@ -3,37 +3,37 @@
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::Site;
-use crate::support::terminal::Typed;
+use crate::support::terminal::Pty;
 
 const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?1049l";
 
 #[test]
-fn top_restores_the_terminal_after_a_key_or_a_signal() {
+fn restores_terminal_on_exit() {
     let site = Site::dev(&[]);
-    let mut typed = Typed::at(&site, &["top"]);
-    typed.shows("Roles");
-    typed.types("n");
-    typed.shows("MEMORY");
-    typed.types("x");
-    typed.shows(LEAVE_ALTERNATE_SCREEN);
-    assert_eq!(typed.ends(), Some(0));
+    let mut pty = Pty::spawn(&site, &["top"]);
+    pty.read_until("Roles");
+    pty.send("n");
+    pty.read_until("MEMORY");
+    pty.send("x");
+    pty.read_until(LEAVE_ALTERNATE_SCREEN);
+    assert_eq!(pty.wait(), Some(0));
 
     for signal in [Signal::TERM, Signal::HUP, Signal::QUIT] {
-        let mut typed = Typed::at(&site, &["top"]);
-        typed.shows("Roles");
-        kill_process(Pid::from_child(&typed.child), signal).expect("our child");
-        typed.shows(LEAVE_ALTERNATE_SCREEN);
-        assert_eq!(typed.ends(), Some(0));
+        let mut pty = Pty::spawn(&site, &["top"]);
+        pty.read_until("Roles");
+        kill_process(Pid::from_child(&pty.child), signal).expect("our child");
+        pty.read_until(LEAVE_ALTERNATE_SCREEN);
+        assert_eq!(pty.wait(), Some(0));
     }
 }
 
 #[test]
-fn top_marks_its_data_as_old_when_the_master_is_gone() {
+fn marks_stale_data() {
     let mut site = Site::dev(&[]);
-    let mut typed = Typed::at(&site, &["top"]);
-    typed.shows("Roles");
+    let mut pty = Pty::spawn(&site, &["top"]);
+    pty.read_until("Roles");
     site.kill("dev");
-    typed.shows("DATE,");
-    typed.types("x");
-    assert_eq!(typed.ends(), Some(0));
+    pty.read_until("DATE,");
+    pty.send("x");
+    assert_eq!(pty.wait(), Some(0));
 }

@@ -44,22 +44,22 @@ most free exclusive CPUs on one NUMA node: 7 on 1
 ";
 
 #[test]
-fn a_machine_is_drawn_and_asked_from_its_files_alone() {
+fn topo_and_fit_read_sysroot() {
     let site = Site::new();
-    let at = site.path("tree");
-    tree::write(MACHINE, &at);
+    let root = site.path("tree");
+    tree::write(MACHINE, &root);
     for (file, text) in [
         ("nvme0n1/size", "4294967296"),
         ("nvme0n1/device/numa_node", "1"),
         ("loop0/size", "8"),
     ] {
-        let path = at.join("sys/block").join(file);
+        let path = root.join("sys/block").join(file);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
         std::fs::write(path, text).expect("writable");
     }
-    let sysroot = format!("--sysroot={}", at.display());
+    let sysroot = format!("--sysroot={}", root.display());
     let drawn = site.mete(&["node", "topo", &sysroot, "--granted", "cpus=3,11"]);
-    let drawn = drawn.done().replace(&at.display().to_string(), "tree");
+    let drawn = drawn.done().replace(&root.display().to_string(), "tree");
     assert_eq!(drawn.trim_end(), DRAWN.trim_end(), "\n{drawn}");
 
     let fit = |flags: &[&str]| site.json(&[&["node", "fit", &sysroot], flags].concat());
@@ -84,20 +84,20 @@ fn a_machine_is_drawn_and_asked_from_its_files_alone() {
     let reason = &none.one()["reason"];
     assert_eq!(reason["code"], "NOT_ALIGNED", "{reason}");
     assert_eq!(reason["have"], 7, "{reason}");
-    let judged = [&["node", "fit", &sysroot, "--check"], &wanted[..]].concat();
-    site.mete(&judged).refused(9, "CHECK_FAILED");
+    let check = [&["node", "fit", &sysroot, "--check"], &wanted[..]].concat();
+    site.mete(&check).refused(9, "CHECK_FAILED");
 }
 
 #[test]
-fn what_is_wrong_about_a_machine_is_said_before_anything_is_drawn() {
+fn invalid_input_is_refused() {
     let site = Site::new();
     let empty = format!("--sysroot={}", site.path("work").display());
     site.mete(&["node", "topo", &empty])
         .refused(1, "FILE")
-        .says("mete node capture");
+        .stderr_has("mete node capture");
     site.mete(&["node", "fit", "--cpus=1.5", "--pinned"])
         .refused(2, "USAGE")
-        .says("a whole number of CPUs");
+        .stderr_has("a whole number of CPUs");
     for (flag, rule) in [
         ("--granted=cpu", "cpus=4-7"),
         ("--pages=3MiB=1", "2MiB=512"),
@@ -106,15 +106,15 @@ fn what_is_wrong_about_a_machine_is_said_before_anything_is_drawn() {
     ] {
         site.mete(&["node", "fit", flag])
             .refused(2, "USAGE")
-            .says(rule);
+            .stderr_has(rule);
     }
 }
 
 #[test]
-fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
+fn hardware_changes_reach_master() {
     let site = Site::with_master();
-    let at = site.path("tree");
-    tree::write("sockets 2\ncores 4x1\npages 2MiB 8 on 0", &at);
+    let root = site.path("tree");
+    tree::write("sockets 2\ncores 4x1\npages 2MiB 8 on 0", &root);
     let mut config = Config::new(
         vec![site.address().to_owned()],
         Arc::new(TcpDial::default()),
@@ -123,8 +123,8 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
     config.node_name = Some(site.node("tree"));
     config.run_directory = Some(site.path("run"));
     config.roots = Roots {
-        sysfs: at.join("sys"),
-        procfs: at.join("proc"),
+        sysfs: root.join("sys"),
+        procfs: root.join("proc"),
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let (changes, _) = tokio::sync::watch::channel(AgentState::default());
@@ -135,37 +135,37 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
     });
     site.wait_for_node("tree", "ready");
     let put = |file: &str, content: &str| {
-        let (new, file) = (at.join("new"), at.join("sys/devices/system").join(file));
+        let (new, file) = (root.join("new"), root.join("sys/devices/system").join(file));
         std::fs::write(&new, content).expect("writable");
         std::fs::rename(new, file).expect("there");
         Instant::now()
     };
-    let known = |what: &str, is_so: &dyn Fn(&serde_json::Value) -> bool| {
+    let wait_for = |what: &str, matches: &dyn Fn(&serde_json::Value) -> bool| {
         until(what, || {
-            let told = site.json(&["node", "topo", &site.node("tree")]);
-            holds(is_so(told.one()), || told.0.to_string())
+            let topology = site.json(&["node", "topo", &site.node("tree")]);
+            holds(matches(topology.one()), || topology.0.to_string())
         });
     };
-    known("the machine as it is", &|told| {
-        told["shared"] == "1-7" && told["hugepages"][0]["total"] == 8
+    wait_for("the machine as it is", &|topology| {
+        topology["shared"] == "1-7" && topology["hugepages"][0]["total"] == 8
     });
 
-    let began = put("cpu/online", "0-5\n");
-    known("two CPUs to be gone", &|told| {
-        told["offline"] == "6-7" && told["shared"] == "1-5"
+    let started = put("cpu/online", "0-5\n");
+    wait_for("two CPUs to be gone", &|topology| {
+        topology["offline"] == "6-7" && topology["shared"] == "1-5"
     });
-    let cpus = began.elapsed();
+    let cpus = started.elapsed();
     let pool = "node/node0/hugepages/hugepages-2048kB";
     put(&format!("{pool}/free_hugepages"), "64");
-    let began = put(&format!("{pool}/nr_hugepages"), "64");
-    known("more huge pages", &|told| {
-        told["hugepages"][0]["total"] == 64
+    let started = put(&format!("{pool}/nr_hugepages"), "64");
+    wait_for("more huge pages", &|topology| {
+        topology["hugepages"][0]["total"] == 64
     });
-    let pages = began.elapsed();
-    // Two seconds are promised; asking takes long on a busy machine.
-    let late = Duration::from_secs(10);
+    let pages = started.elapsed();
+    // The documented bound is two seconds, but queries are slow on a busy machine.
+    let limit = Duration::from_secs(10);
     assert!(
-        cpus < late && pages < late,
+        cpus < limit && pages < limit,
         "CPUs after {cpus:?}, pages after {pages:?}"
     );
 
@@ -175,7 +175,7 @@ fn what_comes_and_goes_on_a_machine_is_known_to_the_masters_in_seconds() {
 }
 
 #[test]
-fn an_agent_that_was_registered_starts_though_what_it_reserves_is_gone() {
+fn agent_restarts_without_reserved_resources() {
     let mut site = Site::with_master();
     std::fs::write(site.path("agent.toml"), "").expect("a file");
     site.start_agent("n1", &["--config", &site.arg("agent.toml")]);
@@ -184,5 +184,5 @@ fn an_agent_that_was_registered_starts_though_what_it_reserves_is_gone() {
     std::fs::write(site.path("agent.toml"), gone).expect("a file");
     site.restart("n1");
     site.wait_for_agent("n1");
-    assert!(site.daemon("n1").said().contains("what is left is offered"));
+    assert!(site.daemon("n1").log().contains("what is left is offered"));
 }

@@ -9,9 +9,9 @@ use crate::support::{Site, holds, until, within};
 use mete_test_support::SmallDisk;
 
 #[test]
-fn an_unknown_word_is_refused_with_the_one_that_was_meant() {
+fn typos_get_suggestions() {
     let site = Site::new();
-    let meant: [(&[&str], &str); 9] = [
+    let cases: [(&[&str], &str); 9] = [
         (&["node", "list", "--stat", "ready"], "--state"),
         (&["node", "list", "--state", "redy"], "ready"),
         (&["task", "list", "--state", "runing"], "running"),
@@ -22,9 +22,9 @@ fn an_unknown_word_is_refused_with_the_one_that_was_meant() {
         (&["run", "--memry", "1MiB", "--", "true"], "--memory"),
         (&["batch", "submt", "--", "true"], "submit"),
     ];
-    for (args, word) in meant {
+    for (args, word) in cases {
         let answer = site.mete(args);
-        answer.refused(2, "USAGE").says(word);
+        answer.refused(2, "USAGE").stderr_has(word);
         assert!(
             answer.stdout.is_empty(),
             "an error goes to stderr: {answer}"
@@ -33,9 +33,9 @@ fn an_unknown_word_is_refused_with_the_one_that_was_meant() {
 }
 
 #[test]
-fn a_quantity_that_cannot_be_meant_is_refused_before_anything_is_sent() {
+fn invalid_quantities_are_refused_locally() {
     let mut site = Site::new();
-    // Nobody listens there: whatever is sent would be refused with another code.
+    // Nothing listens there, so sending a request would fail with another code.
     site.set_address("127.0.0.1:1");
     let refused: [(&[&str], &str); 18] = [
         (&["--cpus", "-1"], "such as 2, 0.5 or 500m"),
@@ -59,12 +59,12 @@ fn a_quantity_that_cannot_be_meant_is_refused_before_anything_is_sent() {
     ];
     for (flags, text) in refused {
         let answer = site.mete(&[&["submit"], flags, &["--", "true"]].concat());
-        answer.refused(2, "USAGE").says(text);
+        answer.refused(2, "USAGE").stderr_has(text);
     }
 }
 
 #[test]
-fn a_job_file_with_an_unknown_key_names_the_line_and_the_key_that_was_meant() {
+fn job_file_errors_name_line() {
     let mut site = Site::new();
     site.set_address("127.0.0.1:1");
     let file = site.arg("work/job.toml");
@@ -73,21 +73,21 @@ fn a_job_file_with_an_unknown_key_names_the_line_and_the_key_that_was_meant() {
     let unknown = site.mete(&["submit", &file]);
     unknown
         .refused(2, "USAGE")
-        .says("job.toml, line 5")
-        .says("did you mean 'cpus'");
+        .stderr_has("job.toml, line 5")
+        .stderr_has("did you mean 'cpus'");
     write("name = \"train\"\n[run]\ncommand = [\"true\"\n");
     site.mete(&["submit", &file])
         .refused(2, "USAGE")
-        .says("job.toml, line");
+        .stderr_has("job.toml, line");
     write("[run]\ncommand = [\"true\"]\n[task]\ncpus = 0.0001\n");
     site.mete(&["submit", &file])
         .refused(2, "USAGE")
-        .says("line 4")
-        .says("below 0.001");
+        .stderr_has("line 4")
+        .stderr_has("below 0.001");
     write("[run]\ncommand = \"true\"\n");
     site.mete(&["submit", &file])
         .refused(2, "USAGE")
-        .says("line 2");
+        .stderr_has("line 2");
     let missing = site.arg("work/none.toml");
     let answer = site.mete(&["submit", &missing]);
     assert!(
@@ -97,51 +97,51 @@ fn a_job_file_with_an_unknown_key_names_the_line_and_the_key_that_was_meant() {
 }
 
 #[test]
-fn a_configuration_with_an_unknown_key_names_the_line() {
+fn config_errors_name_line() {
     let site = Site::new();
     let text = "current = \"a\"\n[contexts.a]\nmaster = [\"127.0.0.1:1\"]\n";
     std::fs::write(site.path("config.toml"), text).expect("a file");
     for args in [["node", "list"], ["config", "validate"]] {
         site.mete(&args)
             .refused(2, "USAGE")
-            .says("line 3")
-            .says("did you mean 'masters'");
+            .stderr_has("line 3")
+            .stderr_has("did you mean 'masters'");
     }
 }
 
 #[test]
-fn without_a_cluster_the_user_is_told_what_was_looked_at() {
+fn missing_cluster_is_explained() {
     let mut site = Site::new();
     site.mete(&["node", "list"])
         .refused(4, "NO_CONTEXT")
-        .says("METE_MASTER")
-        .says("mete dev");
+        .stderr_has("METE_MASTER")
+        .stderr_has("mete dev");
     site.mete(&["--context", "prod", "node", "list"])
         .refused(4, "NO_CONTEXT")
-        .says("prod");
+        .stderr_has("prod");
     site.mete(&["--master", "nonsense", "node", "list"])
         .refused(2, "USAGE")
-        .says("HOST:PORT");
-    let nobody = format!("127.0.0.1:{}", crate::support::free_port());
-    site.set_address(&nobody);
+        .stderr_has("HOST:PORT");
+    let closed = format!("127.0.0.1:{}", crate::support::free_port());
+    site.set_address(&closed);
     site.mete(&["node", "list"])
         .refused(4, "UNREACHABLE")
-        .says(&nobody);
+        .stderr_has(&closed);
     let answer = site.mete(&["node", "list", "-o", "json"]);
     assert_eq!(answer.code, 4, "{answer}");
     let text = format!("{}{}", answer.stdout, answer.stderr);
     let error: serde_json::Value = serde_json::from_str(&text).expect("an error in JSON alone");
     assert_eq!(error["kind"], "Error", "{answer}");
     assert_eq!(error["error"]["code"], "UNREACHABLE", "{answer}");
-    // What runs long waits for its masters instead; a command of ours that fails is 125.
+    // Long-running commands wait for the masters instead. A failure of mete itself exits with 125.
     let answer = site.mete(&["run", "--timeout", "5s", "--", "true"]);
     assert_eq!(answer.code, 125, "{answer}");
 }
 
 #[test]
-fn a_port_in_use_and_an_address_that_is_not_loopback_are_refused_by_every_daemon() {
+fn bad_listen_addresses_are_refused() {
     let mut site = Site::new();
-    site.found_master();
+    site.init_master();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken
         .local_addr()
@@ -156,7 +156,7 @@ fn a_port_in_use_and_an_address_that_is_not_loopback_are_refused_by_every_daemon
     ];
     for daemon in daemons {
         let answer = site.mete(&[daemon, &["--listen", &taken]].concat());
-        answer.refused(1, "ADDRESS_IN_USE").says(&taken);
+        answer.refused(1, "ADDRESS_IN_USE").stderr_has(&taken);
         let serves = ["listens on", "serves its node API"];
         assert!(
             !serves.iter().any(|text| answer.stderr.contains(text)),
@@ -164,25 +164,25 @@ fn a_port_in_use_and_an_address_that_is_not_loopback_are_refused_by_every_daemon
         );
         if daemon[0] == "master" {
             // Its first start makes the cluster open; on that address it would become secure.
-            site.start_founded_master();
+            site.start_initialized_master();
             site.until_done(&["quota", "set", "batch"]);
             site.daemon("master").stop();
         }
         let answer = site.mete(&[daemon, &["--listen", "0.0.0.0:0"]].concat());
-        answer.refused(1, "NOT_LOOPBACK").says("--insecure");
+        answer.refused(1, "NOT_LOOPBACK").stderr_has("--insecure");
         let answer = site.mete(&[daemon, &["--listen", "nowhere"]].concat());
-        answer.refused(2, "USAGE").says("nowhere");
+        answer.refused(2, "USAGE").stderr_has("nowhere");
     }
 }
 
 #[test]
-fn a_state_directory_that_is_missing_or_foreign_is_refused() {
+fn missing_or_foreign_state_is_refused() {
     let mut site = Site::new();
     site.set_address("127.0.0.1:1");
     let none = site.arg("none");
     let start = |directory: &str| site.mete(&["master", "start", "--state-dir", directory]);
     let refused = start(&none);
-    refused.refused(1, "STATE_DIRECTORY").says(&none);
+    refused.refused(1, "STATE_DIRECTORY").stderr_has(&none);
     assert!(!refused.stderr.contains("listens on"), "{refused}");
     assert!(!Path::new(&none).exists(), "starting makes no directory");
     let foreign = site.arg("foreign");
@@ -190,53 +190,53 @@ fn a_state_directory_that_is_missing_or_foreign_is_refused() {
     std::fs::write(site.path("foreign/thesis.tex"), "years of work").expect("a file");
     start(&foreign)
         .refused(1, "STATE_DIRECTORY")
-        .says("thesis.tex");
+        .stderr_has("thesis.tex");
     let init = site.mete(&["master", "init", "--state-dir", &foreign]);
-    init.refused(1, "STATE_DIRECTORY").says("thesis.tex");
+    init.refused(1, "STATE_DIRECTORY").stderr_has("thesis.tex");
     let dev = ["dev", "--headless", "--listen", "127.0.0.1:0"];
     let dev = site.mete(&[&dev[..], &["--state-dir", &foreign]].concat());
-    dev.refused(1, "STATE_DIRECTORY").says("thesis.tex");
-    let left = std::fs::read_dir(&foreign).expect("there").count();
-    assert_eq!(left, 1, "nothing was made beside it");
-    let kept = std::fs::read_to_string(site.path("foreign/thesis.tex"));
-    assert_eq!(kept.expect("still there"), "years of work");
+    dev.refused(1, "STATE_DIRECTORY").stderr_has("thesis.tex");
+    let entries = std::fs::read_dir(&foreign).expect("there").count();
+    assert_eq!(entries, 1, "nothing was made beside it");
+    let content = std::fs::read_to_string(site.path("foreign/thesis.tex"));
+    assert_eq!(content.expect("still there"), "years of work");
     let file = site.arg("foreign/thesis.tex");
     start(&file).refused(1, "STATE_DIRECTORY");
     let agent = site.cli(&format!(
         "agent start --state-dir {file} --listen 127.0.0.1:0"
     ));
-    agent.refused(1, "STATE_DIRECTORY").says("thesis.tex");
+    agent.refused(1, "STATE_DIRECTORY").stderr_has("thesis.tex");
 }
 
 #[test]
-fn a_state_directory_in_use_is_refused_and_its_owner_notices_nothing() {
+fn locked_state_is_refused() {
     let mut site = Site::with_master();
     let master = site.arg("master");
     let init = site.mete(&["master", "init", "--state-dir", &master]);
-    init.refused(1, "STATE_LOCKED").says(&master);
+    init.refused(1, "STATE_LOCKED").stderr_has(&master);
     let refused = site.cli(&format!(
         "master start --state-dir {master} --listen 127.0.0.1:0"
     ));
-    refused.refused(1, "STATE_LOCKED").says(&master);
+    refused.refused(1, "STATE_LOCKED").stderr_has(&master);
     assert!(!refused.stderr.contains("listens on"), "{refused}");
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let (state, run) = (site.arg("n1"), site.arg("run"));
     let other = format!("--run-dir {run} --name other --listen 127.0.0.1:0");
     let second = site.cli(&format!("agent start --state-dir {state} {other}"));
-    second.refused(1, "STATE_LOCKED").says(&state);
+    second.refused(1, "STATE_LOCKED").stderr_has(&state);
     assert!(!second.stderr.contains("serves its node API"), "{second}");
-    // The first ones noticed nothing.
+    // The running daemons are unaffected.
     site.wait_for_node("n1", "ready");
     let start = format!("agent start --state-dir {master} {other} --share 1,1GiB");
     let agent = site.cli(&start);
-    agent.refused(1, "STATE_DIRECTORY").says(&master);
+    agent.refused(1, "STATE_DIRECTORY").stderr_has(&master);
     site.daemon("master").stop();
     let init = site.mete(&["master", "init", "--state-dir", &master]);
-    init.refused(1, "STATE_DIRECTORY").says(&master);
+    init.refused(1, "STATE_DIRECTORY").stderr_has(&master);
 }
 
 #[test]
-fn an_agent_with_an_impossible_name_or_a_taken_one_ends_with_what_to_do() {
+fn bad_agent_names_are_refused() {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let taken = site.node("n1");
@@ -250,8 +250,8 @@ fn an_agent_with_an_impossible_name_or_a_taken_one_ends_with_what_to_do() {
             "--name",
             name,
         ];
-        let place = ["agent", "start", "--state-dir", &state, "--run-dir", &run];
-        site.mete(&[&place[..], &flags].concat())
+        let args = ["agent", "start", "--state-dir", &state, "--run-dir", &run];
+        site.mete(&[&args[..], &flags].concat())
     };
     for (name, rule) in [
         ("a b", "white space"),
@@ -259,22 +259,27 @@ fn an_agent_with_an_impossible_name_or_a_taken_one_ends_with_what_to_do() {
         ("", "1 to 253"),
         (&"n".repeat(254), "1 to 253"),
     ] {
-        start(name).refused(2, "USAGE").says("--name").says(rule);
+        start(name)
+            .refused(2, "USAGE")
+            .stderr_has("--name")
+            .stderr_has(rule);
     }
     assert!(!site.path("second").exists(), "nothing was made for it");
 
     let answer = start(&taken);
-    answer.refused(6, "IN_USE").says(&format!("'{taken}'"));
-    answer.says("give this node another name with --name");
+    answer
+        .refused(6, "IN_USE")
+        .stderr_has(&format!("'{taken}'"));
+    answer.stderr_has("give this node another name with --name");
     assert!(answer.stderr.contains("rejected this agent"), "{answer}");
-    // The first one noticed nothing.
+    // The first agent is unaffected.
     site.wait_for_node("n1", "ready");
     assert!(site.path("n1").join("registered").exists());
     assert!(!site.path("second").join("registered").exists());
 }
 
 #[test]
-fn an_agent_is_given_no_more_than_the_machine_has() {
+fn share_cannot_exceed_machine() {
     let mut site = Site::new();
     site.set_address("127.0.0.1:1");
     let (state, run) = (site.arg("n1"), site.arg("run"));
@@ -284,7 +289,7 @@ fn an_agent_is_given_no_more_than_the_machine_has() {
         (["--share", "1,100000GiB"], "memory"),
     ] {
         let answer = site.mete(&[&start[..], &["--listen", "127.0.0.1:0"], &flags].concat());
-        answer.refused(1, "PART_TAKEN").says(word);
+        answer.refused(1, "PART_TAKEN").stderr_has(word);
     }
     let answer = site.mete(&[&start[..], &["--cpus", "9000", "--memory", "1GiB"]].concat());
     assert!(
@@ -292,13 +297,13 @@ fn an_agent_is_given_no_more_than_the_machine_has() {
         "{answer}"
     );
     let answer = site.mete(&[&start[..], &["--cpus", "0"]].concat());
-    answer.refused(2, "USAGE").says("--memory");
+    answer.refused(2, "USAGE").stderr_has("--memory");
     let answer = site.mete(&[&start[..], &["--share", "0,0"]].concat());
-    answer.refused(2, "USAGE").says("10m,64MiB");
+    answer.refused(2, "USAGE").stderr_has("10m,64MiB");
 }
 
 #[test]
-fn names_that_are_not_there_and_names_that_mean_several_things_are_told_apart() {
+fn unknown_and_ambiguous_names_differ() {
     let site = Site::dev(&["--nodes", "0", "--fake", "2"]);
     for args in [
         ["batch", "show", "nope-1"],
@@ -313,20 +318,25 @@ fn names_that_are_not_there_and_names_that_mean_several_things_are_told_apart() 
         ["offer", "rescind", "o-1-99"],
     ] {
         let answer = site.mete(&[&args[..], &["--yes"]].concat());
-        answer.refused(3, "NOT_FOUND").says(args[2]);
+        answer.refused(3, "NOT_FOUND").stderr_has(args[2]);
     }
     let answer = site.mete(&["node", "show", "f0000"]);
-    answer.refused(2, "AMBIGUOUS").says("f00001").says("f00002");
+    answer
+        .refused(2, "AMBIGUOUS")
+        .stderr_has("f00001")
+        .stderr_has("f00002");
     let answer = site.mete(&["submit", "--role", "nope", "--", "true"]);
-    answer.refused(2, "INVALID").says("nope").says("batch");
+    answer
+        .refused(2, "INVALID")
+        .stderr_has("nope")
+        .stderr_has("batch");
     for array in ["9-0", "0-99999999999", "a", "0-4:0", "0-99999999"] {
         let answer = site.mete(&["submit", "--array", array, "--", "true"]);
-        answer.refused(2, "INVALID").says(array);
+        answer.refused(2, "INVALID").stderr_has(array);
     }
     site.mete(&["quota", "rm", "batch", "--yes"])
         .refused(6, "IN_USE");
-    // Larger than anything there: it waits and says so, or it is refused at once; it is never
-    // silent.
+    // A job that fits no node either waits with a reason or is refused at once.
     let huge = site.mete(&["submit", "--cpus", "5000", "--name", "huge", "--", "true"]);
     if huge.code == 0 {
         let why = until("huge to be judged", || {
@@ -339,7 +349,7 @@ fn names_that_are_not_there_and_names_that_mean_several_things_are_told_apart() 
     }
 }
 
-/// Every file below with its bytes, locks and logs left out.
+/// The contents of all files in a tree, except locks.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(folder).expect("a directory").flatten() {
@@ -354,7 +364,7 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
+fn stdout_failure_reports_outcome() {
     let site = Site::dev(&["--nodes", "1"]);
     let full = |args: &[&str]| {
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full");
@@ -362,17 +372,17 @@ fn what_cannot_be_written_is_said_and_what_was_done_all_the_same() {
     };
     full(&["submit", "--name", "kept", "--cpus", "0.1", "--", "true"])
         .refused(1, "FILE")
-        .says("job kept-1 was submitted anyway");
+        .stderr_has("job kept-1 was submitted anyway");
     site.mete(&["batch", "wait", "kept-1"]).done();
     full(&["run", "--cpus", "0.1", "--", "echo", "hi"])
         .refused(1, "FILE")
-        .says("is COMPLETED");
+        .stderr_has("is COMPLETED");
     let failed = full(&["run", "--cpus", "0.1", "--", "sh", "-c", "echo hi; exit 9"]);
     assert_eq!(failed.code, 9, "{failed}");
 }
 
 #[test]
-fn a_damaged_store_is_named_and_left_as_it_is() {
+fn damaged_store_is_left_untouched() {
     let mut site = Site::with_master();
     for number in 0..40 {
         site.mete(&["quota", "set", &format!("team{number}"), "--weight", "2"])
@@ -380,13 +390,13 @@ fn a_damaged_store_is_named_and_left_as_it_is() {
     }
     site.daemon("master").stop();
     let good = files(&site.path("master"));
-    // Wherever it is kept: what one file has lost, the other one may still know.
+    // Corrupt every copy, since the store could recover from an intact one.
     let mut touched = 0;
     for (path, bytes) in &good {
         let mut damaged = bytes.clone();
-        for place in 0..bytes.len().saturating_sub(5) {
-            if bytes[place..].starts_with(b"team7") {
-                damaged[place] ^= 0x5a;
+        for offset in 0..bytes.len().saturating_sub(5) {
+            if bytes[offset..].starts_with(b"team7") {
+                damaged[offset] ^= 0x5a;
                 touched += 1;
             }
         }
@@ -400,13 +410,13 @@ fn a_damaged_store_is_named_and_left_as_it_is() {
     let answer = site.cli(&format!(
         "master start --state-dir {state} --listen {listen}"
     ));
-    answer.refused(1, "STORE_DAMAGED").says(&state);
+    answer.refused(1, "STORE_DAMAGED").stderr_has(&state);
     for (path, bytes) in files(&site.path("master")) {
         if let Some(before) = before.get(&path) {
             assert!(*before == bytes, "{} was changed", path.display());
         }
     }
-    // With the bytes as they were everything is there again.
+    // Restoring the bytes restores the state.
     for (path, bytes) in &good {
         std::fs::write(path, bytes).expect("written");
     }
@@ -417,7 +427,7 @@ fn a_damaged_store_is_named_and_left_as_it_is() {
 }
 
 #[test]
-fn a_damaged_checkpoint_keeps_no_agent_from_starting() {
+fn agent_starts_with_damaged_checkpoint() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     site.daemon("n1").stop();
@@ -434,7 +444,7 @@ fn a_damaged_checkpoint_keeps_no_agent_from_starting() {
     site.wait_for_node("n1", "ready");
 }
 
-/// Puts a state directory of the site on a small disk of its own; `None` where none can be.
+/// Moves a state directory to a small disk. `None` if the test is skipped.
 fn small_disk(site: &Site, name: &str, mib: u32) -> Option<SmallDisk> {
     let path = site.path("disk");
     let disk = SmallDisk::mount(&path, mib << 10)?;
@@ -445,7 +455,7 @@ fn small_disk(site: &Site, name: &str, mib: u32) -> Option<SmallDisk> {
 }
 
 #[test]
-fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_is_room() {
+fn master_survives_full_disk() {
     let mut site = Site::new();
     let Some(disk) = small_disk(&site, "master", 220) else {
         return;
@@ -460,25 +470,25 @@ fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_
     site.daemon("master").alive().expect("it goes on");
     let roles = site.json(&["quota", "tree"]).0.to_string();
     assert!(roles.contains("batch"), "reading goes on: {roles}");
-    // A start on the full disk gives up its reserve, and says so at worst.
+    // A start on a full disk frees the reserve, or at worst fails with `DISK_FULL`.
     site.kill("master");
     let state = site.arg("master");
     site.restart("master");
     let end = until("it to lead or to say why not", || {
         let daemon = site.daemon("master");
         if let Some(status) = daemon.status() {
-            return Ok(Some((status, daemon.said())));
+            return Ok(Some((status, daemon.log())));
         }
         let answer = site.mete(&["status", "--timeout", "2s"]);
         holds(answer.code == 0, || answer.to_string()).map(|()| None)
     });
-    if let Some((status, said)) = end {
-        assert_eq!(status.code(), Some(1), "{said}");
+    if let Some((status, log)) = end {
+        assert_eq!(status.code(), Some(1), "{log}");
         assert!(
-            said.contains("error[DISK_FULL]") && !said.contains("panicked"),
-            "{said}"
+            log.contains("error[DISK_FULL]") && !log.contains("panicked"),
+            "{log}"
         );
-        assert!(said.contains(&state), "{said}");
+        assert!(log.contains(&state), "{log}");
     }
     disk.give_back("filler");
     if site.daemon("master").status().is_some() {
@@ -489,7 +499,7 @@ fn a_master_on_a_full_disk_refuses_changes_still_answers_and_goes_on_when_there_
 }
 
 #[test]
-fn an_agent_on_a_full_disk_gets_no_offers_touches_no_task_and_goes_on_when_there_is_room() {
+fn agent_survives_full_disk() {
     let mut site = Site::new();
     let Some(disk) = small_disk(&site, "n1", 160) else {
         return;
@@ -514,7 +524,7 @@ fn an_agent_on_a_full_disk_gets_no_offers_touches_no_task_and_goes_on_when_there
 }
 
 #[test]
-fn a_submit_on_a_full_disk_is_refused_in_time_and_neither_kept_nor_doubled() {
+fn submit_on_full_disk_is_refused() {
     let mut site = Site::new();
     let Some(disk) = small_disk(&site, "master", 220) else {
         return;
@@ -528,11 +538,13 @@ fn a_submit_on_a_full_disk_is_refused_in_time_and_neither_kept_nor_doubled() {
     let first = submit(&site, "before").done();
     site.wait_for_job(&first, "state", "COMPLETED");
     disk.take_all_but(0, "filler");
-    let began = Instant::now();
+    let started = Instant::now();
     let refused = submit(&site, "full");
-    refused.refused(1, "DISK_FULL").says("free space there");
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(25), "told after {took:?}");
+    refused
+        .refused(1, "DISK_FULL")
+        .stderr_has("free space there");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(25), "told after {elapsed:?}");
     let jobs = |site: &Site| {
         let list = site.json(&["batch", "list", "-A"]);
         let names = list.texts("job").into_iter().map(str::to_owned);
@@ -545,7 +557,7 @@ fn a_submit_on_a_full_disk_is_refused_in_time_and_neither_kept_nor_doubled() {
         holds(answer.code == 0, || answer.to_string()).map(|()| answer.done())
     });
     site.wait_for_job(&second, "state", "COMPLETED");
-    // Nor does another process find more.
+    // A restarted framework finds no other jobs either.
     site.kill("batch");
     site.restart("batch");
     site.wait_for_batch();

@@ -13,9 +13,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::support::framework::{Raw, accept, placed, run, runtime};
 use crate::support::{DEADLINE, Rng, Site};
 
-// Case 37.
 #[test]
-fn the_same_run_on_two_offers_and_the_same_accept_twice_start_one_process() {
+fn duplicate_accepts_start_one_process() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let spec = |site: &Site| {
@@ -38,7 +37,7 @@ fn the_same_run_on_two_offers_and_the_same_accept_twice_start_one_process() {
         let refused = second.outcome.expect_err("one run is one run");
         assert!(refused.is(Code::AlreadyExists), "{refused:?}");
         raw.reaches(&same, TaskPhase::Running).await;
-        // The second offer's resources are free again: the claim is offered anew.
+        // The second offer's resources are free again, so the claim gets a new offer.
         let again = raw.offer("b").await;
         assert_ne!(again.id, other.id);
         raw.session.teardown().await.expect("torn down");
@@ -48,7 +47,7 @@ fn the_same_run_on_two_offers_and_the_same_accept_twice_start_one_process() {
     assert_eq!(lines(&site).lines().count(), 2, "{}", lines(&site));
 }
 
-/// Layer 0, since the session would not do it: one call sent twice.
+/// A bare gRPC client, because a session never sends one call twice.
 struct Plain {
     client: FrameworkServiceClient<Channel>,
     events: Streaming<fw::Event>,
@@ -94,7 +93,7 @@ impl Plain {
 
     /// The next event of a kind.
     async fn event<T>(&mut self, what: &str, pick: impl Fn(fw::event::Event) -> Option<T>) -> T {
-        let look = async {
+        let next = async {
             loop {
                 let event = self
                     .events
@@ -107,20 +106,20 @@ impl Plain {
                 }
             }
         };
-        match tokio::time::timeout(DEADLINE, look).await {
+        match tokio::time::timeout(DEADLINE, next).await {
             Ok(found) => found,
             Err(_) => panic!("waited {DEADLINE:?} {what}"),
         }
     }
 
-    /// The header of the next call, all before it answered.
+    /// The next call's header, which acknowledges all earlier replies.
     fn next_call(&mut self) -> fw::CallHeader {
         self.header.answered = self.header.call;
         self.header.call += 1;
         self.header.clone()
     }
 
-    /// Wants one task and waits for its offer.
+    /// Claims one task and waits for its offer.
     async fn offer(&mut self) -> fw::Offer {
         let shape = types::Shape {
             cpu_milli: 100,
@@ -203,9 +202,8 @@ async fn repeated_accept(site: &Site) {
         .await;
 }
 
-// Case 67.
 #[test]
-fn a_run_whose_master_dies_just_after_the_accept_runs_once_or_ends_lost() {
+fn master_crash_after_accept_never_duplicates() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let mut rng = Rng::from_env();
@@ -226,14 +224,14 @@ fn a_run_whose_master_dies_just_after_the_accept_runs_once_or_ends_lost() {
             let launches = runs.iter().map(|one| placed(&offer, one, &spec)).collect();
             let accepting = raw.session.begin_accept(accept(&offer, launches)).await;
             let accepting = accepting.expect("on its way");
-            // Somewhere between the accept, its reply, and what the agent hears of it.
+            // Kill the master somewhere between the accept, its reply and the launch on the agent.
             tokio::time::sleep(Duration::from_micros(rng.below(30_000))).await;
             site.kill("master");
             site.restart("master");
             site.wait_for_master();
             let verdicts = accepting.await.expect("answered in the end");
             for verdict in verdicts {
-                // An offer dies with its leader: then nothing was launched.
+                // Offers do not survive their leader; in that case nothing was launched.
                 if let Err(reason) = &verdict.outcome {
                     let known = reason.is(Code::OfferRescinded) || reason.is(Code::OfferExpired);
                     assert!(known, "{reason:?}");
@@ -242,8 +240,8 @@ fn a_run_whose_master_dies_just_after_the_accept_runs_once_or_ends_lost() {
                 let end = raw
                     .update(&verdict.run, "over", |update| update.is_terminal())
                     .await;
-                let fine = matches!(end.phase, TaskPhase::Finished | TaskPhase::Lost);
-                assert!(fine, "{end:?}");
+                let ok = matches!(end.phase, TaskPhase::Finished | TaskPhase::Lost);
+                assert!(ok, "{end:?}");
                 assert!(
                     end.phase == TaskPhase::Finished || end.reason.is_some(),
                     "{end:?}"

@@ -15,9 +15,8 @@ fn sum_cpu(items: &[Value], field: &str) -> u64 {
         .sum()
 }
 
-// Case 03.
 #[test]
-fn a_framework_that_never_answers_holds_a_quarter_at_most_and_nobody_else_waits_for_it() {
+fn unresponsive_framework_cannot_starve_others() {
     let site = Site::dev(&[]);
     runtime().block_on(async {
         let mut hoarder = Raw::open(&site, "hoarder", "dev").await;
@@ -25,23 +24,23 @@ fn a_framework_that_never_answers_holds_a_quarter_at_most_and_nobody_else_waits_
         hoarder.session.want("all", claim).await.expect("declared");
         hoarder.offer("all").await;
         let total = sum_cpu(site.json(&["node", "list"]).items(), "total");
-        let mut most = 0;
-        let began = Instant::now();
+        let mut max_offered = 0;
+        let started = Instant::now();
         let mut runs = 0;
-        // Past one lifetime of an offer, so that they expire and are made again.
-        while began.elapsed() < Duration::from_secs(12) {
+        // Longer than an offer's lifetime, so that offers expire and are made again.
+        while started.elapsed() < Duration::from_secs(12) {
             let offers = site.json(&["offer", "list", "--framework", "hoarder"]);
-            most = most.max(sum_cpu(offers.items(), "resources"));
+            max_offered = max_offered.max(sum_cpu(offers.items(), "resources"));
             let answer = site.mete(&["run", "--cpus", "0.1", "--", "echo", "served"]);
             assert_eq!(answer.done(), "served");
             runs += 1;
             hoarder.listen(Duration::from_millis(50)).await;
         }
         assert!(runs >= 3, "only {runs} commands ran beside the hoarder");
-        assert!(most > 0, "nothing was out to the hoarder");
+        assert!(max_offered > 0, "nothing was out to the hoarder");
         assert!(
-            most <= total / 4 + 100,
-            "{most} of {total} milli-CPU were out to it"
+            max_offered <= total / 4 + 100,
+            "{max_offered} of {total} milli-CPU were out to it"
         );
         assert!(!hoarder.rescinded.is_empty(), "no offer expired");
         let nodes = site.json(&["node", "list"]);
@@ -54,9 +53,8 @@ fn a_framework_that_never_answers_holds_a_quarter_at_most_and_nobody_else_waits_
     });
 }
 
-// Case 51.
 #[test]
-fn each_kind_of_refusal_reaches_a_framework_as_itself() {
+fn refusals_have_distinct_errors() {
     let site = Site::with_master();
     runtime().block_on(async {
         let config = |name: &str, role: &str| {
@@ -64,12 +62,12 @@ fn each_kind_of_refusal_reaches_a_framework_as_itself() {
             config.failover_timeout = Some(Duration::from_secs(600));
             config
         };
-        let over = async |config: SessionConfig| {
+        let open_error = async |config: SessionConfig| {
             let (session, _events) = Session::open(config).expect("a good configuration");
             let ready = tokio::time::timeout(DEADLINE, session.ready()).await;
             ready.expect("an answer in time").expect_err("refused")
         };
-        let denied = over(config("nobody", "nope")).await;
+        let denied = open_error(config("nobody", "nope")).await;
         assert!(matches!(denied, Error::Denied(_)), "{denied:?}");
 
         let (first, _first_events) = Session::open(config("same", "dev")).expect("good");
@@ -97,17 +95,17 @@ fn each_kind_of_refusal_reaches_a_framework_as_itself() {
             .await
             .expect("a refusal ends nothing");
         site.mete(&["framework", "rm", "same", "--yes"]).done();
-        let torn = second
+        let torn_down = second
             .want("d", Claim::cpus(1))
             .await
             .expect_err("ended on purpose");
-        assert!(matches!(torn, Error::TornDown), "{torn:?}");
-        assert!(torn.is_final() && superseded.is_final() && !wrong.is_final());
+        assert!(matches!(torn_down, Error::TornDown), "{torn_down:?}");
+        assert!(torn_down.is_final() && superseded.is_final() && !wrong.is_final());
 
-        // Nobody there: the session goes on looking, and forgets nothing.
-        let mut away = config("away", "dev");
-        away.masters = vec![format!("127.0.0.1:{}", support::free_port())];
-        let (session, _events) = Session::open(away).expect("good");
+        // Without a master, the session keeps retrying and stays open.
+        let mut unreachable = config("away", "dev");
+        unreachable.masters = vec![format!("127.0.0.1:{}", support::free_port())];
+        let (session, _events) = Session::open(unreachable).expect("good");
         let waited = tokio::time::timeout(Duration::from_secs(2), session.ready()).await;
         assert!(
             waited.is_err() && session.closed().is_none(),
@@ -116,9 +114,8 @@ fn each_kind_of_refusal_reaches_a_framework_as_itself() {
     });
 }
 
-// Case 53.
 #[test]
-fn a_framework_that_was_torn_down_starts_again_by_its_name_with_a_clean_state() {
+fn name_is_reusable_after_teardown() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     runtime().block_on(async {
@@ -159,9 +156,8 @@ fn a_framework_that_was_torn_down_starts_again_by_its_name_with_a_clean_state() 
     });
 }
 
-// Case 55.
 #[test]
-fn a_session_stands_again_by_itself_after_the_master_was_killed() {
+fn session_reconnects_after_master_crash() {
     let mut site = Site::with_master();
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "steady", "dev").await;
@@ -174,15 +170,15 @@ fn a_session_stands_again_by_itself_after_the_master_was_killed() {
             site.kill("master");
             site.restart("master");
             site.wait_for_master();
-            let led = Instant::now();
+            let start = Instant::now();
             raw.until("the session to stand again", |raw| {
                 (raw.connected > round).then_some(())
             })
             .await;
-            let took = led.elapsed();
+            let elapsed = start.elapsed();
             assert!(
-                took < Duration::from_secs(10),
-                "it took {took:?} after the master led"
+                elapsed < Duration::from_secs(10),
+                "it took {elapsed:?} after the master led"
             );
             assert_eq!(
                 (raw.session.framework_id(), raw.session.incarnation()),
@@ -194,9 +190,8 @@ fn a_session_stands_again_by_itself_after_the_master_was_killed() {
     });
 }
 
-// Case Q95.
 #[test]
-fn a_driver_is_offered_nothing_before_its_workers_fit() {
+fn driver_waits_until_workers_fit() {
     let site = Site::dev(&[]);
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "sets", "dev").await;

@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 use crate::support::Rng;
 
-/// The files that name the RPCs: what is added there is attacked here.
+/// The RPCs are read from these files, so new ones are fuzzed automatically.
 const PROTOS: [(&str, &str); 7] = [
     (
         "framework",
@@ -68,7 +68,7 @@ fn paths(package: &str) -> Vec<String> {
     paths
 }
 
-/// Sends hostile calls.
+/// Sends malformed calls.
 #[derive(Debug)]
 pub(crate) struct Fuzzer {
     rng: Rng,
@@ -80,8 +80,8 @@ impl Fuzzer {
         Self { rng }
     }
 
-    /// Sends so many calls to each RPC of these packages; says how many were sent. Each ends with
-    /// an answer or a status; only a connection that cannot be had is a failure.
+    /// Calls each RPC of these packages `times` times, and returns the number of calls. Any
+    /// response or status is fine; only a failure to connect is an error.
     pub(crate) async fn run(&mut self, address: &str, packages: &[&str], times: u32) -> u32 {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
         let mut sent = 0;
@@ -93,8 +93,8 @@ impl Fuzzer {
                 .expect("the server takes connections");
             for number in 0..times {
                 let bytes = self.bytes(number);
-                let answered = call(channel.clone(), path.clone(), bytes).await;
-                if answered.is_err_and(|status| status.code() == tonic::Code::Unavailable) {
+                let result = call(channel.clone(), path.clone(), bytes).await;
+                if result.is_err_and(|status| status.code() == tonic::Code::Unavailable) {
                     channel = endpoint
                         .connect()
                         .await
@@ -121,7 +121,7 @@ impl Fuzzer {
         u8::try_from(self.rng.below(256)).unwrap_or(0)
     }
 
-    /// Fields of any number and kind, some of them messages again.
+    /// A message with random field numbers and types, some of them nested messages.
     fn message(&mut self, depth: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         for _ in 0..self.rng.below(12) {
@@ -129,7 +129,7 @@ impl Fuzzer {
             let value = match self.rng.below(8) {
                 0..=2 => {
                     varint(&mut bytes, field << 3);
-                    let wild = [
+                    let extremes = [
                         0,
                         1,
                         2,
@@ -141,8 +141,8 @@ impl Fuzzer {
                         1 << 62,
                         u64::MAX >> 1,
                     ];
-                    let at = usize::try_from(self.rng.below(10)).unwrap_or(0);
-                    varint(&mut bytes, wild[at]);
+                    let index = usize::try_from(self.rng.below(10)).unwrap_or(0);
+                    varint(&mut bytes, extremes[index]);
                     continue;
                 }
                 3..=5 if depth > 0 => self.message(depth - 1),
@@ -158,8 +158,8 @@ impl Fuzzer {
                         "o-1-1",
                         "n1/%/'",
                     ];
-                    let at = usize::try_from(self.rng.below(8)).unwrap_or(0);
-                    words[at].as_bytes().to_vec()
+                    let index = usize::try_from(self.rng.below(8)).unwrap_or(0);
+                    words[index].as_bytes().to_vec()
                 }
             };
             varint(&mut bytes, field << 3 | 2);
@@ -178,8 +178,8 @@ fn varint(bytes: &mut Vec<u8>, mut value: u64) {
     bytes.push(u8::try_from(value).unwrap_or(0));
 }
 
-/// One call as a stream of one message each way, which is what every RPC is on the wire. A stream
-/// that says nothing is left after a moment.
+/// Calls an RPC as a stream with one message each way, which fits every RPC on the wire. Abandons a
+/// stream that does not respond promptly.
 async fn call(channel: Channel, path: PathAndQuery, bytes: Vec<u8>) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready()
@@ -194,12 +194,12 @@ async fn call(channel: Channel, path: PathAndQuery, bytes: Vec<u8>) -> Result<()
         answer.message().await.map(drop)
     };
     match tokio::time::timeout(Duration::from_millis(150), calling).await {
-        Ok(answered) => answered,
+        Ok(result) => result,
         Err(_silent) => Ok(()),
     }
 }
 
-/// Bytes as they are, both ways.
+/// A codec for raw bytes.
 #[derive(Clone, Copy, Debug)]
 struct Bytes;
 

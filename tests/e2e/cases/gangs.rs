@@ -9,8 +9,8 @@ fn two_nodes() -> Site {
     Site::with_agents(&["n1", "n2"], &["--share", "500m,512MiB"])
 }
 
-/// What each rank of a gang has written down: rank, size and nodes.
-fn written(site: &Site, ranks: u32) -> Vec<String> {
+/// Each rank's report: its rank, the gang's size and the nodes.
+fn reports(site: &Site, ranks: u32) -> Vec<String> {
     until("all ranks to say where they are", || {
         let texts = (0..ranks).map(|rank| {
             let path = site.path(&format!("work/rank.{rank}"));
@@ -22,9 +22,8 @@ fn written(site: &Site, ranks: u32) -> Vec<String> {
     })
 }
 
-// Cases 90 and 123.
 #[test]
-fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing() {
+fn starts_whole_or_holds_nothing() {
     let site = two_nodes();
     let script = "echo $METE_RANK $METE_SIZE $METE_HOSTS > rank.$METE_RANK; exec sleep 1000";
     let gang = |name: &str, script: &str| {
@@ -33,18 +32,18 @@ fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing()
         site.mete(&[&flags[..], &rest[..]].concat()).done()
     };
     let first = gang("first", script);
-    let ranks = written(&site, 4);
+    let ranks = reports(&site, 4);
     let mut hosts = BTreeSet::new();
-    for (rank, said) in ranks.iter().enumerate() {
-        let words: Vec<&str> = said.split(' ').collect();
-        assert_eq!(words[..2], [rank.to_string().as_str(), "4"], "{said}");
+    for (rank, report) in ranks.iter().enumerate() {
+        let words: Vec<&str> = report.split(' ').collect();
+        assert_eq!(words[..2], [rank.to_string().as_str(), "4"], "{report}");
         hosts.insert(words[2].to_owned());
         let nodes: BTreeSet<&str> = words[2].split(',').collect();
-        assert_eq!(nodes.len(), 2, "no node has room for all of them: {said}");
+        assert_eq!(nodes.len(), 2, "no node has room for all of them: {report}");
     }
     assert_eq!(hosts.len(), 1, "all ranks know the same nodes: {hosts:?}");
 
-    // There is room for two more tasks, and for no gang: it waits whole.
+    // Two more tasks would fit, but not four, so the whole gang waits.
     let second = gang("second", "echo second >> ran; exec sleep 1000");
     until("the second gang to know why it waits", || {
         let why = site.mete(&["why", "job", &second]);
@@ -62,14 +61,14 @@ fn a_gang_starts_on_two_nodes_at_once_and_a_second_one_waits_and_holds_nothing()
 }
 
 #[test]
-fn a_gang_fails_whole_when_one_of_it_fails() {
+fn one_failure_fails_gang() {
     let site = two_nodes();
     let script = "test $METE_RANK = 2 && exit 3; exec sleep 1000";
     let submit = "submit --name torn --gang 4 --cpus 150m --memory 16MiB";
-    let torn = site.sh(submit, script).done();
-    let waited = site.mete(&["batch", "wait", &torn, "--timeout", "60s"]);
+    let job = site.sh(submit, script).done();
+    let waited = site.mete(&["batch", "wait", &job, "--timeout", "60s"]);
     assert_eq!(waited.code, 3, "{waited}");
-    let row = site.job(&torn);
+    let row = site.job(&job);
     assert_eq!(row["state"], "FAILED", "{row}");
     assert_eq!((&row["failed"], &row["cancelled"]), (&1.into(), &3.into()));
 }

@@ -3,7 +3,7 @@
 use crate::support::{Site, holds, until};
 
 #[test]
-fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
+fn job_waits_for_licences() {
     let site = Site::with_agents(&["n1", "n2"], &["--share", "500m,512MiB"]);
     site.mete(&["quota", "set", "/", "--count", "matlab=3"])
         .done();
@@ -23,8 +23,11 @@ fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
     let second = submit("second", &["--file", &path.to_string_lossy()]);
     until("the second job to know what it waits for", || {
         let why = site.mete(&["why", "job", &second]).to_string();
-        let said = "needs 2 matlab at once; 1 are free in the cluster";
-        holds(why.contains(said) && why.contains("NO_CAPACITY"), || why)
+        let expected = "needs 2 matlab at once; 1 are free in the cluster";
+        holds(
+            why.contains(expected) && why.contains("NO_CAPACITY"),
+            || why,
+        )
     });
     let tree = site.mete(&["quota", "tree", "--resource", "count/matlab"]);
     let root = tree.stdout.lines().find(|line| line.starts_with("root"));
@@ -40,13 +43,13 @@ fn a_job_waits_for_its_licences_though_nodes_are_idle_and_is_told_so() {
 
     site.mete(&["batch", "cancel", &first, "--yes"]).done();
     site.wait_for_job(&second, "running", 1);
-    // More than there are is said at once.
+    // A request for more than the cluster has is explained at once.
     let never = submit("never", &["--licence", "matlab=4"]);
     until("the third job to know that it never runs", || {
         let why = site.mete(&["why", "job", &never]).to_string();
-        let said = "needs 4 matlab at once, and the whole cluster has 3";
+        let expected = "needs 4 matlab at once, and the whole cluster has 3";
         holds(
-            why.contains(said) && why.contains("--count matlab=4"),
+            why.contains(expected) && why.contains("--count matlab=4"),
             || why,
         )
     });

@@ -4,9 +4,8 @@ use crate::cases::fuzzer::Fuzzer;
 use crate::support::framework::runtime;
 use crate::support::{Rng, Site};
 
-// Case 113, light.
 #[test]
-fn hostile_bytes_on_every_rpc_end_no_process() {
+fn daemons_survive_fuzzing() {
     let mut site = Site::cluster();
     let rng = Rng::from_env();
     let address = |kind: &str, name: &str, field: &str| {
@@ -21,7 +20,7 @@ fn hostile_bytes_on_every_rpc_end_no_process() {
         .map(|name| site.daemon(name).pid())
         .collect();
     let sent = runtime().block_on(async {
-        let mut attack = Fuzzer::new(rng);
+        let mut fuzzer = Fuzzer::new(rng);
         let mut sent = 0;
         for (address, packages) in [
             (
@@ -31,19 +30,19 @@ fn hostile_bytes_on_every_rpc_end_no_process() {
             (&node, &["node"][..]),
             (&batch, &["batch"][..]),
         ] {
-            sent += attack.run(address, packages, 60).await;
+            sent += fuzzer.run(address, packages, 60).await;
         }
         sent
     });
     assert!(sent > 1_500, "only {sent} calls were sent");
     for (name, pid) in ["master", "n1", "batch"].into_iter().zip(before) {
-        let said = site.daemon(name).alive().expect("it lives");
-        assert!(!said.contains("panicked"), "{name} panicked: {said}");
+        let log = site.daemon(name).alive().expect("it lives");
+        assert!(!log.contains("panicked"), "{name} panicked: {log}");
         assert_eq!(site.daemon(name).pid(), pid);
     }
     let answer = site.mete(&["run", "--cpus", "0.1", "--", "echo", "still here"]);
     assert_eq!(answer.done(), "still here");
-    // What got in must not keep the master from starting again.
+    // Requests that were accepted must not prevent a restart.
     site.kill("master");
     site.restart("master");
     site.wait_for_master();

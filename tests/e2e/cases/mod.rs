@@ -1,7 +1,6 @@
 //! Failures known from other cluster managers, each reproduced as a scenario with real processes.
 //!
-//! The number in a test's comment refers to the project's list of cases. The modules are grouped by
-//! the component involved.
+//! The modules are grouped by the component involved.
 
 mod accepts;
 mod frameworks;

@@ -11,9 +11,8 @@ use crate::support::framework::{Raw, run, runtime};
 use crate::support::reap::alive_since;
 use crate::support::{Site, holds, until};
 
-// Case 61.
 #[test]
-fn the_exit_code_of_a_command_that_ends_at_once_is_never_missed() {
+fn immediate_exit_code_is_reported() {
     const COUNT: usize = 300;
     let site = Site::cluster();
     let submit = "submit --name seven --array 0-299 --cpus 0.02 --memory 8MiB";
@@ -29,9 +28,8 @@ fn the_exit_code_of_a_command_that_ends_at_once_is_never_missed() {
     }
 }
 
-// Case 71.
 #[test]
-fn a_batch_framework_started_anew_adopts_all_running_elements() {
+fn restarted_framework_adopts_elements() {
     const COUNT: u32 = 200;
     let mut site = Site::cluster();
     let script = "echo $$ > pid.$METE_INDEX; exec sleep 1000";
@@ -74,16 +72,16 @@ fn a_batch_framework_started_anew_adopts_all_running_elements() {
     );
     site.mete(&["batch", "cancel", &wide, "--yes"]).done();
     until("all processes to be gone", || {
-        let left = before
+        let remaining = before
             .iter()
-            .filter(|(pid, at)| alive_since(**pid) == Some(**at))
+            .filter(|(pid, start_time)| alive_since(**pid) == Some(**start_time))
             .count();
-        holds(left == 0, || format!("{left} are left"))
+        holds(remaining == 0, || format!("{remaining} are left"))
     });
 }
 
-/// A task of which nothing is left, one that runs, one that never was.
-struct Three {
+/// A run that has ended, one that is running, and one that never existed.
+struct Runs {
     gone: RunId,
     live: RunId,
     never: RunId,
@@ -97,7 +95,7 @@ fn spec(argv: &[&str]) -> TaskSpec {
     TaskSpec::command("t", argv.iter().copied())
 }
 
-async fn three(raw: &mut Raw) -> Three {
+async fn launch_runs(raw: &mut Raw) -> Runs {
     raw.session
         .want_all([("a", shape()), ("b", shape())])
         .await
@@ -114,27 +112,27 @@ async fn three(raw: &mut Raw) -> Three {
     raw.update(&gone, "over", |update| update.is_terminal())
         .await;
     raw.reaches(&live, TaskPhase::Running).await;
-    Three { gone, live, never }
+    Runs { gone, live, never }
 }
 
 fn freeze(site: &mut Site) {
     site.daemon("n1").signal(Signal::STOP);
     let frozen = Instant::now();
     site.wait_for_node("n1", "unreachable");
-    let took = frozen.elapsed();
+    let elapsed = frozen.elapsed();
     assert!(
-        took >= Duration::from_secs(10),
-        "unreachable after {took:?}: too early"
+        elapsed >= Duration::from_secs(10),
+        "unreachable after {elapsed:?}: too early"
     );
     assert!(
-        took < Duration::from_secs(30),
-        "unreachable after {took:?}: too late"
+        elapsed < Duration::from_secs(30),
+        "unreachable after {elapsed:?}: too late"
     );
 }
 
-/// Kills that cannot be carried out yet are answered all the same, and the broker owes them.
-async fn kill_while_frozen(site: &Site, raw: &mut Raw, three: &Three) {
-    let wanted = [three.never.clone(), three.gone.clone(), three.live.clone()];
+/// A kill that cannot be delivered yet succeeds, and the broker records it as pending.
+async fn kill_while_frozen(site: &Site, raw: &mut Raw, runs: &Runs) {
+    let wanted = [runs.never.clone(), runs.gone.clone(), runs.live.clone()];
     let verdicts = raw
         .session
         .kill(&wanted, None, "asked")
@@ -156,30 +154,29 @@ async fn kill_while_frozen(site: &Site, raw: &mut Raw, three: &Three) {
     );
 }
 
-// Cases 73, 85 and the second half of 57.
 #[test]
-fn a_frozen_agent_is_unreachable_and_kills_and_names_are_still_answered() {
+fn frozen_agent_keeps_names_and_kills() {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "1,1GiB"]);
     runtime().block_on(async {
         let mut raw = Raw::open(&site, "killer", "dev").await;
-        let three = three(&mut raw).await;
+        let runs = launch_runs(&mut raw).await;
         freeze(&mut site);
-        // The name of a run that sits on an unreachable agent is taken.
+        // A run on an unreachable agent keeps its name.
         site.start_agent("n2", &["--share", "500m,1GiB"]);
         raw.session.want("c", shape()).await.expect("declared");
         let offer = raw.offer("c").await;
-        let verdict = raw.launch_one(&offer, &three.live, &spec(&["true"])).await;
+        let verdict = raw.launch_one(&offer, &runs.live, &spec(&["true"])).await;
         let refused = verdict.outcome.expect_err("the name is taken");
         assert!(refused.is(Code::AlreadyExists), "{refused:?}");
 
-        kill_while_frozen(&site, &mut raw, &three).await;
+        kill_while_frozen(&site, &mut raw, &runs).await;
         site.daemon("n1").signal(Signal::CONT);
         site.wait_for_node("n1", "ready");
-        raw.reaches(&three.live, TaskPhase::Killed).await;
+        raw.reaches(&runs.live, TaskPhase::Killed).await;
         let again = raw
             .session
-            .kill(&[three.live], None, "again")
+            .kill(&[runs.live], None, "again")
             .await
             .expect("answered");
         let reason = again[0].clone().expect_err("it is over");
@@ -187,9 +184,8 @@ fn a_frozen_agent_is_unreachable_and_kills_and_names_are_still_answered() {
     });
 }
 
-// Case 97.
 #[test]
-fn a_task_is_born_with_three_descriptors_and_its_agent_keeps_none_of_it() {
+fn descriptors_do_not_leak() {
     let mut site = Site::cluster();
     let descriptors = |site: &mut Site| {
         let pid = site.daemon("n1").pid();

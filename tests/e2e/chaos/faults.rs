@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::cluster::{AGENTS, Cluster, FRAMEWORKS, Link};
 use crate::support::trio::MASTERS;
-use crate::support::{DESK, Rng};
+use crate::support::{CLIENT, Rng};
 
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,30 +27,30 @@ pub(crate) enum Kind {
     StopFollower,
     StopAgent,
     StopFramework,
-    /// The leader stands still, and no other can take its place.
+    /// The leader is suspended, and too few masters remain to elect another.
     StopLeaderOfTwo,
-    /// Nothing comes from or goes to anyone.
-    PartLeader,
-    PartFollower,
-    PartAgent,
-    PartFramework,
-    /// The other masters do not hear it, or it does not hear them; everyone else does.
-    MuteLeader,
-    DeafLeader,
-    /// The other masters and it do not hear each other; everyone else does.
+    /// A complete partition from all other machines.
+    IsolateLeader,
+    IsolateFollower,
+    IsolateAgent,
+    IsolateFramework,
+    /// A one-way partition between the leader and the other masters.
+    CutFromLeader,
+    CutToLeader,
+    /// A two-way partition between the leader and the other masters.
     LeaderWithoutMajority,
-    /// The leader and an agent do not hear each other, or one does not hear the other.
+    /// A two-way or one-way partition between the leader and an agent.
     AgentWithoutLeader,
-    AgentUnheard,
-    AgentDeaf,
-    /// A part of all packets of one machine, or of all machines, is lost.
+    CutFromAgent,
+    CutToAgent,
+    /// Packet loss on one machine or on all.
     LossAtLeader,
     LossEverywhere,
-    /// No room is left.
+    /// A full disk.
     FullLeader,
     FullFollower,
     FullAgent,
-    /// Everything to and from it takes longer.
+    /// Delay on all links of a master.
     SlowLeader,
     SlowFollower,
     /// An operator moves the leadership.
@@ -59,7 +59,6 @@ pub(crate) enum Kind {
 
 use Kind::*;
 
-/// All of them.
 pub(crate) const KINDS: [Kind; 28] = [
     KillLeader,
     KillFollower,
@@ -71,16 +70,16 @@ pub(crate) const KINDS: [Kind; 28] = [
     StopAgent,
     StopFramework,
     StopLeaderOfTwo,
-    PartLeader,
-    PartFollower,
-    PartAgent,
-    PartFramework,
-    MuteLeader,
-    DeafLeader,
+    IsolateLeader,
+    IsolateFollower,
+    IsolateAgent,
+    IsolateFramework,
+    CutFromLeader,
+    CutToLeader,
     LeaderWithoutMajority,
     AgentWithoutLeader,
-    AgentUnheard,
-    AgentDeaf,
+    CutFromAgent,
+    CutToAgent,
     LossAtLeader,
     LossEverywhere,
     FullLeader,
@@ -96,47 +95,46 @@ const FAULTS: usize = 3;
 
 /// One fault of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Planned {
-    /// What is done.
+pub(crate) struct Fault {
     pub(crate) kind: Kind,
-    /// Which of several it meets.
+    /// Selects the target among several candidates.
     pub(crate) pick: u64,
     /// From the beginning of the round.
     pub(crate) begins: Duration,
     /// From the beginning of the round.
     pub(crate) ends: Duration,
-    /// How bad: packets of a hundred that are lost, or milliseconds that are added.
+    /// The packet loss in percent, or the delay in units of 10 ms.
     pub(crate) amount: u32,
 }
 
 /// The faults of all rounds.
-pub(crate) fn schedule(seed: u64, rounds: u64) -> Vec<Vec<Planned>> {
+pub(crate) fn schedule(seed: u64, rounds: u64) -> Vec<Vec<Fault>> {
     let mut rng = Rng::new(seed);
     let mut deck: Vec<Kind> = Vec::new();
     let mut round = |number: u64| {
-        // Now and then so long that a node is given up for a while.
+        // Every fourth round has a fault long enough to make a node unreachable.
         let is_long = number % 4 == 3;
-        let mut planned: Vec<Planned> = Vec::new();
+        let mut planned: Vec<Fault> = Vec::new();
         while planned.len() < FAULTS {
             if deck.is_empty() {
                 deck = shuffled(&mut rng);
             }
             let is_lost = is_long && planned.is_empty();
             let kind = match is_lost {
-                true => lost(rng.next_u64()),
+                true => long_fault(rng.next_u64()),
                 false => deck.pop().expect("just filled"),
             };
             let begins = Duration::from_millis(rng.below(1_500));
-            let lasts = if is_lost {
+            let duration_ms = if is_lost {
                 18_000 + rng.below(4_000)
             } else {
                 700 + rng.below(3_300)
             };
-            planned.push(Planned {
+            planned.push(Fault {
                 kind,
                 pick: rng.next_u64(),
                 begins,
-                ends: begins + Duration::from_millis(lasts),
+                ends: begins + Duration::from_millis(duration_ms),
                 amount: u32::try_from(10 + rng.below(21)).expect("a small number"),
             });
         }
@@ -145,9 +143,9 @@ pub(crate) fn schedule(seed: u64, rounds: u64) -> Vec<Vec<Planned>> {
     (0..rounds).map(&mut round).collect()
 }
 
-/// A node that is not heard from, or a leader that stands still.
-fn lost(pick: u64) -> Kind {
-    let kinds = [PartAgent, StopAgent, KillAgent, StopLeaderOfTwo];
+/// A fault that loses a node or suspends the leader.
+fn long_fault(pick: u64) -> Kind {
+    let kinds = [IsolateAgent, StopAgent, KillAgent, StopLeaderOfTwo];
     kinds[usize::try_from(pick >> 8).expect("64 bits") % kinds.len()]
 }
 
@@ -155,15 +153,15 @@ fn shuffled(rng: &mut Rng) -> Vec<Kind> {
     let mut rest = KINDS.to_vec();
     let mut deck = Vec::new();
     while !rest.is_empty() {
-        let at = usize::try_from(rng.below(rest.len() as u64)).expect("a small number");
-        deck.push(rest.swap_remove(at));
+        let index = usize::try_from(rng.below(rest.len() as u64)).expect("a small number");
+        deck.push(rest.swap_remove(index));
     }
     deck
 }
 
-/// What is done, by the names of processes.
+/// A fault with its targets resolved to processes.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     Kill(String),
     Stop(String),
     Drop(Vec<Link>, u32),
@@ -172,14 +170,14 @@ pub(crate) enum Act {
     Transfer,
 }
 
-/// Everyone, users too.
-fn everyone() -> Vec<String> {
+/// All daemons and the client.
+fn all_machines() -> Vec<String> {
     let mut all = Cluster::daemons();
-    all.push(DESK.to_owned());
+    all.push(CLIENT.to_owned());
     all
 }
 
-/// The links between one and these, in both directions.
+/// The links between `one` and `others`, in both directions.
 fn both_ways(one: &str, others: &[String]) -> Vec<Link> {
     let others = others.iter().filter(|other| *other != one);
     others
@@ -190,9 +188,9 @@ fn both_ways(one: &str, others: &[String]) -> Vec<Link> {
         .collect()
 }
 
-impl Planned {
-    /// What is to be done now that this master leads.
-    pub(crate) fn acts(&self, leader: u64) -> Vec<Act> {
+impl Fault {
+    /// Resolves the fault for the current leader.
+    pub(crate) fn actions(&self, leader: u64) -> Vec<Action> {
         let pick = usize::try_from(self.pick >> 8).expect("64 bits");
         let lead = format!("m{leader}");
         let masters = MASTERS.into_iter().filter(|master| *master != leader);
@@ -200,94 +198,93 @@ impl Planned {
         let follower = others[pick % others.len()].clone();
         let agent = AGENTS[pick % AGENTS.len()].to_owned();
         let framework = FRAMEWORKS[pick % FRAMEWORKS.len()].to_owned();
-        let cut = |links: Vec<Link>| vec![Act::Drop(links, 100)];
-        let part = |one: &str| vec![Act::Drop(both_ways(one, &everyone()), 100)];
+        let cut = |links: Vec<Link>| vec![Action::Drop(links, 100)];
+        let partition = |one: &str| vec![Action::Drop(both_ways(one, &all_machines()), 100)];
         let one_way = |from: &str, to: &[String]| -> Vec<Link> {
             let links = to.iter().map(|to| (from.to_owned(), to.clone()));
             links.collect()
         };
-        let turned = |links: Vec<Link>| links.into_iter().map(|(from, to)| (to, from)).collect();
-        let late = Duration::from_millis(u64::from(self.amount) * 10);
+        let reversed = |links: Vec<Link>| links.into_iter().map(|(from, to)| (to, from)).collect();
+        let delay = Duration::from_millis(u64::from(self.amount) * 10);
         match self.kind {
-            KillLeader => vec![Act::Kill(lead)],
-            KillFollower => vec![Act::Kill(follower)],
-            KillTwoMasters => vec![Act::Kill(lead), Act::Kill(follower)],
-            KillAgent => vec![Act::Kill(agent)],
-            KillFramework => vec![Act::Kill(framework)],
-            StopLeader => vec![Act::Stop(lead)],
-            StopLeaderOfTwo => vec![Act::Kill(follower), Act::Stop(lead)],
-            StopFollower => vec![Act::Stop(follower)],
-            StopAgent => vec![Act::Stop(agent)],
-            StopFramework => vec![Act::Stop(framework)],
-            PartLeader => part(&lead),
-            PartFollower => part(&follower),
-            PartAgent => part(&agent),
-            PartFramework => part(&framework),
-            MuteLeader => cut(one_way(&lead, &others)),
-            DeafLeader => cut(turned(one_way(&lead, &others))),
+            KillLeader => vec![Action::Kill(lead)],
+            KillFollower => vec![Action::Kill(follower)],
+            KillTwoMasters => vec![Action::Kill(lead), Action::Kill(follower)],
+            KillAgent => vec![Action::Kill(agent)],
+            KillFramework => vec![Action::Kill(framework)],
+            StopLeader => vec![Action::Stop(lead)],
+            StopLeaderOfTwo => vec![Action::Kill(follower), Action::Stop(lead)],
+            StopFollower => vec![Action::Stop(follower)],
+            StopAgent => vec![Action::Stop(agent)],
+            StopFramework => vec![Action::Stop(framework)],
+            IsolateLeader => partition(&lead),
+            IsolateFollower => partition(&follower),
+            IsolateAgent => partition(&agent),
+            IsolateFramework => partition(&framework),
+            CutFromLeader => cut(one_way(&lead, &others)),
+            CutToLeader => cut(reversed(one_way(&lead, &others))),
             LeaderWithoutMajority => cut(both_ways(&lead, &others)),
             AgentWithoutLeader => cut(both_ways(&lead, &[agent])),
-            AgentUnheard => cut(one_way(&agent, &[lead])),
-            AgentDeaf => cut(one_way(&lead, &[agent])),
-            LossAtLeader => vec![Act::Drop(both_ways(&lead, &everyone()), self.amount)],
+            CutFromAgent => cut(one_way(&agent, &[lead])),
+            CutToAgent => cut(one_way(&lead, &[agent])),
+            LossAtLeader => vec![Action::Drop(both_ways(&lead, &all_machines()), self.amount)],
             LossEverywhere => {
-                let all = everyone();
+                let all = all_machines();
                 let links = all.iter().flat_map(|one| both_ways(one, &all)).collect();
-                vec![Act::Drop(links, self.amount)]
+                vec![Action::Drop(links, self.amount)]
             }
-            FullLeader => vec![Act::Fill(lead)],
-            FullFollower => vec![Act::Fill(follower)],
-            FullAgent => vec![Act::Fill(agent)],
-            SlowLeader => vec![Act::Slow(both_ways(&lead, &everyone()), late)],
-            SlowFollower => vec![Act::Slow(both_ways(&follower, &everyone()), late)],
-            Transfer => vec![Act::Transfer],
+            FullLeader => vec![Action::Fill(lead)],
+            FullFollower => vec![Action::Fill(follower)],
+            FullAgent => vec![Action::Fill(agent)],
+            SlowLeader => vec![Action::Slow(both_ways(&lead, &all_machines()), delay)],
+            SlowFollower => vec![Action::Slow(both_ways(&follower, &all_machines()), delay)],
+            Transfer => vec![Action::Transfer],
         }
     }
 }
 
-impl Act {
-    /// Does it; `false` where it cannot be done.
+impl Action {
+    /// Injects the fault. Returns `false` if this cluster does not support it.
     pub(crate) fn begin(&self, cluster: &mut Cluster) -> bool {
         match self {
             Self::Kill(name) => cluster.trio.site.kill(name),
-            Self::Stop(name) => cluster.trio.site.signal_if_there(name, Signal::STOP),
-            Self::Drop(links, of_hundred) => cluster.drop_some(links, *of_hundred),
-            Self::Slow(links, by) => cluster.slow(links, *by),
+            Self::Stop(name) => cluster.trio.site.signal_if_alive(name, Signal::STOP),
+            Self::Drop(links, percent) => cluster.drop_packets(links, *percent),
+            Self::Slow(links, delay) => cluster.slow(links, *delay),
             Self::Fill(name) => return cluster.fill(name),
             Self::Transfer => {
-                // Whether it can be done now is the masters' to say.
-                let ask = ["admin", "raft", "transfer", "--timeout", "3s"];
-                eprintln!("  {}", cluster.trio.site.mete(&ask).code);
+                // The masters may refuse the transfer.
+                let args = ["admin", "raft", "transfer", "--timeout", "3s"];
+                eprintln!("  {}", cluster.trio.site.mete(&args).code);
             }
         }
         true
     }
 
-    /// Ends it. Links are healed together, at the end of a round.
+    /// Ends the fault. Links are healed together, at the end of a round.
     pub(crate) fn end(&self, cluster: &mut Cluster) {
         match self {
             Self::Kill(name) => cluster.restart_if_ended(name),
-            Self::Stop(name) => cluster.trio.site.signal_if_there(name, Signal::CONT),
+            Self::Stop(name) => cluster.trio.site.signal_if_alive(name, Signal::CONT),
             Self::Fill(name) => cluster.empty(name),
             Self::Drop(..) | Self::Slow(..) | Self::Transfer => {}
         }
     }
 
-    /// In a few words.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self {
             Self::Kill(name) => format!("kill {name}"),
             Self::Stop(name) => format!("stop {name}"),
             Self::Fill(name) => format!("fill the disk of {name}"),
-            Self::Slow(links, by) => format!("{by:?} later on {} links", links.len()),
-            Self::Drop(links, of_hundred) => {
+            Self::Slow(links, delay) => format!("{delay:?} later on {} links", links.len()),
+            Self::Drop(links, percent) => {
                 let named = links
                     .iter()
                     .take(4)
                     .map(|(from, to)| format!("{from}>{to}"));
                 let named: Vec<String> = named.collect();
                 let (count, named) = (links.len(), named.join(" "));
-                format!("drop {of_hundred} of 100 on {count} links: {named} …")
+                format!("drop {percent} of 100 on {count} links: {named} …")
             }
             Self::Transfer => "move the leadership".to_owned(),
         }
@@ -295,7 +292,7 @@ impl Act {
 }
 
 #[test]
-fn a_seed_decides_the_whole_schedule_and_ten_rounds_see_every_kind() {
+fn schedule_is_deterministic_and_complete() {
     let (one, again) = (schedule(7, 10), schedule(7, 10));
     assert_eq!(one, again);
     assert_ne!(one, schedule(8, 10));
@@ -310,13 +307,13 @@ fn a_seed_decides_the_whole_schedule_and_ten_rounds_see_every_kind() {
 }
 
 #[test]
-fn every_kind_names_whom_it_meets() {
+fn every_fault_has_targets() {
     for planned in schedule(3, 9).into_iter().flatten() {
-        let acts = planned.acts(2);
-        assert!(!acts.is_empty(), "{planned:?}");
-        let links = acts.iter().filter_map(|act| match act {
-            Act::Drop(links, _) | Act::Slow(links, _) => Some(links),
-            Act::Kill(_) | Act::Stop(_) | Act::Fill(_) | Act::Transfer => None,
+        let actions = planned.actions(2);
+        assert!(!actions.is_empty(), "{planned:?}");
+        let links = actions.iter().filter_map(|action| match action {
+            Action::Drop(links, _) | Action::Slow(links, _) => Some(links),
+            Action::Kill(_) | Action::Stop(_) | Action::Fill(_) | Action::Transfer => None,
         });
         assert!(links.clone().all(|links| !links.is_empty()), "{planned:?}");
         let mut links = links.flatten();

@@ -20,35 +20,33 @@ use tonic::transport::{Channel, Endpoint};
 use super::checks::promises;
 use super::cluster::Cluster;
 
-/// How long one question may take.
-const ANSWER: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a connection may take to come about.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Between two things that one user does.
+/// The pause between one client's requests.
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// Elements of an array on parts of CPUs, and of one on CPUs of their own.
+/// The sizes of an array with shared CPUs and of one with exclusive cores.
 const ELEMENTS: [u32; 2] = [24, 6];
 
 /// Elements of a job that is cancelled.
 const ENDLESS: u32 = 2;
 
-/// Roles that are made; more would not fit on one page of a list.
+/// The number of roles to create. More would not fit on one page of a list.
 const ROLES: usize = 600;
 
-/// Asks at this address.
-pub(crate) fn ask<T>(
-    asking: &Runtime,
+/// Makes one call on a new connection.
+pub(crate) fn rpc<T>(
+    client_runtime: &Runtime,
     address: &str,
     call: impl AsyncFnOnce(Channel) -> Result<tonic::Response<T>, tonic::Status>,
 ) -> Result<T, tonic::Status> {
-    asking.block_on(async {
+    client_runtime.block_on(async {
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint.map_err(|_| tonic::Status::unavailable("no address"))?;
-        let channel = endpoint.connect_timeout(CONNECT).connect_lazy();
-        let answer = tokio::time::timeout(ANSWER, call(channel)).await;
+        let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, call(channel)).await;
         let answer = answer.map_err(|_| tonic::Status::deadline_exceeded("no answer in time"))?;
         Ok(answer?.into_inner())
     })
@@ -56,17 +54,17 @@ pub(crate) fn ask<T>(
 
 /// All objects of a kind as one master lists them, and the revision at which they were read.
 pub(crate) fn list(
-    asking: &Runtime,
+    client_runtime: &Runtime,
     address: &str,
     request: admin::ListRequest,
 ) -> Result<(u64, Vec<admin::Object>), tonic::Status> {
     let (mut request, mut objects, mut revision) = (request, Vec::new(), 0);
     loop {
         let page = request.clone();
-        let page = ask(asking, address, async |channel| {
+        let page = rpc(client_runtime, address, async |channel| {
             AdminServiceClient::new(channel).list(page).await
         })?;
-        // A watch that goes on from the first page's misses nothing.
+        // A watch from the first page's revision misses nothing.
         revision = if revision == 0 {
             page.revision
         } else {
@@ -83,70 +81,65 @@ pub(crate) fn list(
 /// A job that was acknowledged.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
-    /// Its id.
     pub(crate) id: String,
-    /// How many elements it has.
     pub(crate) elements: u32,
-    /// Where its elements write, without their indices.
+    /// The path of its elements' output files, without the index.
     pub(crate) files: PathBuf,
-    /// It goes on until it is cancelled.
+    /// Whether it runs until it is cancelled.
     pub(crate) is_endless: bool,
 }
 
-/// What a user wants.
+/// A job to submit.
 #[derive(Clone, Debug)]
-struct Wish {
+struct Submission {
     spec: batch::JobSpec,
     key: String,
     job: Job,
 }
 
-/// Shared by the users and the judge.
+/// State shared by the client threads and the checks.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// Addresses of the masters.
     pub(crate) masters: Vec<String>,
-    wishes: Mutex<VecDeque<Wish>>,
+    queue: Mutex<VecDeque<Submission>>,
     jobs: Mutex<Vec<Job>>,
     cancelled: Mutex<BTreeSet<String>>,
     roles: Mutex<BTreeSet<String>>,
-    wrong: Mutex<Option<String>>,
-    over: AtomicBool,
-    /// How often something was done, by what it was.
+    violation: Mutex<Option<String>>,
+    stopped: AtomicBool,
+    /// Operation counts, by kind.
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 impl Shared {
-    /// Whether to go on.
-    pub(crate) fn goes_on(&self) -> bool {
-        !self.over.load(Ordering::SeqCst)
+    pub(crate) fn is_running(&self) -> bool {
+        !self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Something must not be as it is; the first such thing is kept.
-    pub(crate) fn wrong(&self, what: String) {
-        self.wrong.lock().get_or_insert(what);
+    /// Records an invariant violation, unless there already is one.
+    pub(crate) fn report_violation(&self, what: String) {
+        self.violation.lock().get_or_insert(what);
     }
 
-    /// One more of these.
     pub(crate) fn count(&self, what: &'static str) {
         *self.counts.lock().entry(what).or_default() += 1;
     }
 
-    /// Fails once something was wrong.
+    /// Panics if a violation has been recorded.
     pub(crate) fn check(&self) {
-        let wrong = self.wrong.lock().clone();
+        let violation = self.violation.lock().clone();
         assert!(
-            wrong.is_none(),
+            violation.is_none(),
             "seen from outside: {}",
-            wrong.unwrap_or_default()
+            violation.unwrap_or_default()
         );
     }
 }
 
-/// The users, and those who look.
+/// The client and observer threads.
 #[derive(Debug)]
 pub(crate) struct Load {
-    /// What they share.
     pub(crate) shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     work: PathBuf,
@@ -154,10 +147,9 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Begins.
     pub(crate) fn start(cluster: &Cluster) -> Self {
         let shared = Arc::new(Shared {
-            masters: cluster.trio.dialled.values().cloned().collect(),
+            masters: cluster.trio.advertised.values().cloned().collect(),
             ..Shared::default()
         });
         let users = [
@@ -167,8 +159,8 @@ impl Load {
             super::observer::grants,
         ];
         let threads = users.map(|user| {
-            let (shared, asking) = (Arc::clone(&shared), cluster.asking());
-            std::thread::spawn(move || user(&shared, &asking))
+            let (shared, client_runtime) = (Arc::clone(&shared), cluster.client_runtime());
+            std::thread::spawn(move || user(&shared, &client_runtime))
         });
         Self {
             shared,
@@ -178,8 +170,8 @@ impl Load {
         }
     }
 
-    /// Wants what a round wants.
-    pub(crate) fn want(&self, round: u64) {
+    /// Queues the jobs of a round.
+    pub(crate) fn queue_round(&self, round: u64) {
         let kinds = [
             ("shares", ELEMENTS[0]),
             ("cores", ELEMENTS[1]),
@@ -221,22 +213,25 @@ impl Load {
                 is_endless,
             };
             let key = name;
-            self.shared.wishes.lock().push_back(Wish { spec, key, job });
+            self.shared
+                .queue
+                .lock()
+                .push_back(Submission { spec, key, job });
         }
     }
 
-    /// Everything that was wanted has been acknowledged, and what was to be cancelled is.
+    /// Checks that all submissions and cancellations have been acknowledged.
     pub(crate) fn is_served(&self) -> Result<(), String> {
         self.shared.check();
-        let waiting = self.shared.wishes.lock().len();
+        let waiting = self.shared.queue.lock().len();
         let jobs = self.shared.jobs.lock();
         let cancelled = self.shared.cancelled.lock();
-        let left = jobs
+        let uncancelled = jobs
             .iter()
             .filter(|job| job.is_endless && !cancelled.contains(&job.id));
-        match (waiting, left.count()) {
+        match (waiting, uncancelled.count()) {
             (0, 0) => Ok(()),
-            (waiting, left) => Err(format!("{waiting} to submit, {left} to cancel")),
+            (waiting, uncancelled) => Err(format!("{waiting} to submit, {uncancelled} to cancel")),
         }
     }
 
@@ -250,8 +245,8 @@ impl Load {
         self.shared.roles.lock().clone()
     }
 
-    /// Nothing may have been wrong, and everything must have been done at least once.
-    pub(crate) fn judge(&self) {
+    /// Asserts that there was no violation, and that every kind of operation happened.
+    pub(crate) fn verify(&self) {
         self.shared.check();
         let counts = self.shared.counts.lock().clone();
         eprintln!("seen and done: {counts:?}");
@@ -270,12 +265,12 @@ impl Load {
         }
     }
 
-    /// Nobody does anything any more; what was acknowledged stays to be judged.
+    /// Stops the threads. Their records remain for the checks.
     pub(crate) fn stop(&mut self) {
-        self.shared.over.store(true, Ordering::SeqCst);
+        self.shared.stopped.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                self.shared.wrong("a user panicked".to_owned());
+                self.shared.report_violation("a user panicked".to_owned());
             }
         }
     }
@@ -287,14 +282,14 @@ impl Drop for Load {
     }
 }
 
-/// Where batch serves now, as the masters say it.
-pub(crate) fn batch_address(asking: &Runtime, masters: &[String]) -> Option<String> {
+/// The batch framework's current address, according to the masters.
+pub(crate) fn batch_address(client_runtime: &Runtime, masters: &[String]) -> Option<String> {
     let request = admin::ListRequest {
         kind: admin::Kind::Framework.into(),
         ..admin::ListRequest::default()
     };
     masters.iter().find_map(|master| {
-        let (_, rows) = list(asking, master, request.clone()).ok()?;
+        let (_, rows) = list(client_runtime, master, request.clone()).ok()?;
         rows.into_iter().find_map(|row| {
             let admin::object::Object::Framework(row) = row.object? else {
                 return None;
@@ -304,22 +299,29 @@ pub(crate) fn batch_address(asking: &Runtime, masters: &[String]) -> Option<Stri
     })
 }
 
-/// Submits what is wanted, again and again under one key until it is acknowledged; what is endless
-/// is cancelled some time later, again and again too.
-fn submit(shared: &Shared, asking: &Runtime) {
-    let mut at = String::new();
+/// Retries each queued submission under one key until it is acknowledged. Cancels endless jobs
+/// later, also with retries.
+fn submit(shared: &Shared, client_runtime: &Runtime) {
+    let mut address = String::new();
     let mut endless: VecDeque<(Instant, String)> = VecDeque::new();
-    while shared.goes_on() {
+    while shared.is_running() {
         std::thread::sleep(PAUSE);
-        if at.is_empty() {
-            at = batch_address(asking, &shared.masters).unwrap_or_default();
+        if address.is_empty() {
+            address = batch_address(client_runtime, &shared.masters).unwrap_or_default();
             continue;
         }
-        let wish = shared.wishes.lock().front().cloned();
-        if let Some(wish) = wish {
-            match submit_once(asking, &at, &wish) {
-                Ok(id) => submitted(shared, asking, &at, &wish, id, &mut endless),
-                Err(status) => refused(shared, &status, &mut at),
+        let submission = shared.queue.lock().front().cloned();
+        if let Some(submission) = submission {
+            match submit_once(client_runtime, &address, &submission) {
+                Ok(id) => on_submitted(
+                    shared,
+                    client_runtime,
+                    &address,
+                    &submission,
+                    id,
+                    &mut endless,
+                ),
+                Err(status) => on_error(shared, &status, &mut address),
             }
         }
         let due = endless
@@ -332,14 +334,14 @@ fn submit(shared: &Shared, asking: &Runtime) {
             jobs: vec![job.clone()],
             dry_run: false,
         };
-        let answer = ask(asking, &at, async |channel| {
+        let answer = rpc(client_runtime, &address, async |channel| {
             BatchServiceClient::new(channel).cancel(request).await
         });
         match answer {
             Ok(answer) => {
                 let codes = answer.jobs.iter().map(|verdict| verdict.code.as_str());
                 let codes: Vec<&str> = codes.collect();
-                // One that was repeated finds the job over.
+                // A retry finds that the job has already ended.
                 if codes
                     .iter()
                     .all(|code| ["OK", "ALREADY_TERMINAL"].contains(code))
@@ -348,68 +350,77 @@ fn submit(shared: &Shared, asking: &Runtime) {
                     shared.cancelled.lock().insert(job);
                     endless.pop_front();
                 } else {
-                    shared.wrong(format!("to cancel {job} was answered with {codes:?}"));
+                    shared.report_violation(format!("to cancel {job} was answered with {codes:?}"));
                 }
             }
-            Err(status) => refused(shared, &status, &mut at),
+            Err(status) => on_error(shared, &status, &mut address),
         }
     }
 }
 
-fn submit_once(asking: &Runtime, at: &str, wish: &Wish) -> Result<String, tonic::Status> {
+fn submit_once(
+    client_runtime: &Runtime,
+    address: &str,
+    submission: &Submission,
+) -> Result<String, tonic::Status> {
     let request = batch::SubmitRequest {
-        spec: Some(wish.spec.clone()),
-        key: wish.key.clone(),
+        spec: Some(submission.spec.clone()),
+        key: submission.key.clone(),
         dry_run: false,
         ..batch::SubmitRequest::default()
     };
-    let answer = ask(asking, at, async |channel| {
+    let answer = rpc(client_runtime, address, async |channel| {
         BatchServiceClient::new(channel).submit(request).await
     })?;
     Ok(answer.job)
 }
 
-fn submitted(
+fn on_submitted(
     shared: &Shared,
-    asking: &Runtime,
-    at: &str,
-    wish: &Wish,
+    client_runtime: &Runtime,
+    address: &str,
+    submission: &Submission,
     id: String,
     endless: &mut VecDeque<(Instant, String)>,
 ) {
     shared.count("submitted");
-    // Said again, it is the same job and not another one.
-    if let Ok(again) = submit_once(asking, at, wish) {
+    // Repeating the request must return the same job.
+    if let Ok(again) = submit_once(client_runtime, address, submission) {
         shared.count("submitted again");
         if again != id {
-            shared.wrong(format!("key {} has made {id}, and then {again}", wish.key));
+            shared.report_violation(format!(
+                "key {} has made {id}, and then {again}",
+                submission.key
+            ));
         }
     }
-    if wish.job.is_endless {
+    if submission.job.is_endless {
         endless.push_back((Instant::now(), id.clone()));
     }
     let job = Job {
         id,
-        ..wish.job.clone()
+        ..submission.job.clone()
     };
     shared.jobs.lock().push(job);
-    shared.wishes.lock().pop_front();
+    shared.queue.lock().pop_front();
 }
 
-/// A refusal that no fault explains is wrong; else batch may be somewhere else now.
-fn refused(shared: &Shared, status: &tonic::Status, at: &mut String) {
+/// An error that no fault explains is a violation. Otherwise, batch may have moved.
+fn on_error(shared: &Shared, status: &tonic::Status, address: &mut String) {
     use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
     if [AlreadyExists, FailedPrecondition, InvalidArgument, NotFound].contains(&status.code()) {
-        shared.wrong(format!("batch at {at} refused what is right: {status:?}"));
+        shared.report_violation(format!(
+            "batch at {address} refused what is right: {status:?}"
+        ));
     }
     shared.count("not answered by batch");
-    at.clear();
+    address.clear();
 }
 
-/// Makes roles, and reads them: what was acknowledged before a read must be in it.
-fn operate(shared: &Shared, asking: &Runtime) {
+/// Creates and lists roles. A list must contain every role acknowledged before it.
+fn operate(shared: &Shared, client_runtime: &Runtime) {
     let mut number = 0_usize;
-    while shared.goes_on() {
+    while shared.is_running() {
         std::thread::sleep(PAUSE);
         let master = &shared.masters[number % shared.masters.len()];
         let role = format!("kept-{}", number % ROLES);
@@ -417,7 +428,7 @@ fn operate(shared: &Shared, asking: &Runtime) {
             path: role.clone(),
             ..admin::SetRoleRequest::default()
         };
-        let set = ask(asking, master, async |channel| {
+        let set = rpc(client_runtime, master, async |channel| {
             AdminServiceClient::new(channel).set_role(request).await
         });
         if set.is_ok() {
@@ -427,25 +438,25 @@ fn operate(shared: &Shared, asking: &Runtime) {
         number += 1;
         let acknowledged = shared.roles.lock().clone();
         let reader = &shared.masters[(number / 2) % shared.masters.len()];
-        if let Ok(there) = roles_there(asking, reader) {
+        if let Ok(present) = list_roles(client_runtime, reader) {
             shared.count("roles read");
-            if let Err(lost) = promises::check("roles", &acknowledged, &there) {
-                shared.wrong(format!("read at {reader}: {lost}"));
+            if let Err(lost) = promises::check("roles", &acknowledged, &present) {
+                shared.report_violation(format!("read at {reader}: {lost}"));
             }
         }
     }
 }
 
-/// The roles as they are now, asked at this master.
-pub(crate) fn roles_there(
-    asking: &Runtime,
+/// Lists the current roles through this master.
+pub(crate) fn list_roles(
+    client_runtime: &Runtime,
     master: &str,
 ) -> Result<BTreeSet<String>, tonic::Status> {
     let request = admin::ListRequest {
         kind: admin::Kind::Role.into(),
         ..admin::ListRequest::default()
     };
-    let (_, rows) = list(asking, master, request)?;
+    let (_, rows) = list(client_runtime, master, request)?;
     let rows = rows.into_iter().filter_map(|row| row.object);
     Ok(rows
         .filter_map(|row| {
@@ -457,10 +468,10 @@ pub(crate) fn roles_there(
         .collect())
 }
 
-/// A job and all of its elements, as batch says it.
+/// Fetches a job and all of its elements.
 pub(crate) fn job(
-    asking: &Runtime,
-    at: &str,
+    client_runtime: &Runtime,
+    address: &str,
     id: &str,
 ) -> Result<(batch::JobRow, Vec<batch::Element>), tonic::Status> {
     let (mut token, mut elements) = (String::new(), Vec::new());
@@ -470,7 +481,7 @@ pub(crate) fn job(
             page_token: token,
             ..batch::GetRequest::default()
         };
-        let answer = ask(asking, at, async |channel| {
+        let answer = rpc(client_runtime, address, async |channel| {
             BatchServiceClient::new(channel).get(request).await
         })?;
         elements.extend(answer.elements);

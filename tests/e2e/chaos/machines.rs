@@ -23,21 +23,20 @@ use tokio::runtime::Runtime;
 
 use crate::support::reap::entries;
 
-/// Everything that arrives is dropped.
+/// The loss percentage that cuts a link.
 const ALL: u32 = 100;
 
-/// Bytes written at once into a disk that is to be full.
-const PIECE: usize = 64 << 10;
+/// The write size for filling a disk.
+const CHUNK: usize = 64 << 10;
 
-/// What the holder of a machine does: `$1` is its name, `$2` where its small disk lies, `$3` how
-/// large that is.
+/// The script that keeps a machine alive. `$1` is its hostname, `$2` the mount point of its small
+/// disk, and `$3` that disk's size.
 const HOLD: &str = r#"
 echo "$1" > /proc/sys/kernel/hostname && ip link set lo up || exit 1
 if [ -n "$2" ]; then mount -t tmpfs -o "size=$3" mete-chaos "$2" || exit 1; fi
 echo ready && exec cat > /dev/null
 "#;
 
-/// One machine.
 #[derive(Debug)]
 struct Machine {
     holder: Child,
@@ -46,15 +45,14 @@ struct Machine {
     disk: Option<PathBuf>,
 }
 
-/// A machine to be made.
+/// The description of a machine to create.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// What it is called here; short enough for the name of a network interface.
+    /// Must be short enough for the name of a network interface.
     pub(crate) name: String,
-    /// The name it has itself.
+    /// The hostname.
     pub(crate) host: String,
-    /// Where its small disk lies, and how large that is. Without one it has the mounts of this
-    /// machine.
+    /// The mount point and size of its small disk. Without one, it uses the host's mounts.
     pub(crate) disk: Option<(PathBuf, &'static str)>,
 }
 
@@ -66,26 +64,26 @@ impl Drop for Machine {
     }
 }
 
-/// What machines of their own need besides a shell.
+/// The required programs, in addition to a shell.
 const PROGRAMS: [&str; 4] = ["unshare", "nsenter", "ip", "nft"];
 
-/// Why there are no machines of their own.
+/// Why machines cannot be simulated.
 #[derive(Clone, Debug)]
 pub(crate) enum Missing {
     /// `cargo xtask setup --long` installs them.
     Programs(Vec<&'static str>),
-    /// The kernel does not do it, or not for us.
+    /// The kernel lacks support or denies permission.
     Refused(String),
     /// Something else went wrong.
     Failed(String),
 }
 
 impl Missing {
-    /// What a program said, in the words of the C library.
+    /// Classifies a program's error message by its `strerror` text.
     pub(crate) fn read(why: String) -> Self {
-        let said = why.to_lowercase();
+        let message = why.to_lowercase();
         let refusals = ["not permitted", "permission denied", "not supported"];
-        if refusals.iter().any(|refusal| said.contains(refusal)) {
+        if refusals.iter().any(|refusal| message.contains(refusal)) {
             Self::Refused(why)
         } else {
             Self::Failed(why)
@@ -109,46 +107,46 @@ impl fmt::Display for Missing {
     }
 }
 
-/// From which machine, to which.
+/// The source and destination machine.
 type Link = (String, String);
 
-/// Machines, and what is done to the links between them.
+/// Machines, and the faults on their links.
 #[derive(Debug)]
 pub(crate) struct Machines {
     machines: BTreeMap<String, Machine>,
     hub: Machine,
-    /// How many of a hundred packets are dropped.
+    /// Packet loss in percent.
     drops: Mutex<BTreeMap<Link, u32>>,
 }
 
-/// Runs a command to its end; what it wrote on stderr is the error.
-fn done(command: &mut Command, input: &str) -> Result<Output, String> {
+/// Runs a command to completion. The error includes its stderr.
+fn run_with_input(command: &mut Command, input: &str) -> Result<Output, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     command.stderr(Stdio::piped());
-    let said = format!("{command:?}");
+    let line = format!("{command:?}");
     let mut child = command
         .spawn()
-        .map_err(|error| format!("{said}: {error}"))?;
+        .map_err(|error| format!("{line}: {error}"))?;
     let mut stdin = child.stdin.take().expect("it is piped");
-    // One that ended early says why on stderr.
+    // If it exits early, stderr has the reason.
     let _written = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child
         .wait_with_output()
-        .map_err(|error| format!("{said}: {error}"))?;
+        .map_err(|error| format!("{line}: {error}"))?;
     if output.status.success() {
         return Ok(output);
     }
     let why = String::from_utf8_lossy(&output.stderr).into_owned();
-    Err(format!("{said}: {}: {}", output.status, why.trim()))
+    Err(format!("{line}: {}: {}", output.status, why.trim()))
 }
 
-/// A command with the places where administrators' programs lie on the path.
+/// A command with the `sbin` directories on its path.
 fn command(program: &str) -> Command {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new(program);
     command.env("PATH", format!("{path}:/usr/sbin:/sbin"));
-    // What they say is read.
+    // Error messages are parsed.
     command.env("LC_ALL", "C");
     command
 }
@@ -159,26 +157,26 @@ impl Machine {
         let mut holder = command("unshare");
         holder.args(["--net", "--mount", "--uts", "--propagation", "private"]);
         holder.args(["sh", "-c", HOLD, "sh", name]);
-        if let Some((place, size)) = &plan.disk {
-            holder.arg(place).arg(size);
+        if let Some((path, size)) = &plan.disk {
+            holder.arg(path).arg(size);
         }
         holder.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = holder
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let said = holder.stdout.take().expect("it is piped");
+        let stdout = holder.stdout.take().expect("it is piped");
         let mut line = String::new();
-        let read = BufReader::new(said).read_line(&mut line);
+        let read = BufReader::new(stdout).read_line(&mut line);
         if read.is_err() || line.trim() != "ready" {
             let mut why = String::new();
-            let _said = holder.stderr.take().map(|mut e| e.read_to_string(&mut why));
+            let _read = holder.stderr.take().map(|mut e| e.read_to_string(&mut why));
             let _ended = holder.wait();
             return Err(format!("no namespaces for {name}: {}", why.trim()));
         }
         let root = format!("/proc/{}/root", holder.id());
         let disk = plan.disk.as_ref();
-        let disk = disk.map(|(place, _)| PathBuf::from(format!("{root}{}", place.display())));
+        let disk = disk.map(|(path, _)| PathBuf::from(format!("{root}{}", path.display())));
         Ok(Self {
             holder,
             address: IpAddr::V4(Ipv4Addr::new(10, 77, 0, address)),
@@ -190,15 +188,15 @@ impl Machine {
         PathBuf::from(format!("/proc/{}/ns/{kind}", self.holder.id()))
     }
 
-    /// The words that run a program there.
-    fn way(&self) -> Vec<String> {
+    /// The prefix of a command that runs on this machine.
+    fn prefix(&self) -> Vec<String> {
         let mut words = vec!["nsenter".to_owned()];
         let mut enter = |flag: &str, kind: &str| {
             words.push(format!("--{flag}={}", self.namespace(kind).display()));
         };
         enter("net", "net");
         enter("uts", "uts");
-        // Who enters other mounts loses its working directory.
+        // Entering a mount namespace resets the working directory, so do it only if needed.
         if self.disk.is_some() {
             enter("mount", "mnt");
         }
@@ -206,42 +204,42 @@ impl Machine {
     }
 
     fn run(&self, program: &str, args: &[&str], input: &str) -> Result<Output, String> {
-        let words = self.way();
+        let words = self.prefix();
         let mut command = command(&words[0]);
         command.args(&words[1..]).arg(program).args(args);
-        done(&mut command, input)
+        run_with_input(&mut command, input)
     }
 }
 
 impl Machines {
-    /// What is missing for machines of their own; nothing when all is there.
+    /// Checks that this host can simulate machines.
     pub(crate) fn permitted() -> Result<(), Missing> {
-        let is_there = |program: &&&str| {
-            let asked = command(program).arg("-V").output();
-            !asked.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+        let is_installed = |program: &&&str| {
+            let output = command(program).arg("-V").output();
+            !output.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
         };
         let missing: Vec<&str> = PROGRAMS
             .iter()
-            .filter(|it| !is_there(it))
+            .filter(|it| !is_installed(it))
             .copied()
             .collect();
         if !missing.is_empty() {
             return Err(Missing::Programs(missing));
         }
-        Self::tried().map_err(Missing::read)
+        Self::probe().map_err(Missing::read)
     }
 
-    fn tried() -> Result<(), String> {
+    fn probe() -> Result<(), String> {
         let plans = ["one", "other"].map(|name| Plan {
             name: name.to_owned(),
             host: name.to_owned(),
             disk: None,
         });
-        let tried = Self::start(&plans)?;
-        tried.drop_some(&[("one".to_owned(), "other".to_owned())], 50)
+        let machines = Self::start(&plans)?;
+        machines.drop_packets(&[("one".to_owned(), "other".to_owned())], 50)
     }
 
-    /// Makes them all, each with its address on one network.
+    /// Creates the machines on one network.
     pub(crate) fn start(plans: &[Plan]) -> Result<Self, String> {
         let plan = Plan {
             name: "hub".to_owned(),
@@ -277,17 +275,16 @@ impl Machines {
         found.unwrap_or_else(|| panic!("no machine {name}"))
     }
 
-    /// The words that run a program on a machine.
-    pub(crate) fn way(&self, name: &str) -> Vec<String> {
-        self.machine(name).way()
+    /// The prefix of a command that runs on a machine.
+    pub(crate) fn prefix(&self, name: &str) -> Vec<String> {
+        self.machine(name).prefix()
     }
 
-    /// Its address.
     pub(crate) fn address(&self, name: &str) -> IpAddr {
         self.machine(name).address
     }
 
-    /// All addresses, and whose they are.
+    /// Machine names by address.
     pub(crate) fn names(&self) -> BTreeMap<IpAddr, String> {
         let machines = self.machines.iter();
         machines
@@ -310,17 +307,17 @@ impl Machines {
             .expect("a runtime")
     }
 
-    /// Drops so many of a hundred packets of these links; 100 cuts them.
-    pub(crate) fn drop_some(&self, links: &[Link], of_hundred: u32) -> Result<(), String> {
+    /// Drops a percentage of the packets on these links; 100 cuts them.
+    pub(crate) fn drop_packets(&self, links: &[Link], percent: u32) -> Result<(), String> {
         let mut drops = self.drops.lock();
         for link in links {
             let before = drops.get(link).copied().unwrap_or(0);
-            drops.insert(link.clone(), before.max(of_hundred));
+            drops.insert(link.clone(), before.max(percent));
         }
         self.apply(&drops)
     }
 
-    /// Nothing is dropped on purpose any more.
+    /// Removes all packet loss.
     pub(crate) fn heal(&self) -> Result<(), String> {
         let mut drops = self.drops.lock();
         let touched = std::mem::take(&mut *drops);
@@ -330,9 +327,9 @@ impl Machines {
 
     fn apply(&self, drops: &BTreeMap<Link, u32>) -> Result<(), String> {
         let mut rules: BTreeMap<&str, String> = BTreeMap::new();
-        for ((from, to), of_hundred) in drops {
+        for ((from, to), percent) in drops {
             let from = self.address(from);
-            let rule = match *of_hundred {
+            let rule = match *percent {
                 0 => String::new(),
                 ALL => format!("ip saddr {from} drop\n"),
                 some => format!("ip saddr {from} numgen random mod 100 < {some} drop\n"),
@@ -340,7 +337,7 @@ impl Machines {
             rules.entry(to).or_default().push_str(&rule);
         }
         for (name, rules) in rules {
-            // One transaction: made if it was not there, removed, made anew.
+            // Replaces the table in one transaction. Creating it first makes the deletion succeed.
             let script = format!(
                 "table inet chaos {{\n}}\n\
                  delete table inet chaos\n\
@@ -354,8 +351,8 @@ impl Machines {
         Ok(())
     }
 
-    /// Takes all room on the small disk of a machine, until what is given is dropped. The file has
-    /// no name: nobody finds it, and nothing is left of it.
+    /// Fills a machine's small disk until the returned file is dropped. The file is unnamed, so
+    /// daemons cannot see it and it needs no cleanup.
     pub(crate) fn fill(&self, name: &str) -> Result<File, String> {
         let disk = self.machine(name).disk.as_ref();
         let disk = disk.ok_or_else(|| format!("{name} has no small disk"))?;
@@ -366,14 +363,14 @@ impl Machines {
         Ok(file)
     }
 
-    /// Takes what has become free meanwhile too.
+    /// Extends the file until its disk is full.
     pub(crate) fn fill_up(file: &mut File) -> Result<(), String> {
-        let mut piece = vec![0x5A; PIECE];
-        while !piece.is_empty() {
-            match file.write_all(&piece) {
+        let mut chunk = vec![0x5A; CHUNK];
+        while !chunk.is_empty() {
+            match file.write_all(&chunk) {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-                    piece.truncate(piece.len() / 2);
+                    chunk.truncate(chunk.len() / 2);
                 }
                 Err(error) => return Err(format!("a disk that is to be full: {error}")),
             }
@@ -396,7 +393,7 @@ impl Machines {
                 theirs.is_ok_and(|theirs| theirs == network)
             })
             .filter_map(pid)
-            // This process' own threads visit; they are not looked at one by one.
+            // Some of this process's threads enter the namespace too.
             .filter(|pid| *pid != machine.holder.id() && *pid != std::process::id())
             .collect()
     }
@@ -406,8 +403,8 @@ impl Machines {
         self.machine(name).disk.as_deref()
     }
 
-    /// Whether all holders are there.
-    pub(crate) fn stand(&mut self) -> bool {
+    /// Whether all holders are running.
+    pub(crate) fn are_alive(&mut self) -> bool {
         let all = self.machines.values_mut().chain([&mut self.hub]);
         all.into_iter()
             .all(|machine| matches!(machine.holder.try_wait(), Ok(None)))

@@ -19,24 +19,24 @@ use std::time::{Duration, Instant};
 
 use crate::support::reap::alive_since;
 use crate::support::{holds, until, within};
-use cluster::{CALM, Cluster};
-use faults::{Act, Planned, schedule};
+use cluster::{Cluster, STABLE};
+use faults::{Action, Fault, schedule};
 use load::Load;
 use machines::{Machines, Missing};
 use mete_test_support::{env_number, seed, skip};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The schedule that every run sees.
+/// The seed of the schedule that always runs.
 const FIXED_SEED: u64 = 4;
 
-/// Rounds of the fixed and of the fresh schedule in the short form.
-const SHORT: [u64; 2] = [4, 3];
+/// The default rounds of the fixed and of the random schedule.
+const DEFAULT_ROUNDS: [u64; 2] = [4, 3];
 
-/// Once faults are over, everything is served within this.
-const BOUND: Duration = Duration::from_secs(60);
+/// The deadline for recovery after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The command that repeats a schedule, said when a story fails.
+/// Prints the command that repeats a schedule if the test fails.
 struct Repeat {
     seed: u64,
     rounds: u64,
@@ -46,7 +46,7 @@ impl Repeat {
     fn command(&self) -> String {
         format!(
             "METE_CHAOS_SEED={} METE_CHAOS_ROUNDS={} \
-             cargo xtask test chaos::faults_of --no-capture",
+             cargo xtask test chaos::seeded_faults --no-capture",
             self.seed, self.rounds
         )
     }
@@ -61,7 +61,7 @@ impl Drop for Repeat {
 }
 
 /// Whether each machine can have its own network namespace.
-pub(crate) fn is_apart() -> bool {
+pub(crate) fn has_namespaces() -> bool {
     let Err(missing) = Machines::permitted() else {
         return true;
     };
@@ -72,8 +72,8 @@ pub(crate) fn is_apart() -> bool {
     false
 }
 
-/// The processes of the service, each with its start.
-fn calm(cluster: &Cluster) -> Vec<(u32, u64)> {
+/// The PIDs and start times of the service's processes.
+fn service_processes(cluster: &Cluster) -> Vec<(u32, u64)> {
     until("the service to run", || {
         let text = std::fs::read_to_string(cluster.trio.site.path("work/pids"));
         let text = text.unwrap_or_default();
@@ -83,141 +83,154 @@ fn calm(cluster: &Cluster) -> Vec<(u32, u64)> {
         });
         let pids: Vec<(u32, u64)> = pids.collect();
         let all = text.lines().count();
-        holds(pids.len() == CALM && all == CALM, || {
+        holds(pids.len() == STABLE && all == STABLE, || {
             format!("{pids:?} of {all}")
         })?;
         Ok(pids)
     })
 }
 
-/// Does what is planned for a round, in the order of time.
-fn strike(cluster: &mut Cluster, planned: &[Planned], load: &Load) {
-    let began = Instant::now();
-    let mut to_begin: Vec<&Planned> = planned.iter().collect();
-    let mut to_end: Vec<(Duration, Act)> = Vec::new();
+/// Injects and ends a round's faults on schedule.
+fn inject(cluster: &mut Cluster, planned: &[Fault], load: &Load) {
+    let started = Instant::now();
+    let mut to_begin: Vec<&Fault> = planned.iter().collect();
+    let mut to_end: Vec<(Duration, Action)> = Vec::new();
     while !to_begin.is_empty() || !to_end.is_empty() {
-        let now = began.elapsed();
-        for (_, act) in to_end.extract_if(.., |(ends, _)| *ends <= now) {
-            act.end(cluster);
+        let now = started.elapsed();
+        for (_, action) in to_end.extract_if(.., |(ends, _)| *ends <= now) {
+            action.end(cluster);
         }
-        let due: Vec<&Planned> = to_begin.extract_if(.., |one| one.begins <= now).collect();
+        let due: Vec<&Fault> = to_begin.extract_if(.., |one| one.begins <= now).collect();
         for one in due {
-            // Whoever led last, while nobody does.
+            // Without a leader, pick any master.
             let leader = cluster.trio.leader().unwrap_or(1 + one.pick % 3);
-            for act in one.acts(leader) {
-                let did = if act.begin(cluster) {
+            for action in one.actions(leader) {
+                let note = if action.begin(cluster) {
                     ""
                 } else {
                     " (not possible here)"
                 };
-                eprintln!("  {now:?} {:?}: {}{did}", one.kind, act.said());
-                to_end.push((one.ends, act));
+                eprintln!("  {now:?} {:?}: {}{note}", one.kind, action.describe());
+                to_end.push((one.ends, action));
             }
         }
         cluster.keep_full();
         load.shared.check();
-        observer::nothing_runs_twice(cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
+        observer::nothing_runs_twice(cluster).unwrap_or_else(|error| panic!("{error}"));
         std::thread::sleep(Duration::from_millis(20));
     }
-    cluster.mend();
+    cluster.recover();
 }
 
-/// A user whose command must end as it did, or say that it was not served.
-fn user_is_served(cluster: &mut Cluster, name: &str, code: i32) {
+/// Asserts that a client returned its command's exit code, or reported the cluster unavailable.
+fn check_client(cluster: &mut Cluster, name: &str, code: i32) {
     let status = cluster.trio.site.daemon(name).wait();
-    let said = cluster.trio.site.daemon(name).said();
-    assert!(!said.contains("panicked"), "{name}: {said}");
-    let is_told = ["error[UNREACHABLE]", "error[TIMED_OUT]", "error[NO_LEADER]"];
-    let is_told = is_told.iter().any(|told| said.contains(told));
+    let log = cluster.trio.site.daemon(name).log();
+    assert!(!log.contains("panicked"), "{name}: {log}");
+    let unavailable = ["error[UNREACHABLE]", "error[TIMED_OUT]", "error[NO_LEADER]"];
+    let unavailable = unavailable.iter().any(|error| log.contains(error));
     assert!(
-        status.code() == Some(code) || is_told,
-        "{name} ended with {status}: {said}"
+        status.code() == Some(code) || unavailable,
+        "{name} ended with {status}: {log}"
     );
 }
 
-fn play(seed: u64, rounds: u64, apart: bool) {
+fn run_schedule(seed: u64, rounds: u64, isolated: bool) {
     let repeat = Repeat { seed, rounds };
     eprintln!("schedule: {}", repeat.command());
-    let mut cluster = Cluster::start(apart);
-    let asking = cluster.asking();
-    let before = calm(&cluster);
+    let mut cluster = Cluster::start(isolated);
+    let client_runtime = cluster.client_runtime();
+    let before = service_processes(&cluster);
     let mut load = Load::start(&cluster);
     let mut checked = BTreeSet::new();
     for (round, planned) in (0..).zip(schedule(seed, rounds)) {
         eprintln!("round {round} of seed {seed}");
-        load.want(round);
+        load.queue_round(round);
         let user = format!("run{round}");
         let script = "echo out; sleep 2; exit 7";
         let run = [
             "run", "--cpus", "0.05", "--chdir", "/", "--", "sh", "-c", script,
         ];
         cluster.trio.site.spawn(&user, &run);
-        strike(&mut cluster, &planned, &load);
+        inject(&mut cluster, &planned, &load);
         cluster
             .check_machines()
             .unwrap_or_else(|why| panic!("{why}"));
         let healed = Instant::now();
         cluster.settle();
-        let all_over = || observer::jobs_are_over(&load, &cluster, &asking, &mut checked);
-        within(BOUND, "all jobs to be over, rightly", all_over);
-        user_is_served(&mut cluster, &user, 7);
+        let all_ended =
+            || observer::jobs_have_ended(&load, &cluster, &client_runtime, &mut checked);
+        within(RECOVERY_TIMEOUT, "all jobs to be over, rightly", all_ended);
+        check_client(&mut cluster, &user, 7);
         let moved = || {
-            observer::nothing_runs_twice(&cluster).unwrap_or_else(|wrong| panic!("{wrong}"));
+            observer::nothing_runs_twice(&cluster).unwrap_or_else(|error| panic!("{error}"));
             observer::all_have_moved(&cluster)
         };
-        within(BOUND, "all that was lost to be replaced", moved);
-        let agree = || observer::processes_agree(&cluster, &asking);
-        within(BOUND, "processes and what is said of them to agree", agree);
-        assert_eq!(calm(&cluster), before, "the service keeps its processes");
+        within(RECOVERY_TIMEOUT, "all that was lost to be replaced", moved);
+        let agree = || observer::processes_agree(&cluster, &client_runtime);
+        within(
+            RECOVERY_TIMEOUT,
+            "processes and what is said of them to agree",
+            agree,
+        );
+        assert_eq!(
+            service_processes(&cluster),
+            before,
+            "the service keeps its processes"
+        );
         load.shared.check();
         eprintln!("  all served {:?} after the last fault", healed.elapsed());
     }
     load.stop();
-    within(BOUND, "masters to have one state", || {
-        observer::nothing_is_lost(&load, &asking)
+    within(RECOVERY_TIMEOUT, "masters to have one state", || {
+        observer::nothing_is_lost(&load, &client_runtime)
     });
-    load.judge();
+    load.verify();
 }
 
 #[test]
-fn faults_of_a_seeded_schedule_lose_and_double_nothing() {
-    let apart = is_apart();
+fn seeded_faults_preserve_invariants() {
+    let isolated = has_namespaces();
     let rounds = env_number("METE_CHAOS_ROUNDS");
     match env_number("METE_CHAOS_SEED") {
-        Some(seed) => play(seed, rounds.unwrap_or(SHORT[0] + SHORT[1]), apart),
+        Some(seed) => run_schedule(
+            seed,
+            rounds.unwrap_or(DEFAULT_ROUNDS[0] + DEFAULT_ROUNDS[1]),
+            isolated,
+        ),
         None => {
-            play(FIXED_SEED, rounds.unwrap_or(SHORT[0]), apart);
-            play(seed(), rounds.unwrap_or(SHORT[1]), apart);
+            run_schedule(FIXED_SEED, rounds.unwrap_or(DEFAULT_ROUNDS[0]), isolated);
+            run_schedule(seed(), rounds.unwrap_or(DEFAULT_ROUNDS[1]), isolated);
         }
     }
 }
 
-/// Whether bytes go from the one machine to the other and back.
-fn is_whole(machines: &Machines, from: &str, to: &str) -> bool {
-    let (asking, serving) = (machines.runtime(from, 1), machines.runtime(to, 1));
-    let listening = serving.block_on(serving.spawn(TcpListener::bind((machines.address(to), 0))));
+/// Whether a TCP connection between two machines works.
+fn is_connected(machines: &Machines, from: &str, to: &str) -> bool {
+    let (client, server) = (machines.runtime(from, 1), machines.runtime(to, 1));
+    let listening = server.block_on(server.spawn(TcpListener::bind((machines.address(to), 0))));
     let listener = listening.expect("no panic").expect("a free port");
-    let at = listener.local_addr().expect("an address");
-    serving.spawn(async move {
+    let address = listener.local_addr().expect("an address");
+    server.spawn(async move {
         let (mut stream, _) = listener.accept().await?;
         stream.write_all(b"whole").await
     });
-    let asked = asking.spawn(async move {
-        let mut said = String::new();
-        let mut stream = TcpStream::connect(at).await?;
-        stream.read_to_string(&mut said).await.map(|_| said)
+    let request = client.spawn(async move {
+        let mut reply = String::new();
+        let mut stream = TcpStream::connect(address).await?;
+        stream.read_to_string(&mut reply).await.map(|_| reply)
     });
-    let patience = Duration::from_millis(700);
-    let answer = asking.block_on(async { tokio::time::timeout(patience, asked).await });
-    for runtime in [asking, serving] {
+    let timeout = Duration::from_millis(700);
+    let answer = client.block_on(async { tokio::time::timeout(timeout, request).await });
+    for runtime in [client, server] {
         runtime.shutdown_background();
     }
-    matches!(answer, Ok(Ok(Ok(said))) if said == "whole")
+    matches!(answer, Ok(Ok(Ok(reply))) if reply == "whole")
 }
 
 #[test]
-fn links_of_machines_are_cut_one_way_and_heal_and_their_disks_are_full_for_a_while() {
-    if !is_apart() {
+fn link_and_disk_faults_work() {
+    if !has_namespaces() {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -226,22 +239,24 @@ fn links_of_machines_are_cut_one_way_and_heal_and_their_disks_are_full_for_a_whi
         host: format!("{name}-host"),
         disk,
     };
-    let place = directory.path().to_owned();
+    let path = directory.path().to_owned();
     let plans = [
-        plan("a", Some((place.clone(), "1m"))),
+        plan("a", Some((path.clone(), "1m"))),
         plan("b", None),
         plan("c", None),
     ];
     let machines = Machines::start(&plans).expect("permitted");
     let link = |from: &str, to: &str| (from.to_owned(), to.to_owned());
 
-    assert!(is_whole(&machines, "a", "b") && is_whole(&machines, "c", "b"));
-    machines.drop_some(&[link("a", "b")], 100).expect("a cut");
-    assert!(!is_whole(&machines, "a", "b"), "what a sends is lost");
-    assert!(!is_whole(&machines, "b", "a"), "what a answers is lost");
-    assert!(is_whole(&machines, "c", "b"), "others are heard");
+    assert!(is_connected(&machines, "a", "b") && is_connected(&machines, "c", "b"));
+    machines
+        .drop_packets(&[link("a", "b")], 100)
+        .expect("a cut");
+    assert!(!is_connected(&machines, "a", "b"), "what a sends is lost");
+    assert!(!is_connected(&machines, "b", "a"), "what a answers is lost");
+    assert!(is_connected(&machines, "c", "b"), "others are heard");
     machines.heal().expect("whole again");
-    assert!(is_whole(&machines, "a", "b") && is_whole(&machines, "b", "a"));
+    assert!(is_connected(&machines, "a", "b") && is_connected(&machines, "b", "a"));
 
     let disk = machines.disk("a").expect("a small disk").join("file");
     let full = machines.fill("a").expect("a full disk");
@@ -249,11 +264,11 @@ fn links_of_machines_are_cut_one_way_and_heal_and_their_disks_are_full_for_a_whi
     assert_eq!(refused.kind(), std::io::ErrorKind::StorageFull);
     drop(full);
     std::fs::write(&disk, "more").expect("there is room again");
-    assert!(!place.join("file").exists(), "its disk is its own");
+    assert!(!path.join("file").exists(), "its disk is its own");
 }
 
 #[test]
-fn what_the_kernel_refuses_is_told_from_what_is_not_installed() {
+fn kernel_refusals_are_recognized() {
     let refused = [
         "unshare: unshare failed: Operation not permitted",
         "mount: /tmp/x: permission denied.",

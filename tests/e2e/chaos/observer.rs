@@ -14,29 +14,29 @@ use mete_proto::types::v1::{Exit, TaskPhase, exit};
 use tokio::runtime::Runtime;
 use tonic::transport::Endpoint;
 
-use super::checks::elements::{self, Element, May};
-use super::checks::grants::{self, Held, Whole};
-use super::checks::overlap::{self, Placed};
-use super::checks::phases::{Phases, is_end};
-use super::checks::processes::{self, Named, Seen};
+use super::checks::elements::{self, Element, Tolerance};
+use super::checks::grants::{self, Capacity, Grant};
+use super::checks::overlap::{self, Instance};
+use super::checks::phases::{Phases, is_terminal};
+use super::checks::processes::{self, RunKey, Seen};
 use super::checks::promises;
 use super::checks::replicas::{self, Replica};
 use super::cluster::{Cluster, MOVING};
-use super::load::{self, Job, Load, Shared, ask, list};
+use super::load::{self, Job, Load, Shared, list, rpc};
 use crate::support::command::Envelope;
 use crate::support::trio::MASTERS;
 use crate::support::{cpus, holds};
 
-/// Between two looks.
+/// The poll interval.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// After so long without a word, another master is watched.
-const SILENCE: Duration = Duration::from_secs(3);
+/// A watch that is idle this long moves to another master.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Phases of tasks that are not over.
+/// The non-terminal phases.
 const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing"];
 
-fn wanted(kind: admin::Kind, states: &[&str]) -> admin::ListRequest {
+fn list_request(kind: admin::Kind, states: &[&str]) -> admin::ListRequest {
     admin::ListRequest {
         kind: kind.into(),
         filter: Some(admin::Filter {
@@ -59,97 +59,105 @@ fn tasks_of(objects: Vec<admin::Object>) -> Vec<admin::Task> {
         .collect()
 }
 
-/// As a watch names it.
+/// A task's key in a watch.
 fn key_of(task: &admin::Task) -> String {
     let run = task.run.clone().unwrap_or_default();
     format!("{}/{}#{}", task.framework_id, run.task, run.attempt)
 }
 
-/// Follows all tasks, at one master after the other.
-pub(crate) fn phases(shared: &Shared, asking: &Runtime) {
-    let mut known = Phases::default();
+/// Watches all tasks, on each master in turn.
+pub(crate) fn phases(shared: &Shared, client_runtime: &Runtime) {
+    let mut phases = Phases::default();
     let mut number = 0_usize;
     let mut is_behind = true;
-    while shared.goes_on() {
+    while shared.is_running() {
         let master = &shared.masters[number % shared.masters.len()];
         number += 1;
         if is_behind {
-            let Ok((revision, objects)) = list(asking, master, wanted(admin::Kind::Task, &[]))
+            let Ok((revision, objects)) =
+                list(client_runtime, master, list_request(admin::Kind::Task, &[]))
             else {
                 std::thread::sleep(PAUSE);
                 continue;
             };
-            known.revision = revision;
+            phases.revision = revision;
             for task in tasks_of(objects) {
-                let told = known.put(&key_of(&task), task.phase());
-                told.unwrap_or_else(|wrong| shared.wrong(format!("listed by {master}: {wrong}")));
+                let result = phases.put(&key_of(&task), task.phase());
+                result.unwrap_or_else(|error| {
+                    shared.report_violation(format!("listed by {master}: {error}"))
+                });
             }
         }
-        let ended = asking.block_on(follow(shared, master, &mut known));
+        let ended = client_runtime.block_on(follow(shared, master, &mut phases));
         is_behind = ended.is_err_and(|status| status.code() == tonic::Code::OutOfRange);
     }
 }
 
-/// Watches one master until it says nothing any more.
-async fn follow(shared: &Shared, master: &str, known: &mut Phases) -> Result<(), tonic::Status> {
+/// Watches one master until the stream ends or is idle.
+async fn follow(shared: &Shared, master: &str, phases: &mut Phases) -> Result<(), tonic::Status> {
     let endpoint = Endpoint::from_shared(format!("http://{master}")).expect("an address");
-    let channel = endpoint.connect_timeout(SILENCE).connect_lazy();
+    let channel = endpoint.connect_timeout(IDLE_TIMEOUT).connect_lazy();
     let request = admin::WatchRequest {
         kinds: vec![admin::Kind::Task.into()],
         filter: None,
-        from_revision: Some(known.revision),
+        from_revision: Some(phases.revision),
     };
     let silent = |_| tonic::Status::deadline_exceeded("it is silent");
     let mut admin = AdminServiceClient::new(channel);
-    let opened = tokio::time::timeout(SILENCE, admin.watch(request));
+    let opened = tokio::time::timeout(IDLE_TIMEOUT, admin.watch(request));
     let mut changes = opened.await.map_err(silent)??.into_inner();
-    while shared.goes_on() {
-        let next = tokio::time::timeout(SILENCE, changes.message());
+    while shared.is_running() {
+        let next = tokio::time::timeout(IDLE_TIMEOUT, changes.message());
         let Some(change) = next.await.map_err(silent)?? else {
             return Ok(());
         };
         shared.count("changes of tasks");
-        let told = take(known, change);
-        told.unwrap_or_else(|wrong| shared.wrong(format!("told by {master}: {wrong}")));
+        let result = apply_change(phases, change);
+        result
+            .unwrap_or_else(|error| shared.report_violation(format!("told by {master}: {error}")));
     }
     Ok(())
 }
 
-fn take(known: &mut Phases, change: admin::WatchResponse) -> Result<(), String> {
-    known.told(change.revision)?;
+fn apply_change(phases: &mut Phases, change: admin::WatchResponse) -> Result<(), String> {
+    phases.advance(change.revision)?;
     for task in tasks_of(change.put) {
-        known.put(&key_of(&task), task.phase())?;
+        phases.put(&key_of(&task), task.phase())?;
     }
     let removed = change.removed.iter();
     removed
         .filter(|removed| removed.kind() == admin::Kind::Task)
-        .try_for_each(|removed| known.removed(&removed.key))
+        .try_for_each(|removed| phases.removed(&removed.key))
 }
 
-/// Judges what is granted, again and again, at one master after the other.
-pub(crate) fn grants(shared: &Shared, asking: &Runtime) {
+/// Checks the grants repeatedly, on each master in turn.
+pub(crate) fn grants(shared: &Shared, client_runtime: &Runtime) {
     let mut number = 0_usize;
-    while shared.goes_on() {
+    while shared.is_running() {
         std::thread::sleep(PAUSE);
         let master = &shared.masters[number % shared.masters.len()];
         number += 1;
-        let tasks = list(asking, master, wanted(admin::Kind::Task, &LIVE));
-        // After the tasks: a node that a task is on is there from then on.
-        let nodes = list(asking, master, wanted(admin::Kind::Node, &[]));
+        let tasks = list(
+            client_runtime,
+            master,
+            list_request(admin::Kind::Task, &LIVE),
+        );
+        // List nodes second, so that every listed task's node exists.
+        let nodes = list(client_runtime, master, list_request(admin::Kind::Node, &[]));
         let (Ok((_, tasks)), Ok((_, nodes))) = (tasks, nodes) else {
             continue;
         };
         shared.count("tasks looked at");
-        let held: Vec<Held> = tasks_of(tasks).iter().map(held).collect();
-        if let Err(wrong) = grants::check(&whole(nodes), &held) {
-            shared.wrong(format!("listed by {master}: {wrong}"));
+        let grant: Vec<Grant> = tasks_of(tasks).iter().map(grant).collect();
+        if let Err(error) = grants::check(&capacities(nodes), &grant) {
+            shared.report_violation(format!("listed by {master}: {error}"));
         }
     }
 }
 
-fn held(task: &admin::Task) -> Held {
+fn grant(task: &admin::Task) -> Grant {
     let resources = task.resources.clone().unwrap_or_default();
-    Held {
+    Grant {
         run: key_of(task),
         agent: task.agent_id.clone(),
         cpu_milli: resources.cpu_milli,
@@ -158,7 +166,7 @@ fn held(task: &admin::Task) -> Held {
     }
 }
 
-fn whole(nodes: Vec<admin::Object>) -> BTreeMap<String, Whole> {
+fn capacities(nodes: Vec<admin::Object>) -> BTreeMap<String, Capacity> {
     let nodes = nodes.into_iter().filter_map(|row| row.object);
     let nodes = nodes.filter_map(|row| {
         let Object::Node(node) = row else {
@@ -169,43 +177,43 @@ fn whole(nodes: Vec<admin::Object>) -> BTreeMap<String, Whole> {
     nodes
         .map(|node| {
             let total = node.total.unwrap_or_default();
-            let whole = Whole {
+            let capacity = Capacity {
                 cpu_milli: total.cpu_milli,
                 memory: total.memory_bytes,
                 cores: cpus(&total.cores),
             };
-            (node.agent_id, whole)
+            (node.agent_id, capacity)
         })
         .collect()
 }
 
-/// All jobs that were acknowledged are over, rightly.
-pub(crate) fn jobs_are_over(
+/// Checks that all acknowledged jobs have ended with the right outcome.
+pub(crate) fn jobs_have_ended(
     load: &Load,
     cluster: &Cluster,
-    asking: &Runtime,
+    client_runtime: &Runtime,
     checked: &mut BTreeSet<String>,
 ) -> Result<(), String> {
     load.is_served()?;
-    let at = load::batch_address(asking, &load.shared.masters);
-    let at = at.ok_or_else(|| "batch cannot be found".to_owned())?;
-    let may = May {
-        lack_disk: cluster.were_full().iter().any(|name| name.starts_with('n')),
+    let address = load::batch_address(client_runtime, &load.shared.masters);
+    let address = address.ok_or_else(|| "batch cannot be found".to_owned())?;
+    let tolerance = Tolerance {
+        full_disk: cluster.were_full().iter().any(|name| name.starts_with('n')),
     };
     for job in load.jobs() {
         if checked.contains(&job.id) {
             continue;
         }
-        let shown = load::job(asking, &at, &job.id);
+        let shown = load::job(client_runtime, &address, &job.id);
         let (row, elements) = shown.map_err(|status| {
             if status.code() == tonic::Code::NotFound {
                 load.shared
-                    .wrong(format!("acknowledged job {} is lost", job.id));
+                    .report_violation(format!("acknowledged job {} is lost", job.id));
             }
             format!("{}: {status}", job.id)
         })?;
-        let (over, id) = (row.completed + row.failed + row.cancelled, &job.id);
-        if over != job.elements {
+        let (ended, id) = (row.completed + row.failed + row.cancelled, &job.id);
+        if ended != job.elements {
             return Err(format!("{id} is not over: {row:?}"));
         }
         if row.pending != 0 || row.running != 0 {
@@ -217,12 +225,12 @@ pub(crate) fn jobs_are_over(
                 .all(|one| one.state() == JobState::Cancelled);
             if !cancelled {
                 load.shared
-                    .wrong(format!("cancelled {id} ended otherwise: {elements:?}"));
+                    .report_violation(format!("cancelled {id} ended otherwise: {elements:?}"));
             }
         } else {
             let seen: Vec<Element> = elements.iter().map(|one| element(&job, one)).collect();
-            if let Err(wrong) = elements::check(job.elements, &seen, may) {
-                load.shared.wrong(format!("{id}: {wrong}"));
+            if let Err(error) = elements::check(job.elements, &seen, tolerance) {
+                load.shared.report_violation(format!("{id}: {error}"));
             }
         }
         load.shared.check();
@@ -244,22 +252,22 @@ fn element(job: &Job, one: &mete_proto::batch::v1::Element) -> Element {
         state: one.state(),
         code,
         reason: one.reason.clone(),
-        written: std::fs::read_to_string(file).unwrap_or_default(),
+        output: std::fs::read_to_string(file).unwrap_or_default(),
     }
 }
 
 /// Everything acknowledged is listed by the leader and, at one revision, by each master.
-pub(crate) fn nothing_is_lost(load: &Load, asking: &Runtime) -> Result<(), String> {
+pub(crate) fn nothing_is_lost(load: &Load, client_runtime: &Runtime) -> Result<(), String> {
     let acknowledged = load.roles();
-    let there = load.shared.masters.iter();
-    let mut there = there.filter_map(|master| load::roles_there(asking, master).ok());
-    let there = there
+    let present = load.shared.masters.iter();
+    let mut present = present.filter_map(|master| load::list_roles(client_runtime, master).ok());
+    let present = present
         .next()
         .ok_or_else(|| "nobody lists roles".to_owned())?;
-    promises::check("roles", &acknowledged, &there)?;
+    promises::check("roles", &acknowledged, &present)?;
     let mut replicas = BTreeMap::new();
     for (master, address) in MASTERS.into_iter().zip(&load.shared.masters) {
-        replicas.insert(master, replica(asking, address)?);
+        replicas.insert(master, replica(client_runtime, address)?);
     }
     match replicas::check(&replicas) {
         Ok(true) => Ok(()),
@@ -267,15 +275,15 @@ pub(crate) fn nothing_is_lost(load: &Load, asking: &Runtime) -> Result<(), Strin
             let revisions: Vec<u64> = replicas.values().map(|one| one.revision).collect();
             Err(format!("masters are at revisions {revisions:?}"))
         }
-        Err(wrong) => {
-            load.shared.wrong(wrong.clone());
-            Err(wrong)
+        Err(error) => {
+            load.shared.report_violation(error.clone());
+            Err(error)
         }
     }
 }
 
-/// What a master has, all of it read at one revision.
-fn replica(asking: &Runtime, address: &str) -> Result<Replica, String> {
+/// Reads a master's local state at one revision.
+fn replica(client_runtime: &Runtime, address: &str) -> Result<Replica, String> {
     let kinds = [
         admin::Kind::Node,
         admin::Kind::Framework,
@@ -290,24 +298,23 @@ fn replica(asking: &Runtime, address: &str) -> Result<Replica, String> {
             local: true,
             ..admin::ListRequest::default()
         };
-        let listed = list(asking, address, request);
+        let listed = list(client_runtime, address, request);
         let (revision, objects) = listed.map_err(|status| format!("{address}: {status}"))?;
         if all.revision != 0 && all.revision != revision {
             return Err(format!("{address} goes on: it is at {revision}"));
         }
         all.revision = revision;
         for object in objects {
-            all.objects.extend([told(kind, object)]);
+            all.objects.extend([replicated_fields(kind, object)]);
         }
     }
     Ok(all)
 }
 
-/// One object in full, without what only the leader knows: connections, outstanding offers,
-/// targets, and why claims wait.
-/// Its own revision is left out too: what a master remembers of changes that are no part of the
-/// state begins with its process.
-fn told(kind: admin::Kind, object: admin::Object) -> ((i32, String), String) {
+/// Formats an object without what only the leader knows: connections, outstanding offers, targets,
+/// and why claims wait. Its own revision is omitted too, because that is not replicated and resets
+/// when a master restarts.
+fn replicated_fields(kind: admin::Kind, object: admin::Object) -> ((i32, String), String) {
     let (key, text) = match object.object {
         Some(Object::Node(mut node)) => {
             node.offered = None;
@@ -339,19 +346,19 @@ fn told(kind: admin::Kind, object: admin::Object) -> ((i32, String), String) {
     ((kind.into(), key), text)
 }
 
-/// What must never run twice at a time does not, now.
+/// Checks that no task of `moving` is running at the same time as its replacement.
 pub(crate) fn nothing_runs_twice(cluster: &Cluster) -> Result<(), String> {
     let processes = cluster.groups().into_iter();
     let processes = processes.flat_map(|group| cluster.processes(group[0]));
     let processes = processes.filter_map(|pid| {
         let run = run_of(pid).filter(|run| run.framework == "moving")?;
-        let place = variable(pid, "METE_INDEX")?;
-        Some((pid, Placed { place, run }))
+        let index = variable(pid, "METE_INDEX")?;
+        Some((pid, Instance { index, run }))
     });
     overlap::check(&processes.collect())
 }
 
-/// As many tasks of `moving` run as there shall be.
+/// Checks that `moving` has its full number of running tasks.
 pub(crate) fn all_have_moved(cluster: &Cluster) -> Result<(), String> {
     let site = &cluster.trio.site;
     let list = ["task", "list", "--framework", "moving", "-o", "json"];
@@ -359,24 +366,24 @@ pub(crate) fn all_have_moved(cluster: &Cluster) -> Result<(), String> {
     holds(answer.code == 0, || answer.to_string())?;
     let list = Envelope::read(&answer);
     let running = list.texts("phase");
-    let is_well = running.len() == MOVING && running.iter().all(|phase| *phase == "RUNNING");
-    holds(is_well, || format!("{:?}", list.0))
+    let all_running = running.len() == MOVING && running.iter().all(|phase| *phase == "RUNNING");
+    holds(all_running, || format!("{:?}", list.0))
 }
 
-/// The processes of tasks, and what masters and agents say of them, agree.
-pub(crate) fn processes_agree(cluster: &Cluster, asking: &Runtime) -> Result<(), String> {
-    let masters: Vec<&String> = cluster.trio.dialled.values().collect();
+/// Checks that task processes match the reports of masters and agents.
+pub(crate) fn processes_agree(cluster: &Cluster, client_runtime: &Runtime) -> Result<(), String> {
+    let masters: Vec<&String> = cluster.trio.advertised.values().collect();
     let listed = |kind, states: &[&str]| {
-        let mut asked = masters.iter();
-        let mut answers = asked
+        let mut addresses = masters.iter();
+        let mut answers = addresses
             .by_ref()
-            .filter_map(|master| list(asking, master, wanted(kind, states)).ok());
+            .filter_map(|master| list(client_runtime, master, list_request(kind, states)).ok());
         let found = answers.next().map(|(_, objects)| objects);
         found.ok_or_else(|| "nobody lists".to_owned())
     };
     for group in cluster.groups() {
         let mut seen = Seen::default();
-        // Before the masters are asked: what is launched meanwhile is known to them first.
+        // Scan processes first, because the masters know of a launch before its process exists.
         for name in &group {
             let marked = cluster.processes(name).into_iter();
             let marked = marked.filter_map(|pid| Some((pid, run_of(pid)?)));
@@ -396,11 +403,11 @@ pub(crate) fn processes_agree(cluster: &Cluster, asking: &Runtime) -> Result<(),
             .map(|name| cluster.trio.site.node(name))
             .collect();
         for task in tasks_of(listed(admin::Kind::Task, &[])?) {
-            if !names.contains(&task.node) || is_end(task.phase()) {
+            if !names.contains(&task.node) || is_terminal(task.phase()) {
                 continue;
             }
             let run = task.run.clone().unwrap_or_default();
-            let named = Named {
+            let named = RunKey {
                 framework: task.framework.clone(),
                 task: run.task,
                 attempt: run.attempt,
@@ -415,7 +422,7 @@ pub(crate) fn processes_agree(cluster: &Cluster, asking: &Runtime) -> Result<(),
                 && names.contains(&node.name)
             {
                 seen.ledger
-                    .extend(ledger(asking, &node.node_address, &frameworks)?);
+                    .extend(ledger(client_runtime, &node.node_address, &frameworks)?);
             }
         }
         processes::check(&group.join(", "), &seen)?;
@@ -423,13 +430,13 @@ pub(crate) fn processes_agree(cluster: &Cluster, asking: &Runtime) -> Result<(),
     Ok(())
 }
 
-/// Runs that an agent itself calls running.
+/// The running tasks in an agent's ledger.
 fn ledger(
-    asking: &Runtime,
+    client_runtime: &Runtime,
     address: &str,
     frameworks: &BTreeMap<String, String>,
-) -> Result<BTreeSet<Named>, String> {
-    let answer = ask(asking, address, async |channel| {
+) -> Result<BTreeSet<RunKey>, String> {
+    let answer = rpc(client_runtime, address, async |channel| {
         NodeServiceClient::new(channel)
             .ledger(LedgerRequest {})
             .await
@@ -441,7 +448,7 @@ fn ledger(
         let reference = row.run.unwrap_or_default();
         let run = reference.run.unwrap_or_default();
         let framework = frameworks.get(&reference.framework_id);
-        Named {
+        RunKey {
             framework: framework.cloned().unwrap_or(reference.framework_id),
             task: run.task,
             attempt: run.attempt,
@@ -451,8 +458,8 @@ fn ledger(
 }
 
 /// The run that a process belongs to, by its environment.
-fn run_of(pid: u32) -> Option<Named> {
-    Some(Named {
+fn run_of(pid: u32) -> Option<RunKey> {
+    Some(RunKey {
         framework: variable(pid, "METE_FRAMEWORK")?,
         task: variable(pid, "METE_TASK")?,
         attempt: variable(pid, "METE_ATTEMPT")?.parse().ok()?,

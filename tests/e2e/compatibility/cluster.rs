@@ -9,7 +9,7 @@ use std::process::Command;
 
 use super::{arg, read, releases};
 use crate::support::reap::entries;
-use crate::support::{DESK, Site, free_port, holds, until};
+use crate::support::{CLIENT, Site, free_port, holds, until};
 
 /// The recorded clusters of all releases, open and secure.
 pub(super) fn archives() -> Vec<PathBuf> {
@@ -48,10 +48,10 @@ pub(super) fn unpack(archive: &Path) -> Site {
             let text = read(&file).replace(&recorded, site.address());
             std::fs::write(file, text).expect("a writable file");
         }
-        use_credentials(&mut site, DESK, "nobody");
+        use_credentials(&mut site, CLIENT, "nobody");
         use_credentials(&mut site, "batch", "batch");
         for daemon in ["master", "agent", "new"] {
-            site.place(daemon, Vec::new());
+            site.set_prefix(daemon, Vec::new());
         }
     }
     site
@@ -60,7 +60,7 @@ pub(super) fn unpack(archive: &Path) -> Site {
 /// Makes a daemon, or the test's commands, act as a recorded member.
 pub(super) fn use_credentials(site: &mut Site, process: &str, member: &str) {
     let variable = format!("METE_CREDENTIALS={}/{member}", site.arg("work"));
-    site.place(process, vec!["env".to_owned(), variable]);
+    site.set_prefix(process, vec!["env".to_owned(), variable]);
 }
 
 fn metrics_flag() -> String {

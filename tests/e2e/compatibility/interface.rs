@@ -40,7 +40,7 @@ fn variables(prefix: &str, table: &toml::Table) -> Vec<(String, String)> {
 }
 
 #[test]
-fn settings_keys_work_in_files_and_variables() {
+fn settings_keys_are_accepted() {
     let site = Site::new();
     for release in releases() {
         let files: BTreeMap<String, _> = read_json(&release.join("settings.json"));
@@ -60,7 +60,7 @@ fn settings_keys_work_in_files_and_variables() {
 }
 
 #[test]
-fn client_configuration_and_variables_select_the_cluster() {
+fn client_config_selects_cluster() {
     let site = Site::new();
     for release in releases() {
         let file = release.join("client.toml");
@@ -139,7 +139,7 @@ fn flatten(root: &Value, schema: &Value, path: &str, fields: &mut BTreeMap<Strin
 
 /// `every_command` checks real output against the current schema, so comparing schemas is enough.
 #[test]
-fn json_output_keeps_its_keys_and_types() {
+fn json_keeps_keys_and_types() {
     let current = Site::new().mete(&["help", "schema"]).done();
     let current: Value = serde_json::from_str(&current).expect("JSON");
     for release in releases() {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use super::cluster::{archives, is_secure, reopen, start_new_agent};
 use super::{arg, read};
-use crate::support::command::end_of;
+use crate::support::command::run_command;
 use crate::support::daemon::program;
 use crate::support::reap::entries;
 use crate::support::{METE, Site, holds, until};
@@ -27,11 +27,11 @@ fn run(site: &mut Site, script: &Path) -> String {
     if is_secure(site) {
         shell.env("METE_CREDENTIALS", site.path("work/nobody"));
     }
-    end_of(site, shell, &["-e", arg(script)], None).done()
+    run_command(site, shell, &["-e", arg(script)], None).done()
 }
 
 #[test]
-fn recorded_facts_still_hold() {
+fn recorded_output_still_matches() {
     if Command::new("curl").arg("--version").output().is_err() {
         return mete_test_support::skip("the compatibility probes need curl");
     }

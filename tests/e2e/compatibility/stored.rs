@@ -11,7 +11,7 @@ use super::cluster::{
 };
 use super::{arg, read_json};
 use crate::support::reap::entries;
-use crate::support::{DESK, Site, holds, until};
+use crate::support::{CLIENT, Site, holds, until};
 
 /// Path suffixes of values that are not stored: generated prose and the allocator's decisions.
 const DERIVED: &[&str] = &[
@@ -103,7 +103,7 @@ fn backup_restores_whole() {
 }
 
 #[test]
-fn held_job_and_its_dependent_run_after_release() {
+fn held_jobs_run_after_release() {
     for archive in archives() {
         let mut site = reopen(&archive);
         start_new_agent(&mut site, &["--share=2,1GiB", "--config=agent.toml"]);
@@ -124,7 +124,7 @@ fn held_job_and_its_dependent_run_after_release() {
 }
 
 #[test]
-fn agent_keeps_its_identity_and_delivers_recorded_statuses() {
+fn agent_keeps_identity_and_statuses() {
     // The agent's cgroups are named after its ID, which is the same in every run of this test.
     let _lock = Lock::acquire("compatibility-agent");
     for archive in archives() {
@@ -181,7 +181,7 @@ fn members_keep_their_rights() {
         let mut site = reopen(archive);
         assert!(is_secure(&site));
         for (member, expected) in answers(&site, "rights.json") {
-            use_credentials(&mut site, DESK, &member);
+            use_credentials(&mut site, CLIENT, &member);
             for (line, is_allowed) in expected.as_object().expect("results by command") {
                 let answer = site.cli(line);
                 assert_eq!(*is_allowed, answer.code == 0, "{member}: {answer}");

@@ -22,7 +22,7 @@ fn start_mete(site: &mut Site, plane: &mut ControlPlane, containerd: &Containerd
 
 #[test]
 #[ignore = "cargo xtask conformance runs it, with a command"]
-fn a_command_meets_a_cluster_with_one_node() {
+fn run_command() {
     let command = std::env::var_os("METE_CONFORMANCE").expect("a command for the shell");
     let programs = tool_path("conformance");
     network::set_up();
@@ -41,8 +41,8 @@ fn a_command_meets_a_cluster_with_one_node() {
     start_mete(&mut site, &mut plane, &containerd);
     until("a node to be ready", || {
         let nodes = plane.kubectl(&["get", "nodes"]);
-        let said = String::from_utf8_lossy(&nodes.stdout).into_owned();
-        holds(said.contains(" Ready "), || format!("{nodes:?}"))
+        let stdout = String::from_utf8_lossy(&nodes.stdout).into_owned();
+        holds(stdout.contains(" Ready "), || format!("{nodes:?}"))
     });
     let node = site.node("n1");
     let names = site.path("names");
@@ -57,6 +57,6 @@ fn a_command_meets_a_cluster_with_one_node() {
         .status();
     drop(plane);
     drop(containerd);
-    // What it found stands in its own report.
+    // The suite's own report has its results.
     assert!(ended.expect("a shell").code().is_some(), "it was killed");
 }

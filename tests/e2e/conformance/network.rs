@@ -9,16 +9,16 @@ use std::process::Command;
 
 use crate::support::control_plane::{CLUSTER_DNS, ControlPlane};
 
-/// Where control plane and node are reached.
+/// The address of the control plane and the node.
 pub(super) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1));
 
 /// Gives the network of this process [`ADDRESS`], and a default route that leads nowhere.
 pub(super) fn set_up() {
     let ip = |words: &str| {
-        let done = Command::new("ip").args(words.split(' ')).output();
-        let done = done.expect("cargo xtask setup gets ip");
-        assert!(done.status.success(), "ip {words}: {done:?}");
-        done.stdout
+        let output = Command::new("ip").args(words.split(' ')).output();
+        let output = output.expect("cargo xtask setup gets ip");
+        assert!(output.status.success(), "ip {words}: {output:?}");
+        output.stdout
     };
     assert!(
         ip("-oneline address").is_empty(),
@@ -56,7 +56,7 @@ pub(super) fn serve(plane: &mut ControlPlane, kube_proxy: &Path, node: &str, nam
     );
 }
 
-/// The objects that lead [`CLUSTER_DNS`] to that server. Nodes look for them when they begin.
+/// The objects that route [`CLUSTER_DNS`] to the name server. Nodes read them at startup.
 pub(crate) fn name_service() -> String {
     let ports = "[{name: dns, port: 53, protocol: UDP}, {name: dns-tcp, port: 53}]";
     format!(

@@ -1,6 +1,6 @@
 //! The test invocation of every command, and the cluster fixture that they run against.
 
-use crate::support::{DESK, Site, free_port, holds, until};
+use crate::support::{CLIENT, Site, free_port, holds, until};
 
 /// What a command prints with `-o json`.
 #[derive(Clone, Copy)]
@@ -11,26 +11,26 @@ pub(crate) enum Prints {
     Lines(&'static str),
 }
 
-/// A scenario of the quota that people begin with.
+/// An introductory quota scenario.
 const SCENARIO: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/docs/operate/scenarios/w01.toml"
 );
 
-/// What a story has made before the commands are asked.
-pub(crate) struct Made {
+/// The cluster and files that the commands need.
+pub(crate) struct Fixture {
     pub(crate) site: Site,
     /// A secure master, for the commands that an open cluster refuses.
     pub(crate) secure: Site,
     login_token: String,
-    calm: String,
+    running: String,
     huge: String,
     done: String,
     nodes: String,
     pods: String,
     script: String,
     trace: String,
-    founded: String,
+    initialized: String,
     backup: String,
     bundle: String,
     captured: String,
@@ -41,7 +41,7 @@ pub(crate) struct Made {
     ticket: String,
 }
 
-/// One that never was.
+/// An offer id that does not exist.
 const NO_OFFER: &str = "o-1-99999";
 
 const NODES: &str = "sn,cpu_milli,memory_mib,gpu,model\nn-1,64000,262144,2,P100\n";
@@ -53,7 +53,7 @@ p-1,6000,12288,1,1000,,LS,Running,0,12000,0
 p-2,1000,1024,0,0,,BE,Running,10,12000,12
 ";
 
-/// A role that has more than it may: somebody has an hour to leave.
+/// Lowers a role's limit below its usage, which opens a ticket with an hour of grace.
 fn open_ticket(site: &Site) -> String {
     let limit = [
         "--limit",
@@ -77,20 +77,22 @@ fn open_ticket(site: &Site) -> String {
 fn secure_master() -> (Site, String) {
     let mut site = Site::new();
     let sockets = format!("METE_SOCKET_DIR={}", site.arg("sockets"));
-    site.place(DESK, vec!["env".to_owned(), sockets]);
+    site.set_prefix(CLIENT, vec!["env".to_owned(), sockets]);
     let (state, address) = (site.arg("master"), format!("127.0.0.1:{}", free_port()));
     let init = ["master", "init", "--secure", "--state-dir", &state];
-    let founded = site.json(&[&init[..], &["--advertise", &address]].concat());
-    let token = founded.one()["tokens"]["login"].as_str().expect("a token");
+    let initialized = site.json(&[&init[..], &["--advertise", &address]].concat());
+    let token = initialized.one()["tokens"]["login"]
+        .as_str()
+        .expect("a token");
     site.set_address(&address);
-    site.start_founded_master();
+    site.start_initialized_master();
     (site, token.to_owned())
 }
 
-pub(crate) fn made() -> Made {
+pub(crate) fn fixture() -> Fixture {
     let site = Site::dev(&["--nodes", "1", "--fake", "3", "--role", "render"]);
     let submit = |flags: &[&str]| site.mete(&[&["submit"], flags].concat()).done();
-    let calm = submit(&["--name", "calm", "--cpus", "0.1", "--", "sleep", "1000"]);
+    let running = submit(&["--name", "calm", "--cpus", "0.1", "--", "sleep", "1000"]);
     let huge = submit(&[
         "--name", "huge", "--cpus", "5000", "--array", "0-9", "--", "sleep", "9",
     ]);
@@ -107,11 +109,11 @@ pub(crate) fn made() -> Made {
     let beyond = submit(&["--role", "render", "--cpus", "0.1", "--", "sleep", "1000"]);
     until("two to run, one to wait, one to be over", || {
         let jobs = site.json(&["batch", "list", "-A"]);
-        let fine = jobs.find("job", &calm)?["state"] == "RUNNING"
+        let ok = jobs.find("job", &running)?["state"] == "RUNNING"
             && jobs.find("job", &beyond)?["state"] == "RUNNING"
             && jobs.find("job", &huge)?["pending"] != 0
             && jobs.find("job", &done)?["state"] == "FAILED";
-        holds(fine, || jobs.0.to_string())
+        holds(ok, || jobs.0.to_string())
     });
     let (nodes, pods) = (site.arg("work/nodes.csv"), site.arg("work/pods.csv"));
     std::fs::write(&nodes, NODES).expect("a file");
@@ -121,26 +123,26 @@ pub(crate) fn made() -> Made {
     std::fs::write(&trace, jobs).expect("a file");
     let script = site.arg("work/job.sh");
     std::fs::write(&script, "#!/bin/sh\n#SBATCH -t 10\ntrue\n").expect("a file");
-    let founded = site.arg("founded");
+    let initialized = site.arg("founded");
     let (backup, restored) = (site.arg("backup"), site.arg("restored"));
     let (bundle, captured) = (site.arg("bundle"), site.arg("machine.tar"));
-    let copied = [format!("{calm}:/etc/hostname"), site.arg("copied")];
+    let copied = [format!("{running}:/etc/hostname"), site.arg("copied")];
     let ticket = open_ticket(&site);
     let plan = site.json(&["quota", "plan", "render", "--weight=2"]);
     let plan = plan.one()["name"].as_str().expect("a plan").to_owned();
     let (secure, login_token) = secure_master();
-    Made {
+    Fixture {
         secure,
         login_token,
         ticket,
-        calm,
+        running,
         huge,
         done,
         nodes,
         pods,
         script,
         trace,
-        founded,
+        initialized,
         backup,
         bundle,
         captured,
@@ -151,10 +153,14 @@ pub(crate) fn made() -> Made {
     }
 }
 
-/// Command, its arguments, the exit code it shall have, what it prints.
-pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> {
+/// Each command with its arguments, expected exit code and output.
+pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i32, Prints)> {
     use Prints::{Kind, Lines};
-    let (calm, huge, done) = (made.calm.as_str(), made.huge.as_str(), made.done.as_str());
+    let (running, huge, done) = (
+        fixture.running.as_str(),
+        fixture.huge.as_str(),
+        fixture.done.as_str(),
+    );
     let quick = ["--cpus", "0.1", "--", "true"];
     let (seed, short) = (["--seed", "1", "--trace"], vec!["--seconds", "1"]);
     let set = ["set", "other", "--master", "127.0.0.1:1"];
@@ -183,7 +189,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("node fit", vec!["--cpus=1", "--pinned"], 0, Kind("NodeFit")),
         (
             "node capture",
-            vec![&made.captured, "--force"],
+            vec![&fixture.captured, "--force"],
             0,
             Kind("NodeCaptured"),
         ),
@@ -194,10 +200,10 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             Kind("NodeDrained"),
         ),
         ("ticket list", vec!["--all"], 0, Kind("TicketList")),
-        ("ticket show", vec![&made.ticket], 0, Kind("Ticket")),
+        ("ticket show", vec![&fixture.ticket], 0, Kind("Ticket")),
         (
             "ticket cancel",
-            vec![&made.ticket],
+            vec![&fixture.ticket],
             0,
             Kind("TicketCancelled"),
         ),
@@ -214,23 +220,23 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("offer show", vec![NO_OFFER], 3, Kind("Offer")),
         ("offer rescind", vec![NO_OFFER], 3, Kind("RescindedOffers")),
         ("task list", vec![], 0, Kind("TaskList")),
-        ("task show", vec![calm], 0, Kind("Task")),
+        ("task show", vec![running], 0, Kind("Task")),
         ("task logs", vec![done], 0, Lines("log_line")),
         (
             "task exec",
-            vec![calm, "--", "sh", "-c", "exit 3"],
+            vec![running, "--", "sh", "-c", "exit 3"],
             3,
             Kind("CommandEnd"),
         ),
         (
             "task cp",
-            made.copied.iter().map(String::as_str).collect(),
+            fixture.copied.iter().map(String::as_str).collect(),
             0,
             Kind("Copied"),
         ),
         (
             "batch exec",
-            vec![calm, "--", "true"],
+            vec![running, "--", "true"],
             0,
             Kind("CommandEnd"),
         ),
@@ -238,7 +244,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         // Before anything else changes the roles.
         (
             "quota apply",
-            vec!["--plan", &made.plan],
+            vec!["--plan", &fixture.plan],
             0,
             Kind("QuotaApplied"),
         ),
@@ -283,13 +289,13 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ),
         (
             "admin snapshot save",
-            vec![&made.backup],
+            vec![&fixture.backup],
             0,
             Kind("SnapshotSaved"),
         ),
         (
             "admin debug bundle",
-            vec![&made.bundle, "--force"],
+            vec![&fixture.bundle, "--force"],
             0,
             Kind("DebugBundle"),
         ),
@@ -302,32 +308,37 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("admin upgrade check", vec![], 0, Kind("UpgradeCheck")),
         (
             "admin snapshot inspect",
-            vec![&made.backup],
+            vec![&fixture.backup],
             0,
             Kind("Snapshot"),
         ),
         (
             "admin snapshot restore",
-            vec![&made.backup, "--state-dir", &made.restored, "--force"],
+            vec![&fixture.backup, "--state-dir", &fixture.restored, "--force"],
             0,
             Kind("SnapshotRestored"),
         ),
         ("agent show", vec!["n1"], 0, Kind("Ledger")),
         (
             "agent check",
-            vec!["--state-dir", &made.founded, "--run-dir", &made.founded],
+            vec![
+                "--state-dir",
+                &fixture.initialized,
+                "--run-dir",
+                &fixture.initialized,
+            ],
             0,
             Kind("AgentCheck"),
         ),
         (
             "master init",
-            vec!["--state-dir", &made.founded],
+            vec!["--state-dir", &fixture.initialized],
             0,
             Kind("MasterFounded"),
         ),
         (
             "master secure",
-            vec!["--state-dir", &made.founded, "--new", "ca-key"],
+            vec!["--state-dir", &fixture.initialized, "--new", "ca-key"],
             0,
             Kind("MasterSecured"),
         ),
@@ -341,13 +352,13 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("token list", vec![], 0, Kind("TokenList")),
         (
             "join",
-            vec![&made.login_token, "--name=h1", "--state-dir=h1"],
+            vec![&fixture.login_token, "--name=h1", "--state-dir=h1"],
             0,
             Kind("Joined"),
         ),
         (
             "token rm",
-            vec![&made.login_token],
+            vec![&fixture.login_token],
             0,
             Kind("AccessChanged"),
         ),
@@ -399,8 +410,13 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ("batch wait", vec![done], 3, Kind("JobEndList")),
         ("batch logs", vec![done], 0, Lines("log_line")),
         ("logs", vec![done], 0, Lines("log_line")),
-        ("batch signal", vec!["CONT", calm], 0, Kind("SignalledJobs")),
-        ("task kill", vec![calm], 0, Kind("KilledTasks")),
+        (
+            "batch signal",
+            vec!["CONT", running],
+            0,
+            Kind("SignalledJobs"),
+        ),
+        ("task kill", vec![running], 0, Kind("KilledTasks")),
         ("batch hold", vec![huge], 0, Kind("ChangedJobs")),
         ("batch release", vec![huge], 0, Kind("ChangedJobs")),
         (
@@ -424,7 +440,7 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
             0,
             Kind("CancelledJobs"),
         ),
-        ("batch convert", vec![&made.script], 0, Kind("Converted")),
+        ("batch convert", vec![&fixture.script], 0, Kind("Converted")),
         ("batch cancel", vec![huge], 0, Kind("CancelledJobs")),
         (
             "framework rm",
@@ -518,13 +534,13 @@ pub(crate) fn asked(made: &Made) -> Vec<(&'static str, Vec<&str>, i32, Prints)> 
         ),
         (
             "bench replay",
-            vec!["--nodes", &made.nodes, "--pods", &made.pods],
+            vec!["--nodes", &fixture.nodes, "--pods", &fixture.pods],
             0,
             Kind("BenchReplay"),
         ),
         (
             "bench swf",
-            vec![&made.trace, "--processors", "4"],
+            vec![&fixture.trace, "--processors", "4"],
             0,
             Kind("BenchSwf"),
         ),

@@ -3,7 +3,7 @@
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "a missing field must fail the story"
+    reason = "a missing field must fail the test"
 )]
 
 mod invocations;
@@ -15,20 +15,17 @@ use crate::support::command::Answer;
 use crate::support::framework::Raw;
 use crate::support::schema::Schema;
 use crate::support::{Site, holds, until};
-use invocations::{Prints, asked, made};
+use invocations::{Prints, fixture, invocations};
 use mete_sdk::Claim;
 use serde_json::{Value, json};
 
-/// Commands that print no data of ours, and why.
-const APART: &[(&str, &str)] = &[
+/// Commands without structured output to check here, and why.
+const EXEMPT: &[(&str, &str)] = &[
     (
         "dev",
-        "runs until it is stopped; its line of readiness is held against the schema below",
+        "runs until it is stopped; its readiness line is validated below",
     ),
-    (
-        "demo",
-        "tells a story; the stories of the first contact play it",
-    ),
+    ("demo", "prints a tour; tested in first_steps"),
     ("ui", "runs until it is stopped"),
     ("master start", "runs until it is stopped"),
     ("agent start", "runs until it is stopped"),
@@ -36,30 +33,21 @@ const APART: &[(&str, &str)] = &[
     ("service start", "runs until it is stopped"),
     ("login start", "runs until it is stopped"),
     ("kube start", "runs until it is stopped"),
-    (
-        "kube check",
-        "needs an API server; the story of the Kubernetes framework asks it",
-    ),
+    ("kube check", "needs an API server; tested in kubernetes"),
     (
         "bench kubernetes",
         "needs the programs of Kubernetes, and minutes",
     ),
     (
         "task port forward",
-        "runs until it is stopped; the stories of tasks hold its lines against the schema",
+        "runs until it is stopped; task_access validates its output",
     ),
     (
         "task attach",
         "prints what the task writes, and nothing of ours",
     ),
-    (
-        "batch remote",
-        "runs where a launcher does; the stories of MPI play it",
-    ),
-    (
-        "batch executor",
-        "runs in a session's place; the story of sessions has it",
-    ),
+    ("batch remote", "runs under a launcher; tested in mpi"),
+    ("batch executor", "runs in a session; tested in jobs"),
     ("slurm link", "creates links"),
     ("slurm sacct", "prints Slurm's format"),
     ("slurm sacctmgr", "prints Slurm's format"),
@@ -76,7 +64,7 @@ const APART: &[(&str, &str)] = &[
     ("config default", "prints a configuration file"),
 ];
 
-/// Holds every offer that it gets for a claim of its own, so that there is one to look at.
+/// Starts a framework that holds its offers, so that there is one to show.
 fn hoard(site: &Site) -> tokio::runtime::Runtime {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut hoarder = runtime.block_on(Raw::open(site, "hoarder", "dev"));
@@ -95,7 +83,7 @@ fn hoard(site: &Site) -> tokio::runtime::Runtime {
     runtime
 }
 
-/// Shows an offer that is open: they lapse while one looks, and are made again.
+/// Shows an open offer, retrying because offers expire.
 fn show_offer(site: &Site, schema: &Schema) {
     until("an open offer to be shown", || {
         let offers = site.json(&["offer", "list", "--framework", "hoarder"]);
@@ -109,8 +97,8 @@ fn show_offer(site: &Site, schema: &Schema) {
     });
 }
 
-/// Every command that can be typed, read off the manual pages: those below which there is no other.
-fn leaves(site: &Site) -> BTreeSet<String> {
+/// All commands without subcommands, from the names of the man pages.
+fn terminal_commands(site: &Site) -> BTreeSet<String> {
     let folder = site.arg("man");
     site.mete(&["man", &folder]).done();
     let pages: BTreeSet<String> = std::fs::read_dir(&folder)
@@ -123,13 +111,13 @@ fn leaves(site: &Site) -> BTreeSet<String> {
                 .to_owned()
         })
         .collect();
-    let leaf = |page: &&String| {
+    let is_terminal = |page: &&String| {
         !pages
             .iter()
             .any(|other| other.starts_with(&format!("{page}-")))
     };
-    let leaves = pages.iter().filter(leaf);
-    leaves
+    let terminal_commands = pages.iter().filter(is_terminal);
+    terminal_commands
         .map(|page| page.trim_start_matches('-').replace('-', " "))
         .collect()
 }
@@ -153,9 +141,9 @@ fn check(schema: &Schema, answer: &Answer, prints: Prints) {
     }
 }
 
-/// The same command for people, as lines, as YAML, as names: all work, and say the same names.
+/// Checks that the table, JSON Lines, YAML and name formats work and agree.
 fn other_formats(site: &Site, schema: &Schema, command: &[&str], kind: &str) {
-    let ask = |more: &[&str]| site.mete(&[command, more].concat());
+    let run = |more: &[&str]| site.mete(&[command, more].concat());
     let items = site.json(command);
     let names: Vec<&str> = items.texts("name");
     assert_eq!(
@@ -164,15 +152,15 @@ fn other_formats(site: &Site, schema: &Schema, command: &[&str], kind: &str) {
         "every item has a name: {command:?}"
     );
     for format in ["table", "wide", "yaml"] {
-        let answer = ask(&["-o", format]);
+        let answer = run(&["-o", format]);
         assert!(!answer.done().is_empty(), "{answer}");
     }
-    for line in ask(&["-o", "jsonl"]).done().lines() {
+    for line in run(&["-o", "jsonl"]).done().lines() {
         let value: Value = serde_json::from_str(line).expect("JSON on each line");
         let faults = schema.faults(&schema.item_of(kind), &value);
         assert!(faults.is_empty(), "{faults:#?} in {command:?} -o jsonl");
     }
-    let quiet = ask(&["-q"]).done();
+    let quiet = run(&["-q"]).done();
     let quiet: Vec<&str> = quiet.lines().collect();
     assert_eq!(quiet, names, "{command:?} -q");
     let picked = site.json(&[command, &["--fields", "name"]].concat());
@@ -185,13 +173,13 @@ fn other_formats(site: &Site, schema: &Schema, command: &[&str], kind: &str) {
     let one = format!("name={}", names.first().copied().unwrap_or_default());
     let one = site.json(&[command, &["--filter", &one]].concat());
     assert!(!one.items().is_empty(), "{command:?} --filter: {}", one.0);
-    ask(&["--fields", "nonsense"])
+    run(&["--fields", "nonsense"])
         .refused(2, "USAGE")
-        .says("fields are");
+        .stderr_has("fields are");
 }
 
-/// Commands that only look and whose answer does not change between two looks.
-const CALM: &[&str] = &[
+/// Read-only commands whose output is stable between calls.
+const STABLE: &[&str] = &[
     "status",
     "top",
     "node list",
@@ -220,35 +208,35 @@ const CALM: &[&str] = &[
 ];
 
 #[test]
-fn every_command_prints_what_the_schema_says_in_every_format() {
-    let made = made();
-    let schema = Schema::of(&made.site);
-    let hoarder = hoard(&made.site);
-    show_offer(&made.site, &schema);
+fn output_matches_schema() {
+    let fixture = fixture();
+    let schema = Schema::of(&fixture.site);
+    let hoarder = hoard(&fixture.site);
+    show_offer(&fixture.site, &schema);
     hoarder.shutdown_background();
-    let apart: BTreeSet<&str> = APART.iter().map(|(command, _)| *command).collect();
-    let asked = asked(&made);
-    let known: BTreeSet<String> = asked
+    let exempt: BTreeSet<&str> = EXEMPT.iter().map(|(command, _)| *command).collect();
+    let invocations = invocations(&fixture);
+    let known: BTreeSet<String> = invocations
         .iter()
         .map(|(command, ..)| command.replace('-', " "))
-        .chain(apart.iter().map(|command| (*command).to_owned()))
+        .chain(exempt.iter().map(|command| (*command).to_owned()))
         .collect();
     assert_eq!(
-        leaves(&made.site),
+        terminal_commands(&fixture.site),
         known,
         "a command without a check, or a check without one"
     );
     let mut seen = BTreeSet::new();
-    for (command, arguments, code, prints) in &asked {
+    for (command, arguments, code, prints) in &invocations {
         let words: Vec<&str> = command.split(' ').collect();
         let site = match words[0] {
-            "access" | "join" | "token" => &made.secure,
-            _ => &made.site,
+            "access" | "join" | "token" => &fixture.secure,
+            _ => &fixture.site,
         };
         let whole = [words.as_slice(), arguments.as_slice()].concat();
         if let Prints::Kind(kind) = *prints {
             seen.insert(kind.to_owned());
-            if CALM.contains(command) {
+            if STABLE.contains(command) {
                 other_formats(site, &schema, &whole, kind);
             }
         }
@@ -256,7 +244,7 @@ fn every_command_prints_what_the_schema_says_in_every_format() {
         let with = [&whole[..at], &["-o", "json"], &whole[at..]].concat();
         let answer = site.mete(&with);
         assert_eq!(answer.code, *code, "{answer}");
-        // One that is open is looked at above: they come and go.
+        // `show_offer` has checked an open offer.
         if *command != "offer show" {
             check(&schema, &answer, *prints);
         }
@@ -266,8 +254,7 @@ fn every_command_prints_what_the_schema_says_in_every_format() {
             assert_eq!(*placed, 2, "both pods fit: {answer}");
         }
     }
-    // Lists inside of something else are only ever shown there; ports as long as they are open; and
-    // a cluster of Kubernetes is looked at where there is one.
+    // These kinds appear only nested, during port forwarding, or with a Kubernetes cluster.
     let inner = [
         "ClaimList",
         "ElementList",
@@ -289,11 +276,11 @@ fn every_command_prints_what_the_schema_says_in_every_format() {
 }
 
 #[test]
-fn readiness_errors_and_progress_are_described_too() {
+fn readiness_errors_and_progress_match_schema() {
     let mut site = Site::dev(&[]);
     let schema = Schema::of(&site);
-    let said = site.daemon("dev").said();
-    let line = said.lines().find(|line| line.contains("DevReady"));
+    let log = site.daemon("dev").log();
+    let line = log.lines().find(|line| line.contains("DevReady"));
     let ready: Value = serde_json::from_str(line.expect("a line")).expect("JSON");
     assert_eq!(schema.faults("DevReady", &ready), Vec::<String>::new());
     for args in [&["node", "show", "nope"][..], &["node", "lsit"]] {
@@ -335,7 +322,7 @@ fn readiness_errors_and_progress_are_described_too() {
 }
 
 #[test]
-fn the_validator_finds_what_is_wrong() {
+fn validator_rejects_invalid_output() {
     let site = Site::new();
     let schema = Schema::of(&site);
     let good = json!({ "name": "mete", "version": "1", "protocols": ["p"] });
@@ -358,7 +345,7 @@ fn the_validator_finds_what_is_wrong() {
 }
 
 #[test]
-fn check_turns_what_is_amiss_into_its_exit_code_and_changes_no_data() {
+fn check_flag_sets_exit_code() {
     let mut site = Site::cluster();
     let plain = site.json(&["node", "list"]);
     let checked = site.mete(&["node", "list", "--check", "-o", "json"]);
@@ -395,20 +382,20 @@ fn check_turns_what_is_amiss_into_its_exit_code_and_changes_no_data() {
     let answer = site.mete(&["node", "list", "--check"]);
     answer
         .refused(9, "CHECK_FAILED")
-        .says(&node)
-        .says("unreachable");
+        .stderr_has(&node)
+        .stderr_has("unreachable");
     assert!(answer.stdout.contains(&node), "{answer}");
     site.mete(&["status", "--check"]).refused(9, "CHECK_FAILED");
     assert_eq!(site.mete(&["status"]).code, 0);
     for args in [&["quota", "set", "x", "--check"][..], &["dev", "--dry-run"]] {
         site.mete(args)
             .refused(2, "USAGE")
-            .says("does nothing here");
+            .stderr_has("does nothing here");
     }
 }
 
 #[test]
-fn a_watch_says_first_what_is_and_then_what_changes() {
+fn watch_prints_state_then_changes() {
     let mut site = Site::dev(&["--nodes", "0", "--fake", "1"]);
     let commands: [(&str, &[&str]); 3] = [
         ("stream", &["quota", "tree", "--watch", "-o", "json"]),
@@ -418,27 +405,27 @@ fn a_watch_says_first_what_is_and_then_what_changes() {
     for (name, args) in commands {
         site.spawn(name, args);
     }
-    let said = |site: &mut Site, name: &str, text: &str| {
+    let wait_for = |site: &mut Site, name: &str, text: &str| {
         until(&format!("{name} to say {text}"), || {
-            let said = site.daemon(name).alive()?;
-            holds(said.contains(text), || said)
+            let log = site.daemon(name).alive()?;
+            holds(log.contains(text), || log)
         });
     };
     for name in ["stream", "again"] {
-        said(&mut site, name, "\"path\":\"batch\"");
+        wait_for(&mut site, name, "\"path\":\"batch\"");
     }
     let id = site.json(&["status"]).one()["cluster_id"].clone();
     let id = id.as_str().expect("an id").to_owned();
     until("the status to be said twice", || {
-        let said = site.daemon("status").alive()?;
-        holds(said.matches(&id).count() >= 2, || said)
+        let log = site.daemon("status").alive()?;
+        holds(log.matches(&id).count() >= 2, || log)
     });
     site.mete(&["quota", "set", "late"]).done();
     for name in ["stream", "again"] {
-        said(&mut site, name, "\"path\":\"late\"");
+        wait_for(&mut site, name, "\"path\":\"late\"");
         let lines: BTreeMap<usize, Value> = site
             .daemon(name)
-            .said()
+            .log()
             .lines()
             .filter_map(|line| serde_json::from_str(line).ok())
             .enumerate()

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Promises;
+use super::Writes;
 use crate::support::trio::{MASTERS, Trio};
 use crate::support::{free_port, holds, until};
 
@@ -18,28 +18,28 @@ fn members(trio: &Trio) -> Vec<(u64, bool)> {
 }
 
 #[test]
-fn a_master_that_lost_its_directory_comes_back_under_a_new_number() {
+fn wiped_master_rejoins_with_new_id() {
     let mut trio = Trio::start(false);
-    let mut promises = Promises::default();
-    promises.make(&trio);
+    let mut writes = Writes::default();
+    writes.add(&trio);
     let leader = trio.wait_for_leader();
     let lost = MASTERS.into_iter().find(|m| *m != leader).expect("another");
-    let (name, address) = (format!("m{lost}"), trio.dialled[&lost].clone());
+    let (name, address) = (format!("m{lost}"), trio.advertised[&lost].clone());
     trio.kill(lost);
     std::fs::remove_dir_all(trio.site.path(&name)).expect("its directory");
-    promises.make(&trio);
+    writes.add(&trio);
     let state = trio.site.arg(&name);
     let join = |trio: &Trio, more: &[&str]| {
-        let at = trio.dialled[&trio.wait_for_leader()].clone();
-        let flags = ["master", "init", "--state-dir", &state, "--join", &at];
+        let peer = trio.advertised[&trio.wait_for_leader()].clone();
+        let flags = ["master", "init", "--state-dir", &state, "--join", &peer];
         let flags = [&flags[..], &["--advertise", &address], more].concat();
         trio.site.mete(&flags)
     };
-    // Under its old number it would have forgotten what it has agreed to.
+    // It must not reuse its old id, having lost its votes and log.
     let refused = join(&trio, &[]);
     refused
         .refused(6, "IN_USE")
-        .says(&format!("--replaces {name}"));
+        .stderr_has(&format!("--replaces {name}"));
     assert!(!trio.site.path(&name).exists() || members(&trio).len() == 3);
     join(&trio, &["--replaces", &name]).done();
     trio.restart(lost);
@@ -51,19 +51,19 @@ fn a_master_that_lost_its_directory_comes_back_under_a_new_number() {
             .chain([4])
             .map(|m| (m, true))
             .collect();
-        let are: BTreeSet<(u64, bool)> = members.iter().copied().collect();
-        holds(are == wanted, || format!("{members:?}"))
+        let actual: BTreeSet<(u64, bool)> = members.iter().copied().collect();
+        holds(actual == wanted, || format!("{members:?}"))
     });
-    // Its vote counts: without the old leader the two others go on.
+    // Its vote counts: the two remaining masters have a quorum without the old leader.
     trio.kill(leader);
-    promises.make(&trio);
+    writes.add(&trio);
     trio.restart(leader);
     trio.wait_until_caught_up(leader);
-    promises.check(&trio);
+    writes.check(&trio);
 }
 
-/// Waits until the cluster knows with which directory each of its masters has its seat.
-fn wait_for_births(trio: &Trio) {
+/// Waits until the cluster has recorded the identity of each master's state directory.
+fn wait_for_directory_ids(trio: &Trio) {
     let file = trio.site.arg("births");
     until("the births of all masters", || {
         let save = ["admin", "snapshot", "save", &file, "--force"];
@@ -77,11 +77,11 @@ fn wait_for_births(trio: &Trio) {
 }
 
 #[test]
-fn a_founder_that_lost_its_directory_is_not_taken_for_the_one_it_was() {
+fn wiped_master_cannot_reuse_id() {
     let mut trio = Trio::start(false);
-    let mut promises = Promises::default();
-    promises.make(&trio);
-    wait_for_births(&trio);
+    let mut writes = Writes::default();
+    writes.add(&trio);
+    wait_for_directory_ids(&trio);
     let leader = trio.wait_for_leader();
     let lost = MASTERS.into_iter().find(|m| *m != leader).expect("another");
     let (name, node) = (format!("m{lost}"), lost.to_string());
@@ -94,20 +94,23 @@ fn a_founder_that_lost_its_directory_is_not_taken_for_the_one_it_was() {
         let init = [&init[..], &["--cluster", &cluster], how].concat();
         trio.site.mete(&init).done();
         trio.restart(lost);
-        let said = trio.site.daemon(&name).exits(1);
-        assert!(said.contains("error[MASTER_REMOVED]"), "{said}");
+        let log = trio.site.daemon(&name).exits(1);
+        assert!(log.contains("error[MASTER_REMOVED]"), "{log}");
         let next = format!("--replaces {name}");
-        assert!(said.contains(&next), "it says how to come back: {said}");
+        assert!(log.contains(&next), "it says how to come back: {log}");
     };
-    // As a founder, and as one that was taken in.
+    // Both as an initial member and as an added one.
     again(&mut trio, &["--masters", &all]);
-    promises.make(&trio);
+    writes.add(&trio);
     again(&mut trio, &[]);
-    // The two others go on, and it takes its place anew.
-    promises.make(&trio);
+    // The other two keep working, and it joins as a replacement.
+    writes.add(&trio);
     std::fs::remove_dir_all(trio.site.path(&name)).expect("its directory");
-    let (at, address) = (trio.dialled[&leader].clone(), trio.dialled[&lost].clone());
-    let join = ["master", "init", "--state-dir", &state, "--join", &at];
+    let (peer, address) = (
+        trio.advertised[&leader].clone(),
+        trio.advertised[&lost].clone(),
+    );
+    let join = ["master", "init", "--state-dir", &state, "--join", &peer];
     let more = ["--advertise", &address, "--replaces", &name];
     trio.site.mete(&[&join[..], &more].concat()).done();
     trio.restart(lost);
@@ -115,10 +118,10 @@ fn a_founder_that_lost_its_directory_is_not_taken_for_the_one_it_was() {
         let members = members(&trio);
         let voters = members.iter().filter(|(_, voter)| *voter);
         let voters: BTreeSet<u64> = voters.map(|(node, _)| *node).collect();
-        let there = voters.len() == 3 && voters.contains(&4) && !voters.contains(&lost);
-        holds(there, || format!("{members:?}"))
+        let is_replaced = voters.len() == 3 && voters.contains(&4) && !voters.contains(&lost);
+        holds(is_replaced, || format!("{members:?}"))
     });
-    promises.check(&trio);
+    writes.check(&trio);
 }
 
 /// The largest file of a master's store.
@@ -139,11 +142,11 @@ fn largest(folder: &std::path::Path) -> std::path::PathBuf {
 }
 
 #[test]
-fn a_master_whose_store_is_damaged_refuses_to_start_and_says_how_to_come_back() {
+fn damaged_store_suggests_replacement() {
     let mut trio = Trio::start(false);
-    let mut promises = Promises::default();
+    let mut writes = Writes::default();
     for _ in 0..20 {
-        promises.make(&trio);
+        writes.add(&trio);
     }
     let leader = trio.wait_for_leader();
     let victim = MASTERS.into_iter().find(|m| *m != leader).expect("another");
@@ -151,42 +154,45 @@ fn a_master_whose_store_is_damaged_refuses_to_start_and_says_how_to_come_back() 
     trio.kill(victim);
     let file = largest(&trio.site.path(&format!("m{victim}")));
     let mut bytes = std::fs::read(&file).expect("the file");
-    // Everything that is not empty is turned over: no length or mark can be believed any more.
+    // Invert every nonzero byte, so that no length or marker is valid.
     for byte in bytes.iter_mut().filter(|byte| **byte != 0) {
         *byte = !*byte;
     }
     std::fs::write(&file, &bytes).expect("the file");
     trio.restart(victim);
     let name = format!("m{victim}");
-    let said = trio.site.daemon(&name).exits(1);
-    assert!(said.contains("error[STORE_DAMAGED]"), "{said}");
+    let log = trio.site.daemon(&name).exits(1);
+    assert!(log.contains("error[STORE_DAMAGED]"), "{log}");
     assert!(
-        said.contains("--replaces"),
-        "it says how to come back: {said}"
+        log.contains("--replaces"),
+        "it says how to come back: {log}"
     );
-    assert!(!said.contains("panicked"), "{said}");
-    promises.make(&trio);
-    promises.check(&trio);
+    assert!(!log.contains("panicked"), "{log}");
+    writes.add(&trio);
+    writes.check(&trio);
 }
 
 #[test]
-fn directories_and_addresses_that_cannot_serve_are_refused_and_named() {
-    let trio = Trio::found(false);
+fn invalid_directories_and_addresses_are_refused() {
+    let trio = Trio::init(false);
     let all = trio.site.address().to_owned();
     let (m1, junk) = (trio.site.arg("m1"), trio.site.arg("junk"));
     std::fs::create_dir(trio.site.path("junk")).expect("a folder");
     std::fs::write(trio.site.path("junk/file"), "mine").expect("a file");
 
-    let found = ["master", "init", "--masters", &all, "--node", "1"];
-    let found = |at: &str| trio.site.mete(&[&found[..], &["--state-dir", at]].concat());
-    found(&m1).refused(1, "STATE_DIRECTORY");
-    found(&junk).refused(1, "STATE_DIRECTORY").says("file");
+    let init = ["master", "init", "--masters", &all, "--node", "1"];
+    let init = |directory: &str| {
+        trio.site
+            .mete(&[&init[..], &["--state-dir", directory]].concat())
+    };
+    init(&m1).refused(1, "STATE_DIRECTORY");
+    init(&junk).refused(1, "STATE_DIRECTORY").stderr_has("file");
     let line = format!("master start --state-dir {junk} --listen 127.0.0.1:0");
     trio.site
         .cli(&line)
         .refused(1, "STATE_DIRECTORY")
-        .says("file");
-    let twice = format!("{},{}", trio.dialled[&1], trio.dialled[&1]);
+        .stderr_has("file");
+    let twice = format!("{},{}", trio.advertised[&1], trio.advertised[&1]);
     let line = format!("master init --state-dir x --masters {twice} --node 1");
     trio.site.cli(&line).refused(2, "USAGE");
     let line = format!("master init --state-dir x --masters {all} --node 4");
@@ -194,12 +200,12 @@ fn directories_and_addresses_that_cannot_serve_are_refused_and_named() {
 }
 
 #[test]
-fn a_master_of_another_cluster_is_told_so_and_one_directory_serves_one_process() {
-    let mut trio = Trio::found(false);
+fn foreign_and_duplicate_masters_are_refused() {
+    let mut trio = Trio::init(false);
     let all = trio.site.address().to_owned();
     let cluster = trio.cluster.clone();
     let (m1, m3) = (trio.site.arg("m1"), trio.site.arg("m3"));
-    // One that was founded for another cluster is told so, by the others and in its own log.
+    // A master of another cluster is rejected by its peers, and logs why.
     std::fs::remove_dir_all(trio.site.path("m3")).expect("its directory");
     let other = "00000000-0000-4000-8000-000000000001";
     let init = format!("master init --state-dir {m3} --masters {all} --node 3 --cluster");
@@ -209,8 +215,8 @@ fn a_master_of_another_cluster_is_told_so_and_one_directory_serves_one_process()
     }
     trio.wait_for_leader();
     until("the stranger to say that it is one", || {
-        let said = trio.site.daemon("m3").alive()?;
-        holds(said.contains(other) && said.contains(&cluster), || said)
+        let log = trio.site.daemon("m3").alive()?;
+        holds(log.contains(other) && log.contains(&cluster), || log)
     });
     trio.kill(3);
     std::fs::remove_dir_all(trio.site.path("m3")).expect("its directory");
@@ -224,27 +230,27 @@ fn a_master_of_another_cluster_is_told_so_and_one_directory_serves_one_process()
 }
 
 #[test]
-fn nobody_is_taken_out_or_in_so_that_the_majority_is_lost() {
-    let mut trio = Trio::found(false);
+fn changes_cannot_lose_quorum() {
+    let mut trio = Trio::init(false);
     for master in [1, 2] {
         trio.start_master(master);
     }
-    // m3 is dead; nobody that is needed may go, and nobody dead can lead.
+    // m3 is down, so it cannot lead and neither of the others can be removed.
     let admin = |args: &[&str]| trio.site.mete(&[&["admin"], args].concat());
     let leader = format!("m{}", trio.wait_for_leader());
     admin(&["raft", "transfer", "--to", "m3"])
         .refused(1, "BUSY")
-        .says("master 3");
+        .stderr_has("master 3");
     admin(&["raft", "transfer", "--to", "m7"]).refused(3, "NOT_FOUND");
     admin(&["member", "rm", &leader, "--yes"])
         .refused(1, "QUORUM_LOSS")
-        .says("silent: 3");
+        .stderr_has("silent: 3");
     admin(&["member", "rm", "m7", "--yes"]).refused(3, "NOT_FOUND");
     admin(&["member", "promote", "m7"]).refused(3, "NOT_FOUND");
-    admin(&["member", "add", &trio.dialled[&1]])
+    admin(&["member", "add", &trio.advertised[&1]])
         .refused(6, "IN_USE")
-        .says("--replaces m1");
-    // One that was taken in and has not come yet keeps its number when that is asked for again.
+        .stderr_has("--replaces m1");
+    // Adding a master again before it has started returns the same id.
     let fourth = format!("127.0.0.1:{}", free_port());
     let add = || trio.site.json(&["admin", "member", "add", &fourth]);
     assert_eq!(add().one()["id"], 4);
@@ -259,9 +265,9 @@ fn nobody_is_taken_out_or_in_so_that_the_majority_is_lost() {
 }
 
 #[test]
-fn what_is_asked_of_the_seats_during_an_election_is_judged_by_the_leader_that_comes() {
+fn new_leader_decides_pending_changes() {
     let mut trio = Trio::start(false);
-    // Each of the two that are left is needed, and the dead one cannot lead.
+    // Both remaining masters are needed, and the dead one cannot lead.
     type Call = fn(&Trio, u64, u64) -> Result<(), tonic::Status>;
     let calls: [(Call, &str); 2] = [
         (
@@ -274,21 +280,25 @@ fn what_is_asked_of_the_seats_during_an_election_is_judged_by_the_leader_that_co
         ),
     ];
     for (call, why) in calls {
-        let (dead, answers) = trio.ask_during_an_election(call);
-        let said = answers.into_iter().map(|answer| {
+        let (dead, answers) = trio.call_during_election(call);
+        let errors = answers.into_iter().map(|answer| {
             let refused = answer.expect_err("it is refused");
             refused.message().to_owned()
         });
-        let said: Vec<String> = said.collect();
-        let judged = said.iter().filter(|said| said.contains(why));
-        assert_eq!(judged.count(), 1, "by the one that leads then: {said:?}");
+        let errors: Vec<String> = errors.collect();
+        let matching = errors.iter().filter(|errors| errors.contains(why));
+        assert_eq!(
+            matching.count(),
+            1,
+            "by the one that leads then: {errors:?}"
+        );
         trio.restart(dead);
         trio.wait_until_caught_up(dead);
         assert!(members(&trio).iter().all(|(_, voter)| *voter));
     }
 }
 
-/// Takes out everyone but the leader, which must stay.
+/// Removes all masters but the leader, which cannot be removed.
 fn down_to_one(trio: &Trio, leader: &str) {
     let admin = |args: &[&str]| trio.site.mete(&[&["admin"], args].concat());
     admin(&["member", "rm", "m3", "--yes"]).done();

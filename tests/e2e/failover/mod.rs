@@ -27,7 +27,7 @@ fn rounds() -> u64 {
 }
 
 /// Agents, the batch framework, and a service of two tasks that write their pids.
-fn furnish(trio: &mut Trio) {
+fn start_workload(trio: &mut Trio) {
     for name in ["n1", "n2"] {
         trio.site.start_agent(name, SHARE);
     }
@@ -42,8 +42,8 @@ fn furnish(trio: &mut Trio) {
     trio.site.spawn("calm", &[&flags[..], &[&script]].concat());
 }
 
-/// The processes of the service, each with its start.
-fn calm(trio: &Trio) -> Vec<(u32, u64)> {
+/// The PIDs and start times of the service's processes.
+fn service_processes(trio: &Trio) -> Vec<(u32, u64)> {
     until("the service to run", || {
         let text = std::fs::read_to_string(trio.site.path("work/pids")).unwrap_or_default();
         let pids: Vec<(u32, u64)> = text
@@ -75,16 +75,16 @@ fn submit_array(trio: &Trio, name: &str) -> String {
 }
 
 /// How many elements have begun.
-fn begun(trio: &Trio, name: &str) -> usize {
+fn started(trio: &Trio, name: &str) -> usize {
     let file = |index: usize| trio.site.path("work").join(format!("{name}.{index}"));
     (0..ELEMENTS).filter(|index| file(*index).exists()).count()
 }
 
 /// Waits until a part of the array has begun.
-fn wait_for_the_middle(trio: &Trio, name: &str) {
+fn wait_for_progress(trio: &Trio, name: &str) {
     until("some elements to have begun", || {
-        let begun = begun(trio, name);
-        holds(begun >= ELEMENTS / 8, || format!("{begun} have begun"))
+        let started = started(trio, name);
+        holds(started >= ELEMENTS / 8, || format!("{started} have begun"))
     });
 }
 
@@ -117,29 +117,26 @@ fn check_array(trio: &Trio, job: &str, name: &str) {
     assert_eq!(row["completed"].as_u64(), Some(done as u64), "{row}");
 }
 
-/// A role that was acknowledged must be there for ever, one that was refused never.
+/// Role changes by outcome. Acknowledged roles must persist, and refused ones must never appear.
 #[derive(Default)]
-struct Promises {
-    kept: Vec<String>,
-    /// Refused because nobody leads: must never be there.
+struct Writes {
+    acknowledged: Vec<String>,
+    /// Refused for lack of a leader.
     refused: Vec<String>,
 }
 
-impl Promises {
-    fn make(&mut self, trio: &Trio) {
-        let role = format!("kept-{}", self.kept.len());
+impl Writes {
+    fn add(&mut self, trio: &Trio) {
+        let role = format!("kept-{}", self.acknowledged.len());
         trio.site.mete(&["quota", "set", &role]).done();
-        self.kept.push(role);
+        self.acknowledged.push(role);
     }
 
     fn check(&self, trio: &Trio) {
         let roles = trio.site.json(&["quota", "tree"]);
         let roles = roles.texts("path");
-        for promised in &self.kept {
-            assert!(
-                roles.contains(&promised.as_str()),
-                "{promised} is lost: {roles:?}"
-            );
+        for role in &self.acknowledged {
+            assert!(roles.contains(&role.as_str()), "{role} is lost: {roles:?}");
         }
         for refused in &self.refused {
             assert!(
@@ -150,9 +147,9 @@ impl Promises {
     }
 }
 
-fn user_is_served(trio: &mut Trio, name: &str, code: i32) {
-    let said = trio.site.daemon(name).exits(code);
-    assert!(!said.contains("error["), "{name}: {said}");
+fn check_client(trio: &mut Trio, name: &str, code: i32) {
+    let log = trio.site.daemon(name).exits(code);
+    assert!(!log.contains("error["), "{name}: {log}");
 }
 
 /// The leader first, then the leader and another one, then any one or two.
@@ -173,13 +170,13 @@ fn victims(round: u64, leader: u64, rng: &mut Rng) -> Vec<u64> {
 }
 
 #[test]
-fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twice() {
+fn array_survives_master_crashes() {
     let mut rng = Rng::from_env();
     let mut trio = Trio::start(false);
-    furnish(&mut trio);
-    let before = calm(&trio);
+    start_workload(&mut trio);
+    let before = service_processes(&trio);
     let checker = Checker::start(&trio);
-    let mut promises = Promises::default();
+    let mut writes = Writes::default();
     for round in 0..rounds().max(2) {
         let name = format!("a{round}");
         let job = submit_array(&trio, &name);
@@ -188,7 +185,7 @@ fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twic
         let script = "echo out; sleep 4; exit 7";
         trio.site
             .spawn(&runs, &["run", "--cpus", "0.05", "--", "sh", "-c", script]);
-        wait_for_the_middle(&trio, &name);
+        wait_for_progress(&trio, &name);
 
         let leader = trio.wait_for_leader();
         let victims = victims(round, leader, &mut rng);
@@ -197,37 +194,41 @@ fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twic
             trio.kill(*victim);
         }
         if victims.len() == 1 {
-            promises.make(&trio);
+            writes.add(&trio);
         } else {
             let role = format!("never-{round}");
             let refused = trio.site.mete(&["quota", "set", &role, "--timeout", "3s"]);
             match refused.code {
                 4 => {
                     refused.refused(4, "NO_LEADER");
-                    promises.refused.push(role);
+                    writes.refused.push(role);
                 }
                 _ => drop(
                     refused
                         .refused(7, "TIMED_OUT")
-                        .says("may still take effect"),
+                        .stderr_has("may still take effect"),
                 ),
             }
             for victim in &victims {
                 trio.restart(*victim);
             }
-            promises.make(&trio);
+            writes.add(&trio);
         }
         check_array(&trio, &job, &name);
-        user_is_served(&mut trio, &waits, 2);
-        user_is_served(&mut trio, &runs, 7);
+        check_client(&mut trio, &waits, 2);
+        check_client(&mut trio, &runs, 7);
         if victims.len() == 1 {
             trio.restart(victims[0]);
         }
         for victim in victims {
             trio.wait_until_caught_up(victim);
         }
-        promises.check(&trio);
-        assert_eq!(calm(&trio), before, "the service keeps its processes");
+        writes.check(&trio);
+        assert_eq!(
+            service_processes(&trio),
+            before,
+            "the service keeps its processes"
+        );
     }
     until("the nodes to hold the service and nothing else", || {
         let nodes = trio.site.json(&["node", "list"]);
@@ -242,31 +243,31 @@ fn any_masters_are_killed_under_a_running_array_and_nothing_is_lost_or_done_twic
 }
 
 #[test]
-fn a_leader_that_was_stopped_for_a_while_answers_nothing_stale() {
+fn paused_leader_serves_no_stale_reads() {
     let trio = Trio::start(false);
     for round in 0..rounds() {
         let old = trio.wait_for_leader();
         trio.site.signal(&format!("m{old}"), Signal::STOP);
         let new = trio.wait_for_leader_but(old);
         let role = format!("new-{round}");
-        // The user is given all three, the stopped one among them.
+        // The client has all three addresses, including the paused master's.
         trio.site.mete(&["quota", "set", &role]).done();
         let status = trio.site.json(&["status"]);
         assert_eq!(
             status.one()["leader_address"],
-            *trio.dialled[&new],
+            *trio.advertised[&new],
             "{:?}",
             status.0
         );
 
-        // Asked while it is stopped, so that this is the first thing it sees when it goes on.
+        // Send requests during the pause, so that it handles them as soon as it resumes.
         std::thread::scope(|scope| {
-            let asked: Vec<_> = (0..4)
+            let pending: Vec<_> = (0..4)
                 .map(|_| scope.spawn(|| trio.roles(old, false)))
                 .collect();
             std::thread::sleep(Duration::from_millis(300));
             trio.site.signal(&format!("m{old}"), Signal::CONT);
-            for answer in asked {
+            for answer in pending {
                 if let Ok(roles) = answer.join().expect("no panic") {
                     assert!(roles.contains(&role), "stale: {roles:?} without {role}");
                 }
@@ -284,10 +285,10 @@ fn a_leader_that_was_stopped_for_a_while_answers_nothing_stale() {
 }
 
 #[test]
-fn a_master_that_stands_still_does_not_hide_what_the_last_one_shows() {
+fn status_skips_paused_master() {
     let mut trio = Trio::start(false);
     trio.wait_for_leader();
-    // The first one is asked first.
+    // The client tries m1 first.
     trio.site.signal("m1", Signal::STOP);
     trio.kill(3);
     let status = trio.site.json(&["status"]);
@@ -295,49 +296,49 @@ fn a_master_that_stands_still_does_not_hide_what_the_last_one_shows() {
     trio.site.signal("m1", Signal::CONT);
 }
 
-/// Case 55. A process that is stopped still takes connections.
+/// A paused process still accepts connections.
 #[test]
-fn a_framework_whose_leader_stands_still_is_with_the_next_one_within_15_seconds() {
+fn framework_leaves_paused_leader_quickly() {
     let trio = Trio::start(false);
     let old = trio.wait_for_leader();
     trio.site.mete(&["quota", "set", "dev"]).done();
-    let masters = trio.dialled.values().cloned().collect();
+    let masters = trio.advertised.values().cloned().collect();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut config = SessionConfig::new(masters, "waits", "dev");
-        // It hears from the others who leads, long before the silence alone would tell.
+        // It must learn the new leader from the other masters, long before this timeout.
         config.silence = Duration::from_secs(20);
         let mut raw = Raw::open_with(config).await;
         trio.site.signal(&format!("m{old}"), Signal::STOP);
         let stopped = Instant::now();
         raw.until("the next leader", |raw| (raw.connected > 1).then_some(()))
             .await;
-        let took = stopped.elapsed();
-        assert!(took < Duration::from_secs(15), "{took:?}");
+        let elapsed = stopped.elapsed();
+        assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
     });
 }
 
 #[test]
-fn agents_and_frameworks_that_know_one_master_learn_of_the_others() {
+fn clients_discover_other_masters() {
     let mut trio = Trio::start(false);
     let all = trio.site.address().to_owned();
     let only = trio.wait_for_leader();
-    let address = trio.dialled[&only].clone();
+    let address = trio.advertised[&only].clone();
     trio.site.set_address(&address);
-    furnish(&mut trio);
-    let before = calm(&trio);
+    start_workload(&mut trio);
+    let before = service_processes(&trio);
     trio.kill(only);
     trio.site.set_address(&all);
     trio.wait_for_leader();
     for name in ["n1", "n2"] {
         trio.site.wait_for_node(name, "ready");
     }
-    runs(&trio, 5);
-    assert_eq!(calm(&trio), before);
+    run_task(&trio, 5);
+    assert_eq!(service_processes(&trio), before);
 }
 
-/// A task runs from its submission to its end.
-fn runs(trio: &Trio, code: i32) {
+/// Runs a task and checks its exit code.
+fn run_task(trio: &Trio, code: i32) {
     let script = format!("exit {code}");
     let ran = trio
         .site
@@ -345,78 +346,78 @@ fn runs(trio: &Trio, code: i32) {
     assert_eq!(ran.code, code, "{ran}");
 }
 
-/// A leader that is cut off from both others in this way acknowledges nothing; the others go on.
-fn cut_off(trio: &Trio, promises: &mut Promises, cut: impl Fn(&str, &str)) {
+/// Isolates the leader with `cut`. It must acknowledge nothing, and the others must continue.
+fn cut_off(trio: &Trio, writes: &mut Writes, cut: impl Fn(&str, &str)) {
     let old = trio.wait_for_leader();
     let name = format!("m{old}");
     for other in MASTERS.into_iter().filter(|other| *other != old) {
         cut(&name, &format!("m{other}"));
     }
-    let user = format!("user-{}", promises.kept.len());
+    let user = format!("user-{}", writes.acknowledged.len());
     std::thread::scope(|scope| {
-        // His call is taken by the old leader, which never knows what becomes of it.
-        let asked = scope.spawn(|| trio.site.mete(&["quota", "set", &user]));
-        ask_who_is_cut_off(trio, promises, old);
-        asked.join().expect("an answer").done();
+        // The old leader accepts this request and never learns its outcome.
+        let pending = scope.spawn(|| trio.site.mete(&["quota", "set", &user]));
+        write_to_old_leader(trio, writes, old);
+        pending.join().expect("an answer").done();
     });
-    promises.kept.push(user);
+    writes.acknowledged.push(user);
     let refused = trio
         .set_role(old, "minority")
         .expect_err("it has no majority");
     assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
     trio.roles(old, false)
         .expect_err("nor may it answer what it had");
-    promises.make(trio);
+    writes.add(trio);
     for node in ["n1", "n2"] {
         trio.site.wait_for_node(node, "ready");
     }
-    runs(trio, 3);
+    run_task(trio, 3);
     trio.relay().heal();
     trio.wait_until_caught_up(old);
-    promises.check(trio);
+    writes.check(trio);
 }
 
-/// Asked until another one leads, and after that: nothing may be acknowledged and lost.
-fn ask_who_is_cut_off(trio: &Trio, promises: &mut Promises, old: u64) {
-    let began = Instant::now();
-    let mut tried = 0;
+/// Writes to the old leader until another is elected, and records every acknowledged write.
+fn write_to_old_leader(trio: &Trio, writes: &mut Writes, old: u64) {
+    let started = Instant::now();
+    let mut attempts = 0;
     let new = loop {
-        tried += 1;
-        let role = format!("cut-{}-{tried}", promises.kept.len());
+        attempts += 1;
+        let role = format!("cut-{}-{attempts}", writes.acknowledged.len());
         if trio.set_role(old, &role).is_ok() {
-            promises.kept.push(role);
+            writes.acknowledged.push(role);
         }
         let leader = trio.leader();
         if let Some(new) = leader.filter(|new| *new != old) {
             break new;
         }
         assert!(
-            began.elapsed() < crate::support::DEADLINE,
+            started.elapsed() < crate::support::DEADLINE,
             "nobody else leads"
         );
     };
     eprintln!(
         "m{old} was cut off, m{new} leads after {:?}",
-        began.elapsed()
+        started.elapsed()
     );
 }
 
 #[test]
-fn who_asks_a_follower_while_nobody_leads_is_answered_as_soon_as_somebody_does() {
+fn requests_wait_for_election() {
     let mut trio = Trio::start(false);
     trio.site.spawn("watches", &["events", "-f"]);
     for round in 0..4 {
-        let (dead, answers) = trio.ask_during_an_election(|trio, follower, _| {
+        let (dead, answers) = trio.call_during_election(|trio, follower, _| {
             trio.set_role(follower, &format!("asked-{round}-{follower}"))
         });
         let mut done = 0;
         for answer in answers {
-            // One of them leads then, and the other one names it.
+            // One becomes the leader, and the other redirects to it.
             match answer {
                 Ok(()) => done += 1,
                 Err(refused) => {
-                    let said = refused.message();
-                    assert!(said.contains("the leader of term"), "{refused}");
+                    let message = refused.message();
+                    assert!(message.contains("the leader of term"), "{refused}");
                 }
             }
         }
@@ -424,48 +425,48 @@ fn who_asks_a_follower_while_nobody_leads_is_answered_as_soon_as_somebody_does()
         trio.restart(dead);
         trio.wait_until_caught_up(dead);
     }
-    let watched = trio.site.daemon("watches").said();
+    let watched = trio.site.daemon("watches").log();
     assert!(!watched.contains("error["), "events -f goes on: {watched}");
 }
 
 #[test]
-fn partitions_cost_time_and_nothing_else() {
+fn partitions_only_cause_delay() {
     let mut trio = Trio::start(true);
-    furnish(&mut trio);
-    let before = calm(&trio);
+    start_workload(&mut trio);
+    let before = service_processes(&trio);
     let checker = Checker::start(&trio);
-    let mut promises = Promises::default();
+    let mut writes = Writes::default();
     for _ in 0..rounds().div_ceil(2) {
-        let job = submit_array(&trio, &format!("p{}", promises.kept.len()));
-        let name = format!("p{}", promises.kept.len());
-        wait_for_the_middle(&trio, &name);
-        cut_off(&trio, &mut promises, |leader, other| {
+        let job = submit_array(&trio, &format!("p{}", writes.acknowledged.len()));
+        let name = format!("p{}", writes.acknowledged.len());
+        wait_for_progress(&trio, &name);
+        cut_off(&trio, &mut writes, |leader, other| {
             trio.relay().cut_both(leader, other)
         });
         check_array(&trio, &job, &name);
-        // What the leader says does not arrive; then what it should hear does not.
-        cut_off(&trio, &mut promises, |leader, other| {
+        // A one-way partition that drops the leader's messages.
+        cut_off(&trio, &mut writes, |leader, other| {
             trio.relay().cut(leader, other)
         });
 
-        // Nobody but the leader hears one follower: nothing changes hands for ever.
+        // A cut between the followers must not change the leader.
         let leader = trio.wait_for_leader();
         let others: Vec<u64> = MASTERS.into_iter().filter(|m| *m != leader).collect();
         let pair = (format!("m{}", others[0]), format!("m{}", others[1]));
         trio.relay().cut_both(&pair.0, &pair.1);
-        promises.make(&trio);
-        runs(&trio, 4);
+        writes.add(&trio);
+        run_task(&trio, 4);
         assert_eq!(trio.leader(), Some(leader), "a link that it does not need");
         trio.relay().heal();
 
         // Slow, but everything works.
         for other in &others {
-            let by = Duration::from_millis(60);
+            let delay = Duration::from_millis(60);
             trio.relay()
-                .slow(&format!("m{leader}"), &format!("m{other}"), by);
+                .slow(&format!("m{leader}"), &format!("m{other}"), delay);
         }
-        promises.make(&trio);
-        runs(&trio, 5);
+        writes.add(&trio);
+        run_task(&trio, 5);
         assert_eq!(
             trio.leader(),
             Some(leader),
@@ -476,14 +477,18 @@ fn partitions_cost_time_and_nothing_else() {
         // Connections that break all the time, to the agents too.
         let leader = format!("m{leader}");
         for (one, other) in [("n1", &leader), ("batch", &leader), (&*pair.0, &leader)] {
-            trio.relay().break_some(one, other, 15);
+            trio.relay().break_connections(one, other, 15);
         }
-        let name = format!("q{}", promises.kept.len());
+        let name = format!("q{}", writes.acknowledged.len());
         let job = submit_array(&trio, &name);
         check_array(&trio, &job, &name);
         trio.relay().heal();
-        promises.check(&trio);
-        assert_eq!(calm(&trio), before, "the service keeps its processes");
+        writes.check(&trio);
+        assert_eq!(
+            service_processes(&trio),
+            before,
+            "the service keeps its processes"
+        );
     }
     checker.end();
 }

@@ -54,17 +54,17 @@ fn jobs_never_share(containers: Option<Release>, kinds: [&str; 2]) {
 }
 
 #[test]
-fn processes_see_exactly_their_gpus_across_agent_restarts() {
+fn processes_see_only_granted_gpus() {
     jobs_never_share(None, [PROCESS; 2]);
 }
 
 #[test]
-fn containers_see_exactly_their_gpus_across_agent_restarts() {
+fn containers_see_only_granted_gpus() {
     jobs_never_share(Some(Release::Packaged), [KINDS[1], PROCESS]);
 }
 
 #[test]
-fn a_non_root_agent_selects_gpus_by_uuid() {
+fn rootless_agent_selects_by_uuid() {
     let Some(_fixture) = Fixture::new(None) else {
         return;
     };
@@ -78,7 +78,7 @@ fn a_non_root_agent_selects_gpus_by_uuid() {
 }
 
 #[test]
-fn executors_and_mpi_ranks_see_their_own_gpus() {
+fn executors_and_ranks_are_isolated() {
     let Some(mut fixture) = Fixture::new(None) else {
         return;
     };
@@ -114,7 +114,7 @@ fn executors_and_mpi_ranks_see_their_own_gpus() {
 }
 
 #[test]
-fn static_gpus_and_mig_instances_get_all_of_their_nodes() {
+fn static_and_mig_device_nodes() {
     let Some(mut fixture) = Fixture::new(Some(Release::Built)) else {
         return;
     };
@@ -137,7 +137,7 @@ fn static_gpus_and_mig_instances_get_all_of_their_nodes() {
 }
 
 #[test]
-fn an_amd_gpu_comes_with_kfd_and_the_render_group() {
+fn amd_gets_kfd_and_render_group() {
     let Some(mut fixture) = Fixture::new(Some(Release::Packaged)) else {
         return;
     };
@@ -166,7 +166,7 @@ fn an_amd_gpu_comes_with_kfd_and_the_render_group() {
 }
 
 #[test]
-fn a_task_without_a_usable_gpu_fails_before_it_starts() {
+fn unusable_gpu_fails_launch() {
     let Some(mut fixture) = Fixture::new(Some(Release::Packaged)) else {
         return;
     };
@@ -184,7 +184,7 @@ fn a_task_without_a_usable_gpu_fails_before_it_starts() {
 }
 
 #[test]
-fn a_static_uuid_that_the_driver_does_not_report_fails_its_task() {
+fn unknown_static_uuid_fails_launch() {
     let Some(mut fixture) = Fixture::new(None) else {
         return;
     };
@@ -194,7 +194,7 @@ fn a_static_uuid_that_the_driver_does_not_report_fails_its_task() {
 }
 
 #[test]
-fn cdi_mount_points_are_created_only_in_the_tasks_namespace() {
+fn cdi_mounts_stay_in_namespace() {
     let Some(mut fixture) = Fixture::new(None) else {
         return;
     };
@@ -223,7 +223,7 @@ fn cdi_mount_points_are_created_only_in_the_tasks_namespace() {
 }
 
 #[test]
-fn fuse_and_infiniband_need_no_grant_unless_they_are_managed() {
+fn unmanaged_common_devices_need_no_grant() {
     let maximum = getrlimit(Resource::Memlock).maximum;
     let current = Some(32 << 10);
     setrlimit(Resource::Memlock, Rlimit { current, maximum }).expect("a lower soft limit");
@@ -268,7 +268,7 @@ fn fuse_and_infiniband_need_no_grant_unless_they_are_managed() {
 }
 
 #[test]
-fn the_common_devices_can_be_replaced() {
+fn common_devices_are_configurable() {
     let nodes = "/dev/fuse /dev/nvidia0 /dev/nvidiactl";
     for (list, open) in [("", ""), ("'/dev/nvidia*'", "/dev/nvidiactl")] {
         // Each fixture moves its thread onto a new node.

@@ -106,7 +106,7 @@ fn shared(strategy: &str) -> Option<(Plugin, Fixture)> {
 }
 
 #[test]
-fn time_sliced_replicas_of_one_gpu_are_numbered_once() {
+fn time_sliced_replicas_count_once() {
     let Some((_plugin, fixture)) = shared("timeSlicing") else {
         return;
     };
@@ -117,7 +117,7 @@ fn time_sliced_replicas_of_one_gpu_are_numbered_once() {
 }
 
 #[test]
-fn mps_clients_reach_the_daemons_files() {
+fn mps_files_are_mounted() {
     let Some((_plugin, fixture)) = shared("mps") else {
         return;
     };
@@ -136,7 +136,7 @@ fn mps_clients_reach_the_daemons_files() {
 }
 
 #[test]
-fn a_mig_instance_of_the_plugin_is_usable() {
+fn plugin_mig_instance_is_usable() {
     let Some(mut fixture) = fixture(Release::Built) else {
         return;
     };
@@ -159,14 +159,14 @@ fn start_without_nvml(fixture: &mut Fixture) {
     fixture
         .node
         .sh("mkdir /run/lib; cc -shared -o /run/lib/libnvidia-ml.so.1 -x c /dev/null");
-    let way = ["env", "LD_LIBRARY_PATH=/run/lib"].map(str::to_owned);
-    fixture.site.place("n1", way.into());
+    let prefix = ["env", "LD_LIBRARY_PATH=/run/lib"].map(str::to_owned);
+    fixture.site.set_prefix("n1", prefix.into());
     fixture.start("");
 }
 
 /// The GPU Operator's defaults: the host has no driver libraries, and the plugin returns nodes.
 #[test]
-fn a_containerized_driver_is_left_to_nvidias_runtime() {
+fn containerized_driver_uses_nvidia_runtime() {
     let Some(mut fixture) = fixture(Release::Built) else {
         return;
     };
@@ -180,7 +180,7 @@ fn a_containerized_driver_is_left_to_nvidias_runtime() {
 }
 
 #[test]
-fn a_gpu_that_the_agent_cannot_resolve_fails_its_task() {
+fn unresolved_gpu_fails_launch() {
     let Some(mut fixture) = fixture(Release::Built) else {
         return;
     };
@@ -192,7 +192,7 @@ fn a_gpu_that_the_agent_cannot_resolve_fails_its_task() {
 }
 
 #[test]
-fn a_generated_cdi_spec_works() {
+fn generated_cdi_spec_works() {
     let Some(mut fixture) = fixture(Release::Built) else {
         return;
     };
@@ -210,8 +210,8 @@ fn a_generated_cdi_spec_works() {
     }
 
     // Without a mount namespace, the Vulkan file stays where the host has it.
-    let way = ["env", "METE_TASKS__VIEW=host"].map(str::to_owned);
-    fixture.site.place("n1", way.into());
+    let prefix = ["env", "METE_TASKS__VIEW=host"].map(str::to_owned);
+    fixture.site.set_prefix("n1", prefix.into());
     fixture.site.restart("n1");
     fixture.site.wait_for_agent("n1");
     let script = "[ ! -e /etc/vulkan/icd.d/nvidia_icd.json ] && echo $CUDA_VISIBLE_DEVICES";

@@ -3,7 +3,7 @@
 use crate::support::{Site, holds, until};
 
 #[test]
-fn a_job_held_by_its_throttle_says_so_and_what_is_not_there_is_not_found() {
+fn throttle_and_unknown_names_are_reported() {
     let site = Site::dev(&["--nodes", "1"]);
     let flags = [
         "submit", "--name", "thr", "--array", "0-9%2", "--cpus", "0.1",
@@ -13,11 +13,11 @@ fn a_job_held_by_its_throttle_says_so_and_what_is_not_there_is_not_found() {
         .done();
     until("the throttle to be what it waits for", || {
         let why = site.mete(&["why", "job", &job]);
-        let told = why.stdout.contains("8 wait: at most 2 run at a time");
-        holds(told, || why.to_string())
+        let is_throttled = why.stdout.contains("8 wait: at most 2 run at a time");
+        holds(is_throttled, || why.to_string())
     });
-    for told in [&["ps"][..], &["batch", "show", &job]] {
-        let shown = site.mete(told).done();
+    for args in [&["ps"][..], &["batch", "show", &job]] {
+        let shown = site.mete(args).done();
         assert!(shown.contains("THROTTLED"), "{shown}");
     }
     let jobs = site.json(&["ps"]);
@@ -30,13 +30,15 @@ fn a_job_held_by_its_throttle_says_so_and_what_is_not_there_is_not_found() {
 
     site.cli("task kill --label a=b --framework nope --yes")
         .refused(3, "NOT_FOUND")
-        .says("nope");
+        .stderr_has("nope");
     let history = ["offer", "history", "--framework", "nope"];
-    site.mete(&history).refused(3, "NOT_FOUND").says("nope");
+    site.mete(&history)
+        .refused(3, "NOT_FOUND")
+        .stderr_has("nope");
 }
 
 #[test]
-fn why_says_that_a_job_has_failed() {
+fn why_reports_failed_job() {
     let site = Site::dev(&["--nodes", "1"]);
     let job = site.sh("submit --cpus 0.1", "exit 2").done();
     site.wait_for_reason(&job, &format!("job {job} has failed"));

@@ -5,18 +5,18 @@ use serde_json::Value;
 use crate::support::command::Answer;
 use crate::support::{Site, holds, until};
 
-/// `submit --dry-run` with these flags, for people, and the item that programs get.
-fn tried(site: &Site, flags: &[&str]) -> (Answer, Value) {
-    let asked = [&["submit", "--dry-run"], flags, &["--", "sleep", "1000"]].concat();
-    let told = site.mete(&asked);
-    let answer = site.mete(&[&["-o", "json"], &asked[..]].concat());
-    assert_eq!(told.code, answer.code, "{told}");
+/// Runs `submit --dry-run`, and returns its text output and its JSON item.
+fn dry_run(site: &Site, flags: &[&str]) -> (Answer, Value) {
+    let args = [&["submit", "--dry-run"], flags, &["--", "sleep", "1000"]].concat();
+    let output = site.mete(&args);
+    let answer = site.mete(&[&["-o", "json"], &args[..]].concat());
+    assert_eq!(output.code, answer.code, "{output}");
     let envelope: Value = serde_json::from_str(&answer.stdout).expect("JSON");
-    (told, envelope["items"][0].clone())
+    (output, envelope["items"][0].clone())
 }
 
 #[test]
-fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
+fn forecasts_start_wait_or_never() {
     let site = Site::dev(&["--nodes", "1"]);
     let node = site.json(&["node", "show", "n1"]);
     let total = &node.one()["total"]["cpu_milli"];
@@ -24,8 +24,8 @@ fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
     let cpus = |milli: u64| format!("{}.{:03}", milli / 1000, milli % 1000);
     let (half, whole) = (cpus(total / 2), cpus(total));
 
-    let (told, item) = tried(&site, &["--cpus", &half, "--array", "0-4"]);
-    assert_eq!((told.code, item["outlook"].as_str()), (0, Some("STARTS")));
+    let (output, item) = dry_run(&site, &["--cpus", &half, "--array", "0-4"]);
+    assert_eq!((output.code, item["outlook"].as_str()), (0, Some("STARTS")));
     assert_eq!(
         (&item["starting"], &item["elements"]),
         (&2.into(), &5.into())
@@ -33,24 +33,24 @@ fn a_submit_that_is_only_tried_says_when_it_would_start_or_that_it_never_can() {
     assert_eq!(item["nodes"][0]["node"], "n1");
     assert_eq!(item["reasons"][0]["code"], "NO_CAPACITY", "of the others");
 
-    let (told, item) = tried(&site, &["--cpus", "5000"]);
-    assert_eq!((told.code, item["outlook"].as_str()), (8, Some("NEVER")));
+    let (output, item) = dry_run(&site, &["--cpus", "5000"]);
+    assert_eq!((output.code, item["outlook"].as_str()), (8, Some("NEVER")));
     let amount = &item["reasons"][0]["amounts"][0];
     assert_eq!(amount["want"], 5_000_000);
     assert_eq!(amount["have"], total);
     let file = site.arg("huge.toml");
     let text = "name = \"huge\"\n[run]\ncommand = [\"true\"]\n[task]\ngpus = 1000\n";
     std::fs::write(&file, text).expect("a file");
-    let told = site.mete(&["submit", "--dry-run", &file]);
-    assert_eq!(told.code, 8, "a job file too: {told}");
+    let output = site.mete(&["submit", "--dry-run", &file]);
+    assert_eq!(output.code, 8, "a job file too: {output}");
 
     let full = site
         .cli(&format!("submit --name full --cpus {whole} -- sleep 1000"))
         .done();
     until("the node to be full", || {
-        let (told, item) = tried(&site, &["--cpus", &half]);
-        assert_eq!(told.code, 0, "{told}");
-        holds(item["outlook"] == "WAITS", || told.to_string())
+        let (output, item) = dry_run(&site, &["--cpus", &half]);
+        assert_eq!(output.code, 0, "{output}");
+        holds(item["outlook"] == "WAITS", || output.to_string())
     });
     let jobs = site.json(&["ps"]);
     assert_eq!(jobs.texts("job"), [full.as_str()], "a trial leaves no job");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::support::trio::Trio;
 use crate::support::{Site, holds, until};
 
-/// What is checked before an upgrade, by name.
+/// The names of the upgrade checks.
 const CHECKS: [&str; 8] = [
     "disks", "lag", "leader", "masters", "members", "nodes", "quorum", "releases",
 ];
@@ -23,13 +23,13 @@ fn checks(site: &Site) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn an_upgrade_is_safe_with_three_masters_and_not_with_one_of_them_gone() {
+fn upgrade_check_needs_all_masters() {
     let mut trio = Trio::start(false);
     until("three masters that have caught up", || {
         let checks = checks(&trio.site);
         let is_whole = checks.keys().eq(&CHECKS);
-        let fine = checks.values().all(|result| result == "OK");
-        holds(fine && is_whole, || format!("{checks:?}"))
+        let ok = checks.values().all(|result| result == "OK");
+        holds(ok && is_whole, || format!("{checks:?}"))
     });
     let safe = trio.site.mete(&["admin", "upgrade", "check", "--check"]);
     assert!(safe.done().contains("safe: stop one master"), "{safe}");
@@ -52,7 +52,7 @@ fn an_upgrade_is_safe_with_three_masters_and_not_with_one_of_them_gone() {
 }
 
 #[test]
-fn a_job_of_a_protected_cluster_is_cancelled_only_by_who_gives_its_name() {
+fn protected_context_must_be_named() {
     let site = Site::dev(&["--nodes", "1"]);
     let submit = || {
         let flags = ["submit", "--cpus", "0.1", "--", "sleep", "1000"];
@@ -68,13 +68,13 @@ fn a_job_of_a_protected_cluster_is_cancelled_only_by_who_gives_its_name() {
     let protect = ["context", "set", "prod", "--protected", "--master", &master];
     site.mete(&protect).done();
     let job = submit();
-    // Also where only the master's address says which cluster is meant.
+    // This also applies when only the master's address identifies the cluster.
     for flags in [&[][..], &["--yes"], &["--context", "prod"]] {
         let refused = site.mete(&[&["batch", "cancel", &job][..], flags].concat());
         refused
             .refused(2, "USAGE")
-            .says("context 'prod' is protected");
-        refused.says(&format!("job {job} will be cancelled"));
+            .stderr_has("context 'prod' is protected");
+        refused.stderr_has(&format!("job {job} will be cancelled"));
     }
     site.mete(&["batch", "cancel", &job, "--dry-run"]).done();
     assert!(["PENDING", "RUNNING"].contains(&state(&job).as_str()));
@@ -87,7 +87,7 @@ fn a_job_of_a_protected_cluster_is_cancelled_only_by_who_gives_its_name() {
     });
 }
 
-/// The facts of a part's lines.
+/// The payloads of one part of a bundle.
 fn parts<'a>(lines: &'a [Value], part: &str) -> Vec<&'a Value> {
     let of = lines.iter().filter(|line| line["part"] == part);
     of.map(|line| &line["facts"]).collect()
@@ -103,7 +103,7 @@ fn bundle(site: &Site, name: &str) -> (String, Vec<Value>) {
 }
 
 #[test]
-fn a_debug_bundle_tells_all_but_what_tasks_are_started_with() {
+fn debug_bundle_omits_task_secrets() {
     let mut site = Site::cluster();
     let flags = ["submit", "--cpus", "0.1", "--env", "TOKEN=hidden-one", "--"];
     let job = site.mete(&[&flags[..], &["sh", "-c", "sleep 1000", "hidden-two"]].concat());
@@ -139,7 +139,7 @@ fn a_debug_bundle_tells_all_but_what_tasks_are_started_with() {
 }
 
 #[test]
-fn a_debug_bundle_is_had_from_a_master_that_has_no_leader() {
+fn debug_bundle_works_without_leader() {
     let mut trio = Trio::start(false);
     until("a leader", || trio.leader().ok_or_else(String::new));
     let last = trio.leader().expect("one leads");

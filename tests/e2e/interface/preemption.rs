@@ -37,7 +37,7 @@ fn follow_advice(site: &Site, job: &str) -> String {
 }
 
 #[test]
-fn a_preemption_is_reported_from_forecast_to_end() {
+fn reported_from_forecast_to_end() {
     let site = cluster();
     let loan = "submit --role a --name loan --gang 2 --cpus 4 --band spill -- sleep 9999";
     let warning = "it borrows the rest and can be preempted whole";
@@ -85,11 +85,11 @@ fn a_preemption_is_reported_from_forecast_to_end() {
 fn suggestions_for_waiting_jobs_are_accepted() {
     let site = cluster();
     mete(&site, "quota set a --limit cpu=6");
-    let said = mete(
+    let output = mete(
         &site,
         "submit --role a --name big --gang 7 --cpus 1 -- sleep 9999",
     );
-    assert!(said.contains("role 'a' is limited to 6 cpu"), "{said}");
+    assert!(output.contains("role 'a' is limited to 6 cpu"), "{output}");
     shows(&site, "why job big-1", "QUOTA_LIMIT");
     assert!(follow_advice(&site, "big-1").contains("--limit cpu=7"));
     mete(&site, "batch cancel big-1");
@@ -101,10 +101,10 @@ fn suggestions_for_waiting_jobs_are_accepted() {
     ] {
         let name = if code == "HELD" { "first" } else { code };
         let submit = format!("submit --role a --name {name} --cpus 1 {flags} -- sleep 9999");
-        let said = mete(&site, &format!("--dry-run {submit}"));
+        let output = mete(&site, &format!("--dry-run {submit}"));
         assert!(
-            said.starts_with("would wait") && said.contains(code),
-            "{said}"
+            output.starts_with("would wait") && output.contains(code),
+            "{output}"
         );
         mete(&site, &submit);
         shows(&site, &format!("why job {name}"), code);
@@ -124,14 +124,14 @@ fn suggestions_for_waiting_jobs_are_accepted() {
 }
 
 #[test]
-fn a_band_above_the_maximum_is_refused_at_submission() {
+fn band_above_maximum_is_refused() {
     let mut site = cluster();
     for command in [&["submit"][..], &["service", "start"]] {
         let flags = ["--role", "a", "--band", "production", "--", "sleep", "9999"];
         let answer = site.mete(&[command, &flags].concat());
         answer
             .refused(2, "INVALID")
-            .says("mete quota set a --max-band production");
+            .stderr_has("mete quota set a --max-band production");
     }
     mete(&site, "quota set a --max-band production");
     mete(

@@ -15,7 +15,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Python with gRPC's code generator, and the stubs that it makes; `None` where it is missing.
+/// Generates the gRPC stubs. `None` if the test is skipped.
 fn stubs(site: &Site) -> Option<PathBuf> {
     let python = root().join(PYTHON);
     let mut probe = Command::new(&python);
@@ -26,7 +26,7 @@ fn stubs(site: &Site) -> Option<PathBuf> {
     }
     let stubs = site.path("stubs");
     std::fs::create_dir(&stubs).expect("a folder for the stubs");
-    let made = Command::new(&python)
+    let output = Command::new(&python)
         .args(["-m", "grpc_tools.protoc", "-I", "proto"])
         .arg(format!("--python_out={}", stubs.display()))
         .arg(format!("--grpc_python_out={}", stubs.display()))
@@ -38,8 +38,8 @@ fn stubs(site: &Site) -> Option<PathBuf> {
         .current_dir(root())
         .output()
         .expect("the generator starts");
-    let said = String::from_utf8_lossy(&made.stderr);
-    assert!(made.status.success(), "no stubs: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "no stubs: {stderr}");
     Some(stubs)
 }
 
@@ -74,62 +74,62 @@ impl Example {
         Self { child, log }
     }
 
-    fn said(&self) -> String {
+    fn log(&self) -> String {
         std::fs::read_to_string(&self.log).expect("its log")
     }
 
-    fn wait_until_said(&self, text: &str) {
+    fn wait_for_log(&self, text: &str) {
         until("the example to go on", || {
-            holds(self.said().contains(text), || self.said())
+            holds(self.log().contains(text), || self.log())
         });
     }
 
     fn wait(&mut self) -> ExitStatus {
         until("the example to end", || {
             let ended = self.child.try_wait().expect("its own child");
-            ended.ok_or_else(|| self.said())
+            ended.ok_or_else(|| self.log())
         })
     }
 }
 
-/// Each task is told to be over once, over all that the processes have said.
-fn each_ended_once(said: &str) {
+/// Asserts that the combined output reports each task's end once.
+fn each_ended_once(log: &str) {
     for task in ["hello-0", "hello-1", "hello-2"] {
         let end = format!("{task} FINISHED");
-        let times = said.lines().filter(|line| **line == end).count();
-        assert_eq!(times, 1, "{end}: {said}");
+        let times = log.lines().filter(|line| **line == end).count();
+        assert_eq!(times, 1, "{end}: {log}");
     }
 }
 
 #[test]
-fn a_framework_in_python_is_taken_over_by_its_next_process() {
+fn framework_survives_restart() {
     let site = Site::dev(&["--nodes", "1"]);
     let Some(stubs) = stubs(&site) else { return };
     let first = Example::start(&site, &stubs, "first");
-    first.wait_until_said("RUNNING");
-    let before = first.said();
+    first.wait_for_log("RUNNING");
+    let before = first.log();
     drop(first);
 
     let mut second = Example::start(&site, &stubs, "second");
 
-    assert!(second.wait().success(), "{}", second.said());
-    each_ended_once(&(before + &second.said()));
+    assert!(second.wait().success(), "{}", second.log());
+    each_ended_once(&(before + &second.log()));
     let left = site.json(&["framework", "list", "--filter", "name=hello-python"]);
     assert!(left.items().is_empty(), "it has torn itself down");
 }
 
 #[test]
-fn a_framework_in_python_goes_on_when_the_master_was_killed() {
+fn framework_survives_master_crash() {
     let mut site = Site::cluster();
     let Some(stubs) = stubs(&site) else { return };
     let mut example = Example::start(&site, &stubs, "example");
-    example.wait_until_said("RUNNING");
+    example.wait_for_log("RUNNING");
 
     site.kill("master");
     site.restart("master");
 
-    assert!(example.wait().success(), "{}", example.said());
-    let said = example.said();
-    assert!(said.contains("subscribing again"), "{said}");
-    each_ended_once(&said);
+    assert!(example.wait().success(), "{}", example.log());
+    let log = example.log();
+    assert!(log.contains("subscribing again"), "{log}");
+    each_ended_once(&log);
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use crate::support::{Site, command};
 
 #[test]
-fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
+fn excessive_reservations_are_refused() {
     let mut site = Site::new();
     site.set_address("127.0.0.1:1");
     let (state, run) = (site.arg("n1"), site.arg("run"));
-    let place = [
+    let flags = [
         "--state-dir",
         &state,
         "--run-dir",
@@ -17,24 +17,32 @@ fn what_is_kept_back_of_a_machine_leaves_something_to_offer() {
         "--listen",
         "127.0.0.1:0",
     ];
-    for (variable, value, said) in [
+    for (variable, value, message) in [
         ("METE_NODE__RESERVED_MEMORY", "8PiB", "reserves 8 PiB of"),
         ("METE_NODE__RESERVED_CPUS", "9000", "names the CPUs 9000"),
         ("METE_NODE__RESERVED_CPUS", "0-8999", "names the CPUs"),
     ] {
-        let told = [(variable, value)];
-        let started = command::run(&site, &[&["agent", "start"], &place[..]].concat(), &told);
-        started.refused(2, "USAGE").says(said);
-        let checked = command::run(&site, &[&["agent", "check"], &place[..]].concat(), &told);
+        let environment = [(variable, value)];
+        let started = command::run(
+            &site,
+            &[&["agent", "start"], &flags[..]].concat(),
+            &environment,
+        );
+        started.refused(2, "USAGE").stderr_has(message);
+        let checked = command::run(
+            &site,
+            &[&["agent", "check"], &flags[..]].concat(),
+            &environment,
+        );
         assert!(
-            checked.code == 1 && checked.stdout.contains(said),
+            checked.code == 1 && checked.stdout.contains(message),
             "{checked}"
         );
     }
 }
 
 #[test]
-fn what_a_start_of_an_agent_refuses_a_check_says_before() {
+fn agent_check_predicts_start_errors() {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "500m,1GiB"]);
     let (name, run) = (site.node("n1"), site.arg("run"));
@@ -53,7 +61,7 @@ fn what_a_start_of_an_agent_refuses_a_check_says_before() {
             "PART_TAKEN",
         ),
         (&other, &run, "other", &beyond, "PART_TAKEN"),
-        // They share nothing on their machine: only the cluster sees that they have one name.
+        // The agents share nothing on the host, so only the master sees the duplicate name.
         (&third, &elsewhere, &name, &share, "IN_USE"),
     ];
     for (state, run, name, part, code) in cases {
@@ -67,7 +75,7 @@ fn what_a_start_of_an_agent_refuses_a_check_says_before() {
             assert!(checked.stdout.contains(&format!("{code}: ")), "{checked}");
         }
         assert!(!Path::new(&other).exists(), "a check makes nothing");
-        // That one asks for 25 seconds before it gives up; another test waits for it.
+        // That case retries for 25 seconds, and another test covers it.
         if code != "IN_USE" {
             let started = site.mete(&[&["agent", "start"], &flags[..]].concat());
             started.refused(1, code);
@@ -78,7 +86,7 @@ fn what_a_start_of_an_agent_refuses_a_check_says_before() {
 }
 
 #[test]
-fn a_name_that_is_given_two_values_is_refused_wherever_it_is_said() {
+fn duplicate_keys_are_refused() {
     let mut site = Site::new();
     site.set_address("127.0.0.1:1");
     let twice = "'a' is given twice, as '1' and as '2'";
@@ -89,11 +97,11 @@ fn a_name_that_is_given_two_values_is_refused_wherever_it_is_said() {
         ["node", "list", "--label", "a=1", "--label", "a=2"],
         ["agent", "start", "--label", "a=1", "--label", "a=2"],
     ] {
-        site.mete(&args).refused(2, "USAGE").says(twice);
+        site.mete(&args).refused(2, "USAGE").stderr_has(twice);
     }
-    let told = [("METE_NODE__LABELS", "a=1,a=2")];
-    command::run(&site, &["agent", "start"], &told)
+    let environment = [("METE_NODE__LABELS", "a=1,a=2")];
+    command::run(&site, &["agent", "start"], &environment)
         .refused(2, "USAGE")
-        .says("METE_NODE__LABELS")
-        .says(twice);
+        .stderr_has("METE_NODE__LABELS")
+        .stderr_has(twice);
 }

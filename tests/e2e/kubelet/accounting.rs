@@ -70,7 +70,7 @@ fn until_refused(bed: &Bed, name: &str, why: &str) {
 }
 
 #[test]
-fn the_ledger_follows_pods_from_installation_to_teardown() {
+fn ledger_tracks_pod_lifecycle() {
     let Some(mut bed) = Bed::start(Options {
         nodes: 1,
         framework: false,
@@ -93,7 +93,7 @@ fn the_ledger_follows_pods_from_installation_to_teardown() {
     run_with(&bed, ("mete/node-overhead", "kubelet-reserved"), 200);
 
     follows_resizes(&bed);
-    binds_only_what_the_kubelet_admits(&bed);
+    respects_kubelet_admission(&bed);
     retries_when_quota_frees(&mut bed);
     ends_runs_and_pods_together(&bed);
 
@@ -121,7 +121,7 @@ fn follows_resizes(bed: &Bed) {
     }
 }
 
-fn binds_only_what_the_kubelet_admits(bed: &Bed) {
+fn respects_kubelet_admission(bed: &Bed) {
     bed.apply(deployment("team-a", "burst", 12, ""));
     until_ready(bed, "-n team-a deployment/burst", 3);
     bed.apply(team_pod(

@@ -1,4 +1,4 @@
-//! The agent beside a kubelet: exclusive cores, pairing and container jobs.
+//! An agent that shares a node with a kubelet: exclusive cores, pairing and container jobs.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +83,7 @@ fn check(bed: &Bed) -> String {
 }
 
 #[test]
-fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
+fn pod_cores_stay_exclusive_across_restarts() {
     let Some(mut bed) = start() else { return };
     until_label(&bed, "kubelet-nri", "true");
     let all = run_shared(&bed, "before");
@@ -101,10 +101,10 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
     let uid = pinned["metadata"]["uid"].as_str().expect("a UID");
     bed.site
         .cli(&format!("task logs {uid}"))
-        .says("kubectl logs");
+        .stderr_has("kubectl logs");
     bed.site
         .cli(&format!("task exec {uid} -- true"))
-        .says("kubectl exec");
+        .stderr_has("kubectl exec");
 
     // A container that restarts while the agent is down is pinned again when it returns.
     bed.site.kill("n1");
@@ -130,7 +130,7 @@ fn a_pinned_pod_has_its_cores_to_itself_through_restarts() {
 }
 
 #[test]
-fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
+fn pods_avoid_pinned_task_without_nri() {
     let Some(mut bed) = start() else { return };
     let disable_nri = |bed: &mut Bed, value: bool| {
         bed.sh(
@@ -195,7 +195,7 @@ fn pods_keep_off_a_pinned_task_without_nri_or_agent() {
 }
 
 #[test]
-fn pairing_survives_restarts_and_container_jobs_need_their_own_runtime() {
+fn pairing_and_second_runtime() {
     let Some(mut bed) = start() else { return };
     bed.site.wait_for_log("n1", "run a second containerd");
     until_label(&bed, "container-runtime", Value::Null);

@@ -15,7 +15,7 @@ fn one(resource: &str) -> Value {
 
 /// In each round the GPU's holder is killed while a workload of the other kind wants it.
 #[test]
-fn a_pod_and_a_task_never_hold_the_same_device() {
+fn pods_and_tasks_never_share_device() {
     let settings = r#"devices.exclude_gpus = ["1", "2", "3", "4", "5", "6", "7"]"#;
     let Some(mut node) = Fixture::start(settings) else {
         return;
@@ -73,7 +73,7 @@ fn replace_if_rejected(node: &Fixture, pod: &Value) -> String {
 }
 
 #[test]
-fn pods_get_the_devices_that_the_ledger_names() {
+fn pod_devices_match_ledger() {
     let settings = r#"
         node.devices = ["fpga/u250=SN-7"]
         devices.parts = ["SN-7=/dev/nvidia-caps/nvidia-cap1"]

@@ -59,7 +59,7 @@ fn assert_untouched(bed: &Bed, pod: &str) {
 }
 
 #[test]
-fn overhead_makes_room_pods_are_explained_and_drains_go_both_ways() {
+fn overhead_explanations_and_drains() {
     let Some(mut bed) = Bed::start(Options {
         nodes: 1,
         secure: true,
@@ -140,7 +140,7 @@ fn cordon(bed: &mut Bed) {
     bed.kubectl("cordon n1");
     settles(bed, "drained", 0);
     let cancel = format!("node drain {} --cancel", bed.site.node("n1"));
-    bed.site.cli(&cancel).says("kubectl uncordon");
+    bed.site.cli(&cancel).stderr_has("kubectl uncordon");
     let mut late = pod_in("default", "late", "50m");
     late["spec"]["nodeName"] = "n1".into();
     bed.run(&late);

@@ -62,7 +62,7 @@ fn assert_nothing_is_held(bed: &Bed) {
 }
 
 #[test]
-fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
+fn waits_until_all_members_fit() {
     let Some(mut bed) = Bed::start(Options {
         kube_flags: MAPPED,
         ..Options::default()
@@ -111,7 +111,7 @@ fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
     bed.kubectl("delete pod b1");
     until_running(&bed, "b5");
 
-    // An owner that needs the room of one member ends them all.
+    // Reclaiming the resources of one member evicts them all.
     bed.site.cli("quota set batch --grace 5s").done();
     bed.site
         .cli("submit --cpus 1 --memory 16MiB -- sleep 1000")
@@ -121,7 +121,7 @@ fn a_gang_of_four_waits_while_three_fit_and_then_starts_whole() {
 }
 
 #[test]
-fn a_pod_group_of_a_launcher_and_workers_reclaims_its_guarantee() {
+fn pod_group_reclaims_guarantee() {
     let cluster_flags = &[
         ("feature-gates", "GenericWorkload=true"),
         ("runtime-config", "scheduling.k8s.io/v1beta1=true"),
@@ -156,7 +156,7 @@ fn a_pod_group_of_a_launcher_and_workers_reclaims_its_guarantee() {
 }
 
 #[test]
-fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
+fn anti_affinity_and_resource_claims_apply() {
     let agent_settings = r#"node.devices = ["fpga=f1", "fpga=f2"]"#;
     let Some(bed) = Bed::start(Options {
         kube_flags: MAPPED,
@@ -191,7 +191,7 @@ fn members_keep_their_anti_affinity_and_get_their_resource_claims() {
 }
 
 #[test]
-fn no_member_is_bound_while_one_waits_for_its_volume() {
+fn pending_volume_blocks_all_members() {
     let Some(bed) = one_node() else {
         return;
     };

@@ -115,13 +115,13 @@ fn load_images(bed: &Bed) {
 
 fn install(bed: &Bed) {
     load_images(bed);
-    sh(bed, "mete kube manifests kubelet --image $IMAGE").says("mete token create framework");
+    sh(bed, "mete kube manifests kubelet --image $IMAGE").stderr_has("mete token create framework");
     let token = "--token $(mete token create framework --name kubernetes --privileged)";
     sh(
         bed,
         &format!("mete kube manifests kubelet --image $IMAGE {token}"),
     )
-    .says("--scheduler-image");
+    .stderr_has("--scheduler-image");
     let absent = sh(bed, "mete kube check --mode kubelet");
     assert!(
         absent.code != 0 && absent.stdout.contains(APPLY),
@@ -261,7 +261,7 @@ fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed
 }
 
 #[test]
-fn installs_with_a_mutating_policy_on_the_newest_kubernetes() {
+fn mutating_policy_on_newest_kubernetes() {
     install_and_remove("kubernetes", "default-scheduler", |bed| {
         // The active pod saves its copy whenever the Secret differs, as after a renewal.
         let secret = "-n mete-system secret/mete-credentials";
@@ -278,7 +278,7 @@ fn installs_with_a_mutating_policy_on_the_newest_kubernetes() {
 }
 
 #[test]
-fn installs_with_a_validating_policy_on_the_oldest_kubernetes() {
+fn validating_policy_on_oldest_kubernetes() {
     install_and_remove("kubernetes-oldest/bin", "mete", |bed| {
         assert!(admit(bed, "web", &json!({})).contains("set schedulerName: mete"));
         // Cuts the pod off from the master, but not from the API server's Service address.
@@ -289,7 +289,7 @@ fn installs_with_a_validating_policy_on_the_oldest_kubernetes() {
 }
 
 #[test]
-fn installs_without_a_token_in_an_open_cluster() {
+fn open_cluster_needs_no_token() {
     let options = Options {
         nodes: 1,
         services: true,
@@ -301,7 +301,7 @@ fn installs_without_a_token_in_an_open_cluster() {
     };
     load_images(&bed);
     let manifests = "mete kube manifests kubelet --image $IMAGE --scheduler-image localhost/kube-scheduler:test";
-    sh(&bed, &format!("{manifests} --master 127.0.0.1:7443")).says("pods cannot reach");
+    sh(&bed, &format!("{manifests} --master 127.0.0.1:7443")).stderr_has("pods cannot reach");
     sh(
         &bed,
         &format!("{manifests} --scheduler-name shared --namespace '*=batch' {APPLY}"),

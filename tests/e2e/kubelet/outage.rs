@@ -34,7 +34,7 @@ fn health(bed: &Bed) -> Vec<Value> {
 }
 
 #[test]
-fn nodes_and_services_outlast_the_framework_and_the_masters() {
+fn nodes_and_services_survive() {
     let Some(mut bed) = Bed::start(Options {
         services: true,
         kube_flags: &["--namespace", "web=web"],

@@ -25,7 +25,7 @@ fn remaining(bed: &Bed) -> String {
 }
 
 #[test]
-fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
+fn preemption_is_minimal_and_benefits_preemptor() {
     let Some(bed) = one_node() else {
         return;
     };
@@ -60,7 +60,7 @@ fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
         "PreemptionByScheduler"
     );
 
-    // What the role owns comes back from borrowers before any of its pods goes.
+    // The role reclaims its guarantee from borrowers before it preempts its own pods.
     for name in ["g1", "g2"] {
         bed.apply(member(name, "2", "450m"));
     }
@@ -75,7 +75,7 @@ fn a_pod_preempts_only_what_it_needs_and_gets_that_room() {
     bed.run(&of_class("high", sized("second", "450m")));
     assert_eq!(remaining(&bed), "first g1 g2 guarded polite second");
 
-    // A gang goes whole, and the queued batch tasks do not get its room.
+    // A gang is preempted whole, and the queued batch tasks do not get the freed resources.
     bed.run(&of_class("high", sized("third", "600m")));
     assert_eq!(remaining(&bed), "first guarded polite second third");
 }

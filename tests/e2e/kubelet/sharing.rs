@@ -1,6 +1,6 @@
 //! A StatefulSet, a Deployment and a batch array share two nodes, and each owner reclaims its part.
 //!
-//! Every pod and task asks for 0.45 CPUs, so the nodes hold eight beside the cluster's DNS.
+//! Every pod and task requests 0.45 CPUs, so the nodes hold eight in addition to the cluster's DNS.
 
 use std::time::{Duration, Instant};
 
@@ -80,7 +80,7 @@ fn submit_array(bed: &Bed) -> String {
 }
 
 #[test]
-fn namespaces_and_batch_reclaim_from_each_other() {
+fn namespaces_and_batch_reclaim_guarantees() {
     let Some(bed) = Bed::start(Options {
         services: true,
         kube_flags: &["--namespace", "web=web", "--namespace", "lab=lab"],

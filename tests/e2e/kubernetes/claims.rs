@@ -24,25 +24,25 @@ struct Fixture {
     node: String,
 }
 
-/// A program beside the node, for as long as this is kept.
-struct Beside {
+/// A background process, killed on drop.
+struct Background {
     child: Child,
     log: PathBuf,
 }
 
-impl Drop for Beside {
+impl Drop for Background {
     fn drop(&mut self) {
         let _gone = self.child.kill();
         let _gone = self.child.wait();
         if std::thread::panicking() {
-            let said = std::fs::read_to_string(&self.log).unwrap_or_default();
-            eprintln!("######## {}:\n{said}", self.log.display());
+            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+            eprintln!("######## {}:\n{log}", self.log.display());
         }
     }
 }
 
 impl Fixture {
-    fn begin() -> Option<Self> {
+    fn start() -> Option<Self> {
         let mut site = Site::new();
         let mut plane = ControlPlane::start(&site.path("plane"))?;
         let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
@@ -75,12 +75,12 @@ impl Fixture {
         })
     }
 
-    fn beside(&self, name: &str, command: &mut Command) -> Beside {
+    fn spawn(&self, name: &str, command: &mut Command) -> Background {
         let log = self.site.path(&format!("{name}.log"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.stderr(File::create(&log).expect("a log"));
         let child = command.env_remove("KUBECONFIG").spawn().expect(name);
-        Beside { child, log }
+        Background { child, log }
     }
 
     fn apply(&self, items: &[Value]) {
@@ -93,12 +93,12 @@ impl Fixture {
         kubectl(&self.plane, line)
     }
 
-    /// Waits until kubectl says a text.
-    fn until_said(&self, line: &str, text: &str) -> String {
+    /// Waits until kubectl's output contains `text`.
+    fn wait_for_output(&self, line: &str, text: &str) -> String {
         until(&format!("kubectl {line} to say {text}"), || {
-            let said = self.plane.kubectl(&line.split(' ').collect::<Vec<_>>());
-            let all = String::from_utf8_lossy(&said.stdout).into_owned();
-            holds(all.contains(text), || format!("{said:?}")).map(|()| all)
+            let output = self.plane.kubectl(&line.split(' ').collect::<Vec<_>>());
+            let all = String::from_utf8_lossy(&output.stdout).into_owned();
+            holds(all.contains(text), || format!("{output:?}")).map(|()| all)
         })
     }
 
@@ -110,13 +110,13 @@ impl Fixture {
         })
     }
 
-    /// What a container has said of itself.
-    fn seen_by(&self, pod: &str, container: &str) -> String {
-        self.until_said(&format!("logs {pod} -c {container}"), "Cpus_allowed_list")
+    /// A container's report of its environment, files and CPUs.
+    fn report_of(&self, pod: &str, container: &str) -> String {
+        self.wait_for_output(&format!("logs {pod} -c {container}"), "Cpus_allowed_list")
     }
 }
 
-/// One that says what it has, and stays.
+/// A container that prints its environment, files and CPUs, and keeps running.
 fn container(name: &str, resources: &Value) -> Value {
     let script = "trap exit TERM; env; ls /tmp; grep Cpus_allowed_list /proc/self/status; \
                   sleep 1000 & wait";
@@ -126,7 +126,7 @@ fn container(name: &str, resources: &Value) -> Value {
     })
 }
 
-/// On the node's network: the story beside this one has the addresses of this process.
+/// Uses the host network, so that its addresses cannot clash with a concurrent test's.
 fn pod(name: &str, resources: &Value) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name },
@@ -164,25 +164,25 @@ fn claim(name: &str, classes: &[&str]) -> Value {
 }
 
 #[test]
-fn pods_get_the_devices_of_their_claims() {
+fn pods_get_claimed_devices() {
     let Some(plugin) = mete_test_support::tool("go/sample-device-plugin") else {
         return;
     };
-    let Some(mut story) = Fixture::begin() else {
+    let Some(mut fixture) = Fixture::start() else {
         return;
     };
-    let _metrics = tools::metrics_server(&story);
-    let _plugin = shared::plugin(&story, &plugin);
-    shared::a_pod_gets_what_the_scheduler_chose(&story);
-    shared::a_pinned_pod_with_a_plugins_device(&story);
-    tools::a_terminal(&story, "pinned");
-    shared::a_pod_that_names_its_node_shows_its_grant_too(&story);
-    shared::a_device_that_batch_took_first_is_chosen_anew(&story);
-    shared::a_claim_takes_back_what_batch_has_borrowed(&story);
-    drivers::all(&mut story);
-    tools::top(&story, "owner");
-    story.kubectl("delete pods --all");
-    for made_by_the_plugin in ["/tmp/Dev-1", "/tmp/Dev-2"] {
-        drop(std::fs::remove_file(made_by_the_plugin));
+    let _metrics = tools::metrics_server(&fixture);
+    let _plugin = shared::plugin(&fixture, &plugin);
+    shared::scheduler_choice_is_granted(&fixture);
+    shared::pinned_pod_gets_plugin_device(&fixture);
+    tools::terminal(&fixture, "pinned");
+    shared::prebound_pod_shows_grant(&fixture);
+    shared::lost_race_reallocates_device(&fixture);
+    shared::claim_preempts_batch(&fixture);
+    drivers::all(&mut fixture);
+    tools::top(&fixture, "owner");
+    fixture.kubectl("delete pods --all");
+    for plugin_file in ["/tmp/Dev-1", "/tmp/Dev-2"] {
+        drop(std::fs::remove_file(plugin_file));
     }
 }

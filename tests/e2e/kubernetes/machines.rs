@@ -15,7 +15,7 @@ use crate::kubernetes::stage::{Stage, condition, container, cores, pod};
 use crate::kubernetes::{name_of, pods};
 use crate::support::{holds, until};
 
-/// Two NUMA nodes of four cores, with huge pages of one size; there until it is dropped.
+/// Runs a fake agent until dropped, with two NUMA nodes of four cores and one huge page size.
 fn machine(stage: &Stage, topology_epoch: u64, page: Bytes) -> Runtime {
     let core = |cpu: u32| Core {
         threads: [cpu].into_iter().collect(),
@@ -68,17 +68,17 @@ fn machine(stage: &Stage, topology_epoch: u64, page: Bytes) -> Runtime {
     runtime
 }
 
-fn pinned(name: &str, cores: u32, wish: &str) -> Value {
+fn pinned(name: &str, cores: u32, annotation: &str) -> Value {
     let limits = json!({ "limits": { "cpu": cores, "memory": "32Mi" } });
     let mut pod = pod(name, &[container("main", "", limits)]);
-    pod["metadata"]["annotations"] = json!({ wish: "numa" });
+    pod["metadata"]["annotations"] = json!({ annotation: "numa" });
     pod["metadata"]["labels"] = json!({ "app": name });
     pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": "large" });
     pod
 }
 
-/// Cases B1 and F33: six cores are free, three on each NUMA node.
-pub(crate) fn a_pod_waits_alone_for_one_numa_node(stage: &Stage) {
+/// Six cores are free, three on each NUMA node, so a pod that needs four aligned cores waits.
+pub(crate) fn pod_waits_for_numa_alignment(stage: &Stage) {
     let _machine = machine(stage, 1, Bytes(2 << 20));
     stage
         .plane
@@ -120,8 +120,8 @@ pub(crate) fn a_pod_waits_alone_for_one_numa_node(stage: &Stage) {
     stage.kubectl("delete replicaset/close --cascade=foreground");
 }
 
-/// Case D3.
-pub(crate) fn a_node_lists_only_the_pages_that_it_has_now(stage: &Stage) {
+/// A page size that the node no longer has disappears from its status.
+pub(crate) fn stale_page_sizes_are_removed(stage: &Stage) {
     let has_only = |size: &str| {
         stage.until("node/large", size, |node| {
             ["capacity", "allocatable"].iter().all(|list| {

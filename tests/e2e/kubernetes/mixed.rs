@@ -66,7 +66,7 @@ fn start() -> Option<Stage> {
 }
 
 /// Leaves the framework running with a proxy that refuses everything.
-fn the_proxy_is_used_except_for_loopback(stage: &mut Stage) {
+fn proxy_skips_loopback(stage: &mut Stage) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy = format!("http://{}", listener.local_addr().expect("an address"));
     let (sender, requests) = std::sync::mpsc::sync_channel(1);
@@ -99,7 +99,7 @@ fn the_proxy_is_used_except_for_loopback(stage: &mut Stage) {
 }
 
 #[test]
-fn kubelets_nodes_and_pods_do_not_depend_on_the_framework() {
+fn kubelet_nodes_are_independent() {
     let Some(mut stage) = start() else { return };
     let [own, real] = ["n1", "real"].map(|name| stage.site.node(name));
     stage.run(&pod_with("ours", &json!({ "schedulerName": "second" })));
@@ -118,18 +118,20 @@ fn kubelets_nodes_and_pods_do_not_depend_on_the_framework() {
 
     stage.site.kill("kube");
     stage.kubectl(&format!("label node {real} kind=real"));
-    let there =
+    let placement =
         json!({ "nodeSelector": { "kind": "real" }, "tolerations": [{ "operator": "Exists" }] });
-    stage.plane.apply(&pod_with("theirs", &there).to_string());
+    stage
+        .plane
+        .apply(&pod_with("theirs", &placement).to_string());
     stage.until("pod/theirs", "to be bound", |pod| {
         condition(pod, "PodScheduled")["status"] == "True"
     });
-    the_proxy_is_used_except_for_loopback(&mut stage);
+    proxy_skips_loopback(&mut stage);
 
     // A kubelet registers under the virtual node's name, and keeps posting its status.
     let version = r#"{"status":{"nodeInfo":{"kubeletVersion":"v1.37.0"}}}"#;
     within(TIMEOUT, "both Nodes to be left alone", || {
-        let log = stage.site.daemon("kube").said();
+        let log = stage.site.daemon("kube").log();
         stage.kubectl(&format!(
             "patch node {own} --subresource=status -p {version}"
         ));

@@ -26,11 +26,11 @@ use crate::support::{Site, holds, kube, until};
 use mete_test_support::containers::{Containerd, IMAGE, Release};
 use serde_json::{Value, json};
 
-/// What `kubectl get -o json` says.
+/// The output of `kubectl get -o json`.
 fn get(plane: &ControlPlane, what: &[&str]) -> Result<Value, String> {
-    let said = plane.kubectl(&[&["get", "-o", "json"], what].concat());
-    let text = String::from_utf8_lossy(&said.stdout);
-    serde_json::from_str(&text).map_err(|_| format!("{said:?}"))
+    let output = plane.kubectl(&[&["get", "-o", "json"], what].concat());
+    let text = String::from_utf8_lossy(&output.stdout);
+    serde_json::from_str(&text).map_err(|_| format!("{output:?}"))
 }
 
 fn pods(plane: &ControlPlane, label: &str) -> Result<Vec<Value>, String> {
@@ -38,7 +38,7 @@ fn pods(plane: &ControlPlane, label: &str) -> Result<Vec<Value>, String> {
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 
-/// Its containers run, and it can be reached.
+/// Whether a pod is running, ready and has an address.
 fn is_running(pod: &Value) -> bool {
     let conditions = pod["status"]["conditions"].as_array();
     let mut conditions = conditions.into_iter().flatten();
@@ -50,11 +50,11 @@ fn name_of(pod: &Value) -> String {
     pod["metadata"]["name"].as_str().expect("a name").to_owned()
 }
 
-/// What kubectl says when all is well.
+/// Runs kubectl, which must succeed, and returns its stdout.
 fn done(plane: &ControlPlane, arguments: &[&str]) -> String {
-    let said = plane.kubectl(arguments);
-    assert!(said.status.success(), "{arguments:?}: {said:?}");
-    String::from_utf8_lossy(&said.stdout).into_owned()
+    let output = plane.kubectl(arguments);
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Like [`done`], for a line of arguments that are separated by spaces.
@@ -62,9 +62,9 @@ fn kubectl(plane: &ControlPlane, line: &str) -> String {
     done(plane, &line.split(' ').collect::<Vec<_>>())
 }
 
-/// A Deployment whose pods tell whoever calls what their settings say.
+/// A Deployment whose pods serve a value from their ConfigMap.
 fn deployment(name: &str, replicas: u32, cpu: &str) -> String {
-    let asked = json!({ "cpu": cpu, "memory": "32Mi" });
+    let resources = json!({ "cpu": cpu, "memory": "32Mi" });
     json!({
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -79,7 +79,7 @@ fn deployment(name: &str, replicas: u32, cpu: &str) -> String {
                     "containers": [{
                         "name": "main", "image": IMAGE, "imagePullPolicy": "Never",
                         "command": ["sh", "-c", SERVE],
-                        "resources": { "requests": asked, "limits": asked },
+                        "resources": { "requests": resources, "limits": resources },
                         "readinessProbe": { "tcpSocket": { "port": 8080 }, "periodSeconds": 1 },
                         "volumeMounts": [{ "name": "settings", "mountPath": "/settings" }],
                     }],
@@ -91,17 +91,17 @@ fn deployment(name: &str, replicas: u32, cpu: &str) -> String {
     .to_string()
 }
 
-/// What a container of a Deployment here does.
+/// The script of [`deployment`].
 const SERVE: &str = "echo up; exec nc -ll -p 8080 -e cat /settings/color";
 
-/// What pods here need beside themselves.
+/// The ConfigMap and Secret that the pods use.
 const SETTINGS: &str = r#"{"apiVersion": "v1", "kind": "List", "items": [
 {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"},
  "data": {"color": "blue"}},
 {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keys"},
  "stringData": {"door": "s3cret"}}]}"#;
 
-/// A step before, then a container that shows what it was given.
+/// A Job with an init container, and a container that prints its files and variables.
 const JOB: &str = r#"{"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "once"},
 "spec": {"backoffLimit": 0, "template": {"spec": {"restartPolicy": "Never",
  "volumes": [{"name": "work", "emptyDir": {}}],
@@ -116,38 +116,38 @@ const JOB: &str = r#"{"apiVersion": "batch/v1", "kind": "Job", "metadata": {"nam
    {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
   "volumeMounts": [{"name": "work", "mountPath": "/data"}]}]}}}}"#;
 
-/// For a node that somebody names.
-const PLACED: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "NAME"},
+/// A pod with a `nodeName`.
+const PREBOUND: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "NAME"},
 "spec": {"nodeName": "NODE", "terminationGracePeriodSeconds": 1,
  "containers": [{"name": "main", "image": "IMAGE", "imagePullPolicy": "Never",
  "command": ["sleep", "1000"], "resources": {"requests": {"cpu": "CPU"}}}]}}"#;
 
-/// A set of either kind.
+/// A DaemonSet or StatefulSet.
 const SET: &str = r#"{"apiVersion": "apps/v1", "kind": "KIND", "metadata": {"name": "set"},
 "spec": {"selector": {"matchLabels": {"app": "set"}},
  "template": {"metadata": {"labels": {"app": "set"}}, "spec": {"terminationGracePeriodSeconds": 1,
  "containers": [{"name": "main", "image": "IMAGE", "imagePullPolicy": "Never",
  "command": ["sleep", "1000"], "resources": {"requests": {"cpu": "10m"}}}]}}}}"#;
 
-/// Whole CPUs, as much asked for as permitted; and an input that somebody types into.
+/// A Guaranteed pod with a whole CPU and an open stdin.
 const PINNED: &str = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned"},
 "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "IMAGE",
  "imagePullPolicy": "Never", "stdin": true, "stdinOnce": true,
  "command": ["sh", "-c", "grep Cpus_allowed_list /proc/self/status; head -n 1"],
  "resources": {"limits": {"cpu": "1", "memory": "32Mi"}}}]}}"#;
 
-/// At a pod that runs: its output, commands beside it, files, its port.
-fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
+/// Checks logs, exec, cp and port forwarding.
+fn pod_access(site: &Site, plane: &ControlPlane, pod: &str) {
     assert_eq!(done(plane, &["logs", pod]), "up\n");
     let exec = |script: &str| {
         plane.kubectl_with_input(&["exec", "-i", pod, "--", "sh", "-c", script], "typed")
     };
-    let said = exec("cat; echo; echo aside >&2; exit 3");
-    assert_eq!(said.status.code(), Some(3), "{said:?}");
-    assert_eq!(String::from_utf8_lossy(&said.stdout), "typed\n");
+    let output = exec("cat; echo; echo aside >&2; exit 3");
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "typed\n");
     assert!(
-        String::from_utf8_lossy(&said.stderr).starts_with("aside\n"),
-        "{said:?}"
+        String::from_utf8_lossy(&output.stderr).starts_with("aside\n"),
+        "{output:?}"
     );
 
     std::fs::write(site.path("carried"), "there and back").expect("a file");
@@ -159,12 +159,12 @@ fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
     assert_eq!(returned, "there and back");
 
     let mut forward = plane.spawn_kubectl(&["port-forward", pod, ":8080"]);
-    // It goes on telling: who stops listening ends it.
+    // Keep the pipe open: kubectl keeps logging, and would exit if it were closed.
     let mut lines = BufReader::new(forward.stdout.take().expect("a pipe")).lines();
-    let told = lines.next().expect("a line").expect("text");
-    let port = told.strip_prefix("Forwarding from 127.0.0.1:");
+    let line = lines.next().expect("a line").expect("text");
+    let port = line.strip_prefix("Forwarding from 127.0.0.1:");
     let port = port.and_then(|rest| rest.split(' ').next()?.parse::<u16>().ok());
-    let mut stream = TcpStream::connect(("127.0.0.1", port.expect(&told))).expect("it listens");
+    let mut stream = TcpStream::connect(("127.0.0.1", port.expect(&line))).expect("it listens");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("it answers");
     forward.kill().expect("it is there");
@@ -172,11 +172,11 @@ fn at_a_pod(site: &Site, plane: &ControlPlane, pod: &str) {
     assert_eq!(answer, "blue", "{ended:?}");
 }
 
-/// What tools ask a node for by way of the API server: what its pods use.
-fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
+/// Checks the usage metrics that tools fetch through the API server's node proxy.
+fn node_metrics(plane: &ControlPlane, node: &str, pod: &str) {
     let proxy = format!("/api/v1/nodes/{node}/proxy");
-    let ask = |path: &str| kubectl(plane, &format!("get --raw {proxy}/{path}"));
-    let summary: Value = serde_json::from_str(&ask("stats/summary")).expect("JSON");
+    let fetch = |path: &str| kubectl(plane, &format!("get --raw {proxy}/{path}"));
+    let summary: Value = serde_json::from_str(&fetch("stats/summary")).expect("JSON");
     let mut pods = summary["pods"].as_array().expect("pods").iter();
     let ours = pods
         .find(|it| it["podRef"]["name"] == pod)
@@ -185,10 +185,10 @@ fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
         ours["memory"]["workingSetBytes"].as_u64() > Some(0),
         "{ours}"
     );
-    let metrics = ask("metrics/cadvisor");
+    let metrics = fetch("metrics/cadvisor");
     let named = format!("image={IMAGE:?},namespace=\"default\",pod={pod:?}");
     assert_eq!(metrics.matches(&named).count(), 3, "{metrics}");
-    let metrics = ask("metrics/resource");
+    let metrics = fetch("metrics/resource");
     let named = format!("pod=\"{pod}\"");
     assert!(
         metrics.lines().any(|line| line.contains(&named)),
@@ -196,10 +196,10 @@ fn what_a_node_uses(plane: &ControlPlane, node: &str, pod: &str) {
     );
 }
 
-/// Pods that somebody else has put on a node: one fits, the other says what is missing.
-fn late_pods(plane: &ControlPlane, node: &str) {
+/// Pods that bypass the scheduler: one fits, and the other reports the missing resource.
+fn prebound_pods(plane: &ControlPlane, node: &str) {
     for (name, cpu) in [("small", "50m"), ("large", "64")] {
-        let pod = PLACED.replace("IMAGE", IMAGE).replace("NODE", node);
+        let pod = PREBOUND.replace("IMAGE", IMAGE).replace("NODE", node);
         plane.apply(&pod.replace("NAME", name).replace("CPU", cpu));
     }
     kubectl(plane, "wait --for=condition=ready --timeout=60s pod/small");
@@ -211,11 +211,11 @@ fn late_pods(plane: &ControlPlane, node: &str) {
     });
     done(plane, &["delete", "pod", "small", "large"]);
 
-    // Many at once, as a DaemonSet has them: each gets its grant, however many of them ask.
+    // Many at once, as from DaemonSets. Each must get its grant.
     let names: Vec<String> = (0..16).map(|number| format!("pod/put-{number}")).collect();
     let pods = names.iter().map(|name| {
         let name = name.trim_start_matches("pod/");
-        let pod = PLACED.replace("IMAGE", IMAGE).replace("NODE", node);
+        let pod = PREBOUND.replace("IMAGE", IMAGE).replace("NODE", node);
         pod.replace("NAME", name).replace("CPU", "10m")
     });
     let items = pods.collect::<Vec<String>>().join(",");
@@ -228,8 +228,8 @@ fn late_pods(plane: &ControlPlane, node: &str) {
     done(plane, &[&["delete"][..], &names].concat());
 }
 
-/// Batch owns most of the node: a pod leaves by way of the Eviction API, and the job runs.
-fn the_owner_returns(site: &Site, plane: &ControlPlane) {
+/// Batch reclaims its guarantee: a pod is evicted through the Eviction API, and the job runs.
+fn batch_reclaims(site: &Site, plane: &ControlPlane) {
     site.cli("quota set batch --guarantee cpu=1.6 --grace 10s")
         .done();
     let before: Vec<String> = pods(plane, "web")
@@ -250,9 +250,8 @@ fn the_owner_returns(site: &Site, plane: &ControlPlane) {
     );
 }
 
-/// One pod for each node, and pods with names that stay. Then the node is emptied: all but the
-/// first leave.
-fn sets_and_a_drain(plane: &ControlPlane, node: &str) {
+/// Runs a DaemonSet and a StatefulSet. A drain leaves only the DaemonSet's pod.
+fn sets_and_drain(plane: &ControlPlane, node: &str) {
     for kind in ["DaemonSet", "StatefulSet"] {
         plane.apply(&SET.replace("IMAGE", IMAGE).replace("KIND", kind));
         let set = format!("{kind}/set");
@@ -261,21 +260,22 @@ fn sets_and_a_drain(plane: &ControlPlane, node: &str) {
     done(plane, &["get", "pod", "set-0"]);
     let drain = "--ignore-daemonsets --delete-emptydir-data --force --timeout 60s";
     kubectl(plane, &format!("drain {node} {drain}"));
-    let left = pods(plane, "set").expect("pods");
-    let there = left.iter().filter(|pod| pod["spec"]["nodeName"] == node);
-    assert_eq!(there.count(), 1, "{left:?}");
+    let remaining = pods(plane, "set").expect("pods");
+    let on_node = remaining
+        .iter()
+        .filter(|pod| pod["spec"]["nodeName"] == node);
+    assert_eq!(on_node.count(), 1, "{remaining:?}");
     done(plane, &["uncordon", node]);
     done(plane, &["delete", "daemonset,statefulset", "set"]);
 }
 
-/// A namespace with a role of its own has a quota that ordinary tools show, and its pods count
-/// there.
-fn a_namespace_with_a_role(plane: &ControlPlane) {
+/// A namespace that is mapped to a role has a ResourceQuota, which counts its pods.
+fn namespace_quota(plane: &ControlPlane) {
     done(plane, &["create", "namespace", "shop"]);
     until("the quota to be there", || {
         let quota = get(plane, &["resourcequota", "mete", "-n", "shop"])?;
-        let is_there = quota["status"]["hard"]["requests.cpu"] == "300m";
-        holds(is_there, || quota.to_string())
+        let has_limit = quota["status"]["hard"]["requests.cpu"] == "300m";
+        holds(has_limit, || quota.to_string())
     });
     let run = [
         "run",
@@ -287,36 +287,41 @@ fn a_namespace_with_a_role(plane: &ControlPlane) {
         "--image-pull-policy",
         "Never",
     ];
-    let asks = r#"--overrides={"spec":{"containers":[{"name":"till","image":"IMAGE",
+    let overrides = r#"--overrides={"spec":{"containers":[{"name":"till","image":"IMAGE",
 "imagePullPolicy":"Never","command":["sleep","1000"],"resources":{"requests":{"cpu":"100m"}}}],
 "terminationGracePeriodSeconds":1}}"#;
     done(
         plane,
-        &[&run[..], &[&asks.replace("IMAGE", IMAGE)]].concat(),
+        &[&run[..], &[&overrides.replace("IMAGE", IMAGE)]].concat(),
     );
     until("its use to be told", || {
         let quota = get(plane, &["resourcequota", "mete", "-n", "shop"])?;
-        let notes = &quota["metadata"]["annotations"];
-        let note = |name: &str| notes[format!("mete/{name}")].as_str().unwrap_or_default();
-        // It owns nothing, so all that it has is borrowed.
-        let is_told = ["used", "borrowed", "target"].map(|name| note(name).contains("cpu=100m"));
-        let revision = note("revision").parse::<u64>();
+        let annotations = &quota["metadata"]["annotations"];
+        let annotation = |name: &str| {
+            annotations[format!("mete/{name}")]
+                .as_str()
+                .unwrap_or_default()
+        };
+        // It has no guarantee, so all of its usage is borrowed.
+        let is_reported =
+            ["used", "borrowed", "target"].map(|name| annotation(name).contains("cpu=100m"));
+        let revision = annotation("revision").parse::<u64>();
         holds(
-            is_told == [true; 3] && revision.is_ok_and(|it| it > 0),
+            is_reported == [true; 3] && revision.is_ok_and(|it| it > 0),
             || quota.to_string(),
         )
     });
     done(plane, &["delete", "namespace", "shop"]);
 }
 
-/// The framework is killed: pods do not notice, and the next process goes on with them.
-fn the_framework_is_killed(site: &mut Site, plane: &ControlPlane) {
+/// Pods are unaffected by a framework crash, and the next process adopts them.
+fn framework_crash(site: &mut Site, plane: &ControlPlane) {
     let before = pods(plane, "web").expect("pods");
     site.kill("kube");
     site.restart("kube");
     until("logs to be there again", || {
-        let said = plane.kubectl(&["logs", &name_of(&before[0])]);
-        holds(said.stdout == b"up\n", || format!("{said:?}"))
+        let output = plane.kubectl(&["logs", &name_of(&before[0])]);
+        holds(output.stdout == b"up\n", || format!("{output:?}"))
     });
     let containers = |pods: &[Value]| -> Vec<Value> {
         let statuses = pods.iter().map(|pod| &pod["status"]["containerStatuses"]);
@@ -326,21 +331,21 @@ fn the_framework_is_killed(site: &mut Site, plane: &ControlPlane) {
     assert_eq!(containers(&after), containers(&before));
 }
 
-/// A Job with all that it is given, and its whole log as it comes.
-fn a_job(plane: &ControlPlane, node: &str) {
+/// Runs [`JOB`] and follows its log.
+fn job_with_init_container(plane: &ControlPlane, node: &str) {
     plane.apply(&JOB.replace("IMAGE", IMAGE));
     until("the job to have a log", || {
-        let said = plane.kubectl(&["logs", "-f", "job/once"]);
-        let text = String::from_utf8_lossy(&said.stdout);
+        let output = plane.kubectl(&["logs", "-f", "job/once"]);
+        let text = String::from_utf8_lossy(&output.stdout);
         let wanted = format!("from a step\ns3cret on {node}\n7\n");
-        holds(text == wanted, || format!("{said:?}"))
+        holds(text == wanted, || format!("{output:?}"))
     });
     let wait = "wait --for=condition=complete --timeout=60s job/once";
     kubectl(plane, wait);
 }
 
-/// A Guaranteed pod has a core by name; who is attached to it ends it with a word.
-fn a_pinned_pod(plane: &ControlPlane) {
+/// A Guaranteed pod gets an exclusive core, and exits after a line from `kubectl attach`.
+fn pinned_pod(plane: &ControlPlane) {
     plane.apply(&PINNED.replace("IMAGE", IMAGE));
     kubectl(plane, "wait --for=condition=ready --timeout=60s pod/pinned");
     let pod = get(plane, &["pod", "pinned"]).expect("the pod");
@@ -358,8 +363,8 @@ fn a_pinned_pod(plane: &ControlPlane) {
         holds(events.contains(&format!("Granted cores {core}")), || events)
     });
     let attached = plane.kubectl_with_input(&["attach", "-i", "pinned"], "a last word\n");
-    let said = String::from_utf8_lossy(&attached.stdout).into_owned();
-    assert!(said.contains("a last word"), "{attached:?}");
+    let output = String::from_utf8_lossy(&attached.stdout).into_owned();
+    assert!(output.contains("a last word"), "{attached:?}");
     until("the pod to have succeeded", || {
         let pod = get(plane, &["pod", "pinned"])?;
         holds(pod["status"]["phase"] == "Succeeded", || pod.to_string())
@@ -376,9 +381,9 @@ fn start_kube(site: &mut Site, plane: &mut ControlPlane) {
     kube::start(site, plane, &flags);
 }
 
-/// Three pods, and room for two: nothing is bound without a grant, and who waits says why. Gives
-/// those that run.
-fn room_for_two(site: &Site, plane: &ControlPlane, node: &str) -> Vec<Value> {
+/// Creates three pods with quota for two. The third stays unbound and reports why. Returns the
+/// first two.
+fn quota_limits_binding(site: &Site, plane: &ControlPlane, node: &str) -> Vec<Value> {
     plane.apply(&deployment("web", 3, "200m"));
     let running = until("two pods to run", || {
         let pods = pods(plane, "web")?;
@@ -394,12 +399,12 @@ fn room_for_two(site: &Site, plane: &ControlPlane, node: &str) -> Vec<Value> {
         let waiting = pods.iter().find(|pod| !is_running(pod));
         let waiting = waiting.ok_or("nobody waits")?;
         assert!(waiting["spec"]["nodeName"].is_null(), "{waiting}");
-        let said = waiting["status"]["conditions"].to_string();
-        holds(said.contains("QUOTA_LIMIT"), || said)
+        let conditions = waiting["status"]["conditions"].to_string();
+        holds(conditions.contains("QUOTA_LIMIT"), || conditions)
     });
     assert_eq!(tasks(site), 2);
 
-    // More is permitted: the third follows without anybody touching it.
+    // With a higher limit, the third starts by itself.
     site.mete(&["quota", "set", "kubernetes", "--limit", "cpu=2"])
         .done();
     until("the third to run", || {
@@ -417,22 +422,22 @@ fn tasks(site: &Site) -> usize {
 }
 
 #[test]
-fn the_demo_keeps_its_promises() {
+fn demo_succeeds() {
     let site = Site::new();
-    // It needs what that needs.
-    let can = Containerd::start(Release::Packaged, &site.path("containerd")).map(drop);
-    let Some(programs) = can.and_then(|()| control_plane::programs()) else {
+    // The demo has the same prerequisites as containerd.
+    let supported = Containerd::start(Release::Packaged, &site.path("containerd")).map(drop);
+    let Some(programs) = supported.and_then(|()| control_plane::programs()) else {
         return;
     };
     let programs = programs.display().to_string();
-    // Below the site's own, paths of sockets would be too long.
-    let given = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
-    let told = crate::support::command::run(&site, &["demo", "--kubernetes"], &given);
-    assert!(told.done().ends_with("all checks passed"), "{told}");
+    // Socket paths would be too long in the site's temporary directory.
+    let environment = [("METE_KUBERNETES_BIN", &*programs), ("TMPDIR", "/tmp")];
+    let output = crate::support::command::run(&site, &["demo", "--kubernetes"], &environment);
+    assert!(output.done().ends_with("all checks passed"), "{output}");
 }
 
 #[test]
-fn pods_are_bound_with_a_grant_or_not_at_all() {
+fn binding_requires_grant() {
     let mut site = Site::new();
     let Some(mut plane) = ControlPlane::start(&site.path("plane")) else {
         return;
@@ -451,24 +456,24 @@ fn pods_are_bound_with_a_grant_or_not_at_all() {
     start_kube(&mut site, &mut plane);
     let node = site.node("n1");
     plane.apply(SETTINGS);
-    let running = room_for_two(&site, &plane, &node);
+    let running = quota_limits_binding(&site, &plane, &node);
 
-    // A batch array has its part of the same agent meanwhile.
+    // A batch array shares the agent meanwhile.
     site.start_batch();
     let array = "submit --cpus 0.05 --memory 16MiB --array 0-1 -- true";
     let array = site.cli(array).done();
     let pod = name_of(&running[0]);
-    at_a_pod(&site, &plane, &pod);
-    what_a_node_uses(&plane, &node, &pod);
-    a_job(&plane, &node);
-    a_pinned_pod(&plane);
-    late_pods(&plane, &node);
-    a_namespace_with_a_role(&plane);
+    pod_access(&site, &plane, &pod);
+    node_metrics(&plane, &node, &pod);
+    job_with_init_container(&plane, &node);
+    pinned_pod(&plane);
+    prebound_pods(&plane, &node);
+    namespace_quota(&plane);
     let ended = site.mete(&["batch", "wait", &array, "--timeout", "60s"]);
     assert_eq!(ended.code, 0, "{ended}");
-    the_framework_is_killed(&mut site, &plane);
-    the_owner_returns(&site, &plane);
-    sets_and_a_drain(&plane, &node);
+    framework_crash(&mut site, &plane);
+    batch_reclaims(&site, &plane);
+    sets_and_drain(&plane, &node);
 
     done(&plane, &["delete", "deployment", "web"]);
     until("pods and tasks to be gone", || {

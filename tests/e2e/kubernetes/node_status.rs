@@ -6,7 +6,7 @@ use crate::kubernetes::stage::{Stage, condition};
 use crate::support::Site;
 
 #[test]
-fn node_conditions_follow_the_disk_the_network_and_the_runtime() {
+fn conditions_track_disk_network_and_runtime() {
     let site = Site::new();
     let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
         return;

@@ -19,7 +19,7 @@ fn plain(name: &str, script: &str) -> Value {
     pod(name, &[container("main", script, json!({}))])
 }
 
-/// A watch of one pod, which has begun.
+/// A running watch of one pod.
 struct Watch(Child);
 
 impl Watch {
@@ -34,8 +34,8 @@ impl Watch {
     /// Every value that the field has had.
     fn seen(mut self) -> String {
         self.0.kill().expect("it is ours");
-        let said = self.0.wait_with_output().expect("its end");
-        String::from_utf8_lossy(&said.stdout).into_owned()
+        let output = self.0.wait_with_output().expect("its end");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
 
@@ -53,13 +53,17 @@ pub(crate) fn plugin(stage: &Stage) -> Plugin {
     plugin
 }
 
-/// Cases F7, F11 and F13. Leaves the pod `stays`, which has a device.
-fn a_pod_knows_its_cluster(stage: &Stage) {
+/// Checks init container status, the API server's address and the pod-bound token. Leaves the pod
+/// `stays`, which has a device.
+fn pod_has_cluster_access(stage: &Stage) {
     let gpu = json!({ "limits": { "a.com/gpu": 1 } });
-    let mut stays = pod("stays", &[container("main", "", gpu)]);
-    stays["spec"]["initContainers"] = json!([container("step", "exit", json!({}))]);
-    let stays = stage.run(&stays);
-    assert_eq!(stays["status"]["initContainerStatuses"][0]["ready"], true);
+    let mut survivor = pod("stays", &[container("main", "", gpu)]);
+    survivor["spec"]["initContainers"] = json!([container("step", "exit", json!({}))]);
+    let survivor = stage.run(&survivor);
+    assert_eq!(
+        survivor["status"]["initContainerStatuses"][0]["ready"],
+        true
+    );
     assert!(done(&stage.plane, &["get", "pod/stays"]).contains(" Running "));
     let address = "echo $KUBERNETES_SERVICE_HOST:$KUBERNETES_SERVICE_PORT";
     assert_eq!(stage.exec("stays", "main", address), "10.96.0.1:443");
@@ -72,19 +76,18 @@ fn a_pod_knows_its_cluster(stage: &Stage) {
     let review = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token },
     });
-    let said = stage.plane.kubectl_with_input(
+    let output = stage.plane.kubectl_with_input(
         &["create", "-f-", "-o=jsonpath={.status.user}"],
         &review.to_string(),
     );
-    let uid = stays["metadata"]["uid"].as_str().expect("a uid");
+    let uid = survivor["metadata"]["uid"].as_str().expect("a uid");
     assert!(
-        String::from_utf8_lossy(&said.stdout).contains(uid),
-        "{said:?}"
+        String::from_utf8_lossy(&output.stdout).contains(uid),
+        "{output:?}"
     );
 }
 
-/// Case C11.
-fn a_pod_shows_that_its_device_has_failed(stage: &Stage, plugin: &Plugin) {
+fn device_failure_sets_condition(stage: &Stage, plugin: &Plugin) {
     for (is_healthy, shown) in [(false, "False"), (true, "True")] {
         plugin.has(vec![device("0", is_healthy, &[])]);
         stage.until("pod/stays", shown, |pod| {
@@ -93,14 +96,13 @@ fn a_pod_shows_that_its_device_has_failed(stage: &Stage, plugin: &Plugin) {
     }
 }
 
-/// Case F27.
-fn commands_take_all_their_input_and_leave_nothing_open(stage: &mut Stage) {
-    let said = stage.plane.kubectl_with_input(
+fn exec_reads_all_input_without_leaks(stage: &mut Stage) {
+    let output = stage.plane.kubectl_with_input(
         &["exec", "-i", "stays", "-c=main", "--", "wc", "-c"],
         &"x".repeat(50 << 20),
     );
     assert_eq!(
-        String::from_utf8_lossy(&said.stdout).trim(),
+        String::from_utf8_lossy(&output.stdout).trim(),
         (50 << 20).to_string()
     );
     let pids = ["kube", "n1"].map(|name| stage.site.daemon(name).pid());
@@ -129,8 +131,8 @@ fn commands_take_all_their_input_and_leave_nothing_open(stage: &mut Stage) {
     });
 }
 
-/// Cases F1, F5 and F25.
-fn a_later_deletion_shortens_the_grace_whoever_reads_nothing(stage: &Stage) {
+/// An exec client that has stopped reading must not delay the deletion.
+fn second_deletion_shortens_grace(stage: &Stage) {
     stage.run(&plain("deaf", "exec sleep 10000"));
     let mut unread = stage.plane.spawn_kubectl(&[
         "exec",
@@ -159,17 +161,17 @@ fn a_later_deletion_shortens_the_grace_whoever_reads_nothing(stage: &Stage) {
         .expect("it is ours");
 }
 
-/// Cases F3, F15, F19, F21 and F29.
-fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
-    let (mut unready, mut over) = (plain("unready", ""), plain("over", "exit"));
+/// Pods on a full node keep their state, and those deleted during the outage are cleaned up.
+fn agent_outage(stage: &mut Stage) {
+    let (mut unready, mut finished) = (plain("unready", ""), plain("over", "exit"));
     unready["spec"]["containers"][0]["readinessProbe"] = json!({ "tcpSocket": { "port": 9 } });
-    for pod in [&mut unready, &mut over] {
+    for pod in [&mut unready, &mut finished] {
         pod["spec"]["restartPolicy"] = "Never".into();
         stage.plane.apply(&pod.to_string());
     }
     stage.until_phase("pod/over", "Succeeded");
     stage.until_phase("pod/unready", "Running");
-    // With it the node is full.
+    // This pod fills the node.
     let rest = json!({ "requests": { "cpu": "1997m" } });
     stage.run(&pod("fills", &[container("main", "", rest)]));
     stage.run(&plain("replaced", ""));
@@ -194,18 +196,17 @@ fn an_agent_is_away_and_comes_back(stage: &mut Stage) {
     }
     let containerd = stage.containerd();
     until("what has no pod any more to be ended", || {
-        // Three sandboxes, their containers, and a step.
-        let left = containerd.containers();
-        holds(tasks(&stage.site) == 3 && left.len() == 7, || {
-            format!("{left:?}")
+        // Three sandboxes, their containers, and an init container.
+        let remaining = containerd.containers();
+        holds(tasks(&stage.site) == 3 && remaining.len() == 7, || {
+            format!("{remaining:?}")
         })
     });
     assert!(!watch.seen().contains("true"));
     stage.delete("fills");
 }
 
-/// Case F9.
-fn nothing_is_ended_while_the_api_server_hangs(stage: &mut Stage) {
+fn tasks_survive_hung_api_server(stage: &mut Stage) {
     stage.plane.freeze(true);
     stage.site.restart("kube");
     stage.wait_for_log("kube", "the API server does not answer");
@@ -216,7 +217,7 @@ fn nothing_is_ended_while_the_api_server_hangs(stage: &mut Stage) {
 
 /// The API server is killed, the master is out of reach, and agent and framework are replaced as
 /// in an upgrade, the agent by one with a taint.
-fn a_pod_notices_no_restart(stage: &mut Stage) {
+fn pod_survives_restarts(stage: &mut Stage) {
     let id = |stage: &Stage| {
         first(&stage.until("pod/stays", "to be ready", is_running))["containerID"].clone()
     };
@@ -245,7 +246,7 @@ fn a_pod_notices_no_restart(stage: &mut Stage) {
     assert_eq!(id(stage), before);
 }
 
-/// With other flags than the one at work: case 127.
+/// Starts a standby whose flags differ from the active framework's.
 fn start_standby(stage: &mut Stage) {
     let mut args = stage.site.daemon("kube").args.clone();
     args.extend(["--standby", "--band=other=spill"].map(str::to_owned));
@@ -254,7 +255,7 @@ fn start_standby(stage: &mut Stage) {
     stage.wait_for_log("standby", "stands by");
 }
 
-fn a_standby_takes_over(stage: &mut Stage) {
+fn standby_takes_over(stage: &mut Stage) {
     assert_eq!(
         stage.site.daemon("kube").status(),
         None,
@@ -273,8 +274,8 @@ fn a_standby_takes_over(stage: &mut Stage) {
     stage.delete("later");
 }
 
-/// Cases F17 and C3.
-fn pods_begin_anew_after_a_reboot_when_their_devices_are_back(stage: &mut Stage) {
+/// After a reboot, a pod restarts once its devices are available again.
+fn pods_restart_after_reboot(stage: &mut Stage) {
     stage.site.kill("n1");
     stage.containerd = None;
     let directory = stage.site.path("containerd");
@@ -304,53 +305,52 @@ fn pods_begin_anew_after_a_reboot_when_their_devices_are_back(stage: &mut Stage)
     );
 }
 
-/// Case F31.
-fn a_teardown_leaves_no_task_and_no_node(stage: &Stage) {
+fn teardown_removes_tasks_and_nodes(stage: &Stage) {
     stage
         .site
         .mete(&["framework", "rm", "kubernetes", "--yes"])
         .done();
     let containerd = stage.containerd();
     until("all to be gone", || {
-        let left = get(&stage.plane, &["nodes,leases", "-n=kube-node-lease"])?;
+        let remaining = get(&stage.plane, &["nodes,leases", "-n=kube-node-lease"])?;
         holds(
-            left["items"] == json!([]) && containerd.containers().is_empty(),
-            || left.to_string(),
+            remaining["items"] == json!([]) && containerd.containers().is_empty(),
+            || remaining.to_string(),
         )
     });
 }
 
 #[test]
-fn pods_outlast_whatever_carries_them() {
+fn pods_survive_component_failures() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
     let first_plugin = plugin(&stage);
-    a_pod_knows_its_cluster(&stage);
-    a_pod_shows_that_its_device_has_failed(&stage, &first_plugin);
-    commands_take_all_their_input_and_leave_nothing_open(&mut stage);
-    a_later_deletion_shortens_the_grace_whoever_reads_nothing(&stage);
-    nothing_is_ended_while_the_api_server_hangs(&mut stage);
-    a_pod_notices_no_restart(&mut stage);
+    pod_has_cluster_access(&stage);
+    device_failure_sets_condition(&stage, &first_plugin);
+    exec_reads_all_input_without_leaks(&mut stage);
+    second_deletion_shortens_grace(&stage);
+    tasks_survive_hung_api_server(&mut stage);
+    pod_survives_restarts(&mut stage);
     start_standby(&mut stage);
-    an_agent_is_away_and_comes_back(&mut stage);
-    a_standby_takes_over(&mut stage);
+    agent_outage(&mut stage);
+    standby_takes_over(&mut stage);
     first_plugin.die();
-    pods_begin_anew_after_a_reboot_when_their_devices_are_back(&mut stage);
-    a_teardown_leaves_no_task_and_no_node(&stage);
+    pods_restart_after_reboot(&mut stage);
+    teardown_removes_tasks_and_nodes(&stage);
 }
 
-/// Case F29, as long as Kubernetes has not given the pod up.
+/// The partition ends before Kubernetes would evict the pod.
 #[test]
-fn a_pod_goes_on_while_its_agent_is_cut_off() {
+fn pod_survives_agent_partition() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
     let site = &mut stage.site;
     let relay = Relay::new(site.root());
-    let way = relay.carry("master", free_port(), site.address());
+    let address = relay.forward("master", free_port(), site.address());
     for (name, flag) in [("master", "advertise"), ("n1", "master")] {
-        site.daemon(name).args.push(format!("--{flag}={way}"));
+        site.daemon(name).args.push(format!("--{flag}={address}"));
         site.restart(name);
     }
     site.wait_for_agent("n1");
@@ -368,10 +368,9 @@ fn a_pod_goes_on_while_its_agent_is_cut_off() {
     assert_eq!(tasks(&stage.site), 2);
 }
 
-/// Case F7.
 #[test]
 #[ignore = "eight minutes: no token is good for less than ten"]
-fn a_token_is_renewed_after_four_fifths_of_its_time() {
+fn token_is_renewed_before_expiry() {
     let Some(stage) = Stage::new() else { return };
     let mut short = plain("short", "");
     let source = json!({ "serviceAccountToken": { "path": "token", "expirationSeconds": 600 } });
@@ -383,9 +382,9 @@ fn a_token_is_renewed_after_four_fifths_of_its_time() {
     let waits = "old=$(cat /own/token); for i in $(seq 590); do sleep 1; \
                  [ $old = $(cat /own/token) ] || break; done";
     stage.exec("short", "main", waits);
-    let took = begun.elapsed();
+    let elapsed = begun.elapsed();
     assert!(
-        (Duration::from_secs(480)..Duration::from_secs(580)).contains(&took),
-        "{took:?}"
+        (Duration::from_secs(480)..Duration::from_secs(580)).contains(&elapsed),
+        "{elapsed:?}"
     );
 }

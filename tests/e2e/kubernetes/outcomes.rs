@@ -79,12 +79,15 @@ fn check(stage: &Stage, jobs: &Jobs, has_agent: bool) {
     let pods = within(TIMEOUT * 2, "all pods to end", || {
         let pods = get(&stage.plane, &["pods"])?["items"].take();
         let pods = pods.as_array().cloned().unwrap_or_default();
-        let is_over = |pod: &&Value| {
+        let has_ended = |pod: &&Value| {
             ["Succeeded", "Failed"]
                 .map(Value::from)
                 .contains(&pod["status"]["phase"])
         };
-        let live = pods.iter().find(|pod| !is_over(pod)).map(Value::to_string);
+        let live = pods
+            .iter()
+            .find(|pod| !has_ended(pod))
+            .map(Value::to_string);
         live.map_or(Ok(pods), Err)
     });
     for (name, code) in jobs {
@@ -102,18 +105,18 @@ fn check(stage: &Stage, jobs: &Jobs, has_agent: bool) {
 }
 
 #[test]
-fn pods_that_end_while_the_framework_is_down_keep_their_outcome() {
+fn outcome_survives_framework_outage() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
-    // The agent restarts too, so it has only what it wrote down.
+    // The agent restarts too, so it has only its checkpoint.
     let jobs = finish_unseen(&mut stage, "upgrade");
     stage.site.restart("n1");
     stage.site.wait_for_agent("n1");
     stage.site.restart("kube");
     check(&stage, &jobs, true);
 
-    // The framework hears of the ends before it knows any pod or node.
+    // The framework receives the terminal statuses before it knows any pod or node.
     let jobs = finish_unseen(&mut stage, "frozen");
     stage.plane.freeze(true);
     stage.site.restart("kube");
@@ -129,7 +132,7 @@ fn pods_that_end_while_the_framework_is_down_keep_their_outcome() {
 }
 
 #[test]
-fn jobs_run_once_with_their_exit_code_through_fifty_kills_of_the_framework() {
+fn jobs_run_once_across_crashes() {
     let Some(mut stage) = Stage::new() else {
         return;
     };

@@ -12,8 +12,8 @@ use crate::support::{Site, holds, until};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Gives the token of the account.
-fn a_check_names_the_rights_that_the_manifests_give(stage: &Stage) -> String {
+/// Returns the service account's token.
+fn check_lists_missing_permissions(stage: &Stage) -> String {
     let Stage { site, plane, .. } = stage;
     done(
         plane,
@@ -40,7 +40,7 @@ fn settings(stage: &Stage) -> serde_json::Value {
     serde_json::from_slice(&text).expect("JSON")
 }
 
-fn the_framework_begins_anew_as_in_a_pod(stage: &mut Stage, token: &str) {
+fn restart_with_in_cluster_config(stage: &mut Stage, token: &str) {
     let config = settings(stage);
     let server = config["clusters"][0]["cluster"]["server"]
         .as_str()
@@ -62,7 +62,7 @@ fn the_framework_begins_anew_as_in_a_pod(stage: &mut Stage, token: &str) {
     stage.site.wait_for_log("kube", "kube serves");
 }
 
-fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
+fn pull_secret_is_used(stage: &Stage) {
     let image = stage.containerd().serve_image("private");
     let mut main = container("main", "", json!({}));
     (main["image"], main["imagePullPolicy"]) = (json!(image), json!("Always"));
@@ -87,11 +87,11 @@ fn a_private_image_is_pulled_with_the_secret_of_its_pod(stage: &Stage) {
     assert!(why.stdout.contains("NOT_READY"), "{why}");
     pods_take_another_image(stage);
     stage.delete("without");
-    a_pod_whose_sandbox_has_ended_fails(stage);
+    dead_sandbox_fails_pod(stage);
     stage.delete("with");
 }
 
-/// One that runs, and one that could not have its own.
+/// Changes the image of a running pod, and of one whose pull failed.
 fn pods_take_another_image(stage: &Stage) {
     let image = stage.containerd().serve_image("other");
     for (name, restarts) in [("without", 0), ("with", 1)] {
@@ -104,7 +104,7 @@ fn pods_take_another_image(stage: &Stage) {
     }
 }
 
-fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
+fn dead_sandbox_fails_pod(stage: &Stage) {
     let containerd = stage.containerd();
     let pod = stage.until("pod/with", "to run", is_running);
     let own = first(&pod)["containerID"].as_str().expect("an id");
@@ -119,7 +119,7 @@ fn a_pod_whose_sandbox_has_ended_fails(stage: &Stage) {
     stage.until_phase("pod/with", "Failed");
 }
 
-fn a_volume_is_made_of_the_huge_pages_of_its_pod(stage: &Stage) {
+fn huge_page_volume(stage: &Stage) {
     let limits = json!({ "limits": { "memory": "32Mi", "hugepages-2Mi": "4Mi" } });
     let mut main = container("main", "", limits);
     main["volumeMounts"] = json!([{ "name": "pages", "mountPath": "/pages" }]);
@@ -147,17 +147,17 @@ fn manifests_suffice_on_newest_kubernetes() {
 
 fn manifests_suffice(release: &str) {
     let pages = Pages::more(4);
-    // Huge pages belong to an agent that has all of the machine.
+    // Only an agent with the whole machine offers huge pages.
     let Some(mut stage) = Stage::with_kubernetes(release, Site::new(), &[]) else {
         return;
     };
-    let token = a_check_names_the_rights_that_the_manifests_give(&stage);
-    the_framework_begins_anew_as_in_a_pod(&mut stage, &token);
-    a_private_image_is_pulled_with_the_secret_of_its_pod(&stage);
+    let token = check_lists_missing_permissions(&stage);
+    restart_with_in_cluster_config(&mut stage, &token);
+    pull_secret_is_used(&stage);
     match pages {
-        Some(_) => a_volume_is_made_of_the_huge_pages_of_its_pod(&stage),
+        Some(_) => huge_page_volume(&stage),
         None => skip("huge pages of 2 MiB that can be set aside"),
     }
-    let said = stage.site.daemon("kube").said();
-    assert!(!said.contains("forbidden"), "{said}");
+    let log = stage.site.daemon("kube").log();
+    assert!(!log.contains("forbidden"), "{log}");
 }

@@ -17,7 +17,7 @@ pub(super) fn pod_with(name: &str, fields: &Value) -> Value {
     pod
 }
 
-fn the_network_plugin_gets_the_pods_identity(stage: &mut Stage) {
+fn cni_gets_pod_identity(stage: &mut Stage) {
     let (plugins, calls) = (stage.site.path("cni"), stage.site.arg("calls"));
     std::fs::create_dir(&plugins).expect("writable");
     for name in ["loopback", "host-local"] {
@@ -78,14 +78,14 @@ fn finished_containers_have_no_metrics(stage: &Stage) {
     }
 }
 
-fn a_pod_is_recreated_from_its_own_yaml(stage: &Stage) {
+fn pod_is_recreated_from_yaml(stage: &Stage) {
     let mut saved = get(&stage.plane, &["pod/web"]).expect("the pod");
     saved["metadata"]["annotations"]["mete/restarts"] = r#"{"main":3}"#.into();
     stage.delete("web");
     assert_eq!(first(&stage.run(&saved))["restartCount"], 0);
 }
 
-fn dns_settings_are_merged_with_the_nodes(stage: &mut Stage) {
+fn dns_settings_are_merged(stage: &mut Stage) {
     stage.kubectl(
         "-n kube-system create service clusterip kube-dns --tcp=53 --clusterip=10.96.0.10",
     );
@@ -176,7 +176,7 @@ fn unsupported_fields_are_named(stage: &mut Stage) {
 }
 
 #[test]
-fn pod_fields_work_as_on_a_kubelet_or_are_refused() {
+fn fields_work_or_are_refused() {
     let site = Site::new();
     let file = site.arg("resolv.conf");
     std::fs::write(
@@ -190,10 +190,10 @@ fn pod_fields_work_as_on_a_kubelet_or_are_refused() {
     ) else {
         return;
     };
-    the_network_plugin_gets_the_pods_identity(&mut stage);
+    cni_gets_pod_identity(&mut stage);
     finished_containers_have_no_metrics(&stage);
-    a_pod_is_recreated_from_its_own_yaml(&stage);
-    dns_settings_are_merged_with_the_nodes(&mut stage);
+    pod_is_recreated_from_yaml(&stage);
+    dns_settings_are_merged(&mut stage);
     pod_level_limits_apply(&stage);
     unsupported_fields_are_named(&mut stage);
 }

@@ -12,9 +12,9 @@ use crate::support::{holds, within};
 fn elements(stage: &Stage, node: &str) -> BTreeSet<String> {
     within(TIMEOUT, "two elements to run", || {
         let all = stage.site.json(&["task", "list", "--framework=batch"]);
-        let here = all.items().iter();
-        let here = here.filter(|task| task["node"] == node && task["phase"] == "RUNNING");
-        let names: BTreeSet<String> = here.map(|task| task["name"].to_string()).collect();
+        let local = all.items().iter();
+        let local = local.filter(|task| task["node"] == node && task["phase"] == "RUNNING");
+        let names: BTreeSet<String> = local.map(|task| task["name"].to_string()).collect();
         holds(names.len() == 2, || all.0.to_string()).map(|()| names)
     })
 }
@@ -61,7 +61,7 @@ fn apply_without_claim(stage: &Stage, pod: &Value) {
 }
 
 #[test]
-fn tasks_are_preempted_only_where_the_scheduler_would_put_the_pod() {
+fn preempts_tasks_only_on_feasible_nodes() {
     let Some((mut stage, nodes)) = two_nodes() else {
         return;
     };
@@ -93,7 +93,7 @@ fn tasks_are_preempted_only_where_the_scheduler_would_put_the_pod() {
 
 /// The scheduler does not ask the extender about a node that is full of other pods.
 #[test]
-fn a_pod_preempts_other_pods_only_on_the_node_that_it_selects() {
+fn preempts_pods_only_on_selected_node() {
     let Some((stage, nodes)) = two_nodes() else {
         return;
     };
@@ -120,7 +120,7 @@ fn a_pod_preempts_other_pods_only_on_the_node_that_it_selects() {
 }
 
 #[test]
-fn a_node_critical_pod_is_overhead_of_its_node() {
+fn node_critical_pod_is_overhead() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
@@ -153,8 +153,8 @@ fn a_node_critical_pod_is_overhead_of_its_node() {
     let whole = stage.site.mete(&whole).done();
     within(TIMEOUT, "the job to be explained", || {
         let why = stage.site.mete(&["why", "job", &whole]).to_string();
-        let is_told = ["INFEASIBLE", "1.999", "overhead"].map(|word| why.contains(word));
-        holds(is_told == [true; 3], || why)
+        let found = ["INFEASIBLE", "1.999", "overhead"].map(|word| why.contains(word));
+        holds(found == [true; 3], || why)
     });
     let rest = ["run", "--cpus=1.999", "--memory=16MiB", "--", "true"];
     stage.site.mete(&rest).done();

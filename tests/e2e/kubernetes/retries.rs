@@ -12,7 +12,7 @@ use crate::kubernetes::{SETTINGS, get, is_running};
 use crate::support::{holds, within};
 
 #[test]
-fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
+fn pod_waits_while_cni_fails() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
@@ -26,12 +26,7 @@ fn a_pod_waits_with_a_warning_while_the_network_plugin_fails() {
         assert_eq!(pod["status"]["phase"], "Pending", "{pod}");
         let events = stage.kubectl("events --for=pod/once --types=Warning");
         let is_shown = events.contains("FailedCreatePodSandBox") && events.contains("network");
-        let attempts = stage
-            .site
-            .daemon("n1")
-            .said()
-            .matches("backing off")
-            .count();
+        let attempts = stage.site.daemon("n1").log().matches("backing off").count();
         holds(is_shown && attempts >= 5, || events)
     });
     stage.containerd().break_network(false);
@@ -64,19 +59,19 @@ fn pod_with_sources() -> Value {
 }
 
 #[test]
-fn each_source_of_a_running_pod_is_refreshed_by_itself() {
+fn sources_refresh_independently() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
 
-    let read = |stage: &Stage, script: &str, is_it: &dyn Fn(&str) -> bool| {
+    let read = |stage: &Stage, script: &str, matches: &dyn Fn(&str) -> bool| {
         within(TIMEOUT, script, || {
-            let said = stage
+            let output = stage
                 .plane
                 .kubectl(&["exec", "user", "--", "sh", "-c", script]);
-            let text = String::from_utf8_lossy(&said.stdout).trim().to_owned();
-            holds(said.status.success() && is_it(&text), || {
-                format!("{said:?}")
+            let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+            holds(output.status.success() && matches(&text), || {
+                format!("{output:?}")
             })
             .map(|()| text)
         })
@@ -108,12 +103,12 @@ fn each_source_of_a_running_pod_is_refreshed_by_itself() {
     stage.kubectl("delete pod/user --wait=false");
     stage.kubectl("label pod/user step=2 --overwrite");
     read(&stage, all, &|it| it == "2-kept-red-s3cret");
-    a_shortened_token_is_renewed_by_its_granted_lifetime(&stage);
+    renewal_uses_granted_lifetime(&stage);
     stage.kubectl("delete pod/user --grace-period=1");
 }
 
 /// The pod asks for a day, and the API server grants two hours.
-fn a_shortened_token_is_renewed_by_its_granted_lifetime(stage: &Stage) {
+fn renewal_uses_granted_lifetime(stage: &Stage) {
     let pod = get(&stage.plane, &["pod/user"]).expect("the pod");
     let pod = serde_json::from_value(pod).expect("a pod");
     let mut config = Config::new(Vec::new(), "kubernetes");

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::kubernetes::stage::{Stage, container, pod};
 use crate::support::control_plane::ControlPlane;
-use crate::support::{DESK, Site, command, free_port, holds, kube, until};
+use crate::support::{CLIENT, Site, command, free_port, holds, kube, until};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -16,20 +16,20 @@ fn words(line: &str) -> Vec<&str> {
 /// Founds a secure cluster. Commands run as its admin, and those of `kube` as the framework.
 fn start_cluster(site: &mut Site, containerd: &Containerd) {
     let sockets = format!("METE_SOCKET_DIR={}", site.arg("s"));
-    for name in [DESK, "master", "n1", "joiner"] {
-        site.place(name, vec!["env".to_owned(), sockets.clone()]);
+    for name in [CLIENT, "master", "n1", "joiner"] {
+        site.set_prefix(name, vec!["env".to_owned(), sockets.clone()]);
     }
     site.cli(&format!(
         "master init --secure --state-dir {}",
         site.arg("master")
     ))
     .done();
-    for (name, directory) in [(DESK, "master"), ("kube", "kube")] {
+    for (name, directory) in [(CLIENT, "master"), ("kube", "kube")] {
         let credentials = format!("METE_CREDENTIALS={}", site.arg(directory));
-        site.place(name, vec!["env".to_owned(), sockets.clone(), credentials]);
+        site.set_prefix(name, vec!["env".to_owned(), sockets.clone(), credentials]);
     }
     site.set_address(&format!("127.0.0.1:{}", free_port()));
-    site.start_founded_master();
+    site.start_initialized_master();
     site.until_done(&["quota", "set", "kubernetes"]);
     let join = |kind: &str, directory: &str, name: &str| {
         let token = site
@@ -63,7 +63,7 @@ fn fetch(url: &str, flags: &[&str]) -> String {
 }
 
 #[test]
-fn a_pod_is_scheduled_over_tls_and_anonymous_clients_are_refused() {
+fn tls_scheduling_refuses_anonymous_clients() {
     let mut site = Site::new();
     let Some(mut plane) = ControlPlane::start(&site.path("plane")) else {
         return;
@@ -78,7 +78,7 @@ fn a_pod_is_scheduled_over_tls_and_anonymous_clients_are_refused() {
     let flags = format!("--kubeconfig {kubeconfig} --listen {listen} --nodes-listen {host}:0");
     let start = format!("kube start {flags}");
     site.cli(&start)
-        .says("is not enrolled as the privileged framework");
+        .stderr_has("is not enrolled as the privileged framework");
     let checked = command::run_on(&site, "kube", &words(&format!("kube check {flags}")));
     assert!(checked.done().contains("extender TLS"), "{checked}");
     site.spawn("kube", &words(&start));
@@ -107,7 +107,7 @@ fn a_pod_is_scheduled_over_tls_and_anonymous_clients_are_refused() {
     stage
         .site
         .cli("why pod absent")
-        .says("kubectl describe pod absent");
+        .stderr_has("kubectl describe pod absent");
 
     for scheme in ["http", "https"] {
         assert_eq!(

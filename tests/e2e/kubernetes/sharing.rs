@@ -21,21 +21,21 @@ fn each_container_has_its_own_device(stage: &Stage) {
     let all = [("a", gpu()), ("b", gpu()), ("side", json!({}))];
     stage.run(&pod(
         "two",
-        &all.map(|(name, wants)| container(name, &format!("echo I am {name}"), wants)),
+        &all.map(|(name, resources)| container(name, &format!("echo I am {name}"), resources)),
     ));
     let cards = ["a", "b", "side"].map(|name| stage.exec("two", name, "echo $CARDS"));
     assert_eq!(cards, ["0", "1", ""]);
     if let Some(client) = mete_test_support::tool("go/podresources") {
         let socket = stage.site.path("pod-resources/kubelet.sock");
-        let said = Command::new(client).arg(socket).output().expect("it runs");
-        let said: Value = serde_json::from_slice(&said.stdout).expect("JSON");
-        let told = &said["pods"][0];
+        let output = Command::new(client).arg(socket).output().expect("it runs");
+        let output: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let entry = &output["pods"][0];
         assert_eq!(
-            [&told["namespace"], &told["name"]],
+            [&entry["namespace"], &entry["name"]],
             ["default", "two"],
-            "{said}"
+            "{output}"
         );
-        assert_eq!(told["containers"][1]["devices"][0]["device_ids"][0], "1");
+        assert_eq!(entry["containers"][1]["devices"][0]["device_ids"][0], "1");
     }
     collectors_find_logs(stage);
     stage.delete("two");
@@ -47,20 +47,20 @@ fn collectors_find_logs(stage: &Stage) {
             "cat log/pods/default_two_*/{name}/0.log log/containers/two_default_{name}-*.log"
         );
         until(&both, || {
-            let said = Command::new("sh")
+            let output = Command::new("sh")
                 .args(["-c", &both])
                 .current_dir(stage.site.path(""))
                 .output();
-            let said = String::from_utf8(said.expect("it runs").stdout).expect("text");
+            let output = String::from_utf8(output.expect("it runs").stdout).expect("text");
             holds(
-                said.matches(&format!(" stdout F I am {name}\n")).count() == 2,
-                || said,
+                output.matches(&format!(" stdout F I am {name}\n")).count() == 2,
+                || output,
             )
         });
     }
 }
 
-fn a_node_that_takes_nothing_says_so(stage: &Stage, name: &str) {
+fn deactivated_node_is_tainted(stage: &Stage, name: &str) {
     for (verb, is_tainted) in [("deactivate", true), ("reactivate", false)] {
         stage.site.mete(&["node", verb, name, "--yes"]).done();
         stage.until(&format!("node/{name}"), verb, |node| {
@@ -72,14 +72,14 @@ fn a_node_that_takes_nothing_says_so(stage: &Stage, name: &str) {
     }
 }
 
-fn a_node_that_is_deleted_is_soon_there_again(stage: &Stage, name: &str) {
+fn deleted_node_is_recreated(stage: &Stage, name: &str) {
     stage.kubectl(&format!("delete node/{name} --wait=false"));
     stage.until(&format!("node/{name}"), "to be back", |node| {
         condition(node, "Ready")["status"] == "True"
     });
 }
 
-fn what_no_node_can_run_says_why_and_is_no_demand(stage: &Stage) {
+fn unsupported_pod_has_no_claim(stage: &Stage) {
     let mut never = pod("never", &[container("main", "", json!({}))]);
     never["spec"]["hostUsers"] = false.into();
     stage.plane.apply(&never.to_string());
@@ -98,7 +98,7 @@ fn what_no_node_can_run_says_why_and_is_no_demand(stage: &Stage) {
     stage.delete("never");
 }
 
-fn a_container_begins_when_its_sidecar_has_started(stage: &Stage) {
+fn container_waits_for_sidecar(stage: &Stage) {
     let mut side = container("side", "sleep 2; echo up >/both/word", json!({}));
     side["restartPolicy"] = "Always".into();
     side["startupProbe"] = json!({
@@ -122,7 +122,7 @@ fn a_container_begins_when_its_sidecar_has_started(stage: &Stage) {
 }
 
 /// An array borrows both CPUs, of which Kubernetes owns one.
-fn elements_leave_for_a_pod_whose_role_owns_their_place(stage: &Stage) {
+fn pod_reclaims_from_batch(stage: &Stage) {
     let site = &stage.site;
     let owns = |cpu| site.mete(&["quota", "set", "kubernetes", cpu, "--grace=2s"]);
     owns("--guarantee=cpu=1").done();
@@ -156,15 +156,15 @@ fn pods_borrow_the_node(stage: &Stage) {
     }
 }
 
-/// A scheduler that has not heard the answer asks again.
-fn a_bind_may_be_repeated(stage: &mut Stage) {
+/// A scheduler that misses the response retries.
+fn bind_is_idempotent(stage: &mut Stage) {
     let args = &stage.site.daemon("kube").args;
     let extender = args.iter().skip_while(|it| *it != "--listen").nth(1);
     let url = format!("http://{}/bind", extender.expect("an address"));
     let pod = get(&stage.plane, &["pod/p0"]).expect("it runs");
     let (uid, node) = (&pod["metadata"]["uid"], &pod["spec"]["nodeName"]);
     let bind = json!({ "PodName": "p0", "PodNamespace": "default", "PodUID": uid, "Node": node });
-    let said = Command::new("busybox")
+    let output = Command::new("busybox")
         .args([
             "wget",
             "-qO-",
@@ -173,12 +173,12 @@ fn a_bind_may_be_repeated(stage: &mut Stage) {
         ])
         .args(["--post-data", &bind.to_string(), &url])
         .output();
-    assert_eq!(said.expect("it runs").stdout, br#"{"Error":""}"#);
+    assert_eq!(output.expect("it runs").stdout, br#"{"Error":""}"#);
     assert_eq!(tasks(&stage.site), 4);
 }
 
-/// The owner takes so many CPUs back; gives how long that took, and the pods that are there then.
-fn take_back(stage: &Stage, cpus: &str) -> (Duration, Vec<Value>) {
+/// Reclaims `cpus` for batch. Returns the time taken and the remaining pods.
+fn reclaim(stage: &Stage, cpus: &str) -> (Duration, Vec<Value>) {
     let begun = Instant::now();
     stage
         .site
@@ -187,45 +187,46 @@ fn take_back(stage: &Stage, cpus: &str) -> (Duration, Vec<Value>) {
     (begun.elapsed(), pods(&stage.plane, "lent").expect("pods"))
 }
 
-fn as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(stage: &Stage) {
-    take_back(stage, "1");
-    // Whom the broker has to end at the deadline stays behind as failed.
+fn eviction_is_minimal_and_respects_budget(stage: &Stage) {
+    reclaim(stage, "1");
+    // A pod that the broker kills at the deadline would remain as failed.
     until("two to have left by themselves", || {
-        let left = pods(&stage.plane, "lent")?;
-        holds(left.len() == 2 && left.iter().all(is_running), || {
-            json!(left).to_string()
-        })
+        let remaining = pods(&stage.plane, "lent")?;
+        holds(
+            remaining.len() == 2 && remaining.iter().all(is_running),
+            || json!(remaining).to_string(),
+        )
     });
     stage.kubectl("create pdb all --selector=app=lent --min-available=2");
-    let (took, left) = take_back(stage, "1.5");
-    assert!(took >= GRACE, "{took:?}: {left:?}");
+    let (elapsed, remaining) = reclaim(stage, "1.5");
+    assert!(elapsed >= GRACE, "{elapsed:?}: {remaining:?}");
     until("one to be known as evicted", || {
-        let left = pods(&stage.plane, "lent")?;
+        let remaining = pods(&stage.plane, "lent")?;
         let is_evicted = |pod: &Value| {
             pod["status"]["reason"] == "Evicted"
                 && condition(pod, "DisruptionTarget")["status"] == "True"
         };
         holds(
-            left.iter().any(is_evicted) && left.iter().any(is_running),
-            || json!(left).to_string(),
+            remaining.iter().any(is_evicted) && remaining.iter().any(is_running),
+            || json!(remaining).to_string(),
         )
     });
 }
 
 #[test]
-fn pods_have_what_they_ask_for_until_its_owner_does() {
+fn pods_share_devices_and_yield_capacity() {
     let Some(mut stage) = Stage::new() else {
         return;
     };
     each_container_has_its_own_device(&stage);
-    what_no_node_can_run_says_why_and_is_no_demand(&stage);
-    a_container_begins_when_its_sidecar_has_started(&stage);
+    unsupported_pod_has_no_claim(&stage);
+    container_waits_for_sidecar(&stage);
     stage.site.start_batch();
-    elements_leave_for_a_pod_whose_role_owns_their_place(&stage);
+    pod_reclaims_from_batch(&stage);
     pods_borrow_the_node(&stage);
-    a_bind_may_be_repeated(&mut stage);
+    bind_is_idempotent(&mut stage);
     let node = crate::kubernetes::name_of(&get(&stage.plane, &["nodes"]).expect("one")["items"][0]);
-    a_node_that_takes_nothing_says_so(&stage, &node);
-    as_many_leave_as_are_needed_and_a_budget_holds_until_the_deadline(&stage);
-    a_node_that_is_deleted_is_soon_there_again(&stage, &node);
+    deactivated_node_is_tainted(&stage, &node);
+    eviction_is_minimal_and_respects_budget(&stage);
+    deleted_node_is_recreated(&stage, &node);
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::kubernetes::{done, get, is_running, kubectl};
 use crate::support::{Site, holds, kube, within};
 
-/// Kubernetes itself takes half a minute to believe that a node is away.
+/// Kubernetes takes half a minute to mark a node as unreachable.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Stage {
@@ -18,7 +18,7 @@ pub(crate) struct Stage {
     pub(crate) site: Site,
 }
 
-/// A container that runs a script and then waits to be asked to end.
+/// A container that runs a script and then waits for SIGTERM.
 pub(crate) fn container(name: &str, script: &str, resources: Value) -> Value {
     let script = format!("{script}\ntrap 'exit 0' TERM; sleep 10000 & wait");
     json!({
@@ -44,12 +44,12 @@ pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     all.find(|it| it["type"] == kind).unwrap_or(&Value::Null)
 }
 
-/// How its first container is.
+/// The status of a pod's first container.
 pub(crate) fn first(pod: &Value) -> &Value {
     &pod["status"]["containerStatuses"][0]
 }
 
-/// The cores that stand on a pod as granted.
+/// The granted cores in a pod's annotation.
 pub(crate) fn cores(pod: &Value) -> String {
     let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
     let granted: Value = serde_json::from_str(granted.unwrap_or("{}")).expect("JSON");
@@ -57,23 +57,27 @@ pub(crate) fn cores(pod: &Value) -> String {
 }
 
 impl Stage {
-    /// `None`: this machine cannot; that is said.
+    /// `None` if the test is skipped.
     pub(crate) fn new() -> Option<Self> {
         Self::on(&["--cpus=0-1", "--memory=1GiB"])
     }
 
-    /// The same on another part of the machine.
-    pub(crate) fn on(part: &[&str]) -> Option<Self> {
-        Self::at(Site::new(), part)
+    /// Like [`Self::new`], with these agent flags.
+    pub(crate) fn on(agent_flags: &[&str]) -> Option<Self> {
+        Self::at(Site::new(), agent_flags)
     }
 
-    /// The same on a site where nothing runs yet.
-    pub(crate) fn at(site: Site, part: &[&str]) -> Option<Self> {
-        Self::with_kubernetes(NEWEST, site, part)
+    /// Like [`Self::on`], in an existing site where nothing runs yet.
+    pub(crate) fn at(site: Site, agent_flags: &[&str]) -> Option<Self> {
+        Self::with_kubernetes(NEWEST, site, agent_flags)
     }
 
-    /// The same with the Kubernetes binaries in this directory below `target/tools`.
-    pub(crate) fn with_kubernetes(release: &str, mut site: Site, part: &[&str]) -> Option<Self> {
+    /// Like [`Self::at`], with the Kubernetes binaries in this directory below `target/tools`.
+    pub(crate) fn with_kubernetes(
+        release: &str,
+        mut site: Site,
+        agent_flags: &[&str],
+    ) -> Option<Self> {
         let containerd = Containerd::start(Release::Packaged, &site.path("containerd"))?;
         let mut plane = ControlPlane::start_release(release, &site.path("plane"))?;
         site.start_master();
@@ -85,7 +89,7 @@ impl Stage {
             containerd.socket().display().to_string(),
         );
         let flags = ["--containers", &socket, "--config", &file];
-        site.start_agent("n1", &[part, &flags].concat());
+        site.start_agent("n1", &[agent_flags, &flags].concat());
         let nodes = format!("{}:0", kube::own_address());
         kube::start(
             &mut site,
@@ -99,11 +103,11 @@ impl Stage {
         })
     }
 
-    /// Waits until something holds of an object, `pod/NAME`; gives it.
-    pub(crate) fn until(&self, object: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+    /// Waits until an object such as `pod/NAME` meets a condition, and returns it.
+    pub(crate) fn until(&self, object: &str, what: &str, check: impl Fn(&Value) -> bool) -> Value {
         within(TIMEOUT, &format!("{object}: {what}"), || {
             let found = get(&self.plane, &[object])?;
-            holds(is_so(&found), || found.to_string()).map(|()| found)
+            holds(check(&found), || found.to_string()).map(|()| found)
         })
     }
 
@@ -124,12 +128,12 @@ impl Stage {
     /// Waits until a daemon has logged this text.
     pub(crate) fn wait_for_log(&mut self, daemon: &str, text: &str) {
         within(TIMEOUT, text, || {
-            let said = self.site.daemon(daemon).alive()?;
-            holds(said.contains(text), || said)
+            let log = self.site.daemon(daemon).alive()?;
+            holds(log.contains(text), || log)
         });
     }
 
-    /// Makes a pod and waits until it is ready.
+    /// Creates a pod and waits until it is ready.
     pub(crate) fn run(&self, pod: &Value) -> Value {
         self.plane.apply(&pod.to_string());
         self.until(
@@ -139,13 +143,13 @@ impl Stage {
         )
     }
 
-    /// What a script says in a container.
+    /// Runs a script in a container and returns its output.
     pub(crate) fn exec(&self, pod: &str, container: &str, script: &str) -> String {
-        let said = done(
+        let output = done(
             &self.plane,
             &["exec", pod, "-c", container, "--", "sh", "-c", script],
         );
-        said.trim().to_owned()
+        output.trim().to_owned()
     }
 
     pub(crate) fn delete(&self, pod: &str) {

@@ -101,11 +101,12 @@ fn usage_survives_failover_restart_and_restore() {
     site.until_done(&["node", "list"]);
     site.wait_for_node("n1", "ready");
     check(site);
-    site.cli("usage report").says("restored from a backup");
+    site.cli("usage report")
+        .stderr_has("restored from a backup");
 }
 
 #[test]
-fn csv_cells_are_neither_formulas_nor_terminal_commands() {
+fn csv_escapes_formulas_and_controls() {
     let site = Site::cluster();
     let header = site.cli("usage report -o csv").done();
     // In the report's order.
@@ -146,7 +147,7 @@ fn csv_cells_are_neither_formulas_nor_terminal_commands() {
 }
 
 #[test]
-fn warns_of_missing_records_and_refuses_bad_input() {
+fn gaps_warn_and_bad_input_fails() {
     let site = Site::with_master();
     until("recording to begin", || {
         let answer = site.cli("usage report");

@@ -10,8 +10,8 @@ fn start_second_host(site: &mut Site, name: &str) {
     let boot = site.arg("boot_id");
     std::fs::write(&boot, "99999999-8888-4777-8666-555555555555\n").expect("a file");
     let script = "mount --bind \"$0\" /proc/sys/kernel/random/boot_id && exec \"$@\"";
-    let way = ["unshare", "--mount", "sh", "-c", script, &boot];
-    site.place("second", way.map(Into::into).into());
+    let prefix = ["unshare", "--mount", "sh", "-c", script, &boot];
+    site.set_prefix("second", prefix.map(Into::into).into());
     let (state, run) = (site.arg("second"), site.arg("second-run"));
     let agent = ["agent", "start", "--listen", "127.0.0.1:0", "--name", name];
     let directories = ["--state-dir", &state, "--run-dir", &run];
@@ -38,12 +38,12 @@ fn copy_state(site: &Site) {
 fn assert_clone_is_refused(site: &mut Site) {
     let name = site.node("clone");
     start_second_host(site, &name);
-    let said = site.daemon("second").exits(6);
-    assert!(said.contains("error[DUPLICATE_AGENT]"), "{said}");
+    let log = site.daemon("second").exits(6);
+    assert!(log.contains("error[DUPLICATE_AGENT]"), "{log}");
 }
 
 #[test]
-fn a_copied_state_directory_does_not_start_while_the_original_is_down() {
+fn copied_state_directory_is_refused() {
     let Some((mut site, job)) = cluster_with_job() else {
         return;
     };
@@ -55,7 +55,7 @@ fn a_copied_state_directory_does_not_start_while_the_original_is_down() {
 }
 
 #[test]
-fn the_master_refuses_a_clone_that_its_host_cannot_detect() {
+fn master_refuses_undetected_clone() {
     let Some((mut site, job)) = cluster_with_job() else {
         return;
     };
@@ -71,7 +71,7 @@ fn the_master_refuses_a_clone_that_its_host_cannot_detect() {
 }
 
 #[test]
-fn a_second_host_does_not_get_the_name_of_a_stopped_agent_with_tasks() {
+fn stopped_agent_keeps_its_name() {
     let Some((mut site, job)) = cluster_with_job() else {
         return;
     };
@@ -81,9 +81,9 @@ fn a_second_host_does_not_get_the_name_of_a_stopped_agent_with_tasks() {
     let name = site.node("n1");
     start_second_host(&mut site, &name);
     until("the second host to be refused", || {
-        let said = site.daemon("second").said();
-        assert!(!said.contains("is registered"), "{said}");
-        holds(said.contains("mete node rm"), || said)
+        let log = site.daemon("second").log();
+        assert!(!log.contains("is registered"), "{log}");
+        holds(log.contains("mete node rm"), || log)
     });
 
     site.restart("n1");

@@ -10,7 +10,7 @@ use crate::support::{Site, holds, until};
 /// Makes a daemon log everything to `path`.
 fn log_to(site: &mut Site, daemon: &str, path: &str) {
     let script = "METE_LOG=trace exec \"$@\" 2>\"$0\"";
-    site.place(daemon, ["sh", "-c", script, path].map(Into::into).into());
+    site.set_prefix(daemon, ["sh", "-c", script, path].map(Into::into).into());
 }
 
 /// Starts a master that logs to a pipe, and returns the reading end.
@@ -33,7 +33,7 @@ fn wait_for_dropped_lines(site: &Site) {
 }
 
 #[test]
-fn a_cluster_whose_logs_are_on_a_full_disk_runs_jobs() {
+fn jobs_run_with_full_log_disk() {
     let mut site = Site::new();
     for daemon in ["master", "n1", "batch"] {
         log_to(&mut site, daemon, "/dev/full");
@@ -51,7 +51,7 @@ fn a_cluster_whose_logs_are_on_a_full_disk_runs_jobs() {
 }
 
 #[test]
-fn a_master_survives_a_closed_pipe() {
+fn master_survives_closed_pipe() {
     let mut site = Site::new();
     drop(master_with_pipe(&mut site));
     wait_for_dropped_lines(&site);
@@ -60,7 +60,7 @@ fn a_master_survives_a_closed_pipe() {
 }
 
 #[test]
-fn a_stalled_pipe_blocks_nothing_and_its_reader_learns_of_the_gap() {
+fn stalled_pipe_drops_and_reports_lines() {
     let mut site = Site::new();
     let mut pipe = master_with_pipe(&mut site);
     wait_for_dropped_lines(&site);

@@ -15,7 +15,7 @@ fn wait_for_job(site: &Site, job: &str, state: &str, reason: &str) {
 }
 
 #[test]
-fn commands_say_that_the_outcome_on_an_unreachable_node_is_unknown() {
+fn commands_report_unknown_outcome() {
     let mut site = Site::cluster();
     let job = start_job(&site, &["--time", "10s"]);
     site.kill("n1");
@@ -29,9 +29,11 @@ fn commands_say_that_the_outcome_on_an_unreachable_node_is_unknown() {
     }
     site.mete(&["logs", &job])
         .refused(4, "UNREACHABLE")
-        .says(&unknown);
+        .stderr_has(&unknown);
     let requeue = site.mete(&["batch", "requeue", &job]);
-    requeue.refused(1, "NODE_UNREACHABLE").says("mete node rm");
+    requeue
+        .refused(1, "NODE_UNREACHABLE")
+        .stderr_has("mete node rm");
     let cancel = site.mete(&["batch", "cancel", "--dry-run", &job]).done();
     assert!(cancel.contains(&unknown), "{cancel}");
 
@@ -45,7 +47,7 @@ fn commands_say_that_the_outcome_on_an_unreachable_node_is_unknown() {
 }
 
 #[test]
-fn by_default_a_job_outlasts_the_absence_of_its_agent() {
+fn job_survives_by_default() {
     let mut site = Site::cluster();
     let job = start_job(&site, &[]);
     site.kill("n1");
@@ -69,7 +71,7 @@ fn cluster(action: &str) -> Site {
 }
 
 #[test]
-fn a_requeued_job_starts_only_after_its_first_attempt_has_stopped() {
+fn requeued_attempts_do_not_overlap() {
     let mut site = cluster("requeue");
     site.spawn("client", &["run", "--cpus=0.1", "--", "sh", "-c", SCRIPT]);
     wait_for_starts(&site, 1);
@@ -82,8 +84,8 @@ fn a_requeued_job_starts_only_after_its_first_attempt_has_stopped() {
     assert_eq!(past["reason"], "NODE_UNREACHABLE");
     // The last attempt's output has arrived, so the client succeeds.
     let status = site.daemon("client").wait();
-    let said = site.daemon("client").said();
-    assert!(status.success() && said.contains("done\n"), "{said}");
+    let log = site.daemon("client").log();
+    assert!(status.success() && log.contains("done\n"), "{log}");
 
     site.restart("n1");
     site.wait_for_agent("n1");
@@ -91,7 +93,7 @@ fn a_requeued_job_starts_only_after_its_first_attempt_has_stopped() {
 }
 
 #[test]
-fn with_the_fail_action_a_job_on_a_lost_node_ends() {
+fn fail_action_ends_job() {
     let mut site = cluster("fail");
     let job = start_job(&site, &[]);
     site.kill("n1");

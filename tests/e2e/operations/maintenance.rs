@@ -64,7 +64,7 @@ fn drain(site: &Site, node: &str, flags: &str) -> crate::support::command::Answe
 }
 
 #[test]
-fn a_drain_never_takes_a_service_below_three_replicas() {
+fn drain_keeps_replica_count() {
     let mut site = Site::with_agents(&["n1", "n2", "n3"], SHARE);
     start_service(&mut site, "");
     let tasks = site.json(&["task", "list"]);
@@ -86,7 +86,7 @@ fn a_drain_never_takes_a_service_below_three_replicas() {
     }
     assert_eq!(running, 3, "{history}");
 
-    // Without room, the replicas run until the deadline.
+    // Without capacity elsewhere, the replicas run until the deadline.
     drain(&site, "n3", "--wait --timeout 3s").refused(7, "TIMED_OUT");
     assert_eq!(read(&site, "replicas"), history);
     drain(&site, "n3", "--wait --deadline 1s").done();
@@ -95,7 +95,7 @@ fn a_drain_never_takes_a_service_below_three_replicas() {
 }
 
 #[test]
-fn replicas_outlast_failing_replacements_a_cancelled_drain_and_a_framework_restart() {
+fn replicas_survive_interrupted_drains() {
     let mut site = Site::with_agents(&["n1"], SHARE);
     start_service(&mut site, "");
     let wait_for_demand = |site: &Site, count: u32| {
@@ -130,7 +130,7 @@ fn replicas_outlast_failing_replacements_a_cancelled_drain_and_a_framework_resta
 }
 
 #[test]
-fn a_drain_does_not_double_the_replicas_of_an_unreachable_node() {
+fn unreachable_replicas_are_not_duplicated() {
     let mut site = Site::with_agents(&["n1"], SHARE);
     start_service(&mut site, "");
     site.kill("n1");
@@ -147,7 +147,7 @@ fn a_drain_does_not_double_the_replicas_of_an_unreachable_node() {
 }
 
 #[test]
-fn replicas_that_must_not_overlap_stop_first() {
+fn exclusive_replicas_stop_first() {
     for flags in ["--on-drain stop-first", "--stop-if-silent 5m"] {
         let mut site = Site::with_agents(&["n1"], SHARE);
         start_service(&mut site, flags);
@@ -157,7 +157,7 @@ fn replicas_that_must_not_overlap_stop_first() {
 }
 
 #[test]
-fn a_waiting_drain_succeeds_only_when_the_node_is_empty() {
+fn drain_wait_requires_empty_node() {
     let mut site = Site::with_agents(&["n1"], SHARE);
     let job = start_job(&site, &[]);
     let start_waiting = |site: &mut Site| {
@@ -202,7 +202,7 @@ fn a_waiting_drain_succeeds_only_when_the_node_is_empty() {
 }
 
 #[test]
-fn a_standby_takes_over_from_a_hung_and_from_a_dead_batch_framework() {
+fn standby_replaces_hung_or_dead_framework() {
     let mut site = Site::with_master();
     site.start_agent("n1", &["--share", "1,1GiB"]);
     let [listen, first, second] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
@@ -286,7 +286,7 @@ fn a_standby_takes_over_from_a_hung_and_from_a_dead_batch_framework() {
 }
 
 #[test]
-fn of_several_standbys_one_ends_up_active() {
+fn only_one_standby_becomes_active() {
     let mut site = Site::with_agents(&["n1"], SHARE);
     let job = start_job(&site, &[]);
     let names = ["a", "b", "c"];
@@ -300,7 +300,7 @@ fn of_several_standbys_one_ends_up_active() {
     site.cli("admin upgrade wait").done();
     finish_job(&site, &job, 1);
     until("one active process", || {
-        let logs = names.map(|name| site.daemon(name).said());
+        let logs = names.map(|name| site.daemon(name).log());
         let active = logs
             .iter()
             .filter(|it| it.rfind("taking over") > it.rfind("stands by"));

@@ -54,7 +54,7 @@ fn wait_for_starts(site: &Site, count: usize) {
     });
 }
 
-/// Lets [`SCRIPT`] end, and checks that the job completes after so many attempts, one at a time.
+/// Lets [`SCRIPT`] end, and checks that the job completes after `attempts` attempts, one at a time.
 fn finish_job(site: &Site, job: &str, attempts: usize) {
     std::fs::write(site.path("work/end"), "").expect("a file");
     site.mete(&["batch", "wait", job]).done();

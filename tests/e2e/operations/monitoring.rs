@@ -44,14 +44,14 @@ fn monitor(site: &mut Site, daemon: &str) -> String {
         "METE_LOG_FORMAT=json",
         &format!("METE_METRICS={address}"),
     ];
-    site.place(daemon, env.map(Into::into).into());
+    site.set_prefix(daemon, env.map(Into::into).into());
     address
 }
 
 /// Waits for an event in a log whose lines must all be JSON, and returns its fields.
 fn wait_for_event(site: &mut Site, daemons: &[&str], kind: &str, object: &str) -> Value {
     until(&format!("{kind} of {object} to be logged"), || {
-        let logs: Vec<String> = daemons.iter().map(|it| site.daemon(it).said()).collect();
+        let logs: Vec<String> = daemons.iter().map(|it| site.daemon(it).log()).collect();
         let lines = logs
             .iter()
             .flat_map(|it| it.split_inclusive('\n'))
@@ -73,7 +73,7 @@ fn wait_for_check(site: &Site, code: i32, text: &str) {
 }
 
 #[test]
-fn the_check_finds_a_dead_framework_and_a_node_that_cannot_be_dialled() {
+fn check_finds_unreachable_daemons() {
     let mut site = Site::with_agents(&["n1"], super::SHARE);
     site.spawn("jobs", &["batch", "start", "--name", "jobs"]);
     site.wait_for_log("jobs", "listens on");
@@ -93,12 +93,12 @@ fn the_check_finds_a_dead_framework_and_a_node_that_cannot_be_dialled() {
 }
 
 #[test]
-fn a_master_on_its_own_file_system_notifies_systemd_and_survives_sighup() {
+fn master_notifies_systemd_and_ignores_sighup() {
     let mut site = Site::new();
     std::fs::create_dir_all(site.path("master/lost+found")).expect("a directory");
     let systemd = UnixDatagram::bind(site.path("notify")).expect("a socket");
     systemd.set_read_timeout(Some(DEADLINE)).expect("a timeout");
-    site.place(
+    site.set_prefix(
         "master",
         vec![
             "env".into(),
@@ -121,12 +121,12 @@ fn a_master_on_its_own_file_system_notifies_systemd_and_survives_sighup() {
 }
 
 #[test]
-fn one_span_follows_a_task_from_its_offer_to_its_exit() {
+fn one_span_covers_task_lifecycle() {
     let mut site = Site::cluster();
     site.cli("run --cpus=0.1 -- true").done();
     site.wait_for_log("master", "task_ended");
     let [master, agent] = ["master", "n1"].map(|daemon| {
-        let log = site.daemon(daemon).said();
+        let log = site.daemon(daemon).log();
         let lines = log
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -144,7 +144,7 @@ fn one_span_follows_a_task_from_its_offer_to_its_exit() {
 }
 
 #[test]
-fn a_preemption_and_a_lost_node_are_logged_by_name_and_counted() {
+fn events_are_logged_and_counted() {
     let mut site = Site::new();
     let address = monitor(&mut site, "master");
     site.start_master();
@@ -188,5 +188,5 @@ fn a_preemption_and_a_lost_node_are_logged_by_name_and_counted() {
     );
 
     let second = site.cli(&format!("batch start --name other --metrics {address}"));
-    second.says("ADDRESS_IN_USE").says("--metrics");
+    second.stderr_has("ADDRESS_IN_USE").stderr_has("--metrics");
 }

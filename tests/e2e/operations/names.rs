@@ -9,7 +9,7 @@ use crate::support::framework::{Raw, runtime};
 use crate::support::{Site, command, holds, until};
 
 #[test]
-fn removing_a_framework_twice_spares_those_with_longer_names() {
+fn repeated_removal_spares_longer_names() {
     let site = Site::with_master();
     let runtime = runtime();
     let _sessions = ["spark", "sparkling", "etl-prod"]
@@ -32,7 +32,7 @@ fn removing_a_framework_twice_spares_those_with_longer_names() {
     assert_eq!(remove("etl"), Err(tonic::Code::InvalidArgument));
     let rm = |name| site.mete(&["framework", "rm", name, "--yes"]);
     rm("spark").refused(3, "NOT_FOUND");
-    rm("etl").refused(2, "AMBIGUOUS").says("etl-prod");
+    rm("etl").refused(2, "AMBIGUOUS").stderr_has("etl-prod");
 
     // Reading accepts any unique prefix, and removing accepts one that ends inside a word.
     for prefix in ["sparkl", "etl"] {
@@ -43,7 +43,7 @@ fn removing_a_framework_twice_spares_those_with_longer_names() {
 }
 
 #[test]
-fn a_whole_word_of_a_name_changes_no_node_or_task() {
+fn whole_word_prefix_is_ambiguous() {
     let site = Site::cluster();
     let job = start_job(&site, &["--name", "train-prod"]);
     for command in [
@@ -60,7 +60,7 @@ fn a_whole_word_of_a_name_changes_no_node_or_task() {
 }
 
 #[test]
-fn removing_a_node_by_its_old_id_spares_its_successor() {
+fn old_node_id_spares_successor() {
     let mut site = Site::with_master();
     site.start_agent("n1", &[]);
     let name = site.node("n1");
@@ -80,7 +80,7 @@ fn removing_a_node_by_its_old_id_spares_its_successor() {
 }
 
 #[test]
-fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
+fn cancel_stays_in_own_framework() {
     let mut site = Site::with_master();
     site.start_batch();
     let job = site.mete(&["submit", "--hold", "--", "true"]).done();
@@ -97,7 +97,7 @@ fn a_job_of_a_second_batch_framework_cancels_jobs_only_there() {
 }
 
 #[test]
-fn cancel_ends_the_job_whose_id_was_printed() {
+fn cancel_accepts_printed_id() {
     let mut site = Site::with_master();
     site.start_batch();
     let submit = |flags: &[&str]| {

@@ -62,7 +62,7 @@ fn wait_for_page(address: &str, path: &str, texts: &[&str]) {
 }
 
 #[test]
-fn a_600_mb_disk_runs_100_jobs_that_each_log_45_mb() {
+fn logs_are_collected_under_disk_pressure() {
     let mut site = Site::with_master();
     let Some(disk) = SmallDisk::ext4(&site.path("n1"), 600_000_000) else {
         return;
@@ -83,13 +83,13 @@ fn a_600_mb_disk_runs_100_jobs_that_each_log_45_mb() {
 
     site.mete(&["logs", &jobs[0]])
         .refused(1, "LOG_INCOMPLETE")
-        .says("collected it to free disk space");
+        .stderr_has("collected it to free disk space");
     assert_eq!(site.mete(&["logs", &jobs[99]]).stdout.len(), 45_000_000);
     site.wait_for_node("n1", "ready");
 }
 
 #[test]
-fn a_job_that_takes_every_inode_is_collected() {
+fn inode_exhaustion_triggers_collection() {
     let mut site = Site::with_master();
     let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
         return;
@@ -112,7 +112,7 @@ fn a_job_that_takes_every_inode_is_collected() {
 }
 
 #[test]
-fn a_full_or_unwritable_disk_makes_the_node_unhealthy_until_it_is_fixed() {
+fn bad_disk_makes_node_unhealthy() {
     let mut site = Site::with_master();
     let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
         return;
@@ -164,7 +164,7 @@ fn a_full_or_unwritable_disk_makes_the_node_unhealthy_until_it_is_fixed() {
 }
 
 #[test]
-fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
+fn failed_health_check_stops_only_offers() {
     let mut site = Site::with_master();
     let (program, metrics) = (site.arg("check"), format!("127.0.0.1:{}", free_port()));
     let script = "#!/bin/sh\n\
@@ -265,14 +265,14 @@ fn a_failing_health_check_stops_offers_and_keeps_tasks_running() {
 }
 
 #[test]
-fn crashes_count_as_flapping_and_clean_restarts_do_not() {
+fn only_crashes_count_as_flapping() {
     let mut site = Site::new();
     let settings = [
         "env",
         "METE_LIVENESS__FLAP_LOSSES=3",
         "METE_LIVENESS__FLAP_PAUSE=1h",
     ];
-    site.place("master", settings.map(str::to_owned).into());
+    site.set_prefix("master", settings.map(str::to_owned).into());
     site.start_master();
     site.start_agent("n1", &["--containers=off"]);
     for _ in 0..5 {
@@ -295,7 +295,7 @@ fn crashes_count_as_flapping_and_clean_restarts_do_not() {
 }
 
 #[test]
-fn disk_pressure_removes_only_unused_images_that_the_agent_pulled() {
+fn only_unused_pulled_images_are_collected() {
     let mut site = Site::new();
     let Some(disk) = SmallDisk::ext4(&site.path("containerd"), 400_000_000) else {
         return;
@@ -322,17 +322,17 @@ fn disk_pressure_removes_only_unused_images_that_the_agent_pulled() {
     site.wait_for_job(&job, "state", "RUNNING");
     site.restart("n1");
     site.wait_for_agent("n1");
-    assert!(containerd.has_taken_in(&[&unused]));
+    assert!(containerd.has_images(&[&unused]));
 
     disk.take_all_but(10 << 20, "filler");
     wait_for_problem(&site, "is full");
-    assert!(!containerd.has_taken_in(&[&unused]));
-    assert!(containerd.has_taken_in(&[IMAGE, &used, &tagged, &local]));
+    assert!(!containerd.has_images(&[&unused]));
+    assert!(containerd.has_images(&[IMAGE, &used, &tagged, &local]));
     assert_eq!(site.job(&job)["state"], "RUNNING");
 
     site.mete(&["batch", "cancel", &job]).done();
     until("the cancelled job's image to be collected", || {
-        holds(!containerd.has_taken_in(&[&used]), String::new)
+        holds(!containerd.has_images(&[&used]), String::new)
     });
     disk.give_back("filler");
     run(&site, &unused);

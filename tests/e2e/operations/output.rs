@@ -8,7 +8,7 @@ use crate::support::Site;
 use crate::support::reap::entries;
 
 #[test]
-fn run_and_logs_fail_when_the_agent_cannot_be_reached() {
+fn unreachable_agent_is_an_error() {
     let mut site = Site::with_master();
     site.start_batch();
     site.spawn("client", &["run", "--cpus=0.1", "--", "echo", "hello"]);
@@ -20,10 +20,10 @@ fn run_and_logs_fail_when_the_agent_cannot_be_reached() {
     site.kill("n1");
     site.signal("client", Signal::CONT);
 
-    let said = site.daemon("client").exits(125);
+    let log = site.daemon("client").exits(125);
     assert!(
-        said.contains("is missing") && said.contains("is COMPLETED"),
-        "{said}"
+        log.contains("is missing") && log.contains("is COMPLETED"),
+        "{log}"
     );
     for command in [&["logs", "1"][..], &["logs", "-f", "1"]] {
         site.mete(command).refused(4, "UNREACHABLE");
@@ -44,7 +44,7 @@ fn find(directory: PathBuf, name: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn logs_fails_when_a_power_cut_has_emptied_the_log() {
+fn truncated_log_is_an_error() {
     let site = Site::cluster();
     let run = |command: &[&str]| {
         let job = site
@@ -53,7 +53,7 @@ fn logs_fails_when_a_power_cut_has_emptied_the_log() {
         site.mete(&["batch", "wait", &job]).done();
         job
     };
-    let (talkative, quiet) = (run(&["echo", "hello"]), run(&["true"]));
+    let (verbose, quiet) = (run(&["echo", "hello"]), run(&["true"]));
     // Data that was never synced is gone after a power cut, but its files usually remain.
     let lose = |name: &str| {
         let files = find(site.path("n1/tasks"), name);
@@ -64,10 +64,8 @@ fn logs_fails_when_a_power_cut_has_emptied_the_log() {
     };
 
     lose("log");
-    site.mete(&["logs", &talkative])
-        .refused(1, "LOG_INCOMPLETE");
+    site.mete(&["logs", &verbose]).refused(1, "LOG_INCOMPLETE");
     assert_eq!(site.mete(&["logs", &quiet]).done(), "");
     lose("end");
-    site.mete(&["logs", &talkative])
-        .refused(1, "LOG_INCOMPLETE");
+    site.mete(&["logs", &verbose]).refused(1, "LOG_INCOMPLETE");
 }

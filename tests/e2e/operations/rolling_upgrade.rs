@@ -19,13 +19,13 @@ const ELEMENTS: usize = 200;
 
 fn start_script(site: &mut Site, args: &[&str]) {
     // The site passes the built binary as the first argument.
-    let way = [
+    let prefix = [
         "sh",
         "-c",
         r#"PATH=${1%/*}:$PATH; shift; exec "$0" "$@""#,
         SCRIPT,
     ];
-    site.place("script", way.map(Into::into).into());
+    site.set_prefix("script", prefix.map(Into::into).into());
     site.spawn("script", args);
 }
 
@@ -33,7 +33,7 @@ fn start_script(site: &mut Site, args: &[&str]) {
 fn earlier_cluster(earlier: &str, daemons: &[&str]) -> Trio {
     let mut site = Site::new();
     for name in daemons.iter().chain(&["client"]) {
-        site.place(
+        site.set_prefix(
             name,
             ["sh", "-c", r#"shift; exec "$0" "$@""#, earlier]
                 .map(Into::into)
@@ -45,7 +45,7 @@ fn earlier_cluster(earlier: &str, daemons: &[&str]) -> Trio {
 
 fn start_masters(site: Site) -> Trio {
     let addresses = BTreeMap::from(MASTERS.map(|it| (it, format!("127.0.0.1:{}", free_port()))));
-    let mut trio = Trio::found_at(site, None, addresses.clone(), addresses, runtime());
+    let mut trio = Trio::init_at(site, None, addresses.clone(), addresses, runtime());
     for master in MASTERS {
         trio.start_master(master);
     }
@@ -67,7 +67,7 @@ fn wait_for_releases(site: &Site, releases: &str) {
 }
 
 #[test]
-fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
+fn upgrade_under_load_preserves_tasks() {
     let Ok(earlier) = std::env::var("METE_EARLIER") else {
         return mete_test_support::skip("METE_EARLIER names no earlier release");
     };
@@ -134,7 +134,7 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
             );
         }
         site.daemon(host).stop();
-        site.place(host, Vec::new());
+        site.set_prefix(host, Vec::new());
         site.restart(host);
         touch(site, &format!("{host}.done"));
     }
@@ -161,7 +161,7 @@ fn an_upgrade_from_the_last_release_under_load_touches_no_task() {
 }
 
 #[test]
-fn the_script_stops_at_a_step_that_fails() {
+fn script_stops_at_failed_step() {
     let mut trio = Trio::start(false);
     let site = &mut trio.site;
     site.start_agent("n1", SHARE);
@@ -203,7 +203,7 @@ fn the_script_stops_at_a_step_that_fails() {
 }
 
 #[test]
-fn an_unhealthy_node_and_a_masters_full_disk_hold_an_upgrade() {
+fn unhealthy_hosts_block_upgrade() {
     let site = Site::new();
     let Some(disk) = mete_test_support::SmallDisk::mount(&site.path("m3"), 600 << 10) else {
         return;

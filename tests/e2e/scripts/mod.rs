@@ -39,7 +39,7 @@ fn stdout_and_stderr_share_a_file() {
 }
 
 #[test]
-fn a_job_submitted_from_a_job_has_its_own_variables() {
+fn nested_job_has_own_variables() {
     // An array cannot be a gang.
     run(&cases::NESTED, &MODES[..2]);
 }
@@ -50,27 +50,27 @@ fn exported_functions_reach_the_script() {
 }
 
 #[test]
-fn the_job_name_is_kept_whole() {
+fn job_name_is_not_truncated() {
     run(&cases::LONG_NAME, &MODES);
 }
 
 #[test]
-fn a_program_under_a_trap_gets_sigterm() {
+fn child_under_trap_gets_sigterm() {
     run(&cases::CHECKPOINT, &MODES);
 }
 
 #[test]
-fn a_shell_script_runs_as_a_file() {
+fn shell_script_runs_as_file() {
     run(&cases::SHELL_FILE, &MODES);
 }
 
 #[test]
-fn a_python_script_runs_as_a_file() {
+fn python_script_runs_as_file() {
     run(&cases::PYTHON_FILE, &MODES);
 }
 
 #[test]
-fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
+fn gpu_job_resets_visible_devices() {
     let mut site = Site::with_master();
     site.start_batch();
     for (directive, flags, is_inherited) in [
@@ -88,7 +88,7 @@ fn a_job_with_gpus_does_not_inherit_the_choice_of_devices() {
 }
 
 #[test]
-fn ranks_share_an_output_file_that_exec_leaves_alone() {
+fn ranks_share_output_file() {
     let site = Site::cluster();
     let script = "echo rank $METE_RANK; touch ready$METE_RANK; exec sleep 1000";
     let job = site
@@ -96,8 +96,8 @@ fn ranks_share_an_output_file_that_exec_leaves_alone() {
         .done();
     (0..3).for_each(|rank| wait_for_file(&site.path(&format!("work/ready{rank}"))));
     until("a command to run beside rank 0", || {
-        let said = site.mete(&["batch", "exec", &format!("{job}/0"), "--", "echo", "beside"]);
-        holds(said.stdout == "beside\n", || said.to_string())
+        let output = site.mete(&["batch", "exec", &format!("{job}/0"), "--", "echo", "beside"]);
+        holds(output.stdout == "beside\n", || output.to_string())
     });
     let text = std::fs::read_to_string(site.path("work/out")).expect("the output");
     let mut lines: Vec<&str> = text.lines().collect();
@@ -106,7 +106,7 @@ fn ranks_share_an_output_file_that_exec_leaves_alone() {
 }
 
 #[test]
-fn an_output_file_that_cannot_be_opened_is_named() {
+fn output_error_names_file() {
     let site = Site::cluster();
     for mode in MODES {
         let args = [

@@ -38,14 +38,14 @@ fn check_new_limit(site: &Site, job: &str) {
     let answer = site.mete(&["batch", "set", job, "--time=2h"]);
     if earlier_is_first_release() {
         assert_ne!(answer.code, 0, "{answer}");
-        answer.says("UNSUPPORTED");
+        answer.stderr_has("UNSUPPORTED");
     } else {
         answer.done();
     }
 }
 
 #[test]
-fn a_stored_script_runs_as_it_did_when_it_was_submitted() {
+fn stored_script_keeps_behavior() {
     let Some(mut site) = cluster(&["batch"]) else {
         return;
     };

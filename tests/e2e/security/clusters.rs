@@ -35,11 +35,11 @@ fn build_ring(cluster: &Cluster) -> bool {
     true
 }
 
-fn submit_workload(cluster: &Cluster, who: &str) -> [String; 3] {
+fn submit_workload(cluster: &Cluster, account: &str) -> [String; 3] {
     WORKLOAD.map(|(name, flags, ..)| {
         let then = if name == "mpi" { "/run/bin/ring" } else { "" };
         cluster.submit(
-            who,
+            account,
             &format!("--name {name} {flags} /run/bin/element {name} {then}"),
         )
     })
@@ -58,18 +58,18 @@ fn first_elements(user: &str) -> Vec<String> {
 }
 
 #[test]
-fn two_users_work_apart_on_seven_hosts_through_a_leader_failure() {
+fn users_stay_isolated_across_failover() {
     let Some(mut cluster) = Cluster::on_network().filter(build_ring) else {
         return;
     };
     cluster.bootstrap(&["m2", "m3", "n1", "n2", "n3", "login", "batch"]);
     let users = [("u1", U1, U2), ("u2", U2, U1)]
-        .map(|(user, who, other)| (user, who, other, submit_workload(&cluster, who)));
+        .map(|(user, account, other)| (user, account, other, submit_workload(&cluster, account)));
     cluster.wait_for_elements(&["u1", "u2"].map(first_elements).concat());
     let check = |cluster: &Cluster| {
-        for (user, who, other, [mpi, reuse, plain]) in &users {
+        for (user, account, other, [mpi, reuse, plain]) in &users {
             assert_eq!(
-                cluster.until(who, &format!("mete batch exec {plain}/0 -- id -un")),
+                cluster.until(account, &format!("mete batch exec {plain}/0 -- id -un")),
                 *user
             );
             cluster.assert_closed(other, plain);
@@ -90,12 +90,14 @@ fn two_users_work_apart_on_seven_hosts_through_a_leader_failure() {
     check(&cluster);
 
     let mut expected = Vec::new();
-    for (user, who, _, jobs) in &users {
+    for (user, account, _, jobs) in &users {
         for ((name, _, _, all), job) in WORKLOAD.into_iter().zip(jobs) {
             cluster.finish(name, job);
             expected.extend(elements(name, 0..all, user));
         }
-        let output = cluster.sh(who, &format!("mete logs {}/0", jobs[0])).done();
+        let output = cluster
+            .sh(account, &format!("mete logs {}/0", jobs[0]))
+            .done();
         assert!(output.contains("ring of 2, sum 1"), "{output}");
     }
     cluster.wait_for_elements(&expected);
@@ -121,7 +123,7 @@ fn start_open(cluster: &mut Cluster) {
 
 /// Without `METE_EARLIER`, the open cluster is of this release.
 #[test]
-fn an_earlier_release_is_upgraded_and_secured_and_every_element_runs_once() {
+fn open_cluster_is_upgraded_and_secured() {
     let Some(mut cluster) = Cluster::new().filter(build_ring) else {
         return;
     };

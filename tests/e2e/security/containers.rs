@@ -26,26 +26,26 @@ fn restart_agent(cluster: &mut Cluster, flag: &str) {
     cluster.wait_for("n1");
 }
 
-fn write(cluster: &Cluster, who: &str, file: &str, content: &Value) {
+fn write(cluster: &Cluster, account: &str, file: &str, content: &Value) {
     let script =
         format!("umask 077; mkdir -p $(dirname {file}); rm -f {file}; echo '{content}' > {file}");
-    cluster.sh(who, &script).done();
+    cluster.sh(account, &script).done();
 }
 
 /// Waits for a job's first attempt to fail for this reason, and cancels its retries.
-fn is_refused(cluster: &Cluster, who: &str, job: &str, reason: &str) {
-    let job = cluster.submit(who, job);
+fn is_refused(cluster: &Cluster, account: &str, job: &str, reason: &str) {
+    let job = cluster.submit(account, job);
     until(reason, || {
         let shown = cluster
-            .sh(who, &format!("mete batch show {job} -o json"))
+            .sh(account, &format!("mete batch show {job} -o json"))
             .done();
         holds(shown.contains(reason), || shown)
     });
-    cluster.sh(who, &format!("mete batch cancel --yes {job}"));
+    cluster.sh(account, &format!("mete batch cancel --yes {job}"));
 }
 
 #[test]
-fn a_private_image_needs_a_login_even_if_it_is_cached() {
+fn cached_private_image_needs_login() {
     Release::ALL.into_iter().for_each(private_image);
 }
 
@@ -99,7 +99,7 @@ fn private_image(release: Release) {
 }
 
 #[test]
-fn a_credential_helper_runs_as_the_user() {
+fn credential_helper_runs_as_user() {
     let Some((mut cluster, containerd)) = start(Release::Packaged) else {
         return;
     };
@@ -147,11 +147,14 @@ fn a_credential_helper_runs_as_the_user() {
         "--image {} -- cat /etc/issue",
         containerd.serve_image("public")
     );
-    assert_eq!([U1, U2].map(|who| cluster.run(who, &public)), ["public"; 2]);
+    assert_eq!(
+        [U1, U2].map(|account| cluster.run(account, &public)),
+        ["public"; 2]
+    );
 }
 
 #[test]
-fn names_resolve_on_a_node_with_a_loopback_resolver() {
+fn dns_works_with_loopback_resolver() {
     #[expect(unsafe_code, reason = "rustix has deprecated its safe unshare")]
     // SAFETY: only unsharing the descriptor table is unsafe.
     let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNET) };
@@ -179,7 +182,7 @@ fn names_resolve_on_a_node_with_a_loopback_resolver() {
         "exec /usr/sbin/dnsmasq -d -C /dev/null -R -h --host-record=db.lab.test,192.0.2.77";
     cluster
         .site
-        .place("dns", ["sh", "-c", dnsmasq].map(String::from).into());
+        .set_prefix("dns", ["sh", "-c", dnsmasq].map(String::from).into());
     cluster.site.spawn("dns", &["unused"]);
     cluster.site.wait_for_log("dns", "started");
     cluster.bootstrap(&["n1", "login", "batch"]);

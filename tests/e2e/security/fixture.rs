@@ -18,9 +18,9 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::chaos::machines::{Machines, Plan};
-use crate::support::command::{Answer, Envelope, end_of};
+use crate::support::command::{Answer, Envelope, run_command};
 use crate::support::daemon::program;
-use crate::support::{DEADLINE, DESK, METE, Site, free_port, holds, until};
+use crate::support::{CLIENT, DEADLINE, METE, Site, free_port, holds, until};
 
 pub(super) const U1: &str = "u1@login";
 pub(super) const U2: &str = "u2@login";
@@ -67,7 +67,7 @@ impl Cluster {
         // SAFETY: only unsharing the descriptor table is unsafe.
         let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNS) };
         unshared.expect("a mount namespace");
-        let sh = |script: &str| end_of(&site, program(&site, "sh"), &["-c", script], None);
+        let sh = |script: &str| run_command(&site, program(&site, "sh"), &["-c", script], None);
         sh(include_str!("setup.sh")).done();
         if sh("id u1").code != 0 {
             skip("secure clusters: libnss-systemd is missing; cargo xtask setup installs it");
@@ -90,7 +90,7 @@ impl Cluster {
 
     /// Like [`Self::new`], with a network namespace for each host and default addresses.
     pub(super) fn on_network() -> Option<Self> {
-        let mut cluster = Self::new().filter(|_| crate::chaos::is_apart())?;
+        let mut cluster = Self::new().filter(|_| crate::chaos::has_namespaces())?;
         let plans = ["m1", "m2", "m3", "n1", "n2", "n3", "login"].map(|name| Plan {
             name: name.to_owned(),
             host: name.to_owned(),
@@ -116,18 +116,18 @@ impl Cluster {
         Self::with(&["n1", "login", "batch"])
     }
 
-    /// Makes this binary every host's `mete`, in a place that all users reach.
+    /// Makes this binary every host's `mete`, at a path that all users can read.
     pub(super) fn install(&self, binary: &str) {
         let (mount, args) = (
             program(&self.site, "mount"),
             ["--bind", binary, "/run/bin/mete"],
         );
-        end_of(&self.site, mount, &args, None).done();
+        run_command(&self.site, mount, &args, None).done();
     }
 
     /// Initializes and starts `m1`, and joins the other daemons with the tokens that it printed.
     pub(super) fn bootstrap(&mut self, daemons: &[&str]) {
-        let founded = self.json(&format!(
+        let initialized = self.json(&format!(
             "mete master init --secure {}",
             self.join_flags("m1")
         ));
@@ -135,7 +135,7 @@ impl Cluster {
         self.until_admin("mete token list");
         for &name in daemons {
             let kind = kind_of(name).replace("batch", "framework");
-            let token = text(&founded.one()["tokens"][kind]);
+            let token = text(&initialized.one()["tokens"][kind]);
             let (join, start) = (self.join_flags(name), self.start_flags(name));
             self.spawn_daemon(name, &format!("join --start {token} {join} -- {start}"));
             // A restart must not join again.
@@ -170,13 +170,13 @@ impl Cluster {
         }
     }
 
-    /// The words that run a program as `USER@HOST`, in that user's home.
-    fn enter(&self, who: &str) -> Vec<String> {
-        let (user, host) = who.split_once('@').expect("USER@HOST");
+    /// The command prefix that runs a program as `USER@HOST`, in that user's home.
+    fn enter(&self, account: &str) -> Vec<String> {
+        let (user, host) = account.split_once('@').expect("USER@HOST");
         let mut all = self
             .machines
             .as_ref()
-            .map_or_else(Vec::new, |it| it.way(host));
+            .map_or_else(Vec::new, |it| it.prefix(host));
         let home = self.site.arg(&format!("work/{user}"));
         all.extend(words(&format!(
             "setpriv --reuid {user} --regid {user} --init-groups env -C {home} -u XDG_STATE_HOME \
@@ -186,8 +186,8 @@ impl Cluster {
         all
     }
 
-    fn place(&mut self, name: &str, who: &str) {
-        let mut all = self.enter(who);
+    fn set_prefix(&mut self, name: &str, account: &str) {
+        let mut all = self.enter(account);
         if kind_of(name) == "batch" && self.machines.is_some() {
             // A host with its own network can use the default port.
             all.extend(words("env -u METE_LISTEN"));
@@ -197,12 +197,12 @@ impl Cluster {
         }
         // The site appends the built binary's path, which becomes `$0`.
         all.extend(words(r#"sh -c 'exec mete "$@"'"#));
-        self.site.place(name, all);
+        self.site.set_prefix(name, all);
     }
 
     /// Starts `mete` with these arguments in the background.
-    pub(super) fn spawn(&mut self, name: &str, who: &str, line: &str) {
-        self.place(name, who);
+    pub(super) fn spawn(&mut self, name: &str, account: &str, line: &str) {
+        self.set_prefix(name, account);
         let args = words(line);
         self.site
             .spawn(name, &args.iter().map(String::as_str).collect::<Vec<_>>());
@@ -217,7 +217,7 @@ impl Cluster {
     }
 
     pub(super) fn restart(&mut self, name: &str) {
-        self.place(name, &root_of(name));
+        self.set_prefix(name, &root_of(name));
         self.site.restart(name);
     }
 
@@ -249,17 +249,17 @@ impl Cluster {
     }
 
     /// Runs a shell script as `USER@HOST`.
-    pub(super) fn sh(&self, who: &str, script: &str) -> Answer {
-        let enter = self.enter(who);
+    pub(super) fn sh(&self, account: &str, script: &str) -> Answer {
+        let enter = self.enter(account);
         let mut command = program(&self.site, &enter[0]);
         command.args(&enter[1..]).args(["sh", "-ec"]);
-        end_of(&self.site, command, &[script], None)
+        run_command(&self.site, command, &[script], None)
     }
 
     /// Repeats a script until it succeeds.
-    pub(super) fn until(&self, who: &str, script: &str) -> String {
+    pub(super) fn until(&self, account: &str, script: &str) -> String {
         until("a script to succeed", || {
-            let answer = self.sh(who, script);
+            let answer = self.sh(account, script);
             holds(answer.code == 0, || answer.to_string()).map(|()| answer.done())
         })
     }
@@ -277,22 +277,23 @@ impl Cluster {
     }
 
     /// Asserts that a script fails and prints `reason`.
-    pub(super) fn fails(&self, who: &str, script: &str, reason: &str) {
-        let answer = self.sh(who, script);
+    pub(super) fn fails(&self, account: &str, script: &str, reason: &str) {
+        let answer = self.sh(account, script);
         let is_named = answer.stderr.contains(reason) || answer.stdout.contains(reason);
         assert!(
             answer.code != 0 && is_named,
-            "{who} expected '{reason}': {answer}"
+            "{account} expected '{reason}': {answer}"
         );
     }
 
-    pub(super) fn submit(&self, who: &str, rest: &str) -> String {
-        self.sh(who, &format!("mete submit {SMALL} {rest}")).done()
+    pub(super) fn submit(&self, account: &str, rest: &str) -> String {
+        self.sh(account, &format!("mete submit {SMALL} {rest}"))
+            .done()
     }
 
     /// Runs a job, and returns its output.
-    pub(super) fn run(&self, who: &str, rest: &str) -> String {
-        self.sh(who, &format!("mete run {SMALL} {rest}")).done()
+    pub(super) fn run(&self, account: &str, rest: &str) -> String {
+        self.sh(account, &format!("mete run {SMALL} {rest}")).done()
     }
 
     /// Waits until exactly these elements have started, each once, as `NAME INDEX USER`.
@@ -312,8 +313,8 @@ impl Cluster {
         self.admin(&format!("touch ../{name}.go; mete batch wait {job}"));
     }
 
-    /// Asserts that `who` can neither read, enter nor change a running job.
-    pub(super) fn assert_closed(&self, who: &str, job: &str) {
+    /// Asserts that `account` can neither read, enter nor change a running job.
+    pub(super) fn assert_closed(&self, account: &str, job: &str) {
         for line in [
             format!("logs {job}/0"),
             format!("batch exec {job}/0 -- true"),
@@ -325,7 +326,7 @@ impl Cluster {
             format!("task attach batch/{job}/0"),
             format!("task kill --yes batch/{job}/0"),
         ] {
-            self.fails(who, &format!("mete {line}"), "DENIED");
+            self.fails(account, &format!("mete {line}"), "DENIED");
         }
     }
 
@@ -431,7 +432,7 @@ impl Drop for Cluster {
                 "######## {}",
                 self.sh(&admin, &format!("timeout 60 sh -c '{script}'"))
             );
-            self.place(DESK, &admin);
+            self.set_prefix(CLIENT, &admin);
             let masters: Vec<_> = self.masters.values().cloned().collect();
             self.site.set_address(&masters.join(","));
         }

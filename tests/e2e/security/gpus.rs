@@ -4,7 +4,7 @@ use super::fixture::{Cluster, U1, U2};
 use crate::support::gpus::GpuNode;
 
 #[test]
-fn each_user_opens_only_their_own_gpu() {
+fn users_open_only_own_gpus() {
     let Some(mut cluster) = Cluster::new() else {
         return;
     };

@@ -9,7 +9,7 @@ use super::fixture::{Cluster, SMALL, Server, U1, U2};
 use crate::support::DEADLINE;
 
 #[test]
-fn agent_check_passes_on_a_member_and_tells_other_nodes_to_join() {
+fn agent_check_reports_membership() {
     let Some(mut cluster) = Cluster::on_network() else {
         return;
     };
@@ -31,7 +31,7 @@ fn agent_check_passes_on_a_member_and_tells_other_nodes_to_join() {
 }
 
 #[test]
-fn a_token_created_while_the_first_master_starts_has_its_address() {
+fn early_token_has_master_address() {
     let Some(mut cluster) = Cluster::new() else {
         return;
     };
@@ -45,7 +45,7 @@ fn a_token_created_while_the_first_master_starts_has_its_address() {
 }
 
 #[test]
-fn a_first_start_on_all_interfaces_is_secure() {
+fn wildcard_first_start_is_secure() {
     let Some(mut cluster) = Cluster::on_network() else {
         return;
     };
@@ -69,7 +69,7 @@ fn a_first_start_on_all_interfaces_is_secure() {
 }
 
 #[test]
-fn foreign_expired_used_and_removed_tokens_enrol_nobody() {
+fn invalid_tokens_are_refused() {
     let Some(cluster) = Cluster::with(&[]) else {
         return;
     };
@@ -120,7 +120,7 @@ fn foreign_expired_used_and_removed_tokens_enrol_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revocation_ends_streams_but_no_task_and_survives_a_failover() {
+async fn revocation_ends_streams_not_tasks() {
     let Some(mut cluster) = Cluster::with(&["m2", "m3", "n1", "login", "batch"]) else {
         return;
     };
@@ -171,7 +171,7 @@ async fn revocation_ends_streams_but_no_task_and_survives_a_failover() {
 }
 
 #[test]
-fn a_removed_node_kills_its_tasks() {
+fn removed_node_kills_tasks() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -183,7 +183,7 @@ fn a_removed_node_kills_its_tasks() {
 }
 
 #[test]
-fn a_cluster_that_was_off_for_a_year_comes_back_without_its_removed_node() {
+fn only_members_renew_expired_certificates() {
     let members = ["n1", "n2", "login", "batch"];
     let Some(mut cluster) = Cluster::with(&members) else {
         return;
@@ -215,13 +215,13 @@ fn a_cluster_that_was_off_for_a_year_comes_back_without_its_removed_node() {
 }
 
 #[test]
-fn a_master_and_a_restore_need_the_ca_key() {
+fn start_and_restore_need_ca_key() {
     let Some(mut cluster) = Cluster::small() else {
         return;
     };
     cluster.admin("mete access grant blocked --user u2");
     let saved = cluster.sh("root@m1", "mete admin snapshot save backup");
-    saved.says("backup.ca-key").done();
+    saved.stderr_has("backup.ca-key").done();
     assert_eq!(cluster.admin("mv backup.ca-key key; stat -c %a key"), "600");
     cluster.admin("! grep 'PRIVATE KEY' backup");
 

@@ -28,7 +28,7 @@ fn table() -> (Vec<&'static str>, BTreeMap<String, Vec<&'static str>>) {
 }
 
 #[test]
-fn every_rpc_has_a_rule_and_a_row() {
+fn table_covers_every_rpc() {
     let mut rpcs = BTreeSet::new();
     for descriptors in [
         mete_proto::DESCRIPTORS,
@@ -61,8 +61,8 @@ fn every_rpc_has_a_rule_and_a_row() {
 }
 
 fn identity(cluster: &Cluster, column: &str) -> Option<Credentials> {
-    let export = |who: &str, user: &str| {
-        cluster.sh(who, "mete access export own").done();
+    let export = |account: &str, user: &str| {
+        cluster.sh(account, "mete access export own").done();
         cluster.credentials(&format!("work/{user}/own"))
     };
     Some(match column {
@@ -98,11 +98,11 @@ fn serves(server: MemberKind, rpc: &str) -> bool {
 /// A handler's refusal of the empty request counts as permitted, and a failure to reach it as `?`.
 fn cell(outcome: &Result<(), Status>) -> &'static str {
     let Err(status) = outcome else { return "x" };
-    let says = |text: &str| status.message().contains(text);
+    let mentions = |text: &str| status.message().contains(text);
     let has_reason = status.get_details_error_info().is_some();
-    if status.code() == tonic::Code::PermissionDenied && says("may not call") {
+    if status.code() == tonic::Code::PermissionDenied && mentions("may not call") {
         "."
-    } else if says("above its limit") || says("no master confirmed") {
+    } else if mentions("above its limit") || mentions("no master confirmed") {
         "?"
     } else if has_reason || status.code() == tonic::Code::InvalidArgument {
         "x"
@@ -112,7 +112,7 @@ fn cell(outcome: &Result<(), Status>) -> &'static str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_identity_may_call_exactly_what_the_table_says() {
+async fn access_matches_table() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -124,7 +124,7 @@ async fn every_identity_may_call_exactly_what_the_table_says() {
          for rank in viewer operator admin; do mete access grant $rank --user $rank; done",
     );
     let ((columns, rows), servers) = (table(), cluster.servers());
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for (index, column) in columns.into_iter().enumerate() {
         let credentials = identity(&cluster, column);
         for server in &servers {
@@ -133,12 +133,12 @@ async fn every_identity_may_call_exactly_what_the_table_says() {
                 let (outcome, expected) = (call(&channel, rpc, 0).await, cells[index]);
                 if cell(&outcome) != expected {
                     let outcome = outcome.map_err(|it| (it.code(), it.message().to_owned()));
-                    wrong.push(format!(
+                    mismatches.push(format!(
                         "{column}, {rpc} at {server:?}: not '{expected}' but {outcome:?}"
                     ));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

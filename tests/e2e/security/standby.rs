@@ -3,7 +3,7 @@
 use super::fixture::{Cluster, SMALL};
 
 #[test]
-fn clients_and_executors_leave_a_batch_framework_that_is_cut_off_from_the_masters() {
+fn clients_leave_partitioned_framework() {
     let Some(mut cluster) = Cluster::on_network() else {
         return;
     };
@@ -39,7 +39,7 @@ fn clients_and_executors_leave_a_batch_framework_that_is_cut_off_from_the_master
     cluster.wait_for_elements(&["run 0 u1", "reuse 0 u1"]);
     let machines = cluster.machines.as_ref().expect("separate hosts");
     machines
-        .drop_some(&[("login".to_owned(), "m1".to_owned())], 100)
+        .drop_packets(&[("login".to_owned(), "m1".to_owned())], 100)
         .expect("a partition");
     cluster
         .site

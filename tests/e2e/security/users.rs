@@ -7,7 +7,7 @@ use super::fixture::{Cluster, SMALL, U1, U2};
 const MARKER: &str = "private-7f3a91";
 
 #[test]
-fn jobs_run_as_their_submitter_and_are_closed_to_others() {
+fn jobs_are_private_to_submitter() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -62,9 +62,9 @@ fn marker_is_hidden(cluster: &Cluster, jobs: &str) {
              mete why job $job; mete why task batch/$job/0
          done"
     );
-    for (who, is_visible) in [(U1, true), (U2, false)] {
-        let seen = cluster.sh(who, &listings).done();
-        assert_eq!(seen.contains(MARKER), is_visible, "{who} sees {seen}");
+    for (account, is_visible) in [(U1, true), (U2, false)] {
+        let seen = cluster.sh(account, &listings).done();
+        assert_eq!(seen.contains(MARKER), is_visible, "{account} sees {seen}");
     }
     // Root finds the files, because a user could guess a name in a directory that it cannot list.
     let site = cluster.site.root().display();
@@ -121,7 +121,7 @@ fn paths_are_opened_as_the_user(cluster: &Cluster, running: &str) {
 }
 
 #[test]
-fn a_container_runs_as_its_user_and_mounts_only_what_the_node_allows() {
+fn container_user_and_mounts_are_restricted() {
     let Some(mut cluster) = Cluster::new() else {
         return;
     };
@@ -150,7 +150,7 @@ fn a_container_runs_as_its_user_and_mounts_only_what_the_node_allows() {
 }
 
 #[test]
-fn a_user_runs_a_service_that_no_other_user_controls() {
+fn service_is_private_to_owner() {
     let Some(mut cluster) = Cluster::with(&["n1", "login"]) else {
         return;
     };
@@ -163,7 +163,7 @@ fn a_user_runs_a_service_that_no_other_user_controls() {
 }
 
 #[test]
-fn a_secure_dev_cluster_runs_jobs_as_their_submitter() {
+fn secure_dev_runs_jobs_as_submitter() {
     let Some(mut cluster) = Cluster::new() else {
         return;
     };
@@ -179,7 +179,7 @@ fn a_secure_dev_cluster_runs_jobs_as_their_submitter() {
 }
 
 #[test]
-fn a_dev_cluster_does_not_replace_the_cluster_of_its_host() {
+fn dev_keeps_host_cluster_as_default() {
     let Some(mut cluster) = Cluster::with(&[]) else {
         return;
     };
@@ -190,7 +190,7 @@ fn a_dev_cluster_does_not_replace_the_cluster_of_its_host() {
 }
 
 #[test]
-fn curl_calls_the_master_with_exported_files() {
+fn curl_uses_exported_credentials() {
     let Some(cluster) = Cluster::with(&["login"]) else {
         return;
     };

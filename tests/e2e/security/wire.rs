@@ -47,7 +47,7 @@ async fn next<T>(stream: &mut Streaming<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_acts_neither_as_a_master_nor_for_another_node() {
+async fn agent_cannot_impersonate() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -136,7 +136,7 @@ async fn an_agent_acts_neither_as_a_master_nor_for_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_framework_launches_only_as_its_users_and_calls_only_as_itself() {
+async fn framework_cannot_impersonate() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -208,7 +208,7 @@ async fn a_framework_launches_only_as_its_users_and_calls_only_as_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_acts_as_its_owner_until_it_ends() {
+async fn task_credentials_end_with_task() {
     let Some(cluster) = Cluster::small() else {
         return;
     };
@@ -254,7 +254,7 @@ async fn oversized_messages_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_succeeds_while_a_thousand_handshakes_stall() {
+async fn stalled_handshakes_do_not_block_commits() {
     // Nothing, the header of a TLS record, and the same on a connection between masters.
     const STARTS: [&[u8]; 3] = [
         b"",

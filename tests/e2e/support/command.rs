@@ -9,23 +9,20 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::daemon::program_of;
-use super::{DESK, Site};
+use super::{CLIENT, Site};
 
-/// A command that takes longer hangs.
+/// A command that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 static RUNS: AtomicU32 = AtomicU32::new(0);
 
-/// How a command ended and what it wrote.
+/// A command's exit code and output.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
-    /// What was asked.
     pub(crate) args: Vec<String>,
     /// Exit code; -1 for a signal.
     pub(crate) code: i32,
-    /// Everything on stdout.
     pub(crate) stdout: String,
-    /// Everything on stderr.
     pub(crate) stderr: String,
 }
 
@@ -43,14 +40,14 @@ impl fmt::Display for Answer {
 }
 
 impl Answer {
-    /// It must have worked; gives its stdout without the last newline.
+    /// Asserts success, and returns stdout without trailing whitespace.
     pub(crate) fn done(&self) -> String {
         assert_eq!(self.code, 0, "{self}");
         self.stdout.trim_end().to_owned()
     }
 
-    /// It must have been refused with this exit code and this stable code, in the one shape that
-    /// errors have, on stderr alone, and without a panic.
+    /// Asserts a failure with this exit code and reason code, in the standard error format on
+    /// stderr and without a panic.
     pub(crate) fn refused(&self, code: i32, reason: &str) -> &Self {
         assert_eq!(self.code, code, "{self}");
         assert!(!self.stderr.contains("panicked"), "{self}");
@@ -71,41 +68,41 @@ impl Answer {
         self
     }
 
-    /// stderr must hold this.
-    pub(crate) fn says(&self, text: &str) -> &Self {
+    /// Asserts that stderr contains `text`.
+    pub(crate) fn stderr_has(&self, text: &str) -> &Self {
         assert!(self.stderr.contains(text), "'{text}' is missing in {self}");
         self
     }
 }
 
-/// Runs `mete` to its end, with more environment.
+/// Runs `mete` to completion, with additional environment variables.
 pub(crate) fn run(site: &Site, args: &[&str], environment: &[(&str, &str)]) -> Answer {
     run_to(site, args, environment, None)
 }
 
-/// The same on the machine of a daemon.
+/// Like [`run`], on a daemon's machine.
 pub(crate) fn run_on(site: &Site, name: &str, args: &[&str]) -> Answer {
-    end_of(site, program_of(site, name), args, None)
+    run_command(site, program_of(site, name), args, None)
 }
 
-/// The same with what is printed going somewhere else.
+/// Like [`run`], optionally redirecting stdout.
 pub(crate) fn run_to(
     site: &Site,
     args: &[&str],
     environment: &[(&str, &str)],
-    elsewhere: Option<File>,
+    redirect: Option<File>,
 ) -> Answer {
-    let mut command = program_of(site, DESK);
+    let mut command = program_of(site, CLIENT);
     command.envs(environment.iter().copied());
-    end_of(site, command, args, elsewhere)
+    run_command(site, command, args, redirect)
 }
 
-/// Runs any command to its end.
-pub(crate) fn end_of(
+/// Runs any command to completion.
+pub(crate) fn run_command(
     site: &Site,
     mut command: Command,
     args: &[&str],
-    elsewhere: Option<File>,
+    redirect: Option<File>,
 ) -> Answer {
     let number = RUNS.fetch_add(1, Ordering::Relaxed);
     let paths = [".out", ".err"].map(|end| site.path("tmp").join(format!("run-{number}{end}")));
@@ -115,16 +112,16 @@ pub(crate) fn end_of(
     command.args(args);
     let mut child = command
         .stdin(Stdio::null())
-        .stdout(elsewhere.unwrap_or(out))
+        .stdout(redirect.unwrap_or(out))
         .stderr(err)
         .spawn()
         .expect("starts");
-    let began = Instant::now();
+    let started = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait().expect("the child can be waited for") {
             break Some(status);
         }
-        if began.elapsed() > TIMEOUT {
+        if started.elapsed() > TIMEOUT {
             // Reported below.
             let _ended = child.kill();
             let _reaped = child.wait();
@@ -149,12 +146,12 @@ pub(crate) fn end_of(
     answer
 }
 
-/// What every `-o json` prints.
+/// The top-level object of all `-o json` output.
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope(pub(crate) Value);
 
 impl Envelope {
-    /// Reads and checks it.
+    /// Parses and validates a command's output.
     pub(crate) fn read(answer: &Answer) -> Self {
         let value: Value = serde_json::from_str(&answer.stdout)
             .unwrap_or_else(|error| panic!("no JSON ({error}): {answer}"));
@@ -166,17 +163,15 @@ impl Envelope {
         assert!(value["items"].is_array(), "{answer}");
         assert!(value["warnings"].is_array(), "{answer}");
         let revision = value.get("revision");
-        let fine = revision.is_some_and(|revision| revision.is_null() || revision.is_u64());
-        assert!(fine, "revision is a number or null: {answer}");
+        let ok = revision.is_some_and(|revision| revision.is_null() || revision.is_u64());
+        assert!(ok, "revision is a number or null: {answer}");
         Self(value)
     }
 
-    /// Its kind.
     pub(crate) fn kind(&self) -> &str {
         self.0["kind"].as_str().unwrap_or_default()
     }
 
-    /// Its items.
     pub(crate) fn items(&self) -> &[Value] {
         self.0["items"].as_array().map_or(&[], Vec::as_slice)
     }

@@ -8,10 +8,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{METE, NOBODY, Site, until};
 
-/// A process that was started from the built program.
+/// A background process of the built binary.
 #[derive(Debug)]
 pub(crate) struct Daemon {
-    /// Its arguments, to start it again.
+    /// The arguments, for restarts.
     pub(crate) args: Vec<String>,
     /// How often it was started.
     pub(crate) starts: u32,
@@ -21,12 +21,12 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts it; stdout and stderr go to a file of their own.
+    /// Starts a daemon with stdout and stderr in a log file.
     pub(crate) fn start(site: &Site, name: &str, args: &[&str]) -> Self {
         Self::start_again(site, name, args, 0)
     }
 
-    /// The same after so many starts.
+    /// Like [`Self::start`], after `starts` earlier starts.
     pub(crate) fn start_again(site: &Site, name: &str, args: &[&str], starts: u32) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         let mut command = program_of(site, name);
@@ -34,7 +34,7 @@ impl Daemon {
         Self::spawn(site, name, command, args, starts + 1)
     }
 
-    /// As `old`, in a mount namespace of its own, after a command of the shell.
+    /// Restarts `old` in a new mount namespace, after a shell command.
     pub(crate) fn start_under(site: &Site, name: &str, old: &Self, shell: &str) -> Self {
         let mut command = program(site, "unshare");
         let script = format!("{shell} && exec \"$@\"");
@@ -43,7 +43,7 @@ impl Daemon {
         Self::spawn(site, name, command, old.args.clone(), old.starts + 1)
     }
 
-    /// As a user who may do nothing special; the program is the site's copy.
+    /// Starts the site's copy of the binary as an unprivileged user.
     pub(crate) fn start_as_nobody(site: &Site, name: &str, args: &[&str]) -> Self {
         use std::os::unix::process::CommandExt;
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
@@ -79,22 +79,21 @@ impl Daemon {
         }
     }
 
-    /// What this start has said so far; an error with it when the process has ended by itself.
+    /// Returns the current process's log. Panics if the process has exited.
     pub(crate) fn alive(&mut self) -> Result<String, String> {
-        let said = self.said();
+        let log = self.log();
         match self.status() {
-            None => Ok(said),
-            Some(status) => panic!("{:?} ended by itself with {status}: {said}", self.args),
+            None => Ok(log),
+            Some(status) => panic!("{:?} ended by itself with {status}: {log}", self.args),
         }
     }
 
-    /// What this start has said so far.
-    pub(crate) fn said(&self) -> String {
+    /// The current process's stdout and stderr so far.
+    pub(crate) fn log(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Its process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -114,7 +113,7 @@ impl Daemon {
         status.is_some_and(|status| status.signal() == Some(Signal::KILL.as_raw()))
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         until(&format!("{:?} to end", self.args), || {
             self.status().ok_or_else(String::new)
@@ -124,12 +123,12 @@ impl Daemon {
     /// Waits for its end, asserts the exit code and returns its log.
     pub(crate) fn exits(&mut self, code: i32) -> String {
         let status = self.wait();
-        let said = self.said();
-        assert_eq!(status.code(), Some(code), "{:?}: {said}", self.args);
-        said
+        let log = self.log();
+        assert_eq!(status.code(), Some(code), "{:?}: {log}", self.args);
+        log
     }
 
-    /// SIGKILL, and no more of it when this returns.
+    /// Sends SIGKILL and reaps the process.
     pub(crate) fn kill(&mut self) {
         if self.status().is_none() {
             // It may have ended at this very moment.
@@ -138,25 +137,24 @@ impl Daemon {
         }
     }
 
-    /// SIGTERM, and its end; it must be a good one.
+    /// Sends SIGTERM and asserts a successful exit.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
         let status = self.wait();
         assert!(
             status.success(),
             "stopped politely it ended with {status}: {}",
-            self.said()
+            self.log()
         );
     }
 
-    /// Sends a signal.
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a process id"), signal).expect("the signal is sent");
     }
 }
 
-/// The built program as `name` of a site runs it: on the machine that it has been given, if any.
+/// A command that runs the built binary on the machine of the daemon `name`.
 pub(crate) fn program_of(site: &Site, name: &str) -> Command {
     let Some((first, rest)) = site.machine(name).split_first() else {
         return program(site, METE);
@@ -166,7 +164,7 @@ pub(crate) fn program_of(site: &Site, name: &str) -> Command {
     command
 }
 
-/// A program in the surroundings of a site: its own configuration, its own home.
+/// A command with the site's configuration, home and working directory.
 pub(crate) fn program(site: &Site, program: &str) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -178,7 +176,7 @@ pub(crate) fn program(site: &Site, program: &str) -> Command {
         .current_dir(site.path("work"))
         .env("METE_CONFIG", site.path("config.toml"))
         .env("METE_LOG", "mete=info,mete_sdk::driver=debug,warn")
-        // Stories kill agents as often as they like.
+        // Tests kill agents often, which must not count as flapping.
         .env("METE_LIVENESS__FLAP_LOSSES", "0")
         .env("HOME", site.root())
         .env("METE_SOCKET_DIR", site.path("sockets"))

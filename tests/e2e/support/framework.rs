@@ -11,30 +11,28 @@ use mete_sdk::{
 
 use super::{DEADLINE, Site};
 
-/// A session with everything that came on it so far.
+/// A session and the events that it has received.
 #[derive(Debug)]
 pub(crate) struct Raw {
-    /// The session.
     pub(crate) session: Session,
     events: Events,
     /// Every update, in order.
     pub(crate) updates: Vec<TaskUpdate>,
-    /// Offers that came and were not asked for yet.
+    /// Offers that the test has not taken yet.
     pub(crate) offers: Vec<Offer>,
-    /// How often the stream stood.
+    /// How often the session has connected.
     pub(crate) connected: u32,
-    /// Offers that were taken back.
     pub(crate) rescinded: Vec<mete_sdk::model::OfferId>,
 }
 
 impl Raw {
-    /// Opens a session and waits until it stands.
+    /// Opens a session and waits until it connects.
     pub(crate) async fn open(site: &Site, name: &str, role: &str) -> Self {
         let config = SessionConfig::new(masters_of(site), name, role);
         Self::open_with(config).await
     }
 
-    /// The same with more said.
+    /// Like [`Self::open`], with a full configuration.
     pub(crate) async fn open_with(config: SessionConfig) -> Self {
         let (session, events) = Session::open(config).expect("a good configuration");
         let mut raw = Self {
@@ -52,19 +50,19 @@ impl Raw {
         raw
     }
 
-    /// Takes events in until the story's condition holds. Updates are acknowledged.
+    /// Handles events until `check` returns a value. Acknowledges updates.
     pub(crate) async fn until<T>(
         &mut self,
         what: &str,
-        mut look: impl FnMut(&mut Self) -> Option<T>,
+        mut check: impl FnMut(&mut Self) -> Option<T>,
     ) -> T {
         let deadline = tokio::time::Instant::now() + DEADLINE;
         loop {
-            if let Some(found) = look(self) {
+            if let Some(found) = check(self) {
                 return found;
             }
             match tokio::time::timeout_at(deadline, self.events.next()).await {
-                Ok(Some(event)) => self.take(event),
+                Ok(Some(event)) => self.handle(event),
                 Ok(None) => panic!("the session ended while waiting for {what}"),
                 Err(_) => panic!(
                     "waited {DEADLINE:?} for {what}; updates: {:#?}",
@@ -74,15 +72,15 @@ impl Raw {
         }
     }
 
-    /// Takes in what comes for so long.
+    /// Handles events for `time`.
     pub(crate) async fn listen(&mut self, time: Duration) {
         let deadline = tokio::time::Instant::now() + time;
         while let Ok(Some(event)) = tokio::time::timeout_at(deadline, self.events.next()).await {
-            self.take(event);
+            self.handle(event);
         }
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
             Event::Connected(_) => self.connected += 1,
             Event::Offers(offers) => self.offers.extend(offers),
@@ -96,7 +94,7 @@ impl Raw {
                 self.updates.push(update);
             }
             Event::Closed(error) => panic!("the session is over: {error}"),
-            // Others say nothing that a story asks for.
+            // No test needs the other events.
             Event::AgentChanged(_) | Event::Disconnected(_) | Event::Waiting(_) | _ => {}
         }
     }
@@ -105,27 +103,27 @@ impl Raw {
     pub(crate) async fn offer(&mut self, claim: &str) -> Offer {
         let what = format!("an offer for {claim}");
         self.until(&what, |raw| {
-            let at = raw
+            let index = raw
                 .offers
                 .iter()
                 .position(|offer| offer.claim.as_ref().is_some_and(|id| id.as_str() == claim))?;
-            Some(raw.offers.remove(at))
+            Some(raw.offers.remove(index))
         })
         .await
     }
 
-    /// Waits until a run's update is of this kind.
+    /// Waits for a matching update of a run.
     pub(crate) async fn update(
         &mut self,
         run: &RunId,
         what: &str,
-        is: impl Fn(&TaskUpdate) -> bool,
+        matches: impl Fn(&TaskUpdate) -> bool,
     ) -> TaskUpdate {
         let what = format!("{run} to be {what}");
         self.until(&what, |raw| {
             raw.updates
                 .iter()
-                .find(|update| update.run() == *run && is(update))
+                .find(|update| update.run() == *run && matches(update))
                 .cloned()
         })
         .await
@@ -138,7 +136,7 @@ impl Raw {
             .await;
     }
 
-    /// Launches one run on one slot of the offer; what else it carries is given back.
+    /// Launches one run on one slot of the offer, and declines the rest.
     pub(crate) async fn launch_one(
         &mut self,
         offer: &Offer,
@@ -204,7 +202,7 @@ pub(crate) fn accept(offer: &Offer, launches: Vec<Placed>) -> Accept {
     }
 }
 
-/// A runtime for a story's own side; the cluster's side are processes.
+/// A runtime for the test's own clients.
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -62,7 +62,7 @@ impl GpuNode {
     }
 
     /// The prefix of a command that runs on the node.
-    pub(crate) fn way(&self) -> Vec<String> {
+    pub(crate) fn prefix(&self) -> Vec<String> {
         let enter = r#"exec nsenter --mount --target "$0" env --chdir "$PWD" "$@""#;
         ["sh", "-c", enter, &self.pid().to_string()]
             .map(str::to_owned)
@@ -72,7 +72,7 @@ impl GpuNode {
     /// Runs a shell script on the node.
     pub(crate) fn sh(&self, script: &str) {
         let status = Command::new("env")
-            .args(self.way())
+            .args(self.prefix())
             .args(["sh", "-ec", script])
             .status();
         assert!(status.expect("it starts").success(), "{script}");

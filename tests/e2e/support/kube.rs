@@ -5,7 +5,7 @@ pub(crate) use mete_bench::control_plane::own_address;
 use super::control_plane::ControlPlane;
 use super::{Site, free_port};
 
-/// Starts it with these flags, and then the scheduler that asks it.
+/// Starts the framework with these flags, and then a scheduler that uses it as an extender.
 pub(crate) fn start(site: &mut Site, plane: &mut ControlPlane, flags: &[&str]) {
     let kubeconfig = plane.kubeconfig().display().to_string();
     let listen = format!("127.0.0.1:{}", free_port());

@@ -47,10 +47,10 @@ const DEV: &[&str] = &[
     "127.0.0.1:0",
 ];
 
-/// Under this name commands of users run, as daemons do under theirs.
-pub(crate) const DESK: &str = "desk";
+/// The machine name under which client commands run.
+pub(crate) const CLIENT: &str = "desk";
 
-/// A user that owns nothing.
+/// An unprivileged user.
 pub(crate) const NOBODY: u32 = 65_534;
 
 static SITES: AtomicU32 = AtomicU32::new(0);
@@ -62,10 +62,10 @@ pub(crate) struct Site {
     /// Unique on this machine for as long as the test runs; part of every node's name.
     pub(crate) mark: String,
     address: String,
-    /// The command that runs a program on the machine of a daemon; this machine without one.
+    /// The command prefix that enters each daemon's machine. Without one, it runs on the host.
     machines: BTreeMap<String, Vec<String>>,
-    /// Where states of agents lie that are not below the site for this process.
-    elsewhere: Vec<PathBuf>,
+    /// Agent state directories outside the site's directory.
+    external_states: Vec<PathBuf>,
     daemons: BTreeMap<String, Daemon>,
 }
 
@@ -86,7 +86,7 @@ impl Site {
             mark,
             address: String::new(),
             machines: BTreeMap::new(),
-            elsewhere: Vec::new(),
+            external_states: Vec::new(),
             daemons: BTreeMap::new(),
         }
     }
@@ -134,9 +134,8 @@ impl Site {
     /// `mete dev` of an ordinary user, also when the tests run as root.
     pub(crate) fn dev_as_nobody() -> Self {
         let mut site = Self::new();
-        // The program may lie where only its owner may go. Copied by another process: what a test
-        // beside this one starts meanwhile would hold a file open that is being written here, and
-        // no program starts from one.
+        // Other users may not be able to reach the built binary. A child process copies it, because
+        // a concurrent test's fork would inherit our open descriptor and cause `ETXTBSY`.
         let copied = Command::new("cp").arg(METE).arg(site.path("mete")).status();
         assert!(
             copied.expect("cp starts").success(),
@@ -154,10 +153,10 @@ impl Site {
 
     fn wait_for_dev(&mut self) {
         let ready: Value = until("mete dev to be ready", || {
-            let said = self.daemon("dev").alive()?;
-            let line = said.lines().find(|line| line.contains("DevReady"));
+            let log = self.daemon("dev").alive()?;
+            let line = log.lines().find(|line| line.contains("DevReady"));
             line.and_then(|line| serde_json::from_str(line).ok())
-                .ok_or(said)
+                .ok_or(log)
         });
         self.address = ready["masters"][0]
             .as_str()
@@ -170,7 +169,7 @@ impl Site {
         self.directory.path().join(name)
     }
 
-    /// The site itself.
+    /// The site's directory.
     pub(crate) fn root(&self) -> &Path {
         self.directory.path()
     }
@@ -185,21 +184,21 @@ impl Site {
         &self.address
     }
 
-    /// Says where the master is that a story started by itself.
+    /// Sets the address of a master that the test started itself.
     pub(crate) fn set_address(&mut self, address: &str) {
         address.clone_into(&mut self.address);
     }
 
-    /// From now on the daemon of this name is started by a command that goes to its machine first.
-    pub(crate) fn place(&mut self, name: &str, way: Vec<String>) {
-        self.machines.insert(name.to_owned(), way);
+    /// Sets the command prefix for later starts of the daemon `name`.
+    pub(crate) fn set_prefix(&mut self, name: &str, prefix: Vec<String>) {
+        self.machines.insert(name.to_owned(), prefix);
     }
 
-    /// From now on these daemons are started from a file of the site: the program that
-    /// `METE_EARLIER` names, else a copy of this one.
+    /// Makes these daemons run a binary in the site: a copy of `METE_EARLIER`, or else of this
+    /// build.
     pub(crate) fn install_earlier(&mut self, names: &[&str]) {
         self.install(&std::env::var("METE_EARLIER").unwrap_or_else(|_| METE.to_owned()));
-        let way = [
+        let prefix = [
             "sh",
             "-c",
             "shift; exec \"$0\" \"$@\"",
@@ -207,29 +206,31 @@ impl Site {
         ]
         .map(str::to_owned);
         for name in names {
-            self.place(name, way.to_vec());
+            self.set_prefix(name, prefix.to_vec());
         }
     }
 
-    /// Replaces that file, under whoever runs it.
+    /// Replaces that binary, even while daemons run it.
     pub(crate) fn install(&self, from: &str) {
-        // By a process of its own: a file that any thread here has open cannot be run.
+        // Copy in a child process: a file that is open for writing here cannot be executed.
         let installed = Command::new("install")
             .args([from, &self.arg("program")])
             .status();
         assert!(installed.expect("install").success());
     }
 
-    /// The state of an agent lies here too when the site is cleared up.
-    pub(crate) fn clears_up(&mut self, state: &Path) {
-        self.elsewhere.push(state.to_owned());
+    /// Includes an agent state directory outside the site in the cleanup.
+    pub(crate) fn add_external_state(&mut self, state: &Path) {
+        self.external_states.push(state.to_owned());
     }
 
-    /// The command that goes to the machine of a daemon, or else to that of users; empty for this
-    /// one.
+    /// A daemon's command prefix, or else the client's. Empty for the host.
     pub(crate) fn machine(&self, name: &str) -> &[String] {
-        let placed = self.machines.get(name).or_else(|| self.machines.get(DESK));
-        placed.map_or(&[], Vec::as_slice)
+        let prefix = self
+            .machines
+            .get(name)
+            .or_else(|| self.machines.get(CLIENT));
+        prefix.map_or(&[], Vec::as_slice)
     }
 
     /// The name of a node of this site in the cluster.
@@ -237,25 +238,25 @@ impl Site {
         format!("{name}-{}", self.mark)
     }
 
-    /// Founds the cluster and starts its master; makes the role `batch`.
+    /// Initializes and starts a master, and creates the usual roles.
     pub(crate) fn start_master(&mut self) {
-        self.found_master();
-        self.start_founded_master();
+        self.init_master();
+        self.start_initialized_master();
         for role in ["batch", "service", "dev"] {
-            // Roles are for masters of this release: that all are is known a moment later.
+            // This fails until the master has established the cluster's feature level.
             self.until_done(&["quota", "set", role]);
         }
     }
 
     /// `mete master init`, and a port that stays the same over restarts.
-    pub(crate) fn found_master(&mut self) {
+    pub(crate) fn init_master(&mut self) {
         let state = self.arg("master");
         self.mete(&["master", "init", "--state-dir", &state]).done();
         self.address = format!("127.0.0.1:{}", free_port());
     }
 
-    /// `mete master start` on a founded directory; waits until it leads.
-    pub(crate) fn start_founded_master(&mut self) {
+    /// Runs `mete master start` on an initialized directory, and waits until it leads.
+    pub(crate) fn start_initialized_master(&mut self) {
         let (state, listen) = (self.arg("master"), self.address.clone());
         self.spawn(
             "master",
@@ -285,20 +286,20 @@ impl Site {
         let (state, run, node) = (self.arg(name), self.arg("run"), self.node(name));
         let mut args = vec!["agent", "start", "--state-dir", &state, "--run-dir", &run];
         args.extend(["--name", &node, "--listen", "127.0.0.1:0"]);
-        // Tasks tell their process ids, and tests look for them.
+        // Tasks must report PIDs that are valid on the host.
         args.extend(["--view", "host"]);
         args.extend(flags);
         self.spawn(name, &args);
         self.wait_for_agent(name);
     }
 
-    /// Waits until the present process of this agent is registered and its node ready.
+    /// Waits until this agent's current process is registered and its node is ready.
     pub(crate) fn wait_for_agent(&mut self, name: &str) {
         self.wait_for_log(name, "is registered");
         self.wait_for_node(name, "ready");
     }
 
-    /// Waits until the master says so of this node.
+    /// Waits until the master reports this state for a node.
     pub(crate) fn wait_for_node(&self, name: &str, state: &str) {
         let node = self.node(name);
         until(&format!("node {node} to be {state}"), || {
@@ -314,7 +315,7 @@ impl Site {
         self.wait_for_batch();
     }
 
-    /// Waits until the present process of the batch framework answers.
+    /// Waits until the batch framework's current process responds.
     pub(crate) fn wait_for_batch(&mut self) {
         until("the batch framework to answer", || {
             self.daemon("batch").alive()?;
@@ -323,16 +324,16 @@ impl Site {
         });
     }
 
-    /// Runs `mete` with an input of its own.
-    pub(crate) fn fed(&self, args: &[&str], input: &[u8]) -> Output {
-        let mut command = program_of(self, DESK);
+    /// Runs `mete` with `input` on stdin.
+    pub(crate) fn mete_with_input(&self, args: &[&str], input: &[u8]) -> Output {
+        let mut command = program_of(self, CLIENT);
         command.args(args).stdin(Stdio::piped());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("it starts");
         let mut stdin = child.stdin.take().expect("a pipe");
         let input = input.to_vec();
         let feeding = std::thread::spawn(move || {
-            // A command may leave before it has read everything.
+            // A command may exit before it has read everything.
             let _reads_no_more = stdin.write_all(&input);
         });
         let output = child.wait_with_output().expect("its end");
@@ -340,7 +341,7 @@ impl Site {
         output
     }
 
-    /// Starts a daemon of this name, also in the place of one that has ended.
+    /// Starts a daemon. The name of one that has exited may be reused.
     pub(crate) fn spawn(&mut self, name: &str, args: &[&str]) {
         let started = Daemon::start(self, name, args);
         let before = self.daemons.insert(name.to_owned(), started);
@@ -363,20 +364,20 @@ impl Site {
             .signal(signal);
     }
 
-    /// The same, unless it has ended.
-    pub(crate) fn signal_if_there(&mut self, name: &str, signal: rustix::process::Signal) {
+    /// Like [`Self::signal`], unless the daemon has exited.
+    pub(crate) fn signal_if_alive(&mut self, name: &str, signal: rustix::process::Signal) {
         let daemon = self.daemon(name);
         if daemon.status().is_none() {
             daemon.signal(signal);
         }
     }
 
-    /// SIGKILL; what it left behind stays.
+    /// Sends SIGKILL, without cleaning up.
     pub(crate) fn kill(&mut self, name: &str) {
         self.daemon(name).kill();
     }
 
-    /// Starts a daemon that has ended again, as it was started first.
+    /// Kills a daemon if it is running, and starts it with the same arguments.
     pub(crate) fn restart(&mut self, name: &str) {
         let mut old = self
             .daemons
@@ -388,8 +389,8 @@ impl Site {
         self.daemons.insert(name.to_owned(), started);
     }
 
-    /// The same in a mount namespace of its own, after a command of the shell that may change what
-    /// is mounted there; `$0` is the site.
+    /// Like [`Self::restart`], in a new mount namespace and after a shell command, in which `$0` is
+    /// the site's directory.
     pub(crate) fn restart_under(&mut self, name: &str, shell: &str) {
         let mut old = self
             .daemons
@@ -402,11 +403,11 @@ impl Site {
 
     /// Whether this user may have a mount namespace.
     pub(crate) fn may_mount(&self) -> bool {
-        let tried = Command::new("unshare").args(["--mount", "true"]).output();
-        rustix::process::geteuid().is_root() && tried.is_ok_and(|tried| tried.status.success())
+        let output = Command::new("unshare").args(["--mount", "true"]).output();
+        rustix::process::geteuid().is_root() && output.is_ok_and(|output| output.status.success())
     }
 
-    /// Runs `mete` with these arguments to its end.
+    /// Runs `mete` with these arguments to completion.
     pub(crate) fn mete(&self, args: &[&str]) -> Answer {
         command::run(self, args, &[])
     }
@@ -424,10 +425,10 @@ impl Site {
 
     /// Runs `mete … -o json`, which must work, and reads its envelope.
     pub(crate) fn json(&self, args: &[&str]) -> command::Envelope {
-        self.json_on(DESK, args)
+        self.json_on(CLIENT, args)
     }
 
-    /// The same on the machine of a daemon.
+    /// Like [`Self::json`], on a daemon's machine.
     pub(crate) fn json_on(&self, name: &str, args: &[&str]) -> command::Envelope {
         let mut all = args.to_vec();
         all.extend(["-o", "json"]);
@@ -445,7 +446,7 @@ impl Drop for Site {
         for daemon in self.daemons.values_mut() {
             daemon.kill();
         }
-        reap::reap(self.root(), &self.elsewhere);
+        reap::reap(self.root(), &self.external_states);
         // This also finds agents whose checkpoint was replaced or is on a mount that has gone.
         mete_test_support::cleanup::remove_agent_cgroups(&format!("-{}-", self.mark));
     }

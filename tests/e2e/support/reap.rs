@@ -14,7 +14,7 @@ use super::command;
 /// Lines of each log.
 const TAIL: usize = 60;
 
-/// Prints the logs and what the cluster says about itself.
+/// Prints the logs and the cluster's status.
 pub(crate) fn report(site: &Site) {
     let mut logs: Vec<PathBuf> = entries(&site.path("logs"));
     logs.sort();
@@ -39,7 +39,7 @@ pub(crate) fn report(site: &Site) {
     if site.address().is_empty() {
         return;
     }
-    const QUESTIONS: [&[&str]; 7] = [
+    const QUERIES: [&[&str]; 7] = [
         &["status", "--timeout", "3s"],
         &["node", "list", "-o", "wide", "--timeout", "3s"],
         &["framework", "list", "-o", "wide", "--timeout", "3s"],
@@ -48,16 +48,16 @@ pub(crate) fn report(site: &Site) {
         &["why", "framework", "batch", "--timeout", "3s"],
         &["events", "--since", "5m", "--timeout", "3s"],
     ];
-    for question in QUESTIONS {
-        let answered = std::panic::catch_unwind(|| command::run(site, question, &[]));
-        match answered {
-            Ok(answer) => eprintln!("######## {}", cut(&answer.to_string())),
-            Err(_) => eprintln!("######## mete {} could not be asked", question.join(" ")),
+    for query in QUERIES {
+        let result = std::panic::catch_unwind(|| command::run(site, query, &[]));
+        match result {
+            Ok(answer) => eprintln!("######## {}", tail(&answer.to_string())),
+            Err(_) => eprintln!("######## mete {} could not be asked", query.join(" ")),
         }
     }
 }
 
-fn cut(text: &str) -> String {
+fn tail(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
     let skipped = lines.len().saturating_sub(2 * TAIL);
     lines
@@ -67,35 +67,34 @@ fn cut(text: &str) -> String {
         .collect()
 }
 
-/// Ends every process that belongs to the site: daemons, shims, tasks; then removes what its agents
-/// have outside of it: control groups, and records in memory. States of agents are looked for below
-/// the site and `elsewhere`.
-pub(crate) fn reap(root: &Path, elsewhere: &[PathBuf]) {
-    let began = Instant::now();
+/// Kills the site's daemons, shims and tasks, and removes its agents' cgroups and tmpfs records.
+/// Searches `root` and `external_states` for agents.
+pub(crate) fn reap(root: &Path, external_states: &[PathBuf]) {
+    let started = Instant::now();
     loop {
-        let left = processes_of(root);
-        if left.is_empty() {
+        let remaining = processes_of(root);
+        if remaining.is_empty() {
             break;
         }
-        for pid in &left {
+        for pid in &remaining {
             if let Some(pid) = Pid::from_raw(*pid) {
                 // It may have ended meanwhile.
                 let _gone = kill_process(pid, Signal::KILL);
             }
         }
-        if began.elapsed() > Duration::from_secs(20) {
-            eprintln!("processes of the site that do not end: {left:?}");
+        if started.elapsed() > Duration::from_secs(20) {
+            eprintln!("processes of the site that do not end: {remaining:?}");
             break;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    let mut folders = [&[root.to_owned()][..], elsewhere].concat();
+    let mut folders = [&[root.to_owned()][..], external_states].concat();
     let mut agents = Vec::new();
     while let Some(folder) = folders.pop() {
         remove_runtime_directory(&folder);
         if let Some(agent) = Checkpoint::identity(&folder) {
             agents.push(agent.simple().to_string());
-            // What is below are its tasks'.
+            // Its subdirectories belong to tasks.
             continue;
         }
         let below = entries(&folder);
@@ -105,7 +104,7 @@ pub(crate) fn reap(root: &Path, elsewhere: &[PathBuf]) {
                 .filter(|path| path.is_dir() && !path.is_symlink()),
         );
     }
-    remove_groups_of(&agents);
+    remove_cgroups_of(&agents);
     unmount_below(root);
 }
 
@@ -118,14 +117,14 @@ fn remove_runtime_directory(home: &Path) {
     }
 }
 
-/// Removes the control groups of agents with these ids, which are in hexadecimal digits alone.
-pub(crate) fn remove_groups_of(agents: &[String]) {
+/// Removes the cgroups of the agents with these ids, which have no hyphens.
+pub(crate) fn remove_cgroups_of(agents: &[String]) {
     for start in agents.iter().filter_map(|agent| agent.get(..8)) {
         remove_agent_cgroups(&format!("-{start}"));
     }
 }
 
-/// Processes that name the site in their arguments or environment, or work in it. Zombies are over.
+/// Live processes whose arguments, environment or working directory refer to the site.
 pub(crate) fn processes_of(root: &Path) -> Vec<i32> {
     let own = i32::try_from(std::process::id()).unwrap_or(0);
     let mark = root.as_os_str().as_encoded_bytes();
@@ -154,8 +153,7 @@ pub(crate) fn processes_of(root: &Path) -> Vec<i32> {
     found
 }
 
-/// A process is there and is not a zombie; with the moment of its start, so that a number that was
-/// given again is not taken for it.
+/// The start time of a process that exists and is not a zombie. It distinguishes reused PIDs.
 pub(crate) fn alive_since(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let rest = stat.rsplit_once(") ")?.1;

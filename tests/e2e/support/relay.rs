@@ -21,37 +21,37 @@ use tokio::time::Instant;
 
 use super::reap::entries;
 
-/// Bytes that are carried at once.
-const PIECE: usize = 16 << 10;
+/// The read size in bytes.
+const CHUNK: usize = 16 << 10;
 
-/// Pieces on their way in one direction of one connection.
-const PIECES: usize = 64;
+/// The maximum number of buffered chunks in each direction of a connection.
+const MAX_CHUNKS: usize = 64;
 
-/// From whom, to whom.
+/// The source and destination.
 type Link = (String, String);
 
-/// What is done to links.
+/// The faults on each link.
 #[derive(Clone, Debug, Default)]
 struct Rules {
     cut: BTreeSet<Link>,
     delay: BTreeMap<Link, Duration>,
-    /// One piece in so many breaks its connection.
+    /// Every nth chunk breaks its connection.
     breaks: BTreeMap<Link, u64>,
 }
 
-/// How who dials is known.
+/// How callers are identified.
 #[derive(Clone, Debug)]
-enum Known {
-    /// By the process that holds the socket, of the site in this directory.
+enum Callers {
+    /// By the process that owns the socket, within the site at this path.
     Process(PathBuf),
     /// By the address of its machine.
     Machine(BTreeMap<IpAddr, String>),
 }
 
-impl Known {
-    /// The directory of a master or an agent by its last name, a framework by its command, anything
-    /// else `cli`; or the name of the machine.
-    fn dialler(&self, peer: SocketAddr, own: u16) -> String {
+impl Callers {
+    /// Names a caller: a master or agent by its state directory, a framework by its command, a
+    /// machine by its name, and anything else as `cli`.
+    fn identify(&self, peer: SocketAddr, own: u16) -> String {
         let found = match self {
             Self::Process(root) => {
                 inode_of(peer.port(), own).and_then(|inode| holder_of(root, inode))
@@ -65,7 +65,7 @@ impl Known {
 /// The relay of one site.
 #[derive(Debug)]
 pub(crate) struct Relay {
-    known: Known,
+    callers: Callers,
     rules: watch::Sender<Rules>,
     runtime: Option<Runtime>,
 }
@@ -85,43 +85,46 @@ impl Relay {
             .worker_threads(1)
             .enable_all()
             .build();
-        Self::of(Known::Process(root.to_owned()), runtime.expect("a runtime"))
+        Self::of(
+            Callers::Process(root.to_owned()),
+            runtime.expect("a runtime"),
+        )
     }
 
-    /// A relay on a machine of its own, on whose network the runtime's threads are; who dials is
-    /// known by the addresses of the other machines.
+    /// A relay in the network namespace of the runtime's threads, which identifies callers by their
+    /// addresses.
     pub(crate) fn on_machine(names: BTreeMap<IpAddr, String>, runtime: Runtime) -> Self {
-        Self::of(Known::Machine(names), runtime)
+        Self::of(Callers::Machine(names), runtime)
     }
 
-    fn of(known: Known, runtime: Runtime) -> Self {
+    fn of(callers: Callers, runtime: Runtime) -> Self {
         Self {
-            known,
+            callers,
             rules: watch::Sender::new(Rules::default()),
             runtime: Some(runtime),
         }
     }
 
-    /// Listens for those who dial `name`, which listens at `target`; gives the address to dial.
-    pub(crate) fn carry(&self, name: &str, port: u16, target: &str) -> String {
-        self.carry_at(name, SocketAddr::from(([127, 0, 0, 1], port)), target)
+    /// Forwards a local port to the daemon `name` at `target`. Returns the address to dial.
+    pub(crate) fn forward(&self, name: &str, port: u16, target: &str) -> String {
+        self.forward_at(name, SocketAddr::from(([127, 0, 0, 1], port)), target)
     }
 
-    /// The same at any address.
-    pub(crate) fn carry_at(&self, name: &str, at: SocketAddr, target: &str) -> String {
+    /// Like [`Self::forward`], listening on any address.
+    pub(crate) fn forward_at(&self, name: &str, at: SocketAddr, target: &str) -> String {
         let runtime = self.runtime.as_ref().expect("it runs");
-        // On a thread of the runtime's, whose network may be another one.
+        // Bind on a runtime thread, which may be in another network namespace.
         let bound = runtime.block_on(runtime.spawn(TcpListener::bind(at)));
         let listener = bound.expect("no panic").expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
         let (name, target) = (name.to_owned(), target.to_owned());
-        let (known, rules) = (self.known.clone(), self.rules.clone());
+        let (callers, rules) = (self.callers.clone(), self.rules.clone());
         runtime.spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
                 let own = listener.local_addr().expect("an address").port();
-                let from = known.dialler(peer, own);
-                let carried = carry(stream, from, name.clone(), target.clone(), rules.clone());
-                tokio::spawn(carried);
+                let from = callers.identify(peer, own);
+                let forwarded = forward(stream, from, name.clone(), target.clone(), rules.clone());
+                tokio::spawn(forwarded);
             }
         });
         address
@@ -131,42 +134,50 @@ impl Relay {
         self.rules.send_modify(change);
     }
 
-    /// Nothing passes from the one to the other any more.
+    /// Blocks one direction of a link.
     pub(crate) fn cut(&self, from: &str, to: &str) {
         self.change(|rules| {
             rules.cut.insert((from.to_owned(), to.to_owned()));
         });
     }
 
-    /// Nothing passes between the two any more.
+    /// Blocks both directions of a link.
     pub(crate) fn cut_both(&self, one: &str, other: &str) {
         self.cut(one, other);
         self.cut(other, one);
     }
 
-    /// Everything between the two comes later by so much.
-    pub(crate) fn slow(&self, one: &str, other: &str, by: Duration) {
+    /// Delays a link in both directions.
+    pub(crate) fn slow(&self, one: &str, other: &str, delay: Duration) {
         self.change(|rules| {
-            rules.delay.insert((one.to_owned(), other.to_owned()), by);
-            rules.delay.insert((other.to_owned(), one.to_owned()), by);
+            rules
+                .delay
+                .insert((one.to_owned(), other.to_owned()), delay);
+            rules
+                .delay
+                .insert((other.to_owned(), one.to_owned()), delay);
         });
     }
 
-    /// Between the two, one piece in so many breaks its connection.
-    pub(crate) fn break_some(&self, one: &str, other: &str, of: u64) {
+    /// Breaks a link's connections after every `period` chunks.
+    pub(crate) fn break_connections(&self, one: &str, other: &str, period: u64) {
         self.change(|rules| {
-            rules.breaks.insert((one.to_owned(), other.to_owned()), of);
-            rules.breaks.insert((other.to_owned(), one.to_owned()), of);
+            rules
+                .breaks
+                .insert((one.to_owned(), other.to_owned()), period);
+            rules
+                .breaks
+                .insert((other.to_owned(), one.to_owned()), period);
         });
     }
 
-    /// All links are whole again.
+    /// Removes all faults.
     pub(crate) fn heal(&self) {
         self.change(|rules| *rules = Rules::default());
     }
 }
 
-async fn carry(
+async fn forward(
     client: TcpStream,
     from: String,
     to: String,
@@ -174,24 +185,24 @@ async fn carry(
     rules: watch::Sender<Rules>,
 ) {
     let Ok(server) = TcpStream::connect(&target).await else {
-        // Nobody there: whoever dialled sees its connection end at once.
+        // The target is down, so close the client's connection.
         return;
     };
-    // Without it small messages would wait for each other.
+    // Nagle's algorithm would delay small messages.
     for stream in [&client, &server] {
         stream.set_nodelay(true).expect("a socket");
     }
     let (client_reads, client_writes) = client.into_split();
     let (server_reads, server_writes) = server.into_split();
-    let there = pump(
+    let upstream = pump(
         (from.clone(), to.clone()),
         client_reads,
         server_writes,
         rules.subscribe(),
     );
-    let back = pump((to, from), server_reads, client_writes, rules.subscribe());
-    // An end of one direction lets the other finish; a break ends both.
-    let _ended = tokio::try_join!(there, back);
+    let downstream = pump((to, from), server_reads, client_writes, rules.subscribe());
+    // After EOF in one direction the other may finish; an error ends both.
+    let _ended = tokio::try_join!(upstream, downstream);
 }
 
 async fn pump(
@@ -200,48 +211,48 @@ async fn pump(
     mut writes: OwnedWriteHalf,
     mut rules: watch::Receiver<Rules>,
 ) -> std::io::Result<()> {
-    let (sender, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
+    let (sender, mut chunks) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     let reading = async {
         loop {
-            let mut piece = vec![0; PIECE];
-            let count = reads.read(&mut piece).await?;
-            piece.truncate(count);
-            let is_end = piece.is_empty();
-            if sender.send((Instant::now(), piece)).await.is_err() || is_end {
+            let mut chunk = vec![0; CHUNK];
+            let count = reads.read(&mut chunk).await?;
+            chunk.truncate(count);
+            let is_end = chunk.is_empty();
+            if sender.send((Instant::now(), chunk)).await.is_err() || is_end {
                 return Ok::<(), std::io::Error>(());
             }
         }
     };
     let writing = async {
-        let mut carried = 0_u64;
-        while let Some((at, piece)) = pieces.recv().await {
+        let mut forwarded = 0_u64;
+        while let Some((at, chunk)) = chunks.recv().await {
             let delay = rules.borrow().delay.get(&link).copied().unwrap_or_default();
             tokio::time::sleep_until(at + delay).await;
-            let whole = rules.wait_for(|rules| !rules.cut.contains(&link));
-            let is_over = whole.await.is_err();
-            if is_over || piece.is_empty() {
+            let healed = rules.wait_for(|rules| !rules.cut.contains(&link));
+            let has_ended = healed.await.is_err();
+            if has_ended || chunk.is_empty() {
                 break;
             }
-            carried += 1;
+            forwarded += 1;
             let breaks = rules.borrow().breaks.get(&link).copied();
-            if breaks.is_some_and(|of| carried.is_multiple_of(of)) {
+            if breaks.is_some_and(|period| forwarded.is_multiple_of(period)) {
                 return Err(std::io::Error::other("broken on purpose"));
             }
-            writes.write_all(&piece).await?;
+            writes.write_all(&chunk).await?;
         }
         writes.shutdown().await
     };
     tokio::try_join!(reading, writing).map(|_| ())
 }
 
-/// The socket from one port of this machine to another.
+/// The inode of the socket between two local ports.
 fn inode_of(from: u16, to: u16) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let (from, to) = (format!(":{from:04X}"), format!(":{to:04X}"));
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_it = fields.get(1)?.ends_with(&from) && fields.get(2)?.ends_with(&to);
-        if is_it {
+        let is_match = fields.get(1)?.ends_with(&from) && fields.get(2)?.ends_with(&to);
+        if is_match {
             fields.get(9)?.parse().ok()
         } else {
             None

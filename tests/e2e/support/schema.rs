@@ -12,7 +12,7 @@ use super::Site;
 pub(crate) struct Schema(Value);
 
 impl Schema {
-    /// Asks the program for it.
+    /// Runs `mete help schema`.
     pub(crate) fn of(site: &Site) -> Self {
         let text = site.mete(&["help", "schema"]).done();
         Self(serde_json::from_str(&text).expect("the schema is JSON"))
@@ -24,14 +24,14 @@ impl Schema {
         found
     }
 
-    /// Every fault of something that should be a `name`.
+    /// Validates a value against the definition `name`, and returns the errors.
     pub(crate) fn faults(&self, name: &str, value: &Value) -> Vec<String> {
         let mut faults = Vec::new();
-        self.look(self.definition(name), value, name, &mut faults);
+        self.validate(self.definition(name), value, name, &mut faults);
         faults
     }
 
-    /// The name of what the items of a kind are.
+    /// The name of the definition of a kind's items.
     pub(crate) fn item_of(&self, kind: &str) -> String {
         let items = &self.definition(kind)["properties"]["items"]["items"]["$ref"];
         let name = items.as_str().and_then(|text| text.rsplit('/').next());
@@ -47,30 +47,30 @@ impl Schema {
         kinds.map(|(name, _)| name.clone()).collect()
     }
 
-    fn look(&self, schema: &Value, value: &Value, at: &str, faults: &mut Vec<String>) {
+    fn validate(&self, schema: &Value, value: &Value, path: &str, faults: &mut Vec<String>) {
         if let Some(name) = schema["$ref"].as_str() {
             let name = name.rsplit('/').next().unwrap_or_default();
-            return self.look(self.definition(name), value, at, faults);
+            return self.validate(self.definition(name), value, path, faults);
         }
-        if let Some(several) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
-            let looks = several.iter().map(|schema| {
+        if let Some(alternatives) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
+            let results = alternatives.iter().map(|schema| {
                 let mut faults = Vec::new();
-                self.look(schema, value, at, &mut faults);
+                self.validate(schema, value, path, &mut faults);
                 faults
             });
-            faults.extend(looks.min_by_key(Vec::len).unwrap_or_default());
+            faults.extend(results.min_by_key(Vec::len).unwrap_or_default());
             return;
         }
         if let Some(wanted) = schema.get("const") {
             if wanted != value {
-                faults.push(format!("{at} is {value}, not {wanted}"));
+                faults.push(format!("{path} is {value}, not {wanted}"));
             }
             return;
         }
         if let Some(allowed) = schema["enum"].as_array()
             && !allowed.contains(value)
         {
-            faults.push(format!("{at} is {value}, not one of {allowed:?}"));
+            faults.push(format!("{path} is {value}, not one of {allowed:?}"));
         }
         let types: Vec<&str> = match schema["type"].as_array() {
             Some(all) => all.iter().filter_map(Value::as_str).collect(),
@@ -87,20 +87,20 @@ impl Schema {
             other => panic!("the schema has a type {other}"),
         };
         if !types.iter().any(is) {
-            faults.push(format!("{at} is {value}, not of type {types:?}"));
+            faults.push(format!("{path} is {value}, not of type {types:?}"));
             return;
         }
         if schema["format"] == "date-time"
             && let Some(text) = value.as_str()
             && !is_time(text)
         {
-            faults.push(format!("{at} is no time: {text}"));
+            faults.push(format!("{path} is no time: {text}"));
         }
         for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-            self.look(&schema["items"], item, &format!("{at}[{index}]"), faults);
+            self.validate(&schema["items"], item, &format!("{path}[{index}]"), faults);
         }
         if let Some(object) = value.as_object() {
-            self.fields(schema, object, at, faults);
+            self.fields(schema, object, path, faults);
         }
     }
 
@@ -108,23 +108,23 @@ impl Schema {
         &self,
         schema: &Value,
         object: &serde_json::Map<String, Value>,
-        at: &str,
+        path: &str,
         faults: &mut Vec<String>,
     ) {
         for name in schema["required"].as_array().into_iter().flatten() {
             let name = name.as_str().unwrap_or_default();
             if !object.contains_key(name) {
-                faults.push(format!("{at}.{name} is missing"));
+                faults.push(format!("{path}.{name} is missing"));
             }
         }
         for (name, value) in object {
-            let place = format!("{at}.{name}");
+            let field_path = format!("{path}.{name}");
             if let Some(known) = schema["properties"].get(name) {
-                self.look(known, value, &place, faults);
+                self.validate(known, value, &field_path, faults);
             } else if schema["additionalProperties"].is_object() {
-                self.look(&schema["additionalProperties"], value, &place, faults);
+                self.validate(&schema["additionalProperties"], value, &field_path, faults);
             } else if schema["x-more"] != true {
-                faults.push(format!("{place} is not described"));
+                faults.push(format!("{field_path} is not described"));
             }
         }
     }

@@ -13,21 +13,21 @@ use super::daemon::program;
 use super::{METE, Site, until};
 
 /// A command that runs on a pseudo-terminal.
-pub(crate) struct Typed {
+pub(crate) struct Pty {
     pub(crate) screen: File,
-    /// Kept open, so that its modes can be looked at when the command is gone.
+    /// Stays open, so that its modes can be read after the command exits.
     terminal: OwnedFd,
     before: Termios,
     pub(crate) child: Child,
-    seen: String,
+    buffer: String,
 }
 
 fn modes(terminal: &Termios) -> String {
     format!("{terminal:?}")
 }
 
-impl Typed {
-    pub(crate) fn at(site: &Site, args: &[&str]) -> Self {
+impl Pty {
+    pub(crate) fn spawn(site: &Site, args: &[&str]) -> Self {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let screen = rustix::pty::openpt(flags).expect("a terminal");
         rustix::pty::unlockpt(&screen).expect("a terminal");
@@ -43,42 +43,42 @@ impl Typed {
             terminal,
             before,
             child: child.expect("setsid of util-linux"),
-            seen: String::new(),
+            buffer: String::new(),
         }
     }
 
-    pub(crate) fn types(&mut self, text: &str) {
+    pub(crate) fn send(&mut self, text: &str) {
         self.screen.write_all(text.as_bytes()).expect("open");
     }
 
-    /// Reads until this is shown. Gives what came before it; what comes after it is kept.
-    pub(crate) fn shows(&mut self, text: &str) -> String {
+    /// Reads until `text` appears, and returns the output before it. Later output stays buffered.
+    pub(crate) fn read_until(&mut self, text: &str) -> String {
         let mut bytes = [0; 4096];
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            if let Some((before, after)) = self.seen.split_once(text) {
+            if let Some((before, after)) = self.buffer.split_once(text) {
                 let (before, after) = (before.to_owned(), after.to_owned());
-                self.seen = after;
+                self.buffer = after;
                 return before;
             }
             let poll = rustix::event::PollFd::new(&self.screen, rustix::event::PollFlags::IN);
-            let most = rustix::event::Timespec {
+            let timeout = rustix::event::Timespec {
                 tv_sec: 60,
                 tv_nsec: 0,
             };
-            let ready = rustix::event::poll(&mut [poll], Some(&most)).expect("it polls");
-            let is_in_time = ready > 0 && began.elapsed().as_secs() < 60;
-            assert!(is_in_time, "{text:?} is not shown, but {:?}", self.seen);
+            let ready = rustix::event::poll(&mut [poll], Some(&timeout)).expect("it polls");
+            let is_in_time = ready > 0 && started.elapsed().as_secs() < 60;
+            assert!(is_in_time, "{text:?} is not shown, but {:?}", self.buffer);
             let read = self.screen.read(&mut bytes).expect("open");
-            self.seen += &String::from_utf8_lossy(&bytes[..read]);
+            self.buffer += &String::from_utf8_lossy(&bytes[..read]);
         }
     }
 
-    /// Its exit code, once it is gone and the terminal is as it was.
-    pub(crate) fn ends(mut self) -> Option<i32> {
+    /// Waits for the exit code, and asserts that the terminal modes were restored.
+    pub(crate) fn wait(mut self) -> Option<i32> {
         let status = until("the command to end", || {
             let ended = self.child.try_wait().expect("our child");
-            ended.ok_or_else(|| self.seen.clone())
+            ended.ok_or_else(|| self.buffer.clone())
         });
         let after = tcgetattr(&self.terminal).expect("a terminal");
         assert_eq!(modes(&after), modes(&self.before), "left as it was");

@@ -15,52 +15,51 @@ use super::framework::runtime;
 use super::relay::Relay;
 use super::{Site, cpus, free_port, holds, until};
 
-/// The masters that found the cluster.
+/// The ids of the initial masters.
 pub(crate) const MASTERS: [u64; 3] = [1, 2, 3];
 
-/// How long one master may take to say something.
-const ANSWER: Duration = Duration::from_millis(2_500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// A site with several masters.
 #[derive(Debug)]
 pub(crate) struct Trio {
-    /// Everything else of it.
     pub(crate) site: Site,
-    /// The way to the masters, if there is one in between.
+    /// The proxy in front of the masters, if any.
     pub(crate) relay: Option<Relay>,
-    /// Where each listens.
+    /// Each master's listen address.
     pub(crate) listens: BTreeMap<u64, String>,
-    /// Where each is dialled.
-    pub(crate) dialled: BTreeMap<u64, String>,
+    /// Each master's advertised address.
+    pub(crate) advertised: BTreeMap<u64, String>,
     /// The cluster's id.
     pub(crate) cluster: String,
-    asking: Runtime,
+    client_runtime: Runtime,
 }
 
-/// What is asked of one master, past any relay.
-pub(crate) fn ask<T>(
-    asking: &Runtime,
+/// Calls one master directly, bypassing any relay.
+pub(crate) fn rpc<T>(
+    client_runtime: &Runtime,
     address: &str,
     call: impl AsyncFnOnce(Admin) -> Result<tonic::Response<T>, tonic::Status>,
 ) -> Result<T, tonic::Status> {
-    asking.block_on(async {
+    client_runtime.block_on(async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
-        let channel = endpoint.connect_timeout(ANSWER).connect_lazy();
-        let answer = tokio::time::timeout(ANSWER, call(AdminServiceClient::new(channel))).await;
+        let channel = endpoint.connect_timeout(REQUEST_TIMEOUT).connect_lazy();
+        let answer =
+            tokio::time::timeout(REQUEST_TIMEOUT, call(AdminServiceClient::new(channel))).await;
         let answer = answer.map_err(|_| tonic::Status::deadline_exceeded("no answer in time"))?;
         Ok(answer?.into_inner())
     })
 }
 
 impl Trio {
-    /// Founds a cluster of three and starts it; with a relay in between if wanted.
+    /// Initializes and starts three masters, optionally behind a relay.
     pub(crate) fn start(with_relay: bool) -> Self {
-        Self::start_all(Self::found(with_relay))
+        Self::start_all(Self::init(with_relay))
     }
 
-    /// The same with other masters than three.
+    /// Like [`Self::start`], with these master ids.
     pub(crate) fn start_of(masters: &[u64]) -> Self {
-        Self::start_all(Self::found_of(masters, false))
+        Self::start_all(Self::init_of(masters, false))
     }
 
     fn start_all(mut trio: Self) -> Self {
@@ -74,45 +73,45 @@ impl Trio {
         trio
     }
 
-    /// All that have founded it.
+    /// The ids of the initial masters.
     fn masters(&self) -> Vec<u64> {
         self.listens.keys().copied().collect()
     }
 
-    /// Founds it; nothing runs.
-    pub(crate) fn found(with_relay: bool) -> Self {
-        Self::found_of(&MASTERS, with_relay)
+    /// Initializes the masters without starting them.
+    pub(crate) fn init(with_relay: bool) -> Self {
+        Self::init_of(&MASTERS, with_relay)
     }
 
-    fn found_of(masters: &[u64], with_relay: bool) -> Self {
+    fn init_of(masters: &[u64], with_relay: bool) -> Self {
         let site = Site::new();
         let relay = with_relay.then(|| Relay::new(site.root()));
         let listens: BTreeMap<u64, String> = masters
             .iter()
             .map(|master| (*master, format!("127.0.0.1:{}", free_port())))
             .collect();
-        let dialled: BTreeMap<u64, String> = listens
+        let advertised: BTreeMap<u64, String> = listens
             .iter()
             .map(|(master, listens)| {
-                let dialled = match &relay {
-                    Some(relay) => relay.carry(&format!("m{master}"), free_port(), listens),
+                let advertised = match &relay {
+                    Some(relay) => relay.forward(&format!("m{master}"), free_port(), listens),
                     None => listens.clone(),
                 };
-                (*master, dialled)
+                (*master, advertised)
             })
             .collect();
-        Self::found_at(site, relay, listens, dialled, runtime())
+        Self::init_at(site, relay, listens, advertised, runtime())
     }
 
-    /// The same at these addresses; `asking` can reach them.
-    pub(crate) fn found_at(
+    /// Like [`Self::init`], at addresses that `client_runtime` can reach.
+    pub(crate) fn init_at(
         mut site: Site,
         relay: Option<Relay>,
         listens: BTreeMap<u64, String>,
-        dialled: BTreeMap<u64, String>,
-        asking: Runtime,
+        advertised: BTreeMap<u64, String>,
+        client_runtime: Runtime,
     ) -> Self {
-        let all = dialled.values().cloned().collect::<Vec<_>>().join(",");
+        let all = advertised.values().cloned().collect::<Vec<_>>().join(",");
         let mut cluster = String::new();
         for master in listens.keys() {
             let (state, node) = (site.arg(&format!("m{master}")), master.to_string());
@@ -121,8 +120,8 @@ impl Trio {
             if !cluster.is_empty() {
                 flags.extend(["--cluster", &cluster]);
             }
-            let founded = site.json_on(&format!("m{master}"), &flags);
-            founded.one()["cluster_id"]
+            let initialized = site.json_on(&format!("m{master}"), &flags);
+            initialized.one()["cluster_id"]
                 .as_str()
                 .expect("an id")
                 .clone_into(&mut cluster);
@@ -132,13 +131,12 @@ impl Trio {
             site,
             relay,
             listens,
-            dialled,
+            advertised,
             cluster,
-            asking,
+            client_runtime,
         }
     }
 
-    /// The way in between.
     pub(crate) fn relay(&self) -> &Relay {
         self.relay.as_ref().expect("this site has a relay")
     }
@@ -147,7 +145,10 @@ impl Trio {
     pub(crate) fn start_master(&mut self, master: u64) {
         let name = format!("m{master}");
         let state = self.site.arg(&name);
-        let (listen, advertise) = (self.listens[&master].clone(), self.dialled[&master].clone());
+        let (listen, advertise) = (
+            self.listens[&master].clone(),
+            self.advertised[&master].clone(),
+        );
         let flags = [
             "master",
             "start",
@@ -173,12 +174,12 @@ impl Trio {
         self.site.restart(&format!("m{master}"));
     }
 
-    /// What a master says of the log.
+    /// A master's Raft status.
     pub(crate) fn raft(&self, master: u64) -> Option<admin::GetRaftResponse> {
         let call = async |mut admin: AdminServiceClient<Channel>| {
             admin.get_raft(admin::GetRaftRequest {}).await
         };
-        ask(&self.asking, self.listens.get(&master)?, call).ok()
+        rpc(&self.client_runtime, self.listens.get(&master)?, call).ok()
     }
 
     /// The roles as a master lists them.
@@ -189,7 +190,7 @@ impl Trio {
             ..admin::ListRequest::default()
         };
         let call = async |mut admin: AdminServiceClient<Channel>| admin.list(request).await;
-        let listed = ask(&self.asking, &self.listens[&master], call)?;
+        let listed = rpc(&self.client_runtime, &self.listens[&master], call)?;
         let rows = listed.objects.into_iter().filter_map(|row| row.object);
         Ok(rows
             .filter_map(|row| {
@@ -201,25 +202,25 @@ impl Trio {
             .collect())
     }
 
-    /// Sets a role at this master; true when that was acknowledged.
+    /// Sets a role through this master.
     pub(crate) fn set_role(&self, master: u64, path: &str) -> Result<(), tonic::Status> {
         let request = admin::SetRoleRequest {
             path: path.to_owned(),
             ..admin::SetRoleRequest::default()
         };
         let call = async |mut admin: AdminServiceClient<Channel>| admin.set_role(request).await;
-        ask(&self.asking, &self.listens[&master], call).map(|_| ())
+        rpc(&self.client_runtime, &self.listens[&master], call).map(|_| ())
     }
 
-    /// Asks this master to take one out.
+    /// Removes the member `id` through this master.
     pub(crate) fn remove(&self, master: u64, id: u64) -> Result<(), tonic::Status> {
         let request = admin::RemoveMasterRequest { id, dry_run: false };
         let call =
             async |mut admin: AdminServiceClient<Channel>| admin.remove_master(request).await;
-        ask(&self.asking, &self.listens[&master], call).map(|_| ())
+        rpc(&self.client_runtime, &self.listens[&master], call).map(|_| ())
     }
 
-    /// Asks this master to give the leadership to another one.
+    /// Transfers the leadership through this master.
     pub(crate) fn transfer(&self, master: u64, to: u64) -> Result<(), tonic::Status> {
         let request = admin::TransferLeadershipRequest {
             to,
@@ -227,50 +228,52 @@ impl Trio {
         };
         let call =
             async |mut admin: AdminServiceClient<Channel>| admin.transfer_leadership(request).await;
-        ask(&self.asking, &self.listens[&master], call).map(|_| ())
+        rpc(&self.client_runtime, &self.listens[&master], call).map(|_| ())
     }
 
-    /// Kills the leader and asks both others at once, with their number and that of the dead one.
-    /// Gives their answers, once none of them sends on to the dead one: that may be named until the
-    /// end of its connection is seen.
-    pub(crate) fn ask_during_an_election<T: Send>(
+    /// Kills the leader and calls both followers concurrently, passing each one's id and the dead
+    /// leader's. Retries while a follower still redirects to the dead leader, which it does until
+    /// it sees the connection close.
+    pub(crate) fn call_during_election<T: Send>(
         &mut self,
         call: impl Fn(&Self, u64, u64) -> Result<T, tonic::Status> + Sync,
     ) -> (u64, Vec<Result<T, tonic::Status>>) {
         let dead = self.wait_for_leader();
         self.kill(dead);
-        let (trio, named) = (&*self, &self.listens[&dead]);
-        let ask = |follower: u64| {
+        let (trio, dead_address) = (&*self, &self.listens[&dead]);
+        let retry = |follower: u64| {
             until("the dead one to be named no more", || {
                 let answer = call(trio, follower, dead);
-                let said = answer
+                let message = answer
                     .as_ref()
                     .err()
                     .map_or("", |refused| refused.message());
-                if said.contains(named.as_str()) {
-                    return Err(said.to_owned());
+                if message.contains(dead_address.as_str()) {
+                    return Err(message.to_owned());
                 }
                 Ok(answer)
             })
         };
         let answers = std::thread::scope(|scope| {
             let others = MASTERS.into_iter().filter(|master| *master != dead);
-            let asked: Vec<_> = others
-                .map(|follower| scope.spawn(move || ask(follower)))
+            let handles: Vec<_> = others
+                .map(|follower| scope.spawn(move || retry(follower)))
                 .collect();
-            let answers = asked.into_iter().map(|asked| asked.join());
+            let answers = handles.into_iter().map(|handles| handles.join());
             answers.map(|answer| answer.expect("an answer")).collect()
         });
         (dead, answers)
     }
 
-    /// Who leads, by its own word; a master that came for another one goes by that one's place.
+    /// The master that claims leadership in the highest term. A replacement has the number of the
+    /// master whose address it took.
     pub(crate) fn leader(&self) -> Option<u64> {
-        let said = self
+        let statuses = self
             .masters()
             .into_iter()
             .filter_map(|master| Some((master, self.raft(master)?)));
-        let leads = said.filter(|(_, raft)| raft.leader == raft.answered_by && raft.leader != 0);
+        let leads =
+            statuses.filter(|(_, raft)| raft.leader == raft.answered_by && raft.leader != 0);
         leads
             .max_by_key(|(_, raft)| raft.term)
             .map(|(master, _)| master)
@@ -281,7 +284,7 @@ impl Trio {
         self.wait_for_leader_but(0)
     }
 
-    /// Waits until another one than this leads.
+    /// Waits for a leader other than `old`.
     pub(crate) fn wait_for_leader_but(&self, old: u64) -> u64 {
         until(&format!("a leader other than m{old}"), || {
             let leader = self.leader();
@@ -298,114 +301,121 @@ impl Trio {
         });
         let wanted = wanted.applied_index;
         until(&format!("m{master} to have entry {wanted}"), || {
-            let has = self.raft(master).map(|raft| raft.applied_index);
-            holds(has >= Some(wanted), || format!("{has:?}"))
+            let applied = self.raft(master).map(|raft| raft.applied_index);
+            holds(applied >= Some(wanted), || format!("{applied:?}"))
         });
     }
 }
 
-/// Looks at all masters from outside, again and again, and ends the story at the first thing that
-/// must not be.
+/// Polls all masters, and stops at the first invariant violation.
 #[derive(Debug)]
 pub(crate) struct Checker {
-    over: Arc<AtomicBool>,
-    looks: JoinHandle<Result<Looked, String>>,
+    stopped: Arc<AtomicBool>,
+    poller: JoinHandle<Result<Counts, String>>,
 }
 
-/// How often what was looked at.
+/// The number of checks of each kind.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Looked {
-    /// Answers of masters that lead.
-    pub(crate) present: u64,
-    /// Answers of any master from what it had.
+pub(crate) struct Counts {
+    /// Responses from leaders.
+    pub(crate) linearizable: u64,
+    /// Responses from any master's local state.
     pub(crate) local: u64,
-    /// Lists of tasks beside lists of nodes.
+    /// Comparisons of the task list with the node list.
     pub(crate) ledgers: u64,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Revisions {
     /// The newest revision that any leader has answered with: later answers must not be older.
-    present: u64,
-    /// What each master has answered with from its own state, in one life.
+    linearizable: u64,
+    /// Each master's latest local revision since its last start.
     local: BTreeMap<u64, u64>,
 }
 
 impl Checker {
-    /// Begins to look.
     pub(crate) fn start(trio: &Trio) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let (listens, ends) = (trio.listens.clone(), Arc::clone(&over));
-        let looks = std::thread::spawn(move || {
-            let asking = runtime();
-            let (mut seen, mut looked) = (Seen::default(), Looked::default());
-            while !ends.load(Ordering::SeqCst) {
+        let stopped = Arc::new(AtomicBool::new(false));
+        let (listens, stop) = (trio.listens.clone(), Arc::clone(&stopped));
+        let poller = std::thread::spawn(move || {
+            let client_runtime = runtime();
+            let (mut revisions, mut counts) = (Revisions::default(), Counts::default());
+            while !stop.load(Ordering::SeqCst) {
                 for (master, address) in &listens {
-                    look(&asking, *master, address, &mut seen, &mut looked)?;
+                    check_master(
+                        &client_runtime,
+                        *master,
+                        address,
+                        &mut revisions,
+                        &mut counts,
+                    )?;
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
-            Ok(looked)
+            Ok(counts)
         });
-        Self { over, looks }
+        Self { stopped, poller }
     }
 
-    /// Ends it; what it saw must have been right, and it must have seen something.
-    pub(crate) fn end(self) -> Looked {
-        self.over.store(true, Ordering::SeqCst);
-        let looked = self.looks.join().expect("it does not panic");
-        let looked = looked.unwrap_or_else(|wrong| panic!("seen from outside: {wrong}"));
-        eprintln!("checked from outside: {looked:?}");
-        assert!(looked.present > 0 && looked.local > 0 && looked.ledgers > 0);
-        looked
+    /// Stops polling, and asserts that every kind of check ran without a violation.
+    pub(crate) fn end(self) -> Counts {
+        self.stopped.store(true, Ordering::SeqCst);
+        let counts = self.poller.join().expect("it does not panic");
+        let counts = counts.unwrap_or_else(|error| panic!("seen from outside: {error}"));
+        eprintln!("checked from outside: {counts:?}");
+        assert!(counts.linearizable > 0 && counts.local > 0 && counts.ledgers > 0);
+        counts
     }
 }
 
 type Admin = AdminServiceClient<Channel>;
 
-fn look(
-    asking: &Runtime,
+fn check_master(
+    client_runtime: &Runtime,
     master: u64,
     address: &str,
-    seen: &mut Seen,
-    looked: &mut Looked,
+    revisions: &mut Revisions,
+    counts: &mut Counts,
 ) -> Result<(), String> {
     let status = |local| {
         let request = admin::GetStatusRequest { local };
-        ask(asking, address, async move |mut admin: Admin| {
+        rpc(client_runtime, address, async move |mut admin: Admin| {
             admin.get_status(request).await
         })
     };
     match status(true) {
         Ok(status) => {
-            looked.local += 1;
-            let last = seen.local.entry(master).or_default();
+            counts.local += 1;
+            let last = revisions.local.entry(master).or_default();
             if status.revision < *last {
                 let now = status.revision;
                 return Err(format!("m{master} went back from revision {last} to {now}"));
             }
             *last = status.revision;
         }
-        // It may be a process that has been started again, and then begins with what it has flushed
-        // and knows to be agreed upon.
-        Err(_gone) => drop(seen.local.remove(&master)),
+        // It may have restarted, and then resumes from its durable commit index.
+        Err(_gone) => drop(revisions.local.remove(&master)),
     }
     if let Ok(status) = status(false) {
-        looked.present += 1;
-        if status.revision < seen.present {
+        counts.linearizable += 1;
+        if status.revision < revisions.linearizable {
             return Err(format!(
                 "m{master} answered with revision {} after {} had been answered",
-                status.revision, seen.present
+                status.revision, revisions.linearizable
             ));
         }
-        seen.present = status.revision;
-        look_at_ledger(asking, address, looked)?;
+        revisions.linearizable = status.revision;
+        check_ledger(client_runtime, address, counts)?;
     }
     Ok(())
 }
 
-/// Tasks that are not over hold what no other holds, and no more than their nodes have.
-fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Result<(), String> {
+/// Checks that live tasks share no core and do not exceed their nodes' CPU.
+fn check_ledger(
+    client_runtime: &Runtime,
+    address: &str,
+    counts: &mut Counts,
+) -> Result<(), String> {
     let list = |kind: admin::Kind, states: &[&str]| {
         let states = states.iter().map(|state| (*state).to_owned()).collect();
         let request = admin::ListRequest {
@@ -416,7 +426,7 @@ fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Resul
             }),
             ..admin::ListRequest::default()
         };
-        ask(asking, address, async move |mut admin: Admin| {
+        rpc(client_runtime, address, async move |mut admin: Admin| {
             admin.list(request).await
         })
     };
@@ -433,12 +443,12 @@ fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Resul
     if !tasks.next_page_token.is_empty() {
         return Ok(());
     }
-    looked.ledgers += 1;
-    let mut whole: BTreeMap<String, u64> = BTreeMap::new();
+    counts.ledgers += 1;
+    let mut capacity: BTreeMap<String, u64> = BTreeMap::new();
     for row in nodes.objects {
         if let Some(admin::object::Object::Node(node)) = row.object {
             let total = node.total.map_or(0, |total| total.cpu_milli);
-            whole.insert(node.agent_id, total);
+            capacity.insert(node.agent_id, total);
         }
     }
     let mut held: BTreeMap<String, u64> = BTreeMap::new();
@@ -453,16 +463,18 @@ fn look_at_ledger(asking: &Runtime, address: &str, looked: &mut Looked) -> Resul
         let name = format!("{:?}", task.run);
         *held.entry(task.agent_id.clone()).or_default() += resources.cpu_milli;
         for core in cpus(&resources.cores) {
-            let place = (task.agent_id.clone(), core);
-            if let Some(other) = cores.insert(place.clone(), name.clone()) {
-                return Err(format!("{place:?} is held by {other} and by {name}"));
+            let key = (task.agent_id.clone(), core);
+            if let Some(other) = cores.insert(key.clone(), name.clone()) {
+                return Err(format!("{key:?} is held by {other} and by {name}"));
             }
         }
     }
     for (agent, held) in held {
-        let whole = whole.get(&agent).copied().unwrap_or(0);
-        if held > whole {
-            return Err(format!("tasks hold {held} milli-CPU of {whole} of {agent}"));
+        let capacity = capacity.get(&agent).copied().unwrap_or(0);
+        if held > capacity {
+            return Err(format!(
+                "tasks hold {held} milli-CPU of {capacity} of {agent}"
+            ));
         }
     }
     Ok(())

@@ -26,8 +26,8 @@ impl Site {
     /// Waits until the daemon's current process has logged this text.
     pub(crate) fn wait_for_log(&mut self, name: &str, text: &str) {
         until(&format!("{name} to log '{text}'"), || {
-            let said = self.daemon(name).alive()?;
-            holds(said.contains(text), || said)
+            let log = self.daemon(name).alive()?;
+            holds(log.contains(text), || log)
         });
     }
 

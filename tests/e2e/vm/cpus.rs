@@ -10,7 +10,7 @@ use crate::support::{METE, holds, until};
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn a_job_whose_cpu_goes_offline_stays_off_exclusive_cores_and_its_owner_is_told() {
+fn offline_fallback_avoids_exclusive_cores() {
     let Some(cluster) = Cluster::with_containers() else {
         return;
     };
@@ -41,7 +41,7 @@ fn a_job_whose_cpu_goes_offline_stays_off_exclusive_cores_and_its_owner_is_told(
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn a_job_ends_if_its_cpu_goes_offline_and_all_others_are_exclusive() {
+fn job_ends_without_fallback_cpu() {
     let flags = ["--cpus", "4-7", "--memory", "1GiB", "--containers", "off"];
     let cluster = Cluster::start(Cluster::site(), &flags, None);
     let other = cluster.idle("--cores 3");
@@ -86,7 +86,7 @@ impl Drop for Hidden {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn jobs_survive_an_upgrade_that_finds_another_topology() {
+fn jobs_survive_topology_change() {
     let mut site = Cluster::site();
     site.install_earlier(&[AGENT]);
     let hidden = ["node", "cpu/cpu0/topology", "cpu/cpu1/topology"].map(Hidden::new);

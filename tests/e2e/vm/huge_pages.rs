@@ -47,7 +47,7 @@ const ALIGNED: &str = "--cores 1 --align numa --memory 64MiB";
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn huge_pages_come_from_the_numa_node_of_the_grant() {
+fn pages_come_from_granted_node() {
     let Some(cluster) = Cluster::with_containers() else {
         return;
     };

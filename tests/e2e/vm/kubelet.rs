@@ -83,7 +83,7 @@ fn cpus_of(name: &str) -> String {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn pods_and_tasks_keep_their_cores_with_the_systemd_cgroup_driver() {
+fn cores_stay_exclusive_under_systemd() {
     let site = Cluster::site();
     let Some(mut containerd) = Containerd::start(Release::Built, &site.path("containerd")) else {
         return;

@@ -26,7 +26,7 @@ impl Job {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn aligned_and_unaligned_jobs_that_exceed_one_numa_node_both_keep_their_memory() {
+fn aligned_and_unaligned_jobs_keep_memory() {
     let Some(cluster) = Cluster::with_containers() else {
         return;
     };
@@ -50,12 +50,12 @@ fn aligned_and_unaligned_jobs_that_exceed_one_numa_node_both_keep_their_memory()
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn a_job_of_the_last_release_is_moved_like_any_other_after_an_upgrade() {
+fn old_job_migrates_after_upgrade() {
     let mut site = Cluster::site();
     site.install_earlier(&[AGENT]);
     let mut cluster = Cluster::start(site, &["--containers", "off"], None);
     let old = cluster.hold_memory(UNALIGNED, 520);
-    cluster.site.place(AGENT, Vec::new());
+    cluster.site.set_prefix(AGENT, Vec::new());
     cluster.site.restart(AGENT);
     cluster.site.wait_for_agent(AGENT);
 

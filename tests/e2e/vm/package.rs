@@ -29,7 +29,7 @@ fn wait_until_ready(ports: &[u16]) {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn a_secure_cluster_is_installed_upgraded_under_a_job_and_removed() {
+fn secure_install_upgrade_and_removal() {
     let _installed = Installed::new();
     sh(
         "test -z \"$(systemctl list-units -q --state active 'mete-*')\"
@@ -97,7 +97,7 @@ fn a_secure_cluster_is_installed_upgraded_under_a_job_and_removed() {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn an_open_cluster_needs_no_settings_and_listens_on_loopback() {
+fn open_cluster_defaults_to_loopback() {
     let _installed = Installed::new();
     sh("mete master init; systemctl enable --now mete-master mete-agent");
     wait_until_ready(&[7453, 7454]);

@@ -18,7 +18,7 @@ fn pod_limits(job: &Job, files: &str) -> String {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn containers_keep_their_limits_with_the_systemd_cgroup_driver() {
+fn container_limits_hold_under_systemd() {
     let site = Cluster::site();
     let Some(mut containerd) = Containerd::start(Release::Packaged, &site.path("containerd"))
     else {
@@ -57,7 +57,7 @@ fn containers_keep_their_limits_with_the_systemd_cgroup_driver() {
     let process = cluster.idle("--cpus 2");
     sh_until("grep -x 25 /sys/fs/cgroup/mete.slice/mete-*.slice/cpu.weight");
     let run = format!("run {image} -- dd if=/dev/zero of=/dev/null bs=200M count=1");
-    cluster.site.cli(&run).says("OUT_OF_MEMORY");
+    cluster.site.cli(&run).stderr_has("OUT_OF_MEMORY");
     cluster.cancel(&[&shared, &process]);
     sh_until("! { systemctl list-units; ls /run/systemd/system.control; } | grep 'mete-.*-t\\.'");
 }

@@ -108,7 +108,7 @@ impl Service {
             std::fs::write(format!("{UNITS}/mete-{name}.service"), unit).expect("writable");
         }
         install(binary);
-        site.clears_up(state.as_ref());
+        site.add_external_state(state.as_ref());
         systemctl("daemon-reload");
         systemctl("start mete-agent");
         site.start_batch();
@@ -144,7 +144,7 @@ fn limits(job: &Job) -> BTreeMap<&'static str, String> {
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_agent() {
+fn limits_survive_reload_and_restart() {
     let service = Service::start(METE, "/tmp/root-agent", &PACKAGED, "");
     let cluster = &service.cluster;
     let job = cluster.idle("--cores 2 --whole-cores --memory 64MiB");
@@ -174,7 +174,7 @@ fn a_job_keeps_running_within_its_limits_while_systemd_reloads_and_restarts_the_
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn an_agent_without_root_restarts_and_enforces_limits_in_its_delegated_cgroup() {
+fn rootless_agent_uses_delegated_cgroup() {
     let manual = include_str!("../../../docs/operate/install.md");
     let settings = manual.split("```ini\n").nth(1).expect("a drop-in");
     let settings = settings.split("```").next().expect("its end");
@@ -193,12 +193,12 @@ fn an_agent_without_root_restarts_and_enforces_limits_in_its_delegated_cgroup() 
 
     let args = format!("run {flags} -- dd if=/dev/zero of=/dev/null bs=200M count=1");
     let answer = service.cluster.site.mete(&Vec::from_iter(args.split(' ')));
-    answer.says("OUT_OF_MEMORY");
+    answer.stderr_has("OUT_OF_MEMORY");
 }
 
 #[test]
 #[ignore = "needs the virtual machine"]
-fn an_upgraded_agent_adopts_tasks_at_the_top_of_the_tree_and_moves_once_they_have_ended() {
+fn upgraded_agent_migrates_cgroup() {
     let earlier = std::env::var("METE_EARLIER").expect("an earlier release");
     let unit = "[Service]\nExecStart=/usr/bin/mete agent start\nDelegate=yes\nKillMode=process\n";
     let service = Service::start(&earlier, "/tmp/old-agent", &[("agent", unit)], "");

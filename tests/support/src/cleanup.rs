@@ -22,17 +22,17 @@ pub fn remove_agent_cgroups(part: &str) {
     let mut hierarchies = entries("/sys/fs/cgroup".as_ref());
     hierarchies.push("/sys/fs/cgroup".into());
     let agents = hierarchies.iter().flat_map(|it| entries(&it.join("mete")));
-    let mut left: Vec<_> = agents
+    let mut remaining: Vec<_> = agents
         .filter(|it| it.to_string_lossy().contains(part))
         .collect();
     let start = Instant::now();
     loop {
-        left.retain(|cgroup| !try_remove(cgroup));
-        if left.is_empty() {
+        remaining.retain(|cgroup| !try_remove(cgroup));
+        if remaining.is_empty() {
             return;
         }
         if start.elapsed() > TIMEOUT {
-            return eprintln!("cannot remove the cgroups {left:?}");
+            return eprintln!("cannot remove the cgroups {remaining:?}");
         }
         std::thread::sleep(Duration::from_millis(10));
     }

@@ -20,27 +20,27 @@ mod teardown;
 
 pub use self::image::Image;
 
-/// The image that is there: a shell and small tools, as user 0.
+/// The preloaded image: a shell and small tools, run as root.
 pub const IMAGE: &str = "mete.test/busybox:1";
 
-/// What holds a sandbox open.
+/// The sandbox image.
 pub const PAUSE: &str = "mete.test/pause:1";
-/// Images, containers and tasks of a container runtime's own interface.
+/// The containerd namespace that CRI uses.
 const NAMESPACE: &str = "k8s.io";
-/// To answer after a start.
+/// The timeout for startup and image imports.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Which release of containerd.
+/// A containerd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// The distribution's.
+    /// The distribution's package.
     Packaged,
-    /// The one of `tests/containerd`.
+    /// Built from `tests/containerd`.
     Built,
 }
 
 impl Release {
-    /// Both.
+    /// Both releases.
     pub const ALL: [Self; 2] = [Self::Packaged, Self::Built];
 
     fn program(self, name: &str) -> PathBuf {
@@ -60,11 +60,11 @@ pub struct Containerd {
 }
 
 impl Containerd {
-    /// Starts one that keeps everything below `directory`, with [`IMAGE`] in it. `None` = it cannot
-    /// be had; that is said.
+    /// Starts a containerd with its files below `directory` and [`IMAGE`] preloaded. Reports a skip
+    /// and returns `None` if this host cannot run it.
     ///
     /// # Panics
-    /// It does not answer in time.
+    /// If it does not respond in time.
     #[must_use]
     pub fn start(release: Release, directory: &Path) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
@@ -92,41 +92,41 @@ impl Containerd {
         };
         containerd.write_settings();
         containerd.begin();
-        containerd.take_in(&pack_busybox(directory, "image"), &[IMAGE, PAUSE]);
+        containerd.import_archive(&pack_busybox(directory, "image"), &[IMAGE, PAUSE]);
         Some(containerd)
     }
 
-    /// Packs images and has them taken in. Whoever pulls them all the same finds them at a mirror.
+    /// Builds and imports images, and serves them from a mirror for clients that always pull.
     ///
     /// # Panics
-    /// One lacks a file, or is not taken.
+    /// If a file is missing or the import fails.
     pub fn import(&self, images: &[Image]) {
         let (archive, hosts) = publish(&self.directory.join("more"), images, "127.0.0.1");
         let names: Vec<&str> = images.iter().map(|image| &*image.name).collect();
-        self.take_in(&archive, &names);
+        self.import_archive(&archive, &names);
         for registry in names.iter().filter_map(|name| name.split('/').next()) {
-            let at = self.directory.join("registries").join(registry);
-            std::fs::create_dir_all(&at).expect("writable");
-            std::fs::write(at.join("hosts.toml"), &hosts).expect("writable");
+            let directory = self.directory.join("registries").join(registry);
+            std::fs::create_dir_all(&directory).expect("writable");
+            std::fs::write(directory.join("hosts.toml"), &hosts).expect("writable");
         }
     }
 
-    fn take_in(&self, archive: &Path, names: &[&str]) {
+    fn import_archive(&self, archive: &Path, names: &[&str]) {
         self.ctr(&["images", "import", &archive.to_string_lossy()]);
-        let until = Instant::now() + TIMEOUT;
-        while !self.has_taken_in(names) {
-            assert!(Instant::now() < until, "containerd takes the images in");
+        let deadline = Instant::now() + TIMEOUT;
+        while !self.has_images(names) {
+            assert!(Instant::now() < deadline, "containerd takes the images in");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Which one it is.
+    /// The release that is running.
     #[must_use]
     pub fn release(&self) -> Release {
         self.release
     }
 
-    /// Where it is called.
+    /// The path of the gRPC socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.directory.join("containerd.sock")
@@ -135,34 +135,34 @@ impl Containerd {
     /// Starts it again after [`Containerd::kill`].
     ///
     /// # Panics
-    /// It does not answer in time.
+    /// If it does not respond in time.
     pub fn begin(&mut self) {
         let log = File::options()
             .append(true)
             .create(true)
             .open(self.directory.join("containerd.log"))
             .expect("a log file");
-        // Its shims are looked up where it is.
+        // It must find the shims of its own release first.
         let program = self.release.program("containerd");
-        let own = program.parent().expect("in a directory").display();
+        let bin = program.parent().expect("in a directory").display();
         let path = std::env::var("PATH").unwrap_or_default();
-        let at = self.directory.display();
+        let root = self.directory.display();
         let started = Command::new(&program)
             .arg("--config")
             .arg(self.directory.join("config.toml"))
-            .env("PATH", format!("{at}/bin:{own}:{path}:/usr/sbin"))
+            .env("PATH", format!("{root}/bin:{bin}:{path}:/usr/sbin"))
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a descriptor"))
             .stderr(log)
             .spawn();
         self.process = Some(started.expect("containerd starts"));
-        let until = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.try_ctr(&["version"]) {
             let ended = self.process.as_mut().and_then(|it| it.try_wait().ok()?);
             assert!(
-                ended.is_none() && Instant::now() < until,
+                ended.is_none() && Instant::now() < deadline,
                 "containerd answers in time; it ended: {ended:?}; its last words:\n{}",
-                self.last_words()
+                self.log_tail()
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -171,7 +171,7 @@ impl Containerd {
     /// Restarts it with the systemd cgroup driver.
     ///
     /// # Panics
-    /// It does not answer in time.
+    /// If it does not respond in time.
     pub fn use_systemd_cgroups(&mut self) {
         let file = self.directory.join("config.toml");
         let runc = r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc"#;
@@ -185,32 +185,31 @@ impl Containerd {
         self.begin();
     }
 
-    /// All that it has said, in all its lives.
+    /// The whole log, across restarts.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.directory.join("containerd.log")).unwrap_or_default()
     }
 
-    /// Prints what its log has of the containers that are there: the log goes with it.
-    fn tell_of_containers(&self) {
-        let listed = self.command(&["containers", "list", "--quiet"]).output();
-        let listed = listed.map(|listed| listed.stdout).unwrap_or_default();
+    /// Prints the log lines of existing containers, because teardown deletes the log.
+    fn print_container_logs(&self) {
+        let output = self.command(&["containers", "list", "--quiet"]).output();
+        let output = output.map(|output| output.stdout).unwrap_or_default();
         let log = self.log();
-        for id in String::from_utf8_lossy(&listed).lines().take(3) {
+        for id in String::from_utf8_lossy(&output).lines().take(3) {
             eprintln!("{:?} containerd has {id}", self.release);
             let lines: Vec<&str> = log.lines().filter(|line| line.contains(id)).collect();
             eprintln!("{}", lines[lines.len().saturating_sub(10)..].join("\n"));
         }
     }
 
-    /// The end of its log.
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// Ends the daemon at once. Its containers go on.
+    /// Kills the daemon. Its containers keep running.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _gone = process.kill();
@@ -218,11 +217,11 @@ impl Containerd {
         }
     }
 
-    /// From now on the start of a container is not answered while `file` is there, though the
-    /// container runs. Sandboxes start as ever.
+    /// Delays the response to each container start while `file` exists, although the container
+    /// runs. Sandboxes are not affected.
     ///
     /// # Panics
-    /// Its directory cannot be written.
+    /// If containerd's directory is not writable.
     pub fn delay_starts(&self, file: &Path) {
         let file = file.display();
         self.after_starts(&format!(
@@ -230,11 +229,11 @@ impl Containerd {
         ));
     }
 
-    /// From now on the first sandbox that finds the file `next` renames it to `held`, and its start
-    /// is not answered while that is there.
+    /// Makes the first sandbox that finds the file `next` rename it to `held`, and delays the
+    /// response to its start while `held` exists.
     ///
     /// # Panics
-    /// Its directory cannot be written.
+    /// If containerd's directory is not writable.
     pub fn delay_sandboxes(&self, next: &Path, held: &Path) {
         let (next, held) = (next.display(), held.display());
         self.after_starts(&format!(
@@ -259,7 +258,7 @@ exit 0
         std::fs::set_permissions(runc, PermissionsExt::from_mode(0o755)).expect("ours");
     }
 
-    /// Has it answer nobody, or answer again.
+    /// Suspends or resumes the daemon.
     pub fn freeze(&self, is_frozen: bool) {
         let signal = if is_frozen {
             Signal::STOP
@@ -272,10 +271,10 @@ exit 0
         }
     }
 
-    /// The ids of all containers, sandboxes included, that it has written down.
+    /// The ids of all containers, including sandboxes.
     ///
     /// # Panics
-    /// It does not answer.
+    /// If containerd does not respond.
     #[must_use]
     pub fn containers(&self) -> Vec<String> {
         self.containers_matching(&[])
@@ -284,33 +283,33 @@ exit 0
     /// The ids of the containers that match one of `ctr`'s filters.
     ///
     /// # Panics
-    /// It does not answer.
+    /// If containerd does not respond.
     #[must_use]
     pub fn containers_matching(&self, filters: &[&str]) -> Vec<String> {
         let arguments = [&["containers", "list", "--quiet"], filters].concat();
-        let listed = self.command(&arguments).output().expect("ctr starts");
-        assert!(listed.status.success(), "{listed:?}");
-        let text = String::from_utf8_lossy(&listed.stdout).into_owned();
+        let output = self.command(&arguments).output().expect("ctr starts");
+        assert!(output.status.success(), "{output:?}");
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Carries out a command of its own client.
+    /// Runs a `ctr` command.
     ///
     /// # Panics
-    /// It fails.
+    /// If the command fails.
     pub fn ctr(&self, arguments: &[&str]) {
-        let done = self.command(arguments).output().expect("ctr starts");
-        assert!(done.status.success(), "ctr {arguments:?}: {done:?}");
+        let output = self.command(arguments).output().expect("ctr starts");
+        assert!(output.status.success(), "ctr {arguments:?}: {output:?}");
     }
 
-    /// What is imported is marked by the part that runs containers once it knows of it.
+    /// Whether the CRI plugin has labelled all of these images as managed.
     #[must_use]
-    pub fn has_taken_in(&self, names: &[&str]) -> bool {
-        let listed = self
+    pub fn has_images(&self, names: &[&str]) -> bool {
+        let output = self
             .command(&["images", "list"])
             .output()
             .expect("ctr starts");
-        let text = String::from_utf8_lossy(&listed.stdout).into_owned();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let is_known = |name: &str| {
             let mut lines = text.lines();
             lines
@@ -320,8 +319,8 @@ exit 0
     }
 
     fn try_ctr(&self, arguments: &[&str]) -> bool {
-        let tried = self.command(arguments).output();
-        tried.is_ok_and(|tried| tried.status.success())
+        let output = self.command(arguments).output();
+        output.is_ok_and(|output| output.status.success())
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -335,35 +334,35 @@ exit 0
     }
 
     fn write_settings(&self) {
-        let at = self.directory.display();
-        // Two CPUs and a small disk: nothing is started that no test uses. NRI has one socket for
-        // all on a machine, and ends a containerd that begins at the same moment as another.
+        let root = self.directory.display();
+        // Unused plugins are disabled to save CPU and disk. NRI has one socket per host, so a
+        // containerd would exit if another started at the same moment.
         let text = format!(
             r#"version = 2
-root = "{at}/root"
-state = "{at}/state"
+root = "{root}/root"
+state = "{root}/state"
 disabled_plugins = [
   "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.devmapper",
   "io.containerd.snapshotter.v1.zfs", "io.containerd.snapshotter.v1.aufs",
   "io.containerd.tracing.processor.v1.otlp", "io.containerd.internal.v1.tracing"
 ]
 [grpc]
-address = "{at}/containerd.sock"
+address = "{root}/containerd.sock"
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{PAUSE}"
-  cdi_spec_dirs = ["{at}/cdi"]
+  cdi_spec_dirs = ["{root}/cdi"]
 netns_mounts_under_state_dir = true
 restrict_oom_score_adj = true
 tolerate_missing_hugetlb_controller = true
 [plugins."io.containerd.grpc.v1.cri".registry]
-  config_path = "{at}/registries"
+  config_path = "{root}/registries"
 [plugins."io.containerd.internal.v1.opt"]
-path = "{at}/opt"
+path = "{root}/opt"
 [plugins."io.containerd.nri.v1.nri"]
 disable = true
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = "/usr/lib/cni"
-conf_dir = "{at}/cni"
+conf_dir = "{root}/cni"
 "#
         );
         std::fs::write(self.directory.join("config.toml"), text).expect("writable");
@@ -379,13 +378,13 @@ conf_dir = "{at}/cni"
     }
 
     fn write_network(&self, routes: &str, plugins: &str) {
-        let at = self.directory.display();
+        let root = self.directory.display();
         let cni = self.directory.join("cni");
         std::fs::create_dir_all(&cni).expect("writable");
         let network = reserve::subnet();
         let text = format!(
             r#"{{"cniVersion":"0.4.0","name":"mete-test","plugins":[{{"type":"ptp","ipam":
-                {{"type":"host-local","dataDir":"{at}/addresses","subnet":"{network}",
+                {{"type":"host-local","dataDir":"{root}/addresses","subnet":"{network}",
 "routes":[{routes}]}}}}{plugins}]}}"#
         );
         std::fs::write(cni.join("network.conflist"), text).expect("writable");
@@ -393,11 +392,11 @@ conf_dir = "{at}/cni"
 }
 
 impl Containerd {
-    /// Serves an image like [`IMAGE`] that this containerd does not have, slowly; gives its name.
-    /// Each `layer` is another one; `private` is for the user `ada` with the password `secret`.
+    /// Serves an uncached variant of [`IMAGE`] slowly, and returns its name. Each `layer` gives a
+    /// different image; `private` needs the user `ada` with the password `secret`.
     ///
     /// # Panics
-    /// No port is free.
+    /// If no port is free.
     #[must_use]
     pub fn serve_image(&self, layer: &str) -> String {
         pack_busybox(&self.directory, layer);
@@ -405,19 +404,19 @@ impl Containerd {
         format!("localhost:{port}/busybox:1")
     }
 
-    /// Has the registry of [`Containerd::serve_image`] answer 429, or serve again.
+    /// Sets whether the registry of [`Containerd::serve_image`] responds with 429.
     ///
     /// # Panics
-    /// Its directory cannot be written.
+    /// If containerd's directory is not writable.
     pub fn throttle(&self, layer: &str, is_throttled: bool) {
         let archive = self.directory.join(layer).join("archive");
         set_file(&archive.join(registry::THROTTLED), is_throttled);
     }
 
-    /// Has the CNI plugin fail, or work again. For a runtime that has no sandbox with a network.
+    /// Sets whether the CNI plugin fails. No sandbox with a network may exist yet.
     ///
     /// # Panics
-    /// Its directory cannot be written.
+    /// If containerd's directory is not writable.
     pub fn break_network(&self, is_broken: bool) {
         // A file where the plugin wants a directory.
         set_file(&self.directory.join("addresses"), is_broken);
@@ -434,8 +433,8 @@ pub fn publish(directory: &Path, images: &[Image], address: &str) -> (PathBuf, S
     (archive, format!("server = \"{url}\"\n[host.\"{url}\"]\n"))
 }
 
-fn set_file(path: &Path, is_there: bool) {
-    match is_there {
+fn set_file(path: &Path, exists: bool) {
+    match exists {
         true => std::fs::write(path, "").expect("writable"),
         false => std::fs::remove_file(path).expect("it is there"),
     }
@@ -445,8 +444,8 @@ fn pid(number: u32) -> Option<Pid> {
     i32::try_from(number).ok().and_then(Pid::from_raw)
 }
 
-/// What is in the images: busybox under the names of its tools, and two users.
-fn fill(root: &Path) {
+/// Writes the images' root file system: busybox, links for its tools, and two users.
+fn write_rootfs(root: &Path) {
     for folder in ["bin", "tmp", "etc", "proc", "sys", "dev", "run"] {
         std::fs::create_dir_all(root.join(folder)).expect("writable");
     }
@@ -463,13 +462,13 @@ fn fill(root: &Path) {
     std::fs::write(root.join("etc/group"), "root:x:0:\nweb:x:8:\n").expect("writable");
 }
 
-/// Packs busybox as two images in one archive: with a shell, and as what waits for ever. Those of
-/// another name have another layer.
+/// Packs busybox as a shell image and a pause image in one archive. Each `name` gives a different
+/// layer.
 pub fn pack_busybox(directory: &Path, name: &str) -> PathBuf {
-    let at = directory.join(name);
-    let root = at.join("root");
-    fill(&root);
-    // Layers are known by what is in them.
+    let work = directory.join(name);
+    let root = work.join("root");
+    write_rootfs(&root);
+    // Layers are content-addressed.
     std::fs::write(root.join("etc/issue"), name).expect("writable");
     let image = |name: &str, command: &[&str]| Image {
         name: name.to_owned(),
@@ -481,5 +480,5 @@ pub fn pack_busybox(directory: &Path, name: &str) -> PathBuf {
         image(IMAGE, &["/bin/sh"]),
         image(PAUSE, &["/bin/sleep", "2147483647"]),
     ];
-    image::pack(&at, &images)
+    image::pack(&work, &images)
 }

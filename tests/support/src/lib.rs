@@ -73,7 +73,7 @@ pub fn tool(name: &str) -> Option<PathBuf> {
 /// Whether the kernel is of this release or a later one.
 ///
 /// # Panics
-/// It does not say which it is.
+/// If the kernel release cannot be read.
 #[must_use]
 pub fn has_kernel(major: u32, minor: u32) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("procfs");

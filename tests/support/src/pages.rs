@@ -12,7 +12,7 @@ pub struct Pages {
 const POOL: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
 
 impl Pages {
-    /// Sets so many more of 2 MiB aside; `None` = it cannot be done here.
+    /// Adds `count` pages of 2 MiB, or returns `None` if this host cannot.
     #[must_use]
     pub fn more(count: u64) -> Option<Self> {
         let read = || {

@@ -35,7 +35,7 @@ impl Lock {
 }
 
 /// Reserves the first usable one of `count` numbered resources until the process exits. The search
-/// starts at a different place in each process, so a resource that a killed test's children still
+/// starts at a different index in each process, so a resource that a killed test's children still
 /// use is rarely even tried.
 fn reserve(kind: &str, count: u32, is_usable: impl Fn(u32) -> bool) -> u32 {
     let start = std::process::id().wrapping_mul(37) % count;
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_exclusive_until_dropped() {
+    fn lock_is_exclusive_until_dropped() {
         let name = format!("lock-test/{}", std::process::id());
         let held = Lock::acquire(&name);
         assert!(Lock::try_acquire(&name).is_err());
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reserved_port_is_not_handed_out_again_before_it_is_bound() {
+    fn reserved_port_is_not_reused() {
         let (first, second) = (port(), port());
         assert_ne!(first, second);
         TcpListener::bind((Ipv4Addr::LOCALHOST, first)).expect("the holder can bind it");

@@ -34,7 +34,7 @@ struct Cpu {
     core: usize,
     /// Counted within its socket.
     core_id: usize,
-    sort: String,
+    core_type: String,
 }
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ struct Machine {
     cpus: Vec<Cpu>,
     ids: Vec<usize>,
     memory: BTreeMap<usize, u64>,
-    /// By node, size and count.
+    /// Total and free pages, by node and page size.
     pages: BTreeMap<(usize, u64), (u64, u64)>,
     device_nodes: Set,
     online: Set,
@@ -53,23 +53,23 @@ struct Machine {
     sockets: usize,
 }
 
-/// Writes the machine below `at`, as `sys` and `proc`.
+/// Writes the machine's `sys` and `proc` below `root`.
 ///
 /// # Panics
-/// The description has no meaning, or nothing can be written there.
-pub fn write(description: &str, at: &Path) {
+/// If the description is invalid or `root` is not writable.
+pub fn write(description: &str, root: &Path) {
     let machine = Machine::read(description);
-    let put = |path: String, content: &str| {
-        let path = at.join(path);
+    let write_file = |path: String, content: &str| {
+        let path = root.join(path);
         std::fs::create_dir_all(path.parent().expect("below")).expect("a directory");
         std::fs::write(path, format!("{content}\n")).expect("a file");
     };
-    machine.write_cpus(&put);
-    machine.write_nodes(&put);
-    machine.write_rest(&put);
+    machine.write_cpus(&write_file);
+    machine.write_nodes(&write_file);
+    machine.write_rest(&write_file);
 }
 
-/// The numbers of a kernel list.
+/// Parses a list such as `0-3,8`.
 fn set(text: &str) -> Set {
     let range = |piece: &str| {
         let (first, last) = piece.split_once('-').unwrap_or((piece, piece));
@@ -84,15 +84,15 @@ fn list<'a>(numbers: impl IntoIterator<Item = &'a usize>) -> String {
     numbers.join(",")
 }
 
-/// As the kernel writes sets as bits: words of 32, the highest first.
+/// Formats a kernel bit mask: 32-bit words, highest first.
 fn mask<'a>(numbers: impl IntoIterator<Item = &'a usize>) -> String {
     let numbers: Set = numbers.into_iter().copied().collect();
     let words = numbers.last().map_or(1, |last| last / 32 + 1);
-    let word = |at: usize| {
-        let here = numbers.iter().filter(|number| *number / 32 == at);
+    let word = |index: usize| {
+        let members = numbers.iter().filter(|number| *number / 32 == index);
         format!(
             "{:08x}",
-            here.fold(0_u32, |bits, number| bits | 1 << (number % 32))
+            members.fold(0_u32, |bits, number| bits | 1 << (number % 32))
         )
     };
     let words: Vec<String> = (0..words).rev().map(word).collect();
@@ -119,20 +119,20 @@ impl Machine {
         let one = |word: &str| of(word).first().map(|line| line[0].to_owned());
         let number = |word: &str| one(word).map(|text| text.parse::<usize>().expect("a number"));
         let sockets = number("sockets").unwrap_or(1);
-        let named = number("nodes").unwrap_or(1);
-        let nodes = sockets * named.max(1);
+        let nodes_per_socket = number("nodes").unwrap_or(1);
+        let nodes = sockets * nodes_per_socket.max(1);
         let ids: Vec<usize> =
             one("ids").map_or((0..nodes).collect(), |ids| set(&ids).into_iter().collect());
         let cpus = cpus(
             sockets,
-            named.max(1),
+            nodes_per_socket.max(1),
             number("caches").unwrap_or(1),
             &of("cores"),
             one("threads").as_deref() != Some("together"),
         );
         let on = |line: &[&str]| {
             let on = line.iter().position(|word| *word == "on");
-            on.map_or(ids.iter().copied().collect(), |at| set(line[at + 1]))
+            on.map_or(ids.iter().copied().collect(), |index| set(line[index + 1]))
         };
         let mut memory: BTreeMap<usize, u64> = ids.iter().map(|id| (*id, 4 << 30)).collect();
         for line in of("memory") {
@@ -147,7 +147,7 @@ impl Machine {
         for line in of("pages") {
             let total: u64 = line[1].parse().expect("a count");
             let free = line.iter().position(|word| *word == "free");
-            let free = free.map_or(total, |at| line[at + 1].parse().expect("a count"));
+            let free = free.map_or(total, |index| line[index + 1].parse().expect("a count"));
             let nodes = on(&line).into_iter();
             pages.extend(nodes.map(|node| ((node, bytes(line[0])), (total, free))));
         }
@@ -168,56 +168,56 @@ impl Machine {
                 .iter()
                 .map(|line| line.iter().map(|word| (*word).to_owned()).collect())
                 .collect(),
-            has_nodes: named > 0,
+            has_nodes: nodes_per_socket > 0,
             sockets,
         }
     }
 
-    /// Online CPUs that are like this one in some way.
-    fn like(&self, cpu: usize, same: impl Fn(&Cpu, &Cpu) -> bool) -> Vec<&usize> {
-        let like = |other: &&usize| same(&self.cpus[cpu], &self.cpus[**other]);
-        self.online.iter().filter(like).collect()
+    /// The online CPUs that are related to `cpu` by `same`.
+    fn siblings(&self, cpu: usize, same: impl Fn(&Cpu, &Cpu) -> bool) -> Vec<&usize> {
+        let is_sibling = |other: &&usize| same(&self.cpus[cpu], &self.cpus[**other]);
+        self.online.iter().filter(is_sibling).collect()
     }
 
-    fn write_cpus(&self, put: &impl Fn(String, &str)) {
+    fn write_cpus(&self, write_file: &impl Fn(String, &str)) {
         let all: Vec<usize> = (0..self.cpus.len()).collect();
         let root = "sys/devices/system/cpu";
-        put(format!("{root}/online"), &list(&self.online));
-        put(format!("{root}/present"), &list(&all));
-        put(
+        write_file(format!("{root}/online"), &list(&self.online));
+        write_file(format!("{root}/present"), &list(&all));
+        write_file(
             format!("{root}/possible"),
             &format!("0-{}", all.len().max(8) - 1),
         );
-        put(format!("{root}/kernel_max"), "8191");
-        put(format!("{root}/isolated"), &list(&self.isolated));
+        write_file(format!("{root}/kernel_max"), "8191");
+        write_file(format!("{root}/isolated"), &list(&self.isolated));
         for cpu in all {
             let is_online = self.online.contains(&cpu);
             if cpu > 0 {
-                put(
+                write_file(
                     format!("{root}/cpu{cpu}/online"),
                     if is_online { "1" } else { "0" },
                 );
             }
             if is_online {
-                self.write_cpu(cpu, &format!("{root}/cpu{cpu}"), put);
+                self.write_cpu(cpu, &format!("{root}/cpu{cpu}"), write_file);
             }
         }
-        for (sort, folder) in [("performance", "cpu_core"), ("efficient", "cpu_atom")] {
-            let here = self
+        for (core_type, folder) in [("performance", "cpu_core"), ("efficient", "cpu_atom")] {
+            let members = self
                 .online
                 .iter()
-                .filter(|cpu| self.cpus[**cpu].sort == sort);
-            let here: Vec<&usize> = here.collect();
-            if !here.is_empty() {
-                put(format!("sys/devices/{folder}/cpus"), &list(here));
+                .filter(|cpu| self.cpus[**cpu].core_type == core_type);
+            let members: Vec<&usize> = members.collect();
+            if !members.is_empty() {
+                write_file(format!("sys/devices/{folder}/cpus"), &list(members));
             }
         }
     }
 
-    fn write_cpu(&self, cpu: usize, folder: &str, put: &impl Fn(String, &str)) {
+    fn write_cpu(&self, cpu: usize, folder: &str, write_file: &impl Fn(String, &str)) {
         let own = &self.cpus[cpu];
-        let threads = self.like(cpu, |one, other| one.core == other.core);
-        let package = self.like(cpu, |one, other| one.socket == other.socket);
+        let threads = self.siblings(cpu, |one, other| one.core == other.core);
+        let package = self.siblings(cpu, |one, other| one.socket == other.socket);
         for (file, content) in [
             ("physical_package_id", own.socket.to_string()),
             ("core_id", own.core_id.to_string()),
@@ -227,9 +227,9 @@ impl Machine {
             ("core_siblings_list", list(package.iter().copied())),
             ("core_siblings", mask(package)),
         ] {
-            put(format!("{folder}/topology/{file}"), &content);
+            write_file(format!("{folder}/topology/{file}"), &content);
         }
-        let last = self.like(cpu, |one, other| one.cache == other.cache);
+        let last = self.siblings(cpu, |one, other| one.cache == other.cache);
         let is_split = |cpu: usize| self.split.contains(&cpu);
         let last = last
             .into_iter()
@@ -242,64 +242,64 @@ impl Machine {
         ];
         for (index, (level, kind, size, shared)) in caches.into_iter().enumerate() {
             let folder = format!("{folder}/cache/index{index}");
-            put(format!("{folder}/level"), level);
-            put(format!("{folder}/type"), kind);
-            put(format!("{folder}/size"), size);
-            put(
+            write_file(format!("{folder}/level"), level);
+            write_file(format!("{folder}/type"), kind);
+            write_file(format!("{folder}/size"), size);
+            write_file(
                 format!("{folder}/shared_cpu_map"),
                 &mask(shared.iter().copied()),
             );
-            put(format!("{folder}/shared_cpu_list"), &list(shared));
+            write_file(format!("{folder}/shared_cpu_list"), &list(shared));
         }
     }
 
-    fn write_nodes(&self, put: &impl Fn(String, &str)) {
+    fn write_nodes(&self, write_file: &impl Fn(String, &str)) {
         for (size, totals) in self.sizes() {
             let folder = format!("sys/kernel/mm/hugepages/hugepages-{}kB", size >> 10);
-            put(format!("{folder}/nr_hugepages"), &totals.0.to_string());
-            put(format!("{folder}/free_hugepages"), &totals.1.to_string());
+            write_file(format!("{folder}/nr_hugepages"), &totals.0.to_string());
+            write_file(format!("{folder}/free_hugepages"), &totals.1.to_string());
         }
         if !self.has_nodes {
             return;
         }
         let root = "sys/devices/system/node";
         let all: Set = self.ids.iter().chain(&self.device_nodes).copied().collect();
-        put(format!("{root}/online"), &list(&all));
-        put(format!("{root}/possible"), "0-63");
+        write_file(format!("{root}/online"), &list(&all));
+        write_file(format!("{root}/possible"), "0-63");
         for id in &all {
             let folder = format!("{root}/node{id}");
             let index = self.ids.iter().position(|known| known == id);
-            let here = |cpu: &usize| Some(self.cpus[*cpu].node) == index;
-            let cpus: Vec<&usize> = self.online.iter().filter(|cpu| here(cpu)).collect();
-            put(format!("{folder}/cpulist"), &list(cpus.iter().copied()));
-            put(format!("{folder}/cpumap"), &mask(cpus));
+            let is_local = |cpu: &usize| Some(self.cpus[*cpu].node) == index;
+            let cpus: Vec<&usize> = self.online.iter().filter(|cpu| is_local(cpu)).collect();
+            write_file(format!("{folder}/cpulist"), &list(cpus.iter().copied()));
+            write_file(format!("{folder}/cpumap"), &mask(cpus));
             for cpu in (0..self.cpus.len())
-                .filter(here)
+                .filter(is_local)
                 .filter(|cpu| !self.online.contains(cpu))
             {
-                put(format!("{folder}/cpu{cpu}/online"), "0");
+                write_file(format!("{folder}/cpu{cpu}/online"), "0");
             }
             let kib = self.memory.get(id).copied().unwrap_or(0) >> 10;
-            put(
+            write_file(
                 format!("{folder}/meminfo"),
                 &format!("Node {id} MemTotal: {kib} kB"),
             );
             let distances = all.iter().map(|to| self.distance(*id, *to).to_string());
-            put(
+            write_file(
                 format!("{folder}/distance"),
                 &distances.collect::<Vec<_>>().join(" "),
             );
             for size in self.sizes().keys() {
                 let (total, free) = self.pages.get(&(*id, *size)).copied().unwrap_or_default();
                 let folder = format!("{folder}/hugepages/hugepages-{}kB", size >> 10);
-                put(format!("{folder}/nr_hugepages"), &total.to_string());
-                put(format!("{folder}/free_hugepages"), &free.to_string());
-                put(format!("{folder}/surplus_hugepages"), "0");
+                write_file(format!("{folder}/nr_hugepages"), &total.to_string());
+                write_file(format!("{folder}/free_hugepages"), &free.to_string());
+                write_file(format!("{folder}/surplus_hugepages"), "0");
             }
         }
     }
 
-    /// Sizes of huge pages, with how many there are and are free in all.
+    /// Total and free huge pages, by page size.
     fn sizes(&self) -> BTreeMap<u64, (u64, u64)> {
         let mut sizes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for ((_, size), (total, free)) in &self.pages {
@@ -309,7 +309,7 @@ impl Machine {
         sizes
     }
 
-    /// Memory of devices hangs on the sockets in turn.
+    /// Device memory nodes are attached to the sockets round-robin.
     fn distance(&self, from: usize, to: usize) -> usize {
         let socket = |id: usize| match self.ids.iter().position(|known| *known == id) {
             Some(index) => index * self.sockets / self.ids.len(),
@@ -325,27 +325,27 @@ impl Machine {
         }
     }
 
-    fn write_rest(&self, put: &impl Fn(String, &str)) {
+    fn write_rest(&self, write_file: &impl Fn(String, &str)) {
         for device in &self.pci {
             let folder = format!("sys/bus/pci/devices/{}", device[0]);
-            put(format!("{folder}/class"), &format!("0x{}00", device[1]));
-            put(format!("{folder}/vendor"), &format!("0x{}", device[2]));
-            put(format!("{folder}/device"), "0x0001");
-            put(format!("{folder}/numa_node"), &device[3]);
+            write_file(format!("{folder}/class"), &format!("0x{}00", device[1]));
+            write_file(format!("{folder}/vendor"), &format!("0x{}", device[2]));
+            write_file(format!("{folder}/device"), "0x0001");
+            write_file(format!("{folder}/numa_node"), &device[3]);
         }
         let kib: u64 = self.memory.values().map(|bytes| bytes >> 10).sum();
-        put(
+        write_file(
             "proc/meminfo".to_owned(),
             &format!("MemTotal: {kib} kB\nMemFree: 1 kB"),
         );
-        put("proc/sys/kernel/hostname".to_owned(), "box");
+        write_file("proc/sys/kernel/hostname".to_owned(), "box");
         let boot = "11111111-2222-3333-4444-555555555555";
-        put("proc/sys/kernel/random/boot_id".to_owned(), boot);
+        write_file("proc/sys/kernel/random/boot_id".to_owned(), boot);
         let mut cpuinfo = String::new();
         for cpu in &self.online {
             writeln!(cpuinfo, "processor\t: {cpu}\nmodel name\t: imagined\n").expect("a text");
         }
-        put("proc/cpuinfo".to_owned(), &cpuinfo);
+        write_file("proc/cpuinfo".to_owned(), &cpuinfo);
     }
 }
 
@@ -353,16 +353,20 @@ fn cpus(
     sockets: usize,
     nodes: usize,
     caches: usize,
-    sorts: &[Vec<&str>],
+    core_types: &[Vec<&str>],
     are_threads_apart: bool,
 ) -> Vec<Cpu> {
     let plain = vec![vec!["1x1"]];
-    let sorts = if sorts.is_empty() { &plain } else { sorts };
+    let core_types = if core_types.is_empty() {
+        &plain
+    } else {
+        core_types
+    };
     let mut cores: Vec<(Cpu, usize)> = Vec::new();
     for cache in 0..sockets * nodes * caches {
         let (node, socket) = (cache / caches, cache / caches / nodes);
-        for sort in sorts {
-            let (count, threads) = sort[0].split_once('x').expect("COREStxTHREADS");
+        for core_type in core_types {
+            let (count, threads) = core_type[0].split_once('x').expect("COREStxTHREADS");
             for _ in 0..count.parse().expect("a number") {
                 let core = cores.len();
                 let before = cores
@@ -375,7 +379,7 @@ fn cpus(
                     cache,
                     core,
                     core_id: before,
-                    sort: sort.get(1).copied().unwrap_or_default().to_owned(),
+                    core_type: core_type.get(1).copied().unwrap_or_default().to_owned(),
                 };
                 cores.push((cpu, threads.parse().expect("a number")));
             }
@@ -385,10 +389,10 @@ fn cpus(
         let threads = |(cpu, threads): (Cpu, usize)| std::iter::repeat_n(cpu, threads);
         return cores.into_iter().flat_map(threads).collect();
     }
-    let most = cores.iter().map(|(_, threads)| *threads).max().unwrap_or(0);
-    let turn = |turn: usize| cores.iter().filter(move |(_, threads)| turn < *threads);
-    (0..most)
-        .flat_map(turn)
+    let max_threads = cores.iter().map(|(_, threads)| *threads).max().unwrap_or(0);
+    let thread = |thread: usize| cores.iter().filter(move |(_, threads)| thread < *threads);
+    (0..max_threads)
+        .flat_map(thread)
         .map(|(cpu, _)| cpu.clone())
         .collect()
 }

@@ -2,56 +2,55 @@
 
 use mete_proto::batch::v1::JobState;
 
-/// What is known of one element.
+/// An element as batch reports it, and its output.
 #[derive(Clone, Debug)]
 pub(crate) struct Element {
-    /// Its index.
     pub(crate) index: u32,
-    /// How it is, as batch says it.
     pub(crate) state: JobState,
-    /// Exit code, as batch says it.
+    /// The exit code.
     pub(crate) code: Option<u32>,
-    /// Why, as batch says it.
     pub(crate) reason: String,
-    /// What its command has written: a line with index and attempt for each run.
-    pub(crate) written: String,
+    /// One line with the index and attempt for each run.
+    pub(crate) output: String,
 }
 
-/// What may have happened.
+/// Failures that the injected faults excuse.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct May {
-    /// A node's disk was full: an element may have ended without having begun.
-    pub(crate) lack_disk: bool,
+pub(crate) struct Tolerance {
+    /// A node's disk was full, so an element may have failed before it started.
+    pub(crate) full_disk: bool,
 }
 
-/// The code with which the command of an element ends.
+/// The exit code of an element's command.
 pub(crate) fn code_of(index: u32) -> u32 {
     index % 3
 }
 
-/// Judges the elements of an array that is over.
-pub(crate) fn check(count: u32, elements: &[Element], may: May) -> Result<(), String> {
+/// Checks the elements of an array that has ended.
+pub(crate) fn check(count: u32, elements: &[Element], tolerance: Tolerance) -> Result<(), String> {
     let mut indices: Vec<u32> = elements.iter().map(|element| element.index).collect();
     indices.sort_unstable();
     if !indices.iter().copied().eq(0..count) {
         return Err(format!("{count} elements were submitted: {indices:?}"));
     }
-    elements.iter().try_for_each(|element| one(element, may))
+    elements
+        .iter()
+        .try_for_each(|element| check_one(element, tolerance))
 }
 
-fn one(element: &Element, may: May) -> Result<(), String> {
-    let runs = element.written.lines().count();
+fn check_one(element: &Element, tolerance: Tolerance) -> Result<(), String> {
+    let runs = element.output.lines().count();
     if runs > 1 {
         return Err(format!("it ran {runs} times: {element:?}"));
     }
     if runs == 0 {
         let never_began = element.state == JobState::Failed && element.reason == "PREPARE_FAILED";
-        if never_began && may.lack_disk {
+        if never_began && tolerance.full_disk {
             return Ok(());
         }
         return Err(format!("it is over and never ran: {element:?}"));
     }
-    if !element.written.starts_with(&format!("{} ", element.index)) {
+    if !element.output.starts_with(&format!("{} ", element.index)) {
         return Err(format!("that was written by another one: {element:?}"));
     }
     let wanted = match code_of(element.index) {
@@ -77,59 +76,56 @@ fn good(index: u32) -> Element {
         },
         code: Some(code),
         reason: String::new(),
-        written: format!("{index} 1\n"),
+        output: format!("{index} 1\n"),
     }
 }
 
 #[test]
-fn elements_that_ran_and_ended_once_are_right() {
+fn accepts_single_runs() {
     assert_eq!(
-        check(3, &[good(0), good(2), good(1)], May::default()),
+        check(3, &[good(0), good(2), good(1)], Tolerance::default()),
         Ok(())
     );
     let mut again = good(1);
-    again.written = "1 2\n".to_owned();
+    again.output = "1 2\n".to_owned();
     assert_eq!(
-        check(2, &[good(0), again], May::default()),
+        check(2, &[good(0), again], Tolerance::default()),
         Ok(()),
         "its first did not begin"
     );
 }
 
 #[test]
-fn an_element_that_is_lost_doubled_or_misreported_is_seen() {
-    let may = May { lack_disk: true };
+fn detects_lost_duplicate_and_wrong_results() {
+    let tolerance = Tolerance { full_disk: true };
     type Break = fn(&mut Element);
     let breaks: [(Break, &str); 5] = [
-        (|element| element.written.push_str("1 2\n"), "ran 2 times"),
-        (|element| element.written.clear(), "never ran"),
+        (|element| element.output.push_str("1 2\n"), "ran 2 times"),
+        (|element| element.output.clear(), "never ran"),
         (|element| element.code = Some(0), "otherwise"),
         (|element| element.state = JobState::Completed, "otherwise"),
-        (
-            |element| element.written = "0 1\n".to_owned(),
-            "another one",
-        ),
+        (|element| element.output = "0 1\n".to_owned(), "another one"),
     ];
     for (broken, why) in breaks {
         let mut element = good(1);
         broken(&mut element);
-        let said = check(2, &[good(0), element], may).expect_err(why);
-        assert!(said.contains(why), "{said}");
+        let error = check(2, &[good(0), element], tolerance).expect_err(why);
+        assert!(error.contains(why), "{error}");
     }
-    assert!(check(2, &[good(0)], may).is_err(), "one is missing");
+    assert!(check(2, &[good(0)], tolerance).is_err(), "one is missing");
     assert!(
-        check(1, &[good(0), good(0)], may).is_err(),
+        check(1, &[good(0), good(0)], tolerance).is_err(),
         "one is there twice"
     );
 }
 
 #[test]
-fn an_element_without_room_to_begin_is_right_only_when_a_disk_was_full() {
+fn prepare_failure_needs_full_disk() {
     let mut element = good(0);
     element.state = JobState::Failed;
     element.reason = "PREPARE_FAILED".to_owned();
-    element.written.clear();
+    element.output.clear();
     let elements = [element];
-    assert_eq!(check(1, &elements, May { lack_disk: true }), Ok(()));
-    assert!(check(1, &elements, May::default()).is_err());
+    assert_eq!(check(1, &elements, Tolerance { full_disk: true }), Ok(()));
+    assert!(check(1, &elements, Tolerance::default()).is_err());
 }

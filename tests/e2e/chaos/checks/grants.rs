@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::cpus;
 
-/// What a node has.
+/// A node's resources.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Whole {
+pub(crate) struct Capacity {
     /// Thousandths of a CPU.
     pub(crate) cpu_milli: u64,
     /// Bytes.
@@ -15,23 +15,22 @@ pub(crate) struct Whole {
     pub(crate) cores: BTreeSet<u32>,
 }
 
-/// What a task that is not over holds.
+/// A live task's resources.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct Grant {
     /// Framework, task and attempt.
     pub(crate) run: String,
-    /// The agent.
     pub(crate) agent: String,
     /// Thousandths of a CPU.
     pub(crate) cpu_milli: u64,
     /// Bytes.
     pub(crate) memory: u64,
-    /// Logical CPUs that are this task's alone.
+    /// Exclusive logical CPUs.
     pub(crate) cores: BTreeSet<u32>,
 }
 
-/// Judges the tasks and the nodes of one moment.
-pub(crate) fn check(nodes: &BTreeMap<String, Whole>, tasks: &[Held]) -> Result<(), String> {
+/// Checks one snapshot of tasks and nodes.
+pub(crate) fn check(nodes: &BTreeMap<String, Capacity>, tasks: &[Grant]) -> Result<(), String> {
     let mut sums: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     let mut owners: BTreeMap<(&str, u32), &str> = BTreeMap::new();
     for task in tasks {
@@ -61,17 +60,17 @@ pub(crate) fn check(nodes: &BTreeMap<String, Whole>, tasks: &[Held]) -> Result<(
     Ok(())
 }
 
-fn node() -> BTreeMap<String, Whole> {
-    let whole = Whole {
+fn node() -> BTreeMap<String, Capacity> {
+    let capacity = Capacity {
         cpu_milli: 2_000,
         memory: 100,
         cores: [0, 1].into(),
     };
-    [("a".to_owned(), whole)].into()
+    [("a".to_owned(), capacity)].into()
 }
 
-fn task(run: &str, cpu_milli: u64, memory: u64, cores: &str) -> Held {
-    Held {
+fn task(run: &str, cpu_milli: u64, memory: u64, cores: &str) -> Grant {
+    Grant {
         run: run.to_owned(),
         agent: "a".to_owned(),
         cpu_milli,
@@ -81,14 +80,14 @@ fn task(run: &str, cpu_milli: u64, memory: u64, cores: &str) -> Held {
 }
 
 #[test]
-fn tasks_that_fit_beside_each_other_are_granted_rightly() {
+fn accepts_disjoint_grants() {
     let tasks = [task("x", 1_000, 50, "0"), task("y", 1_000, 50, "1")];
     assert_eq!(check(&node(), &tasks), Ok(()));
 }
 
 #[test]
-fn a_core_or_an_amount_that_is_granted_twice_is_seen() {
-    let wrong = [
+fn detects_double_grants() {
+    let cases = [
         (
             [task("x", 1_000, 0, "0"), task("y", 1_000, 0, "0")],
             "held by x and by y",
@@ -100,11 +99,11 @@ fn a_core_or_an_amount_that_is_granted_twice_is_seen() {
         ([task("x", 0, 50, ""), task("y", 0, 51, "")], "101 bytes"),
         ([task("x", 0, 0, "0"), task("y", 0, 0, "2")], "core 2"),
     ];
-    for (tasks, why) in wrong {
-        let said = check(&node(), &tasks).expect_err(why);
-        assert!(said.contains(why), "{said}");
+    for (tasks, why) in cases {
+        let error = check(&node(), &tasks).expect_err(why);
+        assert!(error.contains(why), "{error}");
     }
-    let stray = Held::default();
+    let stray = Grant::default();
     assert!(
         check(&node(), &[stray]).is_err(),
         "a node that is not there"

@@ -2,27 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use super::processes::Named;
+use super::processes::RunKey;
 
-/// The run of a process, and the place among the tasks of its framework that it has.
+/// A process's run and its replica index.
 #[derive(Clone, Debug)]
-pub(crate) struct Placed {
-    /// The same for a run and for the one that takes its place.
-    pub(crate) place: String,
-    /// The run.
-    pub(crate) run: Named,
+pub(crate) struct Instance {
+    /// The same for a run and its replacement.
+    pub(crate) index: String,
+    pub(crate) run: RunKey,
 }
 
-/// Judges the processes of such tasks that there were at one moment.
-pub(crate) fn check(processes: &BTreeMap<u32, Placed>) -> Result<(), String> {
-    let mut places: BTreeMap<&str, (u32, &Named)> = BTreeMap::new();
-    for (pid, placed) in processes {
-        let run = &placed.run;
-        let (first, other) = *places.entry(&placed.place).or_insert((*pid, run));
+/// Checks one snapshot of such tasks' processes.
+pub(crate) fn check(processes: &BTreeMap<u32, Instance>) -> Result<(), String> {
+    let mut by_index: BTreeMap<&str, (u32, &RunKey)> = BTreeMap::new();
+    for (pid, instance) in processes {
+        let run = &instance.run;
+        let (first, other) = *by_index.entry(&instance.index).or_insert((*pid, run));
         if other != run {
-            let place = &placed.place;
+            let index = &instance.index;
             return Err(format!(
-                "place {place} is taken twice: {other:?} is process {first}, {run:?} is {pid}"
+                "place {index} is taken twice: {other:?} is process {first}, {run:?} is {pid}"
             ));
         }
     }
@@ -30,23 +29,23 @@ pub(crate) fn check(processes: &BTreeMap<u32, Placed>) -> Result<(), String> {
 }
 
 #[test]
-fn two_runs_in_one_place_at_a_time_are_seen() {
-    let placed = |place: &str, task: &str, attempt| Placed {
-        place: place.to_owned(),
-        run: Named {
+fn detects_overlapping_runs() {
+    let instance = |index: &str, task: &str, attempt| Instance {
+        index: index.to_owned(),
+        run: RunKey {
             framework: "f".to_owned(),
             task: task.to_owned(),
             attempt,
         },
     };
     let once = [
-        (1, placed("0", "a", 1)),
-        (2, placed("0", "a", 1)),
-        (3, placed("1", "b", 1)),
+        (1, instance("0", "a", 1)),
+        (2, instance("0", "a", 1)),
+        (3, instance("1", "b", 1)),
     ];
     assert_eq!(check(&once.into()), Ok(()));
-    for other in [placed("0", "b", 1), placed("0", "a", 2)] {
-        let twice = [(1, placed("0", "a", 1)), (2, other)];
+    for other in [instance("0", "b", 1), instance("0", "a", 2)] {
+        let twice = [(1, instance("0", "a", 1)), (2, other)];
         assert!(check(&twice.into()).is_err());
     }
 }

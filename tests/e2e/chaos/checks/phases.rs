@@ -5,25 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::types::v1::TaskPhase;
 
-/// What was told of all tasks so far.
+/// The phases observed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Phases {
     known: BTreeMap<String, TaskPhase>,
     forgotten: BTreeSet<String>,
-    /// The newest revision that was told.
+    /// The newest observed revision.
     pub(crate) revision: u64,
-    /// How many changes were told.
+    /// The number of observed changes.
     pub(crate) changes: u64,
 }
 
-/// A phase that nothing follows.
-pub(crate) fn is_end(phase: TaskPhase) -> bool {
+pub(crate) fn is_terminal(phase: TaskPhase) -> bool {
     phase >= TaskPhase::Finished
 }
 
 impl Phases {
-    /// A message at this revision.
-    pub(crate) fn told(&mut self, revision: u64) -> Result<(), String> {
+    /// Records the revision of a watch message.
+    pub(crate) fn advance(&mut self, revision: u64) -> Result<(), String> {
         let last = self.revision;
         if revision < last {
             return Err(format!("told of revision {revision} after {last}"));
@@ -32,7 +31,7 @@ impl Phases {
         Ok(())
     }
 
-    /// A task was told to be in this phase.
+    /// Records a task's phase.
     pub(crate) fn put(&mut self, run: &str, phase: TaskPhase) -> Result<(), String> {
         self.changes += 1;
         if self.forgotten.contains(run) {
@@ -41,7 +40,7 @@ impl Phases {
         let Some(before) = self.known.insert(run.to_owned(), phase) else {
             return Ok(());
         };
-        let is_forward = if is_end(before) {
+        let is_forward = if is_terminal(before) {
             phase == before
         } else {
             phase >= before
@@ -53,18 +52,20 @@ impl Phases {
         }
     }
 
-    /// A task was told to be forgotten.
+    /// Records a task's removal.
     pub(crate) fn removed(&mut self, run: &str) -> Result<(), String> {
         self.forgotten.insert(run.to_owned());
         match self.known.remove(run) {
-            Some(phase) if !is_end(phase) => Err(format!("{run} was forgotten while {phase:?}")),
+            Some(phase) if !is_terminal(phase) => {
+                Err(format!("{run} was forgotten while {phase:?}"))
+            }
             Some(_) | None => Ok(()),
         }
     }
 }
 
 #[test]
-fn a_task_that_goes_forward_or_skips_is_right() {
+fn accepts_forward_transitions() {
     let mut phases = Phases::default();
     let forward = [TaskPhase::Staging, TaskPhase::Running, TaskPhase::Running];
     for phase in forward
@@ -74,19 +75,19 @@ fn a_task_that_goes_forward_or_skips_is_right() {
         assert_eq!(phases.put("a", phase), Ok(()));
     }
     assert_eq!(phases.removed("a"), Ok(()));
-    assert_eq!(phases.told(7), Ok(()));
-    assert_eq!(phases.told(7), Ok(()));
+    assert_eq!(phases.advance(7), Ok(()));
+    assert_eq!(phases.advance(7), Ok(()));
 }
 
 #[test]
-fn a_task_that_goes_back_changes_its_end_or_returns_is_seen() {
-    let wrong = [
+fn detects_invalid_transitions() {
+    let cases = [
         (TaskPhase::Running, TaskPhase::Starting),
         (TaskPhase::Finished, TaskPhase::Running),
         (TaskPhase::Finished, TaskPhase::Failed),
         (TaskPhase::Lost, TaskPhase::Finished),
     ];
-    for (before, after) in wrong {
+    for (before, after) in cases {
         let mut phases = Phases::default();
         assert_eq!(phases.put("a", before), Ok(()));
         assert!(phases.put("a", after).is_err(), "{before:?} to {after:?}");
@@ -95,6 +96,6 @@ fn a_task_that_goes_back_changes_its_end_or_returns_is_seen() {
     assert_eq!(phases.put("a", TaskPhase::Running), Ok(()));
     assert!(phases.removed("a").is_err(), "forgotten while it ran");
     assert!(phases.put("a", TaskPhase::Running).is_err(), "it returned");
-    assert_eq!(phases.told(9), Ok(()));
-    assert!(phases.told(8).is_err(), "an older revision");
+    assert_eq!(phases.advance(9), Ok(()));
+    assert!(phases.advance(8).is_err(), "an older revision");
 }

@@ -3,33 +3,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A run as the interface names it and as its processes do: framework, task, attempt.
+/// Identifies a run both in the API and in a process's environment.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Named {
+pub(crate) struct RunKey {
     /// Name of the framework.
     pub(crate) framework: String,
     /// Name of the task.
     pub(crate) task: String,
-    /// Its attempt.
     pub(crate) attempt: u32,
 }
 
-/// What was seen of one node.
+/// The observations of one node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
-    /// Runs that are not over, as the masters say it.
-    pub(crate) live: BTreeSet<Named>,
-    /// Of those, the ones that run.
-    pub(crate) running: BTreeSet<Named>,
-    /// Runs that the agent's own ledger calls running.
-    pub(crate) ledger: BTreeSet<Named>,
-    /// Processes there are, with the run that their environment names.
-    pub(crate) processes: BTreeMap<u32, Named>,
+    /// The non-terminal runs, according to the masters.
+    pub(crate) live: BTreeSet<RunKey>,
+    /// The subset of `live` that is running.
+    pub(crate) running: BTreeSet<RunKey>,
+    /// The running tasks in the agent's ledger.
+    pub(crate) ledger: BTreeSet<RunKey>,
+    /// Each process's run, from its environment.
+    pub(crate) processes: BTreeMap<u32, RunKey>,
 }
 
-/// Judges one node at a quiet moment.
+/// Checks one node while it is idle.
 pub(crate) fn check(node: &str, seen: &Seen) -> Result<(), String> {
-    let there: BTreeSet<&Named> = seen.processes.values().collect();
+    let present: BTreeSet<&RunKey> = seen.processes.values().collect();
     if let Some((pid, run)) = seen
         .processes
         .iter()
@@ -40,7 +39,7 @@ pub(crate) fn check(node: &str, seen: &Seen) -> Result<(), String> {
         ));
     }
     for run in &seen.running {
-        if !there.contains(run) {
+        if !present.contains(run) {
             return Err(format!("{run:?} runs on {node}, and has no process there"));
         }
         if !seen.ledger.contains(run) {
@@ -49,7 +48,7 @@ pub(crate) fn check(node: &str, seen: &Seen) -> Result<(), String> {
             ));
         }
     }
-    if let Some(run) = seen.ledger.iter().find(|run| !there.contains(run)) {
+    if let Some(run) = seen.ledger.iter().find(|run| !present.contains(run)) {
         return Err(format!(
             "the agent of {node} says that {run:?} runs: it has no process"
         ));
@@ -57,8 +56,8 @@ pub(crate) fn check(node: &str, seen: &Seen) -> Result<(), String> {
     Ok(())
 }
 
-fn run(task: &str) -> Named {
-    Named {
+fn run(task: &str) -> RunKey {
+    RunKey {
         framework: "f".to_owned(),
         task: task.to_owned(),
         attempt: 1,
@@ -70,18 +69,18 @@ fn quiet() -> Seen {
         live: [run("a"), run("b")].into(),
         running: [run("a")].into(),
         ledger: [run("a")].into(),
-        // The command and what it has started.
+        // The command and its child.
         processes: [(7, run("a")), (8, run("a"))].into(),
     }
 }
 
 #[test]
-fn processes_that_are_known_are_right() {
+fn accepts_known_processes() {
     assert_eq!(check("n1", &quiet()), Ok(()));
 }
 
 #[test]
-fn a_process_that_nobody_knows_and_a_run_without_one_are_seen() {
+fn detects_orphans_and_missing_processes() {
     type Break = fn(&mut Seen);
     let breaks: [(Break, &str); 4] = [
         (
@@ -95,7 +94,7 @@ fn a_process_that_nobody_knows_and_a_run_without_one_are_seen() {
     for (broken, why) in breaks {
         let mut seen = quiet();
         broken(&mut seen);
-        let said = check("n1", &seen).expect_err(why);
-        assert!(said.contains(why), "{said}");
+        let error = check("n1", &seen).expect_err(why);
+        assert!(error.contains(why), "{error}");
     }
 }

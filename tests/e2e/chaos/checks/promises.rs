@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-/// Judges a list that was read after everything in `acknowledged` had been.
+/// Checks a list that was read after all of `acknowledged` was acknowledged.
 pub(crate) fn check(
     what: &str,
     acknowledged: &BTreeSet<String>,
-    there: &BTreeSet<String>,
+    present: &BTreeSet<String>,
 ) -> Result<(), String> {
-    let lost: Vec<&String> = acknowledged.difference(there).collect();
+    let lost: Vec<&String> = acknowledged.difference(present).collect();
     if lost.is_empty() {
         return Ok(());
     }
@@ -20,13 +20,13 @@ pub(crate) fn check(
 }
 
 #[test]
-fn what_was_acknowledged_and_is_not_there_is_seen() {
+fn detects_lost_changes() {
     let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let acknowledged = set(&["a", "b"]);
     assert_eq!(
         check("roles", &acknowledged, &set(&["a", "b", "c"])),
         Ok(())
     );
-    let said = check("roles", &acknowledged, &set(&["a", "c"])).expect_err("b is lost");
-    assert!(said.contains("1 of 2 acknowledged roles"), "{said}");
+    let error = check("roles", &acknowledged, &set(&["a", "c"])).expect_err("b is lost");
+    assert!(error.contains("1 of 2 acknowledged roles"), "{error}");
 }

@@ -11,7 +11,7 @@ pub(crate) struct Replica {
     pub(crate) objects: BTreeMap<(i32, String), String>,
 }
 
-/// Judges what masters said; `Ok(false)` when they were not at one revision.
+/// Compares the replicas. Returns `Ok(false)` if their revisions differ.
 pub(crate) fn check(replicas: &BTreeMap<u64, Replica>) -> Result<bool, String> {
     let mut all = replicas.iter();
     let Some((first, one)) = all.next() else {
@@ -36,25 +36,25 @@ pub(crate) fn check(replicas: &BTreeMap<u64, Replica>) -> Result<bool, String> {
 }
 
 #[test]
-fn masters_that_differ_at_one_revision_are_seen() {
+fn detects_divergence() {
     let replica = |revision, value: &str| Replica {
         revision,
         objects: [((1, "a".to_owned()), value.to_owned())].into(),
     };
-    let judge = |one: Replica, two: Replica| check(&[(1, one), (2, two)].into());
-    assert_eq!(judge(replica(5, "x"), replica(5, "x")), Ok(true));
+    let compare = |one: Replica, two: Replica| check(&[(1, one), (2, two)].into());
+    assert_eq!(compare(replica(5, "x"), replica(5, "x")), Ok(true));
     assert_eq!(
-        judge(replica(5, "x"), replica(6, "y")),
+        compare(replica(5, "x"), replica(6, "y")),
         Ok(false),
         "not comparable"
     );
-    assert!(judge(replica(5, "x"), replica(5, "y")).is_err());
+    assert!(compare(replica(5, "x"), replica(5, "y")).is_err());
     let empty = Replica {
         revision: 5,
         ..Replica::default()
     };
     assert!(
-        judge(replica(5, "x"), empty).is_err(),
+        compare(replica(5, "x"), empty).is_err(),
         "an object is missing"
     );
     assert_eq!(check(&BTreeMap::new()), Ok(false));

@@ -54,11 +54,14 @@ impl Bed {
     }
 
     fn start_kubelet(&mut self, node: &str, overrides: &str) {
-        let is_kept = |line: &&str| {
+        let is_default = |line: &&str| {
             let key = line.split(':').next();
             overrides.lines().all(|it| it.split(':').next() != key)
         };
-        let lines = KUBELET_SETTINGS.lines().filter(is_kept).chain([overrides]);
+        let lines = KUBELET_SETTINGS
+            .lines()
+            .filter(is_default)
+            .chain([overrides]);
         let machine = self.machine(node);
         machine.write(
             "/var/lib/kubelet/config.yaml",

@@ -9,7 +9,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::CONTROL;
 use crate::support::Site;
-use crate::support::command::end_of;
+use crate::support::command::run_command;
 
 /// Moves this thread into a new network namespace, the control machine's, which has no route to the
 /// host. Installs the scripts in the site's `bin`.
@@ -31,7 +31,7 @@ pub(super) fn enter_control_machine(site: &Site) {
     );
     let (machine, on) = (include_str!("machine.sh"), include_str!("on.sh"));
     let args = ["-ec", &script, &site.arg("bin"), machine, on];
-    end_of(site, Command::new("sh"), &args, None).done();
+    run_command(site, Command::new("sh"), &args, None).done();
 }
 
 /// A running machine. Dropping it removes its processes, cgroups and files.

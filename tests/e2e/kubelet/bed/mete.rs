@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::kubectl::poll;
 use super::{Bed, CONTROL, IMAGE};
 use crate::support::command::run_on;
-use crate::support::{DESK, holds};
+use crate::support::{CLIENT, holds};
 
 const EXTENDER: &str = "127.0.0.1:7446";
 
@@ -24,8 +24,8 @@ impl Bed {
         init.extend(self.is_secure.then_some("--secure"));
         let tokens = self.site.json(&init).one()["tokens"].clone();
         self.site.set_address(&address);
-        self.place_mete(DESK, CONTROL, Some("master"));
-        self.place_mete("master", CONTROL, None);
+        self.set_mete_prefix(CLIENT, CONTROL, Some("master"));
+        self.set_mete_prefix("master", CONTROL, None);
         self.serve(
             "master",
             &["master", "start", "--state-dir", &state],
@@ -38,7 +38,7 @@ impl Bed {
         let flags = self.agent_flags.clone();
         for node in self.nodes() {
             let (state, name) = (self.site.arg(&node), self.site.node(&node));
-            self.place_mete(&node, &node, None);
+            self.set_mete_prefix(&node, &node, None);
             if let Some(token) = tokens["agent"].as_str() {
                 let join = ["join", token, "--state-dir", &state, "--name", &name];
                 run_on(&self.site, &node, &join).done();
@@ -104,7 +104,7 @@ impl Bed {
             let join = ["join", token, "--state-dir", &self.site.arg(name)];
             run_on(&self.site, "master", &join).done();
         }
-        self.place_mete(name, CONTROL, Some(name));
+        self.set_mete_prefix(name, CONTROL, Some(name));
     }
 
     fn apply_manifests(&self, mappings: &[(&str, &str)]) {

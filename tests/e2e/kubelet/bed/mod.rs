@@ -22,10 +22,10 @@ use serde_json::Value;
 
 use self::machine::Machine;
 pub(crate) use crate::kubernetes::stage::{condition, container, cores, pod};
-use crate::support::command::{Answer, end_of};
+use crate::support::command::{Answer, run_command};
 use crate::support::control_plane::ControlPlane;
 use crate::support::daemon::program;
-use crate::support::{DESK, METE, Site};
+use crate::support::{CLIENT, METE, Site};
 
 /// The control machine's address.
 pub(crate) const CONTROL: &str = "10.99.0.1";
@@ -121,7 +121,7 @@ impl Bed {
             agent_flags: options.agent_flags.iter().map(|&it| it.into()).collect(),
             feature_gates,
         };
-        bed.place_mete(DESK, CONTROL, None);
+        bed.set_mete_prefix(CLIENT, CONTROL, None);
         bed.start_kubernetes(&options);
         for machine in &bed.machines {
             machine.write("/etc/mete/agent.toml", options.agent_settings);
@@ -144,12 +144,12 @@ impl Bed {
     pub(crate) fn sh(&self, machine: &str, script: &str) -> Answer {
         let mut command = program(&self.site, "env");
         command.args(self.enter(machine, Some("master")));
-        end_of(&self.site, command, &["sh", "-ec", script], None)
+        run_command(&self.site, command, &["sh", "-ec", script], None)
     }
 
     /// Starts any program as the site's daemon `name`, on a node or on [`CONTROL`].
     pub(crate) fn spawn(&mut self, machine: &str, name: &str, command: &[&str]) {
-        self.place(name, self.enter(machine, None), r#"exec "$@""#);
+        self.set_prefix(name, self.enter(machine, None), r#"exec "$@""#);
         self.site.spawn(name, command);
     }
 
@@ -188,14 +188,14 @@ impl Bed {
         prefix
     }
 
-    fn place_mete(&mut self, name: &str, machine: &str, credentials: Option<&str>) {
-        self.place(name, self.enter(machine, credentials), r#"exec mete "$@""#);
+    fn set_mete_prefix(&mut self, name: &str, machine: &str, credentials: Option<&str>) {
+        self.set_prefix(name, self.enter(machine, credentials), r#"exec mete "$@""#);
     }
 
-    fn place(&mut self, name: &str, mut prefix: Vec<String>, script: &str) {
+    fn set_prefix(&mut self, name: &str, mut prefix: Vec<String>, script: &str) {
         // The site appends the built binary's path, which becomes `$0`.
         prefix.extend(["sh", "-c", script].map(str::to_owned));
-        self.site.place(name, prefix);
+        self.site.set_prefix(name, prefix);
     }
 }
 
@@ -240,6 +240,6 @@ fn install_programs(site: &Site, options: &Options<'_>) -> Option<()> {
         &built,
         &site.arg("bin/mete"),
     ];
-    end_of(site, std::process::Command::new("sh"), &copy, None).done();
+    run_command(site, std::process::Command::new("sh"), &copy, None).done();
     Some(())
 }

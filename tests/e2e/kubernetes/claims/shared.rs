@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Beside, Fixture, claim, object, pod, pod_with};
+use super::{Background, Fixture, claim, object, pod, pod_with};
 use crate::kubernetes::get;
 use crate::support::{holds, until};
 
@@ -15,18 +15,18 @@ const CLASS: &str = "mete.resource";
 const FIRST: &str = "example.com/resource/Dev-1";
 const SECOND: &str = "example.com/resource/Dev-2";
 
-/// It sees the site's directory where it expects a kubelet's.
-pub(super) fn plugin(story: &Fixture, program: &Path) -> Beside {
+/// Starts the plugin with the site's directory as `/var/lib/kubelet`.
+pub(super) fn plugin(fixture: &Fixture, program: &Path) -> Background {
     let script = r#"mount -t tmpfs none /var/lib && ln -s "$1" /var/lib/kubelet && exec "$0""#;
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]).arg(program);
-    story.beside("plugin", command.arg(story.site.path("kubelet")))
+    fixture.spawn("plugin", command.arg(fixture.site.path("kubelet")))
 }
 
-/// Waits until the slices list exactly these; gives their names there.
-fn until_listed(story: &Fixture, ids: &[&str]) -> BTreeMap<String, String> {
+/// Waits until the ResourceSlices list exactly these ids, and returns their device names.
+fn until_listed(fixture: &Fixture, ids: &[&str]) -> BTreeMap<String, String> {
     until(&format!("slices with {ids:?}"), || {
-        let slices = get(&story.plane, &["resourceslices"])?;
+        let slices = get(&fixture.plane, &["resourceslices"])?;
         let devices = slices["items"][0]["spec"]["devices"].as_array();
         let text = |value: &Value| value.as_str().expect("a text").to_owned();
         let named = |it: &Value| (text(&it["attributes"]["id"]["string"]), text(&it["name"]));
@@ -36,23 +36,23 @@ fn until_listed(story: &Fixture, ids: &[&str]) -> BTreeMap<String, String> {
 }
 
 /// The pod runs with this device and no other, by its annotation, its events and its container.
-fn has(story: &Fixture, name: &str, device: &str) -> Value {
-    let pod = story.until_running(name);
+fn assert_device(fixture: &Fixture, name: &str, device: &str) -> Value {
+    let pod = fixture.until_running(name);
     let granted = pod["metadata"]["annotations"]["mete/granted"].as_str();
     let granted: Value = serde_json::from_str(granted.expect("a note")).expect("JSON");
     let devices = granted["devices"].as_array().expect("a list");
     assert_eq!((devices.len(), &devices[0]["id"]), (1, &json!(device)));
-    let seen = story.seen_by(name, "main");
+    let seen = fixture.report_of(name, "main");
     let mounted = seen.lines().filter(|line| line.starts_with("Dev-"));
     assert!(mounted.eq(device.rsplit('/').next()), "{seen}");
-    let told = format!("resource/example.com {device}");
-    story.until_said(&format!("events --for pod/{name}"), &told);
+    let event = format!("resource/example.com {device}");
+    fixture.wait_for_output(&format!("events --for pod/{name}"), &event);
     granted
 }
 
 /// The broker by itself would choose the first.
-pub(super) fn a_pod_gets_what_the_scheduler_chose(story: &Fixture) {
-    let names = until_listed(story, &[FIRST, SECOND]);
+pub(super) fn scheduler_choice_is_granted(fixture: &Fixture) {
+    let names = until_listed(fixture, &[FIRST, SECOND]);
     let mut spec = claim("", &[CLASS])["spec"].take();
     let expression = format!("device.attributes['devices.mete'].id == '{SECOND}'");
     spec["devices"]["requests"][0]["exactly"]["selectors"] =
@@ -61,83 +61,83 @@ pub(super) fn a_pod_gets_what_the_scheduler_chose(story: &Fixture) {
     let mut pod = pod_with("choosy", "");
     pod["spec"]["resourceClaims"][0] =
         json!({ "name": "it", "resourceClaimTemplateName": "second" });
-    story.apply(&[template, pod]);
-    has(story, "choosy", SECOND);
-    let id = format!("devices.mete/{}/{}", story.node, names[SECOND]);
-    let status = &story.until_running("choosy")["status"]["containerStatuses"][0];
+    fixture.apply(&[template, pod]);
+    assert_device(fixture, "choosy", SECOND);
+    let id = format!("devices.mete/{}/{}", fixture.node, names[SECOND]);
+    let status = &fixture.until_running("choosy")["status"]["containerStatuses"][0];
     assert_eq!(
         status["allocatedResourcesStatus"],
         json!([{ "name": "claim:it", "resources": [{ "resourceID": id, "health": "Healthy" }] }])
     );
 }
 
-/// What it has as an extended resource is in no slice any more.
-pub(super) fn a_pinned_pod_with_a_plugins_device(story: &Fixture) {
+/// A device that is granted as an extended resource disappears from the slices.
+pub(super) fn pinned_pod_gets_plugin_device(fixture: &Fixture) {
     let limits = json!({ "cpu": "1", "memory": "32Mi", "example.com/resource": "1" });
-    story.apply(&[pod("pinned", &json!({ "limits": limits }))]);
-    let granted = has(story, "pinned", FIRST);
+    fixture.apply(&[pod("pinned", &json!({ "limits": limits }))]);
+    let granted = assert_device(fixture, "pinned", FIRST);
     let core: u32 = granted["cores"]
         .as_str()
         .and_then(|it| it.parse().ok())
         .expect("one core");
-    let seen = story.seen_by("pinned", "main");
+    let seen = fixture.report_of("pinned", "main");
     assert!(seen.ends_with(&format!("list:\t{core}\n")), "{seen}");
-    until_listed(story, &[SECOND]);
+    until_listed(fixture, &[SECOND]);
 }
 
-pub(super) fn a_pod_that_names_its_node_shows_its_grant_too(story: &Fixture) {
-    story.kubectl("delete pod pinned");
-    let mut placed = pod(
+pub(super) fn prebound_pod_shows_grant(fixture: &Fixture) {
+    fixture.kubectl("delete pod pinned");
+    let mut prebound = pod(
         "placed",
         &json!({ "limits": { "example.com/resource": "1" } }),
     );
-    placed["spec"]["nodeName"] = json!(story.node);
-    story.apply(&[placed]);
-    has(story, "placed", FIRST);
+    prebound["spec"]["nodeName"] = json!(fixture.node);
+    fixture.apply(&[prebound]);
+    assert_device(fixture, "placed", FIRST);
 }
 
-/// The race, lost for certain: the claim is written as the scheduler does just before its bind.
-pub(super) fn a_device_that_batch_took_first_is_chosen_anew(story: &Fixture) {
-    story.kubectl("delete pod placed");
-    let names = until_listed(story, &[FIRST, SECOND]);
+/// Forces a lost race by writing the claim as the scheduler does just before it binds.
+pub(super) fn lost_race_reallocates_device(fixture: &Fixture) {
+    fixture.kubectl("delete pod placed");
+    let names = until_listed(fixture, &[FIRST, SECOND]);
     let submit = "submit --cpus 0.1 --memory 16MiB --device resource=1 -- sh -c";
     let script = "echo $METE_DEVICES > taken; exec sleep 1000";
     let submit: Vec<&str> = submit.split(' ').chain([script]).collect();
-    story.site.mete(&submit).done();
+    fixture.site.mete(&submit).done();
     until("batch to have the one that no pod has", || {
-        let taken = std::fs::read_to_string(story.site.path("work/taken")).unwrap_or_default();
+        let taken = std::fs::read_to_string(fixture.site.path("work/taken")).unwrap_or_default();
         holds(taken.trim() == FIRST, || taken)
     });
-    until_listed(story, &[SECOND]);
-    story.kubectl("delete pod choosy");
+    until_listed(fixture, &[SECOND]);
+    fixture.kubectl("delete pod choosy");
 
     let mut pod = pod_with("late", "late");
     pod["spec"]["schedulingGates"] = json!([{ "name": "mete.test/wait" }]);
-    story.apply(&[claim("late", &[CLASS]), pod]);
-    let uid = story.kubectl("get pod late -o jsonpath={.metadata.uid}");
+    fixture.apply(&[claim("late", &[CLASS]), pod]);
+    let uid = fixture.kubectl("get pod late -o jsonpath={.metadata.uid}");
     let chosen = json!({ "status": {
         "reservedFor": [{ "resource": "pods", "name": "late", "uid": uid }],
         "allocation": { "devices": { "results": [{
-            "request": "r0", "driver": "devices.mete", "pool": story.node, "device": names[FIRST],
+            "request": "r0", "driver": "devices.mete", "pool": fixture.node, "device": names[FIRST],
         }]}},
     }});
-    story.kubectl(&format!(
+    fixture.kubectl(&format!(
         "patch resourceclaim late --subresource=status --type=merge -p {chosen}"
     ));
-    story.kubectl(r#"patch pod late --type=merge -p {"spec":{"schedulingGates":null}}"#);
-    has(story, "late", SECOND);
-    story.until_said(
+    fixture.kubectl(r#"patch pod late --type=merge -p {"spec":{"schedulingGates":null}}"#);
+    assert_device(fixture, "late", SECOND);
+    fixture.wait_for_output(
         "events --for pod/late",
         &format!("NAMES_TAKEN: device {FIRST}"),
     );
 }
 
 /// No slice lists a free device, so the scheduler never asks us: the claim alone is the demand.
-pub(super) fn a_claim_takes_back_what_batch_has_borrowed(story: &Fixture) {
+pub(super) fn claim_preempts_batch(fixture: &Fixture) {
     let owned = "quota set kubernetes --guarantee resource=2 --grace 2s";
-    story.site.cli(owned).done();
-    story.apply(&[claim("owner", &[CLASS]), pod_with("owner", "owner")]);
-    has(story, "owner", FIRST);
-    let tasks = story.site.json(&["task", "list", "--state", "running"]);
+    fixture.site.cli(owned).done();
+    fixture.apply(&[claim("owner", &[CLASS]), pod_with("owner", "owner")]);
+    assert_device(fixture, "owner", FIRST);
+    let tasks = fixture.site.json(&["task", "list", "--state", "running"]);
     assert_eq!(tasks.items().len(), 2, "two pods, and nothing of batch");
 }

@@ -5,18 +5,18 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{Beside, Fixture};
+use super::{Background, Fixture};
 use crate::support::free_port;
 
-/// It has numbers after two looks at the node, ten seconds apart.
-pub(super) fn metrics_server(story: &Fixture) -> Beside {
+/// It has data after two scrapes, ten seconds apart.
+pub(super) fn metrics_server(fixture: &Fixture) -> Background {
     let port = free_port();
-    let mut command = Command::new(story.plane.program("metrics-server"));
+    let mut command = Command::new(fixture.plane.program("metrics-server"));
     for purpose in ["", "authentication-", "authorization-"] {
         command.arg(format!("--{purpose}kubeconfig"));
-        command.arg(story.plane.kubeconfig());
+        command.arg(fixture.plane.kubeconfig());
     }
-    command.args(["--cert-dir", &story.site.arg("metrics")]);
+    command.args(["--cert-dir", &fixture.site.arg("metrics")]);
     command.arg(format!("--secure-port={port}")).args([
         "--bind-address=127.0.0.1",
         "--metric-resolution=10s",
@@ -25,7 +25,7 @@ pub(super) fn metrics_server(story: &Fixture) -> Beside {
         "--kubelet-use-node-status-port",
         "--kubelet-preferred-address-types=InternalIP",
     ]);
-    let server = story.beside("metrics-server", &mut command);
+    let server = fixture.spawn("metrics-server", &mut command);
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": { "name": "metrics" },
         "spec": { "type": "ExternalName", "externalName": "localhost" },
@@ -39,23 +39,26 @@ pub(super) fn metrics_server(story: &Fixture) -> Beside {
             "service": { "namespace": "default", "name": "metrics", "port": port },
         },
     });
-    story.apply(&[service, api]);
+    fixture.apply(&[service, api]);
     server
 }
 
-pub(super) fn top(story: &Fixture, pod: &str) {
-    let said = story.until_said("top node --no-headers", "Mi");
-    let words: Vec<&str> = said.split_whitespace().collect();
+pub(super) fn top(fixture: &Fixture, pod: &str) {
+    let output = fixture.wait_for_output("top node --no-headers", "Mi");
+    let words: Vec<&str> = output.split_whitespace().collect();
     assert!(
-        words[0] == story.node && words[1] != "0m" && words[3] != "0Mi",
-        "{said}"
+        words[0] == fixture.node && words[1] != "0m" && words[3] != "0Mi",
+        "{output}"
     );
-    let said = story.until_said(&format!("top pod {pod} --containers --no-headers"), "Mi");
-    assert!(said.split_whitespace().take(2).eq([pod, "main"]), "{said}");
+    let output = fixture.wait_for_output(&format!("top pod {pod} --containers --no-headers"), "Mi");
+    assert!(
+        output.split_whitespace().take(2).eq([pod, "main"]),
+        "{output}"
+    );
 }
 
 /// `kubectl exec -it`: the command has a terminal of the caller's size, and Ctrl-C is a signal.
-pub(super) fn a_terminal(story: &Fixture, pod: &str) {
+pub(super) fn terminal(fixture: &Fixture, pod: &str) {
     let inside = r#"trap "exit 7" INT; until [ "$(stty size)" = "31 97" ]; do sleep 0.1; done
                     echo sized; while :; do sleep 0.1; done"#;
     let outside = r#"stty rows 31 cols 97; exec "$KUBECTL" --kubeconfig "$CREDENTIALS" \
@@ -63,9 +66,9 @@ pub(super) fn a_terminal(story: &Fixture, pod: &str) {
     let mut command = Command::new("timeout");
     command.args(["90", "script", "-qec", outside, "/dev/null"]);
     command.envs([("POD", pod), ("INSIDE", inside), ("SHELL", "/bin/sh")]);
-    command.env("KUBECTL", story.plane.program("kubectl"));
-    command.env("CREDENTIALS", story.plane.kubeconfig());
-    let mut session = story.beside("terminal", command.env("HOME", story.site.path("plane")));
+    command.env("KUBECTL", fixture.plane.program("kubectl"));
+    command.env("CREDENTIALS", fixture.plane.kubeconfig());
+    let mut session = fixture.spawn("terminal", command.env("HOME", fixture.site.path("plane")));
     let mut keys = session.child.stdin.take().expect("a pipe");
     let mut screen = BufReader::new(session.child.stdout.take().expect("a pipe")).lines();
     let is_sized = screen.any(|line| line.expect("text").contains("sized"));

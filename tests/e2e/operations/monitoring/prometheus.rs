@@ -1,4 +1,4 @@
-//! A real Prometheus server and `promtool` judge the metrics, alert rules and dashboard.
+//! Validates the metrics, alert rules and dashboard with a real Prometheus server and `promtool`.
 
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
@@ -108,8 +108,8 @@ fn lint(site: &Site, targets: &[String]) {
 }
 
 #[test]
-fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
-    let mut trio = Trio::found(false);
+fn alerts_fire() {
+    let mut trio = Trio::init(false);
     let Some(disk) = SmallDisk::mount(&trio.site.path("n1"), 600 << 10) else {
         return;
     };
@@ -180,7 +180,7 @@ fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
             &mut trio.site,
             &["m1", "m2", "m3"],
             kind,
-            &trio.dialled[&master],
+            &trio.advertised[&master],
         );
     }
     trio.kill(second);
@@ -191,7 +191,7 @@ fn alerts_fire_for_a_full_disk_an_unmet_guarantee_and_a_killed_leader() {
 }
 
 #[test]
-fn the_kubernetes_framework_is_scraped() {
+fn kubernetes_framework_is_scraped() {
     let mut site = Site::new();
     let targets = [monitor(&mut site, "kube")];
     if let Some(mut stage) = Stage::at(site, &[])
@@ -204,11 +204,11 @@ fn the_kubernetes_framework_is_scraped() {
 }
 
 #[test]
-fn secure_daemons_report_their_certificates_and_refusals() {
+fn certificate_and_refusal_metrics() {
     let mut site = Site::new();
     let targets = ["master", "login"].map(|it| monitor(&mut site, it));
     let (state, address) = (site.arg("master"), format!("127.0.0.1:{}", free_port()));
-    let founded = site.json(&[
+    let initialized = site.json(&[
         "master",
         "init",
         "--secure",
@@ -229,7 +229,9 @@ fn secure_daemons_report_their_certificates_and_refusals() {
         ],
     );
     wait_for_answer(&targets[0], "/readyz", 200, "ok");
-    let token = founded.one()["tokens"]["login"].as_str().expect("a token");
+    let token = initialized.one()["tokens"]["login"]
+        .as_str()
+        .expect("a token");
     site.spawn(
         "login",
         &["join", "--start", token, "--state-dir", &site.arg("login")],
@@ -241,7 +243,7 @@ fn secure_daemons_report_their_certificates_and_refusals() {
         "count((mete_certificate_expiry_timestamp_seconds - time()) / 86400 > 29 < 31) == 2",
     );
     let stranger = [("METE_SOCKET_DIR", "none"), ("METE_MASTER", &address)];
-    crate::support::command::run(&site, &["node", "list"], &stranger).says("DENIED");
+    crate::support::command::run(&site, &["node", "list"], &stranger).stderr_has("DENIED");
     prometheus.wait_for("mete_auth_refusals_total > 0");
     prometheus.wait_for(
         "mete_rpc_duration_seconds_count{method='AdminService/List',code='PermissionDenied'}",

@@ -7,34 +7,34 @@ use std::process::Command;
 /// A container image to build.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// As container runtimes know it: `registry/name:tag`.
+    /// The full reference: `registry/name:tag`.
     pub name: String,
     /// The directory with all of its files.
     pub root: PathBuf,
-    /// What its containers run, unless they say it themselves.
+    /// The default entrypoint.
     pub entry: Vec<String>,
-    /// What follows it.
+    /// The default arguments.
     pub command: Vec<String>,
 }
 
-/// What the parts of an image are called.
+/// The prefix of OCI media types.
 const KIND: &str = "application/vnd.oci.image";
 
-/// Packs images below `at`; gives their archive. Those of one root share their layer. Unpacked it
-/// stays there as `archive`.
-pub(super) fn pack(at: &Path, images: &[Image]) -> PathBuf {
-    let archive = at.join("archive");
+/// Packs images below `directory` and returns the tar file. Images with the same root share a
+/// layer. The unpacked form remains in `archive`.
+pub(super) fn pack(directory: &Path, images: &[Image]) -> PathBuf {
+    let archive = directory.join("archive");
     let blobs = archive.join("blobs/sha256");
     std::fs::create_dir_all(&blobs).expect("writable");
     let mut layers: BTreeMap<&Path, Blob> = BTreeMap::new();
     let mut manifests = Vec::new();
     for image in images {
         let layer = layers.entry(&image.root).or_insert_with(|| {
-            let packed = at.join("layer.tar");
+            let packed = directory.join("layer.tar");
             tar(&packed, &image.root);
             Blob::add(&packed, &blobs)
         });
-        manifests.push(manifest(image, layer, (at, &blobs)));
+        manifests.push(manifest(image, layer, (directory, &blobs)));
     }
     let index = format!(
         r#"{{"schemaVersion":2,"manifests":[{}]}}"#,
@@ -43,15 +43,15 @@ pub(super) fn pack(at: &Path, images: &[Image]) -> PathBuf {
     std::fs::write(archive.join("index.json"), index).expect("writable");
     let layout = r#"{"imageLayoutVersion":"1.0.0"}"#;
     std::fs::write(archive.join("oci-layout"), layout).expect("writable");
-    let packed = at.join("images.tar");
+    let packed = directory.join("images.tar");
     tar(&packed, &archive);
     packed
 }
 
-/// Writes the manifest of an image; gives its line in the index.
-fn manifest(image: &Image, layer: &Blob, (at, blobs): (&Path, &Path)) -> String {
+/// Writes an image's manifest and returns its index entry.
+fn manifest(image: &Image, layer: &Blob, (directory, blobs): (&Path, &Path)) -> String {
     let add = |text: &str| {
-        let path = at.join("text");
+        let path = directory.join("text");
         std::fs::write(&path, text).expect("writable");
         Blob::add(&path, blobs)
     };
@@ -60,7 +60,7 @@ fn manifest(image: &Image, layer: &Blob, (at, blobs): (&Path, &Path)) -> String 
     } else {
         "amd64"
     };
-    // Nothing in these words is written differently in JSON.
+    // For these strings, `Debug` output is valid JSON.
     let Image { entry, command, .. } = image;
     let config = add(&format!(
         r#"{{"architecture":"{arch}","os":"linux",
@@ -71,8 +71,8 @@ fn manifest(image: &Image, layer: &Blob, (at, blobs): (&Path, &Path)) -> String 
     let manifest = add(&format!(
         r#"{{"schemaVersion":2,"mediaType":"{KIND}.manifest.v1+json",
             "config":{},"layers":[{}]}}"#,
-        config.described("config.v1+json"),
-        layer.described("layer.v1.tar"),
+        config.descriptor("config.v1+json"),
+        layer.descriptor("layer.v1.tar"),
     ));
     format!(
         r#"{{"mediaType":"{KIND}.manifest.v1+json","digest":"sha256:{}","size":{},
@@ -81,7 +81,7 @@ fn manifest(image: &Image, layer: &Blob, (at, blobs): (&Path, &Path)) -> String 
     )
 }
 
-/// A file that is known by its content.
+/// A content-addressed file.
 #[derive(Debug)]
 struct Blob {
     digest: String,
@@ -90,17 +90,17 @@ struct Blob {
 
 impl Blob {
     fn add(path: &Path, blobs: &Path) -> Self {
-        let told = Command::new("sha256sum")
+        let output = Command::new("sha256sum")
             .arg(path)
             .output()
             .expect("coreutils");
-        let told = String::from_utf8_lossy(&told.stdout).into_owned();
-        let digest = told.split(' ').next().expect("a digest").to_owned();
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let digest = output.split(' ').next().expect("a digest").to_owned();
         let size = std::fs::copy(path, blobs.join(&digest)).expect("writable");
         Self { digest, size }
     }
 
-    fn described(&self, kind: &str) -> String {
+    fn descriptor(&self, kind: &str) -> String {
         let Self { digest, size } = self;
         format!(r#"{{"mediaType":"{KIND}.{kind}","digest":"sha256:{digest}","size":{size}}}"#)
     }

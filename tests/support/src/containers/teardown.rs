@@ -14,7 +14,7 @@ impl Drop for Containerd {
     fn drop(&mut self) {
         self.freeze(false);
         if std::thread::panicking() {
-            self.tell_of_containers();
+            self.print_container_logs();
         }
         self.kill();
         kill_shims(&self.directory);
