@@ -50,9 +50,9 @@ pub(crate) fn lower_priority() {
 /// The thread cannot be started; `work` is dropped.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let thread = std::thread::Builder::new().name(name.to_owned());
-    let begun = thread.spawn(|| {
+    let spawned = thread.spawn(|| {
         lower_priority();
         work();
     });
-    begun.map(drop)
+    spawned.map(drop)
 }

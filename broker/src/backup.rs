@@ -29,7 +29,7 @@ use crate::format::{self, FormatError, PartsReader, SnapshotError};
 use crate::ids::{IdSource, RandomIds};
 use crate::machine::{StateImage, StateMachine};
 use crate::master::Master;
-use crate::replica::{Image, highest_member, refound};
+use crate::replica::{Image, bootstrap_from, highest_member};
 use crate::store::{Applied, ClusterId, Framed, Settings, SledStore, SnapshotReader};
 
 const MAGIC: &[u8; 8] = b"metebkup";
@@ -37,7 +37,7 @@ const VERSION: u8 = 1;
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Bounds what a damaged head can make a reader allocate.
+/// Bounds the allocation that a corrupt header can cause.
 const HEAD_LIMIT: u32 = 64 << 10;
 
 /// How far a restore advances the term, so that offer ids of the old cluster stay invalid.
@@ -100,18 +100,18 @@ pub enum BackupError {
     /// An I/O error.
     #[error("cannot {action} {path}", path = path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The file is truncated or corrupt.
     #[error("{path} is a damaged backup: {what}", path = path.display())]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
         /// The check that failed.
         what: String,
@@ -119,9 +119,9 @@ pub enum BackupError {
     /// The file is not a backup, or a newer release wrote it.
     #[error("{path} cannot be read as a backup: {what}", path = path.display())]
     Foreign {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What it is.
+        /// A description of the file.
         what: String,
     },
 }
@@ -171,8 +171,8 @@ pub struct StateCopy {
     pub head: Head,
     /// Entries that this master knows to be committed and has not applied.
     pub behind: u64,
-    /// Milliseconds since it heard from the leader; `None` if it knows none or is the leader.
-    pub leader_heard: Option<u64>,
+    /// Milliseconds since the last contact with the leader; `None` on the leader or without one.
+    pub leader_contact_ms: Option<u64>,
     image: StateImage,
     at: Applied,
 }
@@ -183,9 +183,11 @@ impl StateCopy {
     pub fn of(master: &Master) -> Self {
         let replica = master.replica();
         let (image, at) = replica.copy();
-        let (identity, standing) = (replica.identity(), replica.standing());
+        let (identity, status) = (replica.identity(), replica.standing());
         let now = master.now();
-        let heard = standing.leader.and_then(|leader| master.heard_at(leader));
+        let last_contact = status
+            .leader
+            .and_then(|leader| master.last_contact_at(leader));
         Self {
             head: Head {
                 cluster: identity.cluster,
@@ -198,7 +200,7 @@ impl StateCopy {
                 led: master.leader().is_some(),
             },
             behind: replica.committed().saturating_sub(at.index),
-            leader_heard: heard.map(|at| now.monotonic.since(at)),
+            leader_contact_ms: last_contact.map(|at| now.monotonic.since(at)),
             image,
             at,
         }
@@ -210,13 +212,13 @@ impl StateCopy {
         self.at.index == 0
     }
 
-    /// Writes the backup; gives the state's digest.
+    /// Writes the backup; returns the state's digest.
     pub fn write(&self, out: impl Write) -> io::Result<u64> {
         write(&self.image, &self.at, &self.head, out)
     }
 }
 
-/// Writes a backup of `image`, the state at `at`; gives its digest.
+/// Writes a backup of `image`, the state at `at`; returns its digest.
 pub fn write(
     image: &StateImage,
     at: &Applied,
@@ -270,16 +272,16 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
     let head = read_head(&mut input, path)?;
     let mut snapshot = SnapshotReader::new(&mut input).map_err(failed("read"))?;
     let at = snapshot.at().clone();
-    let damaged = |what: String| BackupError::Damaged {
+    let damaged = |detail: String| BackupError::Damaged {
         path: path.to_owned(),
-        what,
+        what: detail,
     };
     if (snapshot.cluster(), at.index, at.term) != (&head.cluster, head.index, head.term) {
         return Err(damaged("its header does not match its snapshot".to_owned()));
     }
     let state = read_state(&mut snapshot, path)?;
-    let mut beyond = [0_u8; 1];
-    if snapshot.read(&mut beyond).map_err(failed("read"))? != 0 {
+    let mut trailing = [0_u8; 1];
+    if snapshot.read(&mut trailing).map_err(failed("read"))? != 0 {
         return Err(damaged("it has trailing data after its records".to_owned()));
     }
     let (written, found) = (
@@ -293,17 +295,17 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
             "the backup's digest has an unknown version and is not checked"
         );
     } else if written != found {
-        let what = format!(
+        let detail = format!(
             "its records have digest {found:016x}, but it was written with digest {written:016x}"
         );
         if head.release == RELEASE {
-            return Err(damaged(what));
+            return Err(damaged(detail));
         }
         // The checksums passed, so the file is intact but holds fields that this release ignores.
         return Err(BackupError::Foreign {
             path: path.to_owned(),
             what: format!(
-                "{what} by release {}; this is {RELEASE}, so restore it with that release",
+                "{detail} by release {}; this is {RELEASE}, so restore it with that release",
                 head.release
             ),
         });
@@ -318,13 +320,13 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
     })
 }
 
-/// CRC32C of what came before and `bytes` together; begins with 0.
+/// Extends a running CRC32C, which starts at 0, with `bytes`.
 #[must_use]
 pub fn checksum(before: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(before, bytes)
 }
 
-/// Counts and sums what is read through it.
+/// A reader that counts and checksums its bytes.
 struct ChecksumReader<R> {
     input: R,
     bytes: u64,
@@ -333,23 +335,23 @@ struct ChecksumReader<R> {
 
 impl<R: Read> Read for ChecksumReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let taken = self.input.read(buffer)?;
-        self.bytes = self.bytes.saturating_add(taken as u64);
-        self.checksum = checksum(self.checksum, buffer.get(..taken).unwrap_or_default());
-        Ok(taken)
+        let count = self.input.read(buffer)?;
+        self.bytes = self.bytes.saturating_add(count as u64);
+        self.checksum = checksum(self.checksum, buffer.get(..count).unwrap_or_default());
+        Ok(count)
     }
 }
 
 fn from_io(action: &'static str, path: &Path, source: io::Error) -> BackupError {
-    let (path, what) = (path.to_owned(), source.to_string());
+    let (path, detail) = (path.to_owned(), source.to_string());
     let kind = source.kind();
     if kind == io::ErrorKind::InvalidData {
-        BackupError::Damaged { path, what }
+        BackupError::Damaged { path, what: detail }
     } else if kind == io::ErrorKind::UnexpectedEof {
-        let what = "it is truncated".to_owned();
-        BackupError::Damaged { path, what }
+        let detail = "it is truncated".to_owned();
+        BackupError::Damaged { path, what: detail }
     } else if kind == io::ErrorKind::Unsupported {
-        BackupError::Foreign { path, what }
+        BackupError::Foreign { path, what: detail }
     } else {
         BackupError::Io {
             action,
@@ -360,13 +362,13 @@ fn from_io(action: &'static str, path: &Path, source: io::Error) -> BackupError 
 }
 
 fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
-    let foreign = |what: &str| BackupError::Foreign {
+    let foreign = |detail: &str| BackupError::Foreign {
         path: path.to_owned(),
-        what: what.to_owned(),
+        what: detail.to_owned(),
     };
-    let damaged = |what: &str| BackupError::Damaged {
+    let damaged = |detail: &str| BackupError::Damaged {
         path: path.to_owned(),
-        what: what.to_owned(),
+        what: detail.to_owned(),
     };
     let mut start = [0_u8; MAGIC.len()];
     match input.read_exact(&mut start) {
@@ -457,8 +459,8 @@ pub struct Founded {
 /// Bootstraps a single-master cluster from `backup` in an empty directory.
 ///
 /// # Errors
-/// [`RunError`]: `STATE_DIRECTORY` when something is there already. After any other error the
-/// directory holds nothing that would start.
+/// [`RunError`]: `STATE_DIRECTORY` if the directory is in use. Any other error leaves no store that
+/// could start.
 pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Founded, RunError> {
     let Backup {
         head,
@@ -486,7 +488,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     let settings = || Settings::new(directory);
     let mut store = SledStore::found(settings(), founded.cluster.into_bytes(), founded.node)?;
     let machine = StateMachine::of(state);
-    refound(&mut store, &machine, founded.node, (founded.index, term))?;
+    bootstrap_from(&mut store, &machine, founded.node, (founded.index, term))?;
     drop((store, machine));
     // Verify the result with a normal startup, which reads everything and checks the digest.
     let mut config = Config::single(Storage::Directory {

@@ -18,7 +18,7 @@ const OVERHEAD_BYTES: usize = 256;
 #[derive(Clone, Debug)]
 pub struct Budget {
     used: Arc<AtomicUsize>,
-    most: usize,
+    limit: usize,
 }
 
 /// Bytes reserved from a [`Budget`], released on drop.
@@ -29,12 +29,12 @@ pub struct BytePermit {
 }
 
 impl Budget {
-    /// A budget of `most` bytes.
+    /// A budget of `limit` bytes.
     #[must_use]
-    pub fn new(most: usize) -> Self {
+    pub fn new(limit: usize) -> Self {
         Self {
             used: Arc::default(),
-            most,
+            limit,
         }
     }
 
@@ -42,13 +42,13 @@ impl Budget {
     #[must_use]
     pub fn take(&self, bytes: usize) -> Option<BytePermit> {
         let used = self.used.load(Ordering::Relaxed);
-        let fits = used == 0 || used.saturating_add(bytes) <= self.most;
-        fits.then(|| self.take_anyway(bytes))
+        let fits = used == 0 || used.saturating_add(bytes) <= self.limit;
+        fits.then(|| self.force_take(bytes))
     }
 
     /// Reserves bytes beyond the limit, for an item that was already queued.
     #[must_use]
-    pub fn take_anyway(&self, bytes: usize) -> BytePermit {
+    pub fn force_take(&self, bytes: usize) -> BytePermit {
         self.used.fetch_add(bytes, Ordering::Relaxed);
         BytePermit {
             used: Arc::clone(&self.used),
@@ -156,7 +156,7 @@ impl FrameworkAction {
                 .len()
                 .saturating_add(size.resources.devices.len())
                 .saturating_mul(OVERHEAD_BYTES),
-            Self::AnswerReclaim { said, .. } => match said {
+            Self::AnswerReclaim { said: answer, .. } => match answer {
                 AnswerKind::Accept(runs) => runs.len().saturating_mul(64),
                 AnswerKind::Counter(agents) => agents.len().saturating_mul(16),
                 AnswerKind::Decline(reason) => reason.len(),
@@ -180,13 +180,13 @@ fn claim(claim: &Claim) -> usize {
 }
 
 fn launch(launch: &AcceptLaunch) -> usize {
-    // Tasks of one accept share their specs, mostly; counted for each, so as not to be too low.
+    // The tasks of an accept usually share their specs. Counting each gives an upper bound.
     let spec = &launch.spec;
-    let words = spec.command.iter().map(String::len).sum::<usize>();
+    let command_bytes = spec.command.iter().map(String::len).sum::<usize>();
     let texts = [&launch.environment, &launch.labels, &spec.environment].map(texts);
     let texts = texts.into_iter().sum::<usize>();
     (2 * OVERHEAD_BYTES)
-        .saturating_add(words)
+        .saturating_add(command_bytes)
         .saturating_add(texts)
 }
 
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_is_given_back_and_anything_passes_when_nothing_is() {
+    fn permits_release_and_unused_budget_admits_any_size() {
         let budget = Budget::new(100);
         let large = budget.take(1_000).expect("alone");
         assert!(budget.take(1).is_none());
@@ -210,7 +210,7 @@ mod tests {
         let (first, second) = (budget.take(60), budget.take(40));
         assert!(first.is_some() && second.is_some());
         assert!(budget.take(1).is_none());
-        let waited = budget.take_anyway(50);
+        let waited = budget.force_take(50);
         drop((first, second));
         assert!(budget.take(51).is_none());
         drop(waited);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_call_weighs_what_it_carries() {
+    fn call_size_includes_payload() {
         let put = mete_state::command::StorePut {
             key: vec![0; 10],
             value: vec![0; 200_000],

@@ -58,7 +58,7 @@ pub struct Config {
     pub masters: BTreeMap<u64, String>,
     /// The highest level of commands that this master may agree to.
     pub level: u32,
-    /// What clients are told to dial, `host:port`; empty = the address of the first listener.
+    /// The address advertised to clients, `host:port`; empty = that of the first listener.
     pub advertise: String,
     /// The addresses of a wildcard listener, best first. If there are any, the master chooses
     /// between them and its recorded address instead of using `advertise`.
@@ -114,7 +114,7 @@ pub enum Storage {
 pub struct Timing {
     /// Lifetime of an offer: 1 to 30 s.
     pub offer_lifetime: Span,
-    /// Between two heartbeats of a framework's stream.
+    /// Heartbeat interval of a framework's stream.
     pub heartbeat: Span,
     /// Heartbeat interval of an agent's stream, in both directions.
     pub beacon: Span,
@@ -127,7 +127,7 @@ pub struct Timing {
     pub flaps: FlapPolicy,
     /// How long a call or a stream is held while there is no leader.
     pub hold: Span,
-    /// Between two full rounds of the allocator while something waits.
+    /// Interval of full allocation rounds while claims wait.
     pub full_round: Span,
     /// Interval of the scan for expired deadlines.
     pub due_turn: Span,
@@ -197,7 +197,7 @@ impl Config {
         }
     }
 
-    /// Between two heartbeats of a leader to the other masters.
+    /// The Raft heartbeat interval.
     #[must_use]
     pub fn peer_heartbeat(&self) -> Span {
         self.ticks(self.replica.timers.heartbeat_ticks)
@@ -239,8 +239,8 @@ impl Config {
         ];
         for (name, value, range) in within {
             if !range.contains(&value) {
-                let (least, most) = range.into_inner();
-                let fault = format!("{value} is not within {least} to {most}");
+                let (min, max) = range.into_inner();
+                let fault = format!("{value} is not within {min} to {max}");
                 return Err(Refusal::field(name, fault));
             }
         }
@@ -290,20 +290,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_pass_and_each_bad_setting_is_named() {
-        let good = Config::single(Storage::Memory);
-        assert_eq!(good.check(), Ok(()));
+    fn check_names_invalid_settings() {
+        let valid = Config::single(Storage::Memory);
+        assert_eq!(valid.check(), Ok(()));
 
-        let mut bad = good.clone();
+        let mut bad = valid.clone();
         bad.timing.offer_lifetime = Span::seconds(31);
         let refusal = bad.check().expect_err("too long");
         assert!(refusal.to_string().contains("offer_lifetime"), "{refusal}");
         assert!(refusal.to_string().contains("1s to 30s"), "{refusal}");
 
-        let mut bad = good.clone();
+        let mut bad = valid.clone();
         bad.timing.beacon = Span::seconds(15);
         assert!(bad.check().is_err());
-        let mut bad = good;
+        let mut bad = valid;
         bad.node = 2;
         assert!(bad.check().is_err());
     }

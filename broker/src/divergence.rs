@@ -39,42 +39,45 @@ impl CheckResults<'_> {
     /// The digest that a majority of voters agrees on, if it differs from this master's.
     #[must_use]
     pub fn outvoted(&self) -> Option<DigestComparison> {
-        let apart: Vec<DigestComparison> =
+        let differing: Vec<DigestComparison> =
             self.of_voters().filter(|one| !one.same).copied().collect();
-        let alike = |one: &DigestComparison| apart.iter().filter(|other| *other == one).count();
-        let right = apart.iter().find(|one| alike(one) > self.voters.len() / 2);
+        let agreeing_with =
+            |one: &DigestComparison| differing.iter().filter(|other| *other == one).count();
+        let right = differing
+            .iter()
+            .find(|one| agreeing_with(one) > self.voters.len() / 2);
         right.copied()
     }
 
     /// Whether a peer's state is suspect: it alone reports a violation, or its digest differs from
     /// this master's (from the majority's, if this master is outvoted).
     #[must_use]
-    pub fn is_doubtful(&self, node: u64) -> bool {
+    pub fn may_have_diverged(&self, node: u64) -> bool {
         let broken = self.others_broken.contains_key(&node) && !self.broken;
-        let theirs = self.compared.get(&node);
-        let apart = match self.outvoted() {
-            Some(right) => theirs != Some(&right),
-            None => theirs.is_some_and(|theirs| !theirs.same),
+        let comparison = self.compared.get(&node);
+        let differs = match self.outvoted() {
+            Some(right) => comparison != Some(&right),
+            None => comparison.is_some_and(|comparison| !comparison.same),
         };
-        broken || apart
+        broken || differs
     }
 
     /// Whether a peer found no violation at index `last`, where this master found one. The fault is
     /// then local to this master.
     #[must_use]
-    pub fn is_sounder(&self, node: u64, last: u64) -> bool {
-        let theirs = self.compared.get(&node);
-        let has_looked = theirs.is_some_and(|theirs| theirs.index == last);
-        self.broken && has_looked && !self.others_broken.contains_key(&node)
+    pub fn refutes_violation(&self, node: u64, last: u64) -> bool {
+        let comparison = self.compared.get(&node);
+        let has_checked = comparison.is_some_and(|comparison| comparison.index == last);
+        self.broken && has_checked && !self.others_broken.contains_key(&node)
     }
 
     /// Whether the digests differ and this master's lacks a majority.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
-        let apart = self.of_voters().any(|one| !one.same);
+        let differs = self.of_voters().any(|one| !one.same);
         // This master's own digest completes the majority.
         let agreeing = self.of_voters().filter(|one| one.same).count();
-        apart && agreeing < self.voters.len() / 2
+        differs && agreeing < self.voters.len() / 2
     }
 
     /// Whether the shared state may violate an invariant: this master found a violation, or a voter
@@ -82,9 +85,10 @@ impl CheckResults<'_> {
     #[must_use]
     pub fn is_broken(&self) -> bool {
         let mut others = self.others_broken.iter();
-        let unrefuted = |(node, place): (&u64, &u64)| {
+        let unrefuted = |(node, index): (&u64, &u64)| {
             let compared = self.compared.get(node);
-            self.voters.contains(node) && compared.is_none_or(|here| here.index != *place)
+            self.voters.contains(node)
+                && compared.is_none_or(|comparison| comparison.index != *index)
         };
         self.broken || others.any(unrefuted)
     }
@@ -112,59 +116,62 @@ mod tests {
         compared.collect()
     }
 
-    /// What master 1 makes of it: outvoted, undecided, broken, and whether 2 and 3 are doubtful.
-    fn judged(broken: bool, others_broken: &[(u64, u64)], digests: &[(u64, u64)]) -> [bool; 5] {
-        let looks = CheckResults {
+    /// Master 1's conclusions: outvoted, undecided, broken, and whether 2 and 3 may have diverged.
+    fn evaluate(broken: bool, others_broken: &[(u64, u64)], digests: &[(u64, u64)]) -> [bool; 5] {
+        let results = CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken.iter().copied().collect(),
             compared: &compared(digests),
         };
         [
-            looks.outvoted().is_some(),
-            looks.is_undecided(),
-            looks.is_broken(),
-            looks.is_doubtful(2),
-            looks.is_doubtful(3),
+            results.outvoted().is_some(),
+            results.is_undecided(),
+            results.is_broken(),
+            results.may_have_diverged(2),
+            results.may_have_diverged(3),
         ]
     }
 
     #[test]
-    fn a_majority_decides_which_state_is_right() {
+    fn majority_decides_digest() {
         let (yes, no) = (true, false);
-        assert_eq!(judged(no, &[], &[]), [no; 5]);
-        let one_apart = judged(no, &[], &[(2, 0), (3, 8)]);
-        assert_eq!(one_apart, [no, no, no, no, yes]);
-        let alone = judged(no, &[], &[(2, 8), (3, 8)]);
-        assert_eq!(alone, [yes, yes, no, no, no]);
-        let all_apart = judged(no, &[], &[(2, 8), (3, 9)]);
-        assert_eq!(all_apart, [no, yes, no, yes, yes]);
+        assert_eq!(evaluate(no, &[], &[]), [no; 5]);
+        let one_differs = evaluate(no, &[], &[(2, 0), (3, 8)]);
+        assert_eq!(one_differs, [no, no, no, no, yes]);
+        let outvoted = evaluate(no, &[], &[(2, 8), (3, 8)]);
+        assert_eq!(outvoted, [yes, yes, no, no, no]);
+        let all_differ = evaluate(no, &[], &[(2, 8), (3, 9)]);
+        assert_eq!(all_differ, [no, yes, no, yes, yes]);
     }
 
     #[test]
-    fn a_broken_rule_elsewhere_counts_until_this_master_has_looked_there_and_found_none() {
+    fn peer_violation_counts_until_refuted() {
         let (yes, no) = (true, false);
-        assert_eq!(judged(yes, &[], &[]), [no, no, yes, no, no]);
-        assert_eq!(judged(no, &[(3, 7)], &[]), [no, no, yes, no, yes]);
-        let refuted = judged(no, &[(3, 7)], &[(2, 0), (3, 8)]);
+        assert_eq!(evaluate(yes, &[], &[]), [no, no, yes, no, no]);
+        assert_eq!(evaluate(no, &[(3, 7)], &[]), [no, no, yes, no, yes]);
+        let refuted = evaluate(no, &[(3, 7)], &[(2, 0), (3, 8)]);
         assert_eq!(refuted, [no, no, no, no, yes]);
-        let memory_of_another = judged(no, &[(3, 7)], &[(2, 0), (3, 0)]);
+        let memory_of_another = evaluate(no, &[(3, 7)], &[(2, 0), (3, 0)]);
         assert_eq!(memory_of_another, [no, no, no, no, yes]);
-        let later = judged(no, &[(3, 9)], &[(2, 0), (3, 0)]);
+        let later = evaluate(no, &[(3, 9)], &[(2, 0), (3, 0)]);
         assert_eq!(later, [no, no, yes, no, yes]);
     }
 
     #[test]
-    fn who_has_looked_at_the_same_place_and_found_nothing_is_the_sounder_one() {
+    fn clean_check_at_same_index_refutes_violation() {
         let (compared, others_broken) = (compared(&[(2, 0), (3, 0)]), BTreeMap::from([(3, 7)]));
-        let looks = |broken| CheckResults {
+        let results = |broken| CheckResults {
             voters: &VOTERS,
             broken,
             others_broken: &others_broken,
             compared: &compared,
         };
-        assert!(looks(true).is_sounder(2, 7));
-        assert!(!looks(true).is_sounder(2, 8), "it has not looked there yet");
-        assert!(!looks(true).is_sounder(3, 7) && !looks(false).is_sounder(2, 7));
+        assert!(results(true).refutes_violation(2, 7));
+        assert!(
+            !results(true).refutes_violation(2, 8),
+            "it has not looked there yet"
+        );
+        assert!(!results(true).refutes_violation(3, 7) && !results(false).refutes_violation(2, 7));
     }
 }

@@ -12,17 +12,17 @@ use crate::{replica, store};
 pub struct RunError {
     /// Stable code, for the exit code and `mete help`.
     pub code: Code,
-    /// What was tried and the facts.
+    /// The failed operation and its details.
     pub detail: String,
     /// What to do.
     pub next: String,
-    /// The cause below it.
+    /// The underlying cause.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
 impl RunError {
-    /// An error without a cause below it.
+    /// An error without a source.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>, next: impl Into<String>) -> Self {
         Self {
@@ -34,7 +34,7 @@ impl RunError {
     }
 
     /// Takes the message from `error`, and keeps `error` as the source only if it has a cause.
-    fn with_cause_below(code: Code, error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    fn with_source(code: Code, error: impl std::error::Error + Send + Sync + 'static) -> Self {
         let (detail, next) = split(&error.to_string());
         let has_cause = error.source().is_some();
         Self {
@@ -53,11 +53,11 @@ impl From<Refusal> for RunError {
     }
 }
 
-/// Splits a store error at the first semicolon into the facts and the advice.
-fn split(sentence: &str) -> (String, String) {
-    match sentence.split_once("; ") {
-        Some((facts, advice)) => (facts.to_owned(), advice.to_owned()),
-        None => (sentence.to_owned(), "see the master's log".to_owned()),
+/// Splits a store error at the first semicolon into the detail and the advice.
+fn split(message: &str) -> (String, String) {
+    match message.split_once("; ") {
+        Some((detail, advice)) => (detail.to_owned(), advice.to_owned()),
+        None => (message.to_owned(), "see the master's log".to_owned()),
     }
 }
 
@@ -77,7 +77,7 @@ impl From<store::OpenError> for RunError {
             Open::Io { source, .. } if is_full(source) => Code::DiskFull,
             Open::Io { .. } => Code::File,
         };
-        Self::with_cause_below(code, error)
+        Self::with_source(code, error)
     }
 }
 
@@ -96,7 +96,7 @@ impl From<store::Fault> for RunError {
             store::Fault::Snapshot { .. } => Code::StoreDamaged,
             store::Fault::TooNew(_) => Code::StateDirectory,
         };
-        Self::with_cause_below(code, error)
+        Self::with_source(code, error)
     }
 }
 
@@ -110,6 +110,6 @@ impl From<replica::OpenError> for RunError {
             Open::TooNew(_) => Code::StateDirectory,
             Open::Fault(_) => Code::File,
         };
-        Self::with_cause_below(code, error)
+        Self::with_source(code, error)
     }
 }

@@ -30,7 +30,7 @@ pub struct StreamId(pub u64);
 pub struct Monotonic(pub u64);
 
 impl Monotonic {
-    /// So many milliseconds later.
+    /// This time plus a number of milliseconds.
     #[must_use]
     pub fn after(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_add(milliseconds))
@@ -56,22 +56,22 @@ pub struct LoopInput {
     pub events: Vec<Event>,
 }
 
-/// Where the answer to a call goes.
+/// The reply channel of a call.
 pub type ReplyTo = oneshot::Sender<Result<Reply, Refusal>>;
 
-/// Where the answer to a subscription goes: the stream may begin, or why not.
+/// The reply channel of a subscription.
 pub type SubscribeTo = oneshot::Sender<Result<FrameworkId, Refusal>>;
 
 /// An input from outside the event loop.
 pub enum Event {
     /// A call.
     Call {
-        /// What is asked.
+        /// The request.
         request: Request,
-        /// Where the answer goes.
+        /// The reply channel.
         reply: ReplyTo,
     },
-    /// An agent's stream is open and has said hello.
+    /// An agent has opened its stream and sent its hello.
     AgentHello {
         /// The stream.
         link: LinkId,
@@ -79,7 +79,7 @@ pub enum Event {
         hello: Box<AdmitAgent>,
         /// Why the node is unhealthy; empty if it is healthy.
         problems: Vec<String>,
-        /// Where messages to it go.
+        /// The stream's outbox.
         outbox: Arc<AgentOutbox>,
     },
     /// Statuses from an agent, checked, in order.
@@ -100,7 +100,7 @@ pub enum Event {
     AgentInventory {
         /// The stream.
         link: LinkId,
-        /// What it has now.
+        /// The current inventory.
         inventory: Box<Inventory>,
     },
     /// The node's health has changed.
@@ -115,7 +115,7 @@ pub enum Event {
         /// The stream.
         link: LinkId,
     },
-    /// The agent's stream is over.
+    /// The agent's stream has closed.
     AgentClosed {
         /// The stream.
         link: LinkId,
@@ -124,11 +124,11 @@ pub enum Event {
     Subscribe {
         /// The stream.
         stream: StreamId,
-        /// Who and what.
+        /// The framework's identity and settings.
         request: Box<SubscribeRequest>,
-        /// Where events to it go.
+        /// The stream's outbox.
         outbox: Arc<FrameworkOutbox>,
-        /// Where the answer goes.
+        /// The reply channel.
         reply: SubscribeTo,
     },
     /// The framework's outbox overflowed and has drained, so dropped events can be sent again.
@@ -136,7 +136,7 @@ pub enum Event {
         /// The stream.
         stream: StreamId,
     },
-    /// The framework's stream is over.
+    /// The framework's stream has closed.
     StreamClosed {
         /// The stream.
         stream: StreamId,
@@ -155,16 +155,16 @@ pub enum PeerEvent {
     Hello(PeerIdentity),
     /// Raft messages from a peer, in order, with their length checked.
     Frames {
-        /// Who sent them.
+        /// The sender's node id.
         from: u64,
-        /// Each for the replica.
+        /// The encoded messages.
         frames: Vec<Vec<u8>>,
     },
     /// A peer reported a change in its health.
     Health {
         /// Its node id.
         from: u64,
-        /// How it is now.
+        /// Its current health.
         health: PeerHealth,
     },
     /// The connection to a peer failed.
@@ -177,7 +177,7 @@ pub enum PeerEvent {
         /// Its node id.
         node: u64,
     },
-    /// The sending of a snapshot has ended.
+    /// A snapshot transfer has ended.
     SnapshotSent {
         /// The receiving master.
         to: u64,
@@ -186,7 +186,7 @@ pub enum PeerEvent {
         /// The peer received all of it.
         finished: bool,
     },
-    /// A snapshot has arrived whole from the leader.
+    /// A complete snapshot has arrived from the leader.
     SnapshotReceived {
         /// The file and its announcement.
         received: Box<Received>,
@@ -205,7 +205,7 @@ pub enum PeerEvent {
 pub struct PeerIdentity {
     /// Its node id.
     pub node: u64,
-    /// Where it is dialled, `host:port`.
+    /// Its address, `host:port`.
     pub address: String,
     /// Its release.
     pub version: String,
@@ -237,7 +237,7 @@ pub struct PeerHealth {
 impl PeerHealth {
     /// Only the flags, without the measurements that change constantly.
     #[must_use]
-    pub fn facts(self) -> Self {
+    pub fn flags(self) -> Self {
         Self {
             flush_us: 0,
             checked: None,
@@ -245,10 +245,10 @@ impl PeerHealth {
         }
     }
 
-    /// Nothing is wrong with it.
+    /// Whether it reports no problem.
     #[must_use]
-    pub fn is_well(self) -> bool {
-        self.facts() == Self::default()
+    pub fn is_healthy(self) -> bool {
+        self.flags() == Self::default()
     }
 }
 
@@ -273,7 +273,7 @@ pub struct SubscribeRequest {
     pub resume_revision: u64,
     /// Offers on this stream state the resources of each slot.
     pub describe_slots: bool,
-    /// Roles and the rest.
+    /// The roles and other settings.
     pub settings: FrameworkSettings,
 }
 
@@ -313,7 +313,7 @@ impl fmt::Debug for Event {
 impl fmt::Debug for PeerEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Hello(facts) => write!(f, "PeerHello({})", facts.node),
+            Self::Hello(identity) => write!(f, "PeerHello({})", identity.node),
             Self::Frames { from, frames } => {
                 write!(f, "PeerFrames({from}, {})", frames.len())
             }

@@ -29,7 +29,7 @@ pub fn run_guarded<T: Send + 'static>(
 ) -> Result<T, String> {
     let guarded = move || {
         GUARDED.with(|flag| flag.set(true));
-        // The closure's captures are not looked at again after a panic.
+        // The closure's captures are not used after a panic.
         catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic_text(panic.as_ref()))
     };
     let started = thread::Builder::new().name(name.to_owned()).spawn(guarded);
@@ -43,8 +43,8 @@ pub fn run_guarded<T: Send + 'static>(
 
 /// Runs `work` on the calling thread and turns a panic into its message.
 ///
-/// For work that only reads: nothing it has touched may be half changed by a panic.
-pub fn run_guarded_here<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+/// Only for read-only work, so that a panic leaves nothing half changed.
+pub fn run_guarded_inline<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let was_guarded = GUARDED.replace(true);
     let done = catch_unwind(AssertUnwindSafe(work));
     GUARDED.set(was_guarded);
@@ -64,17 +64,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_inside_the_guard_comes_back_as_its_message() {
+    fn panic_becomes_message() {
         let answer = run_guarded("guard-test", || -> u32 { panic!("page {} is gone", 7) });
 
         assert_eq!(answer, Err("page 7 is gone".to_owned()));
     }
 
     #[test]
-    fn only_the_guarded_thread_says_that_it_is_guarded() {
-        let inside = run_guarded("guard-test", thread_is_guarded);
+    fn guard_flag_is_thread_local() {
+        let is_guarded = run_guarded("guard-test", thread_is_guarded);
 
-        assert_eq!(inside, Ok(true));
+        assert_eq!(is_guarded, Ok(true));
         assert!(!thread_is_guarded());
     }
 }

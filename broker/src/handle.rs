@@ -23,7 +23,7 @@ use crate::session::framework::FrameworkOutbox;
 use crate::session::outbox::Listener;
 use crate::state_cache::StateCache;
 
-/// How long a full queue is waited for.
+/// How long a sender waits on a full queue.
 const FULL_QUEUE_WAIT: Duration = Duration::from_millis(500);
 
 /// The retry delay suggested with `BUSY`.
@@ -48,31 +48,31 @@ type Queued = (Event, OwnedSemaphorePermit);
 /// A cheaply cloned handle to the event loop.
 #[derive(Clone, Debug)]
 pub struct Handle {
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
-struct Inside {
+struct Inner {
     events: mpsc::Sender<Queued>,
     /// Events from other masters: the highest priority.
     peers: mpsc::Sender<Queued>,
     /// Agent hellos: the lowest priority.
-    arrivals: mpsc::Sender<Queued>,
+    registrations: mpsc::Sender<Queued>,
     /// Kibibytes that may wait in the queue.
-    room: Arc<Semaphore>,
-    most_kibibytes: u32,
+    byte_budget: Arc<Semaphore>,
+    max_kibibytes: u32,
     /// Close and drain notices of streams, at most two per stream. Their senders cannot wait. They
     /// do not wake the loop, which collects them at the latest on its next tick.
-    notes: Mutex<Vec<Event>>,
+    notices: Mutex<Vec<Event>>,
     state: SharedState,
     copies: StateCache,
     /// Limits concurrent long reads.
     readers: Semaphore,
     last_stream: AtomicU64,
     stopped: AtomicBool,
-    leads: watch::Sender<KnownLeader>,
+    known_leader: watch::Sender<KnownLeader>,
     /// Limits the agent hellos that are read concurrently.
-    arriving: Semaphore,
+    hello_permits: Semaphore,
 }
 
 /// The event loop's end of a [`Handle`].
@@ -80,8 +80,8 @@ struct Inside {
 pub struct Inbox {
     events: mpsc::Receiver<Queued>,
     peers: mpsc::Receiver<Queued>,
-    arrivals: mpsc::Receiver<Queued>,
-    taken: Vec<Queued>,
+    registrations: mpsc::Receiver<Queued>,
+    batch: Vec<Queued>,
     handle: Handle,
 }
 
@@ -97,45 +97,45 @@ pub fn channel(size: usize, state: SharedState) -> (Handle, Inbox) {
     channel_with_budget(size, QUEUE_KIBIBYTES, state)
 }
 
-fn channel_with_budget(size: usize, most_kibibytes: u32, state: SharedState) -> (Handle, Inbox) {
+fn channel_with_budget(size: usize, max_kibibytes: u32, state: SharedState) -> (Handle, Inbox) {
     let (sender, receiver) = mpsc::channel(size);
     let (peers, from_peers) = mpsc::channel(size);
-    let (arrivals, arriving) = mpsc::channel(MAX_REGISTRATIONS_PER_TURN);
+    let (registrations, registration_receiver) = mpsc::channel(MAX_REGISTRATIONS_PER_TURN);
     let handle = Handle {
-        inside: Arc::new(Inside {
+        inner: Arc::new(Inner {
             events: sender,
             peers,
-            arrivals,
-            room: Arc::new(Semaphore::new(most_kibibytes as usize)),
-            most_kibibytes,
-            notes: Mutex::new(Vec::new()),
+            registrations,
+            byte_budget: Arc::new(Semaphore::new(max_kibibytes as usize)),
+            max_kibibytes,
+            notices: Mutex::new(Vec::new()),
             state,
             copies: StateCache::default(),
             readers: Semaphore::new(max_readers()),
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
-            leads: watch::Sender::default(),
-            arriving: Semaphore::new(MAX_CONCURRENT_HELLOS),
+            known_leader: watch::Sender::default(),
+            hello_permits: Semaphore::new(MAX_CONCURRENT_HELLOS),
         }),
     };
     let inlet = Inbox {
         events: receiver,
         peers: from_peers,
-        arrivals: arriving,
-        taken: Vec::new(),
+        registrations: registration_receiver,
+        batch: Vec::new(),
         handle: handle.clone(),
     };
     (handle, inlet)
 }
 
 impl Handle {
-    /// Asks the loop and waits for its answer.
+    /// Sends a request to the event loop and waits for the reply.
     ///
     /// # Errors
     /// A [`Refusal`] means that nothing was done, except `UNKNOWN`, where the outcome is unknown.
     pub async fn call(&self, request: Request) -> Result<Reply, Refusal> {
         // Acknowledgements are never refused with `BUSY`, because they free resources.
-        let patient = matches!(
+        let may_wait = matches!(
             request,
             Request::Framework {
                 action: FrameworkAction::Acknowledge { .. },
@@ -144,8 +144,8 @@ impl Handle {
         );
         let (reply, answer) = oneshot::channel();
         let event = Event::Call { request, reply };
-        if patient {
-            self.send_patiently(event).await?;
+        if may_wait {
+            self.send_with_backpressure(event).await?;
         } else {
             self.send(event).await?;
         }
@@ -158,21 +158,21 @@ impl Handle {
     /// `BUSY`, or `UNKNOWN` when the loop ended.
     pub async fn read<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Master) -> T + Send + 'static,
+        query: impl FnOnce(&Master) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (sender, answer) = oneshot::channel();
-        let look = move |master: &dyn Any| {
+        let query = move |master: &dyn Any| {
             let master = master.downcast_ref().expect("the loop passes the master");
-            // Whoever asked may have gone away meanwhile.
-            drop(sender.send(look(master)));
+            // The caller may have been cancelled.
+            drop(sender.send(query(master)));
         };
-        self.send(Event::Query(Query(Box::new(look)))).await?;
+        self.send(Event::Query(Query(Box::new(query)))).await?;
         answer.await.map_err(|_| Refusal::unknown())
     }
 
     /// Locks the applied state, which blocks the event loop. Use [`Handle::copy`] for long reads.
     pub fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.inside.state.read()
+        self.inner.state.read()
     }
 
     /// A shared copy of the state at `revision` or later. With 0 it may be up to a second old.
@@ -181,7 +181,7 @@ impl Handle {
     /// `BUSY` if the request queue stays full.
     pub async fn copy(&self, revision: u64) -> Result<Arc<State>, Refusal> {
         let make = async || self.read(|master| master.read_state(State::clone)).await;
-        self.inside.copies.get(revision, make).await
+        self.inner.copies.get(revision, make).await
     }
 
     /// A copy of the state as it is now; see [`Handle::copy`].
@@ -197,13 +197,13 @@ impl Handle {
     /// Waits for a permit for a long read. Release it before sending the response.
     pub async fn read_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
-        self.inside.readers.acquire().await.ok()
+        self.inner.readers.acquire().await.ok()
     }
 
     /// The shared state, for callers that keep a reference.
     #[must_use]
     pub fn shared_state(&self) -> SharedState {
-        Arc::clone(&self.inside.state)
+        Arc::clone(&self.inner.state)
     }
 
     /// Whether that master was removed from the cluster.
@@ -217,7 +217,7 @@ impl Handle {
     pub fn new_link(&self) -> (LinkId, Arc<dyn Listener>) {
         let link = LinkId(self.next_stream());
         let listener = StreamListener {
-            inside: Arc::clone(&self.inside),
+            inner: Arc::clone(&self.inner),
             drained: move || Event::AgentDrained { link },
             closed: move || Event::AgentClosed { link },
         };
@@ -229,7 +229,7 @@ impl Handle {
     pub fn new_stream(&self) -> (StreamId, Arc<dyn Listener>) {
         let stream = StreamId(self.next_stream());
         let listener = StreamListener {
-            inside: Arc::clone(&self.inside),
+            inner: Arc::clone(&self.inner),
             drained: move || Event::StreamDrained { stream },
             closed: move || Event::StreamClosed { stream },
         };
@@ -258,20 +258,20 @@ impl Handle {
     }
 
     /// Publishes the current leader. Called by the event loop.
-    pub fn publish_leader(&self, leads: KnownLeader) {
-        self.inside.leads.send_replace(leads);
+    pub fn publish_leader(&self, known_leader: KnownLeader) {
+        self.inner.known_leader.send_replace(known_leader);
     }
 
     /// Waits until a leader is known, and succeeds if it is this master. It bypasses the event
     /// loop, because thousands of agents call it at once after a failover.
     ///
     /// # Errors
-    /// `NOT_LEADER` with who leads, `NO_LEADER` when nobody does for long.
+    /// `NOT_LEADER` with the leader's address, or `NO_LEADER` after a timeout.
     pub async fn wait_to_lead(&self) -> Result<(), Refusal> {
-        let mut leads = self.inside.leads.subscribe();
-        let known = leads.wait_for(|leads| *leads != KnownLeader::Nobody);
+        let mut known_leader = self.inner.known_leader.subscribe();
+        let known = known_leader.wait_for(|known_leader| *known_leader != KnownLeader::Nobody);
         let known = tokio::time::timeout(REGISTRATION_TIMEOUT, known).await;
-        let known = known.map(|known| known.map(|leads| leads.clone()));
+        let known = known.map(|known| known.map(|known_leader| known_leader.clone()));
         match known {
             Ok(Ok(KnownLeader::Here)) => Ok(()),
             Ok(Ok(KnownLeader::There(leader))) => {
@@ -294,7 +294,7 @@ impl Handle {
     /// Waits for a permit to read an agent's hello. Hold it until the agent is attached.
     pub async fn registration_permit(&self) -> Option<SemaphorePermit<'_>> {
         // It is never closed.
-        self.inside.arriving.acquire().await.ok()
+        self.inner.hello_permits.acquire().await.ok()
     }
 
     /// Attaches an agent's stream. The answer arrives through the outbox.
@@ -315,7 +315,8 @@ impl Handle {
             outbox,
         };
         // A refused agent would retry, which costs more than waiting.
-        let sent = tokio::time::timeout(REGISTRATION_TIMEOUT, self.send_patiently(event)).await;
+        let sent =
+            tokio::time::timeout(REGISTRATION_TIMEOUT, self.send_with_backpressure(event)).await;
         sent.unwrap_or_else(|_| {
             let detail = "too many agents are registering with this master; try again";
             Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
@@ -327,11 +328,11 @@ impl Handle {
     ///
     /// # Errors
     /// `NO_LEADER` when the loop ended.
-    pub async fn send_patiently(&self, event: Event) -> Result<(), Refusal> {
+    pub async fn send_with_backpressure(&self, event: Event) -> Result<(), Refusal> {
         let size = self.kibibytes(&event);
-        let room = Arc::clone(&self.inside.room);
-        let room = room.acquire_many_owned(size).await.map_err(|_| ended())?;
-        let queued = (event, room);
+        let budget = Arc::clone(&self.inner.byte_budget);
+        let budget = budget.acquire_many_owned(size).await.map_err(|_| ended())?;
+        let queued = (event, budget);
         self.queue(&queued.0)
             .send(queued)
             .await
@@ -340,43 +341,43 @@ impl Handle {
 
     fn queue(&self, event: &Event) -> &mpsc::Sender<Queued> {
         if matches!(event, Event::AgentHello { .. }) {
-            &self.inside.arrivals
+            &self.inner.registrations
         } else if matches!(event, Event::Peer(_)) {
-            &self.inside.peers
+            &self.inner.peers
         } else {
-            &self.inside.events
+            &self.inner.events
         }
     }
 
-    /// Tells the loop that the process is about to end.
+    /// Asks the event loop to shut down.
     pub async fn stop(&self) {
-        self.inside.stopped.store(true, Ordering::Release);
-        // An ended loop needs no telling.
-        drop(self.send_patiently(Event::Stop).await);
+        self.inner.stopped.store(true, Ordering::Release);
+        // The loop may have ended already.
+        drop(self.send_with_backpressure(Event::Stop).await);
     }
 
     /// True once the process is about to end.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.inside.stopped.load(Ordering::Acquire) || self.inside.events.is_closed()
+        self.inner.stopped.load(Ordering::Acquire) || self.inner.events.is_closed()
     }
 
     /// Waits until the loop has ended.
     pub async fn ended(self) {
-        self.inside.events.closed().await;
+        self.inner.events.closed().await;
     }
 
     async fn send(&self, event: Event) -> Result<(), Refusal> {
-        let room = Arc::clone(&self.inside.room);
-        let queued = match room.try_acquire_many_owned(self.kibibytes(&event)) {
-            Ok(room) => match self.queue(&event).try_send((event, room)) {
+        let budget = Arc::clone(&self.inner.byte_budget);
+        let queued = match budget.try_acquire_many_owned(self.kibibytes(&event)) {
+            Ok(budget) => match self.queue(&event).try_send((event, budget)) {
                 Ok(()) => return Ok(()),
                 Err(mpsc::error::TrySendError::Closed(_)) => return Err(ended()),
                 Err(mpsc::error::TrySendError::Full((event, _))) => event,
             },
             Err(_) => event,
         };
-        let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_patiently(queued)).await;
+        let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_with_backpressure(queued)).await;
         sent.unwrap_or_else(|_| {
             let detail = "this master's request queue is full; try again";
             Err(Refusal::busy(detail, BUSY_RETRY_DELAY))
@@ -386,13 +387,13 @@ impl Handle {
     /// An event's share of the byte budget, capped at the whole budget. Events under 1 KiB count as
     /// zero, so peer messages never wait for large calls; the queue's length bounds them.
     fn kibibytes(&self, event: &Event) -> u32 {
-        let most = self.inside.most_kibibytes;
-        let whole = event.bytes() / 1024;
-        u32::try_from(whole).map_or(most, |size| size.min(most))
+        let max = self.inner.max_kibibytes;
+        let kibibytes = event.bytes() / 1024;
+        u32::try_from(kibibytes).map_or(max, |size| size.min(max))
     }
 
     fn next_stream(&self) -> u64 {
-        self.inside.last_stream.fetch_add(1, Ordering::Relaxed) + 1
+        self.inner.last_stream.fetch_add(1, Ordering::Relaxed) + 1
     }
 }
 
@@ -404,41 +405,41 @@ fn ended() -> Refusal {
 }
 
 impl Inbox {
-    /// Waits until something is there, then takes what waits, at most `most` events.
-    pub async fn receive(&mut self, into: &mut Vec<Event>, most: usize) -> usize {
+    /// Waits for an event, then takes up to `max` queued events.
+    pub async fn receive(&mut self, into: &mut Vec<Event>, max: usize) -> usize {
         tokio::select! {
             biased;
-            // The other ends live as long as these.
+            // The senders live as long as these receivers.
             Some((event, _)) = self.peers.recv() => into.push(event),
-            _ = self.events.recv_many(&mut self.taken, most) => {}
-            Some((event, _)) = self.arrivals.recv() => into.push(event),
+            _ = self.events.recv_many(&mut self.batch, max) => {}
+            Some((event, _)) = self.registrations.recv() => into.push(event),
         }
-        into.extend(self.taken.drain(..).map(|(event, _)| event));
-        self.take(into, most);
+        into.extend(self.batch.drain(..).map(|(event, _)| event));
+        self.take(into, max);
         into.len()
     }
 
-    fn take_arrivals(&mut self, into: &mut Vec<Event>) {
+    fn take_registrations(&mut self, into: &mut Vec<Event>) {
         for _ in 0..MAX_REGISTRATIONS_PER_TURN {
-            let Ok((event, _)) = self.arrivals.try_recv() else {
+            let Ok((event, _)) = self.registrations.try_recv() else {
                 break;
             };
             into.push(event);
         }
     }
 
-    /// Takes what waits without waiting.
-    pub fn take(&mut self, into: &mut Vec<Event>, most: usize) {
+    /// Takes queued events without blocking.
+    pub fn take(&mut self, into: &mut Vec<Event>, max: usize) {
         while let Ok((event, _)) = self.peers.try_recv() {
             into.push(event);
         }
-        into.reserve(self.events.len().min(most.saturating_sub(into.len())));
-        while into.len() < most
+        into.reserve(self.events.len().min(max.saturating_sub(into.len())));
+        while into.len() < max
             && let Ok((event, _)) = self.events.try_recv()
         {
             into.push(event);
         }
-        self.take_arrivals(into);
+        self.take_registrations(into);
     }
 
     /// Takes the close and drain notices of streams. Call it after taking the events, so that a
@@ -448,8 +449,8 @@ impl Inbox {
     /// a new stream checks whether its outbox is closed, both on entry and after its command
     /// applies, and an agent resends unconfirmed statuses and inventories on its next stream. A
     /// drain notice only triggers a resend, so it may come at any time or twice.
-    pub fn take_notes(&mut self, into: &mut Vec<Event>) {
-        into.append(&mut self.handle.inside.notes.lock());
+    pub fn take_notices(&mut self, into: &mut Vec<Event>) {
+        into.append(&mut self.handle.inner.notices.lock());
     }
 
     /// The sending end.
@@ -460,7 +461,7 @@ impl Inbox {
 }
 
 struct StreamListener<D, C> {
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
     drained: D,
     closed: C,
 }
@@ -471,11 +472,11 @@ where
     C: Fn() -> Event + Send + Sync,
 {
     fn drained(&self) {
-        self.inside.notes.lock().push((self.drained)());
+        self.inner.notices.lock().push((self.drained)());
     }
 
     fn closed(&self) {
-        self.inside.notes.lock().push((self.closed)());
+        self.inner.notices.lock().push((self.closed)());
     }
 }
 
@@ -505,7 +506,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_calls_wait_within_bytes_and_small_ones_pass() {
+    async fn byte_budget_blocks_only_large_calls() {
         let (handle, mut inlet) = channel_with_budget(1000, 64, SharedState::default());
         let call = |bytes| {
             let handle = handle.clone();
@@ -513,7 +514,7 @@ mod tests {
         };
         let first = call(40 << 10);
         let mut events = Vec::new();
-        while handle.inside.room.available_permits() == 64 {
+        while handle.inner.byte_budget.available_permits() == 64 {
             tokio::task::yield_now().await;
         }
         let refused = handle.call(write(40 << 10)).await;
@@ -533,7 +534,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn agents_that_come_back_by_the_thousand_hold_up_nobody_else() {
+    async fn registration_burst_does_not_delay_calls() {
         let (handle, mut inlet) = channel_with_budget(2000, 64, SharedState::default());
         for number in 0..1000_u128 {
             let hello = mete_state::command::AdmitAgent {
@@ -551,7 +552,7 @@ mod tests {
             let handle = handle.clone();
             tokio::spawn(async move { handle.attach_agent(link, hello, Vec::new(), outbox).await });
         }
-        while inlet.arrivals.len() < MAX_REGISTRATIONS_PER_TURN {
+        while inlet.registrations.len() < MAX_REGISTRATIONS_PER_TURN {
             tokio::task::yield_now().await;
         }
         handle.send(Event::Stop).await.expect("room");

@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counted_ids_repeat_by_seed_and_never_within_one() {
-        let (mut first, mut again, mut other) =
+    fn seeded_ids_are_reproducible_and_unique() {
+        let (mut first, mut same_seed, mut other) =
             (SeededIds::new(7), SeededIds::new(7), SeededIds::new(8));
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..1000 {
             let id = first.uuid();
-            assert_eq!(id, again.uuid());
+            assert_eq!(id, same_seed.uuid());
             assert_ne!(id, other.uuid());
             assert!(seen.insert(id));
         }

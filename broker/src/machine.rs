@@ -38,7 +38,7 @@ pub struct AppliedCommand {
 pub struct StateMachine {
     state: SharedState,
     /// The highest level of commands that it applies.
-    knows: u32,
+    max_level: u32,
     checks: StateChecks,
     /// Whether state checks run on a thread or inline.
     encoding: Encoding,
@@ -63,7 +63,7 @@ impl StateMachine {
     pub fn of(state: State) -> Self {
         Self {
             state: Arc::new(RwLock::new(state)),
-            knows: LEVEL,
+            max_level: LEVEL,
             checks: StateChecks::default(),
             encoding: Encoding::Thread,
         }
@@ -77,9 +77,9 @@ impl StateMachine {
 
     /// Sets the highest level that the machine applies.
     #[must_use]
-    pub fn knowing(self, level: u32) -> Self {
+    pub fn with_max_level(self, level: u32) -> Self {
         Self {
-            knows: level,
+            max_level: level,
             ..self
         }
     }
@@ -119,7 +119,7 @@ impl Machine for StateMachine {
             Err(error) => panic!("entry {index} of the log cannot be applied: {error}"),
         };
         if let Command::RaiseLevel { level } = stamped.command {
-            known(level, self.knows)?;
+            check_level(level, self.max_level)?;
         }
         let mut state = self.state.write();
         let before = state.clock();
@@ -128,7 +128,7 @@ impl Machine for StateMachine {
         if self.checks.is_due(before, at) {
             let copy = state.clone();
             drop(state);
-            self.checks.look(index, copy, self.encoding);
+            self.checks.run(index, copy, self.encoding);
         }
         Ok(Box::new(AppliedCommand {
             revision: index,
@@ -144,7 +144,7 @@ impl Machine for StateMachine {
     }
 
     fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError> {
-        let restored = restore(source, self.knows)?;
+        let restored = restore(source, self.max_level)?;
         let mut state = self.state.write();
         *state = restored;
         Ok(())
@@ -160,7 +160,7 @@ impl Machine for StateMachine {
     }
 }
 
-/// The state as it was, to be written out on another thread.
+/// A point-in-time copy of the state, to be encoded on another thread.
 #[derive(Debug)]
 pub struct StateImage(pub State);
 
@@ -174,25 +174,28 @@ impl Image for StateImage {
     }
 }
 
-fn known(level: u32, known: u32) -> Result<(), TooNew> {
-    if level > known {
-        return Err(TooNew { level, known });
+fn check_level(level: u32, max_level: u32) -> Result<(), TooNew> {
+    if level > max_level {
+        return Err(TooNew {
+            level,
+            known: max_level,
+        });
     }
     Ok(())
 }
 
-fn restore(source: &mut dyn Read, knows: u32) -> Result<State, RestoreError> {
+fn restore(source: &mut dyn Read, max_level: u32) -> Result<State, RestoreError> {
     let mut failed: Option<RestoreError> = None;
     let parts = format::PartsReader::new(source).map_while(|part| {
         let read = part.map_err(|error| RestoreError::Content(error.to_string()));
         // The meta record comes first, so the level is checked before any newer record is read.
-        let judged = read.and_then(|part| {
+        let checked = read.and_then(|part| {
             if let Part::Meta(meta) = &part {
-                known(meta.level, knows)?;
+                check_level(meta.level, max_level)?;
             }
             Ok(part)
         });
-        judged.map_err(|error| failed = Some(error)).ok()
+        checked.map_err(|error| failed = Some(error)).ok()
     });
     let restored = State::from_parts(parts);
     if let Some(failed) = failed {

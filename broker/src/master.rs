@@ -58,7 +58,7 @@ pub trait ApplyObserver: Send {
     fn complete(&mut self, state: &mete_state::State, revision: u64);
 
     /// Whether this master leads during the next batch.
-    fn set_leading(&mut self, _leads: bool) {}
+    fn set_leading(&mut self, _is_leader: bool) {}
 
     /// A snapshot has replaced the whole state.
     fn restored(&mut self, state: &mete_state::State, revision: u64);
@@ -78,7 +78,7 @@ pub struct Counters {
     /// Events taken in.
     pub events: u64,
     /// The largest number of events in one iteration.
-    pub most_events: u64,
+    pub max_events: u64,
     /// Times that a leader became known.
     pub leader_changes: u64,
 }
@@ -125,15 +125,15 @@ struct Clock {
 }
 
 impl Clock {
-    fn now(&mut self, wall: Timestamp, monotonic: Monotonic, least: Timestamp) -> Now {
+    fn now(&mut self, wall: Timestamp, monotonic: Monotonic, floor: Timestamp) -> Now {
         let at = match self.last {
-            None => wall.max(least),
-            Some((last, when)) => {
-                let passed = monotonic.since(when);
-                let plain = last.0.saturating_add(passed);
-                let ahead = wall.0.saturating_sub(plain);
+            None => wall.max(floor),
+            Some((last, last_monotonic)) => {
+                let passed = monotonic.since(last_monotonic);
+                let expected = last.0.saturating_add(passed);
+                let ahead = wall.0.saturating_sub(expected);
                 let catch_up = ahead.min(passed.saturating_mul(MAX_CATCH_UP_RATE));
-                Timestamp(plain.saturating_add(catch_up)).max(least)
+                Timestamp(expected.saturating_add(catch_up)).max(floor)
             }
         };
         self.last = Some((at, monotonic));
@@ -142,8 +142,8 @@ impl Clock {
 }
 
 impl Master {
-    /// Starts on an open store: everything that was committed is applied when this returns, and a
-    /// master that is alone leads.
+    /// Starts on an open store. On return, all committed entries are applied and a single master is
+    /// the leader.
     ///
     /// # Errors
     /// [`replica::OpenError`]; the process should end with it.
@@ -154,7 +154,7 @@ impl Master {
         advertised: String,
     ) -> Result<Self, replica::OpenError> {
         let machine = StateMachine::founding(&config.masters)
-            .knowing(config.level)
+            .with_max_level(config.level)
             .encoding(config.replica.encoding);
         let (state, checks) = (machine.shared(), machine.checks());
         let mut settings = config.replica.clone();
@@ -228,8 +228,8 @@ impl Master {
             events,
         } = turn;
         self.count_turn(events.len());
-        let least = self.read_state(mete_state::State::clock);
-        let now = self.clock.now(wall, monotonic, least);
+        let floor = self.read_state(mete_state::State::clock);
+        let now = self.clock.now(wall, monotonic, floor);
         self.update_leadership(self.replica.standing(), now);
         self.take_events(events, now);
         self.on_time(now);
@@ -294,7 +294,7 @@ impl Master {
         let counters = &mut self.counters;
         counters.turns = counters.turns.saturating_add(1);
         counters.events = counters.events.saturating_add(events);
-        counters.most_events = counters.most_events.max(events);
+        counters.max_events = counters.max_events.max(events);
     }
 
     fn take_events(&mut self, events: Vec<Event>, now: Now) {
@@ -303,7 +303,7 @@ impl Master {
         for event in events {
             #[expect(clippy::wildcard_enum_match_arm, reason = "the leader takes the rest")]
             match event {
-                Event::Query(look) => (look.0)(self),
+                Event::Query(query) => (query.0)(self),
                 Event::Stop => self.begin_to_stop(now),
                 Event::Peer(peer) => self.take_peer(peer, now),
                 Event::Call { .. } if self.leader.is_some() => {
@@ -342,22 +342,24 @@ impl Master {
 
     /// The leader's node id and term; `None` if it is silent or its address is unknown.
     #[must_use]
-    pub fn led_by(&self) -> Option<(u64, u64)> {
-        let standing = self.replica.standing();
-        let own = self.replica.identity().node;
+    pub fn leader_and_term(&self) -> Option<(u64, u64)> {
+        let status = self.replica.standing();
+        let own_id = self.replica.identity().node;
         let now = self.now().monotonic;
-        let is_there = |node: &u64| match &self.leader {
-            Some(_) => *node == own,
-            None => self.peers.is_heard(*node, now) && self.peers.address(*node).is_some(),
+        let is_reachable = |node: &u64| match &self.leader {
+            Some(_) => *node == own_id,
+            None => {
+                self.peers.has_recent_contact(*node, now) && self.peers.address(*node).is_some()
+            }
         };
-        let node = standing.leader.filter(is_there)?;
-        Some((node, standing.term))
+        let node = status.leader.filter(is_reachable)?;
+        Some((node, status.term))
     }
 
     /// Where clients find the leader.
     #[must_use]
-    pub fn leads(&self) -> KnownLeader {
-        let Some((node, term)) = self.led_by() else {
+    pub fn known_leader(&self) -> KnownLeader {
+        let Some((node, term)) = self.leader_and_term() else {
             return KnownLeader::Nobody;
         };
         let address = self.peers.address(node).unwrap_or_default().to_owned();
@@ -369,12 +371,12 @@ impl Master {
 
     /// A redirect to the leader, if another master leads. A silent leader may be dead, so callers
     /// wait for the election instead.
-    fn led_elsewhere(&self, now: Now) -> Option<Refusal> {
-        let standing = self.replica.standing();
-        let node = standing.leader?;
+    fn redirect_to_leader(&self, now: Now) -> Option<Refusal> {
+        let status = self.replica.standing();
+        let node = status.leader?;
         let is_other = node != self.replica.identity().node;
-        let is_there = is_other && self.peers.is_heard(node, now.monotonic);
-        is_there.then(|| self.not_leader(Some(node), standing.term))
+        let is_reachable = is_other && self.peers.has_recent_contact(node, now.monotonic);
+        is_reachable.then(|| self.not_leader(Some(node), status.term))
     }
 
     /// Redirects the queued calls once another master leads.
@@ -382,7 +384,7 @@ impl Master {
         if self.held.is_empty() || self.leader.is_some() {
             return;
         }
-        if let Some(refusal) = self.led_elsewhere(now) {
+        if let Some(refusal) = self.redirect_to_leader(now) {
             for (_, event, _) in self.held.drain(..) {
                 self.outputs.extend(leader::refuse_event(event, &refusal));
             }
@@ -391,14 +393,14 @@ impl Master {
 
     /// Queues an event until a leader is elected, or redirects it to the leader.
     fn hold(&mut self, event: Event, now: Now) {
-        if let Some(refusal) = self.led_elsewhere(now) {
+        if let Some(refusal) = self.redirect_to_leader(now) {
             self.outputs.extend(leader::refuse_event(event, &refusal));
         } else if leader::may_be_held(&event) {
-            let room = self.held_bytes.take(event.bytes());
-            match room.filter(|_| self.held.len() < MAX_HELD) {
-                Some(room) => {
+            let permit = self.held_bytes.take(event.bytes());
+            match permit.filter(|_| self.held.len() < MAX_HELD) {
+                Some(permit) => {
                     let until = now.monotonic.after(self.timing.hold.0);
-                    self.held.push_back((until, event, room));
+                    self.held.push_back((until, event, permit));
                 }
                 None => {
                     let detail =
@@ -451,9 +453,9 @@ impl Master {
         let (progress, more) = self
             .replica
             .step(input, &mut |outgoing| peers.send(outgoing))?;
-        if let Some(took) = self.replica.take_flush_time() {
-            FSYNC_DURATION.observe(&[], took);
-            self.health.flushed(took, now);
+        if let Some(elapsed) = self.replica.take_flush_time() {
+            FSYNC_DURATION.observe(&[], elapsed);
+            self.health.flushed(elapsed, now);
         }
         self.handle_progress(progress, now);
         Ok(more)
@@ -470,8 +472,8 @@ impl Master {
             }
         }
         // Begin or end the term before answering anything.
-        if let Some(standing) = progress.standing {
-            self.update_leadership(standing, now);
+        if let Some(status) = progress.status {
+            self.update_leadership(status, now);
         }
         if progress.members.is_some() {
             self.check_own_membership();
@@ -563,38 +565,38 @@ impl Master {
 
     /// Begins a term once this master leads and has applied all earlier entries, and ends it on
     /// step-down.
-    fn update_leadership(&mut self, standing: RaftStatus, now: Now) {
-        self.log_leader(standing);
-        let leads = standing.ready;
+    fn update_leadership(&mut self, status: RaftStatus, now: Now) {
+        self.log_leader(status);
+        let is_leader = status.ready;
         let is_same = self
             .leader
             .as_ref()
-            .is_some_and(|leader| leader.term() == standing.term);
-        if leads && is_same {
+            .is_some_and(|leader| leader.term() == status.term);
+        if is_leader && is_same {
             return;
         }
         if let Some(leader) = self.leader.take() {
             tracing::info!(term = leader.term(), "stepped down as leader");
-            let address = standing.leader.and_then(|node| self.peers.address(node));
+            let address = status.leader.and_then(|node| self.peers.address(node));
             self.outputs.extend(leader.end(Leader {
                 address: address.unwrap_or_default().to_owned(),
-                term: standing.term,
+                term: status.term,
             }));
         }
-        if !leads {
+        if !is_leader {
             return;
         }
-        tracing::info!(term = standing.term, "became leader");
+        tracing::info!(term = status.term, "became leader");
         let mut leader = {
             let state = self.state.read();
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());
-            LeaderTerm::begin(standing.term, self.timing, mint, advertised, &state, now)
+            LeaderTerm::begin(status.term, self.timing, mint, advertised, &state, now)
         };
         leader.set_masters(self.peers.addresses());
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
-        // Handle the queued events. Skip calls whose caller has gone, because it may have been told
-        // elsewhere that nothing was done.
+        // Handle the queued events. Skip calls whose caller has gone, because another master may
+        // have replied that nothing was done.
         let is_left =
             |event: &Event| matches!(event, Event::Call { reply, .. } if reply.is_closed());
         let held = std::mem::take(&mut self.held).into_iter();
@@ -612,8 +614,8 @@ impl Master {
     }
 
     /// Reads the applied state.
-    pub fn read_state<T>(&self, look: impl FnOnce(&mete_state::State) -> T) -> T {
-        look(&self.state.read())
+    pub fn read_state<T>(&self, query: impl FnOnce(&mete_state::State) -> T) -> T {
+        query(&self.state.read())
     }
 
     /// The applied state, shared with readers.
@@ -622,7 +624,7 @@ impl Master {
         Arc::clone(&self.state)
     }
 
-    /// The present term, if this master leads.
+    /// The current term, if this master leads.
     #[must_use]
     pub fn leader(&self) -> Option<&LeaderTerm> {
         self.leader.as_ref()

@@ -46,15 +46,15 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
     });
     let cluster = Mutex::new(ClusterMetrics::default());
     let source = metrics::source(move |samples| {
-        let (own, leads) = scraper
+        let (local, is_leader) = scraper
             .read(|it| (of_master(it), it.leader().is_some()))
             .unwrap_or_default();
-        samples.extend(own);
+        samples.extend(local);
         samples.gauge(
             "raft_is_leader",
             "Whether this master leads",
             &[],
-            leads.into(),
+            is_leader.into(),
         );
         for cause in Cause::ALL {
             let (help, count) = (
@@ -63,14 +63,14 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
             );
             samples.counter("reclaims", help, &[("cause", cause.name())], count as f64);
         }
-        if leads {
+        if is_leader {
             samples.extend(cluster.lock().collect(&scraper));
         } else {
             *cluster.lock() = ClusterMetrics::default();
         }
     });
     let check = metrics::readiness(move || {
-        let problem = prober.read(|master| match master.led_by() {
+        let problem = prober.read(|master| match master.leader_and_term() {
             None => Err("there is no leader"),
             Some(_) if master.replica().space_low() => Err("the disk is nearly full"),
             Some(_) => Ok(()),

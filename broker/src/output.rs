@@ -12,7 +12,7 @@ use crate::event::{PeerHealth, ReplyTo, SubscribeTo};
 use crate::replica::Outgoing;
 use crate::request::{Refusal, Reply};
 
-/// One thing for the driver to carry out.
+/// An action for the driver to perform.
 #[derive(Debug)]
 pub enum Output {
     /// The answer to a call.
@@ -29,12 +29,12 @@ pub enum Output {
         /// The framework's id, or why not.
         answer: Result<FrameworkId, Refusal>,
     },
-    /// A received snapshot was taken in, or found out of date.
+    /// A received snapshot was installed or was obsolete.
     SnapshotTaken {
         /// The waiting caller.
         to: oneshot::Sender<()>,
     },
-    /// This master was taken out of its cluster: the process ends.
+    /// This master was removed from its cluster, so the process ends.
     Removed {
         /// The peer that reported it; `None` if its own log did.
         by: Option<u64>,
@@ -49,7 +49,7 @@ pub trait Outlet: Send {
     /// One message or snapshot for another master.
     fn send(&mut self, outgoing: Outgoing);
 
-    /// Where each master is dialled, by node id, this one included. Replaces what was known.
+    /// Replaces the addresses of all masters by node id, this one included.
     fn directory(&mut self, addresses: &BTreeMap<u64, String>);
 
     /// Sets the health that is reported to all peers.

@@ -51,12 +51,12 @@ pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a Status) -> Cow<'
     let Some((kill, ticket)) = kill.and_then(|kill| Some((kill, of_run(state, run)?))) else {
         return Cow::Borrowed(&status.message);
     };
-    let own = status.message.as_str();
-    let own = own.strip_prefix(&kill.reason).unwrap_or(own);
-    let own = own.strip_prefix(KILLED_ON_REQUEST).unwrap_or(own);
-    let mut text = match own.trim_start_matches("; ") {
+    let reported = status.message.as_str();
+    let reported = reported.strip_prefix(&kill.reason).unwrap_or(reported);
+    let reported = reported.strip_prefix(KILLED_ON_REQUEST).unwrap_or(reported);
+    let mut text = match reported.trim_start_matches("; ") {
         "" => format!("preempted by {ticket}"),
-        own => format!("preempted by {ticket}; {own}"),
+        reported => format!("preempted by {ticket}; {reported}"),
     };
     text.truncate(text.floor_char_boundary(STATUS_BYTES));
     Cow::Owned(text)

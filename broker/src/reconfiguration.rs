@@ -20,7 +20,7 @@ pub struct Peer {
     /// Its node id.
     pub node: u64,
     /// It has acknowledged something within the last second.
-    pub answers: bool,
+    pub reachable: bool,
     /// It has everything that the leader had a moment ago.
     pub caught_up: bool,
     /// Its log equals the leader's up to here.
@@ -28,16 +28,16 @@ pub struct Peer {
     /// The health that it reports.
     pub health: PeerHealth,
     /// Its state has diverged or violates an invariant.
-    pub doubtful: bool,
+    pub may_have_diverged: bool,
     /// It found no violation at the index where this master found one.
-    pub sounder: bool,
+    pub refutes_violation: bool,
 }
 
 /// The desired and the current membership, with the status of each peer.
 #[derive(Clone, Copy, Debug)]
 pub struct MembershipView<'a> {
     /// The leader's node id. The leader always counts as responding and caught up.
-    pub own: u64,
+    pub leader: u64,
     /// The desired membership.
     pub masters: &'a [Master],
     /// The current membership.
@@ -59,17 +59,17 @@ pub enum Step {
     Forget(u64),
 }
 
-/// Voters, how many of them answer, and how many a majority needs.
+/// The number of voters, and how many of them are reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
     /// Voters.
     pub voters: usize,
-    /// Voters that answer.
-    pub answering: usize,
+    /// Reachable voters.
+    pub reachable: usize,
 }
 
 impl Quorum {
-    /// How many a decision needs.
+    /// The size of a majority.
     #[must_use]
     pub fn needed(self) -> usize {
         self.voters / 2 + 1
@@ -78,23 +78,23 @@ impl Quorum {
     /// How many more may be lost.
     #[must_use]
     pub fn can_lose(self) -> usize {
-        self.answering.saturating_sub(self.needed())
+        self.reachable.saturating_sub(self.needed())
     }
 
     /// Whether a majority responds.
     #[must_use]
     pub fn holds(self) -> bool {
-        self.answering >= self.needed()
+        self.reachable >= self.needed()
     }
 }
 
 impl std::fmt::Display for Quorum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { voters, answering } = self;
+        let Self { voters, reachable } = self;
         let (needed, lose) = (self.needed(), self.can_lose());
         write!(
             f,
-            "{answering} of {voters} voters answer, {needed} are needed, can lose {lose}"
+            "{reachable} of {voters} voters answer, {needed} are needed, can lose {lose}"
         )
     }
 }
@@ -104,11 +104,11 @@ impl MembershipView<'_> {
     fn quorum(&self, voters: impl Iterator<Item = u64>) -> Quorum {
         let mut quorum = Quorum {
             voters: 0,
-            answering: 0,
+            reachable: 0,
         };
         for voter in voters {
             quorum.voters += 1;
-            quorum.answering += usize::from(self.answers(voter));
+            quorum.reachable += usize::from(self.reachable(voter));
         }
         quorum
     }
@@ -118,29 +118,29 @@ impl MembershipView<'_> {
         self.count(since, |voter| voter != node)
     }
 
-    /// The quorum of those who stay when `node` leaves too.
+    /// The quorum of the remaining voters if `node` leaves too.
     fn staying(&self, node: u64, since: u64) -> Quorum {
-        self.count(since, |voter| voter != node && !self.leaves(voter))
+        self.count(since, |voter| voter != node && !self.is_leaving(voter))
     }
 
     fn count(&self, since: u64, counts: impl Fn(u64) -> bool) -> Quorum {
         let mut quorum = Quorum {
             voters: 0,
-            answering: 0,
+            reachable: 0,
         };
         let voters = self.members.voters.iter().copied();
         for voter in voters.filter(|voter| counts(*voter)) {
-            // One whose disk is full answers, and acknowledges nothing.
-            let takes_part = |peer: &Peer| peer.answers && !peer.health.takes_no_entries;
-            let has = |peer: &Peer| takes_part(peer) && peer.matched >= since;
-            let acknowledges = voter == self.own || self.peer(voter).is_some_and(has);
+            // A peer with a full disk is reachable but acknowledges nothing.
+            let participates = |peer: &Peer| peer.reachable && !peer.health.takes_no_entries;
+            let has = |peer: &Peer| participates(peer) && peer.matched >= since;
+            let acknowledges = voter == self.leader || self.peer(voter).is_some_and(has);
             quorum.voters += 1;
-            quorum.answering += usize::from(acknowledges);
+            quorum.reachable += usize::from(acknowledges);
         }
         quorum
     }
 
-    /// The quorum as it is.
+    /// The current quorum.
     #[must_use]
     pub fn present(&self) -> Quorum {
         self.quorum(self.members.voters.iter().copied())
@@ -154,13 +154,13 @@ impl MembershipView<'_> {
         self.peers.iter().find(|peer| peer.node == node)
     }
 
-    fn answers(&self, node: u64) -> bool {
-        node == self.own || self.peer(node).is_some_and(|peer| peer.answers)
+    fn reachable(&self, node: u64) -> bool {
+        node == self.leader || self.peer(node).is_some_and(|peer| peer.reachable)
     }
 
     fn is_ready(&self, node: u64) -> bool {
         self.peer(node)
-            .is_some_and(|peer| peer.answers && peer.caught_up)
+            .is_some_and(|peer| peer.reachable && peer.caught_up)
     }
 
     /// The best voter to transfer leadership to. It must be staying and caught up; a sound state,
@@ -169,59 +169,65 @@ impl MembershipView<'_> {
     pub fn transferee(&self) -> Option<u64> {
         self.transferees().min_by_key(|voter| {
             let health = self.health(*voter);
-            let doubtful = self.is_doubtful(*voter);
-            (doubtful, health.space_low, health.disk_slow)
+            let may_have_diverged = self.may_have_diverged(*voter);
+            (may_have_diverged, health.space_low, health.disk_slow)
         })
     }
 
     /// The best transferee, if its state is not suspect.
     #[must_use]
-    pub fn sound_transferee(&self) -> Option<u64> {
+    pub fn consistent_transferee(&self) -> Option<u64> {
         self.transferee()
-            .filter(|transferee| !self.is_doubtful(*transferee))
+            .filter(|transferee| !self.may_have_diverged(*transferee))
     }
 
     /// A transferee that found no violation where this master found one.
     #[must_use]
-    pub fn sounder_transferee(&self) -> Option<u64> {
-        let is_sounder = |transferee: &u64| self.peer(*transferee).is_some_and(|peer| peer.sounder);
+    pub fn refuting_transferee(&self) -> Option<u64> {
+        let refutes_violation = |transferee: &u64| {
+            self.peer(*transferee)
+                .is_some_and(|peer| peer.refutes_violation)
+        };
         let transferees = self
             .transferees()
-            .filter(|transferee| !self.is_doubtful(*transferee));
+            .filter(|transferee| !self.may_have_diverged(*transferee));
         transferees
-            .filter(is_sounder)
+            .filter(refutes_violation)
             .min_by_key(|transferee| self.health(*transferee).space_low)
     }
 
     /// The best transferee, if its state is not suspect and it has disk space.
     #[must_use]
-    pub fn roomy_transferee(&self) -> Option<u64> {
-        let transferee = self.sound_transferee();
+    pub fn transferee_with_space(&self) -> Option<u64> {
+        let transferee = self.consistent_transferee();
         transferee.filter(|transferee| !self.health(*transferee).space_low)
     }
 
-    /// A healthy transferee whose flushes are much faster than `own` microseconds.
+    /// A healthy transferee whose flushes are much faster than `own_flush_us` microseconds.
     #[must_use]
-    pub fn quicker_transferee(&self, own: u32) -> Option<u64> {
-        let is_quicker = |transferee: &u64| {
+    pub fn faster_transferee(&self, own_flush_us: u32) -> Option<u64> {
+        let is_faster = |transferee: &u64| {
             let PeerHealth {
                 space_low,
                 disk_slow,
                 flush_us,
                 ..
             } = self.health(*transferee);
-            let known = flush_us > 0;
-            !space_low && !disk_slow && known && flush_us.saturating_mul(MIN_SPEEDUP) <= own
+            let is_measured = flush_us > 0;
+            !space_low
+                && !disk_slow
+                && is_measured
+                && flush_us.saturating_mul(MIN_SPEEDUP) <= own_flush_us
         };
         let transferees = self
             .transferees()
-            .filter(|transferee| !self.is_doubtful(*transferee));
-        let transferees = transferees.filter(is_quicker);
+            .filter(|transferee| !self.may_have_diverged(*transferee));
+        let transferees = transferees.filter(is_faster);
         transferees.min_by_key(|transferee| self.health(*transferee).flush_us)
     }
 
-    fn is_doubtful(&self, node: u64) -> bool {
-        self.peer(node).is_some_and(|peer| peer.doubtful)
+    fn may_have_diverged(&self, node: u64) -> bool {
+        self.peer(node).is_some_and(|peer| peer.may_have_diverged)
     }
 
     fn health(&self, node: u64) -> PeerHealth {
@@ -230,11 +236,13 @@ impl MembershipView<'_> {
 
     fn transferees(&self) -> impl Iterator<Item = u64> {
         let voters = self.members.voters.iter().copied();
-        voters.filter(|voter| *voter != self.own && !self.leaves(*voter) && self.is_ready(*voter))
+        voters.filter(|voter| {
+            *voter != self.leader && !self.is_leaving(*voter) && self.is_ready(*voter)
+        })
     }
 
     /// Whether the master is marked as leaving, or its replacement is already a voter.
-    fn leaves(&self, node: u64) -> bool {
+    fn is_leaving(&self, node: u64) -> bool {
         let mut masters = self.masters.iter();
         masters.any(|master| {
             let leaving = master.node == node && master.seat == DesiredMembership::Leaving;
@@ -245,48 +253,48 @@ impl MembershipView<'_> {
 
 /// The next step, or `None` if the membership is as desired or has to wait.
 #[must_use]
-pub fn next_step(facts: &MembershipView<'_>) -> Option<Step> {
-    if facts.members.changing {
-        return facts.stuck.then_some(Step::Change(Change::Settle));
+pub fn next_step(view: &MembershipView<'_>) -> Option<Step> {
+    if view.members.changing {
+        return view.stuck.then_some(Step::Change(Change::Settle));
     }
-    let mut masters = facts.masters.iter();
-    masters.find_map(|master| step_of(facts, master))
+    let mut masters = view.masters.iter();
+    masters.find_map(|master| step_of(view, master))
 }
 
-fn step_of(facts: &MembershipView<'_>, master: &Master) -> Option<Step> {
-    let (node, members) = (master.node, facts.members);
-    let (votes, leaves) = (members.voters.contains(&node), facts.leaves(node));
+fn step_of(view: &MembershipView<'_>, master: &Master) -> Option<Step> {
+    let (node, members) = (master.node, view.members);
+    let (votes, is_removed) = (members.voters.contains(&node), view.is_leaving(node));
     if !members.has(node) {
-        return Some(if leaves {
+        return Some(if is_removed {
             Step::Forget(node)
         } else {
             Step::Change(Change::AddLearner(node))
         });
     }
-    if leaves && votes && node == facts.own {
-        return facts.transferee().map(Step::TransferLeadership);
+    if is_removed && votes && node == view.leader {
+        return view.transferee().map(Step::TransferLeadership);
     }
-    if leaves {
+    if is_removed {
         // Count only voters that have acknowledged the request to remove it.
-        let safe = !votes || facts.acknowledged(node, master.revision).holds();
+        let safe = !votes || view.acknowledged(node, master.revision).holds();
         return safe.then_some(Step::Change(Change::Remove(node)));
     }
-    if votes || master.seat != DesiredMembership::Voter || !facts.is_ready(node) {
+    if votes || master.seat != DesiredMembership::Voter || !view.is_ready(node) {
         return None;
     }
     let replaces = Some(master.replaces).filter(|other| members.voters.contains(other));
-    let other_leads = replaces.filter(|other| *other != facts.own);
-    if let Some(leaves) = other_leads {
-        let enters = node;
-        return Some(Step::Change(Change::Replace { enters, leaves }));
+    let replaced_follower = replaces.filter(|other| *other != view.leader);
+    if let Some(removed) = replaced_follower {
+        let promoted = node;
+        return Some(Step::Change(Change::Replace { promoted, removed }));
     }
-    // The leader cannot go in the same step: it hands over first, if there is anybody else.
+    // The leader cannot leave in the same step. It first transfers leadership, if it can.
     if replaces.is_some()
-        && let Some(transferee) = facts.transferee()
+        && let Some(transferee) = view.transferee()
     {
         return Some(Step::TransferLeadership(transferee));
     }
-    let safe = facts.with(node).holds();
+    let safe = view.with(node).holds();
     safe.then_some(Step::Change(Change::Promote(node)))
 }
 
@@ -295,74 +303,79 @@ fn step_of(facts: &MembershipView<'_>, master: &Master) -> Option<Step> {
 pub struct MemberReport<'a> {
     /// Its node id.
     pub node: u64,
-    /// Where it is dialled; empty where that is not known.
+    /// Its address; empty if unknown.
     pub address: &'a str,
     /// The highest level its release knows.
     pub level: u32,
     /// The random id of its store; 0 if unknown.
-    pub birth: u64,
+    pub store_id: u64,
 }
 
 /// The commands that bring the state up to date with the masters' reports: addresses, store ids and
-/// the level that all members support. `level` is the state's level, and `said` includes the
-/// leader's own report.
+/// the level that all members support. `level` is the state's level, and `reports` includes the
+/// leader's own.
 #[must_use]
 pub fn corrections(
-    facts: &MembershipView<'_>,
-    said: &[MemberReport<'_>],
+    view: &MembershipView<'_>,
+    reports: &[MemberReport<'_>],
     level: u32,
 ) -> Vec<Command> {
-    let record = |node: u64| facts.masters.iter().find(|master| master.node == node);
-    let corrected = |said: &MemberReport<'_>| {
-        let record = record(said.node);
-        let own = said.node == facts.own && facts.members.has(said.node);
+    let record = |node: u64| view.masters.iter().find(|master| master.node == node);
+    let corrected = |report: &MemberReport<'_>| {
+        let record = record(report.node);
+        let is_self = report.node == view.leader && view.members.has(report.node);
         let (is_new, moved) = match record {
-            None => (own, false),
-            Some(record) => (false, record.address != said.address),
+            None => (is_self, false),
+            Some(record) => (false, record.address != report.address),
         };
         // Set only the address: an operator's change of the desired status may be in flight.
-        (!said.address.is_empty() && (is_new || moved)).then(|| {
+        (!report.address.is_empty() && (is_new || moved)).then(|| {
             Command::SetMaster(SetMaster {
-                node: said.node,
-                address: Some(said.address.to_owned()),
+                node: report.node,
+                address: Some(report.address.to_owned()),
                 seat: is_new.then_some(DesiredMembership::Voter),
                 replaces: None,
                 birth: None,
-                actor: format!("master {}", said.node),
+                actor: format!("master {}", report.node),
             })
         })
     };
     // Recording the store id bars any other store from using this node id. A joining master that
     // holds nothing may still start over (`repeated_join`), and a single master has no peer to
     // check it.
-    let born = |said: &MemberReport<'_>| {
-        let unknown = record(said.node).is_some_and(|record| record.birth == 0);
-        let votes = facts.members.voters.contains(&said.node);
-        let holds = votes || facts.peer(said.node).is_some_and(|peer| peer.matched > 0);
-        let others = !facts.members.is_alone(facts.own);
-        (unknown && holds && others && said.birth != 0).then(|| {
+    let record_store_id = |report: &MemberReport<'_>| {
+        let unknown = record(report.node).is_some_and(|record| record.birth == 0);
+        let votes = view.members.voters.contains(&report.node);
+        let has_log = votes || view.peer(report.node).is_some_and(|peer| peer.matched > 0);
+        let others = !view.members.is_alone(view.leader);
+        (unknown && has_log && others && report.store_id != 0).then(|| {
             Command::SetMaster(SetMaster {
-                node: said.node,
+                node: report.node,
                 address: None,
                 seat: None,
                 replaces: None,
-                birth: Some(said.birth),
-                actor: format!("master {}", said.node),
+                birth: Some(report.store_id),
+                actor: format!("master {}", report.node),
             })
         })
     };
-    let mut commands: Vec<Command> = said.iter().filter_map(corrected).collect();
-    commands.extend(said.iter().filter_map(born));
-    let members = facts.members.voters.iter().chain(&facts.members.learners);
+    let mut commands: Vec<Command> = reports.iter().filter_map(corrected).collect();
+    commands.extend(reports.iter().filter_map(record_store_id));
+    let members = view.members.voters.iter().chain(&view.members.learners);
     let levels = members.map(|node| {
         // A member that has not reported its level may run the oldest release.
-        let said = said.iter().find(|said| said.node == *node);
-        said.map_or(0, |said| said.level)
+        let report = reports.iter().find(|report| report.node == *node);
+        report.map_or(0, |report| report.level)
     });
-    let known = levels.min().unwrap_or(0);
-    if known > level {
+    let common_level = levels.min().unwrap_or(0);
+    if common_level > level {
         // Raise the level first, because an early request to a new cluster may need it.
-        commands.insert(0, Command::RaiseLevel { level: known });
+        commands.insert(
+            0,
+            Command::RaiseLevel {
+                level: common_level,
+            },
+        );
     }
     commands
 }
@@ -372,11 +385,11 @@ pub fn corrections(
 ///
 /// # Errors
 /// A message with the voter counts.
-pub fn may_leave(facts: &MembershipView<'_>, node: u64) -> Result<(), String> {
-    if !facts.members.voters.contains(&node) {
+pub fn may_leave(view: &MembershipView<'_>, node: u64) -> Result<(), String> {
+    if !view.members.voters.contains(&node) {
         return Ok(());
     }
-    let after = facts.staying(node, 0);
+    let after = view.staying(node, 0);
     if after.voters == 0 {
         return Err(format!(
             "master {node} is the last remaining voter, and a cluster needs at least one"
@@ -385,11 +398,11 @@ pub fn may_leave(facts: &MembershipView<'_>, node: u64) -> Result<(), String> {
     if after.holds() {
         return Ok(());
     }
-    let staying = facts.members.voters.iter().filter(|voter| **voter != node);
-    let (answering, silent): (Vec<u64>, Vec<u64>) =
-        staying.copied().partition(|voter| facts.answers(*voter));
-    let full = answering.into_iter();
-    let full = full.filter(|voter| facts.health(*voter).takes_no_entries);
+    let staying = view.members.voters.iter().filter(|voter| **voter != node);
+    let (reachable, silent): (Vec<u64>, Vec<u64>) =
+        staying.copied().partition(|voter| view.reachable(*voter));
+    let full = reachable.into_iter();
+    let full = full.filter(|voter| view.health(*voter).takes_no_entries);
     let list = |nodes: Vec<u64>| {
         let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
         nodes.join(", ")
@@ -403,7 +416,7 @@ pub fn may_leave(facts: &MembershipView<'_>, node: u64) -> Result<(), String> {
         "without master {node} there are {} voters of which {} can commit ({}), and {} are \
          needed; repair or remove the others first",
         after.voters,
-        after.answering,
+        after.reachable,
         missing.join("; "),
         after.needed(),
     ))
@@ -415,20 +428,20 @@ pub fn may_leave(facts: &MembershipView<'_>, node: u64) -> Result<(), String> {
 /// # Errors
 /// A message, if that master may have voted or acknowledged entries.
 pub fn repeated_join(
-    facts: &MembershipView<'_>,
+    view: &MembershipView<'_>,
     address: &str,
     replaces: u64,
 ) -> Result<Option<u64>, String> {
-    let mut masters = facts.masters.iter();
-    let Some(known) = masters.find(|master| master.address == address) else {
+    let mut masters = view.masters.iter();
+    let Some(existing) = masters.find(|master| master.address == address) else {
         return Ok(None);
     };
-    let node = known.node;
+    let node = existing.node;
     if node == replaces {
         return Ok(None);
     }
-    let held = facts.peer(node).is_some_and(|peer| peer.matched > 0);
-    if node == facts.own || facts.members.voters.contains(&node) || held {
+    let has_log = view.peer(node).is_some_and(|peer| peer.matched > 0);
+    if node == view.leader || view.members.voters.contains(&node) || has_log {
         return Err(format!(
             "{address} is the address of master {node}, which holds part of the log: if its disk \
              is lost, join with --replaces m{node}; otherwise remove m{node} first"

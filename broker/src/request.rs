@@ -17,7 +17,7 @@ pub enum Request {
     Framework {
         /// Identity, fence, order, repeat protection.
         caller: Caller,
-        /// What it wants.
+        /// The requested action.
         action: FrameworkAction,
     },
     /// An operator's change of the replicated state.
@@ -27,7 +27,7 @@ pub enum Request {
         /// Check everything, change nothing.
         dry_run: bool,
     },
-    /// An operator takes back outstanding offers. Nothing is logged.
+    /// An operator rescinds outstanding offers. Nothing is logged.
     RescindOffers {
         /// The offers.
         offers: Vec<OfferId>,
@@ -72,62 +72,62 @@ pub enum FrameworkAction {
     Accept(Accept),
     /// Launches without an offer.
     Grant(Grant),
-    /// Offers given back.
+    /// Declines offers.
     Decline {
-        /// Which.
+        /// The offers.
         offers: Vec<OfferId>,
         /// For `mete why`.
         reason: String,
-        /// How long what they carried stays hidden.
+        /// How long their resources are not offered again.
         refuse: Refuse,
     },
     /// Roles suppressed or revived; empty = all of the framework.
     Suppress {
-        /// Which.
+        /// The roles.
         roles: Vec<RolePath>,
         /// True = suppress, false = revive.
         suppressed: bool,
     },
-    /// New settings, whole.
+    /// Replaces the framework's settings.
     UpdateFramework {
-        /// All of them.
+        /// The complete settings.
         settings: FrameworkSettings,
     },
-    /// Runs to be ended.
+    /// Kills runs.
     Kill {
-        /// Which.
+        /// The runs.
         runs: Vec<RunId>,
         /// SIGTERM to SIGKILL; `None` = the spec's.
         grace: Option<Span>,
         /// The reason to display.
         reason: String,
     },
-    /// Another time limit for running tasks.
+    /// Changes the time limit of running tasks.
     RecordTimeLimit {
-        /// Which runs.
+        /// The runs.
         runs: Vec<RunId>,
         /// From the start of each; `None` = no limit, or an unknown one.
         limit: Option<Span>,
         /// New values for labels that they have.
         labels: BTreeMap<String, String>,
     },
-    /// Another size for a run.
+    /// Resizes a run.
     Resize {
-        /// Which.
+        /// The run.
         run: RunId,
-        /// All of its size.
+        /// Its new total size.
         size: Box<Size>,
     },
     /// The framework's answer to a preemption ticket.
     AnswerReclaim {
-        /// Which.
+        /// The ticket.
         ticket: TicketId,
         /// The answer.
         said: AnswerKind,
     },
     /// Statuses that have been handled.
     Acknowledge {
-        /// Run and the sequence up to which.
+        /// Each run with the highest sequence number handled.
         items: Vec<(RunId, u64)>,
     },
     /// Records of the store, all or nothing.
@@ -137,7 +137,7 @@ pub enum FrameworkAction {
         /// To delete.
         deletes: Vec<StoreDelete>,
     },
-    /// The end of the framework.
+    /// Removes the framework.
     Teardown,
     /// A read barrier: checks the caller's incarnation, then answers [`Reply::ReadAt`].
     Read,
@@ -148,13 +148,13 @@ pub enum FrameworkAction {
 pub struct Accept {
     /// At least one, all of one role, and of one agent or one bundle.
     pub offers: Vec<OfferId>,
-    /// What to launch; may be empty (everything is given back).
+    /// The launches. If empty, all offers are released.
     pub launches: Vec<AcceptLaunch>,
     /// False: one refused launch refuses all.
     pub each_alone: bool,
-    /// Why what is not used is not used.
+    /// The reason for declining the unused resources.
     pub unused_reason: String,
-    /// How long what is not used stays hidden; `None` = it may be offered at once.
+    /// How long unused resources stay hidden; `None` = they may be offered at once.
     pub unused_refuse: Option<Refuse>,
 }
 
@@ -171,18 +171,18 @@ pub struct AcceptLaunch {
     pub resources: Resources,
     /// How it runs.
     pub spec: Arc<TaskSpec>,
-    /// Over the spec's environment.
+    /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
-    /// Over the spec's labels.
+    /// Overrides the spec's labels.
     pub labels: BTreeMap<String, String>,
-    /// A run whose place it takes.
+    /// The run that it replaces.
     pub replaces: Option<RunId>,
 }
 
 /// Launches on resources that the framework has chosen itself.
 #[derive(Clone, Debug)]
 pub struct Grant {
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// At least one; each names its agent.
     pub launches: Vec<AcceptLaunch>,
@@ -197,7 +197,7 @@ pub struct Grant {
 pub enum Refuse {
     /// Until the framework's demand in that role changes.
     UntilDemandChanges,
-    /// So long, at most [`MAX_DECLINE`].
+    /// For this duration, at most [`MAX_DECLINE`].
     For(Span),
     /// After a refused accept: [`MIN_BACKOFF`], or longer if the framework has many.
     Backoff,
@@ -205,7 +205,7 @@ pub enum Refuse {
     Release,
 }
 
-/// The fault of a call under the number of another.
+/// The error for a call that reuses the number of a different call.
 pub(crate) const REUSED_NUMBER: &str =
     "is the number of a different call; nothing was changed, use a new number";
 
@@ -230,7 +230,7 @@ impl Refuse {
 /// The answer to a call that was evaluated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The command applied at this revision, with this verdict. Of a dry run, and of a call that
+    /// The command applied at this revision, with this verdict. For a dry run or a call that
     /// changed nothing, the revision is the last applied one.
     Applied {
         /// Index of the log.
@@ -280,7 +280,7 @@ pub enum KnownLeader {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{rejection}")]
 pub struct Refusal {
-    /// Code, sentence, fields at fault.
+    /// The code, the message and the invalid fields.
     pub rejection: Rejection,
     /// For `NOT_LEADER`.
     pub leader: Option<Leader>,
@@ -289,7 +289,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal with a code and a sentence.
+    /// A refusal with a code and a message.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self::from(Rejection::new(code, detail))
@@ -303,9 +303,9 @@ impl Refusal {
 
     /// `BUSY` with a retry delay.
     #[must_use]
-    pub fn busy(detail: impl Into<String>, again_in: Span) -> Self {
+    pub fn busy(detail: impl Into<String>, retry_in: Span) -> Self {
         Self {
-            retry_after: Some(again_in),
+            retry_after: Some(retry_in),
             ..Self::new(Code::Busy, detail)
         }
     }

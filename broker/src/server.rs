@@ -44,7 +44,7 @@ use crate::security::host::Host;
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 use crate::transport::{Links, PeerContext};
 
-/// Events that one turn takes in: all of them share one flush.
+/// Maximum events per iteration. They share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;
 
 /// The connect timeout between masters. It is short, so that a dead address delays nothing.
@@ -63,9 +63,9 @@ pub struct Listeners {
 /// The clocks of a loop.
 #[derive(Clone, Copy, Debug)]
 pub enum Clocks {
-    /// The machine's.
+    /// The system clocks.
     Real,
-    /// The runtime's, counted from this point of the wall clock: for tests on virtual time.
+    /// The runtime's clock, starting at this wall time, for tests on virtual time.
     Virtual(Timestamp),
 }
 
@@ -137,22 +137,21 @@ impl Opened {
         self.master.connect(Box::new(links));
     }
 
-    /// All services of an open master, to be served on any number of listeners; `readers` make what takes
-    /// long to read.
+    /// All services of an open master, for any number of listeners. Long reads run on `readers`.
     #[must_use]
     pub fn routes(&self, readers: tokio::runtime::Handle) -> Routes {
         rpc::routes(&self.handle, None, &self.feed, readers)
     }
 }
 
-/// Opens the store and rebuilds the state. Blocks: not for a thread that serves.
+/// Opens the store and rebuilds the state. It blocks, so do not call it on a serving thread.
 pub fn open(config: &Config, mint: Box<dyn IdSource>) -> Result<Opened, RunError> {
     config.check()?;
     let store = open_store(config)?;
     open_on(config, store, mint)
 }
 
-/// The same on a store that is open already: for tests and simulators that keep the disk.
+/// Like [`open`], on an open store, for tests and simulators that own the disk.
 pub fn open_on(
     config: &Config,
     store: Box<dyn LogStore>,
@@ -175,7 +174,7 @@ pub fn open_on(
 /// founders must use the same settings and the same `cluster`.
 ///
 /// # Errors
-/// [`RunError`]: `STATE_DIRECTORY` when something is there already.
+/// [`RunError`]: `STATE_DIRECTORY` if the directory is in use.
 pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     config.check()?;
     let cluster = cluster.unwrap_or_else(|| RandomIds.uuid());
@@ -189,11 +188,11 @@ pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     Ok(cluster)
 }
 
-/// Makes an empty store for a master that joins a running cluster as `node`: everything else comes
-/// from the others.
+/// Creates an empty store for a master that joins a running cluster as `node`. The content is
+/// replicated from the leader.
 ///
 /// # Errors
-/// [`RunError`]: `STATE_DIRECTORY` when something is there already.
+/// [`RunError`]: `STATE_DIRECTORY` if the directory is in use.
 pub fn join(path: &Path, cluster: Uuid, node: u64) -> Result<(), RunError> {
     let settings = || Settings::new(path);
     drop(SledStore::found(settings(), cluster.into_bytes(), node)?);
@@ -317,7 +316,7 @@ async fn run_until(
             wait_for(ended.clone()),
         );
         servers.spawn_on(peers, &urgent.handle());
-        // Registered with this runtime as they come here.
+        // Connections are registered with this runtime as they arrive.
         let others = ReceiverStream::new(others).map(TcpStream::from_std);
         servers.spawn(serve(
             routes.clone(),
@@ -338,21 +337,21 @@ async fn run_until(
     // The loop ends every stream; then the servers have nothing to wait for.
     let joined = tokio::task::spawn_blocking(move || thread.join()).await;
     end.send_replace(true);
-    let farewell = async { while servers.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, farewell)
+    let drained = async { while servers.join_next().await.is_some() {} };
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained)
         .await
         .is_err()
     {
         tracing::warn!("aborted the calls that were still open at shutdown");
     }
-    how_it_ended(joined.ok().and_then(Result::ok), failed)
+    combine_results(joined.ok().and_then(Result::ok), failed)
 }
 
-/// What a served listener gives when it ends.
+/// The result of serving a listener.
 type Served = Result<Result<(), tonic::transport::Error>, tokio::task::JoinError>;
 
 /// Combines the results of the event loop (`None` if its thread failed) and of a listener.
-fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunError> {
+fn combine_results(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunError> {
     let internal = |detail: String| {
         let advice = "see the master's log";
         Err(RunError::new(Code::Internal, detail, advice))
@@ -360,10 +359,10 @@ fn how_it_ended(ended: Option<Ended>, failed: Option<Served>) -> Result<(), RunE
     match ended {
         Some(Ended::Stopped) => {}
         Some(Ended::Removed { by }) => {
-            let says = by.map_or_else(String::new, |by| format!(", according to master {by}"));
+            let source = by.map_or_else(String::new, |by| format!(", according to master {by}"));
             return Err(RunError::new(
                 Code::MasterRemoved,
-                format!("this master is not a member of its cluster any more{says}"),
+                format!("this master is not a member of its cluster any more{source}"),
                 "see the master's log for the reason, and mete help MASTER_REMOVED",
             ));
         }
@@ -426,11 +425,11 @@ impl Threads {
         Self::start("mete-readers", max_readers(), lower_priority)
     }
 
-    fn start(name: &str, count: usize, begins: fn()) -> Result<Self, RunError> {
+    fn start(name: &str, count: usize, on_start: fn()) -> Result<Self, RunError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(count)
             .thread_name(name)
-            .on_thread_start(begins)
+            .on_thread_start(on_start)
             .enable_all()
             .build();
         let detail = format!("cannot start the {name} threads");
@@ -446,7 +445,7 @@ impl Threads {
     /// Accepts connections on this runtime and separates peers from clients.
     fn sort(&self, listener: TcpListener) -> Result<Sorted, RunError> {
         let handle = self.handle();
-        let _here = handle.enter();
+        let _context = handle.enter();
         let listener = listener.into_std().and_then(TcpListener::from_std);
         let detail = "cannot move a listener to the peer thread";
         let listener = listener.map_err(|error| exhausted(Code::File, detail, error))?;
@@ -464,7 +463,7 @@ impl Drop for Threads {
 }
 
 async fn wait_for(mut ended: watch::Receiver<bool>) {
-    // A sender that is gone means the same.
+    // A dropped sender counts as the signal.
     let _ = ended.wait_for(|ended| *ended).await;
 }
 
@@ -502,11 +501,11 @@ pub fn spawn_thread(
         .enable_time()
         .build()
         .map_err(failed)?;
-    let (ends, ended) = oneshot::channel();
+    let (end_sender, ended) = oneshot::channel();
     let body = move || {
         let _end_with_a_panic = AbortOnPanic;
         // Dropping the sender signals that the loop has ended.
-        let _ends: oneshot::Sender<()> = ends;
+        let _end_sender: oneshot::Sender<()> = end_sender;
         let Opened { master, inlet, .. } = opened;
         match runtime.block_on(run_loop(master, inlet, Clocks::Real)) {
             Ok(ended) => ended,
@@ -520,16 +519,16 @@ pub fn spawn_thread(
     Ok((thread, ended))
 }
 
-/// Starts the loop as a task of the present runtime: for tests on virtual time.
+/// Starts the loop as a task of the current runtime: for tests on virtual time.
 ///
-/// The receiver gets the loop's end.
+/// The receiver gets the loop's result.
 #[must_use]
 pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<Ended, Fault>> {
     let (sender, ended) = oneshot::channel();
     let Opened { master, inlet, .. } = opened;
     tokio::spawn(async move {
         let result = run_loop(master, inlet, clocks).await;
-        // Whoever started it may not care.
+        // The caller may have dropped the receiver.
         drop(sender.send(result));
     });
     ended
@@ -543,7 +542,7 @@ pub async fn drive(opened: Opened, clocks: Clocks) -> Result<Ended, Fault> {
     run_loop(opened.master, opened.inlet, clocks).await
 }
 
-/// A panic of the loop ends the process: what it has in memory may not be what is on disk.
+/// Aborts the process if the loop panics, because memory may then disagree with the disk.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -567,8 +566,7 @@ fn end_process(fault: &Fault) -> ! {
     std::process::abort();
 }
 
-/// Drives the loop until [`Handle::stop`]: waits, gathers what came, does one turn, carries out
-/// what follows.
+/// Runs until [`Handle::stop`]: collects events, steps the master and handles its outputs.
 ///
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
@@ -580,12 +578,12 @@ pub async fn run_loop(
     let start = Instant::now();
     let mut ticks = tokio::time::interval(Duration::from(master.timing().tick));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut told = None;
+    let mut published = None;
     loop {
-        let led_by = master.led_by();
-        if led_by != told {
-            inlet.handle().publish_leader(master.leads());
-            told = led_by;
+        let leader_and_term = master.leader_and_term();
+        if leader_and_term != published {
+            inlet.handle().publish_leader(master.known_leader());
+            published = leader_and_term;
         }
         let mut events: Vec<Event> = Vec::new();
         let tick = tokio::select! {
@@ -596,7 +594,7 @@ pub async fn run_loop(
             }
             _ = inlet.receive(&mut events, MAX_EVENTS_PER_TURN) => false,
         };
-        inlet.take_notes(&mut events);
+        inlet.take_notices(&mut events);
         let since_start = start.elapsed();
         let turn = LoopInput {
             now: clocks.now(since_start),
@@ -605,20 +603,20 @@ pub async fn run_loop(
             events,
         };
         let mut ended = None;
-        master.step_into(turn, &mut |output| ended = carry_out(output).max(ended))?;
+        master.step_into(turn, &mut |output| ended = handle_output(output).max(ended))?;
         if let Some(ended) = ended {
             close(master)?;
             return Ok(ended);
         }
-        // On a runtime with one thread the others must get their turn.
+        // Let other tasks run on a single-threaded runtime.
         tokio::task::yield_now().await;
     }
 }
 
-/// Ends a master: everything is flushed, and whoever waits is answered.
+/// Flushes the log and answers all waiting callers.
 fn close(master: Master) -> Result<(), Fault> {
     for output in master.close()? {
-        carry_out(output);
+        handle_output(output);
     }
     Ok(())
 }
@@ -628,16 +626,16 @@ fn close(master: Master) -> Result<(), Fault> {
 pub enum Ended {
     /// It was asked to stop.
     Stopped,
-    /// This master was taken out of its cluster.
+    /// This master was removed from its cluster.
     Removed {
         /// The peer that reported it; `None` if its own log did.
         by: Option<u64>,
     },
 }
 
-/// Carries an output out; says so when the loop is to end.
-fn carry_out(output: Output) -> Option<Ended> {
-    // Whoever waited for an answer may have gone away: that is theirs to know.
+/// Handles one output, and reports whether the loop must end.
+fn handle_output(output: Output) -> Option<Ended> {
+    // Ignore send errors: the caller may have gone.
     match output {
         Output::Reply { to, answer } => drop(to.send(answer)),
         Output::Subscribed { to, answer } => drop(to.send(answer)),

@@ -24,7 +24,7 @@ const LIFETIME: Duration = Duration::from_secs(1);
 pub(crate) struct StateCache {
     newest: Arc<Mutex<Option<Arc<State>>>>,
     /// When the last copy was requested. Locked by the reader that requests the next one.
-    making: tokio::sync::Mutex<Option<Instant>>,
+    last_request: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl StateCache {
@@ -43,8 +43,8 @@ impl StateCache {
         if let Some(copy) = self.with(revision) {
             return Ok(copy);
         }
-        let mut last = self.making.lock().await;
-        // Somebody else may have had it made meanwhile.
+        let mut last = self.last_request.lock().await;
+        // Another reader may have made a copy meanwhile.
         if let Some(copy) = self.with(revision) {
             return Ok(copy);
         }
@@ -58,10 +58,10 @@ impl StateCache {
         Ok(copy)
     }
 
-    /// Keeps a copy for others, for a while.
+    /// Caches a copy for [`LIFETIME`].
     fn keep(&self, copy: &Arc<State>) {
         let before = self.newest.lock().replace(Arc::clone(copy));
-        // Freed without the lock: that may take longer than to copy it.
+        // Free it outside the lock, since that may take longer than copying it.
         drop(before);
         let (newest, copy) = (Arc::downgrade(&self.newest), Arc::downgrade(copy));
         tokio::spawn(async move {
@@ -69,7 +69,8 @@ impl StateCache {
             let Some(newest) = newest.upgrade() else {
                 return;
             };
-            let is_same = |kept: &mut Arc<State>| std::ptr::eq(Arc::as_ptr(kept), copy.as_ptr());
+            let is_same =
+                |cached: &mut Arc<State>| std::ptr::eq(Arc::as_ptr(cached), copy.as_ptr());
             let old = newest.lock().take_if(is_same);
             drop(old);
         });
@@ -91,21 +92,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn readers_share_a_copy_the_next_one_takes_its_time_and_none_stays() {
+    async fn copies_are_shared_throttled_and_expire() {
         let copies = StateCache::default();
-        let get = async |revision, made| {
-            let copy = copies.get(revision, async || Ok(state(made))).await;
+        let get = async |revision, copy_revision| {
+            let copy = copies
+                .get(revision, async || Ok(state(copy_revision)))
+                .await;
             copy.expect("it is made").revision()
         };
-        let began = Instant::now();
+        let started = Instant::now();
         assert_eq!(get(5, 7).await, 7);
         assert_eq!((get(0, 8).await, get(7, 8).await), (7, 7), "it is there");
-        assert_eq!(began.elapsed(), Duration::ZERO);
+        assert_eq!(started.elapsed(), Duration::ZERO);
 
-        // Two at once who need a newer one: one waits and has it made, both get it.
+        // Two concurrent readers need a newer copy: one makes it, and both get it.
         let (first, second) = tokio::join!(get(8, 9), get(9, 10));
         assert_eq!((first, second), (9, 9));
-        assert_eq!(began.elapsed(), MIN_INTERVAL);
+        assert_eq!(started.elapsed(), MIN_INTERVAL);
 
         let copy = copies.get(0, async || Ok(state(1))).await;
         let copy = Arc::downgrade(&copy.expect("it is there"));
@@ -116,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_cannot_be_given_a_copy_leaves_the_next_one_his_turn() {
+    async fn failed_copy_does_not_block_next_reader() {
         let copies = StateCache::default();
         let refused = async || Err(Refusal::busy("no", mete_model::Span(1)));
         assert!(copies.get(3, refused).await.is_err());

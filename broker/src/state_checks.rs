@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::background;
 use crate::format;
-use crate::guard::run_guarded_here;
+use crate::guard::run_guarded_inline;
 use crate::replica::Encoding;
 
 /// The base interval, in milliseconds of the state's clock.
@@ -45,24 +45,24 @@ pub struct StateDigest {
 
 /// The results of this master's state checks. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct StateChecks(Arc<Mutex<Inside>>);
+pub struct StateChecks(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     /// False during startup replay.
-    began: bool,
-    looking: bool,
+    enabled: bool,
+    running: bool,
     /// The current interval: 1, 2, 4 … minutes.
     minutes: u64,
     done: VecDeque<StateDigest>,
     /// The violations that the last check found.
-    wrong: Option<String>,
+    violations: Option<String>,
 }
 
 impl StateChecks {
     /// Enables the checks.
     pub fn begin(&self) {
-        self.0.lock().began = true;
+        self.0.lock().enabled = true;
     }
 
     /// The result of the last check.
@@ -74,16 +74,16 @@ impl StateChecks {
     /// The digest at `index`, if a recent check ran there.
     #[must_use]
     pub fn digest_at(&self, index: u64) -> Option<u64> {
-        let inside = self.0.lock();
-        let mut done = inside.done.iter();
+        let inner = self.0.lock();
+        let mut done = inner.done.iter();
         let found = done.find(|checked| checked.index == index);
         found.map(|checked| checked.digest)
     }
 
     /// The violations that the last check found.
     #[must_use]
-    pub fn wrong(&self) -> Option<String> {
-        self.0.lock().wrong.clone()
+    pub fn violations(&self) -> Option<String> {
+        self.0.lock().violations.clone()
     }
 
     /// Whether a check is due after the state's clock moved from `before` to `after`.
@@ -91,22 +91,22 @@ impl StateChecks {
         if before.0 / INTERVAL_MS == after.0 / INTERVAL_MS {
             return false;
         }
-        let inside = self.0.lock();
-        let every = INTERVAL_MS.saturating_mul(inside.minutes.max(1));
-        inside.began && !inside.looking && before.0 / every != after.0 / every
+        let inner = self.0.lock();
+        let every = INTERVAL_MS.saturating_mul(inner.minutes.max(1));
+        inner.enabled && !inner.running && before.0 / every != after.0 / every
     }
 
     /// Checks a copy of the state at `index`.
-    pub(crate) fn look(&self, index: u64, state: State, encoding: Encoding) {
-        self.0.lock().looking = true;
-        let looking = RunningCheck(self.clone());
+    pub(crate) fn run(&self, index: u64, state: State, encoding: Encoding) {
+        self.0.lock().running = true;
+        let running = RunningCheck(self.clone());
         let work = move || {
             // Inline mode must be deterministic, so it does not read the clock.
-            let began = (encoding == Encoding::Thread).then(Instant::now);
+            let started = (encoding == Encoding::Thread).then(Instant::now);
             // A bug in the check must not stop the master.
-            let looked = run_guarded_here(|| check_state(&state));
-            let took = began.map_or(Duration::ZERO, |began| began.elapsed());
-            looking.0.note(index, looked, took);
+            let result = run_guarded_inline(|| check_state(&state));
+            let elapsed = started.map_or(Duration::ZERO, |started| started.elapsed());
+            running.0.note(index, result, elapsed);
         };
         match encoding {
             Encoding::Inline => work(),
@@ -118,31 +118,31 @@ impl StateChecks {
         }
     }
 
-    fn note(&self, index: u64, looked: Result<(u64, Vec<Violation>), String>, took: Duration) {
-        let mut inside = self.0.lock();
-        inside.minutes = minutes_after(took);
-        let (digest, found) = match looked {
-            Ok(looked) => looked,
+    fn note(&self, index: u64, result: Result<(u64, Vec<Violation>), String>, elapsed: Duration) {
+        let mut inner = self.0.lock();
+        inner.minutes = minutes_after(elapsed);
+        let (digest, findings) = match result {
+            Ok(result) => result,
             Err(panic) => {
                 tracing::error!(index, %panic, "the state check panicked");
                 return;
             }
         };
-        let took = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        tracing::debug!(index, digest, took, "state check finished");
-        if inside.done.len() >= MAX_DIGESTS {
-            inside.done.pop_front();
+        let elapsed = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        tracing::debug!(index, digest, took = elapsed, "state check finished");
+        if inner.done.len() >= MAX_DIGESTS {
+            inner.done.pop_front();
         }
-        inside.done.push_back(StateDigest { index, digest });
-        let told: Vec<String> = found
+        inner.done.push_back(StateDigest { index, digest });
+        let messages: Vec<String> = findings
             .iter()
             .take(MAX_VIOLATIONS)
             .map(Violation::to_string)
             .collect();
-        inside.wrong = (!told.is_empty()).then(|| {
-            let (told, count) = (told.join("; "), found.len());
-            tracing::error!(index, count, %told, "the state violates its invariants");
-            format!("{count} found at revision {index}: {told}")
+        inner.violations = (!messages.is_empty()).then(|| {
+            let (messages, count) = (messages.join("; "), findings.len());
+            tracing::error!(index, count, told = %messages, "the state violates its invariants");
+            format!("{count} found at revision {index}: {messages}")
         });
     }
 }
@@ -152,12 +152,12 @@ struct RunningCheck(StateChecks);
 
 impl Drop for RunningCheck {
     fn drop(&mut self) {
-        self.0.0.lock().looking = false;
+        self.0.0.lock().running = false;
     }
 }
 
-fn minutes_after(took: Duration) -> u64 {
-    let rest = took.saturating_mul(IDLE_FACTOR).as_millis();
+fn minutes_after(elapsed: Duration) -> u64 {
+    let rest = elapsed.saturating_mul(IDLE_FACTOR).as_millis();
     let minutes = u64::try_from(rest)
         .unwrap_or(u64::MAX)
         .div_ceil(INTERVAL_MS);
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_takes_a_hundredth_of_the_time_and_comes_when_others_look_too() {
+    fn interval_scales_with_check_duration() {
         let after = |milliseconds| minutes_after(Duration::from_millis(milliseconds));
         assert_eq!([0, 600, 601, 3_000, 1 << 40].map(after), [1, 1, 2, 8, 64]);
 

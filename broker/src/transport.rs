@@ -27,13 +27,13 @@ use crate::store::ClusterId;
 
 pub use snapshot_receive::{Offer, PartialSnapshot, SnapshotReceiver};
 
-/// The largest message between masters: a full frame and what is around it.
+/// The largest message between masters: a full frame plus its envelope.
 pub const MESSAGE_BYTES: usize = FRAME_LIMIT + (1 << 20);
 
-/// The most bytes that wait for one other master.
+/// Maximum bytes queued for one peer.
 const QUEUE_BYTES: usize = 32 << 20;
 
-/// Bytes of a batch at which no more frames join it.
+/// Size at which a batch is complete.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The context shared by all outgoing peer connections.
@@ -69,15 +69,15 @@ impl PeerContext {
     }
 
     fn hello(&self, to: u64) -> wire::PeerHello {
-        let own = self.own.lock();
+        let local = self.own.lock();
         wire::PeerHello {
             cluster: Bytes::copy_from_slice(&self.cluster),
-            from: own.node,
+            from: local.node,
             to,
-            address: own.address.clone(),
-            version: own.version.clone(),
-            level: own.level,
-            birth: own.birth,
+            address: local.address.clone(),
+            version: local.version.clone(),
+            level: local.level,
+            birth: local.birth,
         }
     }
 }
@@ -156,7 +156,7 @@ impl Outlet for Links {
                 };
                 let sending = snapshot_send::send(self.context.clone(), snapshot);
                 let sending = self.bulk.spawn(sending).abort_handle();
-                // An earlier one is of an earlier leadership: nobody waits for its end.
+                // An earlier transfer belongs to an earlier term, so its result is not needed.
                 if let Some(earlier) = self.transfers.insert(to, sending) {
                     earlier.abort();
                 }
@@ -175,27 +175,27 @@ impl Outlet for Links {
     }
 
     fn directory(&mut self, addresses: &BTreeMap<u64, String>) {
-        let own = self.context.own.lock().node;
-        if let Some(address) = addresses.get(&own) {
+        let local = self.context.own.lock().node;
+        if let Some(address) = addresses.get(&local) {
             self.context.own.lock().address.clone_from(address);
         }
         self.links.retain(|node, _| addresses.contains_key(node));
-        for (node, address) in addresses.iter().filter(|(node, _)| **node != own) {
+        for (node, address) in addresses.iter().filter(|(node, _)| **node != local) {
             if let Some(link) = self.links.get(node) {
-                link.address.send_if_modified(|known| {
-                    let changed = known != address;
-                    known.clone_from(address);
+                link.address.send_if_modified(|current| {
+                    let changed = current != address;
+                    current.clone_from(address);
                     changed
                 });
                 continue;
             }
             let frames = Arc::new(Frames::default());
             let arrived = Arc::new(Notify::new());
-            let (sender, known) = watch::channel(address.clone());
+            let (sender, current) = watch::channel(address.clone());
             let other = link::Remote {
                 node: *node,
                 frames: Arc::clone(&frames),
-                address: known,
+                address: current,
                 arrived: Arc::clone(&arrived),
             };
             let task = link::keep(self.context.clone(), other);
@@ -210,65 +210,65 @@ impl Outlet for Links {
     }
 }
 
-/// What waits for one other master.
+/// The send queue for one peer.
 #[derive(Debug, Default)]
 struct Frames {
-    inside: Mutex<Inside>,
+    inner: Mutex<Inner>,
     arrived: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     frames: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// Something found no space: the connection is of no use any more.
+    /// A frame was dropped, so the connection must be reopened.
     overflowed: bool,
 }
 
 impl Frames {
     fn put(&self, frame: Vec<u8>) {
-        let mut inside = self.inside.lock();
-        if inside.bytes + frame.len() > QUEUE_BYTES {
-            inside.overflowed = true;
+        let mut inner = self.inner.lock();
+        if inner.bytes + frame.len() > QUEUE_BYTES {
+            inner.overflowed = true;
         } else {
-            inside.bytes += frame.len();
-            inside.frames.push_back(frame);
+            inner.bytes += frame.len();
+            inner.frames.push_back(frame);
         }
-        drop(inside);
+        drop(inner);
         self.arrived.notify_one();
     }
 
     /// The frames that go next; `None` if some were dropped since the last call.
     async fn next(&self) -> Option<Vec<Bytes>> {
         loop {
-            if let Some(taken) = self.take() {
-                return taken;
+            if let Some(batch) = self.take() {
+                return batch;
             }
             self.arrived.notified().await;
         }
     }
 
     fn take(&self) -> Option<Option<Vec<Bytes>>> {
-        let mut inside = self.inside.lock();
-        if std::mem::take(&mut inside.overflowed) {
+        let mut inner = self.inner.lock();
+        if std::mem::take(&mut inner.overflowed) {
             return Some(None);
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(frame) = inside.frames.front()
+        while let Some(frame) = inner.frames.front()
             && (batch.is_empty() || bytes + frame.len() <= BATCH_BYTES)
-            && let Some(frame) = inside.frames.pop_front()
+            && let Some(frame) = inner.frames.pop_front()
         {
             bytes += frame.len();
             batch.push(Bytes::from(frame));
         }
-        inside.bytes -= bytes;
+        inner.bytes -= bytes;
         (!batch.is_empty()).then_some(Some(batch))
     }
 
-    /// Drops everything: it was for a connection that is gone.
+    /// Drops the frames queued for a closed connection.
     fn clear(&self) {
-        let mut inside = self.inside.lock();
-        *inside = Inside::default();
+        let mut inner = self.inner.lock();
+        *inner = Inner::default();
     }
 }
 
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_leave_in_order_in_batches_and_an_overflow_is_told_once() {
+    async fn frames_batch_in_order_and_report_overflow() {
         let frames = Frames::default();
         let big = vec![7_u8; BATCH_BYTES];
         frames.put(vec![1]);

@@ -52,7 +52,7 @@ pub(super) fn check_band(state: &State, role: &RolePath, band: Band) -> Result<(
 /// The tasks that must start together exceed the limit of the role or of an ancestor.
 fn above_limit(state: &State, claim: &Claim) -> Option<String> {
     let (task, tasks) = (Charge::of_shape(&claim.shape), claim.terms.min);
-    let what = if tasks > 1 { "the gang" } else { "one task" };
+    let subject = if tasks > 1 { "the gang" } else { "one task" };
     let roles = claim.role.with_ancestors();
     let mut roles = roles.filter_map(|path| state.role(&RolePath::new(path).ok()?));
     roles.find_map(|role| {
@@ -60,7 +60,7 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
             let want = task.get(kind).saturating_mul(tasks.into());
             (want > *limit).then(|| {
                 format!(
-                    "{what} needs {}, but role '{}' is limited to {}: it cannot start until the \
+                    "{subject} needs {}, but role '{}' is limited to {}: it cannot start until the \
                      limit is raised",
                     kind.amount(want),
                     role.path,

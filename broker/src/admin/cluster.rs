@@ -9,7 +9,7 @@ use mete_model::{AgentId, Span};
 use mete_proto::admin::v1 as wire;
 use mete_state::{Agent, AgentCondition, DesiredMembership, State};
 
-use super::rows::{add_amounts, amounts, standing};
+use super::rows::{add_amounts, amounts, state_name};
 use super::{Feed, ReadError, freshness, list};
 use crate::event::PeerHealth;
 use crate::handle::Handle;
@@ -28,7 +28,7 @@ const NODES_PER_QUERY: usize = 500;
 struct LoopStatus {
     cluster: String,
     leader: u64,
-    leads: bool,
+    is_leader: bool,
     term: u64,
     quorum: Quorum,
     /// Empty if no leader is known.
@@ -40,13 +40,13 @@ struct LoopStatus {
     space_low: bool,
     takes_no_entries: bool,
     freshness: wire::Freshness,
-    troubles: Vec<String>,
+    health_warnings: Vec<String>,
     counters: BTreeMap<String, u64>,
 }
 
 impl LoopStatus {
     fn of(master: &Master) -> Self {
-        let standing = master.replica().standing();
+        let status = master.replica().standing();
         let mut offered = Charge::default();
         let leader = master.leader();
         for (_, charge) in leader
@@ -57,42 +57,42 @@ impl LoopStatus {
         }
         Self {
             cluster: uuid::Uuid::from_bytes(master.replica().identity().cluster).to_string(),
-            leader: standing.leader.unwrap_or(0),
-            leads: leader.is_some(),
-            term: standing.term,
-            quorum: master.read_seats(|facts| facts.present()),
-            leader_address: match master.leads() {
+            leader: status.leader.unwrap_or(0),
+            is_leader: leader.is_some(),
+            term: status.term,
+            quorum: master.read_membership(|view| view.present()),
+            leader_address: match master.known_leader() {
                 KnownLeader::There(leader) => leader.address,
                 KnownLeader::Here => master.advertised().to_owned(),
                 KnownLeader::Nobody => String::new(),
             },
-            since: leader.map_or(0, |leader| leader.began().at.0),
+            since: leader.map_or(0, |leader| leader.started().at.0),
             offers: leader.map_or(0, |leader| leader.book().len()),
             offered,
             waiting: leader.map_or(0, |leader| leader.reasons().waiting()),
             space_low: master.replica().space_low(),
             takes_no_entries: master.replica().takes_no_entries(),
             freshness: freshness::of(master),
-            troubles: troubles(master),
+            health_warnings: health_warnings(master),
             counters: counters(master),
         }
     }
 }
 
 /// Warnings about this master and about the health that its peers report.
-pub(crate) fn troubles(master: &Master) -> Vec<String> {
+pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
     let (node, tick) = (master.replica().identity().node, master.timing().tick);
-    let troubles = master.replica().troubles().into_iter();
-    let said = troubles.map(|trouble| {
+    let maintenance_failures = master.replica().maintenance_failures().into_iter();
+    let messages = maintenance_failures.map(|failure| {
         let MaintenanceFailure {
-            what,
+            task,
             why,
             failures,
-            again_in,
-        } = trouble;
-        let wait = Span(tick.0.saturating_mul(again_in));
+            retry_in,
+        } = failure;
+        let wait = Span(tick.0.saturating_mul(retry_in));
         format!(
-            "master {node} could not {what}, {failures} times in a row ({why}): its log keeps \
+            "master {node} could not {task}, {failures} times in a row ({why}): its log keeps \
              growing, and it retries in {wait}"
         )
     });
@@ -100,12 +100,12 @@ pub(crate) fn troubles(master: &Master) -> Vec<String> {
     let others = others.filter(|other| **other != node);
     let others = others.filter_map(|other| {
         let address = master.address_of(*other).unwrap_or("an unknown address");
-        let what = trouble_of(master.health_of(*other))?;
-        Some(format!("master {other} at {address}: {what}"))
+        let problem = peer_warning(master.health_of(*other))?;
+        Some(format!("master {other} at {address}: {problem}"))
     });
-    let doubts = master.doubts().into_iter();
-    doubts
-        .chain(said)
+    let state_warnings = master.state_warnings().into_iter();
+    state_warnings
+        .chain(messages)
         .chain(slow_disk(master))
         .chain(others)
         .collect()
@@ -123,8 +123,8 @@ fn slow_disk(master: &Master) -> Option<String> {
 }
 
 /// The most serious problem that a peer reports.
-fn trouble_of(health: PeerHealth) -> Option<String> {
-    let what = if health.takes_no_entries {
+fn peer_warning(health: PeerHealth) -> Option<String> {
+    let problem = if health.takes_no_entries {
         "its disk is full: it accepts no log entries; free space there"
     } else if health.space_low {
         "its disk is nearly full: it does not lead if another master can; free space there"
@@ -138,7 +138,7 @@ fn trouble_of(health: PeerHealth) -> Option<String> {
     } else {
         return None;
     };
-    Some(what.to_owned())
+    Some(problem.to_owned())
 }
 
 /// Microseconds in whole milliseconds.
@@ -147,13 +147,13 @@ fn ms(microseconds: u32) -> u32 {
 }
 
 fn counters(master: &Master) -> BTreeMap<String, u64> {
-    let own = master.counters();
+    let local = master.counters();
     let mut list = vec![
-        ("turns", own.turns),
-        ("commits", own.commits),
-        ("flushes", own.flushes),
-        ("rejected", own.rejected),
-        ("events", own.events),
+        ("turns", local.turns),
+        ("commits", local.commits),
+        ("flushes", local.flushes),
+        ("rejected", local.rejected),
+        ("events", local.events),
         (
             "dropped_log_lines",
             crate::DROPPED_LOG_LINES.load(Ordering::Relaxed),
@@ -207,7 +207,7 @@ pub(crate) fn not_ready(
 #[derive(Default)]
 struct Nodes {
     by_state: BTreeMap<String, u32>,
-    /// Of those that are ready.
+    /// The capacity of the ready nodes.
     total: Charge,
     unreachable: Vec<String>,
     /// Warnings for the first few nodes that registered under older validation rules.
@@ -228,17 +228,19 @@ impl Nodes {
             let ids = page.clone();
             let not_ready = handle.read(move |master| not_ready(master, ids)).await?;
             for agent in page.iter().filter_map(|id| state.agent(*id)) {
-                nodes.see(state, agent, not_ready.get(&agent.id).copied());
+                nodes.add(state, agent, not_ready.get(&agent.id).copied());
             }
             from = Bound::Excluded(last);
         }
     }
 
-    fn see(&mut self, state: &State, agent: &Agent, not_ready: Option<&str>) {
+    fn add(&mut self, state: &State, agent: &Agent, not_ready: Option<&str>) {
         let is_ready = agent.condition == AgentCondition::Ready;
-        let word = standing(state, agent);
-        let word = not_ready.filter(|_| word == "ready").unwrap_or(word);
-        let count = self.by_state.entry(word.to_owned()).or_default();
+        let node_state = state_name(state, agent);
+        let node_state = not_ready
+            .filter(|_| node_state == "ready")
+            .unwrap_or(node_state);
+        let count = self.by_state.entry(node_state.to_owned()).or_default();
         *count = count.saturating_add(1);
         let name = &agent.node_name;
         if is_ready {
@@ -260,7 +262,7 @@ impl Nodes {
 /// Answers `GetStatus`.
 ///
 /// # Errors
-/// `NOT_LEADER` unless `local`; `BUSY` when the loop does not get to it.
+/// `NOT_LEADER` unless `local`; `BUSY` if the event loop is overloaded.
 pub async fn status(
     handle: &Handle,
     feed: &Feed,
@@ -270,7 +272,7 @@ pub async fn status(
         list::read_barrier(handle).await?;
     }
     let now = handle.read(LoopStatus::of).await?;
-    let told = feed.revision();
+    let feed_revision = feed.revision();
     let state = &*handle.current_copy().await?;
     let _turn = handle.read_permit().await;
     let mut nodes = Nodes::of(handle, state).await?;
@@ -280,7 +282,7 @@ pub async fn status(
         .filter(|framework| framework.away.is_none())
         .count();
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let revision = state.revision().max(told);
+    let revision = state.revision().max(feed_revision);
     let mut warnings = warnings(&nodes.unreachable, state.unreachable_agents(), &now);
     warnings.append(&mut nodes.outdated);
     warnings.extend(now.freshness.sentence(revision).filter(|_| local));
@@ -315,25 +317,25 @@ fn warnings(
     if now.leader == 0 {
         list.push("the cluster has no leader and accepts no changes".to_owned());
     }
-    let Quorum { voters, answering } = now.quorum;
-    if now.leads && answering < voters {
-        let (silent, lose) = (voters - answering, now.quorum.can_lose());
+    let Quorum { voters, reachable } = now.quorum;
+    if now.is_leader && reachable < voters {
+        let (silent, lose) = (voters - reachable, now.quorum.can_lose());
         list.push(format!(
             "{silent} of {voters} masters do not answer, and the cluster can lose {lose} more: \
              mete admin raft status"
         ));
     }
     if now.space_low {
-        let what = if now.takes_no_entries {
+        let problem = if now.takes_no_entries {
             "is full: it accepts no log entries"
-        } else if now.leads {
+        } else if now.is_leader {
             "is nearly full: it refuses new writes"
         } else {
             "is nearly full: it does not lead if another master can"
         };
-        list.push(format!("the disk of this master {what}"));
+        list.push(format!("the disk of this master {problem}"));
     }
-    list.extend(now.troubles.iter().cloned());
+    list.extend(now.health_warnings.iter().cloned());
     if crate::leader::agents::replacements::is_mass_outage(lost, agents) {
         list.push(format!(
             "{lost} of {agents} nodes are unreachable: task replacement is suspended until more \
@@ -357,43 +359,47 @@ pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, ReadError> {
 
 fn masters(master: &Master) -> wire::GetRaftResponse {
     let replica = master.replica();
-    let (standing, identity) = (replica.standing(), replica.identity());
+    let (status, identity) = (replica.standing(), replica.identity());
     let members = replica.members();
     let records: BTreeMap<u64, mete_state::Master> = master.read_state(|state| {
         let records = state.masters().cloned();
         records.map(|record| (record.node, record)).collect()
     });
-    let seated = members.voters.iter().chain(&members.learners).copied();
-    let all: BTreeSet<u64> = records.keys().copied().chain(seated).collect();
+    let member_ids = members.voters.iter().chain(&members.learners).copied();
+    let all: BTreeSet<u64> = records.keys().copied().chain(member_ids).collect();
     let peers = replica.peers();
     let now = master.now().monotonic;
     let one = |id: u64| {
-        let own = id == identity.node;
+        let is_self = id == identity.node;
         let peer = peers.iter().find(|peer| peer.node == id);
         let record = records.get(&id);
-        let matched = if own {
+        let matched = if is_self {
             Some(replica.last_index())
         } else {
             peer.map(|peer| peer.matched)
         };
-        let version = if own {
+        let version = if is_self {
             Some(env!("CARGO_PKG_VERSION"))
         } else {
-            master.told_by(id).map(|told| told.version.as_str())
+            master
+                .identity_of(id)
+                .map(|reported| reported.version.as_str())
         };
-        let heard = master.heard_at(id).map(|at| now.since(at));
+        let last_contact_ms = master.last_contact_at(id).map(|at| now.since(at));
         let health = master.health_of(id);
         wire::Master {
             id,
             address: address_of(id, master, record),
             role: role_of(id, master, record).to_owned(),
-            term: standing.term,
+            term: status.term,
             applied: matched.unwrap_or(0),
             lag: matched.map_or(0, |matched| replica.last_index().saturating_sub(matched)),
             version: version.unwrap_or_default().to_owned(),
             voter: members.voters.contains(&id),
-            last_contact_ms: if own { Some(0) } else { heard },
-            wish: record.map_or("", |record| wish(record.seat)).to_owned(),
+            last_contact_ms: if is_self { Some(0) } else { last_contact_ms },
+            wish: record
+                .map_or("", |record| membership_name(record.seat))
+                .to_owned(),
             replaces: record.map_or(0, |record| record.replaces),
             receives_snapshot: peer.is_some_and(|peer| peer.in_snapshot),
             flush_us: Some(health.flush_us).filter(|median| *median > 0),
@@ -402,7 +408,7 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
         }
     };
     let snapshot = replica.live_snapshot();
-    let quorum = master.read_seats(|facts| facts.present());
+    let quorum = master.read_membership(|view| view.present());
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     wire::GetRaftResponse {
         masters: all.into_iter().map(one).collect(),
@@ -411,12 +417,12 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
         snapshot_index: snapshot.map_or(0, |snapshot| snapshot.at.index),
         store_bytes: replica.disk_bytes(),
         flushes: master.counters().flushes,
-        term: standing.term,
-        leader: standing.leader.unwrap_or(0),
+        term: status.term,
+        leader: status.leader.unwrap_or(0),
         answered_by: identity.node,
         applied_index: replica.applied_index(),
         voters: number(quorum.voters),
-        answering: number(quorum.answering),
+        answering: number(quorum.reachable),
         needed: number(quorum.needed()),
         changing: members.changing,
         clock_ms: master.now().at.0,
@@ -428,15 +434,15 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
 /// A master that has just joined has its address only in the replicated state.
 fn address_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> String {
     let recorded = record.map(|record| record.address.as_str());
-    let known = master.address_of(id).or(recorded);
-    known.unwrap_or_default().to_owned()
+    let address = master.address_of(id).or(recorded);
+    address.unwrap_or_default().to_owned()
 }
 
 fn role_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> &'static str {
     let (replica, members) = (master.replica(), master.replica().members());
-    let standing = replica.standing();
+    let status = replica.standing();
     let leaving = record.is_some_and(|record| record.seat == DesiredMembership::Leaving);
-    if standing.leader == Some(id) {
+    if status.leader == Some(id) {
         "leader"
     } else if leaving {
         "leaving"
@@ -444,15 +450,15 @@ fn role_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> &'s
         "learner"
     } else if !members.has(id) {
         "joining"
-    } else if id == replica.identity().node && standing.role == Role::Candidate {
+    } else if id == replica.identity().node && status.role == Role::Candidate {
         "candidate"
     } else {
         "follower"
     }
 }
 
-fn wish(seat: DesiredMembership) -> &'static str {
-    match seat {
+fn membership_name(desired: DesiredMembership) -> &'static str {
+    match desired {
         DesiredMembership::Learner => "learner",
         DesiredMembership::Voter => "voter",
         DesiredMembership::Leaving => "leaving",

@@ -12,10 +12,10 @@ use crate::request::Refusal;
 pub enum ReadError {
     /// A refusal with its code.
     Refused(Refusal),
-    /// Changes after the revision asked for are no longer held.
+    /// The changes after the requested revision were dropped.
     Compacted {
-        /// Asked for.
-        asked: u64,
+        /// The requested revision.
+        requested: u64,
         /// The oldest one that a watch may begin after.
         oldest: u64,
     },
@@ -24,11 +24,11 @@ pub enum ReadError {
         /// Everything up to this revision was sent.
         resume: u64,
     },
-    /// A name that means several things.
+    /// A name that matches several objects.
     Ambiguous {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// Some of what it may mean.
+        /// Some of the matches.
         candidates: Vec<String>,
     },
 }
@@ -41,7 +41,7 @@ impl ReadError {
         Self::refused(Code::NotFound, detail)
     }
 
-    /// A refusal with a code and a sentence.
+    /// A refusal with a code and a message.
     #[must_use]
     pub fn refused(code: Code, detail: impl Into<String>) -> Self {
         Self::Refused(Refusal::new(code, detail))
@@ -53,11 +53,11 @@ impl ReadError {
         Self::Refused(Refusal::field(field, fault))
     }
 
-    /// `COMPACTED` for a watch that starts after `asked`.
+    /// `COMPACTED` for a watch that starts after `requested`.
     #[must_use]
-    pub fn compacted(asked: u64, compacted: Compacted) -> Self {
+    pub fn compacted(requested: u64, compacted: Compacted) -> Self {
         let Compacted(oldest) = compacted;
-        Self::Compacted { asked, oldest }
+        Self::Compacted { requested, oldest }
     }
 }
 

@@ -26,7 +26,7 @@ impl Names for State {
     reason = "a new event is logged by default"
 )]
 pub(super) fn log(event: &ClusterEvent, state: &State) {
-    match &event.what {
+    match &event.kind {
         EventKind::TaskLaunched(framework, run, _)
         | EventKind::TaskKillAsked(framework, run, ..)
         | EventKind::TaskEnded(framework, run, ..) => {
@@ -65,13 +65,13 @@ pub(super) fn log(event: &ClusterEvent, state: &State) {
 
 fn victims(ticket: &Ticket, state: &State) -> String {
     let mut victims = ticket.victims();
-    let named = victims.by_ref().take(MAX_VICTIMS).map(|(agent, victim)| {
+    let listed = victims.by_ref().take(MAX_VICTIMS).map(|(agent, victim)| {
         let framework = framework_name(state, victim.framework);
         format!("{framework}/{} on {}", victim.run, state.node(agent))
     });
-    let named = named.collect::<Vec<_>>().join(", ");
+    let listed = listed.collect::<Vec<_>>().join(", ");
     match victims.count() {
-        0 => named,
-        more => format!("{named} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }

@@ -24,7 +24,7 @@ pub struct ClusterEvent {
     /// The leader's timestamp of the command.
     pub at: Timestamp,
     /// The kind of event and its subject.
-    pub what: EventKind,
+    pub kind: EventKind,
 }
 
 /// The kind of an event, with its subject.
@@ -54,7 +54,7 @@ pub enum EventKind {
     RoleRemoved(RolePath, Box<str>),
     /// A preemption began under this rule.
     TicketOpened(TicketId, Cause),
-    /// A ticket's deadline has passed: what is left is evicted.
+    /// A ticket's deadline has passed, so its remaining victims are evicted.
     TicketEvicts(TicketId),
     /// A ticket closed, with its final phase and the actor who closed it, if any.
     TicketOver(TicketId, TicketPhase, Box<str>),
@@ -92,11 +92,11 @@ pub fn events(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Cl
     }
     let at = done.at;
     let mut list = by_command(done, outcome, state);
-    list.extend(ends(done, outcome, state));
+    list.extend(ended_runs(done, outcome, state));
     list.extend(tickets(done, outcome, state));
     (0..)
         .zip(list)
-        .map(|(number, what)| ClusterEvent { number, at, what })
+        .map(|(number, kind)| ClusterEvent { number, at, kind })
         .collect()
 }
 
@@ -215,8 +215,8 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::ExpireFramework { framework, .. } => {
             let actor = mete_state::due::FAILOVER_TIMEOUT.into();
             let ended = matches!(outcome.verdict, Verdict::TornDown(_));
-            let what = ended.then_some(EventKind::FrameworkTornDown(*framework, actor));
-            what.into_iter().collect()
+            let kind = ended.then_some(EventKind::FrameworkTornDown(*framework, actor));
+            kind.into_iter().collect()
         }
         Command::SetRole {
             path, weight_milli, ..
@@ -238,7 +238,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::EndDrain { agent, .. } => vec![EventKind::NodeDrained(*agent, false, actor())],
         Command::RemoveRole { path, .. } => vec![EventKind::RoleRemoved(path.clone(), actor())],
         Command::AddMaster(add) => masters_set(outcome, &add.actor, state),
-        // Recording a store's birth id is not an event.
+        // Recording a store id is not an event.
         Command::SetMaster(set) if set.birth.is_some() => Vec::new(),
         Command::SetMaster(set) => masters_set(outcome, &set.actor, state),
         Command::RemoveMaster { node, .. } => vec![EventKind::MasterRemoved(*node, actor())],
@@ -267,7 +267,7 @@ fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<EventKind> {
     };
     let new = state
         .agent(*agent)
-        .is_some_and(|known| known.admitted == at);
+        .is_some_and(|record| record.admitted == at);
     vec![if new {
         EventKind::NodeAdmitted(*agent)
     } else {
@@ -275,15 +275,15 @@ fn admitted(verdict: &Verdict, state: &State, at: Timestamp) -> Vec<EventKind> {
     }]
 }
 
-/// Masters that a command has named or changed, as they are now.
+/// The current records of the masters that a command added or changed.
 fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<EventKind> {
     let set = |change: &Change| {
         let Change::Master(node) = change else {
             return None;
         };
         let master = state.master(*node)?;
-        let (address, seat) = (master.address.as_str().into(), master.seat);
-        Some(EventKind::MasterSet(*node, address, seat, actor.into()))
+        let (address, desired) = (master.address.as_str().into(), master.seat);
+        Some(EventKind::MasterSet(*node, address, desired, actor.into()))
     };
     outcome.changes.iter().filter_map(set).collect()
 }
@@ -347,14 +347,14 @@ fn tickets(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Event
 }
 
 /// Runs that this command ended, through an agent's status or a decision of the master.
-fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
+fn ended_runs(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKind> {
     let ended = |framework: FrameworkId, id: &RunId| {
         let run = state
             .run(framework, id)
             .or_else(|| state.past_run(framework, id))?;
         let end = run.end().filter(|_| run.ended == Some(done.at))?;
-        let what = EventKind::TaskEnded(framework, id.clone(), run.phase, end.reason, end.exit);
-        Some((what, end.source))
+        let kind = EventKind::TaskEnded(framework, id.clone(), run.phase, end.reason, end.exit);
+        Some((kind, end.source))
     };
     let command = &done.command;
     if let Command::RecordStatuses { statuses, .. } = command {
@@ -365,7 +365,7 @@ fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKin
                 status.phase.is_terminal() && outcome.changes.binary_search(&change).is_ok()
             })
             .filter_map(|(framework, status)| ended(*framework, &status.run))
-            .map(|(what, _)| what)
+            .map(|(kind, _)| kind)
             .collect();
     }
     if let Command::Acknowledge { .. } | Command::Launch(_) | Command::LaunchTogether(_) = command {
@@ -376,14 +376,14 @@ fn ends(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<EventKin
             return None;
         };
         // An agent's status with the same timestamp is reported with its own command.
-        let (what, source) = ended(*framework, id)?;
-        (source != StatusSource::Agent).then_some(what)
+        let (kind, source) = ended(*framework, id)?;
+        (source != StatusSource::Agent).then_some(kind)
     };
     outcome.changes.iter().filter_map(ended_by_master).collect()
 }
 
 impl ClusterEvent {
-    /// The event as it is sent; `names` gives what people call an agent or a framework.
+    /// Converts the event for the API. `names` resolves agent and framework ids.
     #[must_use]
     pub fn write(&self, revision: u64, names: &dyn Names) -> wire::Event {
         let (kind, object, message, actor) = self.texts(names);
@@ -395,7 +395,7 @@ impl ClusterEvent {
             object,
             message,
             actor: actor.to_owned(),
-            facts: self.facts(),
+            facts: self.attributes(),
         }
     }
 
@@ -409,7 +409,7 @@ impl ClusterEvent {
                 format!(" by {actor}")
             }
         };
-        match &self.what {
+        match &self.kind {
             EventKind::NodeAdmitted(id) => {
                 let text = "admitted for the first time".to_owned();
                 ("node_admitted", names.node(*id), text, "")
@@ -472,11 +472,11 @@ impl ClusterEvent {
                 ("roles_revived", framework(*id), text, actor)
             }
             EventKind::RoleSet(path, weight, created, actor) => {
-                let what = if *created { "created" } else { "changed" };
+                let verb = if *created { "created" } else { "changed" };
                 let weight = weight.map_or(String::new(), |weight| {
                     format!(", weight {}", mete_model::MilliCpu(u64::from(weight)))
                 });
-                let text = format!("{what}{}{weight}", by(actor));
+                let text = format!("{verb}{}{weight}", by(actor));
                 ("role_set", path.to_string(), text, actor)
             }
             EventKind::TicketOpened(id, cause) => {
@@ -491,13 +491,13 @@ impl ClusterEvent {
                 let text = format!("is {}{}", phase.word(), by(actor));
                 ("ticket_over", id.to_string(), text, actor)
             }
-            EventKind::NodeDrained(id, begins, actor) => {
-                let what = if *begins {
+            EventKind::NodeDrained(id, started, actor) => {
+                let verb = if *started {
                     "drain started"
                 } else {
                     "drain ended"
                 };
-                let text = format!("{what}{}", by(actor));
+                let text = format!("{verb}{}", by(actor));
                 ("node_drained", names.node(*id), text, actor)
             }
             EventKind::RoleRemoved(path, actor) => {
@@ -522,8 +522,8 @@ impl ClusterEvent {
                 let text = format!("{phase}{}{reason}", exit_text(*exit));
                 ("task_ended", task(names, *id, run), text, "")
             }
-            EventKind::MasterSet(node, address, seat, actor) => {
-                let text = format!("at {address}, {}{}", seat_text(*seat), by(actor));
+            EventKind::MasterSet(node, address, desired, actor) => {
+                let text = format!("at {address}, {}{}", membership_text(*desired), by(actor));
                 ("master_set", master(*node), text, actor)
             }
             EventKind::MasterRemoved(node, actor) => {
@@ -533,12 +533,12 @@ impl ClusterEvent {
         }
     }
 
-    fn facts(&self) -> BTreeMap<String, String> {
-        let mut facts = BTreeMap::new();
+    fn attributes(&self) -> BTreeMap<String, String> {
+        let mut attributes = BTreeMap::new();
         let mut add = |name: &str, value: String| {
-            facts.insert(name.to_owned(), value);
+            attributes.insert(name.to_owned(), value);
         };
-        match &self.what {
+        match &self.kind {
             EventKind::NodeAdmitted(id)
             | EventKind::NodeReturned(id)
             | EventKind::NodeReady(id)
@@ -596,7 +596,7 @@ impl ClusterEvent {
                 }
             }
         }
-        facts
+        attributes
     }
 }
 
@@ -616,8 +616,8 @@ fn master(node: u64) -> String {
     format!("master {node}")
 }
 
-fn seat_text(seat: DesiredMembership) -> &'static str {
-    match seat {
+fn membership_text(desired: DesiredMembership) -> &'static str {
+    match desired {
         DesiredMembership::Learner => "set to learner",
         DesiredMembership::Voter => "set to voter once it has caught up",
         DesiredMembership::Leaving => "marked for removal",

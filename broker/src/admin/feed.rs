@@ -28,7 +28,7 @@ pub const MIN_ENTRIES: usize = 10_000;
 /// The retained changes and events since this process started.
 #[derive(Debug)]
 pub struct Feed {
-    inside: Mutex<Inside>,
+    inner: Mutex<Inner>,
     latest: watch::Sender<u64>,
     held: Changes,
     tickets_opened: Mutex<HashMap<Cause, u64>>,
@@ -36,17 +36,17 @@ pub struct Feed {
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     changes: Ring<Change>,
     events: Ring<ClusterEvent>,
     /// A copy of the infrequent events, so that task events neither displace them nor are scanned.
     rare_events: Ring<ClusterEvent>,
     /// The revision of each object's last change. Runs are left out: they store their own.
     last: BTreeMap<Change, u64>,
-    /// Names of agents, for rows that are gone.
+    /// Names of agents, for deleted rows.
     names: HashMap<AgentId, Arc<str>>,
     /// Removed agents by revision. Their names are kept while an older entry may refer to them.
-    gone: VecDeque<(u64, AgentId)>,
+    removed_agents: VecDeque<(u64, AgentId)>,
     revision: u64,
     clock: Timestamp,
 }
@@ -55,7 +55,7 @@ struct Inside {
 #[derive(Debug)]
 struct Ring<T> {
     entries: VecDeque<(u64, Timestamp, T)>,
-    /// Entries that are no longer held.
+    /// The number of dropped entries.
     dropped: u64,
     /// The ring holds every entry after this revision.
     floor: u64,
@@ -86,7 +86,7 @@ pub struct Batch<T> {
     pub entries: Vec<(u64, T)>,
     /// Where the next read starts.
     pub next: Cursor,
-    /// All entries up to this revision have been given, in this batch or before.
+    /// All entries up to this revision were returned, in this batch or before.
     pub complete: u64,
     /// The batch reaches the end of the feed.
     pub at_end: bool,
@@ -94,9 +94,9 @@ pub struct Batch<T> {
 
 impl<T: Clone> Ring<T> {
     /// An empty ring in which every earlier cursor is invalid.
-    fn anew(&self, floor: u64) -> Self {
+    fn reset(&self, floor: u64) -> Self {
         Self {
-            dropped: self.place_of(self.entries.len()).saturating_add(1),
+            dropped: self.cursor_at(self.entries.len()).saturating_add(1),
             floor,
             ..Self::default()
         }
@@ -107,13 +107,13 @@ impl<T: Clone> Ring<T> {
     }
 
     /// Drops expired and surplus entries and passes each to `dropped`.
-    fn trim(&mut self, held: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
+    fn trim(&mut self, retention: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
         while self.entries.len() > MIN_ENTRIES {
             let old = self
                 .entries
                 .front()
-                .is_some_and(|(_, at, _)| now.since(*at) > held.held);
-            if self.entries.len() <= held.most && !old {
+                .is_some_and(|(_, at, _)| now.since(*at) > retention.held);
+            if self.entries.len() <= retention.most && !old {
                 break;
             }
             if let Some((revision, _, entry)) = self.entries.pop_front() {
@@ -124,26 +124,26 @@ impl<T: Clone> Ring<T> {
         }
     }
 
-    fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
+    fn cursor_after(&self, revision: u64) -> Result<Cursor, Compacted> {
         if revision < self.floor {
             return Err(Compacted(self.floor));
         }
         let index = self.entries.partition_point(|(at, _, _)| *at <= revision);
-        Ok(Cursor(self.place_of(index)))
+        Ok(Cursor(self.cursor_at(index)))
     }
 
-    fn place_of(&self, index: usize) -> u64 {
+    fn cursor_at(&self, index: usize) -> u64 {
         self.dropped
             .saturating_add(u64::try_from(index).unwrap_or(u64::MAX))
     }
 
-    fn take(&self, place: Cursor, most: usize, latest: u64) -> Result<Batch<T>, Compacted> {
-        let index = place
+    fn take(&self, cursor: Cursor, max: usize, latest: u64) -> Result<Batch<T>, Compacted> {
+        let index = cursor
             .0
             .checked_sub(self.dropped)
             .and_then(|index| usize::try_from(index).ok())
             .ok_or(Compacted(self.floor))?;
-        let end = index.saturating_add(most).min(self.entries.len());
+        let end = index.saturating_add(max).min(self.entries.len());
         let start = index.min(end);
         let entries: Vec<(u64, T)> = self
             .entries
@@ -157,7 +157,7 @@ impl<T: Clone> Ring<T> {
         };
         Ok(Batch {
             entries,
-            next: Cursor(self.place_of(end)),
+            next: Cursor(self.cursor_at(end)),
             complete,
             at_end: end == self.entries.len(),
         })
@@ -167,79 +167,85 @@ impl<T: Clone> Ring<T> {
 impl Feed {
     /// Creates an empty feed and the follower that fills it.
     #[must_use]
-    pub fn new(held: Changes) -> (Arc<Self>, FeedFollower) {
+    pub fn new(retention: Changes) -> (Arc<Self>, FeedFollower) {
         let feed = Arc::new(Self {
-            inside: Mutex::new(Inside::default()),
+            inner: Mutex::new(Inner::default()),
             latest: watch::Sender::new(0),
-            held,
+            held: retention,
             tickets_opened: Mutex::default(),
             utilization: Utilization::default(),
         });
-        (Arc::clone(&feed), FeedFollower { feed, leads: false })
+        (
+            Arc::clone(&feed),
+            FeedFollower {
+                feed,
+                is_leader: false,
+            },
+        )
     }
 
     /// Compacts everything up to `revision`, after a snapshot restore or at startup.
     fn restart(&self, state: &State, revision: u64) {
-        let mut inside = self.inside.lock();
+        let mut inner = self.inner.lock();
         // The log index may be ahead of the last command. Nothing changed in between, and lists
         // report the state's revision.
         let floor = state.revision().min(revision);
-        *inside = Inside {
+        *inner = Inner {
             revision,
             clock: state.clock(),
-            changes: inside.changes.anew(floor),
-            events: inside.events.anew(floor),
-            rare_events: inside.rare_events.anew(floor),
-            ..Inside::default()
+            changes: inner.changes.reset(floor),
+            events: inner.events.reset(floor),
+            rare_events: inner.rare_events.reset(floor),
+            ..Inner::default()
         };
-        inside.names = state
+        inner.names = state
             .agents()
             .map(|agent| (agent.id, Arc::from(agent.node_name.as_str())))
             .collect();
-        drop(inside);
+        drop(inner);
         self.latest.send_replace(revision);
     }
 
-    /// Notes what an applied command did; `state` is that after the whole batch.
-    fn applied(&self, state: &State, done: &AppliedCommand, leads: bool) {
+    /// Records an applied command. `state` is the state after its whole batch.
+    fn applied(&self, state: &State, done: &AppliedCommand, is_leader: bool) {
         let Ok(outcome) = &done.result else {
             return;
         };
         let (revision, at) = (done.revision, done.at);
-        let inside = &mut *self.inside.lock();
-        inside.clock = at;
+        let inner = &mut *self.inner.lock();
+        inner.clock = at;
         for change in &outcome.changes {
-            inside.changes.push(revision, at, change.clone());
-            inside.learn(revision, change, state);
+            inner.changes.push(revision, at, change.clone());
+            inner.record_name(revision, change, state);
         }
         for change in tasks_of_agents(state, done, &outcome.changes) {
-            inside.changes.push(revision, at, change);
+            inner.changes.push(revision, at, change);
         }
-        for what in events(done, outcome, state) {
-            if leads {
-                event_log::log(&what, state);
-                if let EventKind::TicketOpened(_, cause) = what.what {
+        for event in events(done, outcome, state) {
+            if is_leader {
+                event_log::log(&event, state);
+                if let EventKind::TicketOpened(_, cause) = event.kind {
                     *self.tickets_opened.lock().entry(cause).or_default() += 1;
                 }
             }
-            if !what.what.is_frequent() {
-                inside.rare_events.push(revision, at, what.clone());
+            if !event.kind.is_frequent() {
+                inner.rare_events.push(revision, at, event.clone());
             }
-            inside.events.push(revision, at, what);
+            inner.events.push(revision, at, event);
         }
-        let last = &mut inside.last;
-        inside.changes.trim(self.held, at, |revision, change| {
+        let last = &mut inner.last;
+        inner.changes.trim(self.held, at, |revision, change| {
             if last.get(change) == Some(&revision) {
                 last.remove(change);
             }
         });
-        inside.events.trim(self.held, at, |_, _| {});
-        inside.rare_events.trim(self.held, at, |_, _| {});
-        inside.forget_names(state);
+        inner.events.trim(self.held, at, |_, _| {});
+        inner.rare_events.trim(self.held, at, |_, _| {});
+        inner.forget_names(state);
     }
 
     fn complete(&self, revision: u64) {
-        self.inside.lock().revision = revision;
+        self.inner.lock().revision = revision;
         self.latest.send_replace(revision);
     }
 
@@ -248,10 +254,10 @@ impl Feed {
         self.tickets_opened.lock().get(&cause).copied().unwrap_or(0)
     }
 
-    /// The revision up to which everything is here.
+    /// The revision up to which the feed is complete.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.inside.lock().revision
+        self.inner.lock().revision
     }
 
     /// The last applied revision; changes with each one.
@@ -260,28 +266,28 @@ impl Feed {
         self.latest.subscribe()
     }
 
-    /// Where changes after `revision` begin.
-    pub fn place_after(&self, revision: u64) -> Result<Cursor, Compacted> {
-        self.inside.lock().changes.place_after(revision)
+    /// The cursor for changes after `revision`.
+    pub fn cursor_after(&self, revision: u64) -> Result<Cursor, Compacted> {
+        self.inner.lock().changes.cursor_after(revision)
     }
 
-    /// Up to `most` changes from `place` on, without those that a later change of the same object
+    /// Up to `max` changes from `cursor` on, without those that a later change of the same object
     /// supersedes. For runs, the reader has to check that by the run's revision.
-    pub fn changes(&self, place: Cursor, most: usize) -> Result<Batch<Change>, Compacted> {
-        let inside = self.inside.lock();
-        let mut batch = inside.changes.take(place, most, inside.revision)?;
+    pub fn changes(&self, cursor: Cursor, max: usize) -> Result<Batch<Change>, Compacted> {
+        let inner = self.inner.lock();
+        let mut batch = inner.changes.take(cursor, max, inner.revision)?;
         batch.entries.retain(|(revision, change)| {
-            inside.last.get(change).is_none_or(|last| last <= revision)
+            inner.last.get(change).is_none_or(|last| last <= revision)
         });
         Ok(batch)
     }
 
-    /// Where events after `revision` begin.
+    /// The cursor for events after `revision`.
     pub fn events_after(&self, revision: u64, without_tasks: bool) -> Result<Cursor, Compacted> {
-        self.inside
+        self.inner
             .lock()
             .event_ring(without_tasks)
-            .place_after(revision)
+            .cursor_after(revision)
     }
 
     /// Where the `newest` retained events that are not older than `span` begin.
@@ -293,43 +299,43 @@ impl Feed {
         newest: usize,
         without_tasks: bool,
     ) -> Cursor {
-        let inside = self.inside.lock();
-        let ring = inside.event_ring(without_tasks);
+        let inner = self.inner.lock();
+        let ring = inner.event_ring(without_tasks);
         let index = ring
             .entries
             .partition_point(|(_, at, _)| now.since(*at) > span);
-        Cursor(ring.place_of(index.max(ring.entries.len().saturating_sub(newest))))
+        Cursor(ring.cursor_at(index.max(ring.entries.len().saturating_sub(newest))))
     }
 
-    /// Up to `most` events from `place` on, which must come from the same `without_tasks`.
+    /// Up to `max` events from `cursor` on, which must come from the same `without_tasks`.
     pub fn events(
         &self,
-        place: Cursor,
-        most: usize,
+        cursor: Cursor,
+        max: usize,
         without_tasks: bool,
     ) -> Result<Batch<ClusterEvent>, Compacted> {
-        let inside = self.inside.lock();
-        inside
+        let inner = self.inner.lock();
+        inner
             .event_ring(without_tasks)
-            .take(place, most, inside.revision)
+            .take(cursor, max, inner.revision)
     }
 
-    /// The revision of an object's last change, as far as it is held; else 0.
+    /// The revision of an object's last retained change, or 0.
     #[must_use]
     pub fn last_change(&self, change: &Change) -> u64 {
-        self.inside.lock().last.get(change).copied().unwrap_or(0)
+        self.inner.lock().last.get(change).copied().unwrap_or(0)
     }
 
-    /// The name of an agent, also of one that is forgotten.
+    /// The name of an agent, even a removed one.
     #[must_use]
     pub fn node_name(&self, agent: AgentId) -> Option<Arc<str>> {
-        self.inside.lock().names.get(&agent).cloned()
+        self.inner.lock().names.get(&agent).cloned()
     }
 }
 
 /// The live runs of changed agents. Task rows show their agent's state, so they change too.
 fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> Vec<Change> {
-    let is_about_agents = matches!(
+    let affects_agents = matches!(
         done.command,
         Command::AdmitAgent(_)
             | Command::SetAgentCondition { .. }
@@ -341,28 +347,28 @@ fn tasks_of_agents(state: &State, done: &AppliedCommand, changes: &[Change]) -> 
         let Change::Agent(agent) = change else {
             return None;
         };
-        is_about_agents.then_some(*agent)
+        affects_agents.then_some(*agent)
     });
     let runs = agents.flat_map(|agent| state.runs_on(agent));
     let runs = runs.map(|run| Change::Run(run.framework, run.id.clone()));
-    let told: BTreeSet<&Change> = changes.iter().collect();
-    runs.filter(|run| !told.contains(run)).collect()
+    let recorded: BTreeSet<&Change> = changes.iter().collect();
+    runs.filter(|run| !recorded.contains(run)).collect()
 }
 
 /// Fills a [`Feed`] from the event loop.
 #[derive(Debug)]
 pub struct FeedFollower {
     feed: Arc<Feed>,
-    leads: bool,
+    is_leader: bool,
 }
 
 impl ApplyObserver for FeedFollower {
     fn applied(&mut self, state: &State, done: &AppliedCommand) {
-        self.feed.applied(state, done, self.leads);
+        self.feed.applied(state, done, self.is_leader);
     }
 
-    fn set_leading(&mut self, leads: bool) {
-        self.leads = leads;
+    fn set_leading(&mut self, is_leader: bool) {
+        self.is_leader = is_leader;
     }
 
     fn complete(&mut self, _state: &State, revision: u64) {
@@ -374,7 +380,7 @@ impl ApplyObserver for FeedFollower {
     }
 }
 
-impl Inside {
+impl Inner {
     fn event_ring(&self, without_tasks: bool) -> &Ring<ClusterEvent> {
         if without_tasks {
             &self.rare_events
@@ -383,18 +389,18 @@ impl Inside {
         }
     }
 
-    fn learn(&mut self, revision: u64, change: &Change, state: &State) {
+    fn record_name(&mut self, revision: u64, change: &Change, state: &State) {
         match change {
             Change::Run(..) | Change::Master(_) => return,
             Change::Agent(id) => {
                 let name = state.agent(*id).map(|agent| agent.node_name.as_str());
-                let known = self.names.get(id).map(|name| &**name);
+                let previous = self.names.get(id).map(|name| &**name);
                 match name {
-                    Some(name) if Some(name) != known => {
+                    Some(name) if Some(name) != previous => {
                         self.names.insert(*id, Arc::from(name));
                     }
                     Some(_) => {}
-                    None => self.gone.push_back((revision, *id)),
+                    None => self.removed_agents.push_back((revision, *id)),
                 }
             }
             Change::Framework(_) | Change::Role(_) | Change::Claim(..) | Change::Ticket(_) => {}
@@ -409,10 +415,10 @@ impl Inside {
             .floor
             .min(self.events.floor)
             .min(self.rare_events.floor);
-        while let Some((revision, agent)) = self.gone.front().copied()
+        while let Some((revision, agent)) = self.removed_agents.front().copied()
             && revision <= oldest
         {
-            self.gone.pop_front();
+            self.removed_agents.pop_front();
             if state.agent(agent).is_none() {
                 self.names.remove(&agent);
             }
@@ -427,10 +433,10 @@ mod tests {
 
     use super::*;
 
-    /// How long an entry is held, if nobody says otherwise.
-    const HELD: u64 = 600_000;
+    /// The default retention.
+    const RETENTION: u64 = 600_000;
 
-    /// Applies the making of a role, as the loop would.
+    /// Creates a role as the event loop would.
     fn set_role(state: &mut State, follower: &mut FeedFollower, path: &str, at: u64) {
         let revision = state.revision() + 1;
         let command = Command::SetRole {
@@ -454,40 +460,42 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_is_compacted_and_a_later_change_stands_for_an_earlier_one() {
+    fn old_changes_are_compacted_or_superseded() {
         let mut state = State::new();
         let (feed, mut follower) = Feed::new(Changes::default());
         follower.restored(&state, 0);
         for number in 0..MIN_ENTRIES {
             set_role(&mut state, &mut follower, &format!("r{number}"), 1);
         }
-        let start = feed.place_after(0).expect("nothing is too old yet");
+        let start = feed.cursor_after(0).expect("nothing is too old yet");
         assert!(feed.changes(start, 10).is_ok());
 
-        set_role(&mut state, &mut follower, "late", HELD + 2);
+        set_role(&mut state, &mut follower, "late", RETENTION + 2);
 
-        let Compacted(oldest) = feed.place_after(0).expect_err("the first is dropped");
+        let Compacted(oldest) = feed.cursor_after(0).expect_err("the first is dropped");
         assert!(
             feed.changes(start, 10).is_err(),
             "a reader there has lost its place"
         );
-        let place = feed.place_after(oldest).expect("the oldest itself is fine");
-        let first = feed.changes(place, 1).expect("held").entries;
+        let cursor = feed
+            .cursor_after(oldest)
+            .expect("the oldest itself is fine");
+        let first = feed.changes(cursor, 1).expect("held").entries;
         assert_eq!(first[0].0, oldest + 1);
 
-        // A snapshot from elsewhere: everything before its last command is void.
+        // A restored snapshot compacts everything before its last command.
         follower.restored(&state, 99_999);
-        for place in [start, place] {
-            let lost = feed.changes(place, 10);
+        for cursor in [start, cursor] {
+            let lost = feed.changes(cursor, 10);
             assert_eq!(
                 lost,
                 Err(Compacted(state.revision())),
                 "a reader there must list again"
             );
         }
-        assert_eq!(feed.place_after(oldest), Err(Compacted(state.revision())));
+        assert_eq!(feed.cursor_after(oldest), Err(Compacted(state.revision())));
         assert!(
-            feed.place_after(state.revision()).is_ok(),
+            feed.cursor_after(state.revision()).is_ok(),
             "as a list says it"
         );
         assert_eq!(feed.revision(), 99_999);
@@ -502,10 +510,10 @@ mod tests {
     }
 
     #[test]
-    fn after_means_after_and_a_revision_is_complete_only_with_its_last_entry() {
+    fn revision_completes_with_its_last_entry() {
         let ring = ring(&[3, 5, 5, 5, 9]);
-        let place = ring.place_after(3).expect("held");
-        let batch = ring.take(place, 2, 9).expect("held");
+        let cursor = ring.cursor_after(3).expect("held");
+        let batch = ring.take(cursor, 2, 9).expect("held");
         assert_eq!((batch.entries.len(), batch.complete), (2, 4));
         let batch = ring.take(batch.next, 1, 9).expect("held");
         assert_eq!(
@@ -522,19 +530,19 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_dropped_by_age_but_never_below_the_least() {
+    fn trim_keeps_minimum_entries() {
         let mut ring: Ring<u64> = Ring::default();
         for revision in 1..=20_000 {
             ring.push(revision, Timestamp(0), revision);
         }
-        ring.trim(Changes::default(), Timestamp(HELD), |_, _| {});
+        ring.trim(Changes::default(), Timestamp(RETENTION), |_, _| {});
         assert_eq!(ring.entries.len(), 20_000, "not older than they may be");
-        ring.trim(Changes::default(), Timestamp(HELD + 1), |_, _| {});
+        ring.trim(Changes::default(), Timestamp(RETENTION + 1), |_, _| {});
         assert_eq!(ring.entries.len(), MIN_ENTRIES);
-        assert_eq!(ring.place_after(9_999), Err(Compacted(10_000)));
-        let place = ring.place_after(10_000).expect("the floor itself is fine");
+        assert_eq!(ring.cursor_after(9_999), Err(Compacted(10_000)));
+        let cursor = ring.cursor_after(10_000).expect("the floor itself is fine");
         assert_eq!(
-            ring.take(place, 1, 20_000).expect("held").entries[0].0,
+            ring.take(cursor, 1, 20_000).expect("held").entries[0].0,
             10_001
         );
         assert_eq!(ring.take(Cursor(17), 1, 20_000), Err(Compacted(10_000)));

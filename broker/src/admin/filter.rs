@@ -102,7 +102,12 @@ impl Filter {
         if !filter.role.is_empty() && !is_within(run.role.as_str(), &filter.role) {
             return true;
         }
-        if !filter.states.is_empty() && !filter.states.iter().any(|word| word == run.phase.word()) {
+        if !filter.states.is_empty()
+            && !filter
+                .states
+                .iter()
+                .any(|state_name| state_name == run.phase.word())
+        {
             return true;
         }
         if !filter.node.is_empty()
@@ -139,14 +144,14 @@ impl Filter {
         };
         let filter = &self.wire;
         let facets = Facets::of(row);
-        let named = if filter.exact {
+        let name_matches = if filter.exact {
             facets.is_named(&filter.name)
         } else {
             filter.name.is_empty() || facets.names.iter().any(|it| it.starts_with(&filter.name))
         };
         let placed = is_one_of(&filter.framework, &facets.framework)
             && is_one_of(&filter.node, &facets.node);
-        if !named || !placed {
+        if !name_matches || !placed {
             return Match::Never;
         }
         let in_role = filter.role.is_empty()
@@ -154,8 +159,11 @@ impl Filter {
                 .roles
                 .iter()
                 .any(|role| is_within(role, &filter.role));
-        let in_state =
-            filter.states.is_empty() || filter.states.iter().any(|word| word == facets.state);
+        let in_state = filter.states.is_empty()
+            || filter
+                .states
+                .iter()
+                .any(|state_name| state_name == facets.state);
         let labelled = filter
             .labels
             .iter()
@@ -181,11 +189,11 @@ struct Facets<'a> {
 }
 
 impl<'a> Facets<'a> {
-    fn is_named(&self, wanted: &str) -> bool {
-        let is_task = |name: &str| name.rsplit_once('#').is_some_and(|it| it.0 == wanted);
+    fn is_named(&self, requested: &str) -> bool {
+        let is_task = |name: &str| name.rsplit_once('#').is_some_and(|it| it.0 == requested);
         self.names
             .iter()
-            .any(|name| name == wanted || self.is_run && is_task(name))
+            .any(|name| name == requested || self.is_run && is_task(name))
     }
 
     fn of(row: &'a Row) -> Self {
@@ -227,7 +235,7 @@ impl<'a> Facets<'a> {
                 node: ticket
                     .places
                     .iter()
-                    .map(|place| place.node.as_str())
+                    .map(|placement| placement.node.as_str())
                     .collect(),
                 roles: vec![&ticket.role],
                 state: &ticket.phase,
@@ -281,26 +289,26 @@ impl<'a> Facets<'a> {
             framework: vec![&task.framework, &task.framework_id],
             node: vec![&task.node, &task.agent_id],
             roles: vec![&task.role],
-            state: phase_word(task.phase),
+            state: phase_name(task.phase),
             labels: Some(&task.labels),
         }
     }
 }
 
-fn phase_word(phase: i32) -> &'static str {
+fn phase_name(phase: i32) -> &'static str {
     mete_model::TaskPhase::ALL
         .into_iter()
-        .find(|known| i32::from(mete_proto::convert::write_phase(*known)) == phase)
+        .find(|candidate| i32::from(mete_proto::convert::write_phase(*candidate)) == phase)
         .map_or("", mete_model::TaskPhase::word)
 }
 
-fn is_one_of(wanted: &str, values: &[&str]) -> bool {
-    wanted.is_empty() || values.contains(&wanted)
+fn is_one_of(requested: &str, values: &[&str]) -> bool {
+    requested.is_empty() || values.contains(&requested)
 }
 
 /// A role, or one below it.
-fn is_within(role: &str, wanted: &str) -> bool {
-    role.strip_prefix(wanted)
+fn is_within(role: &str, requested: &str) -> bool {
+    role.strip_prefix(requested)
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -330,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_state_a_row_carries_can_be_asked_for() {
+    fn every_row_state_is_filterable() {
         let filter = |state: &str| {
             let states = vec![state.to_owned()];
             Filter {
@@ -372,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_change_is_told_from_what_cannot() {
+    fn mismatch_distinguishes_mutable_fields() {
         assert_eq!(on(|_| {}), Match::Yes);
         assert_eq!(
             on(|filter| filter.name = "batch/train".to_owned()),

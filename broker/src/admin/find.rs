@@ -47,8 +47,8 @@ pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, ReadE
         wire::Kind::Task => task(state, name).map(|(id, run)| Change::Run(id, run)),
         wire::Kind::Ticket => {
             let id = name.parse::<TicketId>().ok();
-            let known = id.filter(|id| state.ticket(*id).is_some());
-            known
+            let existing = id.filter(|id| state.ticket(*id).is_some());
+            existing
                 .map(Change::Ticket)
                 .ok_or_else(|| ReadError::not_found(word(kind), name))
         }
@@ -66,7 +66,7 @@ pub fn find(state: &State, kind: wire::Kind, name: &str) -> Result<Change, ReadE
 pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change, ReadError> {
     let found = find(state, kind, name)?;
     let names_id = |id: String| name.len() >= MIN_STRICT_ID_PREFIX && id.starts_with(name);
-    // The second reading is that of `FRAMEWORK/NAME`.
+    // The second interpretation is `FRAMEWORK/NAME`.
     let names_member = |full: &str| {
         let short = name.split_once('/').map(|(_, short)| short);
         abbreviates(name, full) || short.is_some_and(|short| abbreviates(short, full))
@@ -99,11 +99,11 @@ pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change
     Err(ReadError::refused(Code::Ambiguous, detail))
 }
 
-/// Whether `given` is `full`, or a prefix that ends inside a word or after a separator. `etl` does
+/// Whether `prefix` is `full`, or a prefix that ends inside a word or after a separator. `etl` does
 /// not abbreviate `etl-prod`, `etl2` or `etlProd`, and `n1` does not abbreviate `n10`.
 #[must_use]
-pub fn abbreviates(given: &str, full: &str) -> bool {
-    let (Some(rest), Some(last)) = (full.strip_prefix(given), given.chars().last()) else {
+pub fn abbreviates(prefix: &str, full: &str) -> bool {
+    let (Some(rest), Some(last)) = (full.strip_prefix(prefix), prefix.chars().last()) else {
         return false;
     };
     rest.chars().next().is_none_or(|next| {
@@ -149,10 +149,10 @@ fn only<T: Clone>(
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn node(state: &State, name: &str) -> Result<AgentId, ReadError> {
-    let gone = || state.agents().filter(|agent| agent.node_name == name);
+    let removed_agents = || state.agents().filter(|agent| agent.node_name == name);
     let exact = (name.parse().ok().and_then(|id| state.agent(id)))
         .or_else(|| state.agent_of_node(name))
-        .or_else(|| gone().max_by_key(|agent| agent.since));
+        .or_else(|| removed_agents().max_by_key(|agent| agent.since));
     let exact = exact.map(|agent| (agent.node_name.clone(), agent.id));
     only(wire::Kind::Node, name, exact.into_iter().collect(), || {
         state
@@ -171,18 +171,18 @@ pub fn node(state: &State, name: &str) -> Result<AgentId, ReadError> {
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn framework(state: &State, name: &str) -> Result<FrameworkId, ReadError> {
-    let by = |wanted: &dyn Fn(&str, &str) -> bool| -> Vec<(String, FrameworkId)> {
+    let by = |matches: &dyn Fn(&str, &str) -> bool| -> Vec<(String, FrameworkId)> {
         state
             .frameworks()
             .map(|framework| (framework.name.as_str(), framework.id))
-            .filter(|(name, id)| wanted(name, &id.to_string()))
+            .filter(|(name, id)| matches(name, &id.to_string()))
             .take(CANDIDATES)
             .map(|(name, id)| (format!("{name} ({id})"), id))
             .collect()
     };
     let mut exact = by(&|_, id| id == name);
     if exact.is_empty() {
-        exact = by(&|known, _| known == name);
+        exact = by(&|candidate, _| candidate == name);
     }
     if exact.is_empty()
         && (state.tombstones()).any(|it| it.name == name || it.framework.to_string() == name)
@@ -190,7 +190,7 @@ pub fn framework(state: &State, name: &str) -> Result<FrameworkId, ReadError> {
         return Err(removed(wire::Kind::Framework, name));
     }
     only(wire::Kind::Framework, name, exact, || {
-        by(&|known, id| known.starts_with(name) || id.starts_with(name))
+        by(&|candidate, id| candidate.starts_with(name) || id.starts_with(name))
     })
 }
 
@@ -204,7 +204,7 @@ pub fn role(state: &State, name: &str) -> Result<RolePath, ReadError> {
         .and_then(|path| state.role(&path).map(|role| role.path.clone()))
         .map(|path| (path.to_string(), path));
     let is_role =
-        |what: &Edited| matches!(what, Edited::Role { path, .. } if path.as_str() == name);
+        |edited: &Edited| matches!(edited, Edited::Role { path, .. } if path.as_str() == name);
     if exact.is_none() && state.role_edits().any(|edit| is_role(&edit.what)) {
         return Err(removed(wire::Kind::Role, name));
     }
@@ -219,18 +219,18 @@ pub fn role(state: &State, name: &str) -> Result<RolePath, ReadError> {
 }
 
 /// The ways to read `name`: as `FRAMEWORK/REST`, or as a plain name in any framework.
-fn readings<'a>(state: &State, name: &'a str) -> Vec<(FrameworkId, &'a str)> {
+fn interpretations<'a>(state: &State, name: &'a str) -> Vec<(FrameworkId, &'a str)> {
     let mut all = state.frameworks_with_runs();
     all.extend(state.frameworks().map(|framework| framework.id));
-    let known = || all.iter().copied();
-    let mut readings: Vec<(FrameworkId, &str)> = Vec::new();
+    let frameworks = || all.iter().copied();
+    let mut interpretations: Vec<(FrameworkId, &str)> = Vec::new();
     if let Some((before, rest)) = name.split_once('/') {
-        let meant =
+        let matches =
             |id: &FrameworkId| id.to_string() == before || framework_name(state, *id) == before;
-        readings.extend(known().filter(meant).map(|id| (id, rest)));
+        interpretations.extend(frameworks().filter(matches).map(|id| (id, rest)));
     }
-    readings.extend(known().map(|id| (id, name)));
-    readings
+    interpretations.extend(frameworks().map(|id| (id, name)));
+    interpretations
 }
 
 /// A claim by its id or a prefix, with or without the framework before a `/`.
@@ -238,14 +238,17 @@ fn readings<'a>(state: &State, name: &'a str) -> Vec<(FrameworkId, &'a str)> {
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn claim(state: &State, name: &str) -> Result<(FrameworkId, ClaimId), ReadError> {
-    let readings = readings(state, name);
-    let exact = readings.iter().filter_map(|(framework, rest)| {
+    let interpretations = interpretations(state, name);
+    let exact = interpretations.iter().filter_map(|(framework, rest)| {
         let record = state.claim(*framework, &ClaimId::new(rest).ok()?)?;
         let id = record.claim.id.clone();
-        Some((shown(state, *framework, id.as_str()), (*framework, id)))
+        Some((
+            display_name(state, *framework, id.as_str()),
+            (*framework, id),
+        ))
     });
     only(wire::Kind::Claim, name, exact.collect(), || {
-        readings
+        interpretations
             .iter()
             .flat_map(|(framework, rest)| {
                 state
@@ -261,7 +264,7 @@ pub fn claim(state: &State, name: &str) -> Result<(FrameworkId, ClaimId), ReadEr
     })
 }
 
-fn shown(state: &State, framework: FrameworkId, rest: &str) -> String {
+fn display_name(state: &State, framework: FrameworkId, rest: &str) -> String {
     format!("{}/{rest}", framework_name(state, framework))
 }
 
@@ -271,32 +274,39 @@ fn shown(state: &State, framework: FrameworkId, rest: &str) -> String {
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), ReadError> {
-    let readings = readings(state, name);
-    let exact = readings.iter().filter_map(|(framework, rest)| {
+    let interpretations = interpretations(state, name);
+    let exact = interpretations.iter().filter_map(|(framework, rest)| {
         let run = match rest.parse::<RunId>() {
             Ok(run) => known_run(state, *framework, &run).then_some(run)?,
             Err(_) => newest(state, *framework, rest)?,
         };
-        let name = shown(state, *framework, &run.to_string());
+        let name = display_name(state, *framework, &run.to_string());
         Some((name, (*framework, run)))
     });
     only(wire::Kind::Task, name, exact.collect(), || {
-        if (readings.iter()).any(|(framework, rest)| is_whole_run(state, *framework, rest)) {
+        if (interpretations.iter())
+            .any(|(framework, rest)| is_complete_run_name(state, *framework, rest))
+        {
             return Vec::new();
         }
-        readings
+        interpretations
             .iter()
             .flat_map(|(framework, rest)| {
                 prefixed(state, *framework, rest).map(|run| (*framework, run))
             })
             .take(CANDIDATES)
-            .map(|(framework, run)| (shown(state, framework, &run.to_string()), (framework, run)))
+            .map(|(framework, run)| {
+                (
+                    display_name(state, framework, &run.to_string()),
+                    (framework, run),
+                )
+            })
             .collect()
     })
 }
 
 /// Whether `name` has an attempt number, or is a task that has dropped out of the history.
-fn is_whole_run(state: &State, framework: FrameworkId, name: &str) -> bool {
+fn is_complete_run_name(state: &State, framework: FrameworkId, name: &str) -> bool {
     let has_ended = |task| state.ended_run(framework, &RunId::new(task, 1)).is_some();
     name.parse::<RunId>().is_ok() || TaskId::new(name).is_ok_and(has_ended)
 }
@@ -349,13 +359,13 @@ mod tests {
     use super::abbreviates;
 
     #[test]
-    fn a_whole_word_or_number_is_no_abbreviation() {
+    fn whole_word_is_not_abbreviation() {
         for full in ["etl", "etlprod", "etl-prod", "etl-prod-2"] {
             assert!(abbreviates("et", full), "{full}");
             assert!(abbreviates(full, full), "{full}");
         }
         assert!(abbreviates("etl-", "etl-prod") && abbreviates("etl-p", "etl-prod"));
-        for (given, full) in [
+        for (prefix, full) in [
             ("etl", "etl-prod"),
             ("etl", "etl.prod"),
             ("etl", "etl2"),
@@ -366,7 +376,7 @@ mod tests {
             ("", "etl"),
             ("spark", "etl"),
         ] {
-            assert!(!abbreviates(given, full), "{given} for {full}");
+            assert!(!abbreviates(prefix, full), "{prefix} for {full}");
         }
     }
 }

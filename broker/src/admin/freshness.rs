@@ -7,16 +7,16 @@ use crate::master::Master;
 /// This master's commit index and the time since it last heard from the leader.
 pub(super) fn of(master: &Master) -> wire::Freshness {
     let replica = master.replica();
-    let leads = master.leader().is_some();
+    let is_leader = master.leader().is_some();
     let leader = replica.standing().leader;
-    let heard = leader.and_then(|leader| master.heard_at(leader));
+    let last_contact = leader.and_then(|leader| master.last_contact_at(leader));
     wire::Freshness {
-        leads,
+        leads: is_leader,
         committed: replica.committed(),
-        leader_heard_ms: if leads {
+        leader_heard_ms: if is_leader {
             Some(0)
         } else {
-            heard.map(|at| master.now().monotonic.since(at))
+            last_contact.map(|at| master.now().monotonic.since(at))
         },
     }
 }

@@ -48,16 +48,16 @@ enum LeaderFields {
     Nothing,
 }
 
-/// Adds to `rows` what the leader knows of `changes`, one for one.
+/// Adds the leader's in-memory fields to `rows`, which correspond to `changes`.
 pub async fn add(
     handle: &Handle,
     changes: Vec<Change>,
     rows: &mut [wire::Object],
 ) -> Result<(), Refusal> {
-    if !changes.iter().any(has_facts) {
+    if !changes.iter().any(has_leader_fields) {
         return Ok(());
     }
-    let facts = handle
+    let all_fields = handle
         .read(move |master| {
             let leader = master.leader()?;
             let roles = roles_of(&changes);
@@ -65,26 +65,31 @@ pub async fn add(
                 offered: offered_by_role(leader, &roles),
                 numbers: master.read_state(|state| numbers::of_roles(state, leader, &roles)),
             };
-            let fact = |change| fact(leader, &roles, change);
-            Some(changes.iter().map(fact).collect::<Vec<LeaderFields>>())
+            let leader_fields = |change| leader_fields(leader, &roles, change);
+            Some(
+                changes
+                    .iter()
+                    .map(leader_fields)
+                    .collect::<Vec<LeaderFields>>(),
+            )
         })
         .await?;
-    for (row, fact) in rows.iter_mut().zip(facts.unwrap_or_default()) {
+    for (row, leader_fields) in rows.iter_mut().zip(all_fields.unwrap_or_default()) {
         if let Some(row) = &mut row.object {
-            apply(row, fact);
+            apply(row, leader_fields);
         }
     }
     Ok(())
 }
 
-fn has_facts(change: &Change) -> bool {
+fn has_leader_fields(change: &Change) -> bool {
     match change {
         Change::Agent(_) | Change::Framework(_) | Change::Role(_) | Change::Claim(..) => true,
         Change::Run(..) | Change::Master(_) | Change::Ticket(_) => false,
     }
 }
 
-/// What is known of the roles that are asked for.
+/// The leader's figures for the requested roles.
 struct Roles {
     offered: BTreeMap<RolePath, Charge>,
     numbers: BTreeMap<RolePath, Vec<wire::RoleNumbers>>,
@@ -102,14 +107,14 @@ fn roles_of(changes: &[Change]) -> BTreeSet<&str> {
 }
 
 /// The offered resources in the subtree of each wanted role.
-fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<RolePath, Charge> {
+fn offered_by_role(leader: &LeaderTerm, requested: &BTreeSet<&str>) -> BTreeMap<RolePath, Charge> {
     let mut sums: BTreeMap<RolePath, Charge> = BTreeMap::new();
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return sums;
     }
     for (role, charge) in leader.book().offered_by_role() {
         for path in role.with_ancestors() {
-            if wanted.contains(path)
+            if requested.contains(path)
                 && let Ok(path) = RolePath::new(path)
             {
                 sums.entry(path).or_default().add(charge);
@@ -119,16 +124,16 @@ fn offered_by_role(leader: &LeaderTerm, wanted: &BTreeSet<&str>) -> BTreeMap<Rol
     sums
 }
 
-fn fact(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderFields {
+fn leader_fields(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderFields {
     match change {
         Change::Agent(id) => LeaderFields::Node {
-            connected: leader.agent_is_here(*id),
+            connected: leader.agent_is_connected(*id),
             unhealthy: leader.agent_unhealthy(*id).cloned(),
-            recovering: leader.agent_is_recovering(*id).then(|| leader.began().at),
+            recovering: leader.agent_is_recovering(*id).then(|| leader.started().at),
             offered: leader.book().offered_of_agent(*id).cloned(),
         },
         Change::Framework(id) => LeaderFields::Framework {
-            connected: leader.framework_is_here(*id),
+            connected: leader.framework_is_connected(*id),
             offers: leader.book().open_of_framework(*id, |_| true).len(),
             counts: leader.book().counts_of(*id),
             launches: leader.launches_of(*id),
@@ -157,8 +162,8 @@ fn launch_counts(counts: LaunchCounts) -> wire::LaunchCounts {
     }
 }
 
-fn apply(row: &mut Row, fact: LeaderFields) {
-    match (row, fact) {
+fn apply(row: &mut Row, fields: LeaderFields) {
+    match (row, fields) {
         (
             Row::Node(node),
             LeaderFields::Node {
@@ -229,20 +234,20 @@ fn apply(row: &mut Row, fact: LeaderFields) {
     }
 }
 
-/// Up to `most` open offers after number `after`, in order, each with its number.
+/// Up to `max` open offers after number `after`, in order, each with its number.
 pub async fn offers(
     handle: &Handle,
     state: &State,
     after: Option<u64>,
-    most: usize,
+    max: usize,
 ) -> Result<Vec<(u64, wire::Object)>, Refusal> {
-    let taken = handle
+    let page = handle
         .read(move |master| {
             let now = master.now();
             let leader = master.leader()?;
             // Numbers begin at 1.
             let open = leader.book().iter_after(after.unwrap_or(0));
-            let list = open.take(most).map(|booked| {
+            let list = open.take(max).map(|booked| {
                 let state = if booked.accepted { "accepted" } else { "open" };
                 let row = wire::OfferRow {
                     age_ms: now.at.since(booked.offer.made).0,
@@ -255,32 +260,32 @@ pub async fn offers(
             Some(list.collect::<Vec<_>>())
         })
         .await?;
-    Ok(resolved(state, taken))
+    Ok(resolved(state, page))
 }
 
-/// Up to `most` ended offers before history position `before`, newest first, each with its
+/// Up to `max` ended offers before history position `before`, newest first, each with its
 /// position.
 pub async fn ended_offers(
     handle: &Handle,
     state: &State,
     before: Option<u64>,
-    most: usize,
+    max: usize,
 ) -> Result<Vec<(u64, wire::Object)>, Refusal> {
-    let taken = handle
+    let page = handle
         .read(move |master| {
             let book = master.leader()?.book();
             let ended = book.history_before(before.unwrap_or(u64::MAX));
-            let list = ended.take(most);
+            let list = ended.take(max);
             let list = list.map(|(at, ended)| (at, ended.offer.clone(), ended_row(ended)));
             Some(list.collect::<Vec<_>>())
         })
         .await?;
-    Ok(resolved(state, taken))
+    Ok(resolved(state, page))
 }
 
 /// How an offer ended.
 fn ended_row(ended: &Ended) -> wire::OfferRow {
-    let (state, reason) = match &ended.how {
+    let (state, reason) = match &ended.outcome {
         OfferOutcome::Accepted => ("accepted", ""),
         OfferOutcome::Declined(reason) => ("declined", reason.as_str()),
         OfferOutcome::Rescinded(why) => ("rescinded", why.as_str()),
@@ -298,10 +303,10 @@ fn ended_row(ended: &Ended) -> wire::OfferRow {
 /// Fills in the names of frameworks and nodes.
 fn resolved(
     state: &State,
-    taken: Option<Vec<(u64, Offer, wire::OfferRow)>>,
+    page: Option<Vec<(u64, Offer, wire::OfferRow)>>,
 ) -> Vec<(u64, wire::Object)> {
-    let taken = taken.unwrap_or_default().into_iter();
-    let rows = taken.map(|(at, offer, row)| (at, offer_row(state, &offer, row)));
+    let page = page.unwrap_or_default().into_iter();
+    let rows = page.map(|(at, offer, row)| (at, offer_row(state, &offer, row)));
     rows.collect()
 }
 
@@ -341,11 +346,11 @@ pub async fn offer(handle: &Handle, id: OfferId) -> Result<Option<wire::Object>,
     }
     let state = handle.copy(0).await?;
     let list = offers(handle, &state, id.number.checked_sub(1), 1).await?;
-    let named = |row: &wire::Object| match &row.object {
+    let is_requested = |row: &wire::Object| match &row.object {
         Some(Row::Offer(row)) => row.id == id.to_string(),
         _ => false,
     };
-    Ok(list.into_iter().map(|(_, row)| row).find(named))
+    Ok(list.into_iter().map(|(_, row)| row).find(is_requested))
 }
 
 /// Those of `agents` that have not reconnected since this leader was elected.

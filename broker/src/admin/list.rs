@@ -52,7 +52,7 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Reads one page.
 ///
 /// # Errors
-/// `INVALID` names every wrong field; `BUSY` when the loop does not get to it.
+/// `INVALID` names every invalid field; `BUSY` if the event loop is overloaded.
 pub async fn list(
     handle: &Handle,
     feed: &Feed,
@@ -104,9 +104,9 @@ pub async fn list(
     })
 }
 
-type Asked = (wire::Kind, Filter, PagePosition, (usize, u64));
+type ListQuery = (wire::Kind, Filter, PagePosition, (usize, u64));
 
-fn read_request(request: wire::ListRequest) -> Result<Asked, ReadError> {
+fn read_request(request: wire::ListRequest) -> Result<ListQuery, ReadError> {
     let read = whole(|faults| {
         let kind = wire::Kind::try_from(request.kind).unwrap_or(wire::Kind::Unspecified);
         if kind == wire::Kind::Unspecified {
@@ -127,11 +127,11 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, ReadError> {
             let fault = format_args!("{} is not within 0 to 10000", request.page_size);
             faults.add(At::root("page_size"), fault);
         }
-        let asked = usize::try_from(request.page_size).unwrap_or(MAX_ROWS);
-        let size = if asked == 0 {
+        let requested = usize::try_from(request.page_size).unwrap_or(MAX_ROWS);
+        let size = if requested == 0 {
             MAX_ROWS
         } else {
-            asked.min(MAX_ROWS)
+            requested.min(MAX_ROWS)
         };
         Some((kind, filter, after?, (size, request.min_revision)))
     });
@@ -142,7 +142,7 @@ fn read_request(request: wire::ListRequest) -> Result<Asked, ReadError> {
 /// acknowledged command, so the next read is linearizable.
 ///
 /// # Errors
-/// `NOT_LEADER` with where to go; `NO_LEADER`; `BUSY`.
+/// `NOT_LEADER` with a redirect; `NO_LEADER`; `BUSY`.
 pub async fn read_barrier(handle: &Handle) -> Result<(), ReadError> {
     match handle.call(Request::ReadPoint).await? {
         Reply::ReadAt { .. }
@@ -155,18 +155,18 @@ pub async fn read_barrier(handle: &Handle) -> Result<(), ReadError> {
 /// Waits until `revision` has been applied here.
 ///
 /// # Errors
-/// `BUSY` when it has not come in time.
+/// `BUSY` after a timeout.
 pub async fn wait_for(feed: &Feed, revision: u64) -> Result<(), ReadError> {
     if revision == 0 || feed.revision() >= revision {
         return Ok(());
     }
     let mut latest = feed.latest();
-    let came = tokio::time::timeout(
+    let reached = tokio::time::timeout(
         REVISION_TIMEOUT,
         latest.wait_for(|latest| *latest >= revision),
     )
     .await;
-    if matches!(came, Ok(Ok(_))) {
+    if matches!(reached, Ok(Ok(_))) {
         return Ok(());
     }
     let detail = format!(
@@ -217,18 +217,18 @@ impl Page {
         kind: wire::Kind,
         mut after: PagePosition,
     ) -> Result<Option<PagePosition>, ReadError> {
-        let (mut looked_at, mut pauses) = (0, YieldPoints::default());
+        let (mut scanned, mut pauses) = (0, YieldPoints::default());
         loop {
-            let room = self.size.saturating_sub(self.rows.len());
-            let room = room.min(rows_at_once(kind));
-            let mut part = take(&self.state, feed, kind, &self.filter, &after, room);
+            let capacity = self.size.saturating_sub(self.rows.len());
+            let capacity = capacity.min(rows_at_once(kind));
+            let mut part = take(&self.state, feed, kind, &self.filter, &after, capacity);
             leader_state::add(handle, part.changes, &mut part.rows).await?;
-            let mut rows = part.rows.into_iter().zip(part.afters);
-            for (row, place) in rows.by_ref() {
+            let mut rows = part.rows.into_iter().zip(part.positions);
+            for (row, position) in rows.by_ref() {
                 if self.filter.on(&row) == Match::Yes {
                     self.bytes += row.encoded_len();
                     self.rows.push(row);
-                    after = place;
+                    after = position;
                     if self.is_full() {
                         break;
                     }
@@ -242,8 +242,8 @@ impl Page {
                 return Ok(None);
             };
             after = next;
-            looked_at += part.looked_at;
-            if looked_at >= MAX_SCANNED {
+            scanned += part.scanned;
+            if scanned >= MAX_SCANNED {
                 return Ok(Some(after));
             }
             pauses.yield_now().await;
@@ -290,11 +290,11 @@ struct RowBatch {
     rows: Vec<wire::Object>,
     changes: Vec<Change>,
     /// For each row, where the list continues if the page ends with it.
-    afters: Vec<PagePosition>,
+    positions: Vec<PagePosition>,
     /// Where the next batch starts; `None` at the end.
     next: Option<PagePosition>,
-    /// Objects that were looked at, taken or not.
-    looked_at: usize,
+    /// Objects scanned, whether or not they matched.
+    scanned: usize,
 }
 
 fn take(
@@ -303,7 +303,7 @@ fn take(
     kind: wire::Kind,
     filter: &Filter,
     after: &PagePosition,
-    room: usize,
+    capacity: usize,
 ) -> RowBatch {
     let key = after.key.as_str();
     let live = |change: Change, key: String| (change, PagePosition { section: 0, key });
@@ -314,21 +314,21 @@ fn take(
             let found = state
                 .agents_from(from)
                 .map(|agent| live(Change::Agent(agent.id), agent.id.to_string()));
-            collect(state, feed, found, room)
+            collect(state, feed, found, capacity)
         }
         wire::Kind::Framework => {
             let found = state
                 .frameworks()
                 .map(|framework| live(Change::Framework(framework.id), framework.id.to_string()))
-                .filter(|(_, place)| place.key.as_str() > key);
-            collect(state, feed, found, room)
+                .filter(|(_, position)| position.key.as_str() > key);
+            collect(state, feed, found, capacity)
         }
         wire::Kind::Role => {
             let found = state
                 .roles()
                 .filter(|role| role.path.as_str() > key)
                 .map(|role| live(Change::Role(role.path.clone()), role.path.to_string()));
-            collect(state, feed, found, room)
+            collect(state, feed, found, capacity)
         }
         wire::Kind::Claim => {
             let (from, claim) = key.split_once('/').unzip();
@@ -347,17 +347,17 @@ fn take(
                     let key = claim_key(record.framework, &id);
                     live(Change::Claim(record.framework, id), key)
                 });
-            collect(state, feed, found, room)
+            collect(state, feed, found, capacity)
         }
         wire::Kind::Ticket => {
-            // The newest first: what is over and long ago is seldom asked for.
+            // Newest first, because old ones are rarely needed.
             let before: u64 = key.parse().unwrap_or(u64::MAX);
             let found = super::tickets::newest_first(state)
                 .filter(|ticket| ticket.id.0 < before)
                 .map(|ticket| live(Change::Ticket(ticket.id), ticket.id.0.to_string()));
-            collect(state, feed, found, room)
+            collect(state, feed, found, capacity)
         }
-        wire::Kind::Task => take_runs(state, filter, after, room),
+        wire::Kind::Task => take_runs(state, filter, after, capacity),
         wire::Kind::Offer | wire::Kind::EndedOffer | wire::Kind::Unspecified => RowBatch::default(),
     }
 }
@@ -366,16 +366,16 @@ fn collect(
     state: &State,
     feed: &Feed,
     found: impl Iterator<Item = (Change, PagePosition)>,
-    room: usize,
+    capacity: usize,
 ) -> RowBatch {
-    let mut taken = RowBatch::default();
+    let mut batch = RowBatch::default();
     let mut sums = None;
     // Take extra rows, because the filter drops some.
-    let most = room.max(100);
-    for (change, place) in found {
-        taken.looked_at += 1;
-        if taken.rows.len() >= most {
-            taken.next = taken.afters.last().cloned();
+    let max = capacity.max(100);
+    for (change, position) in found {
+        batch.scanned += 1;
+        if batch.rows.len() >= max {
+            batch.next = batch.positions.last().cloned();
             break;
         }
         if matches!(change, Change::Role(_)) && sums.is_none() {
@@ -384,17 +384,17 @@ fn collect(
         let none = RoleSums::default();
         let row = rows::resolve(state, feed, &change, sums.as_ref().unwrap_or(&none));
         if let Some(row) = row {
-            taken.rows.push(row);
-            taken.changes.push(change);
-            taken.afters.push(place);
+            batch.rows.push(row);
+            batch.changes.push(change);
+            batch.positions.push(position);
         }
     }
-    taken
+    batch
 }
 
 /// Runs by framework and id. A run keeps its position when it ends, so no list has it twice.
-fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) -> RowBatch {
-    let mut taken = RowBatch::default();
+fn take_runs(state: &State, filter: &Filter, after: &PagePosition, capacity: usize) -> RowBatch {
+    let mut batch = RowBatch::default();
     let (section, (from_framework, from_run)) = (after.section, split(&after.key));
     let agent = filter.only_live_on(state).filter(|_| section == 0);
     let frameworks = state.frameworks_with_runs().into_iter();
@@ -412,27 +412,27 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, room: usize) 
             None => Box::new(runs_of(state, framework, section, from)),
         };
         for run in runs {
-            let place = || PagePosition {
+            let position = || PagePosition {
                 section,
                 key: task_key(framework, &run.id),
             };
-            taken.looked_at += 1;
+            batch.scanned += 1;
             if !filter.rules_out(state, run) {
                 let change = Change::Run(framework, run.id.clone());
-                taken.rows.push(wire::Object {
+                batch.rows.push(wire::Object {
                     revision: run.revision,
                     object: Some(wire::object::Object::Task(rows::task(state, run))),
                 });
-                taken.changes.push(change);
-                taken.afters.push(place());
+                batch.changes.push(change);
+                batch.positions.push(position());
             }
-            if taken.rows.len() >= room || taken.looked_at >= SCAN_BATCH {
-                taken.next = Some(place());
-                return taken;
+            if batch.rows.len() >= capacity || batch.scanned >= SCAN_BATCH {
+                batch.next = Some(position());
+                return batch;
             }
         }
     }
-    taken
+    batch
 }
 
 /// Merges a framework's live runs and its history by id.
@@ -459,15 +459,15 @@ fn split(key: &str) -> (Option<FrameworkId>, Option<RunId>) {
     (framework.parse().ok(), run.parse().ok())
 }
 
-/// Shows every run, live and in history, to `see`.
-pub async fn each_run(state: &State, mut see: impl FnMut(&Run)) {
+/// Calls `visit` for every run, live and in history.
+pub async fn each_run(state: &State, mut visit: impl FnMut(&Run)) {
     let mut pauses = YieldPoints::default();
     let frameworks = state.frameworks_with_runs();
     let past = frameworks
         .into_iter()
         .flat_map(|framework| state.history_of(framework));
     for (number, run) in state.all_runs().chain(past).enumerate() {
-        see(run);
+        visit(run);
         if number % SCAN_BATCH == SCAN_BATCH - 1 {
             pauses.yield_now().await;
         }

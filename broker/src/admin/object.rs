@@ -13,8 +13,8 @@ use crate::handle::Handle;
 /// The row of the object of `kind` that `name` means.
 ///
 /// # Errors
-/// `NOT_FOUND`, `AMBIGUOUS` with candidates, `INVALID` for what cannot be a name, or why the leader
-/// cannot be asked.
+/// `NOT_FOUND`, `AMBIGUOUS` with candidates, `INVALID` for a malformed name, or the error of the
+/// query to the leader.
 pub async fn get(
     handle: &Handle,
     feed: &Feed,
@@ -83,10 +83,10 @@ async fn offer(handle: &Handle, name: &str) -> Result<wire::GetResponse, ReadErr
     })
 }
 
-/// The framework that the field's text means.
+/// Resolves the framework named in a request field.
 ///
 /// # Errors
-/// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` when nothing is given.
+/// `NOT_FOUND`, `AMBIGUOUS`, or `INVALID` if the field is empty.
 pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId, ReadError> {
     let kind = wire::Kind::Framework;
     let Change::Framework(framework) = named(handle, kind, field, name)? else {
@@ -95,7 +95,7 @@ pub fn framework(handle: &Handle, field: &str, name: &str) -> Result<FrameworkId
     Ok(framework)
 }
 
-/// The node that the field's text means.
+/// Resolves the node named in a request field.
 ///
 /// # Errors
 /// As [`framework`].

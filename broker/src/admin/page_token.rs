@@ -11,7 +11,7 @@ use prost::Message;
 pub struct PagePosition {
     /// 0 = all rows; 1 = only the task history, in a token from an older release's master.
     pub section: u8,
-    /// The key of the last row that was looked at.
+    /// The key of the last scanned row.
     pub key: String,
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_comes_back_only_to_its_own_list_and_unchanged() {
+    fn altered_or_foreign_token_is_rejected() {
         let filter = wire::Filter {
             role: "ml".to_owned(),
             ..wire::Filter::default()

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{ReadError, list};
-use crate::guard::run_guarded_here;
+use crate::guard::run_guarded_inline;
 use crate::handle::Handle;
 use crate::leader::dry_run::{DryRunInput, ForecastVictim, QuotaForecast, forecast_quota_change};
 use crate::request::Refusal;
@@ -49,15 +49,15 @@ impl fmt::Display for Id {
     }
 }
 
-/// A plan that may be carried out.
+/// A plan that may be applied.
 #[derive(Clone, Debug)]
 struct Plan {
     id: Id,
-    made: Instant,
+    created: Instant,
     revision: u64,
     change: ChangeRoles,
     edits: Vec<wire::RoleEdit>,
-    takes: PreemptedByRole,
+    preempted: PreemptedByRole,
 }
 
 /// The resources preempted from each role.
@@ -74,8 +74,8 @@ struct StoredPlans {
 pub struct Plans {
     handle: Handle,
     /// Held while a plan is computed.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    kept: Arc<Mutex<StoredPlans>>,
+    compute_lock: Arc<tokio::sync::Mutex<()>>,
+    stored: Arc<Mutex<StoredPlans>>,
 }
 
 impl Plans {
@@ -84,44 +84,44 @@ impl Plans {
     pub fn new(handle: Handle) -> Self {
         Self {
             handle,
-            turn: Arc::default(),
-            kept: Arc::default(),
+            compute_lock: Arc::default(),
+            stored: Arc::default(),
         }
     }
 
     /// Computes the effect of a change and stores it as a plan. Changes nothing.
     ///
     /// # Errors
-    /// What the change itself would be refused with; `BUSY`; `NOT_LEADER` with where to go.
+    /// What the change itself would be refused with; `BUSY`; `NOT_LEADER` with a redirect.
     pub async fn plan(&self, change: ChangeRoles) -> Result<wire::RolePlan, ReadError> {
-        let (term, outlook) = self.work_out(change.clone()).await?;
-        let mut told = render::plan(&self.handle.state(), &outlook);
-        let mut kept = self.kept.lock();
-        kept.last = kept.last.saturating_add(1);
+        let (term, forecast) = self.compute(change.clone()).await?;
+        let mut rendered = render::plan(&self.handle.state(), &forecast);
+        let mut stored = self.stored.lock();
+        stored.last = stored.last.saturating_add(1);
         let plan = Plan {
             id: Id {
                 term,
-                number: kept.last,
+                number: stored.last,
             },
-            made: Instant::now(),
-            revision: outlook.revision,
+            created: Instant::now(),
+            revision: forecast.revision,
             change,
-            edits: told.edits.clone(),
-            takes: takes(&outlook.leaves),
+            edits: rendered.edits.clone(),
+            preempted: preempted(&forecast.victims),
         };
-        told.id = plan.id.to_string();
-        kept.plans.push_back(plan);
-        if kept.plans.len() > MAX_PLANS {
-            kept.plans.pop_front();
+        rendered.id = plan.id.to_string();
+        stored.plans.push_back(plan);
+        if stored.plans.len() > MAX_PLANS {
+            stored.plans.pop_front();
         }
-        Ok(told)
+        Ok(rendered)
     }
 
     /// Plans the changes of an earlier plan again.
     ///
     /// # Errors
     /// `NOT_FOUND`, or as [`Plans::plan`].
-    pub async fn again(&self, id: &str) -> Result<wire::RolePlan, ReadError> {
+    pub async fn replan(&self, id: &str) -> Result<wire::RolePlan, ReadError> {
         let mut change = self.find(id)?.change;
         change.basis = None;
         self.plan(change).await
@@ -141,16 +141,18 @@ impl Plans {
         plan.change.basis = Some(plan.revision);
         let is_current = self.handle.state().revision() == plan.revision;
         if !is_current {
-            let (_, outlook) = self.work_out(plan.change.clone()).await?;
-            more(&plan.takes, &takes(&outlook.leaves))?;
+            let (_, forecast) = self.compute(plan.change.clone()).await?;
+            more(&plan.preempted, &preempted(&forecast.victims))?;
         }
         Ok((plan.change, plan.edits))
     }
 
     fn find(&self, id: &str) -> Result<Plan, ReadError> {
-        let mut kept = self.kept.lock();
-        kept.plans.retain(|plan| plan.made.elapsed() < LIFETIME);
-        let mut plans = kept.plans.iter();
+        let mut stored = self.stored.lock();
+        stored
+            .plans
+            .retain(|plan| plan.created.elapsed() < LIFETIME);
+        let mut plans = stored.plans.iter();
         let found = plans.find(|plan| plan.id.to_string() == id);
         found.cloned().ok_or_else(|| {
             let detail = format!(
@@ -161,10 +163,10 @@ impl Plans {
         })
     }
 
-    async fn work_out(&self, change: ChangeRoles) -> Result<(u64, QuotaForecast), ReadError> {
+    async fn compute(&self, change: ChangeRoles) -> Result<(u64, QuotaForecast), ReadError> {
         list::read_barrier(&self.handle).await?;
-        let turn = tokio::time::timeout(QUEUE_TIMEOUT, self.turn.lock());
-        let Ok(_turn) = turn.await else {
+        let compute_lock = tokio::time::timeout(QUEUE_TIMEOUT, self.compute_lock.lock());
+        let Ok(_turn) = compute_lock.await else {
             let detail = "the leader is computing other quota plans; try again";
             return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
@@ -179,16 +181,16 @@ impl Plans {
             let detail = "the leader changed during the request; try again";
             return Err(ReadError::refused(Code::NoLeader, detail));
         };
-        let worked_out = tokio::task::spawn_blocking(move || rehearsed(cast, change));
+        let computed = tokio::task::spawn_blocking(move || guarded_forecast(cast, change));
         let failed = |_| Refusal::new(Code::Internal, "computing the quota plan failed");
-        let outlook = worked_out.await.map_err(failed)?;
-        Ok((term, outlook.map_err(Refusal::from)?))
+        let forecast = computed.await.map_err(failed)?;
+        Ok((term, forecast.map_err(Refusal::from)?))
     }
 }
 
 /// Runs the dry run under a panic guard, so that a bug fails the plan and not the master.
-fn rehearsed(cast: DryRunInput, change: ChangeRoles) -> Result<QuotaForecast, Rejection> {
-    run_guarded_here(|| forecast_quota_change(cast, change)).unwrap_or_else(|panic| {
+fn guarded_forecast(cast: DryRunInput, change: ChangeRoles) -> Result<QuotaForecast, Rejection> {
+    run_guarded_inline(|| forecast_quota_change(cast, change)).unwrap_or_else(|panic| {
         tracing::error!(%panic, "the dry run of a quota plan panicked");
         let detail = format!(
             "internal error: computing the quota plan panicked ({panic}); please report it"
@@ -197,25 +199,25 @@ fn rehearsed(cast: DryRunInput, change: ChangeRoles) -> Result<QuotaForecast, Re
     })
 }
 
-fn takes(leaves: &[ForecastVictim]) -> PreemptedByRole {
-    let mut takes = PreemptedByRole::new();
-    for leaving in leaves {
-        let role = takes.entry(leaving.role.clone()).or_default();
-        role.add(&Charge::of(&leaving.resources));
+fn preempted(victims: &[ForecastVictim]) -> PreemptedByRole {
+    let mut preempted = PreemptedByRole::new();
+    for victim in victims {
+        let role = preempted.entry(victim.role.clone()).or_default();
+        role.add(&Charge::of(&victim.resources));
     }
-    takes
+    preempted
 }
 
 /// Refuses if any role would lose more than planned.
 fn more(planned: &PreemptedByRole, now: &PreemptedByRole) -> Result<(), ReadError> {
     for (role, charge) in now {
         for (kind, amount) in charge.iter() {
-            let was = planned.get(role).map_or(0, |planned| planned.get(kind));
-            if amount > was {
-                let (amount, was) = (kind.amount(amount), kind.amount(was));
+            let before = planned.get(role).map_or(0, |planned| planned.get(kind));
+            if amount > before {
+                let (amount, before) = (kind.amount(amount), kind.amount(before));
                 let detail = format!(
                     "the plan is outdated: it would preempt {amount} from role '{role}' instead \
-                     of {was}; plan again"
+                     of {before}; plan again"
                 );
                 return Err(ReadError::refused(Code::Conflict, detail));
             }
@@ -230,19 +232,19 @@ mod tests {
 
     use super::*;
 
-    fn takes_of(role: &str, cpu: u64) -> PreemptedByRole {
+    fn preempted_of(role: &str, cpu: u64) -> PreemptedByRole {
         let charge: Charge = [(Kind::Cpu, cpu)].into_iter().collect();
         [(RolePath::new(role).expect("a role"), charge)].into()
     }
 
     #[test]
-    fn a_plan_holds_as_long_as_nobody_has_to_give_more_than_it_says() {
-        let planned = takes_of("a", 3000);
-        assert_eq!(more(&planned, &takes_of("a", 3000)), Ok(()));
-        assert_eq!(more(&planned, &takes_of("a", 1000)), Ok(()));
+    fn plan_is_valid_unless_preemption_grows() {
+        let planned = preempted_of("a", 3000);
+        assert_eq!(more(&planned, &preempted_of("a", 3000)), Ok(()));
+        assert_eq!(more(&planned, &preempted_of("a", 1000)), Ok(()));
         assert_eq!(more(&planned, &PreemptedByRole::new()), Ok(()));
         for (role, cpu) in [("a", 4000), ("b", 1000)] {
-            let refused = more(&planned, &takes_of(role, cpu)).expect_err(role);
+            let refused = more(&planned, &preempted_of(role, cpu)).expect_err(role);
             let ReadError::Refused(refusal) = refused else {
                 panic!("another problem");
             };

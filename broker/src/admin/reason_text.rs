@@ -40,23 +40,23 @@ pub(super) fn tasks(count: usize) -> String {
     format!("{count} {}", if count == 1 { "task" } else { "tasks" })
 }
 
-/// The sentence of a decision, with its numbers.
+/// The message of a decision, with its numbers.
 #[must_use]
 pub(super) fn detail_of(record: &Record) -> String {
     let of_quota = [Code::QuotaLimit, Code::FairWait, Code::QuotaBorrowExhausted];
     let bound = record.bound.as_ref();
     if let Some(bound) = bound.filter(|_| of_quota.contains(&record.reason)) {
-        return held_back(record.reason, bound);
+        return quota_text(record.reason, bound);
     }
     let behind = record
         .behind
         .as_ref()
         .map(|(framework, claim)| format!("{framework}/{claim}"));
-    sentence(record.reason, record.short.as_ref(), behind.as_deref())
+    reason_message(record.reason, record.short.as_ref(), behind.as_deref())
 }
 
-/// The sentence for a shortage of gang members, nodes, topology or counted resources.
-fn about_places(code: Code, short: &Short) -> Option<String> {
+/// The message for a shortage of gang members, nodes, topology or counted resources.
+fn placement_text(code: Code, short: &Short) -> Option<String> {
     let (want, have) = (short.want, short.have);
     let never = code == Code::Infeasible;
     if let Some(unknown) = unknown_topology(short) {
@@ -105,10 +105,10 @@ fn about_places(code: Code, short: &Short) -> Option<String> {
     }
 }
 
-/// The sentence of a claim that the quota holds back.
-pub(super) fn held_back(code: Code, bound: &Bound) -> String {
+/// The message of a claim that the quota holds back.
+pub(super) fn quota_text(code: Code, bound: &Bound) -> String {
     let amount = |amount| bound.kind.amount(amount);
-    let (held, want, most) = (amount(bound.held), amount(bound.want), amount(bound.most));
+    let (used, want, max) = (amount(bound.held), amount(bound.want), amount(bound.most));
     let which = if code == Code::QuotaLimit {
         "its limit"
     } else if code == Code::FairWait {
@@ -119,20 +119,20 @@ pub(super) fn held_back(code: Code, bound: &Bound) -> String {
     let role = &bound.role;
     if code == Code::FairWait && bound.held.saturating_add(bound.want) <= bound.most {
         return format!(
-            "role '{role}' holds {held} of the {most} that it is entitled to; other roles still \
+            "role '{role}' holds {used} of the {max} that it is entitled to; other roles still \
              use the rest"
         );
     }
-    format!("role '{role}' has {held}; {want} more would exceed {which} of {most}")
+    format!("role '{role}' has {used}; {want} more would exceed {which} of {max}")
 }
 
-/// The sentence for a waiting reason.
-pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) -> String {
+/// The message for a waiting reason.
+pub(super) fn reason_message(code: Code, short: Option<&Short>, behind: Option<&str>) -> String {
     let want = short.map(|short| amount(&short.kind, short.want));
     let have = short.map(|short| amount(&short.kind, short.have));
     let numbers = want.zip(have);
     if let Some(short) = short
-        && let Some(text) = about_places(code, short)
+        && let Some(text) = placement_text(code, short)
     {
         return text;
     }
@@ -184,12 +184,12 @@ pub(super) fn sentence(code: Code, short: Option<&Short>, behind: Option<&str>) 
             },
         );
     }
-    plain(code)
+    fixed_text(code)
 }
 
-/// The sentence of a reason that needs no numbers.
-fn plain(code: Code) -> String {
-    let plain = [
+/// The message of a reason that needs no numbers.
+fn fixed_text(code: Code) -> String {
+    let fixed_text = [
         (
             Code::Offered,
             "its framework has not answered an open offer yet",
@@ -239,7 +239,7 @@ fn plain(code: Code) -> String {
             "it already runs as many tasks as its throttle allows",
         ),
     ];
-    plain
+    fixed_text
         .into_iter()
         .find(|(listed, _)| *listed == code)
         .map_or_else(
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_named_with_its_role_and_what_is_held() {
+    fn limit_text_names_role_and_usage() {
         let bound = Bound {
             role: mete_model::RolePath::new("dept/team").expect("a role"),
             kind: mete_model::quota::Kind::Cpu,
@@ -262,19 +262,19 @@ mod tests {
             most: 8_000,
         };
         assert_eq!(
-            held_back(Code::QuotaLimit, &bound),
+            quota_text(Code::QuotaLimit, &bound),
             "role 'dept/team' has 7.5 cpu; 1 cpu more would exceed its limit of 8 cpu"
         );
     }
 
     #[test]
-    fn a_sentence_carries_its_numbers_in_their_units() {
+    fn amounts_have_units() {
         let short = |kind: &str, want, have| Short {
             kind: kind.to_owned(),
             want,
             have,
         };
-        let text = sentence(
+        let text = reason_message(
             Code::Infeasible,
             Some(&short("mem", 64 << 30, 32 << 30)),
             None,
@@ -283,7 +283,7 @@ mod tests {
             text.contains("64 GiB memory") && text.contains("32 GiB"),
             "{text}"
         );
-        let text = sentence(Code::NoCapacity, Some(&short("dev/gpu/a100", 8, 2)), None);
+        let text = reason_message(Code::NoCapacity, Some(&short("dev/gpu/a100", 8, 2)), None);
         assert!(
             text.contains("8 gpu/a100") && text.contains("2 gpu/a100"),
             "{text}"

@@ -77,22 +77,26 @@ pub(super) fn is_at_or_below(path: &str, top: &str) -> bool {
 /// The last changes, the newest first.
 ///
 /// # Errors
-/// `INVALID`; `NOT_LEADER` with where to go.
+/// `INVALID`; `NOT_LEADER` with a redirect.
 pub async fn history(
     handle: &Handle,
     request: wire::GetRoleHistoryRequest,
 ) -> Result<wire::GetRoleHistoryResponse, ReadError> {
-    let asked = usize::try_from(request.limit).unwrap_or(usize::MAX);
-    if asked > MAX_CHANGES {
-        let fault = format!("{asked} is not within 0 to {MAX_CHANGES}");
+    let requested = usize::try_from(request.limit).unwrap_or(usize::MAX);
+    if requested > MAX_CHANGES {
+        let fault = format!("{requested} is not within 0 to {MAX_CHANGES}");
         return Err(ReadError::field("limit", fault));
     }
     list::read_barrier(handle).await?;
-    let most = if asked == 0 { DEFAULT_CHANGES } else { asked };
-    Ok(found(&handle.state(), &request.role, most))
+    let max = if requested == 0 {
+        DEFAULT_CHANGES
+    } else {
+        requested
+    };
+    Ok(matching_edits(&handle.state(), &request.role, max))
 }
 
-fn found(state: &State, role: &str, most: usize) -> wire::GetRoleHistoryResponse {
+fn matching_edits(state: &State, role: &str, max: usize) -> wire::GetRoleHistoryResponse {
     let is_wanted = |edit: &&RoleEdit| match &edit.what {
         Edited::Role { path, .. } => is_at_or_below(path.as_str(), role),
         Edited::Root { .. } => role.is_empty() || role == ROOT,
@@ -103,7 +107,7 @@ fn found(state: &State, role: &str, most: usize) -> wire::GetRoleHistoryResponse
         ..wire::GetRoleHistoryResponse::default()
     };
     let mut kinds: usize = 0;
-    while answer.changes.len() < most
+    while answer.changes.len() < max
         && kinds < MAX_AMOUNTS
         && let Some(edit) = edits.next()
     {

@@ -41,15 +41,15 @@ pub struct WatchRoles {
     /// This role and those below it; empty = all.
     top: String,
     /// The rows that were last sent.
-    told: BTreeMap<String, wire::Role>,
+    sent: BTreeMap<String, wire::Role>,
     /// The earliest time of the next poll.
-    again: Option<Instant>,
+    next_poll: Option<Instant>,
     /// Unsent parts of the last response.
     parts: VecDeque<wire::WatchRolesResponse>,
 }
 
 impl WatchRoles {
-    /// Of this role and those below it; empty = all.
+    /// Watches this role and its descendants; empty = all.
     #[must_use]
     pub fn of(top: String) -> Self {
         Self {
@@ -58,10 +58,10 @@ impl WatchRoles {
         }
     }
 
-    /// All roles at first, then waits until some have changed.
+    /// Returns all roles on the first call. Later calls wait for changes.
     ///
     /// # Errors
-    /// `NOT_LEADER` with where to go; `BUSY`.
+    /// `NOT_LEADER` with a redirect; `BUSY`.
     pub async fn next(
         &mut self,
         handle: &Handle,
@@ -72,23 +72,23 @@ impl WatchRoles {
         }
         let mut latest = feed.latest();
         loop {
-            if let Some(again) = self.again {
-                tokio::time::sleep_until(again).await;
+            if let Some(next_poll) = self.next_poll {
+                tokio::time::sleep_until(next_poll).await;
                 // If the feed has ended, the poll reports it.
                 drop(tokio::time::timeout(MAX_IDLE_WAIT, latest.changed()).await);
             }
             latest.mark_unchanged();
-            let is_first = self.again.is_none();
-            let began = Instant::now();
-            let (revision, roles) = self.look(handle, feed).await?;
-            let took = began.elapsed().saturating_mul(IDLE_FACTOR);
-            self.again = Some(Instant::now() + took.max(MIN_POLL_INTERVAL));
+            let is_first = self.next_poll.is_none();
+            let started = Instant::now();
+            let (revision, roles) = self.poll(handle, feed).await?;
+            let elapsed = started.elapsed().saturating_mul(IDLE_FACTOR);
+            self.next_poll = Some(Instant::now() + elapsed.max(MIN_POLL_INTERVAL));
             let mut message = self.differing(roles);
             if is_first || !message.put.is_empty() || !message.removed.is_empty() {
                 message.revision = revision;
                 let published = handle.read(|master| Some(master.leader()?.published().revision));
                 message.targets_revision = published.await?.unwrap_or_default();
-                let mut parts = cut(message).into_iter();
+                let mut parts = split(message).into_iter();
                 let first = parts.next().unwrap_or_default();
                 self.parts.extend(parts);
                 return Ok(first);
@@ -96,7 +96,7 @@ impl WatchRoles {
         }
     }
 
-    async fn look(
+    async fn poll(
         &self,
         handle: &Handle,
         feed: &Feed,
@@ -127,12 +127,12 @@ impl WatchRoles {
 
     /// Records the current rows and returns the difference from the previous ones.
     fn differing(&mut self, roles: BTreeMap<String, wire::Role>) -> wire::WatchRolesResponse {
-        let gone = self.told.keys().filter(|path| !roles.contains_key(*path));
-        let removed: Vec<String> = gone.cloned().collect();
+        let missing = self.sent.keys().filter(|path| !roles.contains_key(*path));
+        let removed: Vec<String> = missing.cloned().collect();
         let new = roles.iter();
-        let new = new.filter(|(path, role)| self.told.get(*path) != Some(role));
+        let new = new.filter(|(path, role)| self.sent.get(*path) != Some(role));
         let put: Vec<wire::Role> = new.map(|(_, role)| role.clone()).collect();
-        self.told = roles;
+        self.sent = roles;
         wire::WatchRolesResponse {
             put,
             removed,
@@ -146,7 +146,7 @@ impl WatchRoles {
 /// # Errors
 /// `BUSY`; `NO_LEADER`.
 pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
-    let known = handle.read(|master| {
+    let summary = handle.read(|master| {
         let leader = master.leader()?;
         Some(master.read_state(|state| {
             let (capacity, targets) = (leader.view().capacity(), &leader.published().targets);
@@ -166,7 +166,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
             }
         }))
     });
-    known.await?.ok_or_else(|| {
+    summary.await?.ok_or_else(|| {
         let detail = "the leader changed during the request; try again";
         ReadError::refused(Code::NoLeader, detail)
     })
@@ -197,7 +197,7 @@ fn of_all(state: &State, targets: &Targets, capacity: &Charge) -> BTreeMap<Kind,
 }
 
 /// Parts of a message that are small enough to be sent.
-fn cut(message: wire::WatchRolesResponse) -> Vec<wire::WatchRolesResponse> {
+fn split(message: wire::WatchRolesResponse) -> Vec<wire::WatchRolesResponse> {
     let part = |removed| wire::WatchRolesResponse {
         revision: message.revision,
         targets_revision: message.targets_revision,
@@ -238,19 +238,19 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_told_again() {
+    fn only_changes_are_resent() {
         let mut watch = WatchRoles::of(String::new());
         let first = watch.differing(roles(&[("a", 0), ("b", 0)]));
         assert_eq!(first.put.len(), 2);
         let then = watch.differing(roles(&[("b", 1), ("c", 0)]));
         let put: Vec<&str> = then.put.iter().map(|role| role.path.as_str()).collect();
         assert_eq!((put, then.removed), (vec!["b", "c"], vec!["a".to_owned()]));
-        let still = watch.differing(roles(&[("b", 1), ("c", 0)]));
-        assert!(still.put.is_empty() && still.removed.is_empty());
+        let unchanged = watch.differing(roles(&[("b", 1), ("c", 0)]));
+        assert!(unchanged.put.is_empty() && unchanged.removed.is_empty());
     }
 
     #[test]
-    fn many_roles_come_in_parts_and_none_is_lost() {
+    fn large_response_is_split_without_loss() {
         let all: BTreeMap<String, wire::Role> = (0..3)
             .map(|number| {
                 let role = wire::Role {
@@ -261,7 +261,7 @@ mod tests {
                 (number.to_string(), role)
             })
             .collect();
-        let parts = cut(WatchRoles::default().differing(all));
+        let parts = split(WatchRoles::default().differing(all));
         let sizes: Vec<usize> = parts.iter().map(|part| part.put.len()).collect();
         assert_eq!(sizes, [1, 1, 1]);
     }

@@ -22,7 +22,7 @@ pub struct RoleSums<'a> {
     tickets: BTreeMap<&'a RolePath, Vec<wire::RoleTicket>>,
 }
 
-/// Open tickets that are named of one role.
+/// Maximum open tickets listed per role.
 const TICKETS: usize = 10;
 
 impl<'a> RoleSums<'a> {
@@ -62,16 +62,16 @@ impl<'a> RoleSums<'a> {
 pub fn node(state: &State, agent: &Agent) -> wire::Node {
     let inventory = &agent.inventory;
     let tasks = state.names_on(agent.id).count();
-    let leaving = agent.drain().map(|_| state.left_to_drain(agent.id).count());
-    let staying = leaving.map_or(0, |leaving| tasks.saturating_sub(leaving));
+    let to_drain = agent.drain().map(|_| state.left_to_drain(agent.id).count());
+    let exempt = to_drain.map_or(0, |to_drain| tasks.saturating_sub(to_drain));
     wire::Node {
         agent_id: agent.id.to_string(),
         name: agent.node_name.clone(),
-        state: standing(state, agent).to_owned(),
+        state: state_name(state, agent).to_owned(),
         state_since_ms: since(agent).0,
         drain_deadline_ms: agent.drain().map(|drain| drain.deadline.0),
         drained_by_cordon: agent.drain().is_some_and(mete_state::Drain::is_cordon),
-        tasks_staying: u32::try_from(staying).unwrap_or(u32::MAX),
+        tasks_staying: u32::try_from(exempt).unwrap_or(u32::MAX),
         deactivation: agent.deactivation().map(|why| wire::Deactivation {
             since_ms: why.since.0,
             until_ms: why.until.map(|until| until.0),
@@ -100,7 +100,7 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
 
 /// The state shown for a node. For a ready agent, a drain takes precedence over a deactivation.
 #[must_use]
-pub fn standing(state: &State, agent: &Agent) -> &'static str {
+pub fn state_name(state: &State, agent: &Agent) -> &'static str {
     match (agent.condition, agent.drain(), agent.deactivation()) {
         (AgentCondition::Ready, Some(_), _) if state.is_drained(agent.id) => "drained",
         (AgentCondition::Ready, Some(_), _) => "draining",
@@ -119,14 +119,14 @@ pub fn since(agent: &Agent) -> Timestamp {
     }
 }
 
-/// What tasks hold beyond what the agent has.
+/// The granted resources that exceed the agent's inventory.
 #[must_use]
 pub fn overcommitted(state: &State, agent: &Agent) -> Option<Resources> {
-    let mut beyond = state.granted(agent.id)?.clone();
-    beyond.saturating_subtract(&agent.inventory.total);
+    let mut excess = state.granted(agent.id)?.clone();
+    excess.saturating_subtract(&agent.inventory.total);
     // Neither licences nor ports that are no longer offered overcommit a node.
-    beyond.counted = Counts::NONE;
-    (!beyond.is_zero()).then_some(beyond)
+    excess.counted = Counts::NONE;
+    (!excess.is_zero()).then_some(excess)
 }
 
 /// The name of a condition.
@@ -244,10 +244,10 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
     let reason = last.and_then(|status| status.reason);
     // The row of an ended run does not follow its agent's state.
     let live = agent.filter(|_| !run.phase.is_terminal());
-    let away = live.filter(|agent| agent.condition != AgentCondition::Ready);
+    let unready_agent = live.filter(|agent| agent.condition != AgentCondition::Ready);
     let mut labels = run.spec.labels.clone();
     labels.extend(run.labels.to_map());
-    let (partition, places) = (run.spec.partition, run.replacement.places());
+    let (partition, replacements) = (run.spec.partition, run.replacement.places());
     wire::Task {
         framework_id: run.framework.to_string(),
         framework: framework_name(state, run.framework),
@@ -281,25 +281,25 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .unwrap_or_default(),
         usage: last.and_then(|status| status.usage).map(write_usage),
         grant_id: run.grant.0,
-        agent_state: away
+        agent_state: unready_agent
             .map(|agent| condition(agent.condition).to_owned())
             .unwrap_or_default(),
-        agent_state_since_ms: away.map_or(0, |agent| agent.since.0),
+        agent_state_since_ms: unready_agent.map_or(0, |agent| agent.since.0),
         user: run.spec.user.clone(),
         command: run.spec.command.clone(),
         replace_after_ms: partition.replace_after.map_or(0, |after| after.0),
         keep: partition.keep.word().to_owned(),
         stop_if_silent_ms: partition.stop_if_silent.map_or(0, |silence| silence.0),
-        replaceable_since_ms: places
+        replaceable_since_ms: replacements
             .replaceable
             .filter(|_| state.is_replaceable(run))
             .map_or(0, |since| since.0),
-        replaces: places.replaces.as_ref().map(write_run),
-        replaced_by: places.replaced_by.as_ref().map(write_run),
+        replaces: replacements.replaces.as_ref().map(write_run),
+        replaced_by: replacements.replaced_by.as_ref().map(write_run),
     }
 }
 
-/// What a framework is called; its id when it is torn down and forgotten.
+/// A framework's name, or its id if its record is gone.
 #[must_use]
 pub fn framework_name(state: &State, id: FrameworkId) -> String {
     if let Some(framework) = state.framework(id) {
@@ -344,12 +344,12 @@ pub fn amounts(charge: &Charge) -> types::Resources {
             .fold(0, u64::saturating_add)
     };
     for (class, amount) in &classes {
-        let own = amount.saturating_sub(below(class));
-        if own > 0 {
+        let exclusive = amount.saturating_sub(below(class));
+        if exclusive > 0 {
             resources.devices.push(types::DeviceShare {
                 id: String::new(),
                 class: (*class).to_owned(),
-                milli: u32::try_from(own).unwrap_or(u32::MAX),
+                milli: u32::try_from(exclusive).unwrap_or(u32::MAX),
             });
         }
     }
@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_shown_once_although_they_count_in_every_ancestor() {
+    fn devices_are_shown_once() {
         let share = |id: &str, class: &str| DeviceShare {
             id: DeviceId::new(id).expect("an id"),
             class: ClassPath::new(class).expect("a class"),
@@ -469,8 +469,8 @@ mod tests {
             ],
             ..Resources::default()
         };
-        let shown = amounts(&Charge::of(&resources));
-        let pairs: Vec<(&str, u32)> = shown
+        let resources_row = amounts(&Charge::of(&resources));
+        let pairs: Vec<(&str, u32)> = resources_row
             .devices
             .iter()
             .map(|share| (share.class.as_str(), share.milli))

@@ -19,13 +19,13 @@ pub(super) fn newest_first(state: &State) -> impl Iterator<Item = &Ticket> {
 pub(super) fn row(state: &State, ticket: &Ticket) -> wire::Ticket {
     let claimant = ticket.claimant.as_ref();
     let answers = ticket.answers.iter().map(|answer| {
-        let what = match &answer.said {
+        let text = match &answer.said {
             AnswerKind::Accept(runs) if runs.is_empty() => "accepts".to_owned(),
             AnswerKind::Accept(runs) => format!("chose {} tasks as victims", runs.len()),
             AnswerKind::Counter(_) => "proposed other nodes".to_owned(),
             AnswerKind::Decline(reason) => format!("declines: {reason}"),
         };
-        format!("{} {what}", framework_name(state, answer.framework))
+        format!("{} {text}", framework_name(state, answer.framework))
     });
     wire::Ticket {
         id: ticket.id.to_string(),

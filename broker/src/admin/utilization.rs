@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_counts_only_in_its_full_class() {
+    fn device_counts_in_full_class_only() {
         let charge = |cpu, milli| {
             let share = DeviceShare {
                 id: "g0".parse().expect("an id"),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_the_last_hour_oldest_first() {
+    fn keeps_last_hour_in_order() {
         let utilization = Utilization::default();
         for number in 0..=480 {
             let at_ms = number * INTERVAL.as_secs() * 1000;

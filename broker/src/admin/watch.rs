@@ -34,9 +34,9 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Watch {
     kinds: BTreeSet<i32>,
     filter: Filter,
-    /// Nothing up to here is sent.
+    /// Changes up to this revision are not sent.
     from: u64,
-    place: Cursor,
+    cursor: Cursor,
     /// Everything up to here has been sent.
     sent: u64,
     has_warned_of_prefix: bool,
@@ -58,20 +58,20 @@ impl Watch {
             Some(revision) => revision,
             None => handle.state().revision(),
         };
-        let place = feed
-            .place_after(from)
+        let cursor = feed
+            .cursor_after(from)
             .map_err(|compacted| ReadError::compacted(from, compacted))?;
         Ok(Self {
             kinds,
             filter,
             from,
-            place,
+            cursor,
             sent: from,
             has_warned_of_prefix: false,
         })
     }
 
-    /// Everything up to here has been given.
+    /// The revision up to which all changes were returned.
     #[must_use]
     pub fn sent(&self) -> u64 {
         self.sent
@@ -152,9 +152,9 @@ impl Watch {
         state: &State,
         feed: &Feed,
     ) -> Result<(wire::WatchResponse, bool), ReadError> {
-        let taken = self.resolve(state, feed)?;
-        self.sent = self.sent.max(taken.0.revision);
-        Ok(taken)
+        let resolved = self.resolve(state, feed)?;
+        self.sent = self.sent.max(resolved.0.revision);
+        Ok(resolved)
     }
 
     fn resolve(
@@ -168,7 +168,7 @@ impl Watch {
             complete,
             at_end,
         } = feed
-            .changes(self.place, BATCH_SIZE)
+            .changes(self.cursor, BATCH_SIZE)
             .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
         let mut message = wire::WatchResponse {
             revision: complete.max(self.from),
@@ -194,7 +194,7 @@ impl Watch {
             message.warnings.push(warning);
             self.has_warned_of_prefix = true;
         }
-        self.place = next;
+        self.cursor = next;
         Ok((message, at_end))
     }
 
@@ -221,8 +221,8 @@ impl Watch {
     ) {
         if let Change::Run(framework, run) = change {
             let live = state.run(*framework, run);
-            let known = live.or_else(|| state.past_run(*framework, run));
-            if known.is_some_and(|run| {
+            let record = live.or_else(|| state.past_run(*framework, run));
+            if record.is_some_and(|run| {
                 run.revision > revision || self.filter.rules_out(state, run) && !self.may_vanish()
             }) {
                 return;
@@ -232,7 +232,7 @@ impl Watch {
             None => message.removed.push(rows::key(state, feed, change)),
             Some(row) => match self.filter.on(&row) {
                 Match::Yes => message.put.push(row),
-                // It may have been among the rows of this reader.
+                // The reader may have this row.
                 Match::NotNow => message.removed.push(rows::key(state, feed, change)),
                 Match::Never => {}
             },

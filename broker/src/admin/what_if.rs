@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::why::constraints;
 use super::why::preemption::{self, Finding};
 use super::{ReadError, admission, find, list, why};
-use crate::guard::run_guarded_here;
+use crate::guard::run_guarded_inline;
 use crate::handle::Handle;
 use crate::leader::dry_run::forecast;
 use crate::master::Master;
@@ -59,12 +59,12 @@ struct CachedView {
 
 impl CachedView {
     fn of(master: &Master) -> Option<Self> {
-        let began = Instant::now();
+        let started = Instant::now();
         let view = master.leader()?.view().clone();
         Some(Self {
             view,
             revision: master.read_state(State::revision),
-            until: serves_until(began, Instant::now()),
+            until: serves_until(started, Instant::now()),
         })
     }
 
@@ -74,9 +74,9 @@ impl CachedView {
     }
 }
 
-fn serves_until(began: Instant, ended: Instant) -> Instant {
-    let stood = ended.saturating_duration_since(began);
-    ended + stood.saturating_mul(REUSE_FACTOR).min(MAX_COPY_AGE)
+fn serves_until(started: Instant, ended: Instant) -> Instant {
+    let copy_time = ended.saturating_duration_since(started);
+    ended + copy_time.saturating_mul(REUSE_FACTOR).min(MAX_COPY_AGE)
 }
 
 /// Answers what-if questions.
@@ -115,7 +115,7 @@ impl WhatIf {
             let (cast, revision) = cast.await.ok()??;
             let findings = move || {
                 let _turn = turn;
-                let state = run_guarded_here(|| forecast(cast, framework, claims.clone()))
+                let state = run_guarded_inline(|| forecast(cast, framework, claims.clone()))
                     .inspect_err(|panic| tracing::error!(%panic, "a preemption forecast panicked"))
                     .ok()??;
                 let findings = claims.into_iter().filter_map(|claim| {
@@ -171,10 +171,10 @@ impl WhatIf {
         Ok(())
     }
 
-    /// Says what would become of claims if they were declared now. Changes nothing.
+    /// Forecasts the outcome of declaring these claims now. Changes nothing.
     ///
     /// # Errors
-    /// `INVALID` with the fields, `NOT_FOUND`, `AMBIGUOUS`; `BUSY`; `NOT_LEADER` with where to go.
+    /// `INVALID` with the fields, `NOT_FOUND`, `AMBIGUOUS`; `BUSY`; `NOT_LEADER` with a redirect.
     pub async fn preview(
         &self,
         request: wire::PreviewRequest,
@@ -200,11 +200,11 @@ impl WhatIf {
             return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         self.renew(&mut copied, framework).await?;
-        let wanted = claims.clone();
+        let requested = claims.clone();
         let now = self.handle.state().clock().0;
         let previews = tokio::task::spawn_blocking(move || {
             let copied = copied.as_ref()?;
-            let previews = work_out(copied.view.clone(), framework, &wanted, now);
+            let previews = compute(copied.view.clone(), framework, &requested, now);
             Some((copied.revision, previews))
         });
         let failed = || Refusal::new(Code::Internal, "computing the preview failed");
@@ -224,7 +224,7 @@ impl WhatIf {
                 .iter()
                 .zip(previews)
                 .map(|(claim, preview)| {
-                    told(
+                    to_wire(
                         &state,
                         framework,
                         claim,
@@ -257,7 +257,7 @@ fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), R
     Ok(())
 }
 
-fn work_out(view: View, framework: FrameworkId, claims: &[Claim], now: u64) -> Vec<Preview> {
+fn compute(view: View, framework: FrameworkId, claims: &[Claim], now: u64) -> Vec<Preview> {
     let views = (now..).zip(claims).map(|(submitted, claim)| {
         let view = ClaimView {
             role: claim.role.clone(),
@@ -273,7 +273,7 @@ fn work_out(view: View, framework: FrameworkId, claims: &[Claim], now: u64) -> V
     preview(view, framework, views.collect())
 }
 
-fn told(
+fn to_wire(
     state: &State,
     framework: FrameworkId,
     claim: &Claim,
@@ -289,7 +289,7 @@ fn told(
         .waiting
         .as_ref()
         .is_some_and(|waiting| waiting.reason == Code::Infeasible);
-    let outlook = if never {
+    let forecast = if never {
         wire::Outlook::Never
     } else if starting > 0 {
         wire::Outlook::Starts
@@ -321,7 +321,7 @@ fn told(
         .unzip();
     wire::ClaimPreview {
         claim: claim.id.to_string(),
-        outlook: outlook.into(),
+        outlook: forecast.into(),
         count: claim.count,
         starting,
         nodes,
@@ -339,11 +339,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_serves_the_longer_the_more_the_loop_has_paid_for_it() {
-        let began = Instant::now();
-        let serves = |stood: Duration| {
-            let ended = began + stood;
-            serves_until(began, ended) - ended
+    fn copy_lifetime_scales_with_cost() {
+        let started = Instant::now();
+        let serves = |copy_time: Duration| {
+            let ended = started + copy_time;
+            serves_until(started, ended) - ended
         };
         assert_eq!(serves(Duration::from_micros(20)), Duration::from_millis(2));
         assert_eq!(serves(Duration::from_millis(10)), Duration::from_secs(1));
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_serves_until_its_time_is_over_and_only_those_that_are_in_it() {
+    fn copy_serves_known_frameworks_until_expiry() {
         let [known, new] = [1, 2].map(|id| FrameworkId(uuid::Uuid::from_u128(id)));
         let framework = FrameworkView {
             connected: true,

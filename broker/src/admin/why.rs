@@ -21,7 +21,7 @@ use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 
-use super::reason_text::{amount, detail_of, held_back, sentence};
+use super::reason_text::{amount, detail_of, quota_text, reason_message};
 use super::rows::framework_name;
 use super::what_if::WhatIf;
 use super::{Feed, ReadError, find, list};
@@ -30,10 +30,10 @@ use crate::handle::Handle;
 /// Longest name that is looked up.
 const MAX_NAME_LEN: usize = 600;
 
-/// Explains one thing.
+/// Explains one object.
 ///
 /// # Errors
-/// `INVALID`, `NOT_FOUND`, `AMBIGUOUS`; `NOT_LEADER` with where to go.
+/// `INVALID`, `NOT_FOUND`, `AMBIGUOUS`; `NOT_LEADER` with a redirect.
 pub async fn explain(
     handle: &Handle,
     feed: &Feed,
@@ -104,9 +104,9 @@ fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
     }
 }
 
-fn help(who: &str, text: impl Into<String>, command: impl Into<String>) -> wire::Help {
+fn help(audience: &str, text: impl Into<String>, command: impl Into<String>) -> wire::Help {
     wire::Help {
-        who: who.to_owned(),
+        who: audience.to_owned(),
         text: text.into(),
         command: command.into(),
     }
@@ -143,7 +143,7 @@ fn layer(code: Code) -> &'static str {
 }
 
 /// Advice for a request that no node can hold.
-fn less(short: &Short) -> String {
+fn smaller_request_help(short: &Short) -> String {
     if short.kind == "nodes" {
         return "compare its constraints with the labels, taints and devices in mete node show"
             .to_owned();
@@ -164,8 +164,8 @@ fn less(short: &Short) -> String {
         }
         return format!("change the request: no node has {none}");
     }
-    let most = amount(&short.kind, short.have);
-    format!("ask for at most {most} per task")
+    let max = amount(&short.kind, short.have);
+    format!("ask for at most {max} per task")
 }
 
 fn amounts(short: &Short) -> Vec<wire::Amount> {
@@ -190,8 +190,8 @@ pub(super) fn of_waiting(
         .as_ref()
         .map(|(framework, claim)| format!("{}/{claim}", framework_name(state, *framework)));
     let mut detail = waiting.bound.as_ref().map_or_else(
-        || sentence(code, short, behind.as_deref()),
-        |bound| held_back(code, bound),
+        || reason_message(code, short, behind.as_deref()),
+        |bound| quota_text(code, bound),
     );
     if let Some(explanation) = explanation {
         detail = constraints::named(detail, claim, explanation);
@@ -208,7 +208,7 @@ pub(super) fn of_waiting(
 }
 
 /// Advice for a claim that the quota holds back.
-fn helps_of_quota(
+fn quota_helps(
     state: &State,
     code: Code,
     role: &str,
@@ -282,7 +282,7 @@ fn helps(
             "mete task list --state running",
         )
     };
-    if let Some(helps) = helps_of_quota(state, code, role, (short, bound)) {
+    if let Some(helps) = quota_helps(state, code, role, (short, bound)) {
         return helps;
     }
     if short.is_some_and(|short| short.kind.starts_with("port")) {
@@ -296,7 +296,7 @@ fn helps(
         return wait.into_iter().chain([change, admin]).collect();
     }
     if code == Code::Infeasible {
-        let text = short.map_or_else(|| "ask for less per task".to_owned(), less);
+        let text = short.map_or_else(|| "ask for less per task".to_owned(), smaller_request_help);
         return vec![
             help("change", text, "mete node list"),
             help(
@@ -401,7 +401,7 @@ fn helps(
     )]
 }
 
-/// Puts the answer together: never without a reason.
+/// Builds the response, which always has a reason.
 fn response(
     revision: u64,
     title: String,
@@ -430,10 +430,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_waiting_reason_has_a_sentence_of_its_own_and_help() {
+    fn every_reason_has_text_and_help() {
         let mut seen = std::collections::BTreeSet::new();
         for code in Code::ALL.iter().filter(|code| code.part() == Part::Waiting) {
-            let text = sentence(*code, None, None);
+            let text = reason_message(*code, None, None);
             assert!(!text.contains(code.as_str()), "{code} has no words: {text}");
             assert!(seen.insert(text), "{code} shares its sentence");
             let helps = helps(&State::default(), *code, (None, None), "batch", "ml");

@@ -87,7 +87,7 @@ fn bytes_with(state: State, head: &Head, membership: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// A backup that claims another digest than its state has.
+/// Writes a backup whose digest differs from that of its state.
 fn write_with(image: &StateImage, at: &Applied, head: &Head, digest: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     write_head(head, &mut bytes).expect("memory");
@@ -109,7 +109,7 @@ fn read_bytes(bytes: &[u8]) -> Result<Backup, BackupError> {
 }
 
 #[test]
-fn what_was_written_comes_back_with_its_head_its_size_and_its_checksum() {
+fn backup_round_trips() {
     let state = state(20_000);
     let (content, index) = (state.digest(), state.revision() + 4);
     let bytes = bytes(state);
@@ -129,28 +129,28 @@ fn what_was_written_comes_back_with_its_head_its_size_and_its_checksum() {
 }
 
 #[test]
-fn a_file_that_is_something_else_or_of_a_newer_release_is_told_from_a_damaged_one() {
-    let good = bytes(state(3));
+fn foreign_file_is_not_reported_damaged() {
+    let valid = bytes(state(3));
     let code = |bytes: &[u8]| read_bytes(bytes).expect_err("no good").code();
     for foreign in [&b""[..], b"metebku", b"schema: mete.cli/v1\nkind: Error\n"] {
         assert_eq!(code(foreign), Code::SnapshotForeign, "{foreign:?}");
     }
-    let inner = good
+    let inner = valid
         .windows(8)
         .position(|window| window == b"metesnap")
         .expect("the snapshot inside");
     assert_eq!(
-        code(&good[inner..]),
+        code(&valid[inner..]),
         Code::SnapshotForeign,
         "a snapshot of a store"
     );
-    for (what, at) in [("backup", MAGIC.len()), ("snapshot", inner + 8)] {
-        let mut newer = good.clone();
+    for (part, at) in [("backup", MAGIC.len()), ("snapshot", inner + 8)] {
+        let mut newer = valid.clone();
         newer[at] += 1;
         assert_eq!(
             code(&newer),
             Code::SnapshotForeign,
-            "a newer form of the {what}"
+            "a newer form of the {part}"
         );
     }
     let mut newer = head(9);
@@ -159,8 +159,8 @@ fn a_file_that_is_something_else_or_of_a_newer_release_is_told_from_a_damaged_on
     assert_eq!(newer.code(), Code::SnapshotForeign);
     let release = format!("release {RELEASE}");
     assert!(newer.to_string().contains(&release), "{newer}");
-    // Every checksum holds, and the records do not make the state that was written: of a release
-    // that says more in them it is not damage.
+    // The checksums match but the digest does not. That is not corruption if another release wrote
+    // the file, since its records may have more fields.
     let wrong = |release: &str| {
         let at = Applied {
             index: 9,
@@ -178,7 +178,7 @@ fn a_file_that_is_something_else_or_of_a_newer_release_is_told_from_a_damaged_on
     assert_eq!(other.code(), Code::SnapshotForeign);
     assert!(other.to_string().contains("release 999.0.0"), "{other}");
 
-    let mut longer = good.clone();
+    let mut longer = valid.clone();
     longer.push(0);
     assert_eq!(code(&longer), Code::SnapshotDamaged, "something follows");
     let mut other = head(state(3).revision() + 4);
@@ -188,7 +188,7 @@ fn a_file_that_is_something_else_or_of_a_newer_release_is_told_from_a_damaged_on
         .windows(8)
         .position(|window| window == b"metesnap")
         .expect("the snapshot inside");
-    let mixed = [&swapped[..start], &good[inner..]].concat();
+    let mixed = [&swapped[..start], &valid[inner..]].concat();
     assert_eq!(
         code(&mixed),
         Code::SnapshotDamaged,
@@ -199,13 +199,13 @@ fn a_file_that_is_something_else_or_of_a_newer_release_is_told_from_a_damaged_on
 }
 
 #[test]
-fn every_cut_is_an_error() {
-    let good = bytes(state(3));
-    for length in 0..good.len() {
-        let code = read_bytes(&good[..length]).expect_err("cut").code();
+fn truncation_is_detected() {
+    let valid = bytes(state(3));
+    for length in 0..valid.len() {
+        let code = read_bytes(&valid[..length]).expect_err("cut").code();
         let short = length < MAGIC.len();
-        let wanted = [Code::SnapshotDamaged, Code::SnapshotForeign][usize::from(short)];
-        assert_eq!(code, wanted, "cut after {length} of {}", good.len());
+        let expected = [Code::SnapshotDamaged, Code::SnapshotForeign][usize::from(short)];
+        assert_eq!(code, expected, "cut after {length} of {}", valid.len());
     }
 }
 
@@ -213,21 +213,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn any_damage_is_an_error_with_a_code_and_never_a_panic(
+    fn corruption_is_detected(
         changes in prop::collection::vec((any::<prop::sample::Index>(), 1_u8..), 1..4),
     ) {
-        let good = bytes(state(40));
-        let mut bad = good.clone();
+        let valid = bytes(state(40));
+        let mut bad = valid.clone();
         for (at, flip) in &changes {
-            bad[at.index(good.len())] ^= flip;
+            bad[at.index(valid.len())] ^= flip;
         }
-        prop_assume!(bad != good);
+        prop_assume!(bad != valid);
         let code = read_bytes(&bad).expect_err("damaged").code();
         prop_assert!(matches!(code, Code::SnapshotDamaged | Code::SnapshotForeign), "{}", code);
     }
 
     #[test]
-    fn bytes_of_anybody_are_an_error_and_never_a_panic(
+    fn arbitrary_bytes_are_rejected(
         tail in prop::collection::vec(any::<u8>(), 0..300),
     ) {
         let bytes = [&MAGIC[..], &[VERSION], &tail].concat();
@@ -236,7 +236,7 @@ proptest! {
 }
 
 #[test]
-fn a_cluster_of_one_new_master_begins_with_it_and_goes_on_above_all_that_was() {
+fn restore_starts_new_single_master_cluster() {
     let before = state(3);
     let index = before.revision() + 4;
     let file = bytes_with(before, &head(index), membership());
@@ -276,7 +276,7 @@ fn a_cluster_of_one_new_master_begins_with_it_and_goes_on_above_all_that_was() {
     );
     drop(opened.close());
 
-    let again = read_bytes(&file).expect("a whole backup");
-    let refused = restore(again, directory.path(), Timestamp(5_000)).expect_err("not empty");
+    let reread = read_bytes(&file).expect("a whole backup");
+    let refused = restore(reread, directory.path(), Timestamp(5_000)).expect_err("not empty");
     assert_eq!(refused.code, Code::StateDirectory);
 }

@@ -20,12 +20,13 @@ use prost::bytes::Bytes;
 
 use super::launch::{put_launch, put_together, read_launch, read_together};
 use super::read::{
-    Positions, agent, at_position, caller, claims, condition, each, framework, given, node_key,
-    put_caller, put_condition, put_roles, put_seat, put_span, put_uuid, roles, seat, span,
+    Positions, agent, at_position, caller, claims, condition, each, framework, membership,
+    node_key, put_caller, put_condition, put_membership, put_roles, put_span, put_uuid, required,
+    roles, span,
 };
 use super::settings::{put_settings, read_settings};
 use super::status::{put_status, read_status};
-use super::ticket::{put_open, put_said, read_open, read_said};
+use super::ticket::{put_answer, put_open, read_answer, read_open};
 use super::{COMMAND_FORMAT, FormatError, check_format};
 
 const WHAT: &str = "command";
@@ -46,7 +47,7 @@ pub fn encode_command(stamped: &Stamped) -> Vec<u8> {
 /// Reads the content of a log entry.
 ///
 /// # Errors
-/// [`FormatError`] for bytes that are damaged, of a newer release, or make no sense.
+/// [`FormatError`] if the bytes are corrupt, invalid or from a newer release.
 pub fn decode_command(bytes: &[u8]) -> Result<Stamped, FormatError> {
     let message = stored::StoredCommand::decode(bytes).map_err(|source| FormatError::Damaged {
         what: WHAT,
@@ -55,7 +56,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Stamped, FormatError> {
     })?;
     check_format(WHAT, message.format, COMMAND_FORMAT)?;
     let mut faults = Faults::new();
-    let command = given(message.command, At::root("command"), &mut faults)
+    let command = required(message.command, At::root("command"), &mut faults)
         .and_then(|command| read(command, &mut faults));
     let command = faults
         .finish(command)
@@ -216,11 +217,11 @@ fn put(command: &Command) -> Stored {
         Command::AnswerReclaim {
             caller,
             ticket,
-            said,
+            said: answer,
         } => Stored::AnswerReclaim(stored::StoredAnswerReclaim {
             caller: put_caller(caller),
             ticket: ticket.0,
-            said: Some(put_said(said)),
+            said: Some(put_answer(answer)),
         }),
         Command::RecordTimeLimit {
             caller,
@@ -306,7 +307,7 @@ fn put(command: &Command) -> Stored {
 fn put_add_master(add: &AddMaster) -> stored::StoredAddMaster {
     stored::StoredAddMaster {
         address: add.address.clone(),
-        seat: put_seat(add.seat),
+        seat: put_membership(add.seat),
         replaces: add.replaces,
         above: add.above,
         actor: add.actor.clone(),
@@ -317,7 +318,7 @@ fn put_set_master(set: &SetMaster) -> stored::StoredSetMaster {
     stored::StoredSetMaster {
         node: set.node,
         address: set.address.clone(),
-        seat: set.seat.map(put_seat),
+        seat: set.seat.map(put_membership),
         replaces: set.replaces,
         birth: set.birth,
         actor: set.actor.clone(),
@@ -370,11 +371,11 @@ fn put_statuses(
     };
     let mut frameworks = Positions::default();
     for (framework, status) in statuses {
-        let (place, new) = frameworks.of(*framework);
+        let (position, new) = frameworks.of(*framework);
         if new {
             message.frameworks.push(put_uuid(framework.0));
         }
-        message.statuses.push(put_status(status, place, true));
+        message.statuses.push(put_status(status, position, true));
     }
     message
 }
@@ -513,7 +514,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
         Stored::AnswerReclaim(answer) => Command::AnswerReclaim {
             caller: caller(answer.caller, faults)?,
             ticket: TicketId(answer.ticket),
-            said: read_said(answer.said, root("said"), faults)?,
+            said: read_answer(answer.said, root("said"), faults)?,
         },
         Stored::RecordTimeLimit(record) => Command::RecordTimeLimit {
             caller: caller(record.caller, faults)?,
@@ -608,7 +609,7 @@ fn read_change_roles(
 fn read_add_master(add: stored::StoredAddMaster, faults: &mut Faults) -> Option<AddMaster> {
     Some(AddMaster {
         address: add.address,
-        seat: seat(add.seat, At::root("seat"), faults)?,
+        seat: membership(add.seat, At::root("seat"), faults)?,
         replaces: add.replaces,
         above: add.above,
         actor: add.actor,
@@ -616,14 +617,14 @@ fn read_add_master(add: stored::StoredAddMaster, faults: &mut Faults) -> Option<
 }
 
 fn read_set_master(set: stored::StoredSetMaster, faults: &mut Faults) -> Option<SetMaster> {
-    let seat = match set.seat {
+    let desired = match set.seat {
         None => None,
-        Some(given) => Some(seat(given, At::root("seat"), faults)?),
+        Some(value) => Some(membership(value, At::root("seat"), faults)?),
     };
     Some(SetMaster {
         node: set.node,
         address: set.address,
-        seat,
+        seat: desired,
         replaces: set.replaces,
         birth: set.birth,
         actor: set.actor,
@@ -670,8 +671,8 @@ fn read_statuses(record: stored::StoredRecordStatuses, faults: &mut Faults) -> O
     })?;
     let list = At::root("statuses");
     let statuses = each(record.statuses, list, faults, |status, at, faults| {
-        let place = at.field("framework");
-        let framework = *at_position(&frameworks, status.framework, place, faults)?;
+        let field = at.field("framework");
+        let framework = *at_position(&frameworks, status.framework, field, faults)?;
         Some((framework, read_status(status, None, at, faults)?))
     })?;
     Some(Command::RecordStatuses {

@@ -37,7 +37,7 @@ pub fn digest(parts: impl Iterator<Item = Part>) -> u64 {
     for part in parts {
         let (stored, spec) = specs.take(&part);
         message.clear();
-        // A vector takes whatever it is given.
+        // Writing to a vector cannot fail.
         stored
             .encode(&mut message)
             .expect("memory takes any message");
@@ -58,7 +58,7 @@ pub fn knows_digest_version(digest: u64) -> bool {
     digest >> 56 == u64::from(DIGEST_VERSION)
 }
 
-/// Specs that were met, each written and hashed once.
+/// The specs seen so far, each encoded and hashed once.
 #[derive(Default)]
 struct Specs {
     positions: Positions<Arc<TaskSpec>>,
@@ -82,8 +82,8 @@ impl Specs {
             Some(Stored::Run(run) | Stored::History(run)) => std::mem::take(&mut run.spec),
             _ => return (stored, None),
         };
-        let place = usize::try_from(position).unwrap_or(usize::MAX);
-        (stored, self.hashes.get(place).copied())
+        let index = usize::try_from(position).unwrap_or(usize::MAX);
+        (stored, self.hashes.get(index).copied())
     }
 }
 

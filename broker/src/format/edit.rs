@@ -54,7 +54,7 @@ pub(super) fn read_edit(
         extras(&edit.before, &edit.root_before)?,
         extras(&edit.after, &edit.root_after)?,
     );
-    let what = if edit.path.is_empty() {
+    let edited = if edit.path.is_empty() {
         let root = |root: Option<wire::RootQuota>, faults: &mut Faults| {
             let root = root.unwrap_or_default();
             let patch = read_root_patch(root, at.field("root"), faults)?;
@@ -82,7 +82,7 @@ pub(super) fn read_edit(
         revision: edit.revision,
         at: Timestamp(edit.at_ms),
         actor: edit.actor,
-        what,
+        what: edited,
         extras,
     })
 }

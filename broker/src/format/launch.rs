@@ -14,7 +14,7 @@ use super::read::{
     Positions, agent, at_position, caller, claims, each, maybe_run, put_caller, put_uuid,
 };
 
-/// Launches on several agents as one, so that what their tasks share is written once.
+/// Stores launches on several agents as one, so that shared specs and resources appear once.
 pub(super) fn put_together(together: &LaunchTogether) -> stored::StoredLaunch {
     let tasks = together.parts().flat_map(|part| &part.tasks);
     let parts = together.parts().map(|part| stored::StoredLaunchPart {
@@ -33,20 +33,20 @@ pub(super) fn read_together(
     faults: &mut Faults,
 ) -> Option<LaunchTogether> {
     let parts = std::mem::take(&mut launch.parts);
-    let whole = read_launch(launch, faults)?;
-    let mut tasks = whole.tasks.into_iter();
+    let combined = read_launch(launch, faults)?;
+    let mut tasks = combined.tasks.into_iter();
     let list = At::root("parts");
     let mut launches = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
         let at = list.index(index);
         let count = usize::try_from(part.tasks).unwrap_or(usize::MAX);
         launches.push(Launch {
-            caller: whole.caller,
-            role: whole.role.clone(),
+            caller: combined.caller,
+            role: combined.role.clone(),
             agent: agent(&part.agent, at.field("agent"), faults)?,
             topology_epoch: part.topology_epoch,
             tasks: tasks.by_ref().take(count).collect(),
-            each_alone: whole.each_alone,
+            each_alone: combined.each_alone,
         });
     }
     if launches.is_empty() || tasks.next().is_some() {
@@ -75,34 +75,34 @@ fn put_tasks<'a>(
         tasks: Vec::with_capacity(launch.tasks.len()),
         ..stored::StoredLaunch::default()
     };
-    // Specs are large and shared: told apart by address first, compared by content only when new.
+    // Specs are large and shared, so compare them by address first and by content only if new.
     let mut addresses = Positions::default();
-    let mut places: Vec<u32> = Vec::new();
+    let mut positions: Vec<u32> = Vec::new();
     let mut specs = Positions::default();
     let mut claims = Positions::default();
     let mut resources: Positions<&Resources> = Positions::default();
     for task in tasks {
         let (address, unseen) = addresses.of(Arc::as_ptr(&task.spec));
         if unseen {
-            let (place, new) = specs.of(&*task.spec);
+            let (position, new) = specs.of(&*task.spec);
             if new {
                 message.specs.push(write_spec(&task.spec));
             }
-            places.push(place);
+            positions.push(position);
         }
         let spec = usize::try_from(address)
             .ok()
-            .and_then(|address| places.get(address))
+            .and_then(|address| positions.get(address))
             .copied()
             .unwrap_or(0);
         let claim = task.claim.as_ref().map_or(0, |claim| {
-            let (place, new) = claims.of(claim);
+            let (position, new) = claims.of(claim);
             if new {
                 message.claims.push(claim.as_str().to_owned());
             }
-            place.saturating_add(1)
+            position.saturating_add(1)
         });
-        let (held, new) = resources.of(&task.resources);
+        let (resource_position, new) = resources.of(&task.resources);
         if new {
             message.resources.push(write_resources(&task.resources));
         }
@@ -110,7 +110,7 @@ fn put_tasks<'a>(
             task: task.run.task.as_str().to_owned(),
             attempt: task.run.attempt,
             claim,
-            resources: held,
+            resources: resource_position,
             spec,
             environment: task.environment.clone(),
             labels: task.labels.clone(),
@@ -139,8 +139,8 @@ pub(super) fn read_launch(launch: stored::StoredLaunch, faults: &mut Faults) -> 
         |task, at, faults| {
             let claim = match task.claim.checked_sub(1) {
                 None => None,
-                Some(place) => {
-                    Some(at_position(&claims, place, at.field("claim"), faults)?.clone())
+                Some(position) => {
+                    Some(at_position(&claims, position, at.field("claim"), faults)?.clone())
                 }
             };
             let task_id = TaskId::new(&task.task)

@@ -38,9 +38,9 @@ pub enum FormatError {
     /// The bytes are not a valid protobuf message.
     #[error("stored {what} of {size} bytes is damaged: {source}")]
     Damaged {
-        /// What was read.
+        /// The kind of data.
         what: &'static str,
-        /// How long it is.
+        /// Its size in bytes.
         size: usize,
         /// Where reading stopped.
         source: prost::DecodeError,
@@ -51,7 +51,7 @@ pub enum FormatError {
          start the release that wrote it, or a later one"
     )]
     Newer {
-        /// What was read.
+        /// The kind of data.
         what: &'static str,
         /// The format of the bytes.
         found: u32,
@@ -61,7 +61,7 @@ pub enum FormatError {
     /// The message decodes, but its fields are invalid.
     #[error("stored {what} is invalid: {faults}")]
     Meaningless {
-        /// What was read.
+        /// The kind of data.
         what: &'static str,
         /// Every field that is wrong.
         faults: Faults,

@@ -37,7 +37,7 @@ pub(super) fn node_key(bytes: &[u8], at: At<'_>, faults: &mut Faults) -> Option<
     uuid(bytes, at, faults).map(NodeKey)
 }
 
-/// A run that need not be there.
+/// Reads an optional run.
 pub(super) fn maybe_run(
     run: Option<wire::Run>,
     at: At<'_>,
@@ -49,8 +49,8 @@ pub(super) fn maybe_run(
     }
 }
 
-/// A message that must be there.
-pub(super) fn given<T>(message: Option<T>, at: At<'_>, faults: &mut Faults) -> Option<T> {
+/// Reads a required message.
+pub(super) fn required<T>(message: Option<T>, at: At<'_>, faults: &mut Faults) -> Option<T> {
     if message.is_none() {
         faults.add(at, "is missing");
     }
@@ -87,7 +87,7 @@ pub(super) fn claims(list: Vec<String>, at: At<'_>, faults: &mut Faults) -> Opti
     })
 }
 
-/// A reason code that must be known: stored by us, so an unknown one is damage or a newer release.
+/// Reads a reason code. An unknown one means corruption or a newer release.
 pub(super) fn code(text: &str, at: At<'_>, faults: &mut Faults) -> Option<Code> {
     text.parse().map_err(|error| faults.add(at, error)).ok()
 }
@@ -123,7 +123,7 @@ pub(super) fn put_condition(condition: AgentCondition) -> i32 {
     condition.into()
 }
 
-pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<DesiredMembership> {
+pub(super) fn membership(value: i32, at: At<'_>, faults: &mut Faults) -> Option<DesiredMembership> {
     use stored::StoredSeat as Stored;
     match Stored::try_from(value).unwrap_or(Stored::Unspecified) {
         Stored::Learner => Some(DesiredMembership::Learner),
@@ -136,19 +136,19 @@ pub(super) fn seat(value: i32, at: At<'_>, faults: &mut Faults) -> Option<Desire
     }
 }
 
-pub(super) fn put_seat(seat: DesiredMembership) -> i32 {
+pub(super) fn put_membership(desired: DesiredMembership) -> i32 {
     use stored::StoredSeat as Stored;
-    let seat = match seat {
+    let desired = match desired {
         DesiredMembership::Learner => Stored::Learner,
         DesiredMembership::Voter => Stored::Voter,
         DesiredMembership::Leaving => Stored::Leaving,
     };
-    seat.into()
+    desired.into()
 }
 
 pub(super) fn caller(caller: Option<stored::StoredCaller>, faults: &mut Faults) -> Option<Caller> {
     let at = At::root("caller");
-    let caller = given(caller, at, faults)?;
+    let caller = required(caller, at, faults)?;
     Some(Caller {
         framework: framework(&caller.framework, at.field("framework"), faults)?,
         incarnation: caller.incarnation,
@@ -169,13 +169,13 @@ pub(super) fn put_caller(caller: &Caller) -> Option<stored::StoredCaller> {
 /// Gives each distinct value a position, in order of first sight.
 #[derive(Debug)]
 pub(super) struct Positions<K> {
-    known: std::collections::HashMap<K, u32>,
+    by_value: std::collections::HashMap<K, u32>,
 }
 
 impl<K: Hash + Eq> Default for Positions<K> {
     fn default() -> Self {
         Self {
-            known: std::collections::HashMap::new(),
+            by_value: std::collections::HashMap::new(),
         }
     }
 }
@@ -183,8 +183,8 @@ impl<K: Hash + Eq> Default for Positions<K> {
 impl<K: Hash + Eq> Positions<K> {
     /// The position of `key`, and whether it is new.
     pub(super) fn of(&mut self, key: K) -> (u32, bool) {
-        let next = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
-        match self.known.entry(key) {
+        let next = u32::try_from(self.by_value.len()).unwrap_or(u32::MAX);
+        match self.by_value.entry(key) {
             std::collections::hash_map::Entry::Occupied(entry) => (*entry.get(), false),
             std::collections::hash_map::Entry::Vacant(entry) => (*entry.insert(next), true),
         }

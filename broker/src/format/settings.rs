@@ -4,7 +4,7 @@ use mete_proto::convert::{At, Faults};
 use mete_proto::internal::v1 as stored;
 use mete_state::command::FrameworkSettings;
 
-use super::read::{given, put_roles, put_span, roles, span};
+use super::read::{put_roles, put_span, required, roles, span};
 
 pub(super) fn put_settings(settings: &FrameworkSettings) -> Option<stored::StoredSettings> {
     Some(stored::StoredSettings {
@@ -22,7 +22,7 @@ pub(super) fn read_settings(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<FrameworkSettings> {
-    let settings = given(settings, at, faults)?;
+    let settings = required(settings, at, faults)?;
     Some(FrameworkSettings {
         roles: roles(settings.roles, at.field("roles"), faults)?,
         suppressed: roles(settings.suppressed, at.field("suppressed"), faults)?,

@@ -32,17 +32,17 @@ pub enum SnapshotError {
     Read {
         /// Counted from 0.
         piece: u64,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// A piece says that it is larger than any piece.
+    /// A piece's declared size exceeds the limit.
     #[error(
         "piece {piece} of the snapshot declares {size} bytes, above the limit of {LARGEST_PIECE}"
     )]
     TooLarge {
         /// Counted from 0.
         piece: u64,
-        /// What it says.
+        /// The declared size.
         size: u32,
     },
     /// A piece cannot be read.
@@ -50,15 +50,15 @@ pub enum SnapshotError {
     Format {
         /// Counted from 0.
         piece: u64,
-        /// Why.
+        /// The cause.
         source: FormatError,
     },
-    /// The end does not agree with what came before.
+    /// The trailer does not match the content.
     #[error("the snapshot ends after {found} records but was written with {written}")]
     Count {
-        /// Records that came.
+        /// Records read.
         found: u64,
-        /// Records that its end speaks of.
+        /// Records declared in the trailer.
         written: u64,
     },
 }
@@ -88,7 +88,7 @@ impl Piece {
     fn add(&mut self, part: &Part) {
         let before = self.message.specs.len();
         let part = put_part(part, &mut self.specs, &mut self.message.specs);
-        // Field headers are not counted: a piece is *about* so large.
+        // Field headers are not counted, so the size is approximate.
         self.size += part.encoded_len();
         self.size += self.message.specs[before..]
             .iter()
@@ -110,7 +110,7 @@ impl Piece {
 
 /// Reads the records of a snapshot one by one; specs that are equal are shared again.
 ///
-/// After the first error it gives nothing more.
+/// Iteration ends after the first error.
 #[derive(Debug)]
 pub struct PartsReader<R> {
     source: R,
@@ -191,7 +191,7 @@ impl<R: Read> Iterator for PartsReader<R> {
 
 fn decode_piece(
     bytes: &[u8],
-    known: &mut HashSet<Arc<TaskSpec>>,
+    interned: &mut HashSet<Arc<TaskSpec>>,
 ) -> Result<(Vec<Part>, Option<u64>), FormatError> {
     let piece = stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
         what: WHAT,
@@ -200,7 +200,7 @@ fn decode_piece(
     })?;
     check_format(WHAT, piece.format, SNAPSHOT_FORMAT)?;
     let total = piece.total;
-    mete_proto::convert::whole(|faults| super::snapshot_read::read_piece(piece, known, faults))
+    mete_proto::convert::whole(|faults| super::snapshot_read::read_piece(piece, interned, faults))
         .map(|parts| (parts, total))
         .map_err(|faults| FormatError::Meaningless { what: WHAT, faults })
 }

@@ -22,23 +22,23 @@ use mete_state::{
 use super::accounting::{read_usage, read_window};
 use super::edit::read_edit;
 use super::read::{
-    agent, at_position, code, condition, each, framework, given, maybe_run, node_key, roles, seat,
-    span,
+    agent, at_position, code, condition, each, framework, maybe_run, membership, node_key,
+    required, roles, span,
 };
 use super::settings::read_settings;
 use super::status::read_status;
 use super::ticket::{read_drain, read_reclaimed, read_ticket};
 use super::verdict::read_verdict;
 
-/// Reads all records of a piece; specs equal to one that is `known` become that one.
+/// Reads all records of a piece, and deduplicates their specs through `interned`.
 pub(super) fn read_piece(
     piece: stored::SnapshotPiece,
-    known: &mut HashSet<Arc<TaskSpec>>,
+    interned: &mut HashSet<Arc<TaskSpec>>,
     faults: &mut Faults,
 ) -> Option<Vec<Part>> {
     let list = At::root("specs");
     let specs = each(piece.specs, list, faults, |spec, at, faults| {
-        Some(shared(read_spec(spec, at, faults)?, known))
+        Some(shared(read_spec(spec, at, faults)?, interned))
     })?;
     let list = At::root("parts");
     each(piece.parts, list, faults, |part, at, faults| {
@@ -46,12 +46,12 @@ pub(super) fn read_piece(
     })
 }
 
-fn shared(spec: TaskSpec, known: &mut HashSet<Arc<TaskSpec>>) -> Arc<TaskSpec> {
-    if let Some(same) = known.get(&spec) {
+fn shared(spec: TaskSpec, interned: &mut HashSet<Arc<TaskSpec>>) -> Arc<TaskSpec> {
+    if let Some(same) = interned.get(&spec) {
         return Arc::clone(same);
     }
     let spec = Arc::new(spec);
-    known.insert(Arc::clone(&spec));
+    interned.insert(Arc::clone(&spec));
     spec
 }
 
@@ -61,13 +61,13 @@ fn read_quota(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<RoleQuota> {
-    let plain = RoleQuota {
+    let weight_only = RoleQuota {
         weight_milli,
         ..RoleQuota::default()
     };
     match quota {
-        Some(quota) => Some(read_role_patch(quota, at, faults)?.applied_to(&plain)),
-        None => Some(plain),
+        Some(quota) => Some(read_role_patch(quota, at, faults)?.applied_to(&weight_only)),
+        None => Some(weight_only),
     }
 }
 
@@ -77,7 +77,7 @@ fn read_part(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Part> {
-    Some(match given(part.part, at, faults)? {
+    Some(match required(part.part, at, faults)? {
         Stored::Meta(meta) => Part::Meta(Meta {
             revision: meta.revision,
             clock: Timestamp(meta.clock_ms),
@@ -100,7 +100,7 @@ fn read_part(
         Stored::Master(master) => Part::Master(Master {
             node: master.node,
             address: master.address,
-            seat: seat(master.seat, at.field("seat"), faults)?,
+            seat: membership(master.seat, at.field("seat"), faults)?,
             replaces: master.replaces,
             added: Timestamp(master.added_ms),
             revision: master.revision,
@@ -233,7 +233,7 @@ fn read_claim_record(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<ClaimRecord> {
-    let claim = given(record.claim, at.field("claim"), faults)?;
+    let claim = required(record.claim, at.field("claim"), faults)?;
     Some(ClaimRecord {
         framework: framework(&record.framework, at.field("framework"), faults)?,
         claim: read_claim(claim, at.field("claim"), faults)?,

@@ -19,7 +19,7 @@ use prost::bytes::Bytes;
 
 use super::accounting::{put_usage, put_window};
 use super::edit::put_edit;
-use super::read::{Positions, put_condition, put_roles, put_seat, put_span, put_uuid};
+use super::read::{Positions, put_condition, put_membership, put_roles, put_span, put_uuid};
 use super::settings::put_settings;
 use super::status::put_status;
 use super::ticket::{put_drain, put_ticket};
@@ -46,7 +46,7 @@ pub(super) fn put_part(
         Part::Master(master) => Stored::Master(stored::SnapshotMaster {
             node: master.node,
             address: master.address.clone(),
-            seat: put_seat(master.seat),
+            seat: put_membership(master.seat),
             replaces: master.replaces,
             added_ms: master.added.0,
             revision: master.revision,
@@ -82,11 +82,11 @@ pub(super) fn put_part(
 
 /// Nothing for a role that has a weight only: it is stored as in the first releases.
 fn put_quota(quota: &RoleQuota, extras: &RoleExtras) -> Option<wire::RoleQuota> {
-    let plain = RoleQuota {
+    let weight_only = RoleQuota {
         weight_milli: quota.weight_milli,
         ..RoleQuota::default()
     };
-    let is_set = *quota != plain || *extras != RoleExtras::default();
+    let is_set = *quota != weight_only || *extras != RoleExtras::default();
     is_set.then(|| write_role_settings(quota, extras))
 }
 
@@ -218,11 +218,11 @@ fn put_run(
 }
 
 fn put_replacement(replacement: &Replacement) -> Option<stored::SnapshotReplacement> {
-    let places = replacement.places();
+    let links = replacement.places();
     (*replacement != Replacement::default()).then(|| stored::SnapshotReplacement {
-        replaceable_ms: places.replaceable.map(|at| at.0),
-        replaces: places.replaces.as_ref().map(write_run),
-        replaced_by: places.replaced_by.as_ref().map(write_run),
+        replaceable_ms: links.replaceable.map(|at| at.0),
+        replaces: links.replaces.as_ref().map(write_run),
+        replaced_by: links.replaced_by.as_ref().map(write_run),
     })
 }
 

@@ -10,7 +10,7 @@ use mete_proto::types::v1 as wire;
 
 use super::read::code;
 
-/// Stores a status; `framework` is a position in the list beside it.
+/// Stores a status. `framework` is an index into the enclosing message's list.
 pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> stored::StoredStatus {
     stored::StoredStatus {
         framework,
@@ -31,14 +31,14 @@ pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> sto
     }
 }
 
-/// Reads a status. `beside` is its run, if the enclosing message holds that.
+/// Reads a status. `outer_run` is its run, if the enclosing message holds that.
 pub(super) fn read_status(
     status: stored::StoredStatus,
-    beside: Option<&RunId>,
+    outer_run: Option<&RunId>,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Status> {
-    let run = match beside {
+    let run = match outer_run {
         Some(run) => run.clone(),
         None => read_run(status.run, at.field("run"), faults)?,
     };

@@ -18,7 +18,7 @@ use mete_state::{
 };
 
 use super::command::{put_run_ref, read_run_ref, runs};
-use super::read::{agent, each, framework, given, put_uuid};
+use super::read::{agent, each, framework, put_uuid, required};
 
 pub(super) fn put_open(open: &OpenTicket) -> stored::StoredOpenTicket {
     let places = open.places.iter().map(|place| stored::StoredPlacePlan {
@@ -121,8 +121,8 @@ fn read_slots(
     })
 }
 
-pub(super) fn put_said(said: &AnswerKind) -> stored::StoredSaid {
-    let said = match said {
+pub(super) fn put_answer(answer: &AnswerKind) -> stored::StoredSaid {
+    let answer = match answer {
         AnswerKind::Accept(runs) => StoredSaid::Accept(stored::StoredRuns {
             runs: runs.iter().map(write_run).collect(),
         }),
@@ -131,16 +131,16 @@ pub(super) fn put_said(said: &AnswerKind) -> stored::StoredSaid {
         }),
         AnswerKind::Decline(reason) => StoredSaid::Decline(reason.clone()),
     };
-    stored::StoredSaid { said: Some(said) }
+    stored::StoredSaid { said: Some(answer) }
 }
 
-pub(super) fn read_said(
-    said: Option<stored::StoredSaid>,
+pub(super) fn read_answer(
+    answer: Option<stored::StoredSaid>,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<AnswerKind> {
-    let said = said.and_then(|said| said.said);
-    Some(match given(said, at, faults)? {
+    let answer = answer.and_then(|answer| answer.said);
+    Some(match required(answer, at, faults)? {
         StoredSaid::Accept(accept) => {
             AnswerKind::Accept(runs(accept.runs, at.field("runs"), faults)?)
         }
@@ -192,7 +192,7 @@ pub(super) fn put_ticket(ticket: &Ticket) -> stored::SnapshotTicket {
     let answers = ticket.answers.iter().map(|answer| stored::SnapshotAnswer {
         framework: put_uuid(answer.framework.0),
         at_ms: answer.at.0,
-        said: Some(put_said(&answer.said)),
+        said: Some(put_answer(&answer.said)),
     });
     stored::SnapshotTicket {
         id: ticket.id.0,
@@ -244,7 +244,7 @@ pub(super) fn read_ticket(
             Some(Answer {
                 framework: framework(&answer.framework, at.field("framework"), faults)?,
                 at: Timestamp(answer.at_ms),
-                said: read_said(answer.said, at.field("said"), faults)?,
+                said: read_answer(answer.said, at.field("said"), faults)?,
             })
         },
     )?;
@@ -254,7 +254,7 @@ pub(super) fn read_ticket(
         claimant: read_claimant(ticket.claimant, at.field("claimant"), faults)?,
         role: maybe_role(&ticket.role, at.field("role"), faults)?,
         places: each(ticket.places, at.field("places"), faults, read_place)?,
-        phase: given(phase, at.field("phase"), faults)?,
+        phase: required(phase, at.field("phase"), faults)?,
         opened: Timestamp(ticket.opened_ms),
         deadline: Timestamp(ticket.deadline_ms),
         kill_grace: Span(ticket.kill_grace_ms),
@@ -276,7 +276,7 @@ fn read_place(place: stored::SnapshotPlace, at: At<'_>, faults: &mut Faults) -> 
         at.field("victims"),
         faults,
         |victim, at, faults| {
-            let run = given(victim.run, at.field("run"), faults)?;
+            let run = required(victim.run, at.field("run"), faults)?;
             let (framework, run): (FrameworkId, RunId) =
                 read_run_ref(run, at.field("run"), faults)?;
             let mut ends = VictimEnd::ALL.into_iter();
@@ -284,7 +284,7 @@ fn read_place(place: stored::SnapshotPlace, at: At<'_>, faults: &mut Faults) -> 
             Some(Victim {
                 framework,
                 run,
-                end: given(end, at.field("end"), faults)?,
+                end: required(end, at.field("end"), faults)?,
             })
         },
     )?;

@@ -10,7 +10,7 @@ use mete_state::{ItemVerdict, LaunchVerdict, StoreVerdict, StoredVerdict, Verdic
 use prost::bytes::Bytes;
 
 use super::command::{put_run_ref, read_run_ref, runs};
-use super::read::{agent, code, each, framework, given, put_uuid};
+use super::read::{agent, code, each, framework, put_uuid, required};
 
 pub(super) fn put_verdict(record: &StoredVerdict) -> stored::SnapshotVerdict {
     stored::SnapshotVerdict {
@@ -119,7 +119,7 @@ pub(super) fn read_verdict(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<StoredVerdict> {
-    let verdict = given(record.verdict, at.field("verdict"), faults)?;
+    let verdict = required(record.verdict, at.field("verdict"), faults)?;
     Some(StoredVerdict {
         framework: framework(&record.framework, at.field("framework"), faults)?,
         call: record.call,
@@ -197,19 +197,21 @@ fn read_store(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<StoreVerdict> {
-    Some(match given(verdict.result, at.field("result"), faults)? {
-        StoredResult::Written(stored::VerdictDone {}) => StoreVerdict::Written,
-        StoredResult::Conflict(conflict) => StoreVerdict::Conflict(
-            conflict
-                .keys
-                .into_iter()
-                .map(|key| (key.key.to_vec(), key.revision))
-                .collect(),
-        ),
-        StoredResult::Full(full) => StoreVerdict::Full {
-            used: full.used,
-            wanted: full.wanted,
-            limit: full.limit,
+    Some(
+        match required(verdict.result, at.field("result"), faults)? {
+            StoredResult::Written(stored::VerdictDone {}) => StoreVerdict::Written,
+            StoredResult::Conflict(conflict) => StoreVerdict::Conflict(
+                conflict
+                    .keys
+                    .into_iter()
+                    .map(|key| (key.key.to_vec(), key.revision))
+                    .collect(),
+            ),
+            StoredResult::Full(full) => StoreVerdict::Full {
+                used: full.used,
+                wanted: full.wanted,
+                limit: full.limit,
+            },
         },
-    })
+    )
 }

@@ -54,7 +54,7 @@ struct Link {
     /// The agent's registration, with its latest inventory.
     hello: AdmitAgent,
     /// The first confirmation round that covers the registration.
-    came: LeaseRound,
+    registration_round: LeaseRound,
     /// Set once the agent is admitted.
     agent: Option<AgentId>,
     /// The agent's latest heartbeat number, and the round that covers it.
@@ -62,10 +62,10 @@ struct Link {
     /// The latest heartbeat that the round in flight covers, if `progress` is newer.
     polled: (u64, LeaseRound),
     /// The latest heartbeat that the leader may acknowledge.
-    assured: u64,
+    confirmed_progress: u64,
     /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, Status)>,
-    /// Other processes that asked for this agent's identity.
+    /// Other processes that tried to register with this agent's identity.
     rivals: Rivals,
     unhealthy: Option<health::Unhealthy>,
 }
@@ -75,7 +75,7 @@ impl Link {
     fn settle(&mut self, lease: &LeaseConfirmation) {
         for (progress, poll) in [self.polled, self.progress] {
             if lease.covers(poll) {
-                self.assured = progress;
+                self.confirmed_progress = progress;
             }
         }
     }
@@ -175,37 +175,37 @@ impl Agents {
         if outbox.is_closed() {
             return Arrival::Refused;
         }
-        if let Err(again_in) = self.presence.admit(now.monotonic) {
+        if let Err(retry_in) = self.presence.admit(now.monotonic) {
             let detail = "too many agents are connecting at once; retry later";
-            end_outbox(&outbox, &Refusal::busy(detail, Span(again_in)));
+            end_outbox(&outbox, &Refusal::busy(detail, Span(retry_in)));
             return Arrival::Refused;
         }
         // An agent that was removed for good registers as a new one, and its old runs are
         // discarded.
-        let known = state.agent_of_key(hello.node_key);
-        let known = known.filter(|known| known.condition != AgentCondition::Gone);
-        let known = known.map(|known| known.id);
-        hello.agent = known.unwrap_or_else(|| mint.agent());
+        let existing = state.agent_of_key(hello.node_key);
+        let existing = existing.filter(|existing| existing.condition != AgentCondition::Gone);
+        let existing = existing.map(|existing| existing.id);
+        hello.agent = existing.unwrap_or_else(|| mint.agent());
         if let Some(refusal) = self.fence_agent(hello, state, now) {
             tracing::warn!(node = %hello.node_name, %refusal, "refused a second agent for a node");
             end_outbox(&outbox, &refusal);
             return Arrival::Refused;
         }
-        let came = self.lease.next();
+        let registration_round = self.lease.next();
         let entry = Link {
             outbox,
             hello: hello.clone(),
-            came,
+            registration_round,
             agent: None,
             progress: (0, LeaseRound::default()),
             polled: (0, LeaseRound::default()),
-            assured: 0,
+            confirmed_progress: 0,
             statuses: Vec::new(),
             rivals: Rivals::default(),
             unhealthy: None,
         };
         self.links.insert(link, entry);
-        if known.is_some() {
+        if existing.is_some() {
             Arrival::Known
         } else {
             Arrival::New
@@ -261,18 +261,18 @@ impl Agents {
         true
     }
 
-    /// Notes the return of a recovering agent; false if it was not recovering.
+    /// Records the return of a recovering agent; false if it was not recovering.
     pub(crate) fn recover(&mut self, agent: AgentId, revision: u64) -> bool {
         let is_awaited = self.presence.is_awaited(agent);
         if is_awaited {
-            self.recovering.back(agent, revision);
+            self.recovering.reconnected(agent, revision);
         }
         is_awaited
     }
 
     /// Makes this the agent's link, and closes its previous one.
     pub(crate) fn connect(&mut self, agent: AgentId, link: LinkId, now: Now) {
-        if let Some(older) = self.presence.here(agent, link, now.monotonic)
+        if let Some(older) = self.presence.connect(agent, link, now.monotonic)
             && older != link
             && let Some(older) = self.links.remove(&older)
         {
@@ -287,11 +287,11 @@ impl Agents {
 
     /// Connects an agent without a link, for a dry run.
     pub(crate) fn connect_simulated(&mut self, agent: AgentId, link: LinkId, now: Now) {
-        self.presence.here(agent, link, now.monotonic);
+        self.presence.connect(agent, link, now.monotonic);
     }
 
-    /// Resends everything that the agent is owed. Agents ignore duplicates.
-    pub(crate) fn send_owed(&self, agent: AgentId, state: &State, counters: &mut Counters) {
+    /// Resends every message that the agent may have missed. Agents ignore duplicates.
+    pub(crate) fn resend_pending(&self, agent: AgentId, state: &State, counters: &mut Counters) {
         let mut dispatched = Dispatched::default();
         for effect in state.owed_to_agent(agent) {
             dispatched.add(state, state.revision(), &effect);
@@ -309,18 +309,18 @@ impl Agents {
             let Some(link) = self.links.get(&link) else {
                 continue;
             };
-            let (dropped, is_owed) = link.outbox.put(|queue| {
-                let (mut dropped, mut is_owed): (u64, bool) = (0, true);
+            let (dropped, can_resend) = link.outbox.put(|queue| {
+                let (mut dropped, mut can_resend): (u64, bool) = (0, true);
                 for message in batch.into_messages() {
                     let discards = matches!(message, Message::DiscardRuns(_));
                     if !queue.push(message) {
                         dropped = dropped.saturating_add(1);
-                        is_owed = is_owed && !discards;
+                        can_resend = can_resend && !discards;
                     }
                 }
-                (dropped, is_owed)
+                (dropped, can_resend)
             });
-            if !is_owed {
+            if !can_resend {
                 // Discards cannot be recomputed from the state, only from a new registration.
                 let detail = "the agent reads its messages too slowly; the master resends them \
                      when it reconnects";
@@ -392,7 +392,7 @@ impl Agents {
         // A heartbeat without progress comes from the network thread, not the work loop.
         if progress > entry.progress.0 {
             entry.progressed(progress, &self.lease);
-            self.presence.heard(link, now.monotonic);
+            self.presence.record_heartbeat(link, now.monotonic);
         }
     }
 
@@ -407,7 +407,7 @@ impl Agents {
                 entry.settle(&self.lease);
                 let beacon = MasterBeacon {
                     term: self.term,
-                    heard: Some(entry.assured),
+                    heard: Some(entry.confirmed_progress),
                 };
                 entry
                     .outbox
@@ -440,10 +440,10 @@ impl Agents {
 
     /// Forgets a closed link. Returns its agent if that is now disconnected.
     pub(crate) fn link_closed(&mut self, link: LinkId, now: Now) -> Option<AgentId> {
-        let link_was = self.links.remove(&link);
-        let ended_here = link_was.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
+        let closed = self.links.remove(&link);
+        let closed_by_master = closed.is_some_and(|link| link.outbox.put(|queue| queue.is_ended()));
         let agent = self.presence.closed(link)?;
-        if !ended_here {
+        if !closed_by_master {
             self.flapping.lost(agent, now);
         }
         Some(agent)

@@ -204,13 +204,15 @@ impl Dispatched {
             Effect::Fence {
                 framework,
                 incarnation,
-            } => self.tell(*framework, ToFramework::Fence(*incarnation)),
-            Effect::EndStreams { framework } => self.tell(*framework, ToFramework::End),
+            } => self.push_to_framework(*framework, ToFramework::Fence(*incarnation)),
+            Effect::EndStreams { framework } => {
+                self.push_to_framework(*framework, ToFramework::End)
+            }
         }
     }
 
-    fn tell(&mut self, framework: FrameworkId, what: ToFramework) {
-        self.frameworks.entry(framework).or_default().push(what);
+    fn push_to_framework(&mut self, framework: FrameworkId, message: ToFramework) {
+        self.frameworks.entry(framework).or_default().push(message);
     }
 
     fn resize(&mut self, run: Option<&Run>) {
@@ -254,8 +256,8 @@ impl Dispatched {
         let Some(record) = state.run(framework, run) else {
             return;
         };
-        let wanted = |status: &&Status| status.sequence == sequence;
-        if let Some(status) = record.unacknowledged().find(wanted) {
+        let matches = |status: &&Status| status.sequence == sequence;
+        if let Some(status) = record.unacknowledged().find(matches) {
             let mergeable = (!status.phase.is_terminal()).then(|| run.clone());
             let event = framework_wire::Event {
                 revision,
@@ -264,7 +266,7 @@ impl Dispatched {
                     crate::preemption_text::status(state, record, status),
                 )),
             };
-            self.tell(framework, ToFramework::Event(Box::new(event), mergeable));
+            self.push_to_framework(framework, ToFramework::Event(Box::new(event), mergeable));
         }
     }
 
@@ -281,21 +283,21 @@ impl Dispatched {
             return;
         };
         let since = record.replacement.places().replaceable;
-        let mut news = framework_wire::RunsReplaceable {
+        let mut notice = framework_wire::RunsReplaceable {
             agent_id: agent.to_string(),
             since_ms: since.map_or(0, |since| since.0),
             runs: vec![write_run(run)],
         };
-        let told = self.frameworks.entry(framework).or_default();
-        if joins(told.last_mut(), revision, &mut news) {
+        let queued = self.frameworks.entry(framework).or_default();
+        if try_merge(queued.last_mut(), revision, &mut notice) {
             return;
         }
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
-            event: Some(framework_wire::event::Event::RunsReplaceable(news)),
+            event: Some(framework_wire::event::Event::RunsReplaceable(notice)),
         };
-        told.push(ToFramework::Event(Box::new(event), None));
+        queued.push(ToFramework::Event(Box::new(event), None));
     }
 
     /// Adds a preemption notice that lists the framework's remaining victims.
@@ -319,7 +321,7 @@ impl Dispatched {
                 },
             )),
         };
-        self.tell(framework, ToFramework::Event(Box::new(event), None));
+        self.push_to_framework(framework, ToFramework::Event(Box::new(event), None));
     }
 
     fn agent_changed(
@@ -344,15 +346,15 @@ impl Dispatched {
             waiting: Vec::new(),
             event: Some(event),
         };
-        self.tell(framework, ToFramework::Event(Box::new(event), None));
+        self.push_to_framework(framework, ToFramework::Event(Box::new(event), None));
     }
 }
 
 /// Appends the run to the last event, if that has the same kind, agent and time and is not full.
-fn joins(
+fn try_merge(
     last: Option<&mut ToFramework>,
     revision: u64,
-    news: &mut framework_wire::RunsReplaceable,
+    notice: &mut framework_wire::RunsReplaceable,
 ) -> bool {
     let Some(ToFramework::Event(event, _)) = last else {
         return false;
@@ -361,11 +363,11 @@ fn joins(
         return false;
     }
     match &mut event.event {
-        Some(framework_wire::event::Event::RunsReplaceable(told))
-            if (&told.agent_id, told.since_ms) == (&news.agent_id, news.since_ms)
-                && told.runs.len() < MAX_TASKS_PER_MESSAGE =>
+        Some(framework_wire::event::Event::RunsReplaceable(previous))
+            if (&previous.agent_id, previous.since_ms) == (&notice.agent_id, notice.since_ms)
+                && previous.runs.len() < MAX_TASKS_PER_MESSAGE =>
         {
-            told.runs.append(&mut news.runs);
+            previous.runs.append(&mut notice.runs);
             true
         }
         Some(_) | None => false,

@@ -69,11 +69,11 @@ pub fn forecast_quota_change(
         let baseline = dry_run.baseline();
         return Ok(dry_run.since(baseline, true));
     }
-    let mut is_whole = dry_run.settle();
+    let mut is_complete = dry_run.settle();
     let baseline = dry_run.baseline();
     dry_run.command(stamped.command)?;
-    is_whole &= dry_run.settle();
-    Ok(dry_run.since(baseline, is_whole))
+    is_complete &= dry_run.settle();
+    Ok(dry_run.since(baseline, is_complete))
 }
 
 /// A term on a copy of the state.
@@ -82,10 +82,10 @@ struct DryRun {
     state: State,
     term: LeaderTerm,
     now: Now,
-    /// Between two rounds.
+    /// The interval between rounds.
     pause: Span,
-    /// Index of the state that it began with.
-    began: u64,
+    /// The log index of the initial state.
+    start_index: u64,
     /// Index of the last command.
     index: u64,
     launched: u64,
@@ -133,7 +133,7 @@ impl DryRun {
         let stopping = stopping.map(|run| (run.framework, run.id.clone()));
         Ok(Self {
             stopping: stopping.collect(),
-            began: state.revision(),
+            start_index: state.revision(),
             index: state.revision(),
             state,
             term,
@@ -174,9 +174,9 @@ impl DryRun {
         let before = self.state.revision();
         self.pass(self.pause);
         let is_unfinished = self.term.round(&self.state, self.now);
-        self.carry_out();
+        self.apply_proposals();
         self.accept();
-        self.carry_out();
+        self.apply_proposals();
         self.evict();
         self.end();
         self.term.discard_events();
@@ -209,21 +209,21 @@ impl DryRun {
 
     /// When the next role above its limit exhausts its `limit_delay`. Each role counts once.
     fn limit_is_due(&mut self) -> Option<Timestamp> {
-        let is_beyond = |role: &&mete_state::record::Role| {
+        let exceeds_limit = |role: &&mete_state::record::Role| {
             let used = self.state.used_by_role(&role.path);
             let mut limits = role.quota.limit.iter();
             !self.waited_for.contains(&role.path)
                 && limits.any(|(kind, limit)| used.get(kind) > *limit)
         };
-        let beyond = self.state.roles().filter(is_beyond);
-        let beyond = beyond.map(|role| (role.quota.limit_delay, role.path.clone()));
-        let (delay, role) = beyond.min()?;
+        let over_limit = self.state.roles().filter(exceeds_limit);
+        let over_limit = over_limit.map(|role| (role.quota.limit_delay, role.path.clone()));
+        let (delay, role) = over_limit.min()?;
         self.waited_for.insert(role);
         Some(self.now.at.after(delay))
     }
 
     /// Applies the leader's proposals, and those that they trigger.
-    fn carry_out(&mut self) {
+    fn apply_proposals(&mut self) {
         for _ in 0..MAX_PASSES {
             let work = self.term.take_work();
             if work.commands.is_empty() && work.reads.is_empty() {
@@ -237,7 +237,7 @@ impl DryRun {
             for token in work.reads {
                 self.term.read_at(token, self.index, &self.state, self.now);
             }
-            // Nobody waits for an answer.
+            // No caller waits for a reply.
             drop(self.term.take_outputs());
         }
     }
@@ -264,15 +264,15 @@ impl DryRun {
         result
     }
 
-    /// Every framework takes all that it is offered.
+    /// Accepts every offer.
     fn accept(&mut self) {
-        let mut together: BTreeMap<OfferId, Vec<Offer>> = BTreeMap::new();
+        let mut bundles: BTreeMap<OfferId, Vec<Offer>> = BTreeMap::new();
         for booked in self.term.book().iter().filter(|booked| !booked.accepted) {
             let offer = &booked.offer;
             let key = offer.bundle.unwrap_or(offer.id);
-            together.entry(key).or_default().push(offer.clone());
+            bundles.entry(key).or_default().push(offer.clone());
         }
-        for offers in together.into_values() {
+        for offers in bundles.into_values() {
             if let Some(request) = self.accepts(&offers) {
                 let (reply, _) = oneshot::channel();
                 let event = Event::Call { request, reply };
@@ -353,14 +353,14 @@ impl DryRun {
     /// Ends the runs that are being killed, and requests the preempted ones again.
     fn end(&mut self) {
         let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, Status)>> = BTreeMap::new();
-        let mut again: BTreeMap<(FrameworkId, ClaimId), (Run, u32)> = BTreeMap::new();
+        let mut preempted: BTreeMap<(FrameworkId, ClaimId), (Run, u32)> = BTreeMap::new();
         for (framework, id) in std::mem::take(&mut self.stopping) {
             let run = self.state.run(framework, &id);
             let Some(run) = run.filter(|run| !run.phase.is_terminal()) else {
                 continue;
             };
             // Runs on a disconnected agent cannot report their end.
-            if !self.term.agent_is_here(run.agent) {
+            if !self.term.agent_is_connected(run.agent) {
                 continue;
             }
             let status = stopped(run, self.now.at);
@@ -368,10 +368,10 @@ impl DryRun {
                 .entry(run.agent)
                 .or_default()
                 .push((framework, status));
-            let is_taken = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
-            if let Some(claim) = run.claim.clone().filter(|_| is_taken) {
-                let wanted = again.entry((framework, claim));
-                let (_, count) = wanted.or_insert_with(|| (run.clone(), 0));
+            let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
+            if let Some(claim) = run.claim.clone().filter(|_| is_preempted) {
+                let entry = preempted.entry((framework, claim));
+                let (_, count) = entry.or_insert_with(|| (run.clone(), 0));
                 *count = count.saturating_add(1);
             }
         }
@@ -382,22 +382,22 @@ impl DryRun {
                 drop(self.command(Command::RecordStatuses { agent, statuses }));
             }
         }
-        for ((framework, claim), (run, count)) in again {
-            self.want_again(framework, claim, &run, count);
+        for ((framework, claim), (run, count)) in preempted {
+            self.redeclare(framework, claim, &run, count);
         }
     }
 
-    fn want_again(&mut self, framework: FrameworkId, id: ClaimId, run: &Run, count: u32) {
-        let Some(known) = self.state.framework(framework) else {
+    fn redeclare(&mut self, framework: FrameworkId, id: ClaimId, run: &Run, count: u32) {
+        let Some(registered) = self.state.framework(framework) else {
             return;
         };
         let caller = Caller {
             framework,
-            incarnation: known.incarnation,
+            incarnation: registered.incarnation,
             call: 0,
             answered: 0,
         };
-        let version = known.demand_version.saturating_add(1);
+        let version = registered.demand_version.saturating_add(1);
         let claim = match self.state.claim(framework, &id) {
             Some(record) => Claim {
                 count: record.claim.count.saturating_add(count),

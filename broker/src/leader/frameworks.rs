@@ -96,7 +96,7 @@ pub(crate) struct Frameworks {
     open: BTreeMap<StreamId, Stream>,
     by_framework: BTreeMap<FrameworkId, StreamId>,
     /// Subscriptions in flight.
-    coming: BTreeMap<FrameworkId, usize>,
+    subscribing: BTreeMap<FrameworkId, usize>,
     /// The end of the reconnection window after a failover.
     awaited_until: Monotonic,
 }
@@ -112,7 +112,11 @@ impl Frameworks {
     /// Sizes of the collections, for leak tests.
     #[cfg(test)]
     pub(crate) fn sizes(&self) -> [usize; 3] {
-        [self.open.len(), self.by_framework.len(), self.coming.len()]
+        [
+            self.open.len(),
+            self.by_framework.len(),
+            self.subscribing.len(),
+        ]
     }
 
     pub(crate) fn is_connected(&self, framework: FrameworkId) -> bool {
@@ -121,21 +125,21 @@ impl Frameworks {
 
     /// Whether the framework has a stream or a subscription in flight.
     pub(crate) fn is_connected_or_subscribing(&self, framework: FrameworkId) -> bool {
-        self.is_connected(framework) || self.coming.contains_key(&framework)
+        self.is_connected(framework) || self.subscribing.contains_key(&framework)
     }
 
     /// A subscription was proposed.
-    pub(crate) fn comes(&mut self, framework: FrameworkId) {
-        let coming = self.coming.entry(framework).or_default();
-        *coming = coming.saturating_add(1);
+    pub(crate) fn begin_subscription(&mut self, framework: FrameworkId) {
+        let subscribing = self.subscribing.entry(framework).or_default();
+        *subscribing = subscribing.saturating_add(1);
     }
 
     /// A subscription has applied or was refused.
-    pub(crate) fn arrived(&mut self, framework: FrameworkId) {
-        if let Some(coming) = self.coming.get_mut(&framework) {
-            *coming = coming.saturating_sub(1);
-            if *coming == 0 {
-                self.coming.remove(&framework);
+    pub(crate) fn end_subscription(&mut self, framework: FrameworkId) {
+        if let Some(subscribing) = self.subscribing.get_mut(&framework) {
+            *subscribing = subscribing.saturating_sub(1);
+            if *subscribing == 0 {
+                self.subscribing.remove(&framework);
             }
         }
     }
@@ -249,7 +253,7 @@ impl Frameworks {
         Some(framework)
     }
 
-    /// Resends what the framework is owed, now that its outbox has drained. This only hands a copy
+    /// Resends what the framework missed, now that its outbox has drained. This only hands a copy
     /// of the state to the stream's reader.
     pub(crate) fn resend(
         &mut self,
@@ -290,7 +294,9 @@ impl Frameworks {
             return Vec::new();
         };
         let revision = event.revision;
-        let put = stream.outbox.put(|queue| queue.push_firm(event, mergeable));
+        let put = stream
+            .outbox
+            .put(|queue| queue.push_durable(event, mergeable));
         if !put.queued {
             stream.missed = Some(stream.missed.unwrap_or(revision).min(revision));
             counters.outbox_overflows = counters.outbox_overflows.saturating_add(1);
@@ -342,7 +348,7 @@ impl Frameworks {
             };
             let version = record.demand_version;
             let hash = match stream.demand {
-                Some((told, hash)) if told == version => hash,
+                Some((cached_version, hash)) if cached_version == version => hash,
                 Some(_) | None => state.demand_hash(stream.framework),
             };
             stream.demand = Some((version, hash));

@@ -20,7 +20,7 @@ pub(crate) struct Losses {
     agents: BTreeSet<AgentId>,
     frameworks: BTreeSet<FrameworkId>,
     /// The time of the next scan.
-    again: Monotonic,
+    next_scan: Monotonic,
     /// No loss is proposed before this time, because the last one was refused.
     refused_until: Monotonic,
 }
@@ -30,16 +30,16 @@ impl Losses {
         Self {
             agents: BTreeSet::new(),
             frameworks: BTreeSet::new(),
-            again: now.monotonic.after(SCAN_INTERVAL),
+            next_scan: now.monotonic.after(SCAN_INTERVAL),
             refused_until: now.monotonic,
         }
     }
 
     /// Whether a scan is due. If so, schedules the next one.
     pub(crate) fn start_scan(&mut self, now: Now) -> bool {
-        let is_due = now.monotonic >= self.again;
+        let is_due = now.monotonic >= self.next_scan;
         if is_due {
-            self.again = now.monotonic.after(SCAN_INTERVAL);
+            self.next_scan = now.monotonic.after(SCAN_INTERVAL);
         }
         is_due
     }
@@ -53,12 +53,12 @@ impl Losses {
         self.agents.contains(&agent)
     }
 
-    /// Notes that the agent's loss is in flight.
+    /// Records that the agent's loss is in flight.
     pub(crate) fn log_agent(&mut self, agent: AgentId) {
         self.agents.insert(agent);
     }
 
-    /// Notes that a command about the framework is in flight; false if one already was.
+    /// Records that a command about the framework is in flight; false if one already was.
     pub(crate) fn log_framework(&mut self, framework: FrameworkId) -> bool {
         self.frameworks.insert(framework)
     }

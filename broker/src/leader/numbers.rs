@@ -46,7 +46,7 @@ pub fn numbers_by(state: &State, targets: &Targets, capacity: &Charge) -> ByRole
     for path in targets.roles.keys() {
         numbers.insert(path.clone(), of_role(state, targets, path));
     }
-    for (above, siblings) in families(targets) {
+    for (above, siblings) in by_parent(targets) {
         let amounts = above
             .and_then(|above| targets.roles.get(&above))
             .map_or(capacity, |above| &above.target);
@@ -85,14 +85,14 @@ fn of_role(state: &State, targets: &Targets, path: &RolePath) -> BTreeMap<Kind, 
 }
 
 /// Groups roles by parent; `None` holds the top-level roles.
-fn families(targets: &Targets) -> BTreeMap<Option<RolePath>, Vec<RolePath>> {
-    let mut families: BTreeMap<Option<RolePath>, Vec<RolePath>> = BTreeMap::new();
+fn by_parent(targets: &Targets) -> BTreeMap<Option<RolePath>, Vec<RolePath>> {
+    let mut by_parent: BTreeMap<Option<RolePath>, Vec<RolePath>> = BTreeMap::new();
     for path in targets.roles.keys() {
         let above = path.as_str().rsplit_once('/');
         let above = above.and_then(|(above, _)| RolePath::new(above).ok());
-        families.entry(above).or_default().push(path.clone());
+        by_parent.entry(above).or_default().push(path.clone());
     }
-    families
+    by_parent
 }
 
 /// Fills in what each sibling has lent to the others. `amounts` is their parent's target.
@@ -104,7 +104,7 @@ fn lend(state: &State, amounts: &Charge, siblings: &[RolePath], numbers: &mut By
     let kinds = siblings.iter().flat_map(borrowed);
     let kinds: std::collections::BTreeSet<Kind> = kinds.map(|(kind, _)| kind.clone()).collect();
     for kind in kinds {
-        let held = siblings.iter().map(|path| {
+        let usage = siblings.iter().map(|path| {
             let numbers = numbers.get(path).and_then(|kinds| kinds.get(&kind));
             let numbers = numbers.copied().unwrap_or_default();
             let quota = state.role(path).map(|role| &role.quota);
@@ -117,9 +117,9 @@ fn lend(state: &State, amounts: &Charge, siblings: &[RolePath], numbers: &mut By
                 used: numbers.used,
             }
         });
-        let held: Vec<Held> = held.collect();
+        let usage: Vec<Held> = usage.collect();
         let amount = amounts.get(&kind);
-        for (path, lent) in siblings.iter().zip(lent(amount, &held)) {
+        for (path, lent) in siblings.iter().zip(lent(amount, &usage)) {
             let kinds = numbers.get_mut(path).filter(|_| lent > 0);
             if let Some(numbers) = kinds.and_then(|kinds| kinds.get_mut(&kind)) {
                 numbers.lent = lent;

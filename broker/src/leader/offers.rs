@@ -97,8 +97,8 @@ impl Offers {
             book: &book,
             declines: &declines,
             agent_is_unhealthy: &|_| false,
-            agent_is_here: &|_| false,
-            framework_is_here: &|_| false,
+            agent_is_connected: &|_| false,
+            framework_is_connected: &|_| false,
             penalty_of: &|_| 0,
             offered_of_ticket: &|_, _| None,
         });

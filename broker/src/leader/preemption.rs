@@ -72,7 +72,7 @@ struct Verdict {
 
 impl Preemption {
     /// The round in which a claim was last planned. The sets of a super-gang share one turn.
-    fn looked_at(&self, record: &ClaimRecord, state: &State) -> u64 {
+    fn last_planned(&self, record: &ClaimRecord, state: &State) -> u64 {
         let all = state.waiting_sets(record).chain([record]);
         let verdicts = all.filter_map(|it| self.verdicts.get(&(it.framework, it.claim.id.clone())));
         verdicts.map(|verdict| verdict.round).max().unwrap_or(0)
@@ -258,8 +258,8 @@ impl Preemption {
             let Some(rules) = rules(lacks_part && is_settled, starves, is_owed) else {
                 continue;
             };
-            let looked_at = self.looked_at(record, state);
-            let is_turn = is_due(looked_at, round) && is_within(&pace, &task);
+            let last_planned = self.last_planned(record, state);
+            let is_turn = is_due(last_planned, round) && is_within(&pace, &task);
             if !is_owed && !is_turn {
                 continue;
             }
@@ -274,7 +274,7 @@ impl Preemption {
                 grace: quota.grace,
                 rules,
                 band,
-                looked_at,
+                last_planned,
                 is_owned,
             });
         }
@@ -287,11 +287,11 @@ impl Preemption {
         let mut since = std::mem::take(&mut self.over_limit);
         let mut due = Vec::new();
         for role in above_limit(state) {
-            let began = since.remove(&role.path).unwrap_or(now.at);
-            if began.after(role.quota.limit_delay) <= now.at {
+            let started = since.remove(&role.path).unwrap_or(now.at);
+            if started.after(role.quota.limit_delay) <= now.at {
                 due.push(role.path.clone());
             }
-            self.over_limit.insert(role.path.clone(), began);
+            self.over_limit.insert(role.path.clone(), started);
         }
         due
     }
@@ -358,14 +358,14 @@ fn select_for_round<'a>(
             0
         };
         (
-            candidate.looked_at.saturating_sub(ahead),
+            candidate.last_planned.saturating_sub(ahead),
             std::cmp::Reverse((candidate.band, claim.priority)),
             candidate.record.submitted,
         )
     });
     let agents = offers.view().agents().count();
-    let most = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
-    super_gangs::with_one_super_gang(candidates, most.clamp(1, MAX_CLAIMS), state)
+    let max = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
+    super_gangs::with_one_super_gang(candidates, max.clamp(1, MAX_CLAIMS), state)
 }
 
 /// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
@@ -428,7 +428,7 @@ fn plan_all<'a>(
             Found::Nothing(why) => {
                 if why == NoPlan::Later {
                     // It keeps its place in the queue.
-                    round = candidate.looked_at;
+                    round = candidate.last_planned;
                 }
                 reason(&why, candidate.is_owned)
             }
@@ -468,7 +468,7 @@ struct Candidate<'a> {
     /// The band that it preempts with.
     band: Band,
     /// The round in which it was last planned.
-    looked_at: u64,
+    last_planned: u64,
     /// It asks for resources that its role owns.
     is_owned: bool,
 }

@@ -17,7 +17,7 @@ pub(crate) fn check(
     stamped: &Stamped,
     counters: &mut Counters,
 ) -> Result<Preview, Refusal> {
-    match guard::run_guarded_here(|| state.check(stamped)) {
+    match guard::run_guarded_inline(|| state.check(stamped)) {
         Ok(checked) => checked.map_err(Refusal::from),
         Err(panic) => {
             counters.quarantined = counters.quarantined.saturating_add(1);
@@ -73,10 +73,13 @@ pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
             labels,
         },
         FrameworkAction::Resize { run, size } => Command::Resize { caller, run, size },
-        FrameworkAction::AnswerReclaim { ticket, said } => Command::AnswerReclaim {
+        FrameworkAction::AnswerReclaim {
+            ticket,
+            said: answer,
+        } => Command::AnswerReclaim {
             caller,
             ticket,
-            said,
+            said: answer,
         },
         FrameworkAction::Acknowledge { items } => Command::Acknowledge { caller, items },
         FrameworkAction::WriteStore { puts, deletes } => Command::WriteStore {
@@ -117,19 +120,19 @@ pub(crate) fn dry_run_verdict(state: &State, command: &Command) -> Verdict {
 }
 
 /// The role and its weight, if the change sets nothing else.
-fn weight_alone(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32>)> {
+fn weight_only(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32>)> {
     let (path, patch) = change.roles.first_key_value()?;
     let patch = patch.as_ref()?;
     let weight = RolePatch {
         weight_milli: patch.weight_milli,
         ..RolePatch::default()
     };
-    let is_alone = change.roles.len() == 1
+    let is_weight_only = change.roles.len() == 1
         && *patch == weight
         && change.root == RootPatch::default()
         && change.extras.is_empty()
         && change.basis.is_none();
-    is_alone.then(|| (path.clone(), patch.weight_milli))
+    is_weight_only.then(|| (path.clone(), patch.weight_milli))
 }
 
 /// A cordon needs a paired agent, and masters that all know to leave its pods running.
@@ -168,7 +171,7 @@ pub(crate) fn operator_command(state: &State, command: Command) -> Result<Comman
     // At level 0, masters of an earlier release may be members, and they know only `SetRole`.
     if let Command::ChangeRoles(change) = &command
         && state.level() == 0
-        && let Some((path, weight_milli)) = weight_alone(change)
+        && let Some((path, weight_milli)) = weight_only(change)
     {
         return Ok(Command::SetRole {
             path,

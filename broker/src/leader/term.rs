@@ -39,7 +39,7 @@ use crate::request::{Leader, Refusal};
 #[derive(Debug)]
 pub struct LeaderTerm {
     term: u64,
-    began: Now,
+    started: Now,
     timing: Timing,
     mint: Box<dyn IdSource>,
     /// This master's address for clients.
@@ -73,7 +73,7 @@ impl LeaderTerm {
     ) -> Self {
         Self {
             term,
-            began: now,
+            started: now,
             timing,
             mint,
             advertised,
@@ -118,12 +118,12 @@ impl LeaderTerm {
             }
             Event::AgentInventory { link, inventory } => {
                 if let Some(agent) = self.agents.set_inventory(link, *inventory) {
-                    self.admit_again(agent, state, now);
+                    self.readmit(agent, state, now);
                 }
             }
             Event::AgentDrained { link } => {
                 if let Some(agent) = self.agents.presence().agent(link) {
-                    self.agents.send_owed(agent, state, &mut self.counters);
+                    self.agents.resend_pending(agent, state, &mut self.counters);
                 }
             }
             Event::AgentClosed { link } => {
@@ -165,7 +165,7 @@ impl LeaderTerm {
                 self.log_own(command, state, now);
             }
         }
-        self.log_what_is_due(state, now);
+        self.log_due_commands(state, now);
         if self.pending.in_flight().due == 0
             && let Some(agent) = self.agents.next_replaceable(state, now)
         {
@@ -190,7 +190,7 @@ impl LeaderTerm {
         }
     }
 
-    fn log_what_is_due(&mut self, state: &State, now: Now) {
+    fn log_due_commands(&mut self, state: &State, now: Now) {
         if self.pending.in_flight().due > 0 || now.monotonic < self.next_due_check {
             return;
         }
@@ -312,8 +312,8 @@ impl LeaderTerm {
 
     /// When the term began.
     #[must_use]
-    pub fn began(&self) -> Now {
-        self.began
+    pub fn started(&self) -> Now {
+        self.started
     }
 
     /// The outstanding offers.
@@ -369,7 +369,7 @@ impl LeaderTerm {
 
     /// Whether the agent is connected.
     #[must_use]
-    pub fn agent_is_here(&self, agent: AgentId) -> bool {
+    pub fn agent_is_connected(&self, agent: AgentId) -> bool {
         self.agents.is_connected(agent)
     }
 
@@ -386,7 +386,7 @@ impl LeaderTerm {
 
     /// Whether the framework is connected.
     #[must_use]
-    pub fn framework_is_here(&self, framework: FrameworkId) -> bool {
+    pub fn framework_is_connected(&self, framework: FrameworkId) -> bool {
         self.frameworks.is_connected(framework)
     }
 

@@ -16,8 +16,8 @@ fn level(machine: &StateMachine) -> u32 {
 }
 
 #[test]
-fn a_level_that_is_not_known_is_never_applied() {
-    let mut machine = StateMachine::new().knowing(LEVEL + 1);
+fn unknown_level_is_not_applied() {
+    let mut machine = StateMachine::new().with_max_level(LEVEL + 1);
     let applied = machine.apply(2, 1, &raise(LEVEL + 1));
     assert!(applied.is_ok_and(|done| done.result.is_ok()));
     let before = (level(&machine), machine.digest());
@@ -37,8 +37,8 @@ fn a_level_that_is_not_known_is_never_applied() {
 }
 
 #[test]
-fn a_snapshot_of_a_level_that_is_not_known_is_never_taken_over() {
-    let mut newer = StateMachine::new().knowing(LEVEL + 1);
+fn unknown_level_is_not_restored() {
+    let mut newer = StateMachine::new().with_max_level(LEVEL + 1);
     newer.apply(2, 1, &raise(LEVEL + 1)).expect("known to it");
     let mut written = Vec::new();
     newer.image().write_to(&mut written).expect("memory");
@@ -63,7 +63,7 @@ fn a_snapshot_of_a_level_that_is_not_known_is_never_taken_over() {
 
 #[test]
 #[should_panic(expected = "entry 7")]
-fn an_entry_that_is_no_command_stays_a_panic() {
+fn undecodable_entry_panics() {
     let mut machine = StateMachine::new();
     drop(machine.apply(7, 1, b"no command"));
 }

@@ -13,9 +13,9 @@ impl Master {
         let Some(best) = self.interfaces.first() else {
             return;
         };
-        let own = self.replica.identity().node;
-        let chosen = self.read_state(|state| match state.master(own) {
-            Some(record) if is_kept(&record.address, state.masters().count(), &self.interfaces) => {
+        let own_id = self.replica.identity().node;
+        let chosen = self.read_state(|state| match state.master(own_id) {
+            Some(record) if retains(&record.address, state.masters().count(), &self.interfaces) => {
                 Some(record.address.clone())
             }
             Some(record) => {
@@ -24,7 +24,7 @@ impl Master {
                 }
                 Some(best.to_string())
             }
-            None => self.replica.members().has(own).then(|| best.to_string()),
+            None => self.replica.members().has(own_id).then(|| best.to_string()),
         });
         if let Some(address) = chosen.filter(|address| *address != self.advertised) {
             tracing::info!(
@@ -38,7 +38,7 @@ impl Master {
 
 /// An operator gave the addresses of several masters, and they may be behind NAT. A single master
 /// records its own, so it replaces an IP address that its machine no longer has.
-fn is_kept(recorded: &str, masters: usize, interfaces: &[SocketAddr]) -> bool {
+fn retains(recorded: &str, masters: usize, interfaces: &[SocketAddr]) -> bool {
     let is_stale = recorded.parse().is_ok_and(|it| !interfaces.contains(&it));
     !recorded.is_empty() && wildcard_port(recorded).is_none() && (masters > 1 || !is_stale)
 }
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recorded_address_is_kept_unless_it_cannot_be_right() {
+    fn recorded_address_stays_unless_stale() {
         let interfaces = ["10.0.0.1:7443", "10.1.0.1:7443"].map(|it| it.parse().expect("valid"));
-        for (recorded, alone, in_three) in [
+        for (recorded, in_single, in_three) in [
             ("10.1.0.1:7443", true, true),
             ("m1.example:7443", true, true),
             ("203.0.113.7:17443", false, true),
@@ -59,8 +59,8 @@ mod tests {
             ("[::]:7443", false, false),
             ("", false, false),
         ] {
-            let kept = [1, 3].map(|masters| is_kept(recorded, masters, &interfaces));
-            assert_eq!(kept, [alone, in_three], "{recorded}");
+            let actual = [1, 3].map(|masters| retains(recorded, masters, &interfaces));
+            assert_eq!(actual, [in_single, in_three], "{recorded}");
         }
     }
 }

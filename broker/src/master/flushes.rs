@@ -47,7 +47,7 @@ pub(super) struct Flushes {
     next_check: Monotonic,
     times: FlushTimes,
     /// Since when the median has disagreed with the verdict.
-    otherwise: Option<Monotonic>,
+    disagrees_since: Option<Monotonic>,
 }
 
 impl Flushes {
@@ -59,18 +59,18 @@ impl Flushes {
             recent: VecDeque::new(),
             next_check: Monotonic::default(),
             times: FlushTimes::default(),
-            otherwise: None,
+            disagrees_since: None,
         }
     }
 
     /// Records a flush.
-    pub(super) fn note(&mut self, took: Duration, now: Monotonic) {
+    pub(super) fn note(&mut self, latency: Duration, now: Monotonic) {
         if self.recent.len() >= MAX_SAMPLES {
             self.recent.pop_front();
         }
-        let took = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+        let latency = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX);
         // Zero means unknown.
-        self.recent.push_back((now, took.max(1)));
+        self.recent.push_back((now, latency.max(1)));
     }
 
     /// The result of the last evaluation.
@@ -79,29 +79,33 @@ impl Flushes {
     }
 
     /// Evaluates the recent flushes, at most once a second.
-    pub(super) fn look(&mut self, now: Monotonic) -> FlushTimes {
+    pub(super) fn evaluate(&mut self, now: Monotonic) -> FlushTimes {
         if now < self.next_check {
             return self.times;
         }
         self.next_check = now.after(CHECK_INTERVAL);
         self.recent
             .retain(|(at, _)| now.since(*at) < MAX_SAMPLE_AGE);
-        let mut took: Vec<u32> = self.recent.iter().map(|(_, took)| *took).collect();
-        took.sort_unstable();
-        let median = took.get(took.len() / 2).copied().unwrap_or(0);
-        let believed = self.times.slow;
-        let limit = if believed { self.limit / 2 } else { self.limit };
-        let seems = took.len() >= MIN_SAMPLES && median >= limit;
-        let since = *self.otherwise.get_or_insert(now);
-        let changes = seems != believed && now.since(since) >= HOLD_TIME;
-        if changes || seems == believed {
-            self.otherwise = None;
+        let mut latencies: Vec<u32> = self
+            .recent
+            .iter()
+            .map(|(_, latencies)| *latencies)
+            .collect();
+        latencies.sort_unstable();
+        let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0);
+        let was_slow = self.times.slow;
+        let limit = if was_slow { self.limit / 2 } else { self.limit };
+        let is_slow = latencies.len() >= MIN_SAMPLES && median >= limit;
+        let since = *self.disagrees_since.get_or_insert(now);
+        let changes = is_slow != was_slow && now.since(since) >= HOLD_TIME;
+        if changes || is_slow == was_slow {
+            self.disagrees_since = None;
         }
         self.times = FlushTimes {
-            count: took.len(),
+            count: latencies.len(),
             median,
-            longest: took.last().copied().unwrap_or(0),
-            slow: believed != changes,
+            longest: latencies.last().copied().unwrap_or(0),
+            slow: was_slow != changes,
         };
         self.times
     }
@@ -111,24 +115,24 @@ impl Flushes {
 mod tests {
     use super::*;
 
-    /// Ten flushes a second, each taking so long, for so many seconds; gives what is believed then.
-    fn write(flushes: &mut Flushes, at: &mut u64, seconds: u64, took: u64) -> FlushTimes {
+    /// Records ten flushes per second with the given latency and duration, and returns the result.
+    fn write(flushes: &mut Flushes, at: &mut u64, seconds: u64, latency: u64) -> FlushTimes {
         for _ in 0..seconds * 10 {
-            flushes.note(Duration::from_millis(took), Monotonic(*at));
-            flushes.look(Monotonic(*at));
+            flushes.note(Duration::from_millis(latency), Monotonic(*at));
+            flushes.evaluate(Monotonic(*at));
             *at += 100;
         }
         flushes.times()
     }
 
     #[test]
-    fn a_disk_is_slow_after_a_while_and_well_again_after_a_while_at_half_the_time() {
+    fn slow_verdict_has_hysteresis() {
         let (mut flushes, mut at) = (Flushes::new(Span(100)), 0);
         assert!(!write(&mut flushes, &mut at, 20, 5).slow);
-        // A bad moment is none of it.
+        // A brief spike does not count.
         assert!(!write(&mut flushes, &mut at, 3, 400).slow);
-        let well = write(&mut flushes, &mut at, 5, 5);
-        assert_eq!((well.slow, well.longest), (false, 400_000));
+        let healthy = write(&mut flushes, &mut at, 5, 5);
+        assert_eq!((healthy.slow, healthy.longest), (false, 400_000));
 
         assert!(!write(&mut flushes, &mut at, 4, 120).slow);
         let slow = write(&mut flushes, &mut at, 10, 120);
@@ -137,13 +141,13 @@ mod tests {
             (true, MAX_SAMPLES, 120_000)
         );
 
-        // Better, but not well.
+        // Faster, but not below the recovery threshold.
         assert!(write(&mut flushes, &mut at, 20, 30).slow);
         assert!(!write(&mut flushes, &mut at, 20, 20).slow);
     }
 
     #[test]
-    fn what_is_slow_follows_from_the_time_between_heartbeats() {
+    fn threshold_follows_heartbeat_interval() {
         let slow = |heartbeat| {
             let mut flushes = Flushes::new(Span(heartbeat));
             write(&mut flushes, &mut 0, 20, 120).slow
@@ -155,12 +159,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_known_of_a_disk_that_is_not_written_to() {
+    fn idle_disk_has_no_statistics() {
         let (mut flushes, mut at) = (Flushes::new(Span(100)), 0);
         assert!(write(&mut flushes, &mut at, 20, 120).slow);
         for _ in 0..70 {
             at += 1_000;
-            flushes.look(Monotonic(at));
+            flushes.evaluate(Monotonic(at));
         }
         assert_eq!(flushes.times(), FlushTimes::default());
     }

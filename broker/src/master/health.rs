@@ -46,8 +46,8 @@ impl Health {
     }
 
     /// Records the slowest flush of an iteration.
-    pub(super) fn flushed(&mut self, took: Duration, now: Now) {
-        self.flushes.note(took, now.monotonic);
+    pub(super) fn flushed(&mut self, elapsed: Duration, now: Now) {
+        self.flushes.note(elapsed, now.monotonic);
     }
 }
 
@@ -61,38 +61,38 @@ impl Master {
     /// Reports this master's health to its peers. A leader transfers leadership if its state is
     /// outvoted or alone violates an invariant, or if its disk is full or slow.
     pub(super) fn check_health(&mut self, now: Now) {
-        let flushes = self.health.flushes.look(now.monotonic);
+        let flushes = self.health.flushes.evaluate(now.monotonic);
         let health = PeerHealth {
             space_low: self.replica.space_low(),
             takes_no_entries: self.replica.takes_no_entries(),
-            upkeep_fails: !self.replica.troubles().is_empty(),
+            upkeep_fails: !self.replica.maintenance_failures().is_empty(),
             disk_slow: flushes.slow,
             flush_us: flushes.median,
-            state_broken: self.health.checks.wrong().is_some(),
+            state_broken: self.health.checks.violations().is_some(),
             checked: self.health.checks.newest(),
         };
-        let before = self.peers.tell_health(health);
-        if health.facts() != before.facts() {
+        let before = self.peers.publish_health(health);
+        if health.flags() != before.flags() {
             log_health(self.replica.identity().node, health, flushes);
         }
         self.compare_states();
         self.update_offer_stop();
         let Some(leader) = &self.leader else { return };
-        let (transferee, why) = if self.weigh_states(|looks| looks.outvoted().is_some()) {
-            let transferee = self.read_seats(|facts| facts.sound_transferee());
+        let (transferee, why) = if self.with_check_results(|results| results.outvoted().is_some()) {
+            let transferee = self.read_membership(|view| view.consistent_transferee());
             (
                 transferee,
                 "this master's state differs from the majority's",
             )
         } else if health.state_broken {
-            let transferee = self.read_seats(|facts| facts.sounder_transferee());
+            let transferee = self.read_membership(|view| view.refuting_transferee());
             (transferee, "this master's state violates an invariant")
         } else if health.space_low {
             // The other master can log what this one must refuse.
-            let transferee = self.read_seats(|facts| facts.roomy_transferee());
+            let transferee = self.read_membership(|view| view.transferee_with_space());
             (transferee, "this master's disk is nearly full")
-        } else if health.disk_slow && now.monotonic.since(leader.began().monotonic) >= MIN_TERM {
-            let transferee = self.read_seats(|facts| facts.quicker_transferee(health.flush_us));
+        } else if health.disk_slow && now.monotonic.since(leader.started().monotonic) >= MIN_TERM {
+            let transferee = self.read_membership(|view| view.faster_transferee(health.flush_us));
             (transferee, "this master's disk is slow")
         } else {
             return;
@@ -104,39 +104,39 @@ impl Master {
 
     /// Compares this master's state digests with its peers' at the same log index.
     fn compare_states(&mut self) {
-        let (own, members) = (self.replica.identity().node, self.replica.members());
+        let (own_id, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
         let now = self.now().monotonic;
-        let answers = |node: &u64| *node != own && self.peers.answers(*node, now);
-        let others: Vec<u64> = others.copied().filter(answers).collect();
+        let is_reachable = |node: &u64| *node != own_id && self.peers.is_reachable(*node, now);
+        let others: Vec<u64> = others.copied().filter(is_reachable).collect();
         self.health.compared.retain(|node, _| others.contains(node));
         for node in others {
-            let Some(theirs) = self.health_of(node).checked else {
+            let Some(remote) = self.health_of(node).checked else {
                 continue;
             };
-            let index = theirs.index;
-            let Some(ours) = self.health.checks.digest_at(index) else {
+            let index = remote.index;
+            let Some(local) = self.health.checks.digest_at(index) else {
                 continue;
             };
             // Another release may compute digests differently.
-            if !format::knows_digest_version(theirs.digest) {
+            if !format::knows_digest_version(remote.digest) {
                 continue;
             }
-            let same = ours == theirs.digest;
+            let same = local == remote.digest;
             let compared = DigestComparison {
                 index,
-                digest: theirs.digest,
+                digest: remote.digest,
                 same,
             };
             let before = self.health.compared.insert(node, compared);
             if !same && before != Some(compared) {
-                let (ours, theirs) = (format!("{ours:016x}"), format!("{:016x}", theirs.digest));
+                let (local, remote) = (format!("{local:016x}"), format!("{:016x}", remote.digest));
                 tracing::error!(
-                    own,
+                    own = own_id,
                     node,
                     index,
-                    ours,
-                    theirs,
+                    ours = local,
+                    theirs = remote,
                     "state digests of two masters differ"
                 );
             }
@@ -144,38 +144,40 @@ impl Master {
     }
 
     /// Evaluates the digest comparisons and invariant reports of all masters.
-    fn weigh_states<T>(&self, judge: impl FnOnce(&CheckResults<'_>) -> T) -> T {
-        let (own, members) = (self.replica.identity().node, self.replica.members());
+    fn with_check_results<T>(&self, evaluate: impl FnOnce(&CheckResults<'_>) -> T) -> T {
+        let (own_id, members) = (self.replica.identity().node, self.replica.members());
         let others = members.voters.iter().chain(&members.learners);
-        let others = others.copied().filter(|node| *node != own);
+        let others = others.copied().filter(|node| *node != own_id);
         let others_broken = others.filter_map(|node| {
             let health = self.health_of(node);
-            let place = health.checked.map_or(0, |checked| checked.index);
-            health.state_broken.then_some((node, place))
+            let index = health.checked.map_or(0, |checked| checked.index);
+            health.state_broken.then_some((node, index))
         });
-        judge(&CheckResults {
+        evaluate(&CheckResults {
             voters: &members.voters,
-            broken: self.health.checks.wrong().is_some(),
+            broken: self.health.checks.violations().is_some(),
             others_broken: &others_broken.collect(),
             compared: &self.health.compared,
         })
     }
 
-    /// As [`CheckResults::is_doubtful`].
-    pub(super) fn is_doubtful(&self, node: u64) -> bool {
-        self.weigh_states(|looks| looks.is_doubtful(node))
+    /// As [`CheckResults::may_have_diverged`].
+    pub(super) fn may_have_diverged(&self, node: u64) -> bool {
+        self.with_check_results(|results| results.may_have_diverged(node))
     }
 
-    /// As [`CheckResults::is_sounder`].
-    pub(super) fn is_sounder(&self, node: u64) -> bool {
+    /// As [`CheckResults::refutes_violation`].
+    pub(super) fn refutes_violation(&self, node: u64) -> bool {
         let last = self.health.checks.newest();
-        last.is_some_and(|last| self.weigh_states(|looks| looks.is_sounder(node, last.index)))
+        last.is_some_and(|last| {
+            self.with_check_results(|results| results.refutes_violation(node, last.index))
+        })
     }
 
     /// Stops new offers while the replicated state may be corrupt.
     fn update_offer_stop(&mut self) {
         let (undecided, broken) =
-            self.weigh_states(|looks| (looks.is_undecided(), looks.is_broken()));
+            self.with_check_results(|results| (results.is_undecided(), results.is_broken()));
         let stops = undecided || broken;
         if std::mem::replace(&mut self.health.stops_offers, stops) == stops {
             return;
@@ -196,23 +198,24 @@ impl Master {
 
     /// Warnings about invariant violations and divergence between masters.
     #[must_use]
-    pub fn doubts(&self) -> Vec<String> {
-        let own = self.replica.identity().node;
-        let wrong = self.health.checks.wrong();
-        let wrong =
-            wrong.map(|wrong| format!("the state of master {own} violates an invariant, {wrong}"));
+    pub fn state_warnings(&self) -> Vec<String> {
+        let own_id = self.replica.identity().node;
+        let violations = self.health.checks.violations();
+        let violations = violations.map(|violations| {
+            format!("the state of master {own_id} violates an invariant, {violations}")
+        });
         let voters = self.replica.members().voters.iter();
-        let others = voters.filter(|node| **node != own && self.health_of(**node).state_broken);
+        let others = voters.filter(|node| **node != own_id && self.health_of(**node).state_broken);
         let others = others.map(|node| {
             format!(
                 "master {node} reports that its state violates an invariant; its log has the \
                  details"
             )
         });
-        let apart = self.health.compared.iter();
-        let apart = apart.filter(|(_, compared)| !compared.same);
-        let apart = apart.map(|(node, DigestComparison { index, .. })| {
-            format!("masters {own} and {node} hold different states at revision {index}")
+        let diverged = self.health.compared.iter();
+        let diverged = diverged.filter(|(_, compared)| !compared.same);
+        let diverged = diverged.map(|(node, DigestComparison { index, .. })| {
+            format!("masters {own_id} and {node} hold different states at revision {index}")
         });
         let code = Code::StateBroken;
         let offers = if self.health.stops_offers {
@@ -220,16 +223,16 @@ impl Master {
         } else {
             "this master's state is sound, so offers continue"
         };
-        let doubts = wrong.into_iter().chain(others).chain(apart);
-        doubts
-            .map(|doubt| format!("{code}: {doubt}; {offers}: mete help {code}"))
+        let warnings = violations.into_iter().chain(others).chain(diverged);
+        warnings
+            .map(|warning| format!("{code}: {warning}; {offers}: mete help {code}"))
             .collect()
     }
 }
 
 fn log_health(node: u64, health: PeerHealth, flushes: FlushTimes) {
     let object = format!("master {node}");
-    if health.is_well() {
+    if health.is_healthy() {
         tracing::info!(target: "mete::event", kind = "master_healthy", object, "this master is healthy again");
         return;
     }

@@ -17,8 +17,8 @@ pub(super) struct LeaderTransfer {
     /// To be passed to the replica's next step.
     transferee: Option<u64>,
     last: Option<Attempt>,
-    /// The replica gives an attempt up after so many milliseconds.
-    lasts: u64,
+    /// The replica abandons an attempt after this time.
+    timeout_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -28,11 +28,11 @@ struct Attempt {
 }
 
 impl LeaderTransfer {
-    pub(super) fn new(lasts: u64) -> Self {
+    pub(super) fn new(timeout_ms: u64) -> Self {
         Self {
             transferee: None,
             last: None,
-            lasts,
+            timeout_ms,
         }
     }
 
@@ -45,12 +45,13 @@ impl LeaderTransfer {
 
     /// Starts a transfer, unless one is in progress or has just failed.
     pub(super) fn attempt(&mut self, transferee: u64, why: &'static str, now: Monotonic) {
-        let wait = self.lasts.saturating_add(BACKOFF);
+        let wait = self.timeout_ms.saturating_add(BACKOFF);
         if self.last.is_some_and(|last| now.since(last.at) < wait) {
             return;
         }
-        let known = |last: Attempt| last.why == why && now.since(last.at) < wait + WARN_AGAIN_AFTER;
-        if self.last.is_some_and(known) {
+        let is_repeat =
+            |last: Attempt| last.why == why && now.since(last.at) < wait + WARN_AGAIN_AFTER;
+        if self.last.is_some_and(is_repeat) {
             tracing::debug!(transferee, why, "retrying the leadership transfer");
         } else {
             tracing::warn!(transferee, why, "transferring leadership");
@@ -78,15 +79,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attempt_keeps_its_transferee_and_another_one_waits_but_whoever_asks_is_served_at_once() {
+    fn backoff_delays_only_automatic_transfers() {
         let mut transfer = LeaderTransfer::new(500);
-        let mut taken = Vec::new();
+        let mut transferees = Vec::new();
         for tenth in 0..120 {
-            // Another one seems best each time.
+            // The best candidate changes each time.
             transfer.attempt(2 + tenth % 2, "a reason", Monotonic(tenth * 100));
-            taken.extend(transfer.take().map(|transferee| (tenth, transferee)));
+            transferees.extend(transfer.take().map(|transferee| (tenth, transferee)));
         }
-        assert_eq!(taken, [(0, 2), (55, 3), (110, 2)]);
+        assert_eq!(transferees, [(0, 2), (55, 3), (110, 2)]);
 
         transfer.demand(4, Monotonic(12_000));
         assert_eq!(transfer.take(), Some(4));

@@ -67,17 +67,17 @@ impl PeerTimeouts {
     }
 }
 
-/// What this master knows of the others.
+/// This master's view of its peers.
 pub(super) struct Peers {
     outlet: Box<dyn Outlet>,
     timeouts: PeerTimeouts,
-    heard: BTreeMap<u64, Monotonic>,
+    last_contact: BTreeMap<u64, Monotonic>,
     /// Peers whose connection has failed since their last message.
     broken: BTreeSet<u64>,
     /// Each peer's last acknowledgement. Kept by the leader only.
     acknowledged: BTreeMap<u64, Monotonic>,
     /// What each peer reported when it connected.
-    told: BTreeMap<u64, PeerIdentity>,
+    identities: BTreeMap<u64, PeerIdentity>,
     /// Each peer's last health report.
     health: BTreeMap<u64, PeerHealth>,
     /// This master's last health report.
@@ -94,7 +94,7 @@ pub(super) struct Peers {
     received: Vec<Received>,
     change: Option<Change>,
     pub(super) transfer: LeaderTransfer,
-    /// A member says that this master was taken out.
+    /// A member reported that this master was removed.
     removed: bool,
 }
 
@@ -103,10 +103,10 @@ impl Peers {
         Self {
             outlet,
             timeouts,
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             broken: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
-            told: BTreeMap::new(),
+            identities: BTreeMap::new(),
             health: BTreeMap::new(),
             own_health: PeerHealth::default(),
             directory: BTreeMap::new(),
@@ -136,7 +136,7 @@ impl Peers {
     }
 
     /// Reports this master's health to its peers, and returns the previous report.
-    pub(super) fn tell_health(&mut self, health: PeerHealth) -> PeerHealth {
+    pub(super) fn publish_health(&mut self, health: PeerHealth) -> PeerHealth {
         let before = std::mem::replace(&mut self.own_health, health);
         if health != before {
             self.outlet.health(health);
@@ -148,38 +148,40 @@ impl Peers {
         self.outlet.send(outgoing);
     }
 
-    fn heard(&mut self, node: u64, at: Monotonic) {
-        self.heard.insert(node, at);
+    fn record_contact(&mut self, node: u64, at: Monotonic) {
+        self.last_contact.insert(node, at);
         self.broken.remove(&node);
     }
 
     /// Records a peer's hello. Unknown masters may be about to join, so a few are remembered.
-    fn tell(&mut self, facts: PeerIdentity, state: &State) {
+    fn record_hello(&mut self, identity: PeerIdentity, state: &State) {
         let unnamed = |node: &u64| state.master(*node).is_none();
-        let room = self.told.keys().filter(|node| unnamed(node)).count() < MAX_UNKNOWN_PEERS;
-        if room || !unnamed(&facts.node) || self.told.contains_key(&facts.node) {
-            self.told.insert(facts.node, facts);
+        let unknown =
+            self.identities.keys().filter(|node| unnamed(node)).count() < MAX_UNKNOWN_PEERS;
+        if unknown || !unnamed(&identity.node) || self.identities.contains_key(&identity.node) {
+            self.identities.insert(identity.node, identity);
         }
     }
 
-    pub(super) fn told(&self, node: u64) -> Option<&PeerIdentity> {
-        self.told.get(&node)
+    pub(super) fn identities(&self, node: u64) -> Option<&PeerIdentity> {
+        self.identities.get(&node)
     }
 
     /// Whether the peer sent something very recently and its connection has not failed since.
-    pub(super) fn is_heard(&self, node: u64, now: Monotonic) -> bool {
-        let heard = self.heard_at(node);
-        !self.broken.contains(&node) && heard.is_some_and(|at| now.since(at) < self.timeouts.missed)
+    pub(super) fn has_recent_contact(&self, node: u64, now: Monotonic) -> bool {
+        let last_contact = self.last_contact_at(node);
+        !self.broken.contains(&node)
+            && last_contact.is_some_and(|at| now.since(at) < self.timeouts.missed)
     }
 
     /// Whether the peer is responsive, so that its health report is current.
-    pub(super) fn answers(&self, node: u64, now: Monotonic) -> bool {
-        let heard = self.heard_at(node);
-        heard.is_some_and(|at| now.since(at) < self.timeouts.silent)
+    pub(super) fn is_reachable(&self, node: u64, now: Monotonic) -> bool {
+        let last_contact = self.last_contact_at(node);
+        last_contact.is_some_and(|at| now.since(at) < self.timeouts.silent)
     }
 
-    pub(super) fn heard_at(&self, node: u64) -> Option<Monotonic> {
-        self.heard.get(&node).copied()
+    pub(super) fn last_contact_at(&self, node: u64) -> Option<Monotonic> {
+        self.last_contact.get(&node).copied()
     }
 
     pub(super) fn address(&self, node: u64) -> Option<&str> {
@@ -213,27 +215,27 @@ impl Peers {
     }
 
     /// Updates the address directory from the state and from the peers' own reports.
-    fn update_addresses(&mut self, state: &State, own: u64, advertised: &str) {
-        self.told.retain(|node, _| !state.has_left(*node));
-        let told = &self.told;
-        let known = |node: &u64| state.master(*node).is_some() || told.contains_key(node);
-        self.heard.retain(|node, _| known(node));
-        self.broken.retain(|node| known(node));
-        self.acknowledged.retain(|node, _| known(node));
-        self.health.retain(|node, _| known(node));
-        let said = self
-            .told
+    fn update_addresses(&mut self, state: &State, own_id: u64, advertised: &str) {
+        self.identities.retain(|node, _| !state.has_left(*node));
+        let identities = &self.identities;
+        let is_known = |node: &u64| state.master(*node).is_some() || identities.contains_key(node);
+        self.last_contact.retain(|node, _| is_known(node));
+        self.broken.retain(|node| is_known(node));
+        self.acknowledged.retain(|node, _| is_known(node));
+        self.health.retain(|node, _| is_known(node));
+        let reported = self
+            .identities
             .values()
-            .filter(|told| !told.address.is_empty())
-            .map(|told| (told.node, told.address.clone()));
-        let named = state
+            .filter(|identities| !identities.address.is_empty())
+            .map(|identities| (identities.node, identities.address.clone()));
+        let recorded = state
             .masters()
             .map(|master| (master.node, master.address.clone()));
         // A peer's own report overrides the state: if all masters have moved, no leader exists to
         // record the new addresses.
-        let mut directory: BTreeMap<u64, String> = named.chain(said).collect();
+        let mut directory: BTreeMap<u64, String> = recorded.chain(reported).collect();
         if !advertised.is_empty() {
-            directory.insert(own, advertised.to_owned());
+            directory.insert(own_id, advertised.to_owned());
         }
         if directory != self.directory {
             self.directory = directory;
@@ -252,7 +254,7 @@ impl Peers {
 
     fn mark_log_end(&mut self, last_index: u64, now: Monotonic) {
         let LogMark { newest, .. } = self.mark;
-        if newest.is_none_or(|(when, _)| now.since(when) >= CAUGHT_UP_WITHIN) {
+        if newest.is_none_or(|(marked_at, _)| now.since(marked_at) >= CAUGHT_UP_WITHIN) {
             self.mark = LogMark {
                 newest: Some((now, last_index)),
                 before: newest.map(|(_, last)| last),
@@ -284,8 +286,8 @@ impl Master {
 
     /// What a master reported when it connected.
     #[must_use]
-    pub fn told_by(&self, node: u64) -> Option<&PeerIdentity> {
-        self.peers.told(node)
+    pub fn identity_of(&self, node: u64) -> Option<&PeerIdentity> {
+        self.peers.identities(node)
     }
 
     /// A master's own health report. The report of an unresponsive master is stale and ignored.
@@ -294,19 +296,19 @@ impl Master {
         if node == self.replica.identity().node {
             return self.peers.own_health();
         }
-        let answers = self.peers.answers(node, self.now().monotonic);
-        let health = self.peers.health.get(&node).filter(|_| answers);
+        let is_reachable = self.peers.is_reachable(node, self.now().monotonic);
+        let health = self.peers.health.get(&node).filter(|_| is_reachable);
         health.copied().unwrap_or_default()
     }
 
-    /// When a master was last heard.
+    /// The time of the last message from a master.
     #[must_use]
-    pub fn heard_at(&self, node: u64) -> Option<Monotonic> {
-        self.peers.heard_at(node)
+    pub fn last_contact_at(&self, node: u64) -> Option<Monotonic> {
+        self.peers.last_contact_at(node)
     }
 
     /// The peers' replication progress and health. Meaningful on the leader only.
-    pub(crate) fn seat_peers(&self) -> Vec<Peer> {
+    pub(crate) fn peer_statuses(&self) -> Vec<Peer> {
         let mark = self.peers.mark.before;
         let silent = self.peers.timeouts.silent;
         let now = self.now().monotonic;
@@ -317,11 +319,11 @@ impl Master {
                 node: peer.node,
                 matched: peer.matched,
                 health: self.health_of(peer.node),
-                doubtful: self.is_doubtful(peer.node),
-                sounder: self.is_sounder(peer.node),
+                may_have_diverged: self.may_have_diverged(peer.node),
+                refutes_violation: self.refutes_violation(peer.node),
                 // `active` covers acknowledgements since the last check.
-                answers: peer.active || acknowledged.is_some_and(|at| now.since(*at) < silent),
-                // Nobody has caught up until the first mark is old enough.
+                reachable: peer.active || acknowledged.is_some_and(|at| now.since(*at) < silent),
+                // No peer has caught up until the first mark is old enough.
                 caught_up: mark.is_some_and(|mark| peer.matched >= mark) && !peer.in_snapshot,
             }
         });
@@ -329,15 +331,15 @@ impl Master {
     }
 
     /// Reads the inputs of membership decisions.
-    pub(crate) fn read_seats<T>(&self, look: impl FnOnce(&MembershipView<'_>) -> T) -> T {
+    pub(crate) fn read_membership<T>(&self, read: impl FnOnce(&MembershipView<'_>) -> T) -> T {
         let now = self.now().monotonic;
         let masters: Vec<_> = self.read_state(|state| state.masters().cloned().collect());
         let since = self.peers.changing_since;
-        look(&MembershipView {
-            own: self.replica.identity().node,
+        read(&MembershipView {
+            leader: self.replica.identity().node,
             masters: &masters,
             members: self.replica.members(),
-            peers: &self.seat_peers(),
+            peers: &self.peer_statuses(),
             stuck: since.is_some_and(|since| now.since(since) >= STUCK_AFTER),
         })
     }
@@ -349,12 +351,12 @@ impl Master {
             return;
         }
         self.peers.next_check = now.monotonic.after(CHECK_INTERVAL);
-        let own = self.replica.identity().node;
+        let own_id = self.replica.identity().node;
         self.choose_address();
         let advertised = self.advertised.clone();
         let state = self.shared_state();
         let state = state.read();
-        self.peers.update_addresses(&state, own, &advertised);
+        self.peers.update_addresses(&state, own_id, &advertised);
         drop(state);
         self.check_health(now);
         let state = self.shared_state();
@@ -383,10 +385,10 @@ impl Master {
         };
         let level = state.level();
         drop(state);
-        let said = self.said();
-        let (commands, step) = self.read_seats(|facts| {
-            let commands = reconfiguration::corrections(facts, &said, level);
-            (commands, reconfiguration::next_step(facts))
+        let reports = self.member_reports();
+        let (commands, step) = self.read_membership(|view| {
+            let commands = reconfiguration::corrections(view, &reports, level);
+            (commands, reconfiguration::next_step(view))
         });
         let forget = match step {
             Some(Step::Change(change)) => {
@@ -414,21 +416,21 @@ impl Master {
     }
 
     /// What each known master, this one included, reports about itself.
-    fn said(&self) -> Vec<MemberReport<'_>> {
-        let others = self.peers.told.values().map(|told| MemberReport {
-            node: told.node,
-            address: &told.address,
-            level: told.level,
-            birth: told.birth,
+    fn member_reports(&self) -> Vec<MemberReport<'_>> {
+        let others = self.peers.identities.values().map(|peer| MemberReport {
+            node: peer.node,
+            address: &peer.address,
+            level: peer.level,
+            store_id: peer.birth,
         });
         let identity = self.replica.identity();
-        let own = MemberReport {
+        let local = MemberReport {
             node: identity.node,
             address: &self.advertised,
             level: self.level,
-            birth: identity.birth,
+            store_id: identity.birth,
         };
-        others.chain([own]).collect()
+        others.chain([local]).collect()
     }
 
     /// Answers or refuses operator calls that depend on Raft membership. Returns the event if the
@@ -461,8 +463,8 @@ impl Master {
         if let Command::AddMaster(add) = &mut **command {
             // An id below the newest that has no record counts as removed, so a first master must
             // record itself before it adds another. Clients retry on this code.
-            let own = self.replica.identity().node;
-            if self.read_state(|state| state.last_master() < own) {
+            let own_id = self.replica.identity().node;
+            if self.read_state(|state| state.last_master() < own_id) {
                 let why = "the leader has not recorded its own address yet";
                 return Some(Err(Refusal::new(Code::NoLeader, why)));
             }
@@ -473,7 +475,8 @@ impl Master {
         }
         if let Command::SetMaster(set) = &**command
             && set.seat == Some(DesiredMembership::Leaving)
-            && let Err(why) = self.read_seats(|facts| reconfiguration::may_leave(facts, set.node))
+            && let Err(why) =
+                self.read_membership(|view| reconfiguration::may_leave(view, set.node))
         {
             return Some(Err(Refusal::new(Code::QuorumLoss, why)));
         }
@@ -482,9 +485,9 @@ impl Master {
 
     /// The answer to an `AddMaster` call that is a repeat or conflicts with a member.
     fn added_before(&self, address: &str, replaces: u64) -> Option<Result<Reply, Refusal>> {
-        let known =
-            self.read_seats(|facts| reconfiguration::repeated_join(facts, address, replaces));
-        match known {
+        let existing =
+            self.read_membership(|view| reconfiguration::repeated_join(view, address, replaces));
+        match existing {
             Ok(None) => None,
             Ok(Some(node)) => Some(Ok(Reply::Applied {
                 revision: self.replica.applied_index(),
@@ -495,29 +498,29 @@ impl Master {
     }
 
     fn transfer(&mut self, to: Option<u64>, dry_run: bool) -> Result<Reply, Refusal> {
-        let own = self.replica.identity().node;
-        let transferee = self.read_seats(|facts| {
-            let voter = |node: u64| facts.members.voters.contains(&node);
+        let own_id = self.replica.identity().node;
+        let transferee = self.read_membership(|view| {
+            let voter = |node: u64| view.members.voters.contains(&node);
             match to {
-                None => facts.transferee().ok_or_else(|| {
-                    let present = facts.present();
+                None => view.transferee().ok_or_else(|| {
+                    let present = view.present();
                     Refusal::new(
                         Code::QuorumLoss,
                         format!("no other voter is both responsive and caught up: {present}"),
                     )
                 }),
-                Some(node) if node == own => Ok(own),
+                Some(node) if node == own_id => Ok(own_id),
                 Some(node) if !voter(node) => Err(Refusal::new(
                     Code::NotFound,
                     format!(
                         "master {node} is not a voter; voters: {:?}",
-                        facts.members.voters
+                        view.members.voters
                     ),
                 )),
                 Some(node) => {
-                    let mut peers = facts.peers.iter();
+                    let mut peers = view.peers.iter();
                     let ready =
-                        peers.any(|peer| peer.node == node && peer.answers && peer.caught_up);
+                        peers.any(|peer| peer.node == node && peer.reachable && peer.caught_up);
                     ready.then_some(node).ok_or_else(|| {
                         Refusal::new(
                             Code::Busy,
@@ -529,7 +532,7 @@ impl Master {
                 }
             }
         })?;
-        if !dry_run && transferee != own {
+        if !dry_run && transferee != own_id {
             self.peers.transfer.demand(transferee, self.now().monotonic);
         }
         Ok(Reply::LeadershipTransferred { to: transferee })
@@ -538,7 +541,7 @@ impl Master {
     /// Begins the shutdown. A leader transfers leadership first.
     pub(super) fn begin_to_stop(&mut self, now: Now) {
         let transferee = match &self.leader {
-            Some(_) => self.read_seats(|facts| facts.transferee()),
+            Some(_) => self.read_membership(|view| view.transferee()),
             None => None,
         };
         if let Some(transferee) = transferee {
@@ -565,23 +568,23 @@ impl Master {
     /// Handles a network event from a peer.
     pub(super) fn take_peer(&mut self, event: PeerEvent, now: Now) {
         match event {
-            PeerEvent::Hello(facts) => {
-                self.peers.outlet.arrived(facts.node);
+            PeerEvent::Hello(identity) => {
+                self.peers.outlet.arrived(identity.node);
                 // The peer will report its health again. After a short break the old report holds.
-                if !self.peers.answers(facts.node, now.monotonic) {
-                    self.peers.health.remove(&facts.node);
+                if !self.peers.is_reachable(identity.node, now.monotonic) {
+                    self.peers.health.remove(&identity.node);
                 }
-                self.peers.heard(facts.node, now.monotonic);
+                self.peers.record_contact(identity.node, now.monotonic);
                 let state = self.state.read();
-                self.peers.tell(facts, &state);
+                self.peers.record_hello(identity, &state);
             }
             PeerEvent::Frames { from, mut frames } => {
-                self.peers.heard(from, now.monotonic);
+                self.peers.record_contact(from, now.monotonic);
                 self.peers.messages.append(&mut frames);
             }
             PeerEvent::Health { from, health } => {
-                self.peers.heard(from, now.monotonic);
-                if self.peers.told(from).is_some() {
+                self.peers.record_contact(from, now.monotonic);
+                if self.peers.identities(from).is_some() {
                     self.peers.health.insert(from, health);
                 }
             }
@@ -611,23 +614,23 @@ impl Master {
         }
     }
 
-    /// A member says that this master was taken out of the cluster, or its own log does.
+    /// Handles this master's removal, reported by a member or by its own log.
     fn removed_by(&mut self, by: Option<u64>) {
-        let own = self.replica.identity().node;
+        let own_id = self.replica.identity().node;
         if self.leader.is_some() || std::mem::replace(&mut self.peers.removed, true) {
             return;
         }
-        tracing::error!(own, by, "this master was removed from its cluster");
+        tracing::error!(own = own_id, by, "this master was removed from its cluster");
         self.outputs.push(Output::Removed { by });
     }
 
     /// Detects this master's own removal after a membership change. A joining master has no
     /// membership yet.
     pub(super) fn check_own_membership(&mut self) {
-        let (own, members) = (self.replica.identity().node, self.replica.members());
-        let known = self.read_state(|state| own <= state.last_master());
+        let (own_id, members) = (self.replica.identity().node, self.replica.members());
+        let was_added = self.read_state(|state| own_id <= state.last_master());
         // A joint configuration still needs the members that are leaving.
-        if known && !members.changing && !members.voters.is_empty() && !members.has(own) {
+        if was_added && !members.changing && !members.voters.is_empty() && !members.has(own_id) {
             self.removed_by(None);
         }
     }
@@ -644,7 +647,7 @@ mod tests {
         Peers::new(Box::new(Nobody), timeouts)
     }
 
-    fn says(node: u64, address: &str) -> PeerIdentity {
+    fn identity(node: u64, address: &str) -> PeerIdentity {
         PeerIdentity {
             node,
             address: address.to_owned(),
@@ -655,13 +658,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_master_says_of_its_address_counts_before_the_record_unless_it_says_nothing() {
-        let named = [(1, "a:1"), (2, "b:1"), (3, "c:1")];
-        let named = named.map(|(node, address)| (node, address.to_owned()));
-        let state = State::founded(&BTreeMap::from(named));
+    fn reported_address_overrides_record() {
+        let recorded = [(1, "a:1"), (2, "b:1"), (3, "c:1")];
+        let recorded = recorded.map(|(node, address)| (node, address.to_owned()));
+        let state = State::founded(&BTreeMap::from(recorded));
         let mut peers = alone();
-        peers.tell(says(2, "moved:1"), &state);
-        peers.tell(says(3, ""), &state);
+        peers.record_hello(identity(2, "moved:1"), &state);
+        peers.record_hello(identity(3, ""), &state);
 
         peers.update_addresses(&state, 1, "own:1");
 
@@ -670,16 +673,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_few_that_nobody_has_named_are_remembered() {
+    fn unknown_peers_are_bounded() {
         let state = State::founded(&BTreeMap::from([(1, "a:1".to_owned())]));
         let mut peers = alone();
         for node in 2..1_000 {
-            peers.tell(says(node, "x:1"), &state);
+            peers.record_hello(identity(node, "x:1"), &state);
         }
-        // One that is named has its place all the same.
-        peers.tell(says(1, "a:2"), &state);
+        // A recorded master is remembered regardless of the limit.
+        peers.record_hello(identity(1, "a:2"), &state);
 
-        assert_eq!(peers.told.len(), MAX_UNKNOWN_PEERS + 1);
-        assert!(peers.told(1).is_some());
+        assert_eq!(peers.identities.len(), MAX_UNKNOWN_PEERS + 1);
+        assert!(peers.identities(1).is_some());
     }
 }

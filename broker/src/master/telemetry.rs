@@ -61,16 +61,16 @@ impl Master {
     }
 
     pub(super) fn log_peers(&mut self, now: Now) {
-        let began = self.leader.as_ref().map(|it| it.began().monotonic);
-        if began.is_none_or(|began| now.monotonic.since(began) < FIRST_CONTACT_TIMEOUT) {
+        let started = self.leader.as_ref().map(|it| it.started().monotonic);
+        if started.is_none_or(|started| now.monotonic.since(started) < FIRST_CONTACT_TIMEOUT) {
             return;
         }
-        for peer in self.seat_peers() {
+        for peer in self.peer_statuses() {
             let object = self.master_name(peer.node);
             let silent = &mut self.telemetry.silent_peers;
-            if peer.answers && silent.remove(&peer.node) {
+            if peer.reachable && silent.remove(&peer.node) {
                 tracing::info!(target: "mete::event", kind = "master_ready", object, "{object}: is reachable again");
-            } else if !peer.answers && silent.insert(peer.node) {
+            } else if !peer.reachable && silent.insert(peer.node) {
                 tracing::warn!(target: "mete::event", kind = "master_unreachable", object, "{object}: does not answer");
             }
         }

@@ -11,7 +11,7 @@ use mete_state::{AgentCondition, ClaimRecord, State};
 
 use super::Reader;
 use crate::admin::cluster::not_ready;
-use crate::admin::rows::{framework_name, standing};
+use crate::admin::rows::{framework_name, state_name};
 use crate::leader::numbers::{ByRole, Numbers, numbers_by};
 use crate::master::Master;
 
@@ -61,9 +61,9 @@ impl ClusterMetrics {
                 let roles = numbers_by(&view.state, &view.targets, &view.capacity);
                 quota(&roles, &mut self.samples);
                 let unmet = view.claims(&roles, &mut self.samples);
-                self.guarantees(&roles, &unmet, view.taken);
-                let reuse = view.taken.elapsed().saturating_mul(REUSE_FACTOR);
-                self.valid_until = Some(view.taken + reuse.min(MAX_AGE));
+                self.guarantees(&roles, &unmet, view.captured_at);
+                let reuse = view.captured_at.elapsed().saturating_mul(REUSE_FACTOR);
+                self.valid_until = Some(view.captured_at + reuse.min(MAX_AGE));
             }
         }
         self.samples.clone()
@@ -91,9 +91,9 @@ impl ClusterMetrics {
     }
 }
 
-/// What is copied out of the event loop.
+/// The data copied out of the event loop.
 struct LeaderView {
-    taken: Instant,
+    captured_at: Instant,
     state: State,
     targets: Targets,
     capacity: Charge,
@@ -105,13 +105,13 @@ struct LeaderView {
 
 impl LeaderView {
     fn of(master: &Master) -> Option<Self> {
-        let (taken, leader) = (Instant::now(), master.leader()?);
+        let (captured_at, leader) = (Instant::now(), master.leader()?);
         let mut offered = Charge::default();
         for (_, charge) in leader.book().offered_by_role() {
             offered.add(charge);
         }
         Some(Self {
-            taken,
+            captured_at,
             state: master.read_state(State::clone),
             targets: leader.published().targets.clone(),
             capacity: leader.view().capacity(),
@@ -131,7 +131,7 @@ impl LeaderView {
         let mut total = Charge::default();
         let mut pages: BTreeMap<_, f64> = BTreeMap::new();
         for agent in state.agents() {
-            let word = match standing(state, agent) {
+            let word = match state_name(state, agent) {
                 "ready" => self.not_ready.get(&agent.id).copied().unwrap_or("ready"),
                 other => other,
             };

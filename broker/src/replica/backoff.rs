@@ -21,63 +21,66 @@ pub(super) struct Backoff {
 struct Failed {
     in_a_row: u32,
     /// The tick from which on it may be tried again.
-    again: u64,
+    retry_at: u64,
     why: String,
 }
 
 /// A maintenance task that failed and will be retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MaintenanceFailure {
-    /// What could not be done.
-    pub what: &'static str,
-    /// Why, the last time.
+    /// The task that failed.
+    pub task: &'static str,
+    /// The last error.
     pub why: String,
     /// Failures in a row.
     pub failures: u32,
     /// Ticks until it is tried again.
-    pub again_in: u64,
+    pub retry_in: u64,
 }
 
 impl Backoff {
     /// True while it has to wait after a failure.
-    pub(super) fn waits(&self, tick: u64) -> bool {
+    pub(super) fn is_waiting(&self, tick: u64) -> bool {
         self.failed
             .as_ref()
-            .is_some_and(|failed| tick < failed.again)
+            .is_some_and(|failed| tick < failed.retry_at)
     }
 
     /// True if it has failed and may be tried again.
-    pub(super) fn is_owed(&self, tick: u64) -> bool {
-        self.failed.is_some() && !self.waits(tick)
+    pub(super) fn is_retry_due(&self, tick: u64) -> bool {
+        self.failed.is_some() && !self.is_waiting(tick)
     }
 
     /// Records a failure.
-    pub(super) fn failed(&mut self, what: &'static str, setback: &MaintenanceError, tick: u64) {
+    pub(super) fn failed(&mut self, task: &'static str, error: &MaintenanceError, tick: u64) {
         let before = self.failed.as_ref().map_or(0, |failed| failed.in_a_row);
         let wait = (INITIAL_BACKOFF << before.min(8)).min(MAX_BACKOFF);
-        let why = crate::replica::error_text(setback);
-        tracing::warn!(what, %why, failures = before + 1, "log maintenance failed and will be retried");
+        let why = crate::replica::error_text(error);
+        tracing::warn!(what = task, %why, failures = before + 1, "log maintenance failed and will be retried");
         self.failed = Some(Failed {
             in_a_row: before.saturating_add(1),
-            again: tick + wait,
+            retry_at: tick + wait,
             why,
         });
     }
 
     /// Records a success.
-    pub(super) fn done(&mut self, what: &'static str) {
+    pub(super) fn done(&mut self, task: &'static str) {
         if self.failed.take().is_some() {
-            tracing::info!(what, "log maintenance succeeded after earlier failures");
+            tracing::info!(
+                what = task,
+                "log maintenance succeeded after earlier failures"
+            );
         }
     }
 
     /// The current failure, for status output.
-    pub(super) fn trouble(&self, what: &'static str, tick: u64) -> Option<MaintenanceFailure> {
+    pub(super) fn failure(&self, task: &'static str, tick: u64) -> Option<MaintenanceFailure> {
         self.failed.as_ref().map(|failed| MaintenanceFailure {
-            what,
+            task,
             why: failed.why.clone(),
             failures: failed.in_a_row,
-            again_in: failed.again.saturating_sub(tick),
+            retry_in: failed.retry_at.saturating_sub(tick),
         })
     }
 }
@@ -87,32 +90,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_failure_in_a_row_waits_longer_up_to_a_bound_and_a_success_forgets_them() {
-        let setback = || MaintenanceError {
+    fn backoff_grows_to_cap_and_resets() {
+        let error = || MaintenanceError {
             action: "write",
             path: "there".into(),
             source: std::io::Error::other("no"),
         };
-        let mut upkeep = Backoff::default();
-        let (mut tick, mut waits) = (0, Vec::new());
+        let mut backoff = Backoff::default();
+        let (mut tick, mut delays) = (0, Vec::new());
         for _ in 0..12 {
-            upkeep.failed("a test", &setback(), tick);
-            let wait = upkeep
-                .trouble("a test", tick)
+            backoff.failed("a test", &error(), tick);
+            let wait = backoff
+                .failure("a test", tick)
                 .expect("it has failed")
-                .again_in;
-            assert!(upkeep.waits(tick + wait - 1) && upkeep.is_owed(tick + wait));
-            waits.push(wait);
+                .retry_in;
+            assert!(backoff.is_waiting(tick + wait - 1) && backoff.is_retry_due(tick + wait));
+            delays.push(wait);
             tick += wait;
         }
         assert_eq!(
-            waits[..3],
+            delays[..3],
             [INITIAL_BACKOFF, 2 * INITIAL_BACKOFF, 4 * INITIAL_BACKOFF]
         );
-        assert_eq!(waits[11], MAX_BACKOFF);
+        assert_eq!(delays[11], MAX_BACKOFF);
 
-        upkeep.done("a test");
-        assert!(!upkeep.waits(tick) && !upkeep.is_owed(tick));
-        assert_eq!(upkeep.trouble("a test", tick), None);
+        backoff.done("a test");
+        assert!(!backoff.is_waiting(tick) && !backoff.is_retry_due(tick));
+        assert_eq!(backoff.failure("a test", tick), None);
     }
 }

@@ -52,13 +52,13 @@ impl Timers {
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let heartbeats = self.heartbeat_ticks.saturating_mul(2);
         if self.heartbeat_ticks == 0 || heartbeats > self.election_ticks {
-            let most = self.election_ticks / 2;
-            let fault = format!("must be 1 to half of election_ticks ({most})");
+            let max = self.election_ticks / 2;
+            let fault = format!("must be 1 to half of election_ticks ({max})");
             return Err(("heartbeat_ticks", fault));
         }
-        let least = self.election_ticks.saturating_add(2);
-        if self.first_stand_ticks < least {
-            let fault = format!("must be at least election_ticks + 2 ({least})");
+        let min = self.election_ticks.saturating_add(2);
+        if self.first_stand_ticks < min {
+            let fault = format!("must be at least election_ticks + 2 ({min})");
             return Err(("first_stand_ticks", fault));
         }
         Ok(())
@@ -66,15 +66,15 @@ impl Timers {
 
     /// The half-open range of election timeouts for a rank, in ticks.
     #[must_use]
-    pub const fn stand_range(&self, rank: usize) -> (usize, usize) {
+    pub const fn election_range(&self, rank: usize) -> (usize, usize) {
         let from = self.first_stand_ticks + rank * self.stand_step_ticks;
         (from, from + self.stand_draws)
     }
 
     /// Maps the raft crate's random timeout, drawn over all ranks, into this rank's range.
-    pub(super) const fn stand_after(&self, rank: usize, drawn: usize) -> usize {
+    pub(super) const fn election_timeout(&self, rank: usize, drawn: usize) -> usize {
         let rank = if rank < RANKS { rank } else { RANKS - 1 };
-        let (from, to) = self.stand_range(rank);
+        let (from, to) = self.election_range(rank);
         if from <= drawn && drawn < to {
             drawn
         } else {
@@ -100,9 +100,9 @@ pub struct Config {
     /// The initial members of a new cluster, including this node and identical on all of them. Used
     /// only if the store is empty. Empty for a node that joins an existing cluster.
     pub founders: Vec<u64>,
-    /// The longest command that is taken, in bytes.
+    /// The maximum size of a command, in bytes.
     pub command_bytes: usize,
-    /// The most bytes that may wait for a majority; above it proposals are refused as busy.
+    /// The maximum uncommitted bytes. Further proposals are refused as busy.
     pub uncommitted_bytes: u64,
     /// A snapshot is taken when this many entries were applied since the last one…
     pub snapshot_entries: u64,
@@ -139,8 +139,8 @@ impl Config {
     /// The raft crate's settings for node `id`. The timeout range covers all ranks, because a
     /// node's rank changes with the membership.
     pub(super) fn raft(&self, id: u64, applied: u64) -> raft::Config {
-        let (min_election_tick, _) = self.timers.stand_range(0);
-        let (_, max_election_tick) = self.timers.stand_range(RANKS - 1);
+        let (min_election_tick, _) = self.timers.election_range(0);
+        let (_, max_election_tick) = self.timers.election_range(RANKS - 1);
         raft::Config {
             id,
             election_tick: self.timers.election_ticks,
@@ -169,18 +169,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ranges_of_two_ranks_never_touch_and_begin_above_the_vote_lease() {
+    fn rank_timeouts_are_disjoint_and_exceed_lease() {
         for timers in [Timers::shipped(), Timers::fast()] {
             for rank in 0..5 {
-                let (from, to) = timers.stand_range(rank);
+                let (from, to) = timers.election_range(rank);
                 assert!(from >= timers.election_ticks + 2);
-                assert!(to < timers.stand_range(rank + 1).0);
+                assert!(to < timers.election_range(rank + 1).0);
             }
         }
     }
 
     #[test]
-    fn timers_with_which_no_election_would_end_are_refused() {
+    fn unworkable_timers_are_refused() {
         assert_eq!(Timers::shipped().check(), Ok(()));
         assert_eq!(Timers::fast().check(), Ok(()));
         let mut slow = Timers::shipped();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_the_raft_crate_has_drawn_a_node_stands_within_the_range_of_its_rank() {
+    fn random_timeout_maps_into_rank() {
         for timers in [Timers::shipped(), Timers::fast()] {
             let config = Config {
                 timers,
@@ -202,11 +202,11 @@ mod tests {
             let raft = config.raft(1, 0);
             assert!(raft.validate().is_ok());
             for rank in 0..RANKS + 2 {
-                let (from, to) = timers.stand_range(rank.min(RANKS - 1));
+                let (from, to) = timers.election_range(rank.min(RANKS - 1));
                 for drawn in raft.min_election_tick..raft.max_election_tick {
-                    let after = timers.stand_after(rank, drawn);
+                    let after = timers.election_timeout(rank, drawn);
                     assert!((from..to).contains(&after), "rank {rank}, drawn {drawn}");
-                    assert_eq!(timers.stand_after(rank, after), after);
+                    assert_eq!(timers.election_timeout(rank, after), after);
                 }
             }
         }

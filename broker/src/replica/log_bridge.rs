@@ -16,20 +16,20 @@ impl Drain for Bridge {
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut facts = KeyValues(String::new());
+        let mut fields = KeyValues(String::new());
         // Writing into a string cannot fail; a value that cannot be shown is left out.
-        let _ = slog::KV::serialize(&record.kv(), record, &mut facts);
-        let _ = slog::KV::serialize(values, record, &mut facts);
-        let facts = facts.0.trim_end();
+        let _ = slog::KV::serialize(&record.kv(), record, &mut fields);
+        let _ = slog::KV::serialize(values, record, &mut fields);
+        let fields = fields.0.trim_end();
         let message = record.msg();
         match record.level() {
             Level::Critical | Level::Error => {
-                tracing::error!(target: "mete::raft", facts, "{message}");
+                tracing::error!(target: "mete::raft", facts = fields, "{message}");
             }
-            Level::Warning => tracing::warn!(target: "mete::raft", facts, "{message}"),
-            Level::Info => tracing::info!(target: "mete::raft", facts, "{message}"),
-            Level::Debug => tracing::debug!(target: "mete::raft", facts, "{message}"),
-            Level::Trace => tracing::trace!(target: "mete::raft", facts, "{message}"),
+            Level::Warning => tracing::warn!(target: "mete::raft", facts = fields, "{message}"),
+            Level::Info => tracing::info!(target: "mete::raft", facts = fields, "{message}"),
+            Level::Debug => tracing::debug!(target: "mete::raft", facts = fields, "{message}"),
+            Level::Trace => tracing::trace!(target: "mete::raft", facts = fields, "{message}"),
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::store::TooNew;
 /// a command of an unknown level. That, like a bug, must end the process, because a replica that
 /// skipped a committed command would diverge.
 pub trait Machine {
-    /// What one applied command gives back; handed to whoever proposed it.
+    /// The result of an applied command, which is returned to its proposer.
     type Outcome;
     /// A consistent copy of the machine, cheap to take and encoded on another thread.
     type Image: Image;
@@ -36,15 +36,15 @@ pub trait Machine {
     /// changed and the caller must not go on with it.
     fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError>;
 
-    /// A stable hash of the content: equal on all replicas that applied the same commands. A walk
-    /// over everything: not for every turn.
+    /// A stable hash of the content, equal on all replicas that applied the same commands. It scans
+    /// the whole state, so do not call it on every step.
     fn digest(&self) -> u64;
 
     /// Whether `digest` has the version that [`Machine::digest`] computes.
     fn knows_digest_version(&self, digest: u64) -> bool;
 }
 
-/// A copy of the machine that can be written out somewhere else than on the loop's thread.
+/// A copy of the machine that can be encoded on another thread.
 pub trait Image: Send + 'static {
     /// The machine's digest at the moment of the copy.
     fn digest(&self) -> u64;
@@ -52,23 +52,23 @@ pub trait Image: Send + 'static {
     /// Writes the copy in the form that [`Machine::restore`] reads.
     ///
     /// # Errors
-    /// Whatever `out` gives; an image has no errors of its own.
+    /// Only the errors of `out`.
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// A snapshot's content cannot become a machine.
+/// Why a snapshot cannot be restored.
 #[derive(Debug, Error)]
 pub enum RestoreError {
     /// Reading the snapshot failed, or its checksum does not match.
     #[error("cannot read the snapshot")]
     Read(#[from] io::Error),
-    /// It holds what only a newer release knows.
+    /// It needs a newer release.
     #[error(transparent)]
     TooNew(#[from] TooNew),
-    /// The bytes are whole but are not a machine of a version that this release knows.
+    /// The bytes are intact, but not in a format that this release knows.
     #[error("cannot decode the snapshot: {0}")]
     Content(String),
-    /// The machine that came out differs from the one that was written.
+    /// The restored machine differs from the one that was written.
     #[error(
         "the restored state has digest {found:016x}, but the snapshot was written with \
          {written:016x}; this release decodes it differently from the release that wrote it"

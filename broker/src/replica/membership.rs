@@ -11,14 +11,14 @@ pub enum Change {
     AddLearner(u64),
     /// Give a learner its vote. Only when it has caught up.
     Promote(u64),
-    /// Take the node out. Its id is never used again.
+    /// Remove the node. Its id is never reused.
     Remove(u64),
     /// Promote a learner and remove a voter in one step, by joint consensus.
     Replace {
         /// The learner that has caught up.
-        enters: u64,
-        /// The voter that goes.
-        leaves: u64,
+        promoted: u64,
+        /// The voter to remove.
+        removed: u64,
     },
     /// Leave a joint configuration that a previous leader did not finish.
     Settle,
@@ -27,9 +27,9 @@ pub enum Change {
 /// The members at one index of the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Those whose votes count, in order of their ids.
+    /// The voters, sorted by id.
     pub voters: Vec<u64>,
-    /// Those that receive the log without voting.
+    /// The members that receive the log without voting.
     pub learners: Vec<u64>,
     /// True during joint consensus.
     pub changing: bool,
@@ -77,9 +77,12 @@ impl Members {
                 let last = voter(node) && self.voters.len() == 1;
                 refuse(last, "the last voter cannot be removed")
             }
-            Change::Replace { enters, leaves } => {
-                refuse(!learner(enters), "only a learner can be promoted to voter")?;
-                refuse(!voter(leaves), "only a voter can be replaced")
+            Change::Replace { promoted, removed } => {
+                refuse(
+                    !learner(promoted),
+                    "only a learner can be promoted to voter",
+                )?;
+                refuse(!voter(removed), "only a voter can be replaced")
             }
             Change::Settle => Ok(()),
         }
@@ -105,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn rank_follows_the_order_of_node_ids() {
+    fn rank_follows_node_ids() {
         assert_eq!([3, 5, 9, 12].map(|node| three().rank(node)), [0, 1, 2, 3]);
     }
 
     #[test]
-    fn a_voter_comes_only_out_of_a_learner_and_the_last_one_stays() {
+    fn invalid_changes_are_refused() {
         let alone = Members {
             voters: vec![3],
             ..Members::default()
@@ -121,14 +124,14 @@ mod tests {
         assert!(three().check(Change::AddLearner(5)).is_err());
         assert!(alone.check(Change::Remove(3)).is_err());
         assert!(three().check(Change::Remove(3)).is_ok());
-        let replace = |enters, leaves| three().check(Change::Replace { enters, leaves });
+        let replace = |promoted, removed| three().check(Change::Replace { promoted, removed });
         assert!(replace(12, 3).is_ok());
         assert!(replace(5, 3).is_err());
         assert!(replace(12, 77).is_err());
     }
 
     #[test]
-    fn in_the_middle_of_a_change_only_its_end_may_be_asked_for() {
+    fn joint_consensus_allows_only_settle() {
         let open = Members {
             changing: true,
             ..three()

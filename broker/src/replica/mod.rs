@@ -28,7 +28,7 @@ mod wire;
 pub use backoff::MaintenanceFailure;
 pub use config::{Config, Encoding, Timers};
 pub use machine::{Image, Machine, RestoreError};
-pub use open::{OpenError, highest_member, refound};
+pub use open::{OpenError, bootstrap_from, highest_member};
 pub use turn::{
     Applied, Input, NotLogged, Outgoing, Peer, Progress, Proposal, RaftStatus, Received, Replayed,
     Role, Token, Transfer,
@@ -49,7 +49,7 @@ use ready::error_text;
 use snapshot::Snapshots;
 use tail::Tail;
 
-/// The most proposals that may wait for a majority at once.
+/// The maximum number of uncommitted proposals.
 const MAX_PENDING_PROPOSALS: usize = 65_536;
 
 /// Ticks between two checks of the free disk space: one second by default.
@@ -76,19 +76,19 @@ pub struct Replica<M: Machine> {
     members: Members,
     manifest: Option<Manifest>,
     proposals: Proposals,
-    /// Our own membership change on its way: index, term, token.
+    /// This replica's membership change in flight: index, term, token.
     change: Option<(u64, u64, Token)>,
     reads: Reads,
     snapshots: Snapshots,
-    standing: RaftStatus,
+    status: RaftStatus,
     /// Ticks since the start.
     ticks: u64,
     /// The commit index that was last broadcast without entries.
-    commit_told: u64,
+    commit_broadcast: u64,
     /// The last index of the log at the last tick.
     last_at_tick: u64,
-    snapshot_upkeep: Backoff,
-    tidy_upkeep: Backoff,
+    snapshot_backoff: Backoff,
+    compaction_backoff: Backoff,
     /// The leader's last entries were dropped because the disk is full.
     takes_no_entries: bool,
     /// The outcomes replayed at startup, until they are taken.
@@ -99,7 +99,7 @@ impl<M: Machine> std::fmt::Debug for Replica<M> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Replica")
             .field("identity", &self.identity)
-            .field("standing", &self.standing)
+            .field("standing", &self.status)
             .field("applied", &self.applied)
             .field("hard", &self.hard)
             .field("members", &self.members)
@@ -113,7 +113,7 @@ impl<M: Machine> Replica<M> {
         std::mem::replace(&mut self.replayed, Replayed::begin(self.applied.0))
     }
 
-    /// Does one turn: takes everything in, persists with one flush, sends, applies.
+    /// Processes the input, persists with one flush, sends messages and applies committed entries.
     ///
     /// `outlet` is called during the turn for each message to a peer; it must not block and may
     /// drop. Returns what the turn did, and whether another turn has work at once.
@@ -129,7 +129,7 @@ impl<M: Machine> Replica<M> {
         if input.tick {
             self.ticks += 1;
             self.node.tick();
-            self.tell_commit();
+            self.broadcast_commit();
             self.reads.tick(&mut progress.reads_dropped);
         }
         for frame in &input.messages {
@@ -139,7 +139,7 @@ impl<M: Machine> Replica<M> {
             self.node.report_unreachable(peer);
         }
         for peer in input.gone {
-            self.miss(peer);
+            self.on_peer_exit(peer);
         }
         for Transfer {
             to,
@@ -163,31 +163,31 @@ impl<M: Machine> Replica<M> {
         if let Some((token, change)) = input.change {
             self.propose_change(token, change, &mut progress);
         }
-        self.ask_reads(input.reads, &mut progress);
+        self.request_reads(input.reads, &mut progress);
         if let Some(peer) = input.transfer_to {
             self.node.transfer_leader(peer);
         }
-        // A frame may have ended the leadership under proposals that still waited.
+        // A frame may have ended the leadership while proposals were pending.
         self.settle_callers(&mut progress);
         let more = self.drain(&mut progress, &mut None, outlet)?;
         self.keep_rank();
         self.reads.serve(self.applied.0, &mut progress.reads);
         self.maintain()?;
-        let standing = self.current_status();
-        if standing != self.standing {
-            self.standing = standing;
-            progress.standing = Some(standing);
+        let current = self.current_status();
+        if current != self.status {
+            self.status = current;
+            progress.status = Some(current);
         }
         Ok((progress, more))
     }
 
     /// Broadcasts the commit index at the first tick without new entries, which otherwise carry it.
-    fn tell_commit(&mut self) {
+    fn broadcast_commit(&mut self) {
         let (committed, last) = (self.node.raft.raft_log.committed, self.last_index());
         let is_quiet = std::mem::replace(&mut self.last_at_tick, last) == last;
-        if is_quiet && committed != self.commit_told {
-            self.commit_told = committed;
-            // Does nothing where this one does not lead.
+        if is_quiet && committed != self.commit_broadcast {
+            self.commit_broadcast = committed;
+            // Does nothing on a follower.
             self.node.ping();
         }
     }
@@ -204,7 +204,7 @@ impl<M: Machine> Replica<M> {
             }
             // Raft treats this as a lost message and resends it. Votes and heartbeats still pass,
             // so the replica resumes as soon as there is space.
-            Ok(message) if !self.has_room(wire::entry_bytes(&message)) => {
+            Ok(message) if !self.has_space(wire::entry_bytes(&message)) => {
                 "the disk has no space for its entries".to_owned()
             }
             Ok(message) => match self.node.step(message) {
@@ -216,16 +216,16 @@ impl<M: Machine> Replica<M> {
         progress.frames_refused.push(refused);
     }
 
-    fn has_room(&mut self, bytes: u64) -> bool {
+    fn has_space(&mut self, bytes: u64) -> bool {
         if bytes == 0 {
             return true;
         }
-        let room = self.store.room_for(bytes);
-        self.takes_no_entries = !room;
-        room
+        let fits = self.store.room_for(bytes);
+        self.takes_no_entries = !fits;
+        fits
     }
 
-    /// Hands a received snapshot to the protocol, which takes it or finds it out of date.
+    /// Passes a received snapshot to Raft, which installs it unless it is obsolete.
     fn take_received(
         &mut self,
         received: Received,
@@ -260,8 +260,8 @@ impl<M: Machine> Replica<M> {
         if proposals.is_empty() {
             return;
         }
-        let (leads, raft) = (self.leads(), &self.node.raft);
-        let refusal = if !leads {
+        let (is_leader, raft) = (self.is_leader(), &self.node.raft);
+        let refusal = if !is_leader {
             Some(self.not_leader())
         } else if self.store.space_low() {
             Some(NotLogged::SpaceLow)
@@ -312,7 +312,7 @@ impl<M: Machine> Replica<M> {
         change: Change,
         progress: &mut Progress<M::Outcome>,
     ) {
-        if !self.leads() {
+        if !self.is_leader() {
             progress.refused.push((token, self.not_leader()));
             return;
         }
@@ -333,12 +333,12 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    fn ask_reads(&mut self, tokens: Vec<Token>, progress: &mut Progress<M::Outcome>) {
+    fn request_reads(&mut self, tokens: Vec<Token>, progress: &mut Progress<M::Outcome>) {
         if tokens.is_empty() {
             return;
         }
         // The raft crate would drop these reads silently.
-        if !self.leads() || !self.node.raft.commit_to_current_term() {
+        if !self.is_leader() || !self.node.raft.commit_to_current_term() {
             progress.reads_dropped.extend(tokens);
             return;
         }
@@ -355,7 +355,7 @@ impl<M: Machine> Replica<M> {
             // Recreates the disk reserve once there is enough space.
             self.store.room_for(0);
         }
-        if self.tidy_upkeep.is_owed(self.ticks) {
+        if self.compaction_backoff.is_retry_due(self.ticks) {
             self.tidy()?;
         }
         Ok(())
@@ -365,13 +365,13 @@ impl<M: Machine> Replica<M> {
     fn take_snapshot(&mut self) -> Result<(), Fault> {
         let finished = match self.snapshots.poll() {
             Ok(finished) => finished,
-            Err(setback) => {
-                self.snapshot_upkeep.failed(SNAPSHOT, &setback, self.ticks);
+            Err(error) => {
+                self.snapshot_backoff.failed(SNAPSHOT, &error, self.ticks);
                 None
             }
         };
         if let Some(manifest) = finished {
-            self.snapshot_upkeep.done(SNAPSHOT);
+            self.snapshot_backoff.done(SNAPSHOT);
             let live = self.manifest.as_ref().map_or(0, |live| live.at.index);
             if manifest.at.index > live {
                 self.store.publish_snapshot(&manifest)?;
@@ -388,21 +388,21 @@ impl<M: Machine> Replica<M> {
 
     /// Begins the next snapshot when it is due.
     fn begin_snapshot(&mut self) {
-        if self.snapshot_upkeep.waits(self.ticks) {
+        if self.snapshot_backoff.is_waiting(self.ticks) {
             return;
         }
-        // One at the index of the live one would be the same again.
+        // A snapshot at the live snapshot's index would be identical.
         let live = self.manifest.as_ref().map_or(0, |live| live.at.index);
-        let wanted = self.node.store().take_wanted() && self.applied.0 > live;
-        if self.snapshots.due(&self.config, wanted) {
+        let is_requested = self.node.store().take_snapshot_request() && self.applied.0 > live;
+        if self.snapshots.due(&self.config, is_requested) {
             let at = self.present();
             match self.store.snapshot_writer(&at, Origin::Made) {
                 Ok(writer) => {
                     let image = self.machine.image();
                     self.snapshots.begin(image, writer, self.config.encoding);
                 }
-                Err(setback) => {
-                    self.snapshot_upkeep.failed(SNAPSHOT, &setback, self.ticks);
+                Err(error) => {
+                    self.snapshot_backoff.failed(SNAPSHOT, &error, self.ticks);
                 }
             }
         }
@@ -410,35 +410,37 @@ impl<M: Machine> Replica<M> {
 
     /// Compacts the store, unless it is backing off after a failure.
     fn tidy(&mut self) -> Result<(), Fault> {
-        if self.tidy_upkeep.waits(self.ticks) {
+        if self.compaction_backoff.is_waiting(self.ticks) {
             return Ok(());
         }
         match self.store.tidy()? {
-            None => self.tidy_upkeep.done(COMPACTION),
-            Some(setback) => self.tidy_upkeep.failed(COMPACTION, &setback, self.ticks),
+            None => self.compaction_backoff.done(COMPACTION),
+            Some(error) => self
+                .compaction_backoff
+                .failed(COMPACTION, &error, self.ticks),
         }
         Ok(())
     }
 
-    /// Forgets what the live snapshot holds, except a tail for slow followers.
+    /// Drops the entries that the live snapshot covers, except a tail for slow followers.
     fn trim(&mut self) -> Result<(), Fault> {
         let Some(live) = self.manifest.as_ref().map(|manifest| manifest.at.index) else {
             return Ok(());
         };
         let (tail, config) = (self.node.store(), &self.config);
-        let mut first_kept = tail.kept_below(live, config.tail_entries, config.tail_bytes);
+        let mut first_retained = tail.retention_start(live, config.tail_entries, config.tail_bytes);
         if let Some(transfer) = self.snapshots.lowest_transfer() {
-            // Whoever receives that snapshot needs the log from there on.
-            first_kept = first_kept.min(transfer + 1);
+            // The receiver of that snapshot needs the log from its index on.
+            first_retained = first_retained.min(transfer + 1);
         }
         // A few large entries are worth a trim as well as many small ones.
-        let worth_it = first_kept >= tail.first() + config.trim_entries
-            || tail.bytes_below(first_kept) > config.tail_bytes;
-        if !worth_it {
+        let is_worthwhile = first_retained >= tail.first() + config.trim_entries
+            || tail.bytes_below(first_retained) > config.tail_bytes;
+        if !is_worthwhile {
             return Ok(());
         }
-        self.store.trim(first_kept)?;
-        self.node.mut_store().trim(first_kept);
+        self.store.trim(first_retained)?;
+        self.node.mut_store().trim(first_retained);
         self.tidy()
     }
 
@@ -448,30 +450,30 @@ impl<M: Machine> Replica<M> {
     fn keep_rank(&mut self) {
         let rank = self.members.rank(self.identity.node);
         let drawn = self.node.raft.randomized_election_timeout();
-        let after = self.config.timers.stand_after(rank, drawn);
+        let after = self.config.timers.election_timeout(rank, drawn);
         self.node.raft.set_randomized_election_timeout(after);
     }
 
     /// Handles the death of a peer's process. If it was the leader, the election timeout counts as
     /// expired, so the first remaining rank campaigns next. A pre-candidate that was ignored
     /// retries just as early.
-    fn miss(&mut self, gone: u64) {
+    fn on_peer_exit(&mut self, exited: u64) {
         let (leader, state) = (self.node.raft.leader_id, self.node.raft.state);
         let was_ignored = state == StateRole::PreCandidate;
-        if leader != gone && !was_ignored {
+        if leader != exited && !was_ignored {
             return;
         }
-        let own = self.identity.node;
-        let is_before = self.members.rank(gone) < self.members.rank(own);
-        let first = usize::from(leader == gone && is_before);
-        let (stands, _) = self.config.timers.stand_range(first);
+        let own_id = self.identity.node;
+        let is_before = self.members.rank(exited) < self.members.rank(own_id);
+        let first = usize::from(leader == exited && is_before);
+        let (timeout, _) = self.config.timers.election_range(first);
         // The others notice slightly later; a campaign that they ignore would wait a full timeout.
-        let silent = stands.saturating_sub(DEATH_NOTICE_TICKS);
+        let silent = timeout.saturating_sub(DEATH_NOTICE_TICKS);
         let raft = &mut self.node.raft;
         raft.election_elapsed = raft.election_elapsed.max(silent);
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -499,7 +501,7 @@ impl<M: Machine> Replica<M> {
     /// Role, leader and term as they are now.
     #[must_use]
     pub fn standing(&self) -> RaftStatus {
-        self.standing
+        self.status
     }
 
     /// This replica's identity.
@@ -508,7 +510,7 @@ impl<M: Machine> Replica<M> {
         self.identity
     }
 
-    /// Who belongs to the cluster, as far as this replica has applied.
+    /// The membership at the applied index.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.members
@@ -517,11 +519,11 @@ impl<M: Machine> Replica<M> {
     /// The replication progress of the other members. Empty on a follower.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
-        if !self.leads() {
+        if !self.is_leader() {
             return Vec::new();
         }
-        let own = self.identity.node;
-        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != own);
+        let own_id = self.identity.node;
+        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != own_id);
         let peers = others.map(|(id, progress)| Peer {
             node: *id,
             matched: progress.matched,
@@ -591,21 +593,21 @@ impl<M: Machine> Replica<M> {
         self.takes_no_entries
     }
 
-    /// How long the slowest flush since the last call has taken; nothing if there was none.
+    /// The duration of the slowest flush since the last call, if there was one.
     pub fn take_flush_time(&mut self) -> Option<Duration> {
         self.store.take_flush_time()
     }
 
-    /// Upkeep that has failed and is tried again later; nothing when all is well.
+    /// The maintenance tasks that failed and will be retried.
     #[must_use]
-    pub fn troubles(&self) -> Vec<MaintenanceFailure> {
+    pub fn maintenance_failures(&self) -> Vec<MaintenanceFailure> {
         let kinds = [
-            (SNAPSHOT, &self.snapshot_upkeep),
-            (COMPACTION, &self.tidy_upkeep),
+            (SNAPSHOT, &self.snapshot_backoff),
+            (COMPACTION, &self.compaction_backoff),
         ];
-        let troubles = kinds.into_iter();
-        troubles
-            .filter_map(|(what, upkeep)| upkeep.trouble(what, self.ticks))
+        let failures = kinds.into_iter();
+        failures
+            .filter_map(|(task, backoff)| backoff.failure(task, self.ticks))
             .collect()
     }
 
@@ -615,7 +617,7 @@ impl<M: Machine> Replica<M> {
         self.store.disk_bytes()
     }
 
-    /// The live snapshot, if the replica was founded or has received one.
+    /// The live snapshot, if the replica was bootstrapped or has received one.
     #[must_use]
     pub fn live_snapshot(&self) -> Option<&Manifest> {
         self.manifest.as_ref()

@@ -87,7 +87,7 @@ impl<M: Machine> Replica<M> {
         mut machine: M,
     ) -> Result<Self, OpenError> {
         let loaded = store.take_loaded().ok_or(OpenError::StoreTaken)?;
-        let loaded = found_if_new(&config, store.as_mut(), &machine, loaded)?;
+        let loaded = bootstrap_if_new(&config, store.as_mut(), &machine, loaded)?;
         if let Some(manifest) = &loaded.manifest {
             let restored = snapshot::restore(store.as_ref(), manifest, &mut machine);
             restored.map_err(|source| match source {
@@ -127,17 +127,17 @@ impl<M: Machine> Replica<M> {
             change: None,
             reads: Reads::default(),
             snapshots: Snapshots::since_live(behind),
-            standing: RaftStatus {
+            status: RaftStatus {
                 role: Role::Follower,
                 leader: None,
                 term: 0,
                 ready: false,
             },
             ticks: 0,
-            commit_told: 0,
+            commit_broadcast: 0,
             last_at_tick: 0,
-            snapshot_upkeep: Backoff::default(),
-            tidy_upkeep: Backoff::default(),
+            snapshot_backoff: Backoff::default(),
+            compaction_backoff: Backoff::default(),
             takes_no_entries: false,
             replayed,
         };
@@ -145,16 +145,16 @@ impl<M: Machine> Replica<M> {
         Ok(replica)
     }
 
-    /// Applies the committed entries; a single-node replica also elects itself. Nobody waits for
-    /// the outcomes: their callers were answered before the restart, or will retry.
+    /// Applies the committed entries; a single-node replica also elects itself. No caller waits for
+    /// the outcomes: each was answered before the restart, or will retry.
     fn catch_up(&mut self) -> Result<(), OpenError> {
         if self.members.is_alone(self.identity.node) {
-            let stood = self.node.campaign();
-            stood.map_err(|error| OpenError::Settings(error.to_string()))?;
+            let campaigned = self.node.campaign();
+            campaigned.map_err(|error| OpenError::Settings(error.to_string()))?;
         }
         loop {
             let mut progress = Progress::default();
-            // Nobody is connected yet; anything said now is repeated by the protocol's own timers.
+            // No peer is connected yet. Raft's timers resend the dropped messages.
             let more = self.drain(&mut progress, &mut None, &mut |_| {})?;
             for applied in progress.applied {
                 if let Some(outcome) = applied.outcome {
@@ -165,12 +165,12 @@ impl<M: Machine> Replica<M> {
                 break;
             }
         }
-        self.standing = self.current_status();
+        self.status = self.current_status();
         Ok(())
     }
 }
 
-fn found_if_new<M: Machine>(
+fn bootstrap_if_new<M: Machine>(
     config: &Config,
     store: &mut dyn LogStore,
     machine: &M,
@@ -199,7 +199,7 @@ fn found_if_new<M: Machine>(
 
 /// Begins the log of a new store with `machine` as it is at `index`, and with `node` as the only
 /// member: all that came before is in the machine.
-pub fn refound<M: Machine>(
+pub fn bootstrap_from<M: Machine>(
     store: &mut dyn LogStore,
     machine: &M,
     node: u64,
@@ -217,7 +217,7 @@ pub fn refound<M: Machine>(
 /// The highest node id in a stored membership.
 ///
 /// # Errors
-/// The bytes are no membership.
+/// The bytes are not a valid membership.
 pub fn highest_member(membership: &[u8]) -> Result<u64, String> {
     let conf = wire::decode_conf(membership)?;
     let lists = [

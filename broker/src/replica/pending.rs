@@ -20,7 +20,7 @@ struct Slot {
 }
 
 impl Proposals {
-    /// Notes that `tokens` were given the places from `first` on in `term`.
+    /// Records that `tokens` were logged from index `first` on in `term`.
     pub(super) fn note(&mut self, first: u64, term: u64, tokens: impl Iterator<Item = Token>) {
         let slots = (first..)
             .zip(tokens)
@@ -28,8 +28,7 @@ impl Proposals {
         self.waiting.extend(slots);
     }
 
-    /// The token of the entry that applies now. Tokens whose place was taken by another entry go to
-    /// `unknown`.
+    /// The token of the entry that applies now. Tokens whose entry was overwritten go to `unknown`.
     pub(super) fn take(
         &mut self,
         index: u64,
@@ -50,7 +49,7 @@ impl Proposals {
     }
 
     /// Gives up every proposal that is not of `leading` (the term this replica leads in, if any).
-    pub(super) fn give_up(&mut self, leading: Option<u64>, unknown: &mut Vec<Token>) {
+    pub(super) fn abandon(&mut self, leading: Option<u64>, unknown: &mut Vec<Token>) {
         // Terms rise along the queue, so those to give up are at its front.
         while self
             .waiting
@@ -66,7 +65,7 @@ impl Proposals {
     }
 }
 
-/// Reads: first on their way to a confirmed index, then waiting until that index is applied.
+/// Linearizable reads. Each waits for a confirmed index, then until that index is applied.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     rounds: VecDeque<Round>,
@@ -82,7 +81,7 @@ struct Round {
 }
 
 impl Reads {
-    /// Puts all reads of a turn into one round; gives the context to ask the majority with.
+    /// Batches the reads of a step into one round, and returns its ReadIndex context.
     pub(super) fn begin(&mut self, tokens: Vec<Token>, ticks: usize) -> u64 {
         self.last_context += 1;
         let round = Round {
@@ -139,8 +138,8 @@ impl Reads {
         }
     }
 
-    /// The leadership is over: rounds without a confirmation are void. Confirmed ones stay good.
-    pub(super) fn give_up(&mut self, dropped: &mut Vec<Token>) {
+    /// Drops the unconfirmed rounds when leadership ends. Confirmed ones stay valid.
+    pub(super) fn abandon(&mut self, dropped: &mut Vec<Token>) {
         dropped.extend(self.rounds.drain(..).flat_map(|round| round.tokens));
     }
 }
@@ -150,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proposal_whose_place_went_to_another_term_is_unknown() {
+    fn overwritten_proposal_is_unknown() {
         let (mut proposals, mut unknown) = (Proposals::default(), Vec::new());
         proposals.note(7, 2, [70, 80].into_iter());
 
@@ -160,15 +159,15 @@ mod tests {
     }
 
     #[test]
-    fn losing_the_leadership_gives_up_everything_and_a_new_term_only_the_old() {
+    fn proposals_of_ended_terms_are_abandoned() {
         let (mut proposals, mut unknown) = (Proposals::default(), Vec::new());
         proposals.note(7, 2, [70].into_iter());
         proposals.note(9, 4, [90].into_iter());
 
-        proposals.give_up(Some(4), &mut unknown);
+        proposals.abandon(Some(4), &mut unknown);
         assert_eq!((unknown.as_slice(), proposals.len()), ([70].as_slice(), 1));
 
-        proposals.give_up(None, &mut unknown);
+        proposals.abandon(None, &mut unknown);
         assert_eq!(
             (unknown.as_slice(), proposals.len()),
             ([70, 90].as_slice(), 0)
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_served_once_its_index_is_applied_and_dropped_when_it_waited_too_long() {
+    fn read_is_served_or_times_out() {
         let (mut reads, mut dropped, mut served) = (Reads::default(), Vec::new(), Vec::new());
         let first = reads.begin(vec![1], 5);
         reads.begin(vec![2], 1);

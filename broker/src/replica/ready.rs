@@ -55,7 +55,7 @@ impl<M: Machine> Replica<M> {
             for entry in ready.take_committed_entries() {
                 self.apply(&entry, progress)?;
             }
-            // In this order: the second looks for the record that the first leaves.
+            // The order matters: the second call needs the record that the first leaves.
             self.node.advance_append_async(ready);
             self.node.on_persist_ready(number);
             self.node.advance_apply_to(self.applied.0);
@@ -68,14 +68,14 @@ impl<M: Machine> Replica<M> {
     pub(super) fn settle_callers(&mut self, progress: &mut Progress<M::Outcome>) {
         let raft = &self.node.raft;
         let leading = (raft.state == StateRole::Leader).then_some(raft.term);
-        self.proposals.give_up(leading, &mut progress.unknown);
+        self.proposals.abandon(leading, &mut progress.unknown);
         if let Some((_, term, token)) = self.change.filter(|(_, term, _)| Some(*term) != leading) {
             tracing::info!(term, "an election interrupted a membership change");
             progress.unknown.push(token);
             self.change = None;
         }
         if leading.is_none() {
-            self.reads.give_up(&mut progress.reads_dropped);
+            self.reads.abandon(&mut progress.reads_dropped);
         }
     }
 
@@ -180,9 +180,9 @@ impl<M: Machine> Replica<M> {
         progress: &mut Progress<M::Outcome>,
     ) -> Result<(), Fault> {
         let (index, term) = (entry.index, entry.term);
-        let bad = |what: String| Fault::Log {
+        let bad = |detail: String| Fault::Log {
             dir: std::path::PathBuf::from("memory"),
-            what: format!("the membership change at {index} cannot be applied: {what}"),
+            what: format!("the membership change at {index} cannot be applied: {detail}"),
         };
         let change = wire::decode_change(entry).map_err(bad)?;
         let change = change

@@ -22,13 +22,13 @@ pub(super) struct Snapshots {
     entries: u64,
     bytes: u64,
     /// The entries and bytes that the running snapshot covers; added back if it fails.
-    begun: (u64, u64),
+    covered: (u64, u64),
     /// Peers that receive a snapshot, with its index.
     transfers: BTreeMap<u64, u64>,
 }
 
 impl Snapshots {
-    /// Counts on after a start: so many entries were applied since the live snapshot.
+    /// Resumes counting after a restart, given the entries applied since the live snapshot.
     pub(super) fn since_live(entries: u64) -> Self {
         Self {
             entries,
@@ -42,23 +42,23 @@ impl Snapshots {
         self.bytes += bytes as u64;
     }
 
-    /// True if it is time for a new one. It is wanted when a peer can use none that there is.
-    pub(super) fn due(&self, config: &Config, wanted: bool) -> bool {
+    /// Whether a snapshot is due. One is requested when a peer cannot use the live one.
+    pub(super) fn due(&self, config: &Config, is_requested: bool) -> bool {
         let grown = self.entries >= config.snapshot_entries || self.bytes >= config.snapshot_bytes;
-        self.running.is_none() && (wanted || (self.entries > 0 && grown))
+        self.running.is_none() && (is_requested || (self.entries > 0 && grown))
     }
 
-    /// Begins one from `image`.
+    /// Starts encoding `image`.
     pub(super) fn begin<I: Image>(
         &mut self,
         image: I,
         writer: Box<dyn SnapshotWriter>,
         encoding: Encoding,
     ) {
-        self.begun = (self.entries, self.bytes);
+        self.covered = (self.entries, self.bytes);
         (self.entries, self.bytes) = (0, 0);
         let (done, result) = sync_channel(1);
-        // Nobody listens any more only when the replica is gone: then the result is of no use.
+        // Sending fails only if the replica is gone, and then the result is not needed.
         let work = move || drop(done.send(write(&image, writer)));
         match encoding {
             Encoding::Inline => work(),
@@ -88,17 +88,17 @@ impl Snapshots {
         };
         self.running = None;
         if result.is_err() {
-            let (entries, bytes) = self.begun;
+            let (entries, bytes) = self.covered;
             self.entries = self.entries.saturating_add(entries);
             self.bytes = self.bytes.saturating_add(bytes);
         }
         result.map(Some)
     }
 
-    /// Anything that was counted or is being encoded is void: the machine was replaced.
+    /// Discards the counters and the running snapshot, because the machine was replaced.
     pub(super) fn reset(&mut self) {
         (self.entries, self.bytes) = (0, 0);
-        self.begun = (0, 0);
+        self.covered = (0, 0);
     }
 
     pub(super) fn transfer_begins(&mut self, peer: u64, index: u64) {
@@ -114,7 +114,7 @@ impl Snapshots {
         present
     }
 
-    /// The lowest snapshot index that is on its way to a peer.
+    /// The lowest index among the snapshots being sent to peers.
     pub(super) fn lowest_transfer(&self) -> Option<u64> {
         self.transfers.values().min().copied()
     }
@@ -148,8 +148,8 @@ pub(super) fn restore<M: Machine>(
         .map_err(std::io::Error::other)?;
     machine.restore(&mut source)?;
     // The footer is checked only at the end, so the end must be reached.
-    let mut beyond = [0_u8; 1];
-    if source.read(&mut beyond)? != 0 {
+    let mut trailing = [0_u8; 1];
+    if source.read(&mut trailing)? != 0 {
         return Err(RestoreError::Content(
             "the snapshot has trailing data".to_owned(),
         ));
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_can_use_no_snapshot_gets_one_though_nothing_was_applied_since_the_start() {
+    fn requested_snapshot_needs_no_new_entries() {
         let config = Config {
             snapshot_entries: 10,
             ..Config::shipped(vec![1])
@@ -200,7 +200,7 @@ mod tests {
         let started = Snapshots::since_live(9);
         assert!(started.due(&config, true));
         assert!(!started.due(&config, false));
-        // What the log holds beyond the live snapshot counts, whoever applied it.
+        // Entries after the live snapshot count even if they were applied before the restart.
         let mut started = Snapshots::since_live(9);
         started.count(1);
         assert!(started.due(&config, false));

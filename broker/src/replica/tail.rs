@@ -11,7 +11,7 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use crate::replica::wire::{self, RaftConfState, RaftEntry, RaftHardState, RaftSnapshot};
 use crate::store::{Applied, Entry};
 
-/// Entries in memory, the membership, and where the live snapshot stands.
+/// The in-memory entries, the membership and the position of the live snapshot.
 #[derive(Debug)]
 pub(super) struct Tail {
     /// Index and term right below the first entry.
@@ -22,7 +22,7 @@ pub(super) struct Tail {
     conf: RaftConfState,
     live: Option<Applied>,
     /// Set when a peer needs a newer snapshot than the live one.
-    wanted: Cell<bool>,
+    snapshot_requested: Cell<bool>,
 }
 
 impl Tail {
@@ -35,10 +35,10 @@ impl Tail {
     ) -> Self {
         let mut entries: VecDeque<RaftEntry> = stored.into_iter().map(wire::from_stored).collect();
         let base = live.as_ref().map_or((0, 0), |live| (live.index, live.term));
-        let begins_right_above = entries
+        let is_adjacent = entries
             .front()
             .is_none_or(|first| first.index == base.0 + 1);
-        let below = if begins_right_above {
+        let below = if is_adjacent {
             base
         } else {
             // The preceding term is not stored, so the first entry becomes the sentinel.
@@ -54,7 +54,7 @@ impl Tail {
             hard,
             conf,
             live,
-            wanted: Cell::new(false),
+            snapshot_requested: Cell::new(false),
         }
     }
 
@@ -73,18 +73,18 @@ impl Tail {
 
     /// The first index that stays when at most `entries` entries of at most `bytes` bytes are kept
     /// up to `live`.
-    pub(super) fn kept_below(&self, live: u64, entries: u64, bytes: usize) -> u64 {
+    pub(super) fn retention_start(&self, live: u64, entries: u64, bytes: usize) -> u64 {
         let lowest = live.saturating_sub(entries).max(self.below.0) + 1;
-        let mut first_kept = live + 1;
-        let mut kept = 0_usize;
+        let mut first_retained = live + 1;
+        let mut retained = 0_usize;
         for entry in self.range(lowest, live + 1).rev() {
-            kept = kept.saturating_add(entry_bytes(entry));
-            if kept > bytes {
+            retained = retained.saturating_add(entry_bytes(entry));
+            if retained > bytes {
                 break;
             }
-            first_kept = entry.index;
+            first_retained = entry.index;
         }
-        first_kept
+        first_retained
     }
 
     pub(super) fn set_hard(&mut self, hard: RaftHardState) {
@@ -97,12 +97,12 @@ impl Tail {
 
     pub(super) fn set_live(&mut self, live: Applied) {
         self.live = Some(live);
-        self.wanted.set(false);
+        self.snapshot_requested.set(false);
     }
 
     /// True once after a peer asked for a newer snapshot.
-    pub(super) fn take_wanted(&self) -> bool {
-        self.wanted.take()
+    pub(super) fn take_snapshot_request(&self) -> bool {
+        self.snapshot_requested.take()
     }
 
     /// Adds entries; from the first one's index on they replace what was there.
@@ -124,9 +124,9 @@ impl Tail {
         self.entries.extend(entries);
     }
 
-    /// Forgets entries below `first_kept`.
-    pub(super) fn trim(&mut self, first_kept: u64) {
-        while self.first() < first_kept {
+    /// Forgets entries below `first_retained`.
+    pub(super) fn trim(&mut self, first_retained: u64) {
+        while self.first() < first_retained {
             let Some(entry) = self.entries.pop_front() else {
                 break;
             };
@@ -179,16 +179,16 @@ impl Storage for Tail {
             self.last()
         );
         let limit = max_size.into().unwrap_or(u64::MAX);
-        let (mut taken, mut size) = (Vec::new(), 0_u64);
+        let (mut batch, mut size) = (Vec::new(), 0_u64);
         for entry in self.range(low, high) {
             size = size.saturating_add(entry_bytes(entry) as u64);
-            // At least one, whatever the limit says: else a large entry would never travel.
-            if size > limit && !taken.is_empty() {
+            // Return at least one entry, or one above the limit would never be replicated.
+            if size > limit && !batch.is_empty() {
                 break;
             }
-            taken.push(entry.clone());
+            batch.push(entry.clone());
         }
-        Ok(taken)
+        Ok(batch)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -228,7 +228,7 @@ impl Storage for Tail {
             wire::has_member(&conf, to).then_some((live, conf))
         });
         let Some((live, conf)) = with_conf else {
-            self.wanted.set(true);
+            self.snapshot_requested.set(true);
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
         Ok(wire::snapshot(live.index, live.term, conf))

@@ -24,18 +24,18 @@ fn as_strs(lines: &[String]) -> Vec<&str> {
 }
 
 #[test]
-fn a_replica_that_is_alone_leads_as_soon_as_it_is_open() {
+fn single_replica_leads_after_open() {
     let net = Net::new(&[7]);
-    let standing = net.replicas[&7].standing();
+    let status = net.replicas[&7].standing();
 
     assert_eq!(
-        (standing.role, standing.leader, standing.ready),
+        (status.role, status.leader, status.ready),
         (Role::Leader, Some(7), true)
     );
 }
 
 #[test]
-fn all_proposals_of_a_turn_share_one_flush_and_are_answered_in_it() {
+fn proposals_share_one_flush() {
     let mut net = Net::new(&[7]);
     let (_, before) = net.disks[&7].operations();
 
@@ -43,19 +43,19 @@ fn all_proposals_of_a_turn_share_one_flush_and_are_answered_in_it() {
 
     let (_, after) = net.disks[&7].operations();
     assert_eq!(after - before, 1);
-    assert_eq!(net.told.done().into_iter().collect::<Vec<_>>(), tokens);
+    assert_eq!(net.answers.done().into_iter().collect::<Vec<_>>(), tokens);
     assert_eq!(net.machine(7).lines.len(), 100);
 }
 
 #[test]
-fn a_restart_without_warning_brings_back_every_answered_command() {
+fn crash_preserves_answered_commands() {
     let mut net = Net::new(&[7]);
     // More than one snapshot's worth, so that snapshot, trim and log all take part.
     for round in 0..13 {
         net.propose(7, &as_strs(&lines(&format!("round{round}"), 10)));
     }
     let before = net.machine(7).clone();
-    let life = net.replicas[&7].identity().incarnation;
+    let incarnation = net.replicas[&7].identity().incarnation;
 
     net.reboot(7);
 
@@ -65,11 +65,11 @@ fn a_restart_without_warning_brings_back_every_answered_command() {
             .live_snapshot()
             .is_some_and(|manifest| manifest.at.index > 1)
     );
-    assert_eq!(net.replicas[&7].identity().incarnation, life + 1);
+    assert_eq!(net.replicas[&7].identity().incarnation, incarnation + 1);
 }
 
 #[test]
-fn flushes_that_lie_lose_answered_commands_and_this_test_sees_it() {
+fn skipped_flushes_lose_commands() {
     let mut net = Net::new(&[7]);
     net.disks[&7].set_faults(FaultPlan {
         flushes_lie: true,
@@ -87,7 +87,7 @@ fn flushes_that_lie_lose_answered_commands_and_this_test_sees_it() {
 }
 
 #[test]
-fn three_replicas_elect_one_leader_and_hold_the_same() {
+fn three_replicas_elect_and_replicate() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
     let tokens = net.propose(leader, &["a", "b", "c"]);
@@ -102,12 +102,16 @@ fn three_replicas_elect_one_leader_and_hold_the_same() {
         .values()
         .filter(|replica| replica.standing().role == Role::Leader);
     assert_eq!(leaders.count(), 1);
-    assert!(tokens.iter().all(|token| net.told.done().contains(token)));
+    assert!(
+        tokens
+            .iter()
+            .all(|token| net.answers.done().contains(token))
+    );
     assert_eq!(net.digests().len(), 1);
 }
 
 #[test]
-fn a_follower_refuses_a_proposal_and_names_the_leader() {
+fn follower_redirects_proposal() {
     let (mut net, leader) = Net::settled();
     let follower = if leader == 1 { 2 } else { 1 };
 
@@ -121,12 +125,12 @@ fn a_follower_refuses_a_proposal_and_names_the_leader() {
             term,
         },
     );
-    assert_eq!(net.told.refused, [expected]);
+    assert_eq!(net.answers.refused, [expected]);
     assert!(!net.machine(leader).holds(b"not here"));
 }
 
 #[test]
-fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
+fn isolated_leader_reports_unknown() {
     let (mut net, old) = Net::settled();
     net.isolated.insert(old);
     let lost = net.propose(old, &["nobody heard this"]);
@@ -136,7 +140,7 @@ fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
     net.run_until("the old one steps down", |net| {
         net.replicas[&old].standing().role != Role::Leader
     });
-    assert_eq!(net.told.unknown, lost);
+    assert_eq!(net.answers.unknown, lost);
 
     let new = net.leader().expect("just seen");
     net.propose(new, &["all hear this"]);
@@ -152,36 +156,36 @@ fn a_leader_cut_off_says_unknown_and_the_others_go_on() {
 }
 
 #[test]
-fn a_follower_behind_the_log_catches_up_by_a_snapshot() {
+fn follower_catches_up_by_snapshot() {
     let (mut net, leader) = Net::settled();
-    let away = if leader == 1 { 2 } else { 1 };
-    net.crash(away, 0);
+    let lagging = if leader == 1 { 2 } else { 1 };
+    net.crash(lagging, 0);
     for round in 0..30 {
         net.propose(leader, &as_strs(&lines(&format!("round{round}"), 10)));
         net.settle();
     }
 
-    net.restart(away);
+    net.restart(lagging);
     net.run_until("it has everything", |net| {
-        net.machine(away).lines.len() == net.machine(leader).lines.len()
+        net.machine(lagging).lines.len() == net.machine(leader).lines.len()
     });
 
     assert!(
-        net.told
+        net.answers
             .restored
             .iter()
-            .any(|(node, index)| *node == away && *index > 1)
+            .any(|(node, index)| *node == lagging && *index > 1)
     );
     assert_eq!(net.digests().len(), 1);
-    // What it received must also carry its next start.
-    net.reboot(away);
+    // The received snapshot must survive a restart.
+    net.reboot(lagging);
     net.run_until("it has everything again", |net| {
-        net.machine(away).lines.len() == net.machine(leader).lines.len()
+        net.machine(lagging).lines.len() == net.machine(leader).lines.len()
     });
 }
 
 #[test]
-fn a_read_is_answered_by_a_leader_and_dropped_by_a_follower() {
+fn only_leader_serves_reads() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
     net.propose(leader, &["written"]);
@@ -193,28 +197,31 @@ fn a_read_is_answered_by_a_leader_and_dropped_by_a_follower() {
     net.read(follower, &[503]);
 
     let applied = net.replicas[&leader].applied_index();
-    assert_eq!(net.told.reads, [(501, applied), (502, applied)]);
-    assert_eq!(net.told.reads_dropped, [503]);
+    assert_eq!(net.answers.reads, [(501, applied), (502, applied)]);
+    assert_eq!(net.answers.reads_dropped, [503]);
 }
 
 #[test]
-fn a_read_at_a_leader_cut_off_is_dropped_not_answered() {
+fn isolated_leader_drops_reads() {
     let (mut net, leader) = Net::settled();
     net.isolated.insert(leader);
 
     net.read(leader, &[501]);
     net.run_until("the read is answered one way", |net| {
-        !net.told.reads_dropped.is_empty()
+        !net.answers.reads_dropped.is_empty()
     });
 
     assert_eq!(
-        (net.told.reads.len(), net.told.reads_dropped.as_slice()),
+        (
+            net.answers.reads.len(),
+            net.answers.reads_dropped.as_slice()
+        ),
         (0, [501].as_slice())
     );
 }
 
 #[test]
-fn a_cluster_of_one_grows_through_a_learner_and_shrinks_again() {
+fn cluster_grows_and_shrinks() {
     let mut net = Net::new(&[1]);
     net.propose(1, &as_strs(&lines("early", 120)));
     net.start_new(2, &[]);
@@ -232,7 +239,7 @@ fn a_cluster_of_one_grows_through_a_learner_and_shrinks_again() {
     net.propose(1, &["by both"]);
     net.run_until("both hold it", |net| net.machine(2).holds(b"by both"));
 
-    // A member that was away over a change comes back with the membership of its own log.
+    // A member that missed a change restarts with the membership of its own log.
     net.reboot(2);
     assert_eq!(net.replicas[&2].members().voters, [1, 2]);
     net.run_until("a leader again", |net| net.leader() == Some(1));
@@ -244,21 +251,28 @@ fn a_cluster_of_one_grows_through_a_learner_and_shrinks_again() {
     assert!(
         [900, 901, 902]
             .iter()
-            .all(|token| net.told.done().contains(token))
+            .all(|token| net.answers.done().contains(token))
     );
 }
 
 #[test]
-fn after_a_replacement_no_two_voters_wait_equally_long_before_they_stand() {
+fn election_timeouts_differ_after_replacement() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
-    let leaves = if leader == 1 { 2 } else { 1 };
+    let removed = if leader == 1 { 2 } else { 1 };
     net.start_new(4, &[]);
     net.change(leader, 900, Change::AddLearner(4));
     net.run_until("the learner is there", |net| {
         net.replicas[&4].members().learners == [4]
     });
-    net.change(leader, 901, Change::Replace { enters: 4, leaves });
+    net.change(
+        leader,
+        901,
+        Change::Replace {
+            promoted: 4,
+            removed,
+        },
+    );
     net.run_until("the replacement is done", |net| {
         let voters = |node: &u64| net.replicas[node].members().voters.clone();
         net.replicas[&leader].members().voters.contains(&4)
@@ -269,21 +283,24 @@ fn after_a_replacement_no_two_voters_wait_equally_long_before_they_stand() {
     let voters = net.replicas[&leader].members().voters.clone();
     let timers = config(&[1]).timers;
     for (rank, node) in voters.iter().enumerate() {
-        let waits = net.replicas[node].node.raft.randomized_election_timeout();
-        let (from, to) = timers.stand_range(rank);
-        assert!((from..to).contains(&waits), "voter {node} waits {waits}");
+        let timeout = net.replicas[node].node.raft.randomized_election_timeout();
+        let (from, to) = timers.election_range(rank);
+        assert!(
+            (from..to).contains(&timeout),
+            "voter {node} waits {timeout}"
+        );
     }
 }
 
 #[test]
-fn a_leader_that_applies_its_own_removal_steps_down_and_the_others_go_on() {
+fn removed_leader_steps_down() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
     net.propose(leader, &["before"]);
     net.settle();
 
     net.change(leader, 900, Change::Remove(leader));
-    // More is on its way when the removal applies.
+    // More proposals are in flight when the removal applies.
     net.propose(leader, &["beside"]);
     net.settle();
     assert_ne!(net.replicas[&leader].standing().role, Role::Leader);
@@ -297,20 +314,20 @@ fn a_leader_that_applies_its_own_removal_steps_down_and_the_others_go_on() {
 }
 
 #[test]
-fn a_voter_is_replaced_in_one_step_that_needs_both_majorities() {
+fn replacement_uses_joint_consensus() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
-    let leaves = if leader == 2 { 3 } else { 2 };
+    let removed = if leader == 2 { 3 } else { 2 };
     net.start_new(4, &[]);
     net.change(leader, 900, Change::AddLearner(4));
     net.propose(leader, &["early"]);
     net.run_until("the learner has it", |net| net.machine(4).holds(b"early"));
 
-    let enters = 4;
-    net.change(leader, 901, Change::Replace { enters, leaves });
+    let promoted = 4;
+    net.change(leader, 901, Change::Replace { promoted, removed });
     net.run_until("the step is over", |net| {
         let members = net.replicas[&leader].members();
-        !members.changing && members.has(4) && !members.has(leaves)
+        !members.changing && members.has(4) && !members.has(removed)
     });
     net.propose(leader, &["late"]);
     net.run_until("the new one has it", |net| net.machine(4).holds(b"late"));
@@ -318,21 +335,21 @@ fn a_voter_is_replaced_in_one_step_that_needs_both_majorities() {
 }
 
 #[test]
-fn a_heartbeat_that_knows_more_than_was_received_is_refused_and_kills_nobody() {
+fn heartbeat_beyond_log_is_refused() {
     let mut net = Net::new(&[1, 2, 3]);
     let leader = net.elect();
     net.propose(leader, &["kept"]);
     net.settle();
     let victim = if leader == 2 { 3 } else { 2 };
 
-    // Its disk is lost, and it comes back under the old number: the leader thinks that it has all.
+    // It returns with an empty disk and its old id, while the leader assumes that it has the log.
     net.crash(victim, 0);
     net.start_new(victim, &[]);
     for _ in 0..20 {
         net.tick_all();
         net.settle();
     }
-    let refused = &net.told.frames_refused;
+    let refused = &net.answers.frames_refused;
     assert!(
         refused.iter().any(|why| why.contains("never received")),
         "{refused:?}"
@@ -340,19 +357,19 @@ fn a_heartbeat_that_knows_more_than_was_received_is_refused_and_kills_nobody() {
 }
 
 #[test]
-fn a_second_change_while_one_is_pending_is_refused() {
+fn concurrent_membership_change_is_refused() {
     let (mut net, leader) = Net::settled();
 
     net.change(leader, 900, Change::AddLearner(8));
     net.change(leader, 901, Change::AddLearner(9));
     net.settle();
 
-    assert_eq!(net.told.refused, [(901, NotLogged::ChangePending)]);
+    assert_eq!(net.answers.refused, [(901, NotLogged::ChangePending)]);
     assert_eq!(net.replicas[&leader].members().learners, [8]);
 }
 
 #[test]
-fn a_nearly_full_disk_refuses_new_commands_and_takes_them_again_later() {
+fn low_space_pauses_commands() {
     let mut net = Net::new(&[7]);
     net.disks[&7].set_faults(FaultPlan {
         space_low: true,
@@ -360,14 +377,14 @@ fn a_nearly_full_disk_refuses_new_commands_and_takes_them_again_later() {
     });
     let refused = net.propose(7, &["no room"]);
     net.disks[&7].set_faults(FaultPlan::default());
-    let taken = net.propose(7, &["room"]);
+    let accepted = net.propose(7, &["room"]);
 
-    assert_eq!(net.told.refused, [(refused[0], NotLogged::SpaceLow)]);
-    assert!(net.told.done().contains(&taken[0]));
+    assert_eq!(net.answers.refused, [(refused[0], NotLogged::SpaceLow)]);
+    assert!(net.answers.done().contains(&accepted[0]));
 }
 
 #[test]
-fn a_command_above_the_limit_is_refused_and_its_neighbours_are_not() {
+fn only_oversized_command_is_refused() {
     let mut net = Net::new(&[7]);
     let limit = config(&[7]).command_bytes;
     let commands = [vec![b'a'], vec![b'b'; limit + 1], vec![b'c'; limit]];
@@ -386,14 +403,14 @@ fn a_command_above_the_limit_is_refused_and_its_neighbours_are_not() {
         bytes: limit + 1,
         limit,
     };
-    assert_eq!(net.told.refused, [(2, refusal)]);
-    assert_eq!(net.told.done().into_iter().collect::<Vec<_>>(), [1, 3]);
+    assert_eq!(net.answers.refused, [(2, refusal)]);
+    assert_eq!(net.answers.done().into_iter().collect::<Vec<_>>(), [1, 3]);
     net.reboot(7);
     assert_eq!(net.machine(7).lines.len(), 2);
 }
 
 #[test]
-fn a_disk_that_fails_ends_the_turn_with_a_fault() {
+fn disk_failure_is_fault() {
     let disk = MemoryDisk::new();
     let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
     let opened = Replica::open(config(&[7]), Box::new(store), TestMachine::default());
@@ -425,7 +442,7 @@ fn a_disk_that_fails_ends_the_turn_with_a_fault() {
 }
 
 #[test]
-fn whoever_is_not_among_the_founders_does_not_found() {
+fn only_founders_bootstrap() {
     let store = MemoryStore::found(&MemoryDisk::new(), CLUSTER, 9).expect("an empty disk");
 
     let opened = Replica::open(config(&[1, 2, 3]), Box::new(store), TestMachine::default());
@@ -437,7 +454,7 @@ fn whoever_is_not_among_the_founders_does_not_found() {
 }
 
 #[test]
-fn frames_that_are_damaged_or_foreign_are_refused_and_change_nothing() {
+fn corrupt_or_foreign_frames_are_refused() {
     let mut net = Net::new(&[1, 2, 3]);
     net.elect();
     let before: BTreeMap<u64, _> = net
@@ -455,30 +472,31 @@ fn frames_that_are_damaged_or_foreign_are_refused_and_change_nothing() {
         net.step(1, input);
     }
 
-    assert_eq!(net.told.frames_refused.len(), 3);
+    assert_eq!(net.answers.frames_refused.len(), 3);
     assert_eq!(net.replicas[&1].standing(), before[&1]);
 }
 
-/// One act of a hostile world.
+/// One step of a fault schedule.
 #[derive(Debug, Clone)]
-enum Act {
+enum Action {
     Tick,
     Deliver { pick: usize, lose: bool },
     Propose(u8),
-    Crash { node: u64, kept: usize },
+    Crash { node: u64, surviving: usize },
     Isolate(u64),
     Heal,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        6 => Just(Act::Tick),
+        6 => Just(Action::Tick),
         12 => (0..50_usize, prop::bool::weighted(0.1))
-            .prop_map(|(pick, lose)| Act::Deliver { pick, lose }),
-        4 => any::<u8>().prop_map(Act::Propose),
-        1 => (1..=3_u64, 0..4_usize).prop_map(|(node, kept)| Act::Crash { node, kept }),
-        1 => (1..=3_u64).prop_map(Act::Isolate),
-        1 => Just(Act::Heal),
+            .prop_map(|(pick, lose)| Action::Deliver { pick, lose }),
+        4 => any::<u8>().prop_map(Action::Propose),
+        1 => (1..=3_u64, 0..4_usize)
+            .prop_map(|(node, surviving)| Action::Crash { node, surviving }),
+        1 => (1..=3_u64).prop_map(Action::Isolate),
+        1 => Just(Action::Heal),
     ]
 }
 
@@ -488,28 +506,28 @@ proptest! {
     /// Crashes, cuts, losses and reordering: replicas never disagree about an index (checked at
     /// every apply), and at the end every answered command is held by all, once.
     #[test]
-    fn nothing_answered_is_lost_whatever_the_world_does(
-        acts in prop::collection::vec(act(), 200..900),
+    fn answered_commands_survive_random_faults(
+        acts in prop::collection::vec(action(), 200..900),
     ) {
         let mut net = Net::new(&[1, 2, 3]);
         net.elect();
         let mut proposed: BTreeMap<u64, String> = BTreeMap::new();
-        for (number, act) in acts.into_iter().enumerate() {
-            match act {
-                Act::Tick => net.tick_all(),
-                Act::Deliver { pick, lose } => drop(net.deliver_one(pick, lose)),
-                Act::Propose(count) => {
+        for (number, action) in acts.into_iter().enumerate() {
+            match action {
+                Action::Tick => net.tick_all(),
+                Action::Deliver { pick, lose } => drop(net.deliver_one(pick, lose)),
+                Action::Propose(count) => {
                     let Some(leader) = net.leader() else { continue };
                     let lines = lines(&format!("act{number}"), usize::from(count % 8) + 1);
                     let tokens = net.propose(leader, &as_strs(&lines));
                     proposed.extend(tokens.into_iter().zip(lines));
                 }
-                Act::Crash { node, kept } => {
-                    net.crash(node, kept);
+                Action::Crash { node, surviving } => {
+                    net.crash(node, surviving);
                     net.restart(node);
                 }
-                Act::Isolate(node) => drop(net.isolated.insert(node)),
-                Act::Heal => net.isolated.clear(),
+                Action::Isolate(node) => drop(net.isolated.insert(node)),
+                Action::Heal => net.isolated.clear(),
             }
         }
         net.isolated.clear();
@@ -522,10 +540,10 @@ proptest! {
         for (token, line) in &proposed {
             let held = machine.lines.iter().filter(|(_, held)| held == line.as_bytes()).count();
             prop_assert!(held <= 1, "{} is held {} times", line, held);
-            if net.told.done().contains(token) {
+            if net.answers.done().contains(token) {
                 prop_assert_eq!(held, 1, "{} was answered", line);
             }
-            if net.told.refused.iter().any(|(refused, _)| refused == token) {
+            if net.answers.refused.iter().any(|(refused, _)| refused == token) {
                 prop_assert_eq!(held, 0, "{} was refused", line);
             }
         }
@@ -535,12 +553,12 @@ proptest! {
     fn arbitrary_frames_never_panic(frame in prop::collection::vec(any::<u8>(), 0..300)) {
         let mut net = Net::new(&[7]);
         net.step(7, Input { messages: vec![frame], ..Input::default() });
-        prop_assert_eq!(net.told.frames_refused.len(), 1);
+        prop_assert_eq!(net.answers.frames_refused.len(), 1);
     }
 }
 
 #[test]
-fn a_log_of_large_entries_is_bounded_in_memory_and_on_disk_as_one_of_small_entries_is() {
+fn large_entries_keep_log_bounded() {
     const ENTRY: usize = 1 << 20;
     let disk = MemoryDisk::new();
     let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
@@ -566,14 +584,14 @@ fn a_log_of_large_entries_is_bounded_in_memory_and_on_disk_as_one_of_small_entri
         longest = longest.max(replica.last_index() + 1 - replica.first_index());
     }
 
-    // What came since the last snapshot, what is kept below it, what is not worth a trim yet.
+    // The entries since the last snapshot, the tail below it, and those awaiting a trim.
     assert!(
         longest <= 6 + 3 + 3 + 2,
         "{longest} entries of 1 MiB are kept"
     );
     replica.close().expect("a sound disk");
-    let mut again = MemoryStore::open(&disk).expect("a sound disk");
-    let stored = again.take_loaded().expect("just opened").entries;
+    let mut reopened = MemoryStore::open(&disk).expect("a sound disk");
+    let stored = reopened.take_loaded().expect("just opened").entries;
     let bytes: usize = stored.iter().map(|entry| entry.data.len()).sum();
     assert!(bytes <= 14 * ENTRY, "{bytes} bytes of log on disk");
 }

@@ -12,7 +12,7 @@ use crate::store::Manifest;
 /// The caller's name for one of its proposals or reads. Must be unique while it is outstanding.
 pub type Token = u64;
 
-/// Everything that enters one turn. `Input::default()` is an empty turn.
+/// The input of one step. The default is empty.
 #[derive(Debug, Default)]
 pub struct Input {
     /// One tick of 20 ms is due. Several missed ticks count as one, else a stall starts elections.
@@ -68,7 +68,7 @@ pub struct Transfer {
     pub finished: bool,
 }
 
-/// What leaves for another replica during a turn.
+/// A message or snapshot for another replica.
 #[derive(Debug)]
 pub enum Outgoing {
     /// An ordinary frame. May be lost; never reorder frames to one peer on purpose.
@@ -90,24 +90,24 @@ pub enum Outgoing {
     },
 }
 
-/// What one turn did. Every token that entered leaves exactly once, in this turn or a later one.
+/// The result of one step. Every token is returned exactly once, in this step or a later one.
 #[derive(Debug)]
 pub struct Progress<O> {
     /// Commands applied in log order, also those that other replicas proposed.
     pub applied: Vec<Applied<O>>,
     /// Proposals that were not taken: nothing was logged.
     pub refused: Vec<(Token, NotLogged)>,
-    /// Proposals taken while leading whose fate this replica cannot tell any more. They may or may
-    /// not commit: the caller must ask again with the same key.
+    /// Proposals whose outcome this replica can no longer determine. They may or may not commit, so
+    /// the caller must retry with the same key.
     pub unknown: Vec<Token>,
     /// Reads that may be answered from the machine now, with the index they are good for.
     pub reads: Vec<(Token, u64)>,
     /// Reads that were dropped (no leader, leader changed): ask again.
     pub reads_dropped: Vec<Token>,
-    /// The machine was replaced by a received snapshot up to this index: every view of it is void.
+    /// A received snapshot at this index replaced the machine, which invalidates all views of it.
     pub restored: Option<u64>,
     /// Set when role, leader or term changed during the turn: the state after it.
-    pub standing: Option<RaftStatus>,
+    pub status: Option<RaftStatus>,
     /// Set when the membership changed.
     pub members: Option<crate::replica::membership::Members>,
     /// Peer frames that were not taken, with the reason, for a log line. Harmless.
@@ -123,7 +123,7 @@ impl<O> Default for Progress<O> {
             reads: Vec::new(),
             reads_dropped: Vec::new(),
             restored: None,
-            standing: None,
+            status: None,
             members: None,
             frames_refused: Vec::new(),
         }
@@ -133,9 +133,9 @@ impl<O> Default for Progress<O> {
 /// The most recent outcomes that were replayed from the log at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replayed<O> {
-    /// Everything after this place in the log is here.
+    /// All outcomes after this log index are included.
     pub after: u64,
-    /// Each with its place, in order.
+    /// Each with its log index, in order.
     pub outcomes: VecDeque<(u64, O)>,
 }
 
@@ -163,13 +163,13 @@ impl<O> Replayed<O> {
 /// One applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied<O> {
-    /// Its place in the log.
+    /// Its log index.
     pub index: u64,
     /// The term it was proposed in.
     pub term: u64,
-    /// The proposal's token if it was proposed here and in the present term.
+    /// The proposal's token if it was proposed here and in the current term.
     pub token: Option<Token>,
-    /// What the machine gave back. `None` for a membership change.
+    /// The machine's outcome. `None` for a membership change.
     pub outcome: Option<O>,
 }
 
@@ -185,16 +185,16 @@ pub enum NotLogged {
     },
     /// Too many bytes wait for the majority, or the leadership is being handed over: try later.
     Busy,
-    /// The disk is nearly full: new commands wait until there is room.
+    /// The disk is nearly full, so new commands are refused until there is space.
     SpaceLow,
     /// The command is larger than the limit.
     TooLarge {
         /// Its size.
         bytes: usize,
-        /// The most that is taken.
+        /// The maximum size.
         limit: usize,
     },
-    /// A membership change is already on its way, or the cluster is not in a state for this one.
+    /// A membership change is in flight, or the current membership does not allow this one.
     ChangePending,
 }
 
@@ -211,7 +211,7 @@ pub struct Peer {
     pub in_snapshot: bool,
 }
 
-/// What a replica is at the moment.
+/// A replica's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Follows a leader, or waits for one.
@@ -225,11 +225,11 @@ pub enum Role {
 /// Role, leader and term of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<u64>,
-    /// The present term.
+    /// The current term.
     pub term: u64,
     /// True when this replica leads and has applied everything committed before its own term: only
     /// then may it decide by reading the machine.

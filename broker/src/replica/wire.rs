@@ -38,23 +38,23 @@ pub enum FrameError {
     /// Shorter than its head, or the checksum does not match.
     #[error("a frame is truncated or corrupt")]
     Damaged,
-    /// Of a release that speaks another form.
+    /// From a release with another frame version.
     #[error("a frame has version {0}, but this release supports version {VERSION}")]
     Version(u8),
     /// From a master of another cluster.
     #[error("a frame of another cluster arrived; check the peer addresses of this master")]
     OtherCluster,
     /// Not addressed to this replica, or from itself.
-    #[error("a frame from {from} to {to} arrived at {here}; check the peer addresses")]
+    #[error("a frame from {from} to {to} arrived at {local}; check the peer addresses")]
     Misrouted {
         /// Sender named in it.
         from: u64,
         /// Receiver named in it.
         to: u64,
         /// This replica.
-        here: u64,
+        local: u64,
     },
-    /// Whole, but not a message that may come over the network.
+    /// Intact, but not a message that peers may send.
     #[error("a frame holds {0}, which peers must not send")]
     Kind(&'static str),
 }
@@ -194,10 +194,10 @@ pub(super) fn encode_frame(cluster: &ClusterId, message: RaftMessage) -> Vec<u8>
     out
 }
 
-/// Unpacks a frame that came from the network to replica `here`.
+/// Unpacks a frame that came from the network to replica `local`.
 pub(super) fn decode_frame(
     cluster: &ClusterId,
-    here: u64,
+    local: u64,
     frame: &[u8],
 ) -> Result<RaftMessage, FrameError> {
     if frame.len() > FRAME_LIMIT {
@@ -219,8 +219,8 @@ pub(super) fn decode_frame(
     }
     let mirror = MirrorMessage::decode(body).map_err(|_| FrameError::Damaged)?;
     let (from, to) = (mirror.from, mirror.to);
-    if to != here || from == here || from == 0 {
-        return Err(FrameError::Misrouted { from, to, here });
+    if to != local || from == local || from == 0 {
+        return Err(FrameError::Misrouted { from, to, local });
     }
     let message = from_mirror(mirror)?;
     match message.get_msg_type() {
@@ -229,7 +229,7 @@ pub(super) fn decode_frame(
         | pb::MessageType::MsgUnreachable
         | pb::MessageType::MsgSnapStatus
         | pb::MessageType::MsgCheckQuorum => Err(FrameError::Kind("a local Raft message")),
-        // A follower never forwards: the caller is told who leads.
+        // Followers redirect callers and never forward proposals.
         pb::MessageType::MsgPropose => Err(FrameError::Kind("a forwarded proposal")),
         pb::MessageType::MsgReadIndex | pb::MessageType::MsgReadIndexResp => {
             Err(FrameError::Kind("a forwarded read"))
@@ -404,7 +404,7 @@ pub(super) fn has_member(conf: &RaftConfState, node: u64) -> bool {
     lists.iter().any(|list| list.contains(&node))
 }
 
-/// The membership for people and for the leader.
+/// Converts the raft crate's membership.
 pub(super) fn members(conf: &RaftConfState) -> Members {
     let mut voters = conf.get_voters().to_vec();
     let mut learners = conf.get_learners().to_vec();
@@ -431,7 +431,9 @@ pub(super) fn change(change: Change) -> RaftChange {
         Change::Promote(node) => vec![single(add, node)],
         Change::Remove(node) => vec![single(remove, node)],
         // With two changes, the raft crate enters joint consensus and leaves it automatically.
-        Change::Replace { enters, leaves } => vec![single(add, enters), single(remove, leaves)],
+        Change::Replace { promoted, removed } => {
+            vec![single(add, promoted), single(remove, removed)]
+        }
         // An empty change leaves joint consensus.
         Change::Settle => Vec::new(),
     };
@@ -494,7 +496,7 @@ pub(super) fn propose(node: u64, commands: Vec<Vec<u8>>) -> RaftMessage {
     message
 }
 
-/// Up to where a heartbeat says that the receiver's own log is committed; 0 of any other message.
+/// The commit index in a heartbeat; 0 for any other message.
 pub(super) fn committed_by(message: &RaftMessage) -> u64 {
     if message.get_msg_type() == pb::MessageType::MsgHeartbeat {
         message.commit
@@ -503,13 +505,13 @@ pub(super) fn committed_by(message: &RaftMessage) -> u64 {
     }
 }
 
-/// Bytes that the entries of an append take; none of any other message.
+/// The size of the entries in an append; 0 for any other message.
 pub(super) fn entry_bytes(message: &RaftMessage) -> u64 {
     let entries = message.entries.iter();
     entries.map(|entry| entry.data.len() as u64 + 32).sum()
 }
 
-/// True if the node belongs to one of the majorities that decide.
+/// Whether the node votes in the incoming or the outgoing configuration.
 pub(super) fn votes(conf: &RaftConfState, node: u64) -> bool {
     conf.get_voters().contains(&node) || conf.get_voters_outgoing().contains(&node)
 }
@@ -529,7 +531,7 @@ pub(super) fn point(snapshot: &RaftSnapshot) -> Applied {
     }
 }
 
-/// A snapshot without content: the content travels by itself.
+/// A snapshot without its content, which is transferred separately.
 pub(super) fn snapshot(index: u64, term: u64, conf: RaftConfState) -> RaftSnapshot {
     let mut snapshot = RaftSnapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -539,7 +541,7 @@ pub(super) fn snapshot(index: u64, term: u64, conf: RaftConfState) -> RaftSnapsh
     snapshot
 }
 
-/// An entry as the store keeps it.
+/// Converts an entry to its stored form.
 pub(super) fn to_stored(entry: &RaftEntry) -> Entry {
     let kind = match entry.get_entry_type() {
         pb::EntryType::EntryNormal => EntryKind::Command,
@@ -554,7 +556,7 @@ pub(super) fn to_stored(entry: &RaftEntry) -> Entry {
     }
 }
 
-/// An entry as the store kept it.
+/// Converts an entry from its stored form.
 pub(super) fn from_stored(stored: Entry) -> RaftEntry {
     let mut entry = RaftEntry::default();
     entry.set_entry_type(match stored.kind {
@@ -568,7 +570,7 @@ pub(super) fn from_stored(stored: Entry) -> RaftEntry {
     entry
 }
 
-/// The hard state as the store keeps it.
+/// Converts the hard state to its stored form.
 pub(super) fn hard_to_stored(hard: &RaftHardState) -> HardState {
     HardState {
         term: hard.term,
@@ -577,7 +579,7 @@ pub(super) fn hard_to_stored(hard: &RaftHardState) -> HardState {
     }
 }
 
-/// The hard state as the store kept it.
+/// Converts the hard state from its stored form.
 pub(super) fn hard_from_stored(stored: &HardState) -> RaftHardState {
     let HardState { term, vote, commit } = *stored;
     RaftHardState {

@@ -223,8 +223,8 @@ impl AdminService for Admin {
         }
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)?;
-        let answers = stream(move |sink| feed_watch(handle, feed, watch, caller, sink));
-        Ok(Response::new(answers))
+        let responses = stream(move |sink| feed_watch(handle, feed, watch, caller, sink));
+        Ok(Response::new(responses))
     }
 
     async fn set_role(
@@ -277,7 +277,7 @@ impl AdminService for Admin {
             objects::check_role_change(&caller, &change)?;
             self.plans.plan(change).await
         } else {
-            self.plans.again(&request.again).await
+            self.plans.replan(&request.again).await
         };
         let plan = Some(plan?);
         Ok(Response::new(wire::PlanRolesResponse { plan }))
@@ -310,8 +310,8 @@ impl AdminService for Admin {
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         // Poll before opening the stream, so that a follower redirects in the response itself.
         let first = watch.next(&handle, &feed).await?;
-        let answers = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));
-        Ok(Response::new(answers))
+        let responses = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));
+        Ok(Response::new(responses))
     }
 
     async fn remove_role(
@@ -588,10 +588,10 @@ impl AdminService for Admin {
         request: Request<wire::AddMasterRequest>,
     ) -> Result<Response<wire::AddMasterResponse>, Status> {
         let (caller, actor, request) = with_actor(request);
-        let seat = if request.learner { Learner } else { Voter };
+        let desired = if request.learner { Learner } else { Voter };
         let command = Command::AddMaster(AddMaster {
             address: request.address,
-            seat,
+            seat: desired,
             replaces: request.replaces,
             // The event loop, which knows the Raft members, fills this in.
             above: 0,
@@ -602,7 +602,7 @@ impl AdminService for Admin {
         let id = if let Verdict::MasterAdded { node } = verdict {
             node
         } else {
-            // Of a dry run.
+            // The verdict of a dry run.
             0
         };
         Ok(Response::new(wire::AddMasterResponse {
@@ -654,12 +654,12 @@ impl AdminService for Admin {
         request: Request<wire::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         review::confirm_admin(&self.handle, &Caller::of(&request)).await?;
-        let answers = self.saves.begin(request.into_inner().local).await;
-        answers.map(Response::new)
+        let responses = self.saves.begin(request.into_inner().local).await;
+        responses.map(Response::new)
     }
 }
 
-/// Sends roles that have changed until their reader goes away or does not keep up.
+/// Streams changed roles until the reader disconnects or falls behind.
 async fn feed_roles(
     handle: Handle,
     feed: Arc<Feed>,
@@ -675,15 +675,15 @@ async fn feed_roles(
                 return Err(status::refuse(Code::Busy, detail));
             }
         }
-        let found = tokio::select! {
-            found = watch.next(&handle, &feed) => found,
+        let update = tokio::select! {
+            update = watch.next(&handle, &feed) => update,
             () = sink.closed() => return Ok(()),
         };
-        message = found?;
+        message = update?;
     }
 }
 
-/// Sends what a watch finds until its reader goes away or does not keep up.
+/// Streams a watch until the reader disconnects or falls behind.
 async fn feed_watch(
     handle: Handle,
     feed: Arc<Feed>,
@@ -693,11 +693,11 @@ async fn feed_watch(
 ) -> Result<(), Status> {
     loop {
         let sent = watch.sent();
-        let found = tokio::select! {
-            found = watch.next(&handle, &feed) => found,
+        let update = tokio::select! {
+            update = watch.next(&handle, &feed) => update,
             () = sink.closed() => return Ok(()),
         };
-        let mut message = found?;
+        let mut message = update?;
         objects::redact(&caller, &mut message.put);
         for part in cut(message, sent) {
             match sink.send(part).await {

@@ -80,7 +80,7 @@ impl AgentService for Agents {
         drop(turn);
         let handle = self.handle.clone();
         Ok(Response::new(Box::pin(AgentStream {
-            incoming: Some(Box::pin(take_in(incoming, link, outbox, handle))),
+            incoming: Some(Box::pin(receive_messages(incoming, link, outbox, handle))),
             outgoing: reader,
         })))
     }
@@ -95,12 +95,12 @@ async fn receive_hello_with_permit<'a>(
     incoming: &mut Streaming<wire::AgentMessage>,
 ) -> Result<(wire::Hello, Option<SemaphorePermit<'a>>), Status> {
     let turn = handle.registration_permit().await;
-    let mut saying = std::pin::pin!(receive_hello(incoming));
-    if let Ok(hello) = tokio::time::timeout(HELLO_PERMIT_TIMEOUT, &mut saying).await {
+    let mut receiving = std::pin::pin!(receive_hello(incoming));
+    if let Ok(hello) = tokio::time::timeout(HELLO_PERMIT_TIMEOUT, &mut receiving).await {
         return Ok((hello?, turn));
     }
     drop(turn);
-    let hello = saying.await?;
+    let hello = receiving.await?;
     Ok((hello, handle.registration_permit().await))
 }
 
@@ -143,8 +143,8 @@ async fn receive_hello(
     }
 }
 
-/// Takes in what the agent sends until its side ends; gives the fault that ended it.
-async fn take_in(
+/// Receives the agent's messages until its side closes. Returns the error that ended it.
+async fn receive_messages(
     mut incoming: Streaming<wire::AgentMessage>,
     link: LinkId,
     outbox: Arc<AgentOutbox>,
@@ -163,7 +163,7 @@ async fn take_in(
             );
             break;
         };
-        handle.send_patiently(event).await?;
+        handle.send_with_backpressure(event).await?;
     }
     Ok(())
 }
@@ -289,11 +289,11 @@ fn read_held(runs: Vec<wire::HeldRun>, faults: &mut Faults) -> Option<Vec<HeldRu
     Some(held.into_values().collect())
 }
 
-type TakeIn = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+type ReceiveFuture = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// Both directions of one stream as one: it ends when either does, and needs no task of its own.
 struct AgentStream {
-    incoming: Option<TakeIn>,
+    incoming: Option<ReceiveFuture>,
     outgoing: Reader<AgentQueue>,
 }
 

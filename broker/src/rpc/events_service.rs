@@ -60,17 +60,17 @@ impl Events {
         }
         if let Some(ago) = request.since_ms_ago {
             let now = self.handle.read(|master| master.now().at).await?;
-            let place =
+            let cursor =
                 self.feed
                     .events_since(Span(ago), now, limit(request), request.without_tasks);
-            return Ok((0, place));
+            return Ok((0, cursor));
         }
         let from = request
             .from_revision
             .unwrap_or_else(|| self.feed.revision());
-        let place = self.feed.events_after(from, request.without_tasks);
-        let place = place.map_err(|compacted| ReadError::compacted(from, compacted))?;
-        Ok((from, place))
+        let cursor = self.feed.events_after(from, request.without_tasks);
+        let cursor = cursor.map_err(|compacted| ReadError::compacted(from, compacted))?;
+        Ok((from, cursor))
     }
 }
 
@@ -91,11 +91,11 @@ impl EventService for Events {
         request: Request<wire::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        let (from, place) = self.begin(&request).await?;
-        let reading = Reading {
+        let (from, cursor) = self.begin(&request).await?;
+        let reading = EventReader {
             handle: self.handle.clone(),
             feed: Arc::clone(&self.feed),
-            place,
+            cursor,
             sent: from,
             follow: request.follow,
             without_tasks: request.without_tasks,
@@ -106,34 +106,34 @@ impl EventService for Events {
 }
 
 /// One reader of events.
-struct Reading {
+struct EventReader {
     handle: Handle,
     feed: Arc<Feed>,
-    place: Cursor,
+    cursor: Cursor,
     sent: u64,
     follow: bool,
     without_tasks: bool,
     remaining: usize,
 }
 
-impl Reading {
+impl EventReader {
     async fn run(mut self, sink: Sink<wire::Event>) -> Result<(), Status> {
         let mut latest = self.feed.latest();
         loop {
             latest.mark_unchanged();
             let batch = self
                 .feed
-                .events(self.place, EVENTS.min(self.remaining), self.without_tasks)
+                .events(self.cursor, EVENTS.min(self.remaining), self.without_tasks)
                 .map_err(|compacted| ReadError::compacted(self.sent, compacted))?;
             let events: Vec<wire::Event> = {
                 let state = self.handle.state();
-                let names = Known {
+                let names = NameResolver {
                     state: &state,
                     feed: &self.feed,
                 };
                 let entries = batch.entries.iter();
                 entries
-                    .map(|(revision, what)| what.write(*revision, &names))
+                    .map(|(revision, entry)| entry.write(*revision, &names))
                     .collect()
             };
             for event in events {
@@ -149,7 +149,7 @@ impl Reading {
                     }
                 }
             }
-            self.place = batch.next;
+            self.cursor = batch.next;
             self.sent = self.sent.max(batch.complete);
             self.remaining -= batch.entries.len();
             if self.remaining == 0 {
@@ -175,13 +175,13 @@ impl Reading {
     }
 }
 
-/// Names as they are now, or were last.
-struct Known<'a> {
+/// Resolves ids to their current or last names.
+struct NameResolver<'a> {
     state: &'a State,
     feed: &'a Feed,
 }
 
-impl Names for Known<'_> {
+impl Names for NameResolver<'_> {
     fn node(&self, id: AgentId) -> String {
         if let Some(agent) = self.state.agent(id) {
             return agent.node_name.clone();

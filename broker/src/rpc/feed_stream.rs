@@ -18,11 +18,11 @@ pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stream of answers.
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Where a feeding task puts its messages.
+/// The sending side of a response stream.
 #[derive(Debug)]
 pub struct Sink<T> {
     sender: mpsc::Sender<Result<T, Status>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// Why a message was not taken.
@@ -30,14 +30,14 @@ pub struct Sink<T> {
 pub enum SendError {
     /// The reader has gone away.
     Gone,
-    /// The reader left a full stream alone for [`SEND_TIMEOUT`].
+    /// The stream stayed full for [`SEND_TIMEOUT`].
     Slow,
 }
 
 impl<T> Sink<T> {
     /// Sends a message, waiting a limited time for space.
     pub async fn send(&self, message: T) -> Result<(), SendError> {
-        match self.sender.send_timeout(Ok(message), self.patience).await {
+        match self.sender.send_timeout(Ok(message), self.timeout).await {
             Ok(()) => Ok(()),
             Err(mpsc::error::SendTimeoutError::Closed(_)) => Err(SendError::Gone),
             Err(mpsc::error::SendTimeoutError::Timeout(_)) => Err(SendError::Slow),
@@ -56,22 +56,22 @@ where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    patient_stream(SEND_TIMEOUT, feed)
+    stream_with_timeout(SEND_TIMEOUT, feed)
 }
 
-fn patient_stream<T, F>(patience: Duration, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
+fn stream_with_timeout<T, F>(timeout: Duration, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(CAPACITY + 1);
     // Reserve one slot, so that even a slow reader receives the final error.
-    let kept = sender.clone().try_reserve_owned();
-    let feeding = feed(Sink { sender, patience });
+    let error_slot = sender.clone().try_reserve_owned();
+    let feeding = feed(Sink { sender, timeout });
     tokio::spawn(async move {
         let end = feeding.await;
-        if let (Err(status), Ok(kept)) = (end, kept) {
-            kept.send(Err(status));
+        if let (Err(status), Ok(error_slot)) = (end, error_slot) {
+            error_slot.send(Err(status));
         }
     });
     Box::pin(ReceiverStream::new(receiver))
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_reader_gets_what_was_sent_and_then_hears_why_it_was_closed() {
+    async fn slow_reader_gets_backlog_then_error() {
         let (slow, was_slow) = tokio::sync::oneshot::channel();
         let feed = |sink: Sink<u32>| async move {
             let mut number = 0;
@@ -100,17 +100,17 @@ mod tests {
                 }
             }
         };
-        let mut stream = patient_stream(Duration::from_millis(20), feed);
+        let mut stream = stream_with_timeout(Duration::from_millis(20), feed);
         was_slow.await.expect("a stream that nobody reads is slow");
-        let mut taken = Vec::new();
+        let mut received = Vec::new();
         let mut last = None;
         while let Some(item) = stream.next().await {
             match item {
-                Ok(number) => taken.push(number),
+                Ok(number) => received.push(number),
                 Err(status) => last = Some(status.code()),
             }
         }
-        assert_eq!(taken, [0, 1, 2, 3]);
+        assert_eq!(received, [0, 1, 2, 3]);
         assert_eq!(last, Some(tonic::Code::ResourceExhausted));
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct Client {
     handle: Handle,
     sender: mete_client::Caller,
     /// Spares the later calls of a stream the state's lock. The stream ends if a right is lost.
-    own: OnceLock<FrameworkId>,
+    authorized: OnceLock<FrameworkId>,
 }
 
 impl Client {
@@ -27,7 +27,7 @@ impl Client {
         Self {
             handle,
             sender,
-            own: OnceLock::new(),
+            authorized: OnceLock::new(),
         }
     }
 
@@ -35,7 +35,7 @@ impl Client {
         let Some(rights) = self.sender.rights() else {
             return Ok(());
         };
-        if self.own.get() != Some(&id) {
+        if self.authorized.get() != Some(&id) {
             // Only the leader knows every framework. Its event loop refuses an unknown one.
             Box::pin(self.handle.wait_to_lead()).await?;
             let state = self.handle.state();
@@ -47,7 +47,7 @@ impl Client {
             }
             if let Some(framework) = state.framework(id) {
                 frameworks::check_roles(&self.sender, &framework.settings.roles)?;
-                self.own.get_or_init(|| id);
+                self.authorized.get_or_init(|| id);
             }
         }
         frameworks::check_action(&self.sender, &rights, action)

@@ -25,9 +25,9 @@ const AGENTS: u32 = 500;
 const MAX_AGENTS: u32 = 2_000;
 
 /// The number of agents that a page may have.
-pub(super) fn view_size(asked: u32) -> usize {
-    let asked = if asked == 0 { AGENTS } else { asked };
-    usize::try_from(asked.min(MAX_AGENTS)).unwrap_or(ITEMS)
+pub(super) fn view_size(requested: u32) -> usize {
+    let requested = if requested == 0 { AGENTS } else { requested };
+    usize::try_from(requested.min(MAX_AGENTS)).unwrap_or(ITEMS)
 }
 
 /// Parses a token from an earlier response; empty means none.
@@ -46,7 +46,7 @@ pub(super) fn point<T: std::str::FromStr>(
     read.map(Some)
 }
 
-/// A page of what is free, with what is known of its agents.
+/// A page of free resources, with details of their agents.
 pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
     let mut view = wire::ViewResponse {
         revision: page.revision,
@@ -91,10 +91,10 @@ pub(super) fn free(state: &State, page: Page) -> wire::ViewResponse {
 }
 
 /// The number of items that a page may have.
-pub(super) fn page_size(asked: u32) -> usize {
-    match usize::try_from(asked).unwrap_or(MAX_ITEMS) {
+pub(super) fn page_size(requested: u32) -> usize {
+    match usize::try_from(requested).unwrap_or(MAX_ITEMS) {
         0 => ITEMS,
-        asked => asked.min(MAX_ITEMS),
+        requested => requested.min(MAX_ITEMS),
     }
 }
 
@@ -111,22 +111,22 @@ pub(super) fn all_runs(
         ..wire::ReconcileResponse::default()
     };
     let mut bytes: usize = 0;
-    let wanted = |run: &&mete_state::Run| after.is_none_or(|after| run.id > *after);
+    let is_after_cursor = |run: &&mete_state::Run| after.is_none_or(|after| run.id > *after);
     let mut last: Option<&RunId> = None;
-    for run in state.runs(framework).filter(wanted) {
+    for run in state.runs(framework).filter(is_after_cursor) {
         if page.runs.len() >= size || bytes >= PAGE_BYTES {
             page.next_page_token = last.map_or_else(String::new, ToString::to_string);
             break;
         }
-        let shown = write_run_status(state, run, is_recovering);
-        bytes = bytes.saturating_add(shown.encoded_len());
-        page.runs.push(shown);
+        let status = write_run_status(state, run, is_recovering);
+        bytes = bytes.saturating_add(status.encoded_len());
+        page.runs.push(status);
         last = Some(&run.id);
     }
     page
 }
 
-/// Runs by name, each answered: `from` counts into `runs`.
+/// One result for each named run, starting at index `from` of `runs`.
 pub(super) fn named_runs(
     state: &State,
     framework: FrameworkId,
@@ -152,9 +152,9 @@ pub(super) fn named_runs(
         };
         match id.clone().map_err(Box::new).and_then(find) {
             Ok(run) => {
-                let shown = write_run_status(state, run, is_recovering);
-                bytes = bytes.saturating_add(shown.encoded_len());
-                page.runs.push(shown);
+                let status = write_run_status(state, run, is_recovering);
+                bytes = bytes.saturating_add(status.encoded_len());
+                page.runs.push(status);
             }
             Err(miss) => {
                 bytes = bytes.saturating_add(miss.encoded_len());
@@ -177,13 +177,13 @@ fn miss(state: &State, framework: FrameworkId, id: &RunId) -> wire::ReconcileMis
         ),
         None => (Code::NotFound, format!("run {id} not found")),
     };
-    let facts = ended.map(|phase| ("phase".to_owned(), phase.to_string()));
+    let metadata = ended.map(|phase| ("phase".to_owned(), phase.to_string()));
     wire::ReconcileMiss {
         run: Some(mete_proto::convert::write_run(id)),
         verdict: Some(WireVerdict {
             code: code.as_str().to_owned(),
             detail,
-            facts: facts.into_iter().collect(),
+            facts: metadata.into_iter().collect(),
         }),
     }
 }
@@ -264,7 +264,7 @@ fn token_of(key: &[u8]) -> String {
     })
 }
 
-/// The key of a page token; `None` if it is none.
+/// The key in a page token; `None` if the token is invalid.
 pub(super) fn key_of(token: &str) -> Option<Vec<u8>> {
     if !token.len().is_multiple_of(2) || !token.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_tokens_of_keys_survive_and_odd_ones_are_refused() {
+    fn key_tokens_round_trip() {
         for key in [&b""[..], b"a", &[0, 255, 16]] {
             assert_eq!(key_of(&token_of(key)).as_deref(), Some(key));
         }
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_a_size_within_its_bounds() {
+    fn page_size_is_bounded() {
         assert_eq!(
             (page_size(0), page_size(7), page_size(u32::MAX)),
             (1000, 7, 10_000)

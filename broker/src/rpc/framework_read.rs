@@ -108,15 +108,15 @@ struct Settings<'a> {
     service_address: String,
 }
 
-fn settings(given: Settings<'_>, faults: &mut Faults) -> Option<FrameworkSettings> {
-    let roles = read_roles(given.roles, At::root("roles"), faults);
-    if given.roles.is_empty() {
+fn settings(input: Settings<'_>, faults: &mut Faults) -> Option<FrameworkSettings> {
+    let roles = read_roles(input.roles, At::root("roles"), faults);
+    if input.roles.is_empty() {
         faults.add(At::root("roles"), "at least one role is needed");
     }
-    let suppressed = read_roles(given.suppressed, At::root("suppressed_roles"), faults);
-    let labels = read_labels(given.labels, At::root("labels"), faults);
+    let suppressed = read_roles(input.suppressed, At::root("suppressed_roles"), faults);
+    let labels = read_labels(input.labels, At::root("labels"), faults);
     let address = read_text(
-        given.service_address,
+        input.service_address,
         512,
         At::root("service_address"),
         faults,
@@ -124,8 +124,8 @@ fn settings(given: Settings<'_>, faults: &mut Faults) -> Option<FrameworkSetting
     Some(FrameworkSettings {
         roles: roles?,
         suppressed: suppressed?,
-        failover_timeout: given.failover_timeout,
-        plain_offers: given.plain_offers,
+        failover_timeout: input.failover_timeout,
+        plain_offers: input.plain_offers,
         labels: labels?,
         service_address: address?,
     })
@@ -408,7 +408,7 @@ pub(super) fn answer_reclaim(
     use wire::answer_reclaim_request::Answer;
     let ticket = request.ticket.parse::<TicketId>();
     let ticket = ticket.map_err(|bad| faults.add(At::root("ticket"), bad));
-    let said = match request.answer {
+    let answer = match request.answer {
         None => AnswerKind::Accept(Vec::new()),
         Some(Answer::Accept(accept)) => AnswerKind::Accept(runs(accept.runs, faults)?),
         Some(Answer::Counter(counter)) => {
@@ -432,7 +432,7 @@ pub(super) fn answer_reclaim(
     };
     Some(FrameworkAction::AnswerReclaim {
         ticket: ticket.ok()?,
-        said,
+        said: answer,
     })
 }
 
@@ -483,9 +483,9 @@ pub(super) fn store_write(request: wire::StoreWriteRequest) -> FrameworkAction {
     }
 }
 
-fn too_many(field: &str, given: usize, most: usize, faults: &mut Faults) {
+fn too_many(field: &str, count: usize, max: usize, faults: &mut Faults) {
     faults.add(
         At::root(field),
-        format_args!("has {given} items, above the limit of {most}"),
+        format_args!("has {count} items, above the limit of {max}"),
     );
 }

@@ -103,17 +103,17 @@ impl FrameworkService for Frameworks {
         let caller = Caller::of(&request);
         let principal = frameworks::principal(caller.rights().as_deref()).to_owned();
         let report_waiting = request.get_ref().report_waiting;
-        let asked = read::subscribe(request.into_inner(), principal);
-        let asked = asked.map_err(|faults| status::invalid(&faults))?;
-        caller.describe(|| format!("framework {}", asked.name));
-        frameworks::check_subscription(&self.handle.state(), &caller, &asked)?;
+        let subscription = read::subscribe(request.into_inner(), principal);
+        let subscription = subscription.map_err(|faults| status::invalid(&faults))?;
+        caller.describe(|| format!("framework {}", subscription.name));
+        frameworks::check_subscription(&self.handle.state(), &caller, &subscription)?;
         let outbox = Outbox::new(FrameworkQueue::new(OUTBOX_BYTES));
         let (stream, listener) = self.handle.new_stream();
         // Create the reader first, so that the loop learns if the caller goes away meanwhile.
         let reader = outbox.reader(listener);
         let framework = self
             .handle
-            .subscribe(stream, asked, Arc::clone(&outbox))
+            .subscribe(stream, subscription, Arc::clone(&outbox))
             .await?;
         if report_waiting {
             tokio::spawn(
@@ -167,7 +167,7 @@ impl FrameworkService for Frameworks {
     ) -> Result<Response<wire::ViewResponse>, Status> {
         let client = self.client(&request);
         let request = request.into_inner();
-        let (caller, asked) = validate(|faults| {
+        let (caller, page_request) = validate(|faults| {
             let caller = read::header(request.header, faults);
             let since = pages::point("since", &request.since, faults);
             let next = pages::point("page_token", &request.page_token, faults);
@@ -176,7 +176,7 @@ impl FrameworkService for Frameworks {
             Some((caller?, PageRequest { since, next, size }))
         })?;
         client.fence(caller).await?;
-        let page = self.of_leader(move |leader, state| leader.free_page(state, asked));
+        let page = self.of_leader(move |leader, state| leader.free_page(state, page_request));
         let page = page.await??;
         Ok(Response::new(pages::free(&self.handle.state(), page)))
     }
@@ -222,8 +222,8 @@ impl FrameworkService for Frameworks {
         let (revision, _) = client.change(request.header, (), read).await?;
         let state = self.handle.state();
         let suppressed_by_operator = id.and_then(|id| state.framework(id)).is_some_and(|it| {
-            let mut held = it.suppressed_by_operator.iter();
-            held.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
+            let mut suppressed = it.suppressed_by_operator.iter();
+            suppressed.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
         });
         Ok(Response::new(wire::ReviveResponse {
             revision,
@@ -462,7 +462,7 @@ impl FrameworkService for Frameworks {
 }
 
 impl Frameworks {
-    /// Agents that are known and not back since this leader took over.
+    /// Agents that have not reconnected since this leader was elected.
     async fn recovering(&self) -> Result<std::collections::BTreeSet<mete_model::AgentId>, Status> {
         self.of_leader(|leader, _| leader.recovering_agents().collect())
             .await
@@ -471,13 +471,13 @@ impl Frameworks {
     /// Runs a query on the leader's in-memory state.
     async fn of_leader<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&LeaderTerm, &State) -> T + Send + 'static,
+        query: impl FnOnce(&LeaderTerm, &State) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let look = |master: &crate::master::Master| {
+        let query = |master: &crate::master::Master| {
             let leader = master.leader()?;
-            Some(master.read_state(|state| look(leader, state)))
+            Some(master.read_state(|state| query(leader, state)))
         };
-        let seen = self.handle.read(look).await?;
+        let seen = self.handle.read(query).await?;
         seen.ok_or_else(|| {
             let detail = "this master lost leadership during the request; ask the new leader";
             Refusal::new(Code::NoLeader, detail).into()

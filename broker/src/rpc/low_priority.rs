@@ -56,7 +56,7 @@ where
             return Box::pin(answer);
         }
         let mut reading = JoinSet::new();
-        reading.spawn_on(whole(answer), &self.readers);
+        reading.spawn_on(buffer_response(answer), &self.readers);
         // Dropping the `JoinSet` cancels the read if the caller goes away.
         Box::pin(async move {
             let read = reading.join_next().await.and_then(Result::ok);
@@ -67,7 +67,9 @@ where
 
 /// Encodes the response here instead of on the connection's thread. An error response stays
 /// trailers-only, because some clients read the status only from that form.
-async fn whole(answer: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
+async fn buffer_response(
+    answer: impl Future<Output = Result<Response<Body>, Infallible>>,
+) -> Response<Body> {
     let Ok(answer) = answer.await;
     if answer.body().is_end_stream() {
         return answer;

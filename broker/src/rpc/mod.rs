@@ -45,7 +45,7 @@ use crate::transport;
 /// Maximum size of a gRPC message, in either direction.
 const MESSAGE_BYTES: usize = 4 << 20;
 
-/// Anybody may call the access service, so its requests are small.
+/// The access service takes unauthenticated calls, so its requests must be small.
 const ACCESS_MESSAGE_BYTES: usize = 64 << 10;
 
 /// What a master serves, as reflection lists it.
@@ -117,7 +117,7 @@ pub(crate) fn routes(
         .add_service(accounting)
         .add_service(explain)
         .add_service(events);
-    // Built with the program: tests see to it that the descriptors can be read.
+    // The descriptors are compiled in, and tests check that they decode.
     if let Err(error) = mete_proto::standard::add(&mut routes, SERVICES) {
         tracing::error!(%error, "gRPC reflection is disabled: cannot read the descriptors");
     }

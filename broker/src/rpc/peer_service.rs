@@ -19,7 +19,7 @@ use crate::transport::{Offer, PartialSnapshot, SnapshotReceiver};
 #[derive(Clone, Debug)]
 pub struct Peers {
     handle: Handle,
-    arrivals: SnapshotReceiver,
+    snapshots: SnapshotReceiver,
 }
 
 impl Peers {
@@ -27,7 +27,7 @@ impl Peers {
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self {
-            arrivals: SnapshotReceiver::new(handle.clone()),
+            snapshots: SnapshotReceiver::new(handle.clone()),
             handle,
         }
     }
@@ -36,17 +36,17 @@ impl Peers {
     async fn admit(&self, hello: Option<wire::PeerHello>) -> Result<PeerIdentity, Status> {
         let hello = hello.ok_or_else(|| status::invalid_field("hello", "is missing"))?;
         let from = hello.from;
-        let look = self.handle.read(|master| master.replica().identity());
-        let own = look.await?;
-        let node = own.node;
-        if hello.cluster[..] != own.cluster {
-            self.check_old(&hello)?;
-            let (own, other) = (uuid(&own.cluster), uuid(&hello.cluster));
+        let query = self.handle.read(|master| master.replica().identity());
+        let local = query.await?;
+        let node = local.node;
+        if hello.cluster[..] != local.cluster {
+            self.check_restored_cluster(&hello)?;
+            let (local, other) = (uuid(&local.cluster), uuid(&hello.cluster));
             return Err(status::refuse(
                 Code::Denied,
                 format!(
                     "master {from} belongs to cluster {other}, but this master belongs to \
-                     cluster {own}; check the addresses of the masters"
+                     cluster {local}; check the addresses of the masters"
                 ),
             ));
         }
@@ -60,8 +60,8 @@ impl Peers {
                 ),
             ));
         }
-        self.check_left(from)?;
-        self.check_birth(&hello)?;
+        self.check_removed(from)?;
+        self.check_store_id(&hello)?;
         Ok(PeerIdentity {
             node: from,
             address: hello.address,
@@ -72,7 +72,7 @@ impl Peers {
     }
 
     /// Rejects a master of the cluster from whose backup this one was restored.
-    fn check_old(&self, hello: &wire::PeerHello) -> Result<(), Status> {
+    fn check_restored_cluster(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let state = self.handle.state();
         let restored = state.restored();
         if restored.is_some_and(|restored| hello.cluster[..] == restored.cluster) {
@@ -89,7 +89,7 @@ impl Peers {
     }
 
     /// Rejects a master that was removed.
-    fn check_left(&self, from: u64) -> Result<(), Status> {
+    fn check_removed(&self, from: u64) -> Result<(), Status> {
         if self.handle.has_left(from) {
             return Err(status::refuse(
                 Code::MasterRemoved,
@@ -101,7 +101,7 @@ impl Peers {
 
     /// Rejects a known node id with a different store, which may have forgotten votes and
     /// acknowledgements.
-    fn check_birth(&self, hello: &wire::PeerHello) -> Result<(), Status> {
+    fn check_store_id(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let from = hello.from;
         if self.handle.state().is_another_life(from, hello.birth) {
             return Err(status::refuse(
@@ -117,21 +117,22 @@ impl Peers {
         Ok(())
     }
 
-    async fn tell(&self, event: Event) -> Result<(), Status> {
-        Ok(self.handle.send_patiently(event).await?)
+    async fn send_event(&self, event: Event) -> Result<(), Status> {
+        Ok(self.handle.send_with_backpressure(event).await?)
     }
 
-    /// Takes pieces in until the snapshot is whole; what is here is kept when the stream breaks.
+    /// Receives pieces until the snapshot is complete. If the stream breaks, they are saved for a
+    /// resume.
     async fn receive(
         &self,
-        mut arriving: PartialSnapshot,
+        mut partial: PartialSnapshot,
         incoming: &mut Streaming<wire::SnapshotMessage>,
     ) -> Result<PartialSnapshot, Status> {
-        while !arriving.is_whole() {
+        while !partial.is_complete() {
             let message = match incoming.message().await {
                 Ok(Some(message)) => message.message,
                 broken => {
-                    self.arrivals.keep(Some(arriving));
+                    self.snapshots.keep(Some(partial));
                     broken?;
                     let detail = "the stream ended before the snapshot was complete; send the rest";
                     return Err(status::refuse(Code::Busy, detail));
@@ -144,10 +145,10 @@ impl Peers {
                 ));
             };
             let content = piece.content.to_vec();
-            let written = self.arrivals.write(arriving, content, piece.checksum);
-            arriving = written.await?;
+            let written = self.snapshots.write(partial, content, piece.checksum);
+            partial = written.await?;
         }
-        Ok(arriving)
+        Ok(partial)
     }
 }
 
@@ -202,27 +203,28 @@ impl PeerService for Peers {
             let fault = "the first message of the stream must be a hello";
             return Err(status::invalid_field("hello", fault));
         };
-        let facts = self.admit(Some(hello)).await?;
-        let from = facts.node;
-        self.tell(Event::Peer(PeerEvent::Hello(facts))).await?;
-        let mut known = None;
+        let identity = self.admit(Some(hello)).await?;
+        let from = identity.node;
+        self.send_event(Event::Peer(PeerEvent::Hello(identity)))
+            .await?;
+        let mut last_health = None;
         while let Some(message) = incoming.message().await? {
             match message.message {
                 Some(Message::Frames(frames)) => {
-                    self.check_left(from)?;
+                    self.check_removed(from)?;
                     let health = read_health(frames.health.unwrap_or_default());
-                    if known.replace(health) != Some(health) {
+                    if last_health.replace(health) != Some(health) {
                         let event = PeerEvent::Health { from, health };
-                        self.tell(Event::Peer(event)).await?;
+                        self.send_event(Event::Peer(event)).await?;
                     }
                     let frames = frames.frames.iter().map(|frame| frame.to_vec()).collect();
-                    self.tell(Event::Peer(PeerEvent::Frames { from, frames }))
+                    self.send_event(Event::Peer(PeerEvent::Frames { from, frames }))
                         .await?;
                 }
                 Some(Message::Hello(_)) => {
                     return Err(status::invalid_field("hello", "was sent twice"));
                 }
-                // Of a newer master; this release does not know it.
+                // An unknown message from a newer master.
                 None => {}
             }
         }
@@ -235,7 +237,7 @@ impl PeerService for Peers {
     ) -> Result<Response<wire::SnapshotWanted>, Status> {
         let offer = request.into_inner();
         self.admit(offer.hello.clone()).await?;
-        let offset = self.arrivals.here(&read_offer(offer)).await?;
+        let offset = self.snapshots.received_bytes(&read_offer(offer)).await?;
         Ok(Response::new(wire::SnapshotWanted { offset }))
     }
 
@@ -249,9 +251,9 @@ impl PeerService for Peers {
             return Err(status::invalid_field("offer", "must be the first message"));
         };
         self.admit(offer.hello.clone()).await?;
-        let arriving = self.arrivals.begin(read_offer(offer)).await?;
-        let arriving = self.receive(arriving, &mut incoming).await?;
-        self.arrivals.finish(arriving).await?;
+        let partial = self.snapshots.begin(read_offer(offer)).await?;
+        let partial = self.receive(partial, &mut incoming).await?;
+        self.snapshots.finish(partial).await?;
         Ok(Response::new(wire::SnapshotTaken {}))
     }
 }

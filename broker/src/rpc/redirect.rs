@@ -18,7 +18,7 @@ pub const LEADER_TERM: &str = "leader-term";
 /// `NOT_LEADER`: the leader of `term` listens at `leader_address`.
 #[must_use]
 pub fn not_leader(leader_address: &str, term: u64) -> Status {
-    let mut status = status::with_facts(
+    let mut status = status::with_metadata(
         Code::NotLeader,
         format!("this master is not the leader; the leader of term {term} is {leader_address}"),
         &[
@@ -30,21 +30,21 @@ pub fn not_leader(leader_address: &str, term: u64) -> Status {
     status
 }
 
-/// `NO_LEADER`: nobody led during the time the call was held.
+/// `NO_LEADER`: no leader was elected while the call waited.
 #[must_use]
-pub fn no_leader(held: Duration, term: u64) -> Status {
-    status::with_facts(
+pub fn no_leader(waited: Duration, term: u64) -> Status {
+    status::with_metadata(
         Code::NoLeader,
         format!(
             "no leader was elected (term {term}) within {} ms; try again",
-            held.as_millis()
+            waited.as_millis()
         ),
         &[("leader_term", term.to_string())],
     )
 }
 
 fn note(metadata: &mut MetadataMap, leader_address: &str, term: u64) {
-    // An address that cannot be a header value still stands in the details.
+    // An address that is not a valid header value still appears in the details.
     if let Ok(address) = MetadataValue::try_from(leader_address) {
         metadata.insert(LEADER_ADDRESS, address);
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redirect_says_where_to_go_in_details_and_in_metadata() {
+    fn leader_appears_in_details_and_metadata() {
         let status = not_leader("m2:7443", 41);
         let info = status.get_details_error_info().expect("an error info");
         assert_eq!(info.reason, "NOT_LEADER");
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn an_odd_address_does_not_break_the_answer() {
+    fn invalid_header_address_is_tolerated() {
         let status = not_leader("m2\n7443", 1);
         assert!(status.metadata().get(LEADER_ADDRESS).is_none());
         let status = no_leader(Duration::from_secs(2), 7);

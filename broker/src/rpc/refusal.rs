@@ -16,10 +16,10 @@ impl From<Refusal> for Status {
                 redirect::not_leader(address, *term)
             }
             (_, Code::Busy) => {
-                let again_in = refusal
+                let retry_in = refusal
                     .retry_after
                     .map_or(Duration::from_secs(1), Duration::from);
-                status::busy(&refusal.rejection.detail, again_in)
+                status::busy(&refusal.rejection.detail, retry_in)
             }
             _ => status::from_rejection(&refusal.rejection),
         }
@@ -30,22 +30,22 @@ impl From<ReadError> for Status {
     fn from(problem: ReadError) -> Self {
         match problem {
             ReadError::Refused(refusal) => refusal.into(),
-            ReadError::Compacted { asked, oldest } => status::with_facts(
+            ReadError::Compacted { requested, oldest } => status::with_metadata(
                 Code::Compacted,
                 format!(
-                    "changes after revision {asked} were compacted, and the oldest revision to \
+                    "changes after revision {requested} were compacted, and the oldest revision to \
                      watch from is {oldest}; list again and watch from the list's revision"
                 ),
                 &[("oldest_revision", oldest.to_string())],
             ),
-            ReadError::Slow { resume } => status::with_facts(
+            ReadError::Slow { resume } => status::with_metadata(
                 Code::Busy,
                 format!("this watch fell behind and was closed; resume from revision {resume}"),
                 &[("resume_revision", resume.to_string())],
             ),
             ReadError::Ambiguous { name, candidates } => {
                 let list = candidates.join(", ");
-                status::with_facts(
+                status::with_metadata(
                     Code::Ambiguous,
                     format!("'{name}' matches {list}; give more of the name"),
                     &[("candidates", list.clone())],

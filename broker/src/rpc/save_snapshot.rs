@@ -21,24 +21,24 @@ use crate::admin::list;
 use crate::backup::{self, StateCopy};
 use crate::handle::Handle;
 
-/// Backups that are read at the same time.
+/// Maximum number of concurrent backups.
 const MAX_CONCURRENT: usize = 2;
 
 /// Bytes of a message.
 const PIECE: usize = 1 << 20;
 
-/// What makes backups, and how many at a time.
+/// Streams backups and limits their concurrency.
 #[derive(Clone, Debug)]
 pub(super) struct Saves {
     handle: Handle,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Saves {
     pub(super) fn new(handle: Handle) -> Self {
         Self {
             handle,
-            places: Arc::new(Semaphore::new(MAX_CONCURRENT)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT)),
         }
     }
 
@@ -48,7 +48,7 @@ impl Saves {
         &self,
         local: bool,
     ) -> Result<Answers<wire::SaveSnapshotResponse>, Status> {
-        let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| {
             let detail =
                 format!("this master is already sending {MAX_CONCURRENT} backups; try again");
             status::refuse(Code::Busy, detail)
@@ -56,17 +56,17 @@ impl Saves {
         if !local {
             list::read_barrier(&self.handle).await?;
         }
-        let taken = self.handle.read(StateCopy::of).await?;
-        if taken.is_empty() {
+        let copy = self.handle.read(StateCopy::of).await?;
+        if copy.is_empty() {
             let detail = "this master has not received the cluster's state yet; ask another master";
             return Err(status::refuse(Code::NotFound, detail));
         }
-        Ok(stream(move |sink| send(taken, sink, place)))
+        Ok(stream(move |sink| send(copy, sink, permit)))
     }
 }
 
-fn head_of(taken: &StateCopy) -> wire::SnapshotHead {
-    let head = &taken.head;
+fn head_of(copy: &StateCopy) -> wire::SnapshotHead {
+    let head = &copy.head;
     wire::SnapshotHead {
         cluster_id: uuid::Uuid::from_bytes(head.cluster).to_string(),
         index: head.index,
@@ -76,20 +76,20 @@ fn head_of(taken: &StateCopy) -> wire::SnapshotHead {
         taken_ms: head.taken.0,
         master: head.node,
         leads: head.led,
-        behind: taken.behind,
-        leader_heard_ms: taken.leader_heard.filter(|_| !head.led),
+        behind: copy.behind,
+        leader_heard_ms: copy.leader_contact_ms.filter(|_| !head.led),
     }
 }
 
 async fn send(
-    taken: StateCopy,
+    copy: StateCopy,
     sink: Sink<wire::SaveSnapshotResponse>,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> Result<(), Status> {
     let runtime = Runtime::current();
     let sending = tokio::task::spawn_blocking(move || {
-        // Kept until the copy is gone.
-        let _place = place;
+        // Hold the permit until the copy is dropped.
+        let _permit = permit;
         let mut pieces = Pieces {
             sink,
             runtime,
@@ -97,8 +97,8 @@ async fn send(
             bytes: 0,
             checksum: 0,
         };
-        pieces.send(Message::Head(head_of(&taken)))?;
-        let digest = taken.write(&mut pieces)?;
+        pieces.send(Message::Head(head_of(&copy)))?;
+        let digest = copy.write(&mut pieces)?;
         pieces.flush()?;
         pieces.send(Message::End(wire::SnapshotEnd {
             bytes: pieces.bytes,
@@ -107,7 +107,7 @@ async fn send(
         }))
     });
     match sending.await {
-        // Whoever has gone away asks for no reason.
+        // A client that has disconnected needs no error.
         Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(status::refuse(
             Code::Busy,
             "the client read the backup too slowly; start again",
@@ -146,13 +146,13 @@ impl Pieces {
 
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = PIECE.saturating_sub(self.piece.len());
-        let taken = bytes.get(..room).unwrap_or(bytes);
-        self.piece.extend_from_slice(taken);
+        let space = PIECE.saturating_sub(self.piece.len());
+        let accepted = bytes.get(..space).unwrap_or(bytes);
+        self.piece.extend_from_slice(accepted);
         if self.piece.len() >= PIECE {
             self.flush()?;
         }
-        Ok(taken.len())
+        Ok(accepted.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -19,7 +19,7 @@ pub const DOMAIN: &str = "mete";
 /// Longest text of a status in bytes.
 const MAX_TEXT_LEN: usize = 1500;
 
-/// Bytes that all field violations or facts together may take.
+/// The size limit for all field violations or metadata together.
 const MAX_DETAILS_LEN: usize = 3000;
 
 /// The gRPC status of each code that a call may end with; all others are `FAILED_PRECONDITION`.
@@ -72,22 +72,22 @@ pub fn retry_after(code: Code) -> Option<Duration> {
     Some(Duration::from_millis(milliseconds))
 }
 
-/// A refusal with a code and a sentence.
+/// A refusal with a code and a message.
 #[must_use]
 pub fn refuse(code: Code, detail: impl AsRef<str>) -> Status {
-    with_facts(code, detail, &[])
+    with_metadata(code, detail, &[])
 }
 
-/// A refusal with facts for programs beside the sentence.
+/// A refusal with machine-readable metadata.
 #[must_use]
-pub fn with_facts(code: Code, detail: impl AsRef<str>, facts: &[(&str, String)]) -> Status {
-    build(code, detail.as_ref(), facts, &[], 0, retry_after(code))
+pub fn with_metadata(code: Code, detail: impl AsRef<str>, metadata: &[(&str, String)]) -> Status {
+    build(code, detail.as_ref(), metadata, &[], 0, retry_after(code))
 }
 
 /// `BUSY` with a retry delay.
 #[must_use]
-pub fn busy(detail: impl AsRef<str>, again_in: Duration) -> Status {
-    build(Code::Busy, detail.as_ref(), &[], &[], 0, Some(again_in))
+pub fn busy(detail: impl AsRef<str>, retry_in: Duration) -> Status {
+    build(Code::Busy, detail.as_ref(), &[], &[], 0, Some(retry_in))
 }
 
 /// The status for a rejection by the state machine or by the leader's preflight check.
@@ -127,40 +127,40 @@ pub fn invalid_field(field: &str, fault: impl Into<String>) -> Status {
 fn build(
     code: Code,
     detail: &str,
-    facts: &[(&str, String)],
+    pairs: &[(&str, String)],
     fields: &[FieldFault],
     more_fields: usize,
-    again_in: Option<Duration>,
+    retry_in: Option<Duration>,
 ) -> Status {
     let mut details = ErrorDetails::new();
-    let mut room = MAX_DETAILS_LEN;
+    let mut budget = MAX_DETAILS_LEN;
     let mut metadata = HashMap::new();
-    for (name, value) in facts {
-        let value = cut(value, room.min(MAX_TEXT_LEN));
-        room = room.saturating_sub(name.len() + value.len());
+    for (name, value) in pairs {
+        let value = truncate(value, budget.min(MAX_TEXT_LEN));
+        budget = budget.saturating_sub(name.len() + value.len());
         metadata.insert((*name).to_owned(), value);
     }
     details.set_error_info(code.as_str(), DOMAIN, metadata);
-    if let Some(again_in) = again_in {
-        details.set_retry_info(Some(again_in));
+    if let Some(retry_in) = retry_in {
+        details.set_retry_info(Some(retry_in));
     }
-    add_fields(&mut details, fields, more_fields, room);
-    Status::with_error_details(grpc_code(code), cut(detail, MAX_TEXT_LEN), details)
+    add_fields(&mut details, fields, more_fields, budget);
+    Status::with_error_details(grpc_code(code), truncate(detail, MAX_TEXT_LEN), details)
 }
 
 fn add_fields(
     details: &mut ErrorDetails,
     fields: &[FieldFault],
     more_fields: usize,
-    mut room: usize,
+    mut budget: usize,
 ) {
     let mut left = fields.len();
     for field in fields {
         let size = field.field.len() + field.fault.len() + 8;
-        if size > room {
+        if size > budget {
             break;
         }
-        room -= size;
+        budget -= size;
         left -= 1;
         details.add_bad_request_violation(&field.field, &field.fault);
     }
@@ -170,8 +170,8 @@ fn add_fields(
     }
 }
 
-/// `text` cut at a character's border to at most `longest` bytes, and marked as cut.
-fn cut(text: &str, longest: usize) -> String {
+/// Truncates `text` at a character boundary to at most `longest` bytes, and marks the cut.
+fn truncate(text: &str, longest: usize) -> String {
     if text.len() <= longest {
         return text.to_owned();
     }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_travels_as_the_reason_of_the_status() {
+    fn code_becomes_status_reason() {
         for code in Code::ALL.iter().filter(|code| **code != Code::Ok) {
             let status = refuse(*code, "why");
             let info = status.get_details_error_info().expect("always there");
@@ -200,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn waiting_is_advised_exactly_where_the_code_is_retryable() {
+    fn only_retryable_codes_have_delay() {
         for code in Code::ALL.iter().filter(|code| code.part() == Part::Answer) {
             assert_eq!(retry_after(*code).is_some(), code.is_retryable(), "{code}");
         }
     }
 
     #[test]
-    fn all_wrong_fields_are_named_and_a_flood_is_counted() {
+    fn field_violations_are_capped() {
         let mut faults = Faults::new();
         faults.add(At::root("role"), "must not be empty");
         faults.add(At::root("count"), "0 is not within 1 to 100000");
@@ -235,17 +235,17 @@ mod tests {
             .expect("fields")
             .field_violations;
         let last = fields.last().expect("a last one");
-        let kept = fields.len() - 1;
+        let listed = fields.len() - 1;
         assert_eq!(
             last.description,
-            format!("and {} more fields", 100_002 - kept)
+            format!("and {} more fields", 100_002 - listed)
         );
     }
 
     #[test]
-    fn text_is_cut_between_characters() {
-        assert_eq!(cut("äöü", 6), "äöü");
-        assert_eq!(cut("äöüäöü", 8), "äö…");
+    fn truncation_respects_char_boundaries() {
+        assert_eq!(truncate("äöü", 6), "äöü");
+        assert_eq!(truncate("äöüäöü", 8), "äö…");
         assert!(refuse(Code::Denied, "ä".repeat(10_000)).message().len() <= MAX_TEXT_LEN);
     }
 }

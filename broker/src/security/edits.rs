@@ -25,8 +25,8 @@ const PUBLIC_KEY_BYTES: usize = 65;
 
 type Writes = Result<Vec<AccessWrite>, Refusal>;
 
-fn ensure(holds: bool, fault: &str) -> Result<(), Refusal> {
-    holds
+fn ensure(condition: bool, fault: &str) -> Result<(), Refusal> {
+    condition
         .then_some(())
         .ok_or_else(|| Refusal::new(Code::Invalid, fault))
 }
@@ -130,7 +130,7 @@ fn check_profile(profile: &Profile) -> Result<(), Refusal> {
 
 /// A change in words, for the audit log and for errors.
 pub(crate) fn describe(change: &Change) -> String {
-    let words = |it: &Grant| {
+    let grant_text = |it: &Grant| {
         let scope = if it.role.is_empty() {
             "the cluster".to_owned()
         } else {
@@ -139,8 +139,8 @@ pub(crate) fn describe(change: &Change) -> String {
         format!("the rank {} of {} in {scope}", rank_word(it.rank()), it.to)
     };
     match change {
-        Change::Grant(grant) => format!("grant {}", words(grant)),
-        Change::Revoke(grant) => format!("revoke {}", words(grant)),
+        Change::Grant(grant) => format!("grant {}", grant_text(grant)),
+        Change::Revoke(grant) => format!("revoke {}", grant_text(grant)),
         Change::CreateToken(token) => {
             let profile = token.profile.clone().unwrap_or_default();
             format!(

@@ -67,14 +67,14 @@ pub(crate) fn check_roles(caller: &Caller, roles: &[RolePath]) -> Result<(), Sta
 pub(crate) fn check_subscription(
     state: &State,
     caller: &Caller,
-    asked: &SubscribeRequest,
+    request: &SubscribeRequest,
 ) -> Result<(), Status> {
     let Some(rights) = caller.rights() else {
         return Ok(());
     };
     let SubscribeRequest {
         principal, name, ..
-    } = asked;
+    } = request;
     let is_new = rights.daemon.is_none() && state.framework_of_name(principal, name).is_none();
     let is_taken = || {
         !state
@@ -97,7 +97,7 @@ pub(crate) fn check_subscription(
     } else if is_new && count() >= MAX_FRAMEWORKS_PER_USER {
         "a user has at most 16 frameworks; remove one with mete framework rm"
     } else {
-        return check_roles(caller, &asked.settings.roles);
+        return check_roles(caller, &request.settings.roles);
     };
     Err(caller.deny(&format!("subscribe as '{name}'"), why))
 }

@@ -1,4 +1,4 @@
-//! What a secure master runs beside its services: the guard, and the socket for local users.
+//! The extra parts of a secure master: the guard, and the socket for local users.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,7 +27,7 @@ pub(crate) struct Host {
     socket: Socket,
     handle: Handle,
     /// The address at which this machine reaches its own master.
-    own: String,
+    local_address: String,
 }
 
 /// The masters' addresses.
@@ -68,13 +68,13 @@ impl Host {
             let next = "copy security/ca.pem and security/ca-key.pem from another master, or use a backup's key: mete master secure --from FILE";
             return Err(RunError::new(Code::StateDirectory, detail, next));
         }
-        let (Some(home), Some(authority), Some(mut own)) =
+        let (Some(home), Some(authority), Some(mut local_address)) =
             (home, authority, listeners.first().copied())
         else {
             return Ok(None);
         };
-        if own.ip().is_unspecified() {
-            own.set_ip(Ipv4Addr::LOCALHOST.into());
+        if local_address.ip().is_unspecified() {
+            local_address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         files::make_tree_private(home).map_err(failed)?;
         let credentials = Credentials::in_directory(home);
@@ -82,8 +82,8 @@ impl Host {
         let host = Self {
             guard: Guard::with_reviewer(credentials.clone(), Arc::new(FromState(handle.clone()))),
             registry: Arc::new(Registry::new(authority, home, handle.clone())),
-            socket: Socket::bind(&format!("master-{own}")).map_err(failed)?,
-            own: own.to_string(),
+            socket: Socket::bind(&format!("master-{local_address}")).map_err(failed)?,
+            local_address: local_address.to_string(),
             credentials,
             handle,
         };
@@ -96,8 +96,8 @@ impl Host {
 
     fn learn_masters(&self) {
         let mut all = masters(&self.handle);
-        all.retain(|it| *it != self.own);
-        all.insert(0, self.own.clone());
+        all.retain(|it| *it != self.local_address);
+        all.insert(0, self.local_address.clone());
         self.credentials.learn_masters(&all);
     }
 

@@ -8,15 +8,15 @@ pub const LOCAL: &str = "local";
 /// Metadata entry in which a command line names the person behind it, for the audit.
 pub const ACTOR: &str = "mete-actor";
 
-/// Longest name of an actor that is kept, in bytes.
+/// Maximum length of an actor's name, in bytes.
 const MAX_ACTOR_LEN: usize = 128;
 
 /// The person behind an operator's call, as the client names them. Shown in events, never trusted.
 #[must_use]
 pub fn actor(metadata: &MetadataMap) -> String {
-    let named = metadata.get(ACTOR).and_then(|value| value.to_str().ok());
-    let named = named.map(str::trim).filter(|name| !name.is_empty());
-    let mut actor = named.unwrap_or(LOCAL).to_owned();
+    let claimed = metadata.get(ACTOR).and_then(|value| value.to_str().ok());
+    let claimed = claimed.map(str::trim).filter(|name| !name.is_empty());
+    let mut actor = claimed.unwrap_or(LOCAL).to_owned();
     actor.truncate(actor.floor_char_boundary(MAX_ACTOR_LEN));
     actor
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_actor_is_what_the_client_says_cut_to_size() {
+    fn actor_name_is_truncated() {
         let mut metadata = MetadataMap::new();
         assert_eq!(actor(&metadata), LOCAL);
         let long = "x".repeat(1000).parse().expect("ascii");

@@ -39,7 +39,7 @@ impl Registry {
         edit: impl FnOnce(&State) -> Result<(T, Vec<AccessWrite>), Refusal>,
     ) -> Result<T, Refusal> {
         self.handle.call(Request::ReadPoint).await?;
-        let _alone = self.writing.lock().await;
+        let _guard = self.writing.lock().await;
         if self.handle.state().access(AUTHORITY).is_empty() {
             self.bootstrap().await?;
         }

@@ -92,7 +92,7 @@ fn grant(to: &str, rank: Rank, role: &str) -> Grant {
 }
 
 #[test]
-fn a_token_enrols_one_key_once_and_does_not_undo_its_removal() {
+fn token_enrols_one_key_once() {
     let (mut world, kind) = (World::new(), MemberKind::Agent);
     world.token(kind);
     assert!(
@@ -133,7 +133,7 @@ fn a_token_enrols_one_key_once_and_does_not_undo_its_removal() {
 }
 
 #[test]
-fn a_host_vouches_only_for_what_its_kind_allows() {
+fn host_vouches_within_its_kind() {
     let mut world = World::new();
     let [master, login, agent] =
         [MemberKind::Master, MemberKind::Login, MemberKind::Agent].map(|kind| {
@@ -183,7 +183,7 @@ fn grant_of(spec: TaskSpec) -> FrameworkAction {
 }
 
 #[test]
-fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
+fn framework_limits_launch_user_and_trust() {
     let launch = |run_as: &[&str], user: &str| {
         let run_as: Vec<String> = run_as.iter().map(|it| (*it).to_owned()).collect();
         let daemon = (!run_as.is_empty()).then(|| Profile {
@@ -226,7 +226,7 @@ fn a_launch_gets_only_the_user_and_the_trust_that_its_framework_may_give() {
 }
 
 #[test]
-fn only_a_privileged_framework_enters_pods_and_reports_cordons() {
+fn pods_and_cordons_need_privilege() {
     for privileged in [false, true] {
         let rights = Rights {
             daemon: Some(Profile {
@@ -257,7 +257,7 @@ fn only_a_privileged_framework_enters_pods_and_reports_cordons() {
 }
 
 #[test]
-fn the_operator_of_a_subtree_only_divides_it() {
+fn subtree_operator_only_divides_quota() {
     let grants = vec![grant("user:u1", Rank::Operator, "ml")];
     let caller = Caller::with_rights(Rights {
         grants,

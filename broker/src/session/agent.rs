@@ -18,20 +18,20 @@ pub type AgentOutbox = Outbox<AgentQueue>;
 pub struct AgentQueue {
     waiting: VecDeque<(Message, usize)>,
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
     lagging: bool,
     drained: bool,
     ended: bool,
 }
 
 impl AgentQueue {
-    /// An empty queue for at most `most_bytes`.
+    /// An empty queue for at most `max_bytes`.
     #[must_use]
-    pub fn new(most_bytes: usize) -> Self {
+    pub fn new(max_bytes: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
             bytes: 0,
-            most_bytes,
+            max_bytes,
             lagging: false,
             drained: false,
             ended: false,
@@ -58,7 +58,7 @@ impl AgentQueue {
         }
         let bytes = message.encoded_len();
         // A message larger than the whole limit still goes into an empty queue.
-        if !self.waiting.is_empty() && self.bytes.saturating_add(bytes) > self.most_bytes {
+        if !self.waiting.is_empty() && self.bytes.saturating_add(bytes) > self.max_bytes {
             self.lagging = true;
             return false;
         }
@@ -85,7 +85,7 @@ impl AgentQueue {
         self.ended
     }
 
-    /// Bytes that wait.
+    /// The queued bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_what_is_owed_and_says_once_when_it_is_empty_again() {
+    fn full_queue_drops_then_reports_drain() {
         let mut queue = AgentQueue::new(1000);
         assert!(queue.push(kills(5)));
         assert!(!queue.push(kills(5)), "no room for the second");
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_above_the_limit_goes_alone() {
+    fn oversized_message_enters_empty_queue() {
         let mut queue = AgentQueue::new(100);
         assert!(queue.push(kills(50)));
         assert!(!queue.push(Message::Beacon(MasterBeacon {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_the_last_thing_the_agent_hears() {
+    fn end_is_last_message() {
         let mut queue = AgentQueue::new(1000);
         queue.push(kills(1));
         queue.end(Redirect {

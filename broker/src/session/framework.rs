@@ -30,9 +30,9 @@ pub trait Source: Send + std::fmt::Debug {
 pub enum Step {
     /// The next event.
     Event(Box<Event>),
-    /// More work is needed for it.
+    /// The next event needs more steps.
     Working,
-    /// There is none any more.
+    /// The source is exhausted.
     Done,
 }
 
@@ -44,12 +44,12 @@ pub struct FrameworkQueue {
     /// Why the stream ends.
     last: Option<Event>,
     /// Offers, rescinds, heartbeats.
-    soft: VecDeque<TransientEvent>,
+    transient: VecDeque<TransientEvent>,
     /// Statuses and agents' changes, in order of revision.
-    firm: VecDeque<DurableEvent>,
-    /// Bytes of `soft` and `firm`.
+    durable: VecDeque<DurableEvent>,
+    /// Bytes of `transient` and `durable`.
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
     /// A status or an agent change was dropped and has not been resent yet.
     lagging: bool,
     drained: bool,
@@ -74,9 +74,9 @@ struct DurableEvent {
 /// The result of queueing an event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Put {
-    /// It waits for the reader; false = dropped.
+    /// Whether the event was queued rather than dropped.
     pub queued: bool,
-    /// Offers that were dropped to make room, never seen by the framework: take them back.
+    /// Undelivered offers that were dropped to free space. The caller must rescind them.
     pub dropped_offers: Vec<OfferId>,
 }
 
@@ -97,16 +97,16 @@ impl Put {
 }
 
 impl FrameworkQueue {
-    /// An empty queue for at most `most_bytes`.
+    /// An empty queue for at most `max_bytes`.
     #[must_use]
-    pub fn new(most_bytes: usize) -> Self {
+    pub fn new(max_bytes: usize) -> Self {
         Self {
             sources: VecDeque::new(),
             last: None,
-            soft: VecDeque::new(),
-            firm: VecDeque::new(),
+            transient: VecDeque::new(),
+            durable: VecDeque::new(),
             bytes: 0,
-            most_bytes,
+            max_bytes,
             lagging: false,
             drained: false,
             ended: false,
@@ -120,36 +120,36 @@ impl FrameworkQueue {
         }
     }
 
-    /// Queues offers; without room they are dropped and named.
+    /// Queues offers. If the queue is full, drops them and returns their ids.
     pub fn push_offers(&mut self, offers: Offers, ids: Vec<OfferId>) -> Put {
-        let event = soft_event(event::Event::Offers(offers));
+        let event = transient_event(event::Event::Offers(offers));
         let bytes = event.encoded_len();
-        if self.ended || self.lagging || self.bytes.saturating_add(bytes) > self.most_bytes {
+        if self.ended || self.lagging || self.bytes.saturating_add(bytes) > self.max_bytes {
             return Put {
                 queued: false,
                 dropped_offers: ids,
             };
         }
-        self.push_soft(event, bytes, ids);
+        self.push_transient(event, bytes, ids);
         Put::queued()
     }
 
-    /// Queues a rescind. Without room it is dropped: every offer lapses by itself.
+    /// Queues a rescind. If the queue is full it is dropped, since every offer expires anyway.
     pub fn push_rescinded(&mut self, rescinded: Rescinded) {
-        let event = soft_event(event::Event::Rescinded(rescinded));
+        let event = transient_event(event::Event::Rescinded(rescinded));
         let bytes = event.encoded_len();
-        if !self.ended && self.bytes.saturating_add(bytes) <= self.most_bytes {
-            self.push_soft(event, bytes, Vec::new());
+        if !self.ended && self.bytes.saturating_add(bytes) <= self.max_bytes {
+            self.push_transient(event, bytes, Vec::new());
         }
     }
 
     /// Whether this many bytes fit without delaying or displacing much else.
     #[must_use]
-    pub fn has_room(&self, bytes: usize) -> bool {
-        !self.ended && self.bytes.saturating_add(bytes) <= self.most_bytes / 2
+    pub fn has_space(&self, bytes: usize) -> bool {
+        !self.ended && self.bytes.saturating_add(bytes) <= self.max_bytes / 2
     }
 
-    /// Queues changed waiting reasons. They are never dropped, so ask [`Self::has_room`] first.
+    /// Queues changed waiting reasons. They are never dropped, so ask [`Self::has_space`] first.
     pub fn push_waiting(&mut self, waiting: Vec<ClaimWaiting>) {
         if !waiting.is_empty() {
             let event = Event {
@@ -157,44 +157,45 @@ impl FrameworkQueue {
                 ..Event::default()
             };
             let bytes = event.encoded_len();
-            self.push_soft(event, bytes, Vec::new());
+            self.push_transient(event, bytes, Vec::new());
         }
     }
 
-    /// Queues a heartbeat in the place of one that still waits.
+    /// Queues a heartbeat, replacing one that is still queued.
     pub fn push_heartbeat(&mut self, heartbeat: Heartbeat) {
         if self.ended {
             return;
         }
-        let is_heartbeat =
-            |soft: &TransientEvent| matches!(soft.event.event, Some(event::Event::Heartbeat(_)));
-        if let Some(at) = self.soft.iter().position(is_heartbeat)
-            && let Some(old) = self.soft.remove(at)
+        let is_heartbeat = |transient: &TransientEvent| {
+            matches!(transient.event.event, Some(event::Event::Heartbeat(_)))
+        };
+        if let Some(at) = self.transient.iter().position(is_heartbeat)
+            && let Some(old) = self.transient.remove(at)
         {
             self.bytes = self.bytes.saturating_sub(old.bytes);
         }
-        let event = soft_event(event::Event::Heartbeat(heartbeat));
+        let event = transient_event(event::Event::Heartbeat(heartbeat));
         let bytes = event.encoded_len();
-        self.push_soft(event, bytes, Vec::new());
+        self.push_transient(event, bytes, Vec::new());
     }
 
     /// Queues a status or an agent change. `mergeable` names the run of a non-terminal status.
-    pub fn push_firm(&mut self, event: Event, mergeable: Option<RunId>) -> Put {
+    pub fn push_durable(&mut self, event: Event, mergeable: Option<RunId>) -> Put {
         if self.ended || self.lagging {
             return Put::dropped();
         }
         let bytes = event.encoded_len();
         let mut dropped_offers = Vec::new();
-        if self.bytes.saturating_add(bytes) > self.most_bytes {
+        if self.bytes.saturating_add(bytes) > self.max_bytes {
             self.merge();
         }
-        if self.bytes.saturating_add(bytes) > self.most_bytes {
+        if self.bytes.saturating_add(bytes) > self.max_bytes {
             dropped_offers = self.drop_offers();
         }
-        let fits = self.bytes.saturating_add(bytes) <= self.most_bytes || self.firm.is_empty();
+        let fits = self.bytes.saturating_add(bytes) <= self.max_bytes || self.durable.is_empty();
         if fits {
             self.bytes = self.bytes.saturating_add(bytes);
-            self.firm.push_back(DurableEvent {
+            self.durable.push_back(DurableEvent {
                 event,
                 bytes,
                 mergeable,
@@ -221,27 +222,27 @@ impl FrameworkQueue {
             return;
         }
         self.close();
-        self.last = Some(soft_event(event::Event::Moved(last)));
+        self.last = Some(transient_event(event::Event::Moved(last)));
     }
 
     /// Ends the stream without a final event.
     pub fn close(&mut self) {
         self.sources.clear();
-        self.soft.clear();
-        self.firm.clear();
+        self.transient.clear();
+        self.durable.clear();
         self.bytes = 0;
         self.ended = true;
     }
 
-    /// Bytes that wait; sources have none yet.
+    /// The queued bytes. Sources count as zero.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    fn push_soft(&mut self, event: Event, bytes: usize, offers: Vec<OfferId>) {
+    fn push_transient(&mut self, event: Event, bytes: usize, offers: Vec<OfferId>) {
         self.bytes = self.bytes.saturating_add(bytes);
-        self.soft.push_back(TransientEvent {
+        self.transient.push_back(TransientEvent {
             event,
             bytes,
             offers,
@@ -252,8 +253,8 @@ impl FrameworkQueue {
     fn merge(&mut self) {
         let mut last: BTreeMap<RunId, usize> = BTreeMap::new();
         let mut merged: BTreeMap<RunId, ()> = BTreeMap::new();
-        for (at, firm) in self.firm.iter().enumerate() {
-            if let Some(run) = &firm.mergeable
+        for (at, durable) in self.durable.iter().enumerate() {
+            if let Some(run) = &durable.mergeable
                 && last.insert(run.clone(), at).is_some()
             {
                 merged.insert(run.clone(), ());
@@ -262,8 +263,8 @@ impl FrameworkQueue {
         if merged.is_empty() {
             return;
         }
-        let firm = std::mem::take(&mut self.firm);
-        for (at, mut entry) in firm.into_iter().enumerate() {
+        let durable = std::mem::take(&mut self.durable);
+        for (at, mut entry) in durable.into_iter().enumerate() {
             if let Some(run) = &entry.mergeable
                 && merged.contains_key(run)
             {
@@ -277,16 +278,16 @@ impl FrameworkQueue {
                 entry.bytes = entry.event.encoded_len();
                 self.bytes = self.bytes.saturating_add(entry.bytes);
             }
-            self.firm.push_back(entry);
+            self.durable.push_back(entry);
         }
     }
 
     fn drop_offers(&mut self) -> Vec<OfferId> {
         let mut dropped = Vec::new();
-        let soft = std::mem::take(&mut self.soft);
-        for entry in soft {
+        let transient = std::mem::take(&mut self.transient);
+        for entry in transient {
             if entry.offers.is_empty() {
-                self.soft.push_back(entry);
+                self.transient.push_back(entry);
             } else {
                 self.bytes = self.bytes.saturating_sub(entry.bytes);
                 dropped.extend(entry.offers);
@@ -296,7 +297,7 @@ impl FrameworkQueue {
     }
 }
 
-fn soft_event(event: event::Event) -> Event {
+fn transient_event(event: event::Event) -> Event {
     Event {
         revision: 0,
         waiting: Vec::new(),
@@ -319,16 +320,16 @@ impl Queue for FrameworkQueue {
         if let Some(last) = self.last.take() {
             return Popped::Item(Ok(last));
         }
-        if let Some(soft) = self.soft.pop_front() {
-            self.bytes = self.bytes.saturating_sub(soft.bytes);
-            return Popped::Item(Ok(soft.event));
+        if let Some(transient) = self.transient.pop_front() {
+            self.bytes = self.bytes.saturating_sub(transient.bytes);
+            return Popped::Item(Ok(transient.event));
         }
-        if let Some(firm) = self.firm.pop_front() {
-            self.bytes = self.bytes.saturating_sub(firm.bytes);
-            if self.firm.is_empty() && self.lagging {
+        if let Some(durable) = self.durable.pop_front() {
+            self.bytes = self.bytes.saturating_sub(durable.bytes);
+            if self.durable.is_empty() && self.lagging {
                 self.drained = true;
             }
-            return Popped::Item(Ok(firm.event));
+            return Popped::Item(Ok(durable.event));
         }
         if self.ended {
             Popped::End

@@ -10,12 +10,12 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 use tokio_stream::Stream;
 
-/// Steps towards an item before other tasks of the thread have their turn.
+/// Steps of work on one item before yielding to other tasks.
 const MAX_STEPS_PER_POLL: usize = 16;
 
-/// What waits inside an outbox, and in which order it leaves.
+/// The queue inside an outbox, which decides the order of delivery.
 pub trait Queue: Send {
-    /// What leaves.
+    /// The message type.
     type Item: Send;
 
     /// The next item, or why there is none.
@@ -30,22 +30,22 @@ pub trait Queue: Send {
 pub enum Popped<T> {
     /// Send this.
     Item(T),
-    /// The next item is not whole yet; ask again at once.
+    /// The next item is incomplete; poll again at once.
     Soon,
     /// Nothing at the moment.
     Empty,
-    /// Nothing ever again: the stream ends.
+    /// The stream has ended.
     End,
 }
 
 /// The loop's side of a stream.
 #[derive(Debug)]
 pub struct Outbox<Q> {
-    inside: Mutex<Inside<Q>>,
+    inner: Mutex<Inner<Q>>,
 }
 
 #[derive(Debug)]
-struct Inside<Q> {
+struct Inner<Q> {
     queue: Q,
     reader: Option<Waker>,
     closed: bool,
@@ -64,7 +64,7 @@ impl<Q: Queue> Outbox<Q> {
     #[must_use]
     pub fn new(queue: Q) -> Arc<Self> {
         Arc::new(Self {
-            inside: Mutex::new(Inside {
+            inner: Mutex::new(Inner {
                 queue,
                 reader: None,
                 closed: false,
@@ -72,22 +72,22 @@ impl<Q: Queue> Outbox<Q> {
         })
     }
 
-    /// Puts something in (or looks at the queue) and wakes the reader.
+    /// Runs `put` on the queue and wakes the reader.
     pub fn put<T>(&self, put: impl FnOnce(&mut Q) -> T) -> T {
-        let mut inside = self.inside.lock();
-        let given = put(&mut inside.queue);
-        let reader = inside.reader.take();
-        drop(inside);
+        let mut inner = self.inner.lock();
+        let result = put(&mut inner.queue);
+        let reader = inner.reader.take();
+        drop(inner);
         if let Some(reader) = reader {
             reader.wake();
         }
-        given
+        result
     }
 
     /// True when the reader has gone.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.inside.lock().closed
+        self.inner.lock().closed
     }
 
     /// The reader's side. At most one per outbox.
@@ -117,19 +117,19 @@ impl<Q: Queue> Stream for Reader<Q> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         for _ in 0..MAX_STEPS_PER_POLL {
-            let mut inside = self.outbox.inside.lock();
-            let popped = inside.queue.pop();
-            let drained = inside.queue.take_drained();
+            let mut inner = self.outbox.inner.lock();
+            let popped = inner.queue.pop();
+            let drained = inner.queue.take_drained();
             if matches!(popped, Popped::Empty) {
-                inside.reader = Some(context.waker().clone());
+                inner.reader = Some(context.waker().clone());
             }
-            drop(inside);
+            drop(inner);
             if drained {
                 self.listener.drained();
             }
             match popped {
                 Popped::Item(item) => return Poll::Ready(Some(item)),
-                // Between two steps the loop may put something in.
+                // The event loop may add items between two steps.
                 Popped::Soon => {}
                 Popped::Empty => return Poll::Pending,
                 Popped::End => return Poll::Ready(None),
@@ -142,7 +142,7 @@ impl<Q: Queue> Stream for Reader<Q> {
 
 impl<Q: Queue> Drop for Reader<Q> {
     fn drop(&mut self) {
-        self.outbox.inside.lock().closed = true;
+        self.outbox.inner.lock().closed = true;
         self.listener.closed();
     }
 }

@@ -13,7 +13,7 @@ use crate::store::{Applied, ClusterId, Entry, EntryKind, HardState, Manifest};
 /// The newest form of records that this release writes and reads.
 pub const FORMAT: u8 = 1;
 
-/// The most bytes one value has, frame and checksum included.
+/// The maximum size of a value, including its header and checksum.
 pub const VALUE_LIMIT: usize = 7_000;
 
 const CHUNK: u8 = 0;
@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = STAMP_BYTES + 8 + 4 + CRC_BYTES;
 /// index, piece, last, term, kind
 const PIECE_BYTES: usize = STAMP_BYTES + 8 + 4 + 1 + 8 + 1 + CRC_BYTES;
 /// The content bytes of an entry that one piece takes.
-const PIECE_ROOM: usize = VALUE_LIMIT - PIECE_BYTES;
+const PIECE_CAPACITY: usize = VALUE_LIMIT - PIECE_BYTES;
 
 /// A record's key.
 pub type Key = Vec<u8>;
@@ -74,7 +74,7 @@ pub struct Stamp {
     pub flushed: u64,
 }
 
-/// A record read again.
+/// A decoded record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
     /// Whole entries, in order.
@@ -114,22 +114,22 @@ pub enum RecordError {
     /// It belongs to another cluster.
     #[error("another cluster wrote it")]
     Cluster,
-    /// Lengths or tags make no sense although the checksum holds.
+    /// The checksum matches, but lengths or tags are invalid.
     #[error("malformed record")]
     Form,
 }
 
 /// Encodes as many of `entries` as fit into one value. At least one must fit, see [`fits_alone`].
-/// Gives the value and how many entries it holds.
+/// Returns the value and how many entries it holds.
 #[must_use]
 pub fn encode_chunk(stamp: &Stamp, entries: &[Entry]) -> (Vec<u8>, usize) {
-    let mut room = VALUE_LIMIT - CHUNK_BYTES;
+    let mut capacity = VALUE_LIMIT - CHUNK_BYTES;
     let mut count = 0_usize;
     for entry in entries {
-        let Some(left) = room.checked_sub(ENTRY_BYTES + entry.data.len()) else {
+        let Some(left) = capacity.checked_sub(ENTRY_BYTES + entry.data.len()) else {
             break;
         };
-        room = left;
+        capacity = left;
         count += 1;
     }
     let first = entries.first().map_or(0, |entry| entry.index);
@@ -154,7 +154,7 @@ pub fn fits_alone(entry: &Entry) -> bool {
 /// Encodes one large entry as pieces, first piece first, each with its key.
 #[must_use]
 pub fn encode_pieces(stamp: &Stamp, entry: &Entry) -> Vec<(Key, Vec<u8>)> {
-    let parts: Vec<&[u8]> = entry.data.chunks(PIECE_ROOM).collect();
+    let parts: Vec<&[u8]> = entry.data.chunks(PIECE_CAPACITY).collect();
     let last = parts.len().saturating_sub(1);
     let mut records = Vec::with_capacity(parts.len());
     for (position, part) in parts.into_iter().enumerate() {
@@ -266,7 +266,7 @@ pub fn encode_meta(key: &[u8], body: &[u8]) -> Vec<u8> {
     seal(key, out)
 }
 
-/// Gives a meta value's body back.
+/// Returns the body of a meta value.
 ///
 /// # Errors
 /// [`RecordError`] when it was not written under this key by a known release.
@@ -326,7 +326,7 @@ fn seal(key: &[u8], mut out: Vec<u8>) -> Vec<u8> {
     out
 }
 
-/// Checks checksum and version; gives a reader behind the version byte.
+/// Verifies the checksum and the version, and returns a reader positioned after the version.
 fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<Reader<'a>, RecordError> {
     let (body, crc) = value
         .split_last_chunk::<CRC_BYTES>()

@@ -10,12 +10,12 @@ use crate::store::{
     SnapshotSource,
 };
 
-/// One act on a store.
+/// One operation on a store.
 #[derive(Debug, Clone)]
-pub(super) enum Act {
-    /// Append entries of these sizes, replacing the last `back` ones that no snapshot holds.
+pub(super) enum Action {
+    /// Append entries of these sizes, replacing the last `overwrite` ones that no snapshot holds.
     Append {
-        back: u64,
+        overwrite: u64,
         sizes: Vec<usize>,
         new_term: bool,
     },
@@ -29,13 +29,13 @@ pub(super) enum Act {
     Trim { keep: u64 },
     /// Receive a snapshot this far above the end.
     Install { above_end: u64, bytes: usize },
-    /// Housekeeping.
+    /// Compact.
     Tidy,
     /// Close and open again.
     Restart,
 }
 
-pub(super) fn act() -> impl Strategy<Value = Act> {
+pub(super) fn action() -> impl Strategy<Value = Action> {
     // Around the size of a value, and far above it.
     let size = prop_oneof![
         6 => 0..300_usize,
@@ -44,24 +44,24 @@ pub(super) fn act() -> impl Strategy<Value = Act> {
     ];
     prop_oneof![
         8 => (0..4_u64, prop::collection::vec(size, 1..40), any::<bool>())
-            .prop_map(|(back, sizes, new_term)| Act::Append { back, sizes, new_term }),
-        2 => (1..4_u64).prop_map(Act::Vote),
-        2 => Just(Act::SaveApplied),
+            .prop_map(|(overwrite, sizes, new_term)| Action::Append { overwrite, sizes, new_term }),
+        2 => (1..4_u64).prop_map(Action::Vote),
+        2 => Just(Action::SaveApplied),
         2 => (0..30_u64, 0..3_000_000_usize)
-            .prop_map(|(below_end, bytes)| Act::Snapshot { below_end, bytes }),
-        2 => (0..20_u64).prop_map(|keep| Act::Trim { keep }),
+            .prop_map(|(below_end, bytes)| Action::Snapshot { below_end, bytes }),
+        2 => (0..20_u64).prop_map(|keep| Action::Trim { keep }),
         1 => (1..50_u64, 0..2_000_usize)
-            .prop_map(|(above_end, bytes)| Act::Install { above_end, bytes }),
-        2 => Just(Act::Tidy),
-        2 => Just(Act::Restart),
+            .prop_map(|(above_end, bytes)| Action::Install { above_end, bytes }),
+        2 => Just(Action::Tidy),
+        2 => Just(Action::Restart),
     ]
 }
 
-pub(super) fn life() -> impl Strategy<Value = Vec<Act>> {
-    prop::collection::vec(act(), 1..40)
+pub(super) fn scenario() -> impl Strategy<Value = Vec<Action>> {
+    prop::collection::vec(action(), 1..40)
 }
 
-/// What a store must know.
+/// The expected contents of a store.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Model {
     hard: HardState,
@@ -69,7 +69,7 @@ pub(super) struct Model {
     manifest: Option<(Manifest, Vec<u8>)>,
     entries: Vec<Entry>,
     /// Entries below this may or may not be there.
-    first_kept: u64,
+    first_retained: u64,
     marker: u8,
 }
 
@@ -94,29 +94,29 @@ impl Model {
         }
     }
 
-    /// Does the act on the store and on the model.
-    pub(super) fn act(&mut self, store: &mut dyn LogStore, act: &Act) {
+    /// Applies the action to the store and to the model.
+    pub(super) fn action(&mut self, store: &mut dyn LogStore, action: &Action) {
         self.marker = self.marker.wrapping_add(1);
-        match act {
-            Act::Append {
-                back,
+        match action {
+            Action::Append {
+                overwrite,
                 sizes,
                 new_term,
             } => {
-                self.append(store, *back, sizes, *new_term);
+                self.append(store, *overwrite, sizes, *new_term);
             }
-            Act::Vote(node) => {
+            Action::Vote(node) => {
                 self.hard.term += 1;
                 self.hard.vote = *node;
                 store.append(&[], &self.hard).expect("a sound disk");
             }
-            Act::SaveApplied => {
+            Action::SaveApplied => {
                 let at = self.at(self.last());
                 self.hard.commit = self.hard.commit.max(at.index);
                 store.save_applied(&self.hard, &at).expect("a sound disk");
                 self.applied = Some(at);
             }
-            Act::Snapshot { below_end, bytes } => {
+            Action::Snapshot { below_end, bytes } => {
                 let index = self.last().saturating_sub(*below_end);
                 if index <= self.base() {
                     return;
@@ -125,12 +125,12 @@ impl Model {
                 store.publish_snapshot(&manifest).expect("a sound disk");
                 self.manifest = Some((manifest, content));
             }
-            Act::Trim { keep } => {
-                let first_kept = self.base().saturating_sub(*keep) + 1;
-                store.trim(first_kept).expect("a sound disk");
-                self.first_kept = self.first_kept.max(first_kept);
+            Action::Trim { keep } => {
+                let first_retained = self.base().saturating_sub(*keep) + 1;
+                store.trim(first_retained).expect("a sound disk");
+                self.first_retained = self.first_retained.max(first_retained);
             }
-            Act::Install { above_end, bytes } => {
+            Action::Install { above_end, bytes } => {
                 let (manifest, content) = self.write(store, self.last() + above_end, *bytes);
                 self.hard.commit = manifest.at.index;
                 store
@@ -140,20 +140,26 @@ impl Model {
                 self.applied = Some(manifest.at.clone());
                 self.manifest = Some((manifest, content));
             }
-            Act::Tidy => {
-                let setback = store.tidy().expect("a sound disk");
-                assert!(setback.is_none(), "{setback:?}");
+            Action::Tidy => {
+                let error = store.tidy().expect("a sound disk");
+                assert!(error.is_none(), "{error:?}");
             }
-            Act::Restart => {}
+            Action::Restart => {}
         }
     }
 
-    fn append(&mut self, store: &mut dyn LogStore, back: u64, sizes: &[usize], new_term: bool) {
+    fn append(
+        &mut self,
+        store: &mut dyn LogStore,
+        overwrite: u64,
+        sizes: &[usize],
+        new_term: bool,
+    ) {
         let floor = self
             .base()
             .max(self.applied.as_ref().map_or(0, |at| at.index));
         let floor = floor.max(self.hard.commit);
-        let first = self.last().saturating_sub(back).max(floor) + 1;
+        let first = self.last().saturating_sub(overwrite).max(floor) + 1;
         self.hard.term += u64::from(new_term || first <= self.last() || self.hard.term == 0);
         let (term, marker) = (self.hard.term, self.marker);
         let kinds = [EntryKind::Command, EntryKind::Change, EntryKind::ChangeV2];
@@ -185,7 +191,7 @@ impl Model {
         )
     }
 
-    /// Holds what a store found at its start against the model.
+    /// Compares what a store loaded at startup with the model.
     pub(super) fn check(&self, loaded: &Loaded) {
         let applied = self.applied.as_ref().map_or(0, |applied| applied.index);
         let commit = self.hard.commit.max(self.base()).max(applied);
@@ -206,14 +212,14 @@ impl Model {
             self.manifest.as_ref().map(|(manifest, _)| manifest)
         );
         assert_eq!(loaded.cut_from, None);
-        let needed = |entry: &&Entry| entry.index >= self.first_kept;
+        let needed = |entry: &&Entry| entry.index >= self.first_retained;
         let expected: Vec<&Entry> = self.entries.iter().filter(needed).collect();
         let found: Vec<&Entry> = loaded.entries.iter().filter(needed).collect();
         assert_eq!(found, expected);
         for entry in loaded
             .entries
             .iter()
-            .filter(|entry| entry.index < self.first_kept)
+            .filter(|entry| entry.index < self.first_retained)
         {
             assert!(
                 self.entries.contains(entry),
@@ -238,15 +244,18 @@ impl Model {
 }
 
 /// Runs one test case. `open` opens the store, and creates it on the first call.
-pub(super) fn live<S: LogStore>(acts: &[Act], mut open: impl FnMut() -> Result<S, OpenError>) {
+pub(super) fn live<S: LogStore>(
+    actions: &[Action],
+    mut open: impl FnMut() -> Result<S, OpenError>,
+) {
     let mut model = Model::default();
     let mut store = open().expect("an empty place becomes a store");
     store
         .take_loaded()
         .expect("a fresh store has not been asked yet");
-    for act in acts.iter().chain([&Act::Restart]) {
-        model.act(&mut store, act);
-        if matches!(act, Act::Restart) {
+    for action in actions.iter().chain([&Action::Restart]) {
+        model.action(&mut store, action);
+        if matches!(action, Action::Restart) {
             store.close().expect("a sound disk");
             drop(store);
             store = open().expect("a sound store opens again");

@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use crate::store::flush_mark;
 
-/// Why a store was not opened. The process ends with this sentence; nothing was changed on disk.
+/// Why a store was not opened. The process exits with this message; the disk is unchanged.
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// The directory does not exist and was not to be made.
@@ -29,7 +29,7 @@ pub enum OpenError {
     Foreign {
         /// The store's directory.
         dir: PathBuf,
-        /// The first thing in it that a store does not have.
+        /// The first entry that does not belong to a store.
         found: String,
     },
     /// A store is there already, but the caller wanted a new one.
@@ -62,9 +62,9 @@ pub enum OpenError {
     Identity {
         /// The store's directory.
         dir: PathBuf,
-        /// What it is.
+        /// The actual identity.
         found: String,
-        /// What it should be.
+        /// The expected identity.
         expected: String,
     },
     /// A release after this one wrote it.
@@ -94,7 +94,7 @@ pub enum OpenError {
         dir: PathBuf,
         /// The check that failed.
         what: String,
-        /// The last index that could be read without a doubt, if that is known.
+        /// The last index known to be intact, if any.
         last_good: Option<u64>,
         /// sled's own error, if sled found the damage.
         #[source]
@@ -142,9 +142,9 @@ pub enum OpenError {
     /// An I/O error.
     #[error("cannot {action} {path}; check that this user may read and write there")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file.
         path: PathBuf,
         /// The cause.
         #[source]
@@ -180,11 +180,11 @@ fn reach(last_good: Option<u64>) -> String {
 }
 
 impl OpenError {
-    /// Damage of which nothing more is known.
-    pub(super) fn damaged(dir: &Path, what: impl Into<String>) -> Self {
+    /// Corruption without further details.
+    pub(super) fn damaged(dir: &Path, detail: impl Into<String>) -> Self {
         Self::Damaged {
             dir: dir.to_owned(),
-            what: what.into(),
+            what: detail.into(),
             last_good: None,
             detail: None,
         }
@@ -205,9 +205,9 @@ impl OpenError {
 #[derive(Debug, Error)]
 #[error("cannot {action} {path}")]
 pub struct MaintenanceError {
-    /// What was tried.
+    /// The operation that failed.
     pub action: &'static str,
-    /// With which file or directory.
+    /// The file or directory.
     pub path: PathBuf,
     /// The cause.
     #[source]
@@ -225,29 +225,29 @@ impl MaintenanceError {
         }
     }
 
-    /// There is too little room to begin, or to go on.
-    pub(super) fn no_room(action: &'static str, path: &Path, free: u64, wanted: u64) -> Self {
-        Self::io(action, path)(no_room(free, wanted))
+    /// There is too little disk space to start or continue.
+    pub(super) fn no_space(action: &'static str, path: &Path, free: u64, needed: u64) -> Self {
+        Self::io(action, path)(no_space(free, needed))
     }
 }
 
 /// The error for a write that would use the space reserved for the log.
-pub(super) fn no_room(free: u64, wanted: u64) -> io::Error {
-    let what = format!(
-        "{free} bytes are free there and {wanted} are needed, including the log's reserve; free \
+pub(super) fn no_space(free: u64, needed: u64) -> io::Error {
+    let detail = format!(
+        "{free} bytes are free there and {needed} are needed, including the log's reserve; free \
          space there"
     );
-    io::Error::new(io::ErrorKind::StorageFull, what)
+    io::Error::new(io::ErrorKind::StorageFull, detail)
 }
 
 impl From<MaintenanceError> for Fault {
     /// For bootstrapping, where a failed snapshot is fatal.
-    fn from(setback: MaintenanceError) -> Self {
+    fn from(error: MaintenanceError) -> Self {
         let MaintenanceError {
             action,
             path,
             source,
-        } = setback;
+        } = error;
         Self::Io {
             action,
             path,
@@ -266,9 +266,9 @@ pub enum Fault {
          start"
     )]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file.
         path: PathBuf,
         /// The cause.
         #[source]
@@ -282,10 +282,10 @@ pub enum Fault {
     Log {
         /// The generation's directory.
         dir: PathBuf,
-        /// What the storage said.
+        /// The storage engine's message.
         what: String,
     },
-    /// A snapshot does not hold what its manifest says.
+    /// A snapshot does not match its manifest.
     #[error(
         "cannot read the snapshot {file}: {what}; this master's disk cannot be trusted, so \
          restore it from a backup or rejoin under a new node id"

@@ -25,8 +25,7 @@ pub(super) const NAME: &str = "FLUSHED";
 const SLOT_BYTES: usize = 12;
 /// The text that an operator writes into the file to accept the log unverified.
 pub(super) const ACCEPT: &str = "accept the log as it is";
-/// Slots in sectors of their own, also where a sector has 4 KiB: a torn write of one leaves the
-/// other alone.
+/// Each slot has its own sector, even with 4 KiB sectors, so a torn write affects only one.
 const SLOT_STRIDE: u64 = 4096;
 /// The second slot's offset in older releases, used while the file is too short for the current
 /// one.
@@ -74,13 +73,13 @@ impl FlushMark {
         })
     }
 
-    /// Opens the mark. `newest` says what it holds; 0 if nothing, see [`look`].
+    /// Opens the mark. `newest` is 0 if it has no valid slot; see [`inspect`].
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(NAME);
         let bytes = fs::read(&path).map_err(OpenError::io("read", &path))?;
         let slots = slots(&bytes);
         let newest = slots.iter().flatten().max().copied().unwrap_or(0);
-        // Never over the only slot that holds.
+        // Never overwrite the only valid slot.
         let slot = u64::from(slots.first().copied().flatten() == Some(newest));
         let opened = OpenOptions::new().write(true).open(&path);
         let file = opened.map_err(OpenError::io("open", &path))?;
@@ -97,7 +96,7 @@ impl FlushMark {
         self.newest
     }
 
-    /// Notes that the record with this sequence, and all before it, are flushed.
+    /// Records that the record with this sequence, and all before it, are flushed.
     pub(super) fn note(&mut self, sequence: u64) -> Result<(), Fault> {
         if sequence == self.newest {
             return Ok(());
@@ -117,7 +116,7 @@ fn seal(sequence: u64) -> Vec<u8> {
 }
 
 /// Reads the file without opening it for writing.
-pub(super) fn look(dir: &Path) -> Result<Found, OpenError> {
+pub(super) fn inspect(dir: &Path) -> Result<Found, OpenError> {
     let path = dir.join(NAME);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
@@ -131,7 +130,7 @@ pub(super) fn look(dir: &Path) -> Result<Found, OpenError> {
     Ok(newest.map_or(Found::Damaged, Found::Noted))
 }
 
-/// What each slot holds; a damaged one holds nothing.
+/// The sequence in each slot; `None` if the slot is corrupt.
 fn slots(bytes: &[u8]) -> Vec<Option<u64>> {
     let sequence = |slot: &[u8]| {
         let slot = slot.get(..SLOT_BYTES)?;
@@ -153,10 +152,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_note_is_read_again_and_a_torn_one_falls_back_to_the_one_before() {
+    fn torn_slot_falls_back_to_previous() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut mark = FlushMark::create(dir.path(), 0).expect("room");
-        assert_eq!(look(dir.path()).expect("it is there"), Found::Noted(0));
+        assert_eq!(inspect(dir.path()).expect("it is there"), Found::Noted(0));
         for sequence in [7, 8, 9] {
             mark.note(sequence).expect("room");
         }
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_that_holds_is_never_the_one_that_is_written() {
+    fn only_valid_slot_is_not_overwritten() {
         for torn in [0, SLOT_STRIDE] {
             let dir = tempfile::tempdir().expect("a temporary directory");
             let mut mark = FlushMark::create(dir.path(), 7).expect("room");
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_with_its_slots_where_they_were_before_is_read_and_goes_on() {
+    fn old_slot_layout_is_supported() {
         for (first, second) in [(7, 8), (9, 8)] {
             let dir = tempfile::tempdir().expect("a temporary directory");
             let mut former = seal(first);
@@ -199,28 +198,31 @@ mod tests {
             former.extend(seal(second));
             fs::write(dir.path().join(NAME), former).expect("room");
             let newest = first.max(second);
-            assert_eq!(look(dir.path()).expect("it is there"), Found::Noted(newest));
+            assert_eq!(
+                inspect(dir.path()).expect("it is there"),
+                Found::Noted(newest)
+            );
             let mut mark = FlushMark::open(dir.path()).expect("it is there");
             for sequence in 10..14 {
                 mark.note(sequence).expect("room");
                 let noted = Found::Noted(sequence);
-                assert_eq!(look(dir.path()).expect("it is there"), noted);
+                assert_eq!(inspect(dir.path()).expect("it is there"), noted);
             }
         }
     }
 
     #[test]
-    fn a_note_that_is_gone_or_holds_nothing_is_told_apart_from_one_of_zero() {
+    fn missing_or_corrupt_mark_is_not_zero() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let look = || look(dir.path()).expect("readable");
-        assert_eq!(look(), Found::Missing);
+        let inspect = || inspect(dir.path()).expect("readable");
+        assert_eq!(inspect(), Found::Missing);
         for damaged in [[].as_slice(), &[0; 600], b"accept", &[0xff; 12]] {
             fs::write(dir.path().join(NAME), damaged).expect("room");
-            assert_eq!(look(), Found::Damaged, "{damaged:?}");
+            assert_eq!(inspect(), Found::Damaged, "{damaged:?}");
         }
         fs::write(dir.path().join(NAME), format!("{ACCEPT}\n")).expect("room");
-        assert_eq!(look(), Found::Accepted);
+        assert_eq!(inspect(), Found::Accepted);
         FlushMark::create(dir.path(), 12).expect("room");
-        assert_eq!(look(), Found::Noted(12));
+        assert_eq!(inspect(), Found::Noted(12));
     }
 }

@@ -22,7 +22,7 @@ const SNAPSHOT: &str = "snap-";
 const PART: &str = ".part-";
 const QUARANTINE: &str = "quarantine-";
 
-/// What was found where a store should be.
+/// The contents of a store's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
     /// Nothing, or an unfinished bootstrap.
@@ -50,8 +50,8 @@ pub fn snapshot_name(index: u64, origin: Origin) -> String {
 /// The name of a partially received snapshot. The full length and digest identify it for a resume.
 #[must_use]
 pub fn part_name(index: u64, bytes: u64, digest: u64) -> String {
-    let whole = snapshot_name(index, Origin::Received);
-    format!("{whole}{PART}{bytes}-{digest:016x}")
+    let full_name = snapshot_name(index, Origin::Received);
+    format!("{full_name}{PART}{bytes}-{digest:016x}")
 }
 
 fn index_of(snapshot: &str) -> Option<u64> {
@@ -61,11 +61,11 @@ fn index_of(snapshot: &str) -> Option<u64> {
 
 /// The index of a snapshot of which that file is a part.
 fn part_of(name: &str) -> Option<u64> {
-    name.split_once(PART).and_then(|(whole, _)| index_of(whole))
+    name.split_once(PART)
+        .and_then(|(full_name, _)| index_of(full_name))
 }
 
-/// Deletes what has arrived of snapshots up to `index`. What cannot be deleted now is deleted with
-/// the next.
+/// Deletes partial snapshots up to `index`. Failed deletions are retried on the next call.
 pub fn drop_parts(dir: &Path, index: u64) {
     for (name, path) in entries(dir).unwrap_or_default() {
         if part_of(&name).is_some_and(|of| of <= index)
@@ -76,12 +76,12 @@ pub fn drop_parts(dir: &Path, index: u64) {
     }
 }
 
-/// Looks what is in `dir` without opening the log, and changes nothing.
+/// Inspects `dir` without opening the log or changing anything.
 ///
 /// # Errors
 /// [`OpenError::Foreign`] for anything that no store has, [`OpenError::Damaged`] if generations are
 /// there but CURRENT is not, [`OpenError::Io`].
-pub fn look(dir: &Path) -> Result<Found, OpenError> {
+pub fn inspect(dir: &Path) -> Result<Found, OpenError> {
     let listing = match fs::read_dir(dir) {
         Ok(listing) => listing,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
@@ -95,7 +95,7 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         let name = entry.map_err(OpenError::io("list", dir))?.file_name();
         let name = name.to_string_lossy();
         // The directory may be the root of a file system.
-        if !is_ours(&name) && name != "lost+found" {
+        if !is_store_file(&name) && name != "lost+found" {
             return Err(foreign(dir, &name));
         }
         generations += u32::from(name.starts_with(GENERATION));
@@ -105,8 +105,8 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         Ok(text) => {
             let number = parse_current(dir, &String::from_utf8_lossy(&text))?;
             if !generation_path(dir, number).is_dir() {
-                let what = format!("CURRENT names generation {number}, which is missing");
-                return Err(OpenError::damaged(dir, what));
+                let detail = format!("CURRENT names generation {number}, which is missing");
+                return Err(OpenError::damaged(dir, detail));
             }
             Ok(Found::Generation(number))
         }
@@ -115,8 +115,8 @@ pub fn look(dir: &Path) -> Result<Found, OpenError> {
         }
         Err(_) if generations == 0 || dir.join(FOUNDING).exists() => Ok(Found::Nothing),
         Err(_) => {
-            let what = "CURRENT is missing, but generation directories exist";
-            Err(OpenError::damaged(dir, what))
+            let detail = "CURRENT is missing, but generation directories exist";
+            Err(OpenError::damaged(dir, detail))
         }
     }
 }
@@ -149,7 +149,7 @@ fn foreign(dir: &Path, found: &str) -> OpenError {
     }
 }
 
-fn is_ours(name: &str) -> bool {
+fn is_store_file(name: &str) -> bool {
     let exact = [
         CURRENT,
         CURRENT_NEW,
@@ -169,14 +169,14 @@ fn parse_current(dir: &Path, text: &str) -> Result<u64, OpenError> {
         .strip_prefix(GENERATION)
         .and_then(|digits| digits.parse().ok());
     number.ok_or_else(|| {
-        let what = format!("CURRENT contains {text:?}, which is not a generation name");
-        OpenError::damaged(dir, what)
+        let detail = format!("CURRENT contains {text:?}, which is not a generation name");
+        OpenError::damaged(dir, detail)
     })
 }
 
 /// Deletes the remains of an unfinished bootstrap.
 ///
-/// Call it under the lock only, and only when [`look`] found nothing.
+/// Call it under the lock only, and only when [`inspect`] found nothing.
 pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
     for (name, path) in entries(dir).map_err(OpenError::io("list", dir))? {
         if name.starts_with(GENERATION) {
@@ -189,14 +189,14 @@ pub fn clear_unfinished(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Marks the directory as a store that is being made.
-pub fn begin_founding(dir: &Path) -> Result<(), OpenError> {
+pub fn begin_bootstrap(dir: &Path) -> Result<(), OpenError> {
     let mark = dir.join(FOUNDING);
     File::create(&mark).map_err(OpenError::io("create", &mark))?;
     sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
 /// Finishes a bootstrap; the store exists from here on.
-pub fn end_founding(dir: &Path, generation: u64) -> Result<(), OpenError> {
+pub fn end_bootstrap(dir: &Path, generation: u64) -> Result<(), OpenError> {
     set_current(dir, generation).map_err(OpenError::io("write CURRENT in", dir))?;
     let mark = dir.join(FOUNDING);
     fs::remove_file(&mark).map_err(OpenError::io("remove", &mark))
@@ -208,7 +208,7 @@ pub fn set_current(dir: &Path, generation: u64) -> io::Result<()> {
     switch_current(dir)
 }
 
-/// The first half: writes what CURRENT will say, and changes nothing.
+/// The first half: writes the new CURRENT under a temporary name.
 pub fn prepare_current(dir: &Path, generation: u64) -> io::Result<()> {
     let mut file = File::create(dir.join(CURRENT_NEW))?;
     writeln!(file, "{GENERATION}{generation:06}")?;
@@ -221,8 +221,8 @@ pub fn switch_current(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Takes away what a crash may have left: generations that are not live, snapshots without a
-/// manifest, unfinished files. Quarantined things stay, and what has arrived of a newer snapshot.
+/// Removes what a crash may have left: stale generations, snapshots without a manifest and
+/// unfinished files. Quarantined files and partial newer snapshots stay.
 pub fn clean(dir: &Path, live: u64, snapshot: Option<&str>) -> Result<(), OpenError> {
     let live = generation_path(dir, live);
     let newest = snapshot.and_then(index_of).unwrap_or(0);
@@ -241,20 +241,19 @@ pub fn clean(dir: &Path, live: u64, snapshot: Option<&str>) -> Result<(), OpenEr
     Ok(())
 }
 
-/// Bytes that everything in `dir` but the reserve takes on the disk. What goes away meanwhile, or
-/// cannot be asked, counts for nothing.
+/// The disk usage of `dir`, without the reserve. Files that vanish or cannot be read count as zero.
 pub fn used_bytes(dir: &Path) -> u64 {
     let mut sum: u64 = 0;
     for (name, path) in entries(dir).unwrap_or_default() {
         let Ok(metadata) = fs::symlink_metadata(&path) else {
             continue;
         };
-        // Blocks, not the length: a file may have been given room that it does not fill, or less.
-        let own = metadata.blocks().saturating_mul(512);
+        // Count blocks, not the length: a file may be preallocated or sparse.
+        let allocated = metadata.blocks().saturating_mul(512);
         let bytes = match (metadata.is_dir(), name.as_str()) {
             (true, _) => used_bytes(&path),
             (false, RESERVE) => 0,
-            (false, _) => own,
+            (false, _) => allocated,
         };
         sum = sum.saturating_add(bytes);
     }
@@ -262,16 +261,18 @@ pub fn used_bytes(dir: &Path) -> u64 {
 }
 
 fn entries(dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let named = |entry: fs::DirEntry| {
+    let name_and_path = |entry: fs::DirEntry| {
         (
             entry.file_name().to_string_lossy().into_owned(),
             entry.path(),
         )
     };
-    fs::read_dir(dir)?.map(|entry| entry.map(named)).collect()
+    fs::read_dir(dir)?
+        .map(|entry| entry.map(name_and_path))
+        .collect()
 }
 
-/// Moves a damaged store out of the way without touching its content. Gives the new place.
+/// Moves a damaged store aside without changing its content, and returns the new path.
 pub fn quarantine(dir: &Path, label: &str) -> Result<PathBuf, OpenError> {
     let base = dir
         .file_name()
@@ -302,11 +303,11 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
 pub struct Reserve {
     path: PathBuf,
     bytes: u64,
-    /// It was given up and could not be made again yet.
-    given_up: bool,
+    /// It was released and could not be recreated yet.
+    released: bool,
     /// It is absent for lack of space, possibly since before this start.
     missing: bool,
-    /// The disk was nearly full at the last look.
+    /// The disk was nearly full at the last check.
     low: AtomicBool,
 }
 
@@ -317,17 +318,18 @@ impl Reserve {
         Self {
             path: dir.join(RESERVE),
             bytes,
-            given_up: false,
+            released: false,
             missing: false,
             low: AtomicBool::new(false),
         }
     }
 
-    /// At start: if the disk has less than the reserve left, gives the reserve up; if there is
-    /// plenty, (re)makes it.
+    /// At startup, releases the reserve if less than its size is free, or creates it if there is
+    /// enough space.
     ///
     /// # Errors
-    /// [`OpenError::DiskFull`] if even then there is not a quarter of it, [`OpenError::Io`].
+    /// [`OpenError::DiskFull`] if less than a quarter of its size is free even then,
+    /// [`OpenError::Io`].
     pub fn settle(&mut self, dir: &Path) -> Result<(), OpenError> {
         let free = free_bytes(dir).map_err(OpenError::io("read the free space of", dir))?;
         if free >= self.bytes.saturating_mul(2) {
@@ -335,7 +337,7 @@ impl Reserve {
             return Ok(());
         }
         if free < self.bytes && self.path.exists() {
-            self.give_up(free)
+            self.release(free)
                 .map_err(OpenError::io("delete the disk reserve", &self.path))?;
         }
         self.missing = !self.path.exists();
@@ -351,51 +353,51 @@ impl Reserve {
         Ok(())
     }
 
-    fn give_up(&mut self, free: u64) -> io::Result<()> {
+    fn release(&mut self, free: u64) -> io::Result<()> {
         let path = self.path.display();
         tracing::warn!(%path, free, "disk nearly full: releasing the disk reserve");
         fs::remove_file(&self.path)?;
-        (self.given_up, self.missing) = (true, true);
+        (self.released, self.missing) = (true, true);
         Ok(())
     }
 
-    /// True when entries of so many bytes can be written and something is left for votes. Gives
-    /// the reserve up for them, and makes it again when there is plenty.
+    /// Whether entries of this size fit, with space left for votes. Releases the reserve if they
+    /// need it, and recreates it when there is enough space.
     pub fn room_for(&mut self, bytes: u64) -> bool {
         let Some(dir) = self.path.parent().map(Path::to_owned) else {
             return true;
         };
-        // sled rounds up, and writes beside the entries.
-        let wanted = bytes.saturating_mul(3).saturating_add(self.bytes / 8);
+        // sled rounds up and also writes metadata.
+        let needed = bytes.saturating_mul(3).saturating_add(self.bytes / 8);
         let Ok(free) = free_bytes(&dir) else {
             return true;
         };
         if self.missing && free >= self.bytes.saturating_mul(2) {
-            (self.given_up, self.missing) = (false, false);
+            (self.released, self.missing) = (false, false);
             self.replenish(&dir);
         }
-        if free < wanted.max(self.floor_bytes()) && self.path.exists() {
-            if let Err(error) = self.give_up(free) {
+        if free < needed.max(self.floor_bytes()) && self.path.exists() {
+            if let Err(error) = self.release(free) {
                 tracing::warn!(%error, "cannot release the disk reserve");
             }
-            return free_bytes(&dir).map_or(true, |free| free >= wanted);
+            return free_bytes(&dir).map_or(true, |free| free >= needed);
         }
-        free >= wanted
+        free >= needed
     }
 
-    /// Makes the reserve (again) if the disk has twice as much free. A reserve that cannot be had
-    /// is not worth a failure: the limit on free space still holds.
+    /// Creates the reserve if twice its size is free. A failure is ignored, because the limit on
+    /// free space still applies.
     pub fn replenish(&self, dir: &Path) {
-        let plenty = free_bytes(dir).is_ok_and(|free| free >= self.bytes.saturating_mul(2));
-        if !plenty || self.bytes == 0 || self.path.exists() {
+        let has_space = free_bytes(dir).is_ok_and(|free| free >= self.bytes.saturating_mul(2));
+        if !has_space || self.bytes == 0 || self.path.exists() {
             return;
         }
-        let made = OpenOptions::new()
+        let created = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .open(&self.path);
-        let allocated = made.and_then(|file| {
+        let allocated = created.and_then(|file| {
             let flags = rustix::fs::FallocateFlags::empty();
             rustix::fs::fallocate(&file, flags, 0, self.bytes).map_err(io::Error::from)
         });
@@ -412,19 +414,19 @@ impl Reserve {
         let Some(dir) = self.path.parent() else {
             return false;
         };
-        let wanted = if self.given_up {
+        let needed = if self.released {
             self.bytes.saturating_mul(2)
         } else if self.low.load(Ordering::Relaxed) {
             self.bytes.saturating_add(self.bytes / 4)
         } else {
             self.bytes
         };
-        let low = free_bytes(dir).is_ok_and(|free| free < wanted);
+        let low = free_bytes(dir).is_ok_and(|free| free < needed);
         self.low.store(low, Ordering::Relaxed);
         low
     }
 
-    /// Bytes below which nothing but the log may take room.
+    /// The free space that only the log may use.
     #[must_use]
     pub fn floor_bytes(&self) -> u64 {
         self.bytes / 4

@@ -8,7 +8,7 @@ use crate::store::chunk::{self, HEAD_KEY, Key, Piece, Record, RecordError, Stamp
 use crate::store::plan::{ChunkMap, Extent};
 use crate::store::{Applied, ClusterId, Entry, HardState, Manifest};
 
-/// The log as its records tell it.
+/// The log, reconstructed from its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
     /// Newest hard state; its commit is within the log and not below `applied`.
@@ -17,7 +17,7 @@ pub struct Log {
     pub applied: Option<Applied>,
     /// The entries, without gaps.
     pub entries: Vec<Entry>,
-    /// Where they are.
+    /// The chunks that hold them.
     pub chunks: ChunkMap,
     /// The next free write sequence.
     pub sequence: u64,
@@ -32,16 +32,16 @@ pub struct Log {
 pub struct Damage {
     /// The check that failed.
     pub what: String,
-    /// The last index good without a doubt; 0 if none.
+    /// The last index known to be intact; 0 if none.
     pub last_good: u64,
     /// Set if a later release wrote it: not damage, but not readable here.
     pub newer_format: Option<u8>,
 }
 
 impl Damage {
-    fn new(what: String, last_good: u64) -> Self {
+    fn new(detail: String, last_good: u64) -> Self {
         Self {
-            what,
+            what: detail,
             last_good,
             newer_format: None,
         }
@@ -51,7 +51,7 @@ impl Damage {
 /// Reads the records of a log, given in key order (entries, then the head record).
 ///
 /// # Errors
-/// [`Damage`] if anything that was flushed once does not hold.
+/// [`Damage`] if any flushed record is missing or corrupt.
 pub fn read(
     records: &[(Key, Vec<u8>)],
     cluster: &ClusterId,
@@ -63,10 +63,10 @@ pub fn read(
     let mut walk = Walk::new(manifest.map(|manifest| manifest.at.index));
     let mut stopped_at = None;
     for (position, (key, record)) in decoded.iter().enumerate() {
-        if let Err(what) = walk.take(key, record, records) {
+        if let Err(detail) = walk.take(key, record, records) {
             let at = walk.next_index(key);
             if at <= flushed {
-                return Err(Damage::new(what, at.saturating_sub(1)));
+                return Err(Damage::new(detail, at.saturating_sub(1)));
             }
             stopped_at = Some((position, at));
             break;
@@ -74,8 +74,8 @@ pub fn read(
     }
     if let Some(at) = walk.unfinished() {
         if at <= flushed {
-            let what = format!("the entry at {at} lacks its last piece");
-            return Err(Damage::new(what, at.saturating_sub(1)));
+            let detail = format!("the entry at {at} lacks its last piece");
+            return Err(Damage::new(detail, at.saturating_sub(1)));
         }
         stopped_at = stopped_at.or(Some((decoded.len(), at)));
     }
@@ -96,9 +96,9 @@ fn decode_all<'a>(
     for (key, value) in records {
         let record = chunk::decode(key, value, cluster);
         if let Err(RecordError::Format(found)) = record {
-            let what = format!("a record has format {found}");
+            let detail = format!("a record has format {found}");
             return Err(Damage {
-                what,
+                what: detail,
                 last_good: 0,
                 newer_format: Some(found),
             });
@@ -121,10 +121,11 @@ fn stamp_of(record: &Record) -> &Stamp {
 }
 
 fn newest_stamp(decoded: &[Decoded<'_>]) -> Option<Stamp> {
-    let good = decoded
+    let valid = decoded
         .iter()
         .filter_map(|(_, record)| record.as_ref().ok());
-    good.map(stamp_of)
+    valid
+        .map(stamp_of)
         .max_by_key(|stamp| stamp.sequence)
         .copied()
 }
@@ -155,12 +156,12 @@ impl Walk {
     /// The index that had to come next; for the very first record, the one its key names.
     fn next_index(&self, key: &Key) -> u64 {
         let after_last = self.entries.last().map(|entry| entry.index + 1);
-        let named = || chunk::parse_entry_key(key).map(|(first, _)| first);
+        let key_index = || chunk::parse_entry_key(key).map(|(first, _)| first);
         let after_base = self.base.map(|base| base + 1);
-        match (after_last, named(), after_base) {
+        match (after_last, key_index(), after_base) {
             (Some(next), _, _) => next,
-            (None, Some(named), Some(base)) => named.min(base),
-            (None, Some(named), None) => named,
+            (None, Some(key_index), Some(base)) => key_index.min(base),
+            (None, Some(key_index), None) => key_index,
             (None, None, base) => base.unwrap_or(0),
         }
     }
@@ -186,12 +187,13 @@ impl Walk {
                 if let Some(open) = self.unfinished() {
                     return Err(format!("the entry at {open} lacks its last piece"));
                 }
-                let whole = self.entries.len();
+                let count_before = self.entries.len();
                 for entry in entries {
-                    if let Err(what) = self.push(entry.clone(), stamp) {
-                        // All of a chunk or nothing: what is kept must be in the chunk map.
-                        self.entries.truncate(whole);
-                        return Err(what);
+                    if let Err(detail) = self.push(entry.clone(), stamp) {
+                        // Take a chunk entirely or not at all: every retained entry must be in the
+                        // chunk map.
+                        self.entries.truncate(count_before);
+                        return Err(detail);
                     }
                 }
                 let (first, last) = (entries.first(), entries.last());
@@ -234,9 +236,9 @@ impl Walk {
                 return Err(format!("the entry at {index} starts with piece {number}"));
             }
             Some(open) => {
-                let what = format!("the entry at {} lacks piece {}", open.0.index, open.1);
+                let detail = format!("the entry at {} lacks piece {}", open.0.index, open.1);
                 self.open = Some(open);
-                return Err(what);
+                return Err(detail);
             }
         };
         entry.data.extend_from_slice(&data);
@@ -326,17 +328,17 @@ fn check_ends(log: &mut Log, flushed: u64, manifest: Option<&Manifest>) -> Resul
     let base = manifest.map_or(0, |manifest| manifest.at.index);
     let last = log.entries.last().map_or(base, |entry| entry.index);
     if last < base {
-        let what = format!("the log ends at {last}, below the snapshot at {base}");
-        return Err(Damage::new(what, last));
+        let detail = format!("the log ends at {last}, below the snapshot at {base}");
+        return Err(Damage::new(detail, last));
     }
     if flushed > last {
-        let what = format!("the log was flushed up to {flushed} but ends at {last}");
-        return Err(Damage::new(what, last));
+        let detail = format!("the log was flushed up to {flushed} but ends at {last}");
+        return Err(Damage::new(detail, last));
     }
     let applied = log.applied.as_ref().map_or(0, |applied| applied.index);
     if applied > last {
-        let what = format!("the log was applied up to {applied} but ends at {last}");
-        return Err(Damage::new(what, last));
+        let detail = format!("the log was applied up to {applied} but ends at {last}");
+        return Err(Damage::new(detail, last));
     }
     // A saved commit index may be behind what was applied, and beyond what a cut left.
     log.hard.commit = log.hard.commit.min(last).max(applied).max(base);

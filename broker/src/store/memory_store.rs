@@ -21,32 +21,31 @@ use crate::store::{
     Manifest, OpenError, Origin, SnapshotSource, SnapshotWriter,
 };
 
-/// What happens to single operations, by their number since the disk was made.
+/// The faults to inject. Operations are numbered from the disk's creation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FaultPlan {
     /// These writes (counted from 1; a batch is one) fail and leave nothing.
     pub fail_writes: Vec<u64>,
     /// These flushes (counted from 1) fail; what was written may or may not be durable.
     pub fail_flushes: Vec<u64>,
-    /// Every flush says yes without making anything durable: the bug that a power-cut test must
-    /// see.
+    /// Flushes succeed without making anything durable, which a power-cut test must detect.
     pub flushes_lie: bool,
-    /// The disk says that it is nearly full.
+    /// The disk reports that it is nearly full.
     pub space_low: bool,
     /// It has no space for entries of another master.
     pub no_room: bool,
-    /// Snapshots cannot be written: the disk has room for the log only.
+    /// Snapshots cannot be written: the disk has space for the log only.
     pub no_snapshots: bool,
-    /// What each flush says that it has taken.
+    /// The reported duration of each flush.
     pub flush_time: Duration,
     /// Snapshots are called complete before they are durable: a crash loses them.
     pub snapshots_lie: bool,
-    /// From this step on (counted from 1; writes, flushes, and the pieces, ends and deletions of
-    /// snapshots are steps) nothing is done any more: the power is gone, and the process soon too.
+    /// The step at which power is lost, counted from 1. Writes, flushes, and the pieces,
+    /// completions and deletions of snapshots are steps. Nothing takes effect from then on.
     pub gone_at: Option<u64>,
 }
 
-/// One write that was not flushed yet: all of it or nothing.
+/// An atomic write that is not flushed yet.
 type Unflushed = Vec<(Key, Option<Vec<u8>>)>;
 
 #[derive(Debug, Default)]
@@ -65,7 +64,7 @@ impl Disk {
         self.faults.gone_at.is_some_and(|at| self.steps >= at)
     }
 
-    /// Counts a step. False when it is not done any more.
+    /// Counts a step. False once power is lost.
     fn step(&mut self) -> bool {
         self.steps += 1;
         !self.is_gone()
@@ -94,7 +93,7 @@ impl MemoryDisk {
         self.0.lock()
     }
 
-    /// Sets what shall go wrong from now on.
+    /// Replaces the fault plan.
     pub fn set_faults(&self, faults: FaultPlan) {
         self.lock().faults = faults;
     }
@@ -112,7 +111,7 @@ impl MemoryDisk {
         self.lock().steps
     }
 
-    /// The power went at a planned step: whatever runs on this disk is about to end.
+    /// Whether power was lost at the planned step, so the process on this disk is about to end.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.lock().is_gone()
@@ -124,20 +123,20 @@ impl MemoryDisk {
         self.lock().unflushed.len()
     }
 
-    /// The power goes: of the writes that wait for a flush, the first `kept` survive. (sled on disk
-    /// keeps its writes in order, so what survives is always a prefix.)
-    pub fn crash(&self, kept: usize) {
-        self.crash_torn(kept, 0);
+    /// Simulates a power cut that the first `surviving` unflushed writes survive. sled writes in
+    /// order, so the survivors are always a prefix.
+    pub fn crash(&self, surviving: usize) {
+        self.crash_torn(surviving, 0);
     }
 
-    /// As [`MemoryDisk::crash`]; of the write behind the last that survives, so many bytes do too.
-    /// Only new records can be torn: sled never writes over old ones, and a write that replaces or
-    /// removes any is whole or not there. Gives whether one is torn now.
-    pub fn crash_torn(&self, kept: usize, bytes: usize) -> bool {
+    /// Like [`MemoryDisk::crash`], but the given number of bytes of the next write survive too.
+    /// Only new records can be torn: sled never overwrites old ones, and a write that replaces or
+    /// removes any is atomic. Returns whether a record was torn.
+    pub fn crash_torn(&self, surviving: usize, bytes: usize) -> bool {
         let mut disk = self.lock();
         disk.snapshots.retain(|_, stored| stored.is_durable);
         let mut waiting = std::mem::take(&mut disk.unflushed).into_iter();
-        for write in waiting.by_ref().take(kept) {
+        for write in waiting.by_ref().take(surviving) {
             apply(&mut disk.durable, write);
         }
         let torn = waiting
@@ -149,7 +148,7 @@ impl MemoryDisk {
         is_torn
     }
 
-    /// Changes one record under its key, as rot would. Gives false if there is none.
+    /// Corrupts the record with this key. Returns false if there is none.
     pub fn damage(&self, key: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut disk = self.lock();
         disk.durable.get_mut(key).map(change).is_some()
@@ -162,7 +161,7 @@ impl MemoryDisk {
     }
 }
 
-/// What is there of a write of which so many bytes reached the disk.
+/// Truncates a write to the bytes that reached the disk.
 fn tear(durable: &BTreeMap<Key, Vec<u8>>, write: Unflushed, bytes: usize) -> Unflushed {
     let is_new = |(key, value): &(Key, Option<Vec<u8>>)| {
         key.first() == Some(&ENTRY_PREFIX) && value.is_some() && !durable.contains_key(key)
@@ -175,12 +174,12 @@ fn tear(durable: &BTreeMap<Key, Vec<u8>>, write: Unflushed, bytes: usize) -> Unf
     let mut left = bytes;
     let mut torn = write;
     torn.retain_mut(|(_, value)| {
-        let here = left.min(length(value));
-        left -= here;
+        let written = left.min(length(value));
+        left -= written;
         if let Some(value) = value {
-            value.truncate(here);
+            value.truncate(written);
         }
-        here > 0
+        written > 0
     });
     torn
 }
@@ -203,7 +202,7 @@ impl KeyValueStore for MemoryDisk {
         self.write(vec![(key.to_vec(), None)])
     }
 
-    fn carry_out(&self, plan: Plan) -> Result<(), Fault> {
+    fn apply_plan(&self, plan: Plan) -> Result<(), Fault> {
         let removals = plan.removals.into_iter().map(|key| (key, None));
         let writes = plan
             .writes
@@ -230,7 +229,7 @@ impl KeyValueStore for MemoryDisk {
         let mut disk = self.lock();
         disk.flushes += 1;
         if !disk.step() {
-            return Err(self.fault(GONE.to_owned()));
+            return Err(self.fault(POWER_LOST.to_owned()));
         }
         if disk.faults.fail_flushes.contains(&disk.flushes) {
             return Err(self.fault("injected flush failure".to_owned()));
@@ -243,26 +242,26 @@ impl KeyValueStore for MemoryDisk {
         Ok(())
     }
 
-    fn fault(&self, what: String) -> Fault {
+    fn fault(&self, detail: String) -> Fault {
         Fault::Log {
             dir: MEMORY.into(),
-            what,
+            what: detail,
         }
     }
 }
 
-/// Stands for a path in messages.
+/// A placeholder for the path in messages.
 const MEMORY: &str = "(memory)";
 
-/// What nothing is done for any more.
-const GONE: &str = "simulated power failure";
+/// The error of operations after a power loss.
+const POWER_LOST: &str = "simulated power failure";
 
 impl MemoryDisk {
     fn write(&self, write: Unflushed) -> Result<(), Fault> {
         let mut disk = self.lock();
         disk.writes += 1;
         if !disk.step() {
-            return Err(self.fault(GONE.to_owned()));
+            return Err(self.fault(POWER_LOST.to_owned()));
         }
         if disk.faults.fail_writes.contains(&disk.writes) {
             return Err(self.fault("injected write failure".to_owned()));
@@ -298,7 +297,7 @@ impl MemoryStore {
         Self::found_born(disk, cluster, node, 0)
     }
 
-    /// The same with a birth, by which another store of this node id is told apart.
+    /// Like [`MemoryStore::found`], with a store id that distinguishes stores of the same node.
     ///
     /// # Errors
     /// As [`MemoryStore::found`].
@@ -306,7 +305,7 @@ impl MemoryStore {
         disk: &MemoryDisk,
         cluster: ClusterId,
         node: u64,
-        birth: u64,
+        store_id: u64,
     ) -> Result<Self, OpenError> {
         if !disk.records().is_empty() {
             let cluster = format!("{cluster:02x?}");
@@ -320,7 +319,7 @@ impl MemoryStore {
             cluster,
             node,
             incarnation: 0,
-            birth,
+            birth: store_id,
         };
         record_log::write_identity(disk, &identity)
             .and_then(|()| disk.flush(0))
@@ -328,7 +327,7 @@ impl MemoryStore {
         Self::open(disk)
     }
 
-    /// Opens the store on a disk, as after a restart. Drop the store of the earlier life first.
+    /// Opens the store on a disk, as after a restart. Drop the previous store first.
     ///
     /// # Errors
     /// [`OpenError`], by the rules of the real store.
@@ -342,13 +341,13 @@ impl MemoryStore {
             .snapshots
             .retain(|file, _| Some(file) == live.as_ref());
         if let Some(file) = live.filter(|file| !disk.lock().snapshots.contains_key(file)) {
-            let what = format!("the snapshot {file} is missing");
-            return Err(OpenError::damaged(Path::new(MEMORY), what));
+            let detail = format!("the snapshot {file} is missing");
+            return Err(OpenError::damaged(Path::new(MEMORY), detail));
         }
         let mut identity = contents.identity;
         identity.incarnation += 1;
         let removals = contents.log.cut_keys.clone();
-        disk.carry_out(Plan {
+        disk.apply_plan(Plan {
             writes: Vec::new(),
             removals,
         })
@@ -384,8 +383,8 @@ impl LogStore for MemoryStore {
     }
 
     fn append(&mut self, entries: &[Entry], hard: &HardState) -> Result<(), Fault> {
-        let took = self.disk.lock().faults.flush_time;
-        self.flush_time = self.flush_time.max(Some(took));
+        let elapsed = self.disk.lock().faults.flush_time;
+        self.flush_time = self.flush_time.max(Some(elapsed));
         self.log.append(entries, hard)
     }
 
@@ -397,8 +396,8 @@ impl LogStore for MemoryStore {
         self.log.save_applied(hard, applied)
     }
 
-    fn trim(&mut self, first_kept: u64) -> Result<(), Fault> {
-        self.log.trim(first_kept)
+    fn trim(&mut self, first_retained: u64) -> Result<(), Fault> {
+        self.log.trim(first_retained)
     }
 
     fn snapshot_writer(
@@ -440,10 +439,10 @@ impl LogStore for MemoryStore {
         match found.filter(|stored| stored.at == manifest.at) {
             Some(stored) => Ok(Box::new(MemorySource(Cursor::new(stored.content)))),
             None => {
-                let what = "the file does not exist".to_owned();
+                let detail = "the file does not exist".to_owned();
                 Err(Fault::Snapshot {
                     file: manifest.file.clone(),
-                    what,
+                    what: detail,
                 })
             }
         }
@@ -488,7 +487,7 @@ impl Write for MemoryWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut disk = self.disk.lock();
         if !disk.step() {
-            return Err(io::Error::other(GONE));
+            return Err(io::Error::other(POWER_LOST));
         }
         if disk.faults.no_snapshots {
             return Err(io::Error::new(
@@ -518,8 +517,8 @@ impl SnapshotWriter for MemoryWriter {
         let bytes = content.len() as u64;
         let mut disk = disk.lock();
         if !disk.step() {
-            let gone = MaintenanceError::io("finish", Path::new(&file));
-            return Err(gone(io::Error::other(GONE)));
+            let power_loss = MaintenanceError::io("finish", Path::new(&file));
+            return Err(power_loss(io::Error::other(POWER_LOST)));
         }
         let stored = Stored {
             at: at.clone(),
@@ -543,12 +542,12 @@ impl io::Read for MemorySource {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let position = usize::try_from(self.0.position()).unwrap_or(usize::MAX);
         let rest = self.0.get_ref().get(position..).unwrap_or_default();
-        let taken = rest.len().min(buffer.len());
-        if let (Some(from), Some(to)) = (rest.get(..taken), buffer.get_mut(..taken)) {
+        let count = rest.len().min(buffer.len());
+        if let (Some(from), Some(to)) = (rest.get(..count), buffer.get_mut(..count)) {
             to.copy_from_slice(from);
         }
-        self.0.set_position((position + taken) as u64);
-        Ok(taken)
+        self.0.set_position((position + count) as u64);
+        Ok(count)
     }
 }
 

@@ -45,7 +45,7 @@ pub use sync_file_range::{sync_is_interposed, syncs};
 
 use std::time::Duration;
 
-/// Sixteen bytes that all replicas of one cluster share and no two clusters do.
+/// A cluster's unique id, shared by its replicas.
 pub type ClusterId = [u8; 16];
 
 /// One log entry.
@@ -55,13 +55,13 @@ pub struct Entry {
     pub index: u64,
     /// Term of the leader that proposed it.
     pub term: u64,
-    /// What its bytes are for.
+    /// The type of its content.
     pub kind: EntryKind,
     /// The content; may be empty.
     pub data: Vec<u8>,
 }
 
-/// What an entry's bytes are for. The store only keeps it.
+/// The type of an entry's content. The store does not interpret it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     /// A command of the machine, or nothing.
@@ -77,13 +77,13 @@ pub enum EntryKind {
 pub struct HardState {
     /// The newest term it has seen.
     pub term: u64,
-    /// Whom it voted for in that term; 0 = nobody.
+    /// The node that it voted for in that term; 0 = none.
     pub vote: u64,
     /// The highest index known to be committed. May lag behind after a restart.
     pub commit: u64,
 }
 
-/// An applied index with the membership that holds there. The two belong to one index, always.
+/// An applied index with the membership at exactly that index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The index.
@@ -130,7 +130,7 @@ pub enum Origin {
     Received,
 }
 
-/// Everything a store knows at the start.
+/// The contents of a store at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loaded {
     /// This replica's identity; the incarnation is the one of this start.
@@ -139,7 +139,7 @@ pub struct Loaded {
     pub hard: HardState,
     /// The newest applied index saved with its membership, if any.
     pub applied: Option<Applied>,
-    /// The live snapshot; `None` only in a store that was never founded.
+    /// The live snapshot; `None` only in a store that was never bootstrapped.
     pub manifest: Option<Manifest>,
     /// The log without gaps. Its first entry lies at or below the snapshot's index + 1.
     pub entries: Vec<Entry>,
@@ -158,28 +158,27 @@ pub trait LogStore: Send + std::fmt::Debug {
         Ok(())
     }
 
-    /// Hands over what was found at the start. Called once.
+    /// Takes the contents loaded at startup. Called once.
     fn take_loaded(&mut self) -> Option<Loaded>;
 
-    /// Writes `entries` and the present hard state; both are durable on return, with everything
+    /// Writes `entries` and the current hard state; both are durable on return, with everything
     /// that was written lazily before.
     ///
     /// Entries from the first one's index on replace what was there. `entries` may be empty.
     ///
     /// # Errors
-    /// [`Fault`] when the disk refuses. Nothing may be assumed then.
+    /// [`Fault`] if the disk fails. The state of the log is then unknown.
     fn append(&mut self, entries: &[Entry], hard: &HardState) -> Result<(), Fault>;
 
-    /// How long the slowest [`LogStore::append`] since the last call has taken to be durable;
-    /// nothing if there was none.
+    /// The duration of the slowest [`LogStore::append`] since the last call, if there was one.
     fn take_flush_time(&mut self) -> Option<Duration>;
 
     /// Writes hard state and applied index in one record, durable with the next append.
     fn save_applied(&mut self, hard: &HardState, applied: &Applied) -> Result<(), Fault>;
 
-    /// Forgets entries below `first_kept`, as far as whole records allow; carried by the next
+    /// Forgets entries below `first_retained`, as far as whole records allow; carried by the next
     /// append. The caller trims only below the live snapshot.
-    fn trim(&mut self, first_kept: u64) -> Result<(), Fault>;
+    fn trim(&mut self, first_retained: u64) -> Result<(), Fault>;
 
     /// Begins a new snapshot. The writer may move to another thread.
     ///
@@ -200,8 +199,8 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// move with it in one atomic write. Durable on return.
     fn install_snapshot(&mut self, manifest: &Manifest, hard: &HardState) -> Result<(), Fault>;
 
-    /// Deletes a finished snapshot that will not be used. What cannot be deleted now, the next
-    /// start deletes.
+    /// Deletes a finished snapshot that will not be used. After a failure, the next start deletes
+    /// it.
     fn discard_snapshot(&mut self, manifest: &Manifest);
 
     /// Opens a snapshot for reading, piece by piece. May be read on another thread.
@@ -217,15 +216,15 @@ pub trait LogStore: Send + std::fmt::Debug {
     /// it when there is enough space. Cheap.
     fn room_for(&mut self, bytes: u64) -> bool;
 
-    /// Bytes that the log and the snapshot take on the disk now, without the reserve. Cheap: a
-    /// handful of files is asked for its size.
+    /// The disk usage of the log and the snapshot, without the reserve. Cheap: it reads the sizes
+    /// of a few files.
     fn disk_bytes(&self) -> u64;
 
     /// Compacts the log after trims, if that is worthwhile; this can take tens of milliseconds.
     /// Returns a recoverable failure as `Some`.
     ///
     /// # Errors
-    /// [`Fault`] when the disk refuses to write the log itself, or gives it back wrong.
+    /// [`Fault`] if the log itself cannot be written or reads back corrupt.
     fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault>;
 
     /// Flushes what was written lazily and marks the log's end as flushed, before a graceful end.
@@ -255,7 +254,6 @@ pub trait SnapshotWriter: Send + std::fmt::Debug + std::io::Write {
     fn finish(self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError>;
 }
 
-/// Gives a snapshot's content back. `read` checks every checksum on its way and fails with
-/// `InvalidData` at the first piece that does not hold; the end is reached only if the footer
-/// holds.
+/// Reads a snapshot's content. `read` verifies every checksum and fails with `InvalidData` at the
+/// first corrupt piece. It reaches the end only if the footer is valid.
 pub trait SnapshotSource: Send + std::fmt::Debug + std::io::Read {}

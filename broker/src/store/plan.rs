@@ -19,7 +19,7 @@ pub struct Extent {
     pub bytes: u64,
 }
 
-/// What to do to the records.
+/// A batch of writes and removals.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Records to write.
@@ -28,14 +28,14 @@ pub struct Plan {
     pub removals: Vec<Key>,
 }
 
-/// Where the chunks are.
+/// The index of the chunks on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChunkMap {
     chunks: BTreeMap<u64, Extent>,
 }
 
 impl ChunkMap {
-    /// Notes a chunk found at the start.
+    /// Records a chunk found at the start.
     pub fn insert(&mut self, first: u64, extent: Extent) {
         self.chunks.insert(first, extent);
     }
@@ -81,8 +81,8 @@ impl ChunkMap {
         let Some(first) = entries.first().map(|entry| entry.index) else {
             return Ok(plan);
         };
-        if let Some(kept) = self.cut_middle(first, &mut read)? {
-            self.write(&mut plan, stamp, &kept);
+        if let Some(prefix) = self.cut_middle(first, &mut read)? {
+            self.write(&mut plan, stamp, &prefix);
         }
         let removed = self.chunks.split_off(&first);
         self.write(&mut plan, stamp, entries);
@@ -122,11 +122,11 @@ impl ChunkMap {
 
     fn write(&mut self, plan: &mut Plan, stamp: &mut Stamp, mut entries: &[Entry]) {
         while let Some(entry) = entries.first() {
-            let (keys, bytes, taken) = if chunk::fits_alone(entry) {
-                let (value, taken) = chunk::encode_chunk(stamp, entries);
+            let (keys, bytes, count) = if chunk::fits_alone(entry) {
+                let (value, count) = chunk::encode_chunk(stamp, entries);
                 let bytes = value.len();
                 plan.writes.push((chunk::entry_key(entry.index, 0), value));
-                (1, bytes, taken)
+                (1, bytes, count)
             } else {
                 let pieces = chunk::encode_pieces(stamp, entry);
                 let bytes = pieces.iter().map(|(_, value)| value.len()).sum();
@@ -135,7 +135,7 @@ impl ChunkMap {
                 (keys, bytes, 1)
             };
             stamp.sequence += 1;
-            let last = entry.index + (taken as u64).saturating_sub(1);
+            let last = entry.index + (count as u64).saturating_sub(1);
             let keys = u32::try_from(keys).unwrap_or(u32::MAX);
             self.chunks.insert(
                 entry.index,
@@ -145,15 +145,15 @@ impl ChunkMap {
                     bytes: bytes as u64,
                 },
             );
-            entries = entries.get(taken..).unwrap_or_default();
+            entries = entries.get(count..).unwrap_or_default();
         }
     }
 
-    /// The keys of every chunk that lies wholly below `first_kept`; they are forgotten here.
-    pub fn trim(&mut self, first_kept: u64) -> Vec<Key> {
+    /// The keys of every chunk that lies wholly below `first_retained`; they are forgotten here.
+    pub fn trim(&mut self, first_retained: u64) -> Vec<Key> {
         let mut keys = Vec::new();
         while let Some((first, extent)) = self.chunks.first_key_value() {
-            if extent.last >= first_kept {
+            if extent.last >= first_retained {
                 break;
             }
             keys.extend(extent_keys(*first, *extent));
@@ -162,7 +162,7 @@ impl ChunkMap {
         keys
     }
 
-    /// Forgets everything; gives the keys.
+    /// Forgets everything; returns the keys.
     pub fn clear(&mut self) -> Vec<Key> {
         let keys = self.keys();
         self.chunks.clear();

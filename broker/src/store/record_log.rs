@@ -15,7 +15,7 @@ use crate::store::{
 pub(super) const CLUSTER: &[u8] = b"mcluster";
 pub(super) const NODE: &[u8] = b"mnode";
 pub(super) const INCARNATION: &[u8] = b"mincarnation";
-pub(super) const BIRTH: &[u8] = b"mbirth";
+pub(super) const STORE_ID: &[u8] = b"mbirth";
 pub(super) const MANIFEST: &[u8] = b"mmanifest";
 
 /// All records of a store, in key order.
@@ -29,8 +29,8 @@ pub(super) trait KeyValueStore {
     /// Removes one record.
     fn remove(&self, key: &[u8]) -> Result<(), Fault>;
 
-    /// Carries a plan out, all of it or nothing.
-    fn carry_out(&self, plan: Plan) -> Result<(), Fault>;
+    /// Applies a plan atomically.
+    fn apply_plan(&self, plan: Plan) -> Result<(), Fault>;
 
     /// Reads one record.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Fault>;
@@ -40,10 +40,10 @@ pub(super) trait KeyValueStore {
     fn flush(&self, newest: u64) -> Result<(), Fault>;
 
     /// Wraps a message in a fault that names this store.
-    fn fault(&self, what: String) -> Fault;
+    fn fault(&self, detail: String) -> Fault;
 }
 
-/// The records of one replica and what is known about them.
+/// The records of one replica, with their in-memory index.
 #[derive(Debug)]
 pub(super) struct RecordLog<K> {
     pub(super) keys: K,
@@ -60,7 +60,7 @@ pub(super) struct RecordLog<K> {
 }
 
 impl<K: KeyValueStore> RecordLog<K> {
-    /// Takes over what was found in `keys`. Everything found must have been flushed again.
+    /// Takes over the contents of `keys`, which must have been flushed again since they were read.
     pub(super) fn new(keys: K, contents: Contents, identity: Identity) -> (Self, Loaded) {
         let Contents { manifest, log, .. } = contents;
         let base = manifest.as_ref().map_or(0, |manifest| manifest.at.index);
@@ -140,18 +140,18 @@ impl<K: KeyValueStore> RecordLog<K> {
             .chunks
             .append(&mut stamp, entries, |key| read_chunk(keys, cluster, key))?;
         self.sequence = stamp.sequence;
-        // A batch costs a sync of its own. Whole chunks that only add to the log need none: what is
-        // missing after a crash is an unfinished end, which a start cuts off, and what is missing
-        // after damage shows in the sequences. The pieces of a large entry share one sequence, so
-        // they must be there together.
+        // A batch costs an extra sync. Whole chunks that only extend the log need no batch: a crash
+        // leaves an unfinished tail, which startup truncates, and corruption shows in the
+        // sequences. The pieces of a large entry share one sequence, so they must be written
+        // atomically.
         let adds = first == self.last + 1 || plan.writes.len() == 1;
-        let whole = !plan.writes.iter().any(|(key, _)| is_piece(key));
-        if adds && whole && plan.removals.is_empty() {
+        let only_chunks = !plan.writes.iter().any(|(key, _)| is_piece(key));
+        if adds && only_chunks && plan.removals.is_empty() {
             for (key, value) in plan.writes {
                 self.keys.insert(&key, value)?;
             }
         } else {
-            self.keys.carry_out(plan)?;
+            self.keys.apply_plan(plan)?;
         }
         self.last = last;
         self.flush()
@@ -170,16 +170,16 @@ impl<K: KeyValueStore> RecordLog<K> {
     }
 
     /// See [`crate::store::LogStore::trim`].
-    pub(super) fn trim(&mut self, first_kept: u64) -> Result<(), Fault> {
+    pub(super) fn trim(&mut self, first_retained: u64) -> Result<(), Fault> {
         assert!(
-            first_kept <= self.base() + 1,
-            "trimming below {first_kept} would drop entries after the snapshot at index {}",
+            first_retained <= self.base() + 1,
+            "trimming below {first_retained} would drop entries after the snapshot at index {}",
             self.base()
         );
         // The last chunk stays in any case: it may hold the newest hard state.
-        let removals = self.chunks.trim(first_kept.min(self.last));
+        let removals = self.chunks.trim(first_retained.min(self.last));
         if removals.iter().any(is_piece) {
-            return self.keys.carry_out(Plan {
+            return self.keys.apply_plan(Plan {
                 writes: Vec::new(),
                 removals,
             });
@@ -189,14 +189,14 @@ impl<K: KeyValueStore> RecordLog<K> {
         removals.iter().try_for_each(|key| self.keys.remove(key))
     }
 
-    /// Makes `manifest` the live snapshot; gives the file that is not needed any more.
+    /// Makes `manifest` the live snapshot; returns the file that is not needed any more.
     pub(super) fn publish(&mut self, manifest: &Manifest) -> Result<Option<String>, Fault> {
         self.keys.insert(MANIFEST, manifest_record(manifest))?;
         self.flush()?;
         Ok(self.replace_manifest(manifest))
     }
 
-    /// Empties the log and makes `manifest` the live snapshot; gives the file not needed any more.
+    /// Empties the log and makes `manifest` the live snapshot; returns the obsolete file.
     pub(super) fn install(
         &mut self,
         manifest: &Manifest,
@@ -212,7 +212,7 @@ impl<K: KeyValueStore> RecordLog<K> {
             (chunk::HEAD_KEY.to_vec(), head),
             (MANIFEST.to_vec(), manifest_record(manifest)),
         ];
-        self.keys.carry_out(Plan {
+        self.keys.apply_plan(Plan {
             writes,
             removals: self.chunks.clear(),
         })?;
@@ -250,7 +250,7 @@ impl<K: KeyValueStore> RecordLog<K> {
         for entries in contents.log.entries.chunks(1_000) {
             let overlap = |_: &Key| Err(target.fault("a copied chunk overlaps".to_owned()));
             let plan = chunks.append(&mut stamp, entries, overlap)?;
-            target.carry_out(plan)?;
+            target.apply_plan(plan)?;
         }
         if let Some(manifest) = &contents.manifest {
             target.insert(MANIFEST, manifest_record(manifest))?;
@@ -266,16 +266,19 @@ impl<K: KeyValueStore> RecordLog<K> {
     }
 }
 
-/// Writes who the replica is.
+/// Writes the replica's identity.
 pub(super) fn write_identity(keys: &impl KeyValueStore, identity: &Identity) -> Result<(), Fault> {
     let Identity {
         cluster,
         node,
         incarnation,
-        birth,
+        birth: store_id,
     } = identity;
-    if *birth != 0 {
-        keys.insert(BIRTH, chunk::encode_meta(BIRTH, &birth.to_le_bytes()))?;
+    if *store_id != 0 {
+        keys.insert(
+            STORE_ID,
+            chunk::encode_meta(STORE_ID, &store_id.to_le_bytes()),
+        )?;
     }
     keys.insert(CLUSTER, chunk::encode_meta(CLUSTER, cluster))?;
     keys.insert(NODE, chunk::encode_meta(NODE, &node.to_le_bytes()))?;
@@ -295,7 +298,7 @@ fn read_chunk(keys: &impl KeyValueStore, cluster: &ClusterId, key: &Key) -> Resu
     chunk::decode(key, &value, cluster).map_err(damaged)
 }
 
-/// What a store's records say.
+/// The decoded records of a store.
 #[derive(Debug)]
 pub(super) struct Contents {
     pub(super) identity: Identity,
@@ -306,7 +309,7 @@ pub(super) struct Contents {
 impl Contents {
     /// Reads them; `dir` is for the errors.
     pub(super) fn read(dir: &Path, records: &[(Key, Vec<u8>)]) -> Result<Self, OpenError> {
-        let damaged = |what: String| OpenError::damaged(dir, what);
+        let damaged = |detail: String| OpenError::damaged(dir, detail);
         let meta = |name: &[u8]| -> Result<Option<&[u8]>, OpenError> {
             let found = records.iter().find(|(key, _)| key == name);
             found.map_or(Ok(None), |(key, value)| {
@@ -330,18 +333,18 @@ impl Contents {
             return Err(damaged("its cluster and node id are missing".to_owned()));
         };
         let incarnation = number(INCARNATION)?.unwrap_or(0);
-        let birth = number(BIRTH)?.unwrap_or(0);
+        let store_id = number(STORE_ID)?.unwrap_or(0);
         let manifest = meta(MANIFEST)?.map(chunk::decode_manifest).transpose();
         let manifest = manifest.map_err(|bad| damaged(format!("its manifest: {bad}")))?;
-        let meta_begins = records.partition_point(|(key, _)| key.first() < Some(&b'm'));
-        let of_log = records.get(..meta_begins).unwrap_or_default();
+        let meta_start = records.partition_point(|(key, _)| key.first() < Some(&b'm'));
+        let of_log = records.get(..meta_start).unwrap_or_default();
         let log = load::read(of_log, &cluster, manifest.as_ref());
         let log = log.map_err(|damage| damage_error(dir, damage))?;
         let identity = Identity {
             cluster,
             node,
             incarnation,
-            birth,
+            birth: store_id,
         };
         Ok(Self {
             identity,
@@ -369,11 +372,13 @@ fn damage_error(dir: &Path, damage: Damage) -> OpenError {
         Some(found) => newer(dir, found),
         None => {
             let Damage {
-                what, last_good, ..
+                what: detail,
+                last_good,
+                ..
             } = damage;
             OpenError::Damaged {
                 dir: dir.to_owned(),
-                what,
+                what: detail,
                 last_good: (last_good > 0).then_some(last_good),
                 detail: None,
             }

@@ -72,7 +72,7 @@ pub struct SledStore {
     mark: FlushMark,
     reserve: Reserve,
     loaded: Option<Loaded>,
-    /// The longest since it was last asked for.
+    /// The slowest flush since this was last taken.
     flush_time: Option<Duration>,
     /// Held as long as the store lives; never read.
     _lock: File,
@@ -84,7 +84,7 @@ impl SledStore {
     /// # Errors
     /// [`OpenError`] when it holds something else or cannot be read.
     pub fn exists(dir: &Path) -> Result<bool, OpenError> {
-        Ok(layout::look(dir)? != Found::Nothing)
+        Ok(layout::inspect(dir)? != Found::Nothing)
     }
 
     /// Makes a new store for node `node` of `cluster` and opens it.
@@ -93,7 +93,7 @@ impl SledStore {
     /// [`OpenError::Exists`] if one is there, [`OpenError::Foreign`], [`OpenError::Io`] and so on.
     pub fn found(settings: Settings, cluster: ClusterId, node: u64) -> Result<Self, OpenError> {
         let dir = settings.dir.clone();
-        if layout::look(&dir)? != Found::Nothing {
+        if layout::inspect(&dir)? != Found::Nothing {
             let Identity { cluster, node, .. } = Self::open(settings)?.identity();
             return Err(OpenError::Exists {
                 dir,
@@ -105,7 +105,7 @@ impl SledStore {
         let lock = layout::lock(&dir)?;
         layout::clear_unfinished(&dir)?;
         Reserve::new(&dir, settings.reserve_bytes).settle(&dir)?;
-        layout::begin_founding(&dir)?;
+        layout::begin_bootstrap(&dir)?;
         let path = layout::generation_path(&dir, 1);
         let (generation, _) = Generation::open(&path, &path, settings.cache_bytes)?;
         let identity = Identity {
@@ -121,14 +121,14 @@ impl SledStore {
             .sync_names()
             .map_err(OpenError::io("sync the new store in", &dir))?;
         FlushMark::create(&dir, 0)?;
-        layout::end_founding(&dir, 1)?;
+        layout::end_bootstrap(&dir, 1)?;
         drop(generation);
         Self::open_locked(settings, lock)
     }
 
     /// Opens the store that is in the directory.
     pub fn open(settings: Settings) -> Result<Self, OpenError> {
-        if layout::look(&settings.dir)? == Found::Nothing {
+        if layout::inspect(&settings.dir)? == Found::Nothing {
             return Err(OpenError::Missing { dir: settings.dir });
         }
         let lock = layout::lock(&settings.dir)?;
@@ -137,8 +137,8 @@ impl SledStore {
 
     fn open_locked(settings: Settings, lock: File) -> Result<Self, OpenError> {
         let dir = settings.dir.clone();
-        // Looked at again under the lock: what was seen before it may be history.
-        let Found::Generation(live) = layout::look(&dir)? else {
+        // Inspect again under the lock, since the earlier result may be stale.
+        let Found::Generation(live) = layout::inspect(&dir)? else {
             return Err(OpenError::Missing { dir });
         };
         let mut reserve = Reserve::new(&dir, settings.reserve_bytes);
@@ -151,8 +151,8 @@ impl SledStore {
             Ok(opened) => opened,
             Err(error) => {
                 if number != live {
-                    // The copy is of no use; the original stays as it was found. What cannot be
-                    // removed now is removed by a later start.
+                    // Discard the copy and leave the original unchanged. If the removal fails, a
+                    // later start repeats it.
                     let _ = fs::remove_dir_all(layout::generation_path(&dir, number));
                 }
                 return Err(error);
@@ -217,7 +217,7 @@ impl SledStore {
 
     /// Copies the live records into a new generation and makes it the live one. A crash at any step
     /// leaves one complete generation that CURRENT names; what fails before CURRENT is switched
-    /// leaves the present one as it is.
+    /// leaves the current one as it is.
     fn rotate(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         self.log.flush()?;
         let dir = self.settings.dir.clone();
@@ -228,13 +228,13 @@ impl SledStore {
         let number = self.number + 1;
         let copy = match self.copy(contents, number) {
             Ok(copy) => copy,
-            Err(setback) => {
+            Err(failure) => {
                 let path = layout::generation_path(&dir, number);
-                if let Err(error) = remove_if_there(&path) {
+                if let Err(error) = remove_if_exists(&path) {
                     let path = path.display();
                     tracing::warn!(%path, %error, "cannot delete an unfinished copy of the log");
                 }
-                return Ok(Some(setback));
+                return Ok(Some(failure));
             }
         };
         layout::switch_current(&dir).map_err(Fault::io("write CURRENT in", &dir))?;
@@ -248,11 +248,11 @@ impl SledStore {
         self.log = copy;
         let replaced = std::mem::replace(&mut self.number, number);
         let replaced = layout::generation_path(&dir, replaced);
-        if let Err(error) = remove_if_there(&replaced) {
+        if let Err(error) = remove_if_exists(&replaced) {
             let path = replaced.display();
             tracing::warn!(%path, %error, "cannot delete an old generation; the next start removes it");
         }
-        // A start on a full disk gave the reserve up; now there may be room for it again.
+        // A start on a full disk released the reserve; there may be space for it now.
         self.reserve.replenish(&dir);
         Ok(None)
     }
@@ -266,22 +266,23 @@ impl SledStore {
     ) -> Result<RecordLog<Generation>, MaintenanceError> {
         let dir = &self.settings.dir;
         let path = layout::generation_path(dir, number);
-        let failed =
-            |what: String| MaintenanceError::io("copy the log to", &path)(io::Error::other(what));
+        let failed = |detail: String| {
+            MaintenanceError::io("copy the log to", &path)(io::Error::other(detail))
+        };
         let free =
             layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
-        // Fresh and packed it takes little more than what lives in it; sled rounds up.
-        let wanted = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
-        if free < wanted {
-            return Err(MaintenanceError::no_room(
+        // A compacted generation takes little more than its live bytes, but sled rounds up.
+        let needed = 2 * self.log.chunks.bytes() + self.reserve.floor_bytes();
+        if free < needed {
+            return Err(MaintenanceError::no_space(
                 "copy the log to",
                 &path,
                 free,
-                wanted,
+                needed,
             ));
         }
-        // What an earlier attempt could not remove.
-        remove_if_there(&path).map_err(MaintenanceError::io("remove the unfinished", &path))?;
+        // Remove the leftovers of an earlier attempt.
+        remove_if_exists(&path).map_err(MaintenanceError::io("remove the unfinished", &path))?;
         let entries = contents.log.entries.clone();
         let (generation, found) = Generation::open(&path, &path, self.settings.cache_bytes)
             .map_err(|error| failed(error.to_string()))?;
@@ -291,10 +292,10 @@ impl SledStore {
         let copy = self.log.copy_into(generation, contents);
         let copy = copy.map_err(|fault| failed(fault.to_string()))?;
         let incarnation = self.log.identity.incarnation;
-        let begun = copy
+        let started = copy
             .keys
             .begin_wal(self.settings.journal_bytes, incarnation);
-        begun.map_err(|fault| failed(fault.to_string()))?;
+        started.map_err(|fault| failed(fault.to_string()))?;
         copy.keys
             .sync_names()
             .map_err(MaintenanceError::io("sync the new generation", &path))?;
@@ -311,7 +312,7 @@ impl SledStore {
     }
 }
 
-fn remove_if_there(generation: &Path) -> io::Result<()> {
+fn remove_if_exists(generation: &Path) -> io::Result<()> {
     match fs::remove_dir_all(generation) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -332,14 +333,14 @@ impl Opened {
         let original = layout::generation_path(dir, live);
         let path = layout::generation_path(dir, number);
         let (generation, mut records) = Generation::open(&path, &original, settings.cache_bytes)?;
-        let noted = match flush_mark::look(dir)? {
+        let flushed = match flush_mark::inspect(dir)? {
             flush_mark::Found::Noted(sequence) => sequence,
             flush_mark::Found::Accepted
             | flush_mark::Found::Missing
             | flush_mark::Found::Damaged => 0,
         };
         let io = |fault: Fault| OpenError::io("read", &path)(io::Error::other(fault));
-        if generation.redo(noted).map_err(io)? {
+        if generation.redo(flushed).map_err(io)? {
             records = generation.records().map_err(io)?;
         }
         let contents = Contents::read(dir, &records)?;
@@ -361,7 +362,7 @@ impl Opened {
     }
 }
 
-/// Copies the live generation for sled to open; see [`start_copy`]. Gives the copy's number, or
+/// Copies the live generation for sled to open; see [`start_copy`]. Returns the copy's number, or
 /// nothing if there is no space for one: a full disk must be able to start and compact, so then the
 /// live one itself is opened.
 fn copy_for_start(settings: &Settings, live: u64) -> Result<Option<u64>, OpenError> {
@@ -385,7 +386,7 @@ fn copy_for_start(settings: &Settings, live: u64) -> Result<Option<u64>, OpenErr
     }
     let to = layout::generation_path(dir, live + 1);
     if let Err(error) = start_copy::copy(&from, &to) {
-        // Half a copy would only take the room that was too little.
+        // A partial copy would only waste space.
         let _ = fs::remove_dir_all(&to);
         return Err(OpenError::io("copy the generation to", &to)(error));
     }
@@ -431,10 +432,10 @@ impl LogStore for SledStore {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
         // Raft has already accepted these entries, so they are written even if space is short.
         self.reserve.room_for(bytes as u64);
-        let began = Instant::now();
+        let started = Instant::now();
         self.log.append(entries, hard)?;
         self.note_flushed()?;
-        self.flush_time = self.flush_time.max(Some(began.elapsed()));
+        self.flush_time = self.flush_time.max(Some(started.elapsed()));
         Ok(())
     }
 
@@ -446,8 +447,8 @@ impl LogStore for SledStore {
         self.log.save_applied(hard, applied)
     }
 
-    fn trim(&mut self, first_kept: u64) -> Result<(), Fault> {
-        self.log.trim(first_kept)
+    fn trim(&mut self, first_retained: u64) -> Result<(), Fault> {
+        self.log.trim(first_retained)
     }
 
     fn snapshot_writer(
@@ -459,12 +460,12 @@ impl LogStore for SledStore {
         let action = "write a snapshot in";
         let free =
             layout::free_bytes(dir).map_err(MaintenanceError::io("read the free space of", dir))?;
-        // The next one is as large as the last, more or less; the writer looks again as it goes.
+        // Expect about the size of the last snapshot. The writer rechecks the space as it goes.
         let last = self.log.manifest.as_ref();
         let floor = self.reserve.floor_bytes();
-        let wanted = floor.saturating_add(last.map_or(0, |last| last.bytes));
-        if free < wanted {
-            return Err(MaintenanceError::no_room(action, dir, free, wanted));
+        let needed = floor.saturating_add(last.map_or(0, |last| last.bytes));
+        if free < needed {
+            return Err(MaintenanceError::no_space(action, dir, free, needed));
         }
         let writer = FileWriter::create(dir, &self.log.identity.cluster, at, origin);
         let writer = writer.map_err(MaintenanceError::io(action, dir))?;
@@ -503,9 +504,9 @@ impl LogStore for SledStore {
     }
 
     fn open_snapshot(&self, manifest: &Manifest) -> Result<Box<dyn SnapshotSource>, Fault> {
-        let wrong = |what: String| Fault::Snapshot {
+        let wrong = |detail: String| Fault::Snapshot {
             file: manifest.file.clone(),
-            what,
+            what: detail,
         };
         let reader = SnapshotReader::open(&self.path(&manifest.file))
             .map_err(|error| wrong(error.to_string()))?;

@@ -16,7 +16,7 @@ use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use crate::store::chunk::{Reader, RecordError, put_applied};
-use crate::store::error::no_room;
+use crate::store::error::no_space;
 use crate::store::layout;
 use crate::store::{
     Applied, ClusterId, MaintenanceError, Manifest, Origin, SnapshotSource, SnapshotWriter,
@@ -24,7 +24,7 @@ use crate::store::{
 
 const MAGIC: &[u8; 8] = b"metesnap";
 const VERSION: u8 = 1;
-/// The most content bytes of one piece.
+/// The maximum content bytes of one piece.
 const PIECE_BYTES: usize = 1 << 20;
 /// What a full piece takes in the file: its tag, length and checksum come first.
 const PIECE_ON_DISK: u64 = 9 + PIECE_BYTES as u64;
@@ -52,7 +52,7 @@ impl<W: Write> Framed<W> {
         })
     }
 
-    /// Ends with the footer and gives `out` back with the number of content bytes.
+    /// Writes the footer, and returns `out` and the number of content bytes.
     pub fn end(mut self, digest: u64) -> io::Result<(W, u64)> {
         self.complete(digest)?;
         Ok((self.out, self.bytes))
@@ -83,14 +83,14 @@ impl<W: Write> Framed<W> {
 
 impl<W: Write> Write for Framed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = PIECE_BYTES - self.piece.len();
-        let taken = bytes.get(..room).unwrap_or(bytes);
-        self.piece.extend_from_slice(taken);
-        self.bytes += taken.len() as u64;
+        let space = PIECE_BYTES - self.piece.len();
+        let accepted = bytes.get(..space).unwrap_or(bytes);
+        self.piece.extend_from_slice(accepted);
+        self.bytes += accepted.len() as u64;
         if self.piece.len() == PIECE_BYTES {
             self.write_piece()?;
         }
-        Ok(taken.len())
+        Ok(accepted.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -108,17 +108,17 @@ pub struct FileWriter {
     framed: Framed<BufWriter<File>>,
     cluster: ClusterId,
     manifest: Manifest,
-    /// So much stays free: the log must never find the disk full.
+    /// The space to leave free, so that the log never finds the disk full.
     floor_bytes: u64,
-    /// What this leaves on the disk if nobody finishes it.
+    /// The file that remains if the snapshot is not finished.
     left: Option<PathBuf>,
-    /// That is kept for the next attempt.
-    is_kept: bool,
+    /// Whether to keep that file for the next attempt.
+    is_resumable: bool,
 }
 
 impl Drop for FileWriter {
     fn drop(&mut self) {
-        let Some(left) = self.left.as_ref().filter(|_| !self.is_kept) else {
+        let Some(left) = self.left.as_ref().filter(|_| !self.is_resumable) else {
             return;
         };
         if let Err(error) = fs::remove_file(left) {
@@ -138,9 +138,9 @@ impl FileWriter {
     ) -> io::Result<Self> {
         let file = layout::snapshot_name(at.index, origin);
         let unfinished = dir.join(format!("{file}.new"));
-        let file_made = File::create(&unfinished)?;
+        let created = File::create(&unfinished)?;
         let left = Some(unfinished.clone());
-        let framed = Framed::begin(BufWriter::new(file_made), cluster, at)?;
+        let framed = Framed::begin(BufWriter::new(created), cluster, at)?;
         let manifest = Manifest {
             file,
             at: at.clone(),
@@ -155,11 +155,11 @@ impl FileWriter {
             manifest,
             floor_bytes: 0,
             left,
-            is_kept: false,
+            is_resumable: false,
         })
     }
 
-    /// Gives up as soon as the disk has less than this free.
+    /// Makes writes fail once less than this is free on the disk.
     #[must_use]
     pub fn leaving_free(mut self, floor_bytes: u64) -> Self {
         self.floor_bytes = floor_bytes;
@@ -168,14 +168,14 @@ impl FileWriter {
 
     /// Reuses the file of an earlier attempt, or renames the new one so that a later attempt finds
     /// it.
-    fn go_on(&mut self, bytes: u64, digest: u64) -> io::Result<u64> {
+    fn resume_file(&mut self, bytes: u64, digest: u64) -> io::Result<u64> {
         let at = &self.manifest.at;
         let name = layout::part_name(at.index, bytes, digest);
         let part = self.dir.join(name);
         self.framed.out.flush()?;
         let header = self.framed.out.get_mut().stream_position()?;
         let cluster = self.cluster;
-        let pieces = whole_pieces(&part, &cluster, at).unwrap_or(0);
+        let pieces = complete_pieces(&part, &cluster, at).unwrap_or(0);
         if pieces == 0 {
             layout::drop_parts(&self.dir, u64::MAX);
             fs::rename(&self.unfinished, &part)?;
@@ -191,28 +191,28 @@ impl FileWriter {
         self.framed.bytes = pieces.saturating_mul(PIECE_BYTES as u64);
         self.left = Some(part.clone());
         self.unfinished = part;
-        self.is_kept = true;
+        self.is_resumable = true;
         Ok(self.framed.bytes)
     }
 
-    /// To be asked before a piece goes to the disk.
-    fn look_for_room(&self) -> io::Result<()> {
+    /// Call this before writing a piece.
+    fn check_space(&self) -> io::Result<()> {
         let free = layout::free_bytes(&self.dir)?;
-        let wanted = self.floor_bytes.saturating_add(PIECE_BYTES as u64);
-        if free < wanted {
-            return Err(no_room(free, wanted));
+        let needed = self.floor_bytes.saturating_add(PIECE_BYTES as u64);
+        if free < needed {
+            return Err(no_space(free, needed));
         }
         Ok(())
     }
 
     fn complete(&mut self, digest: u64) -> io::Result<()> {
-        self.look_for_room()?;
+        self.check_space()?;
         self.framed.complete(digest)?;
         (self.manifest.digest, self.manifest.bytes) = (digest, self.framed.bytes);
         self.framed.out.get_ref().sync_all()?;
         let finished = self.dir.join(&self.manifest.file);
         fs::rename(&self.unfinished, &finished)?;
-        (self.left, self.is_kept) = (Some(finished), false);
+        (self.left, self.is_resumable) = (Some(finished), false);
         layout::sync_dir(&self.dir)?;
         self.left = None;
         Ok(())
@@ -222,14 +222,10 @@ impl FileWriter {
 impl Write for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_full = self.framed.piece.len().saturating_add(bytes.len()) >= PIECE_BYTES;
-        let room = if is_full {
-            self.look_for_room()
-        } else {
-            Ok(())
-        };
-        let written = room.and_then(|()| self.framed.write(bytes));
-        // On a full disk nothing is kept for later.
-        self.is_kept &= written.is_ok();
+        let space = if is_full { self.check_space() } else { Ok(()) };
+        let written = space.and_then(|()| self.framed.write(bytes));
+        // On a full disk, do not keep the partial file.
+        self.is_resumable &= written.is_ok();
         written
     }
 
@@ -240,15 +236,16 @@ impl Write for FileWriter {
 
 impl SnapshotWriter for FileWriter {
     fn resume(&mut self, bytes: u64, digest: u64) -> Result<u64, MaintenanceError> {
-        self.go_on(bytes, digest).map_err(MaintenanceError::io(
-            "resume the snapshot",
-            &self.unfinished,
-        ))
+        self.resume_file(bytes, digest)
+            .map_err(MaintenanceError::io(
+                "resume the snapshot",
+                &self.unfinished,
+            ))
     }
 
     fn finish(mut self: Box<Self>, digest: u64) -> Result<Manifest, MaintenanceError> {
         let completed = self.complete(digest);
-        self.is_kept &= completed.is_ok();
+        self.is_resumable &= completed.is_ok();
         completed.map_err(MaintenanceError::io(
             "complete the snapshot",
             &self.unfinished,
@@ -257,8 +254,8 @@ impl SnapshotWriter for FileWriter {
     }
 }
 
-/// Whole pieces of full length that a file begins with, if it is of this cluster and place.
-fn whole_pieces(path: &Path, cluster: &ClusterId, at: &Applied) -> io::Result<u64> {
+/// The number of intact, full pieces at the start of a file for this cluster and log position.
+fn complete_pieces(path: &Path, cluster: &ClusterId, at: &Applied) -> io::Result<u64> {
     let mut reader = SnapshotReader::open(path)?;
     let mut pieces: u64 = 0;
     if (reader.cluster(), reader.at()) == (cluster, at) {
@@ -312,8 +309,8 @@ impl SnapshotReader<BufReader<File>> {
     /// Opens a file and checks its header.
     ///
     /// # Errors
-    /// `InvalidData` if it is not a snapshot or its header does not hold, `Unsupported` if it is of
-    /// a version that this release does not know; else what the file system says.
+    /// `InvalidData` if it is not a snapshot or its header is corrupt, `Unsupported` for an unknown
+    /// version, or the file system's error.
     pub fn open(path: &Path) -> io::Result<Self> {
         Self::new(BufReader::with_capacity(1 << 16, File::open(path)?))
     }
@@ -331,8 +328,8 @@ impl<R: Read> SnapshotReader<R> {
             return Err(invalid("it is not a snapshot"));
         }
         if version != VERSION {
-            let what = format!("this release cannot read snapshot format version {version}");
-            return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+            let detail = format!("this release cannot read snapshot format version {version}");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
         }
         let length = u32::from_le_bytes(read_array(&mut input)?);
         if length > HEADER_LIMIT {
@@ -419,8 +416,8 @@ impl<R: Read> SnapshotReader<R> {
                 self.pieces, self.bytes
             )));
         }
-        let mut beyond = [0_u8; 1];
-        if self.input.read(&mut beyond)? != 0 {
+        let mut trailing = [0_u8; 1];
+        if self.input.read(&mut trailing)? != 0 {
             return Err(invalid("it has trailing data after its footer"));
         }
         self.digest = Some(digest);
@@ -434,19 +431,19 @@ impl<R: Read> Read for SnapshotReader<R> {
             return Ok(0);
         }
         let rest = self.piece.get(self.position..).unwrap_or_default();
-        let taken = rest.len().min(buffer.len());
-        let (Some(from), Some(to)) = (rest.get(..taken), buffer.get_mut(..taken)) else {
+        let count = rest.len().min(buffer.len());
+        let (Some(from), Some(to)) = (rest.get(..count), buffer.get_mut(..count)) else {
             return Ok(0);
         };
         to.copy_from_slice(from);
-        self.position += taken;
-        Ok(taken)
+        self.position += count;
+        Ok(count)
     }
 }
 
 impl<R: Read + Send + std::fmt::Debug> SnapshotSource for SnapshotReader<R> {}
 
-/// Reads a whole file, checks everything, gives the manifest it deserves.
+/// Verifies a whole file and returns its manifest.
 ///
 /// # Errors
 /// As [`SnapshotReader::open`].
@@ -497,8 +494,8 @@ fn short(error: io::Error) -> io::Error {
     error
 }
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+fn invalid(detail: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, detail.to_owned())
 }
 
 #[cfg(test)]

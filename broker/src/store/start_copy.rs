@@ -18,8 +18,8 @@ use crate::store::{layout, wal};
 const LOCK_TRIES: u32 = 40;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The files of a generation that a copy takes along: not sled's unfinished ones.
-fn is_wanted(name: &str) -> bool {
+/// Whether to copy this file of a generation. sled's unfinished files are skipped.
+fn should_copy(name: &str) -> bool {
     let is_snapshot = name.starts_with("snap.") && !name.ends_with("generating");
     is_snapshot || ["conf", "db", wal::NAME].contains(&name)
 }
@@ -29,7 +29,7 @@ pub(super) fn bytes(generation: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(generation)? {
         let entry = entry?;
-        if is_wanted(&entry.file_name().to_string_lossy()) {
+        if should_copy(&entry.file_name().to_string_lossy()) {
             sum += entry.metadata()?.len();
         }
     }
@@ -46,7 +46,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to.join("blobs"))?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        if is_wanted(&entry.file_name().to_string_lossy()) {
+        if should_copy(&entry.file_name().to_string_lossy()) {
             let target = to.join(entry.file_name());
             copy_file(&entry.path(), &target)?;
         }
@@ -59,8 +59,8 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let (mut source, mut target) = (File::open(from)?, File::create(to)?);
     let mut buffer = vec![0_u8; 1 << 20];
     loop {
-        let taken = io::Read::read(&mut source, &mut buffer)?;
-        let Some(part) = buffer.get(..taken).filter(|part| !part.is_empty()) else {
+        let count = io::Read::read(&mut source, &mut buffer)?;
+        let Some(part) = buffer.get(..count).filter(|part| !part.is_empty()) else {
             break;
         };
         io::Write::write_all(&mut target, part)?;

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 static SYNCS: AtomicU64 = AtomicU64::new(0);
 
-/// How many syncs went through the own symbol since the process began.
+/// The number of calls of the interposed symbol since the process started.
 #[must_use]
 pub fn syncs() -> u64 {
     SYNCS.load(Ordering::Acquire)
@@ -32,7 +32,7 @@ pub fn sync_is_interposed<E>(work: impl FnOnce() -> Result<(), E>) -> Result<boo
     Ok(syncs() > before)
 }
 
-/// Stands in for the C library's function of this name: syncs the whole file's data.
+/// Interposes the C library function of this name: syncs the whole file's data.
 ///
 /// Offset, length and flags are ignored, since a narrower sync is the thing to be avoided. A failed
 /// sync aborts at once: the kernel may have dropped the dirty pages, so a second try would lie.

@@ -22,7 +22,7 @@ use crate::store::chunk::Key;
 /// The file's name in the generation's directory.
 pub(super) const NAME: &str = "journal";
 
-/// The only form of a frame so far.
+/// The frame format version.
 const FORM: u8 = 1;
 
 /// Length and CRC32C.
@@ -39,7 +39,7 @@ pub(super) type Change = (Key, Option<Vec<u8>>);
 /// Changes that were made durable together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
-    /// Its place among all frames of the store's generation.
+    /// Its sequence number within the generation.
     pub(super) number: u64,
     /// The write sequence of the newest record at that time.
     pub(super) newest: u64,
@@ -66,31 +66,31 @@ impl Wal {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);
         let file = options.open(path)?;
-        let mut found = file.metadata()?.len();
-        if found == 0 {
+        let mut length = file.metadata()?.len();
+        if length == 0 {
             // Write zeros instead of `fallocate`, or each block's first write would change file
             // metadata.
             file.write_all_at(&vec![0; bytes], 0)?;
             file.sync_all()?;
-            found = bytes as u64;
+            length = bytes as u64;
         }
         Ok(Self {
             file,
-            bytes: found,
+            bytes: length,
             end: 0,
             number: 0,
         })
     }
 
-    /// The intact frames after number `known`.
-    pub(super) fn read_after(&self, known: u64) -> io::Result<Vec<Frame>> {
+    /// The intact frames after number `after`.
+    pub(super) fn read_after(&self, after: u64) -> io::Result<Vec<Frame>> {
         let length = usize::try_from(self.bytes).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length];
         self.file.read_exact_at(&mut bytes, 0)?;
-        let (mut rest, mut frames, mut expected) = (bytes.as_slice(), Vec::new(), known + 1);
-        while let Some((frame, behind)) = decode(rest).filter(|(it, _)| it.number == expected) {
+        let (mut rest, mut frames, mut expected) = (bytes.as_slice(), Vec::new(), after + 1);
+        while let Some((frame, tail)) = decode(rest).filter(|(it, _)| it.number == expected) {
             frames.push(frame);
-            rest = behind;
+            rest = tail;
             expected += 1;
         }
         Ok(frames)
@@ -169,7 +169,7 @@ fn decode(bytes: &[u8]) -> Option<(Frame, &[u8])> {
     let mut rest = bytes;
     let length = u32::from_le_bytes(take(&mut rest)?);
     let checksum = u32::from_le_bytes(take(&mut rest)?);
-    let (mut body, behind) = rest.split_at_checked(usize::try_from(length).ok()?)?;
+    let (mut body, tail) = rest.split_at_checked(usize::try_from(length).ok()?)?;
     if body.len() < HEAD_BYTES || crc32c::crc32c(body) != checksum {
         return None;
     }
@@ -196,19 +196,19 @@ fn decode(bytes: &[u8]) -> Option<(Frame, &[u8])> {
         newest,
         changes,
     };
-    (form == FORM).then_some((frame, behind))
+    (form == FORM).then_some((frame, tail))
 }
 
 fn take<const N: usize>(from: &mut &[u8]) -> Option<[u8; N]> {
-    let (taken, rest) = from.split_first_chunk::<N>()?;
+    let (head, rest) = from.split_first_chunk::<N>()?;
     *from = rest;
-    Some(*taken)
+    Some(*head)
 }
 
 fn take_bytes(from: &mut &[u8], count: usize) -> Option<Vec<u8>> {
-    let (taken, rest) = from.split_at_checked(count)?;
+    let (head, rest) = from.split_at_checked(count)?;
     *from = rest;
-    Some(taken.to_vec())
+    Some(head.to_vec())
 }
 
 #[cfg(test)]
@@ -221,8 +221,8 @@ mod tests {
         vec![(key, Some(value)), (b"gone".to_vec(), None)]
     }
 
-    fn numbers(journal: &Wal, known: u64) -> Vec<u64> {
-        let frames = journal.read_after(known).expect("readable");
+    fn numbers(journal: &Wal, after: u64) -> Vec<u64> {
+        let frames = journal.read_after(after).expect("readable");
         for frame in &frames {
             assert_eq!(frame.changes, changes(frame.number));
             assert_eq!(frame.newest, frame.number * 10);
@@ -237,45 +237,48 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_read_as_far_as_it_is_whole_and_what_is_left_of_earlier_ones_is_not() {
+    fn replay_skips_torn_and_stale_frames() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut journal = Wal::open(dir.path(), 2_000).expect("room");
         assert_eq!(numbers(&journal, 0), [0; 0]);
         while write(&mut journal) {}
         assert_eq!(numbers(&journal, 0), [1, 2, 3, 4, 5]);
-        // sled has them: the next round goes over them, frame by frame of the same length.
+        // sled has flushed them, so the next round overwrites them with frames of the same length.
         journal.begin_round();
         assert_eq!(numbers(&journal, 5), [0; 0]);
         assert!(write(&mut journal) && write(&mut journal));
         assert_eq!(numbers(&journal, 5), [6, 7]);
 
-        let mut again = Wal::open(dir.path(), 70).expect("it is there");
-        assert_eq!(numbers(&again, 5), [6, 7]);
+        let mut reopened = Wal::open(dir.path(), 70).expect("it is there");
+        assert_eq!(numbers(&reopened, 5), [6, 7]);
         let second = encode(6, 60, &[changes(6)]).len() as u64;
         journal
             .file
             .write_all_at(&[0xff], second + 40)
             .expect("room");
-        assert_eq!(numbers(&again, 5), [6]);
+        assert_eq!(numbers(&reopened, 5), [6]);
 
-        // Whoever goes on after damage writes nothing that what is behind it seems to follow.
-        again.skip_numbers_above(5);
-        assert!(write(&mut again));
-        assert_eq!(numbers(&again, again.number() - 1), [again.number()]);
+        // After corruption, old frames further on must not appear to follow the new ones.
+        reopened.skip_numbers_above(5);
+        assert!(write(&mut reopened));
+        assert_eq!(
+            numbers(&reopened, reopened.number() - 1),
+            [reopened.number()]
+        );
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
-        let whole = encode(1, 1, &[changes(1)]);
-        for length in 0..whole.len() {
-            assert_eq!(decode(&whole[..length]), None);
+    fn arbitrary_bytes_never_panic() {
+        let encoded = encode(1, 1, &[changes(1)]);
+        for length in 0..encoded.len() {
+            assert_eq!(decode(&encoded[..length]), None);
         }
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
+        for at in 0..encoded.len() {
+            let mut damaged = encoded.clone();
             damaged[at] ^= 0x81;
             assert_eq!(decode(&damaged), None);
         }
-        // A checksum that holds over a body that makes no sense.
+        // A valid checksum over an invalid body.
         for length in HEAD_BYTES..60 {
             let body = vec![1; length];
             let mut frame = u32::try_from(length).expect("small").to_le_bytes().to_vec();
@@ -285,9 +288,9 @@ mod tests {
         }
     }
 
-    /// What was written once must be read for ever.
+    /// Frames of earlier releases must stay readable.
     #[test]
-    fn the_form_on_the_disk_is_this_one() {
+    fn disk_format_is_stable() {
         let changes = vec![
             (b"e".to_vec(), Some(b"value".to_vec())),
             (b"m".to_vec(), None),

@@ -32,16 +32,16 @@ const COMPATIBLE_AFTER: Duration = Duration::from_secs(5);
 /// Minimum time between two attempts.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Batches on their way into the connection.
+/// Capacity of the connection's channel, in batches.
 const BATCHES: usize = 4;
 
-/// Why a connection is over.
+/// Why a connection ended.
 enum Ended {
     /// The peer says that this master was removed from the cluster.
     Removed(String),
     /// The peer rejects this master's identity, which needs an operator.
     Refused(String),
-    /// Nobody listens there.
+    /// The connection was refused.
     Gone,
     /// Anything else; it is tried again.
     Lost(String),
@@ -64,15 +64,15 @@ impl From<Status> for Ended {
 /// The remote end of a link.
 pub(super) struct Remote {
     pub(super) node: u64,
-    /// What waits for it.
+    /// Its send queue.
     pub(super) frames: Arc<Frames>,
-    /// Where it is dialled.
+    /// Its address.
     pub(super) address: watch::Receiver<String>,
-    /// It has connected here.
+    /// Signalled when it connects to this master.
     pub(super) arrived: Arc<Notify>,
 }
 
-/// Keeps the way to one other master open for as long as the task lives.
+/// Maintains the connection to one peer until the task is aborted.
 pub(super) async fn keep(context: PeerContext, other: Remote) {
     let Remote {
         node: to,
@@ -83,12 +83,12 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1).with_jitter();
     let mut refused: Option<String> = None;
     // An older master, or something in between, may not know the greeting of masters.
-    let mut greets = true;
+    let mut use_greeting = true;
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         let dialled = address.borrow_and_update().clone();
-        let (ended, stood) = tokio::select! {
-            ended = exchange(&context, to, &frames, &dialled, greets) => ended,
+        let (ended, uptime) = tokio::select! {
+            ended = exchange(&context, to, &frames, &dialled, use_greeting) => ended,
             changed = address.changed() => match changed {
                 Ok(()) => (Ended::Lost("the address has changed".to_owned()), STABLE_AFTER),
                 Err(_) => return,
@@ -96,14 +96,14 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
         };
         frames.clear();
         // A restarted peer may be newer, so try the greeting again.
-        greets = matches!(ended, Ended::Gone) || stood >= COMPATIBLE_AFTER || !greets;
+        use_greeting = matches!(ended, Ended::Gone) || uptime >= COMPATIBLE_AFTER || !use_greeting;
         let event = match ended {
             Ended::Removed(why) => {
                 tracing::error!(by = to, address = %dialled, why, "a peer reports that this master was removed from the cluster");
                 PeerEvent::Removed { by: to }
             }
             Ended::Refused(why) => {
-                // Said once for each reason: it is tried again and again.
+                // Log each reason once, because the retries repeat it.
                 if refused.as_deref() != Some(&*why) {
                     tracing::warn!(to, address = %dialled, why, "a peer rejected this master's connection");
                     refused = Some(why);
@@ -121,13 +121,13 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
         };
         if context
             .handle
-            .send_patiently(Event::Peer(event))
+            .send_with_backpressure(Event::Peer(event))
             .await
             .is_err()
         {
             return;
         }
-        if stood >= STABLE_AFTER {
+        if uptime >= STABLE_AFTER {
             backoff.reset();
             // Retry at once: only the next attempt shows whether the peer's process has ended.
             continue;
@@ -136,31 +136,35 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
         if peer_connected.await.is_ok() {
             backoff.reset();
         }
-        tokio::time::sleep_until(begun + MIN_RETRY_INTERVAL).await;
+        tokio::time::sleep_until(started + MIN_RETRY_INTERVAL).await;
     }
 }
 
-/// One connection until its end; gives the reason, and how long it stood.
+/// Runs one connection, and returns why it ended and how long it lasted.
 async fn exchange(
     context: &PeerContext,
     to: u64,
     frames: &Frames,
     address: &str,
-    greets: bool,
+    use_greeting: bool,
 ) -> (Ended, Duration) {
-    let dial = if greets { &context.dial } else { &context.bulk };
+    let dial = if use_greeting {
+        &context.dial
+    } else {
+        &context.bulk
+    };
     let channel = match dial.dial(address).await {
         Ok(channel) => channel,
         Err(error) if is_refused(&error) => return (Ended::Gone, Duration::ZERO),
         Err(error) => return (Ended::Lost(error.to_string()), Duration::ZERO),
     };
     let open = Instant::now();
-    let ended = talk(context, to, frames, channel).await;
+    let ended = send_frames(context, to, frames, channel).await;
     (ended, open.elapsed())
 }
 
-/// Says hello and sends what waits.
-async fn talk(context: &PeerContext, to: u64, frames: &Frames, channel: Channel) -> Ended {
+/// Sends the hello, then the queued frames.
+async fn send_frames(context: &PeerContext, to: u64, frames: &Frames, channel: Channel) -> Ended {
     let mut client = PeerServiceClient::new(channel)
         .max_encoding_message_size(MESSAGE_BYTES)
         .max_decoding_message_size(MESSAGE_BYTES);
@@ -170,7 +174,7 @@ async fn talk(context: &PeerContext, to: u64, frames: &Frames, channel: Channel)
     if first.is_err() {
         return Ended::Lost("cannot send the hello".to_owned());
     }
-    // Whatever was put before is as good as new: the protocol sends its state, not its history.
+    // Frames queued earlier are still valid: Raft sends its state, not its history.
     let pump = async {
         while let Some(batch) = frames.next().await {
             let batch = wire::peer_message::Message::Frames(wire::PeerFrames {
@@ -193,7 +197,7 @@ async fn talk(context: &PeerContext, to: u64, frames: &Frames, channel: Channel)
     }
 }
 
-/// Whether the other machine answered that nobody listens at that port.
+/// Whether the error is a refused connection.
 fn is_refused(error: &(dyn Error + 'static)) -> bool {
     let io = error.downcast_ref::<io::Error>();
     let is_refused = io.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
@@ -215,7 +219,7 @@ mod tests {
     use crate::handle::channel;
 
     #[tokio::test]
-    async fn where_nobody_listens_the_master_is_known_to_be_gone() {
+    async fn refused_connection_reports_peer_gone() {
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let address = port.and_then(|port| port.local_addr()).expect("a port");
         let (handle, _inlet) = channel(1, Arc::default());
@@ -234,10 +238,11 @@ mod tests {
             })),
             health: Arc::default(),
         };
-        for greets in [true, false] {
+        for use_greeting in [true, false] {
             let frames = Frames::default();
-            let (ended, _) = exchange(&context, 2, &frames, &address.to_string(), greets).await;
-            assert!(matches!(ended, Ended::Gone), "greets: {greets}");
+            let (ended, _) =
+                exchange(&context, 2, &frames, &address.to_string(), use_greeting).await;
+            assert!(matches!(ended, Ended::Gone), "greets: {use_greeting}");
         }
     }
 }

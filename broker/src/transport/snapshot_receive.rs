@@ -17,13 +17,13 @@ use crate::store::{MaintenanceError, SnapshotWriter};
 /// The snapshot that a sender offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// The message of the log's protocol that announces it.
+    /// The Raft message that announces it.
     pub announcement: Vec<u8>,
     /// Bytes of the whole content.
     pub bytes: u64,
     /// The machine's digest.
     pub digest: u64,
-    /// Where the content begins that follows.
+    /// The offset at which this transfer starts.
     pub offset: u64,
 }
 
@@ -31,8 +31,8 @@ pub struct Offer {
 #[derive(Clone, Debug)]
 pub struct SnapshotReceiver {
     handle: Handle,
-    kept: Arc<Mutex<Option<PartialSnapshot>>>,
-    taken: Arc<AtomicBool>,
+    saved: Arc<Mutex<Option<PartialSnapshot>>>,
+    write_lock: Arc<AtomicBool>,
 }
 
 /// The exclusive right to write the snapshot file, released on drop.
@@ -45,34 +45,34 @@ impl Drop for WriteLock {
     }
 }
 
-/// A snapshot that has not arrived whole.
+/// A partially received snapshot.
 #[derive(Debug)]
 pub struct PartialSnapshot {
     offer: Offer,
     writer: Box<dyn SnapshotWriter>,
     bytes: u64,
-    /// As long as a call writes it.
-    taken: Option<WriteLock>,
+    /// Set while a call writes it.
+    write_lock: Option<WriteLock>,
 }
 
 impl PartialSnapshot {
-    /// All of its content is here.
+    /// Whether all of its content was received.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.bytes == self.offer.bytes
     }
 
     fn is(&self, offer: &Offer) -> bool {
-        let own = &self.offer;
-        (&own.announcement, own.digest, own.bytes)
+        let current = &self.offer;
+        (&current.announcement, current.digest, current.bytes)
             == (&offer.announcement, offer.digest, offer.bytes)
     }
 }
 
-/// What kept a snapshot from being written, with the cause.
-fn no_room(setback: &MaintenanceError) -> Refusal {
-    let MaintenanceError { source, .. } = setback;
-    Refusal::new(Code::DiskFull, format!("{setback}: {source}"))
+/// The refusal for a snapshot that could not be written.
+fn no_space(error: &MaintenanceError) -> Refusal {
+    let MaintenanceError { source, .. } = error;
+    Refusal::new(Code::DiskFull, format!("{error}: {source}"))
 }
 
 impl SnapshotReceiver {
@@ -81,57 +81,56 @@ impl SnapshotReceiver {
     pub fn new(handle: Handle) -> Self {
         Self {
             handle,
-            kept: Arc::default(),
-            taken: Arc::default(),
+            saved: Arc::default(),
+            write_lock: Arc::default(),
         }
     }
 
     fn hold(&self) -> Result<WriteLock, Refusal> {
-        let before = self.taken.swap(true, Ordering::Acquire);
+        let before = self.write_lock.swap(true, Ordering::Acquire);
         if before {
             let detail = "this master is already receiving a snapshot";
             return Err(Refusal::busy(detail, Span::seconds(1)));
         }
-        Ok(WriteLock(Arc::clone(&self.taken)))
+        Ok(WriteLock(Arc::clone(&self.write_lock)))
     }
 
     /// How many bytes of the offered snapshot have been received. Drops any other partial snapshot.
     ///
     /// # Errors
-    /// `BUSY` while one arrives, `INVALID` for a false announcement, `DISK_FULL`.
-    pub async fn here(&self, offer: &Offer) -> Result<u64, Refusal> {
-        let taken = self.hold()?;
-        let mut arriving = self.open(offer).await?;
-        arriving.taken = Some(taken);
-        let bytes = arriving.bytes;
-        self.keep(Some(arriving));
+    /// `BUSY` during another transfer, `INVALID` for a bad announcement, `DISK_FULL`.
+    pub async fn received_bytes(&self, offer: &Offer) -> Result<u64, Refusal> {
+        let write_lock = self.hold()?;
+        let mut partial = self.open(offer).await?;
+        partial.write_lock = Some(write_lock);
+        let bytes = partial.bytes;
+        self.keep(Some(partial));
         Ok(bytes)
     }
 
     /// Starts or resumes a transfer.
     ///
     /// # Errors
-    /// `BUSY` while one arrives, `INVALID` for an offset where nothing ends or a false
-    /// announcement, `DISK_FULL`.
+    /// `BUSY` during another transfer, `INVALID` for a bad offset or announcement, `DISK_FULL`.
     pub async fn begin(&self, offer: Offer) -> Result<PartialSnapshot, Refusal> {
-        let taken = self.hold()?;
-        let mut arriving = self.open(&offer).await?;
-        if arriving.bytes != offer.offset {
+        let write_lock = self.hold()?;
+        let mut partial = self.open(&offer).await?;
+        if partial.bytes != offer.offset {
             let fault = format!(
                 "is {}, but this master has received {} bytes",
-                offer.offset, arriving.bytes
+                offer.offset, partial.bytes
             );
-            self.keep(Some(arriving));
+            self.keep(Some(partial));
             return Err(Refusal::field("offset", fault));
         }
-        arriving.taken = Some(taken);
-        Ok(arriving)
+        partial.write_lock = Some(write_lock);
+        Ok(partial)
     }
 
-    /// What is here of it, in this process or on the disk, or a new file.
+    /// Resumes the partial snapshot from memory or disk, or creates a new file.
     async fn open(&self, offer: &Offer) -> Result<PartialSnapshot, Refusal> {
-        if let Some(arriving) = self.take(offer) {
-            return Ok(arriving);
+        if let Some(partial) = self.take(offer) {
+            return Ok(partial);
         }
         let (mut writer, offer) = (self.writer(offer).await?, offer.clone());
         let resumed = tokio::task::spawn_blocking(move || {
@@ -140,48 +139,48 @@ impl SnapshotReceiver {
                 offer,
                 writer,
                 bytes,
-                taken: None,
+                write_lock: None,
             })
         });
         resumed
             .await
             .map_err(|_| Refusal::new(Code::Internal, "reading the partial snapshot panicked"))?
-            .map_err(|setback| no_room(&setback))
+            .map_err(|error| no_space(&error))
     }
 
     async fn writer(&self, offer: &Offer) -> Result<Box<dyn SnapshotWriter>, Refusal> {
         let announcement = offer.announcement.clone();
-        let begun = self
+        let created = self
             .handle
             .read(move |master| master.replica().receive_snapshot(&announcement));
-        begun
+        created
             .await?
-            .map_err(|setback| no_room(&setback))?
+            .map_err(|failure| no_space(&failure))?
             .map_err(|error| Refusal::field("announcement", error.to_string()))
     }
 
-    /// Writes one piece behind what is here. What arrived before a damaged piece is kept.
+    /// Appends one piece. If it is corrupt, the earlier pieces are saved for a resume.
     ///
     /// # Errors
     /// `INVALID` for a damaged piece, `DISK_FULL`, `INTERNAL`.
     pub async fn write(
         &self,
-        arriving: PartialSnapshot,
+        partial: PartialSnapshot,
         content: Vec<u8>,
         checksum: u32,
     ) -> Result<PartialSnapshot, Refusal> {
         let length = content.len() as u64;
-        let fits = content.len() <= PIECE && arriving.bytes + length <= arriving.offer.bytes;
+        let fits = content.len() <= PIECE && partial.bytes + length <= partial.offer.bytes;
         if !fits || crc32c::crc32c(&content) != checksum {
-            self.keep(Some(arriving));
+            self.keep(Some(partial));
             return Err(Refusal::field("bytes", "a piece arrived damaged"));
         }
         let written = tokio::task::spawn_blocking(move || {
-            let mut arriving = arriving;
-            let written = arriving.writer.write_all(&content);
-            arriving.bytes += length;
-            // What a failed write left is of no use: the next attempt begins anew.
-            written.map(|()| arriving)
+            let mut partial = partial;
+            let written = partial.writer.write_all(&content);
+            partial.bytes += length;
+            // A failed write leaves an unusable file, so the next attempt starts over.
+            written.map(|()| partial)
         });
         written
             .await
@@ -189,41 +188,43 @@ impl SnapshotReceiver {
             .map_err(|error| Refusal::new(Code::DiskFull, error.to_string()))
     }
 
-    /// Keeps what has arrived for the next attempt.
-    pub fn keep(&self, mut arriving: Option<PartialSnapshot>) {
+    /// Saves a partial snapshot for the next attempt.
+    pub fn keep(&self, mut partial: Option<PartialSnapshot>) {
         // Release the lock only after the transfer is stored.
-        let _taken = arriving.as_mut().and_then(|arriving| arriving.taken.take());
-        *self.kept.lock() = arriving;
+        let _lock = partial
+            .as_mut()
+            .and_then(|partial| partial.write_lock.take());
+        *self.saved.lock() = partial;
     }
 
     fn take(&self, offer: &Offer) -> Option<PartialSnapshot> {
-        let mut kept = self.kept.lock();
-        kept.take().filter(|arriving| arriving.is(offer))
+        let mut saved = self.saved.lock();
+        saved.take().filter(|partial| partial.is(offer))
     }
 
-    /// Completes the file and waits until the loop has taken it in.
+    /// Completes the file and waits until the event loop has handled it.
     ///
     /// # Errors
     /// `DISK_FULL`, `NO_LEADER` when the loop ends, `INTERNAL`.
-    pub async fn finish(&self, arriving: PartialSnapshot) -> Result<(), Refusal> {
+    pub async fn finish(&self, partial: PartialSnapshot) -> Result<(), Refusal> {
         let PartialSnapshot {
             offer,
             writer,
-            taken: _taken,
+            write_lock: _lock,
             ..
-        } = arriving;
+        } = partial;
         let finished = tokio::task::spawn_blocking(move || writer.finish(offer.digest));
         let manifest = finished
             .await
             .map_err(|_| Refusal::new(Code::Internal, "finishing the snapshot panicked"))?
-            .map_err(|setback| no_room(&setback))?;
+            .map_err(|error| no_space(&error))?;
         let (taken, done) = oneshot::channel();
         let received = Box::new(Received {
             manifest,
             message: offer.announcement,
         });
         let event = Event::Peer(PeerEvent::SnapshotReceived { received, taken });
-        self.handle.send_patiently(event).await?;
+        self.handle.send_with_backpressure(event).await?;
         let ending = |_| Refusal::new(Code::NoLeader, "this master is shutting down");
         done.await.map_err(ending)
     }

@@ -13,19 +13,19 @@ use super::{MESSAGE_BYTES, PeerContext};
 use crate::event::{Event, PeerEvent};
 use crate::store::{Manifest, SnapshotSource};
 
-/// The most content of one message.
+/// The maximum content bytes of one message.
 pub(crate) const PIECE: usize = 1 << 20;
 
-/// Pieces on their way into the connection.
+/// Capacity of the connection's channel, in pieces.
 const PIECES: usize = 4;
 
-/// A receiver that takes no piece for so long is given up.
+/// The transfer fails if the receiver takes no piece for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Between a transfer that broke off and the next.
+/// The delay after a failed transfer.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A snapshot, and where it goes.
+/// A snapshot and its destination.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) to: u64,
@@ -46,14 +46,14 @@ pub(super) async fn send(context: PeerContext, snapshot: Snapshot) {
     }
     let finished = sent.is_ok();
     if !finished {
-        // The protocol begins the next one as soon as it is told; a receiver without room, or one
-        // that is just starting, is not asked ten times a second.
+        // Raft retries as soon as it gets the result. Wait, so that a receiver that is full or
+        // still starting is not called ten times a second.
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    // An ended loop needs no telling.
+    // The loop may have ended already.
     drop(
         handle
-            .send_patiently(Event::Peer(PeerEvent::SnapshotSent {
+            .send_with_backpressure(Event::Peer(PeerEvent::SnapshotSent {
                 to,
                 index,
                 finished,
@@ -82,17 +82,17 @@ async fn attempt(context: PeerContext, snapshot: Snapshot) -> Result<(), String>
         digest: snapshot.manifest.digest,
         offset: 0,
     };
-    let wanted = client.offer_snapshot(offer.clone()).await;
-    let wanted = wanted.map_err(|status| status.message().to_owned())?;
+    let resume = client.offer_snapshot(offer.clone()).await;
+    let resume = resume.map_err(|status| status.message().to_owned())?;
     let offer = wire::SnapshotOffer {
-        offset: wanted.into_inner().offset,
+        offset: resume.into_inner().offset,
         ..offer
     };
     let (pieces, stream) = mpsc::channel(PIECES);
     let read = tokio::spawn(read_pieces(source, offer, pieces));
-    let taken = client.send_snapshot(ReceiverStream::new(stream)).await;
+    let response = client.send_snapshot(ReceiverStream::new(stream)).await;
     read.abort();
-    taken
+    response
         .map(|_| ())
         .map_err(|status| status.message().to_owned())
 }
@@ -112,14 +112,14 @@ async fn read_pieces(
     loop {
         let read = tokio::task::spawn_blocking(move || {
             let mut piece = Vec::with_capacity(PIECE);
-            let most = PIECE as u64;
-            let read = source.by_ref().take(most).read_to_end(&mut piece);
+            let max = PIECE as u64;
+            let read = source.by_ref().take(max).read_to_end(&mut piece);
             (source, read.map(|_| piece))
         });
-        let Ok((back, Ok(mut piece))) = read.await else {
+        let Ok((returned, Ok(mut piece))) = read.await else {
             return;
         };
-        source = back;
+        source = returned;
         if piece.is_empty() {
             return;
         }

@@ -33,7 +33,7 @@ fn content(index: u64) -> Vec<u8> {
 
 /// Not a test of its own: the child that the test below starts and kills.
 #[test]
-fn child_that_appends_until_it_is_killed() {
+fn child_appends_until_killed() {
     let Ok(dir) = std::env::var(DIRECTORY) else {
         return;
     };
@@ -63,7 +63,7 @@ fn child_that_appends_until_it_is_killed() {
 }
 
 #[test]
-fn a_killed_process_loses_nothing_it_acknowledged() {
+fn acknowledged_entries_survive_sigkill() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(SledStore::found(settings(dir.path()), [9; 16], 1).expect("an empty directory"));
     let rounds = if std::env::var("METE_LONG").is_ok_and(|value| value != "0") {
@@ -91,13 +91,13 @@ fn a_killed_process_loses_nothing_it_acknowledged() {
     }
 }
 
-/// Lets a child append for a while after its first acknowledgement, kills it, and gives the last
+/// Lets a child append for a while after its first acknowledgement, kills it, and returns the last
 /// index it acknowledged.
 fn kill_one(dir: &Path, milliseconds: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().expect("a test has a binary"))
         .args([
             "--exact",
-            "store_killed::child_that_appends_until_it_is_killed",
+            "store_killed::child_appends_until_killed",
             "--nocapture",
         ])
         .env(DIRECTORY, dir)

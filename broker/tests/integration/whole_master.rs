@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::running::{Master, fields, reason};
 
-/// Longest time that anything here may take.
+/// The timeout of every wait.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 fn config(path: &Path) -> Config {
@@ -66,7 +66,7 @@ impl Master {
         let runs = pages.pop().unwrap_or_default();
         for runs in pages {
             let page = Says::HeldRuns(agent::HeldRuns { runs });
-            sender.send(says(page)).await.unwrap();
+            sender.send(agent_message(page)).await.unwrap();
         }
         let total = types::Resources {
             cpu_milli: 4000,
@@ -84,7 +84,7 @@ impl Master {
             }),
             runs,
         });
-        sender.send(says(hello)).await.unwrap();
+        sender.send(agent_message(hello)).await.unwrap();
         let mut client = AgentServiceClient::new(self.channel.clone());
         let stream = client.link(ReceiverStream::new(receiver)).await.unwrap();
         (sender, stream.into_inner())
@@ -101,29 +101,29 @@ impl Master {
     }
 }
 
-fn says(message: Says) -> agent::AgentMessage {
+fn agent_message(message: Says) -> agent::AgentMessage {
     agent::AgentMessage {
         message: Some(message),
     }
 }
 
-/// Reads a stream until `wanted` finds what it looks for.
+/// Reads a stream until `select` returns a value.
 async fn until<T, F>(
     stream: &mut Streaming<T>,
-    what: &str,
-    mut wanted: impl FnMut(T) -> Option<F>,
+    description: &str,
+    mut select: impl FnMut(T) -> Option<F>,
 ) -> F {
     let found = async {
         while let Some(item) = stream.next().await {
-            if let Some(found) = wanted(item.unwrap()) {
+            if let Some(found) = select(item.unwrap()) {
                 return found;
             }
         }
-        panic!("the stream ended before {what}");
+        panic!("the stream ended before {description}");
     };
     tokio::time::timeout(DEADLINE, found)
         .await
-        .unwrap_or_else(|_| panic!("waited in vain for {what}"))
+        .unwrap_or_else(|_| panic!("waited in vain for {description}"))
 }
 
 fn header(id: &str, incarnation: u64, call: u64) -> Option<wire::CallHeader> {
@@ -155,12 +155,12 @@ fn demand(header: Option<wire::CallHeader>, version: u64) -> wire::UpdateDemandR
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
+async fn task_survives_master_restart() {
     let folder = tempfile::tempdir().unwrap();
     let master = start(folder.path()).await;
     master.set_role("a").await;
     let key = uuid::Uuid::new_v4().to_string();
-    let (_agent, mut hears) = master.join(&key, Vec::new()).await;
+    let (_agent, mut incoming) = master.join(&key, Vec::new()).await;
     let mut events = master.subscribe(0).await.unwrap();
     let (id, incarnation) = until(&mut events, "Subscribed", |event| match event.event {
         Some(What::Subscribed(subscribed)) => {
@@ -198,23 +198,25 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
     let first = master.frameworks().accept(accept.clone()).await;
     let first = first.unwrap().into_inner();
     assert_eq!(first.launches[0].verdict.as_ref().unwrap().code, "OK");
-    until(&mut hears, "the start", |message| match message.message {
-        Some(Hears::StartTasks(start)) => Some(start),
-        _ => None,
+    until(&mut incoming, "the start", |message| {
+        match message.message {
+            Some(Hears::StartTasks(start)) => Some(start),
+            _ => None,
+        }
     })
     .await;
 
     master.stop().await;
     let master = start(folder.path()).await;
 
-    let again = master.frameworks().accept(accept).await;
-    let again = again.unwrap().into_inner();
+    let repeated = master.frameworks().accept(accept).await;
+    let repeated = repeated.unwrap().into_inner();
     assert_eq!(
-        again, first,
+        repeated, first,
         "the same call is answered the same by another life"
     );
-    let (agent, mut hears) = master.join(&key, Vec::new()).await;
-    let start = until(&mut hears, "the start again", |message| {
+    let (agent, mut incoming) = master.join(&key, Vec::new()).await;
+    let start = until(&mut incoming, "the start again", |message| {
         match message.message {
             Some(Hears::StartTasks(start)) => Some(start),
             _ => None,
@@ -238,10 +240,15 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
     let statuses = agent::Statuses {
         statuses: vec![status],
     };
-    agent.send(says(Says::Statuses(statuses))).await.unwrap();
-    until(&mut hears, "the forget", |message| match message.message {
-        Some(Hears::ForgetStatuses(forget)) => Some(forget),
-        _ => None,
+    agent
+        .send(agent_message(Says::Statuses(statuses)))
+        .await
+        .unwrap();
+    until(&mut incoming, "the forget", |message| {
+        match message.message {
+            Some(Hears::ForgetStatuses(forget)) => Some(forget),
+            _ => None,
+        }
     })
     .await;
     let mut events = master.subscribe(incarnation).await.unwrap();
@@ -265,7 +272,7 @@ async fn a_task_runs_and_a_restart_on_the_same_directory_forgets_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_calls_name_code_and_field_and_the_master_goes_on() {
+async fn invalid_calls_name_code_and_field() {
     let folder = tempfile::tempdir().unwrap();
     let master = start(folder.path()).await;
     let mut client = master.frameworks();
@@ -321,7 +328,7 @@ async fn bad_calls_name_code_and_field_and_the_master_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_master_cannot_start_with_is_said_with_a_code() {
+async fn startup_errors_have_codes() {
     let folder = tempfile::tempdir().unwrap();
     let master = start(folder.path()).await;
     master.set_role("a").await;
@@ -355,7 +362,7 @@ async fn what_a_master_cannot_start_with_is_said_with_a_code() {
 }
 
 #[tokio::test]
-async fn an_agent_with_more_runs_than_a_message_holds_tells_and_hears_of_them_in_pages() {
+async fn large_run_lists_are_paged() {
     const RUNS: usize = 70_000;
     let directory = tempfile::tempdir().unwrap();
     let master = start(directory.path()).await;
@@ -375,10 +382,10 @@ async fn an_agent_with_more_runs_than_a_message_holds_tells_and_hears_of_them_in
     assert!(pages.len() > 1);
 
     let key = uuid::Uuid::new_v4().to_string();
-    let (_says, mut hears) = master.join_in_pages(&key, pages).await;
+    let (_sender, mut incoming) = master.join_in_pages(&key, pages).await;
 
     let mut discarded = std::collections::BTreeSet::new();
-    until(&mut hears, "every run to be discarded", |message| {
+    until(&mut incoming, "every run to be discarded", |message| {
         assert!(prost::Message::encoded_len(&message) < 1 << 20);
         let runs = match message.message? {
             Hears::Welcome(welcome) => welcome.discard,
@@ -415,7 +422,7 @@ fn write_unanswered(id: &str, incarnation: u64, call: u64) -> wire::StoreWriteRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_of_calls_answers_each_as_if_it_had_come_alone() {
+async fn streamed_calls_match_unary_calls() {
     let folder = tempfile::tempdir().unwrap();
     let master = start(folder.path()).await;
     master.set_role("a").await;
@@ -439,7 +446,7 @@ async fn a_stream_of_calls_answers_each_as_if_it_had_come_alone() {
         next.unwrap().unwrap()
     };
 
-    // The second waits for the first, and neither is in the way of the others.
+    // The second waits for the first, and neither blocks the others.
     let on_stream = wire::call::Request::StoreWrite;
     send(20, Some(on_stream(write(incarnation, 2)))).await;
     send(30, Some(on_stream(write(incarnation + 1, 1)))).await;
@@ -458,23 +465,23 @@ async fn a_stream_of_calls_answers_each_as_if_it_had_come_alone() {
     }
     assert!(revisions[&10] < revisions[&20], "{revisions:?}");
 
-    let alone = client.store_write(write(incarnation + 1, 1)).await;
-    let alone = alone.unwrap_err();
+    let unary = client.store_write(write(incarnation + 1, 1)).await;
+    let unary = unary.unwrap_err();
     let status = |answer: wire::Answer| match answer.response {
         Some(wire::answer::Response::Status(status)) => (answer.id, status),
         other => panic!("{other:?}"),
     };
     let (number, refused) = status(refused);
-    assert_eq!((number, refused.code), (30, alone.code() as u32));
-    assert_eq!(refused.message, alone.message());
-    assert_eq!(refused.details, alone.details());
+    assert_eq!((number, refused.code), (30, unary.code() as u32));
+    assert_eq!(refused.message, unary.message());
+    assert_eq!(refused.details, unary.details());
     let (number, unknown) = status(unknown);
     assert_eq!(
         (number, unknown.code),
         (40, tonic::Code::Unimplemented as u32)
     );
 
-    // It holds up nobody who stops, and ends in good order.
+    // The stream does not delay a shutdown, and ends cleanly.
     master.stop().await;
     assert_eq!(next().await, None);
 }

@@ -17,9 +17,9 @@ const SECTOR: usize = 512;
 /// What counts as a sync of the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Durable {
-    /// fsync and fdatasync, as it is.
+    /// Both fsync and fdatasync, as in production.
     AsIs,
-    /// Only fsync: the world without the own symbol, where the engine's flush syncs nothing.
+    /// Only fsync, as without the interposed `sync_file_range`, where sled's flush syncs nothing.
     OnlyFsync,
 }
 
@@ -33,18 +33,18 @@ pub(crate) fn build(
     target: &Path,
 ) {
     let seen = &events[..cut];
-    let names = names_after(seen, names_kept(seen, rng), root);
+    let names = names_after(seen, surviving_names(seen, rng), root);
     let mut contents: BTreeMap<FileId, Vec<u8>> = BTreeMap::new();
     let wanted: BTreeSet<FileId> = names.values().map(|(file, _)| *file).collect();
     let synced = last_syncs(seen, durable);
-    // Runs of luck: a cut may lose nearly all that is unsynced, or nearly nothing.
-    let luck = [1, 5, 9][rng.index(3)];
+    // Vary the survival rate: a cut may lose nearly all unsynced writes, or nearly none.
+    let survival_tenths = [1, 5, 9][rng.index(3)];
     for (position, event) in seen.iter().enumerate() {
         let is_synced = |file: &FileId| synced.get(file).is_some_and(|last| position < *last);
         match event {
             Event::Create { file, .. } => drop(contents.insert(*file, Vec::new())),
             Event::Truncate { file, length } if wanted.contains(file) => {
-                if is_synced(file) || rng.index(10) < luck {
+                if is_synced(file) || rng.index(10) < survival_tenths {
                     let content = contents.entry(*file).or_default();
                     content.resize(usize::try_from(*length).expect("a small file"), 0);
                 }
@@ -59,7 +59,7 @@ pub(crate) fn build(
                 if is_synced(file) {
                     put(content, offset, bytes);
                 } else {
-                    tear(content, offset, bytes, luck, rng);
+                    tear(content, offset, bytes, survival_tenths, rng);
                 }
             }
             Event::Truncate { .. }
@@ -90,9 +90,9 @@ fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 /// A write that no sync covers: whole, missing, or some of its sectors.
-fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], luck: usize, rng: &mut Rng) {
-    let whole = rng.index(10) < luck;
-    if whole {
+fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], survival_tenths: usize, rng: &mut Rng) {
+    let is_intact = rng.index(10) < survival_tenths;
+    if is_intact {
         put(content, offset, bytes);
     } else if rng.index(2) == 0 {
         let mut at = 0;
@@ -120,7 +120,7 @@ fn last_syncs(seen: &[Event], durable: Durable) -> BTreeMap<FileId, usize> {
     last
 }
 
-fn is_about_names(event: &Event) -> bool {
+fn changes_names(event: &Event) -> bool {
     matches!(
         event,
         Event::Create { .. } | Event::Rename { .. } | Event::Unlink { .. }
@@ -129,7 +129,7 @@ fn is_about_names(event: &Event) -> bool {
 
 /// Up to which event the names survive: all before the last sync of a directory, and by chance
 /// more.
-fn names_kept(seen: &[Event], rng: &mut Rng) -> usize {
+fn surviving_names(seen: &[Event], rng: &mut Rng) -> usize {
     let dirs: BTreeSet<FileId> = seen
         .iter()
         .filter_map(|event| {
@@ -149,20 +149,20 @@ fn names_kept(seen: &[Event], rng: &mut Rng) -> usize {
         .rposition(is_dir_sync)
         .map_or(0, |position| position + 1);
     let open: Vec<usize> = (safe..seen.len())
-        .filter(|at| is_about_names(&seen[*at]))
+        .filter(|at| changes_names(&seen[*at]))
         .collect();
     match rng.index(open.len() + 1) {
         0 => safe,
-        kept => open[kept - 1] + 1,
+        surviving => open[surviving - 1] + 1,
     }
 }
 
 type Names = BTreeMap<PathBuf, (FileId, bool)>;
 
-fn names_after(seen: &[Event], kept: usize, root: &Path) -> Names {
+fn names_after(seen: &[Event], surviving: usize, root: &Path) -> Names {
     let relative = |path: &Path| path.strip_prefix(root).expect("below the root").to_owned();
     let mut names = Names::new();
-    for event in &seen[..kept] {
+    for event in &seen[..surviving] {
         match event {
             Event::Create { path, file, is_dir } => {
                 names.insert(relative(path), (*file, *is_dir));

@@ -21,33 +21,32 @@ use mete_test_support::Rng;
 use parking_lot::Mutex;
 use recorder::Event;
 use rustix::process::{Resource, Rlimit, setrlimit};
-use workload::{Known, Pace, check_image, settings};
+use workload::{Profile, Promised, check_image, settings};
 
 /// One recording at a time: the recorder sees the whole process.
-static ALONE: Mutex<()> = Mutex::new(());
+static RECORDER_LOCK: Mutex<()> = Mutex::new(());
 
 struct Recording {
     events: Vec<Event>,
     /// What was promised at each mark.
-    known: Vec<Known>,
+    promised: Vec<Promised>,
     root: tempfile::TempDir,
 }
 
-fn record(seed: u64, pace: Pace) -> Recording {
+fn record(seed: u64, profile: Profile) -> Recording {
     let root = tempfile::tempdir().expect("a temporary directory");
     recorder::start(root.path());
-    let known = workload::run(root.path(), seed, pace);
+    let promised = workload::run(root.path(), seed, profile);
     let events = recorder::stop();
     Recording {
         events,
-        known,
+        promised,
         root,
     }
 }
 
 impl Recording {
-    /// Cuts the power at a place chosen by `seed`, and says what is wrong with the image, if
-    /// anything is.
+    /// Cuts the power at a point chosen by `seed`, and checks the resulting image.
     fn cut(&self, seed: u64, durable: Durable) -> Result<(), String> {
         let mut rng = Rng::new(seed);
         let cut = rng.index(self.events.len()) + 1;
@@ -67,17 +66,20 @@ impl Recording {
             self.root.path(),
             target.path(),
         );
-        let before = last.map(|number| self.known[number].clone());
-        let after = self.known.get(last.map_or(0, |number| number + 1)).cloned();
+        let before = last.map(|number| self.promised[number].clone());
+        let after = self
+            .promised
+            .get(last.map_or(0, |number| number + 1))
+            .cloned();
         let path = target.path().to_owned();
         let checked = with_deadline(move || check_image(&path, before.as_ref(), after.as_ref()));
-        checked.map_err(|what| format!("image {seed}, cut at event {cut}: {what}"))
+        checked.map_err(|problem| format!("image {seed}, cut at event {cut}: {problem}"))
     }
 }
 
 const HANGS: &str = "the store hangs while opening";
 
-/// A damaged engine may wait for itself for ever.
+/// sled may deadlock on a corrupt image.
 fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
     let (done, result) = mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().name("image".to_owned());
@@ -92,21 +94,24 @@ fn with_deadline(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> 
 }
 
 #[test]
-fn every_image_after_a_power_cut_holds_all_that_was_promised() {
-    let _alone = ALONE.lock();
+fn acknowledged_writes_survive_power_cut() {
+    let _guard = RECORDER_LOCK.lock();
     let long = std::env::var("METE_LONG").is_ok_and(|value| value != "0");
     let (recordings, images) = if long { (10, 100) } else { (2, 100) };
     let mut wrong = Vec::new();
     for recording in 0..recordings {
         let seed = mete_test_support::seed() * 1_000 + recording;
-        let recorded = record(seed, Pace::Restless);
+        let recorded = record(seed, Profile::Restarting);
         assert!(
-            recorded.known.len() > 150,
+            recorded.promised.len() > 150,
             "the workload is too small to mean anything"
         );
         for number in 0..images {
             let cut = recorded.cut(seed * 10_000 + number, Durable::AsIs);
-            wrong.extend(cut.err().map(|what| format!("recording {seed}, {what}")));
+            wrong.extend(
+                cut.err()
+                    .map(|problem| format!("recording {seed}, {problem}")),
+            );
         }
     }
     let first: Vec<&String> = wrong.iter().take(5).collect();
@@ -124,79 +129,83 @@ const UNSYNCED: u64 = 30;
 /// Processes that open them, each from where the last one died.
 const MAX_CHILDREN: u32 = 4;
 
-/// Tells this program that it is the negative control's own process, and its first image.
+/// Marks the child process of the negative control, and holds the number of its first image.
 const FIRST_IMAGE: &str = "METE_FIRST_IMAGE";
 
-/// The negative control: without the own symbol a flush syncs nothing, and the same check on the
-/// same images must see it. If it did not, the test above would prove nothing.
+/// The negative control. Without the interposed `sync_file_range` a flush syncs nothing, and the
+/// same check on the same images must detect that, or the test above would prove nothing.
 ///
-/// On such an image the engine may go round for ever inside one call, take memory all the while,
-/// and hold a lock that all engines of a process share. No thread can be stopped, so the images are
-/// opened in another process. One that it does not outlive has no verdict.
+/// On such an image sled may loop forever, allocating memory and holding a process-wide lock. A
+/// thread cannot be stopped, so a child process opens the images. An image that kills the child has
+/// no verdict.
 #[test]
-fn without_the_own_sync_the_same_check_fails() {
+fn check_fails_without_interposed_sync() {
     if let Ok(first) = std::env::var(FIRST_IMAGE) {
-        return judge_unsynced(first.parse().expect("a number"));
+        return check_unsynced(first.parse().expect("a number"));
     }
-    let _alone = ALONE.lock();
-    let (mut next, mut wrong, mut said) = (0, 0, String::new());
+    let _guard = RECORDER_LOCK.lock();
+    let (mut next, mut wrong, mut output) = (0, 0, String::new());
     for _ in 0..MAX_CHILDREN {
         let leftovers = tempfile::tempdir().expect("a temporary directory");
-        let judge = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "without_the_own_sync_the_same_check_fails"])
+        let child = Command::new(std::env::current_exe().expect("this program"))
+            .args(["--exact", "check_fails_without_interposed_sync"])
             .arg("--nocapture")
             .env(FIRST_IMAGE, next.to_string())
             .env("TMPDIR", leftovers.path())
             .output()
             .expect("this program starts");
-        let told = String::from_utf8_lossy(&judge.stderr);
-        let count = |verdict| told.lines().filter(|it| it.starts_with(verdict)).count() as u64;
+        let stderr = String::from_utf8_lossy(&child.stderr);
+        let count = |verdict| stderr.lines().filter(|it| it.starts_with(verdict)).count() as u64;
         wrong += count("verdict: Err");
         next += count("verdict: ") + 1;
-        said.push_str(&told);
-        if judge.status.success() {
+        output.push_str(&stderr);
+        if child.status.success() {
             break;
         }
     }
 
     assert!(
         wrong >= UNSYNCED / 2,
-        "only {wrong} of {UNSYNCED} fail: {said}"
+        "only {wrong} of {UNSYNCED} fail: {output}"
     );
 }
 
-/// Tells a verdict for each image from `first` on, with bounded memory.
-fn judge_unsynced(first: u64) {
-    for (what, most) in [(Resource::Data, 1 << 30), (Resource::Core, 0)] {
+/// Prints a verdict for each image from `first` on, with bounded memory.
+fn check_unsynced(first: u64) {
+    for (resource, max) in [(Resource::Data, 1 << 30), (Resource::Core, 0)] {
         let limit = Rlimit {
-            current: Some(most),
-            maximum: Some(most),
+            current: Some(max),
+            maximum: Some(max),
         };
-        setrlimit(what, limit).expect("a limit can be lowered");
+        setrlimit(resource, limit).expect("a limit can be lowered");
     }
     std::panic::set_hook(Box::new(|info| {
-        // The engine panics on most of these images; that is their point, not news.
+        // sled is expected to panic on most of these images.
         let thread = std::thread::current();
         if !matches!(thread.name(), Some("image" | "mete-store-open") | None) {
             eprintln!("{info}");
         }
     }));
     let seed = mete_test_support::seed() * 1_000 + 77;
-    let recorded = record(seed, Pace::Steady);
-    let sound = recorded.cut(seed * 10_000 + first, Durable::AsIs);
-    assert_eq!(sound, Ok(()), "the limits alone make an image wrong");
+    let recorded = record(seed, Profile::Steady);
+    let control = recorded.cut(seed * 10_000 + first, Durable::AsIs);
+    assert_eq!(control, Ok(()), "the limits alone make an image wrong");
     for number in first..UNSYNCED {
         let verdict = recorded.cut(seed * 10_000 + number, Durable::OnlyFsync);
-        // Those that follow would wait for it.
-        assert!(!verdict.as_ref().is_err_and(|what| what.ends_with(HANGS)));
+        // Later images would block on it.
+        assert!(
+            !verdict
+                .as_ref()
+                .is_err_and(|resource| resource.ends_with(HANGS))
+        );
         eprintln!("verdict: {verdict:?}");
     }
 }
 
 /// Counts what reaches the disk, per kind of turn.
 #[test]
-fn a_turn_that_adds_to_the_log_costs_one_sync() {
-    let _alone = ALONE.lock();
+fn append_costs_one_sync() {
+    let _guard = RECORDER_LOCK.lock();
     let root = tempfile::tempdir().expect("a temporary directory");
     recorder::start(root.path());
     // As shipped: the end of a round costs syncs of its own.
@@ -258,8 +267,9 @@ fn a_turn_that_adds_to_the_log_costs_one_sync() {
         "{five_values} syncs in 20 turns of five values"
     );
     assert_eq!(syncs(turns[120]), 1, "for a hard state alone");
-    let is_own = |event: &Event| matches!(event, Event::Sync { data_only, .. } if *data_only);
-    let data_only = events.iter().any(is_own);
+    let is_interposed =
+        |event: &Event| matches!(event, Event::Sync { data_only, .. } if *data_only);
+    let data_only = events.iter().any(is_interposed);
     assert!(
         data_only,
         "no fdatasync at all: the own symbol is not in this program"
@@ -268,23 +278,23 @@ fn a_turn_that_adds_to_the_log_costs_one_sync() {
 
 /// The check itself: it must refuse an image from which one promised file is gone.
 #[test]
-fn the_check_refuses_an_image_without_its_log() {
-    let _alone = ALONE.lock();
-    let recorded = record(5, Pace::Restless);
+fn check_detects_missing_log() {
+    let _guard = RECORDER_LOCK.lock();
+    let recorded = record(5, Profile::Restarting);
     let target = tempfile::tempdir().expect("a temporary directory");
     let mut rng = Rng::new(5);
     let root = recorded.root.path();
-    let whole = recorded.events.len();
+    let event_count = recorded.events.len();
     image::build(
         &recorded.events,
-        whole,
+        event_count,
         Durable::AsIs,
         &mut rng,
         root,
         target.path(),
     );
-    let known = recorded.known.last().expect("a long workload");
-    assert_eq!(check_image(target.path(), Some(known), None), Ok(()));
+    let promised = recorded.promised.last().expect("a long workload");
+    assert_eq!(check_image(target.path(), Some(promised), None), Ok(()));
 
     let store = target.path().join("store");
     for entry in std::fs::read_dir(&store).expect("it is there") {
@@ -297,7 +307,7 @@ fn the_check_refuses_an_image_without_its_log() {
             std::fs::remove_file(path.join("journal")).expect("it is there");
         }
     }
-    assert!(check_image(target.path(), Some(known), None).is_err());
+    assert!(check_image(target.path(), Some(promised), None).is_err());
 }
 
 fn zero_the_end(path: &Path) {

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
-/// One thing done to a file. Files have numbers; names come and go.
+/// One file operation. Files are identified by number, because names change.
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
     /// A file or directory appeared under a name.
@@ -40,11 +40,11 @@ pub(crate) enum Event {
     Rename { from: PathBuf, to: PathBuf },
     /// A name went away.
     Unlink { path: PathBuf },
-    /// The workload was told that everything up to here is safe.
+    /// The store acknowledged everything up to here as durable.
     Mark(usize),
 }
 
-/// Our own number of a file: inodes are used again after a file is gone.
+/// A unique file number. Inode numbers are reused after a deletion.
 pub(crate) type FileId = u64;
 
 #[derive(Default)]
@@ -88,7 +88,7 @@ pub(crate) fn stop() -> Vec<Event> {
         .unwrap_or_default()
 }
 
-/// Notes an acknowledgement.
+/// Records an acknowledgement.
 pub(crate) fn mark(number: usize) {
     with(|recorder| recorder.events.push(Event::Mark(number)));
 }
@@ -97,7 +97,7 @@ fn with<T>(work: impl FnOnce(&mut Recorder) -> T) -> Option<T> {
     RECORDER.lock().as_mut().map(work)
 }
 
-fn inside(recorder: &Recorder, path: &Path) -> bool {
+fn is_under_root(recorder: &Recorder, path: &Path) -> bool {
     recorder
         .root
         .as_ref()
@@ -120,7 +120,7 @@ unsafe extern "C" {
 }
 
 fn fail(error: rustix::io::Errno) -> c_int {
-    // SAFETY: the C library gives each thread its own place for the error number.
+    // SAFETY: the C library gives each thread its own `errno`.
     unsafe { *__errno_location() = error.raw_os_error() };
     -1
 }
@@ -146,14 +146,14 @@ fn open_at(dir: BorrowedFd<'_>, path: *const c_char, flags: c_int, mode: c_uint)
     let full = full.map(|text| PathBuf::from(text.to_string_lossy().into_owned()));
     with(|recorder| {
         let Ok(full) = full else { return };
-        if !inside(recorder, &full) {
+        if !is_under_root(recorder, &full) {
             recorder.open.remove(&descriptor);
             return;
         }
-        let known = recorder.files.get(&inode).copied().filter(|_| existed);
-        let file = known.unwrap_or_else(|| recorder.create(full, inode, false));
+        let existing = recorder.files.get(&inode).copied().filter(|_| existed);
+        let file = existing.unwrap_or_else(|| recorder.create(full, inode, false));
         recorder.open.insert(descriptor, file);
-        if known.is_some() && flags.contains(OFlags::TRUNC) {
+        if existing.is_some() && flags.contains(OFlags::TRUNC) {
             recorder.events.push(Event::Truncate { file, length: 0 });
         }
     });
@@ -164,19 +164,19 @@ fn fd_path(file: &impl std::os::fd::AsRawFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     open_at(CWD, path, flags, mode)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     open_at(borrowed(dir), path, flags, mode)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn write(descriptor: c_int, buffer: *const c_void, count: usize) -> isize {
     // SAFETY: the caller lends `count` readable bytes.
@@ -203,7 +203,7 @@ extern "C" fn write(descriptor: c_int, buffer: *const c_void, count: usize) -> i
     }
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn pwrite64(
     descriptor: c_int,
@@ -233,8 +233,8 @@ extern "C" fn pwrite64(
     }
 }
 
-/// Notes a sync and does none: the images are built from the record, so this machine's disk need
-/// not be troubled, neither while recording nor while hundreds of images are opened.
+/// Records a sync without performing it. The images are built from the recording, so real syncs
+/// would only slow the test down.
 fn sync(descriptor: c_int, data_only: bool) -> c_int {
     with(|recorder| {
         if let Some(file) = recorder.open.get(&descriptor).copied() {
@@ -244,19 +244,19 @@ fn sync(descriptor: c_int, data_only: bool) -> c_int {
     0
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn fsync(descriptor: c_int) -> c_int {
     sync(descriptor, false)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn fdatasync(descriptor: c_int) -> c_int {
     sync(descriptor, true)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(descriptor: c_int, length: i64) -> c_int {
     let mut guard = RECORDER.lock();
@@ -271,14 +271,16 @@ extern "C" fn ftruncate64(descriptor: c_int, length: i64) -> c_int {
     answer(result)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let (from, to) = (path_of(from), path_of(to));
     let mut guard = RECORDER.lock();
     let result = rustix::fs::rename(&from, &to);
     if result.is_ok()
-        && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &to))
+        && let Some(recorder) = guard
+            .as_mut()
+            .filter(|recorder| is_under_root(recorder, &to))
     {
         recorder.events.push(Event::Rename { from, to });
     }
@@ -294,26 +296,28 @@ fn remove_at(dir: BorrowedFd<'_>, path: PathBuf, flags: AtFlags) -> c_int {
     let mut guard = RECORDER.lock();
     let result = rustix::fs::unlinkat(dir, &path, flags);
     if result.is_ok()
-        && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &full))
+        && let Some(recorder) = guard
+            .as_mut()
+            .filter(|recorder| is_under_root(recorder, &full))
     {
         recorder.events.push(Event::Unlink { path: full });
     }
     answer(result)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn unlink(path: *const c_char) -> c_int {
     remove_at(CWD, path_of(path), AtFlags::empty())
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn rmdir(path: *const c_char) -> c_int {
     remove_at(CWD, path_of(path), AtFlags::REMOVEDIR)
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
     remove_at(
@@ -323,14 +327,16 @@ extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
     )
 }
 
-/// Stands in for the C library's function.
+/// Interposes the C library function.
 #[unsafe(no_mangle)]
 extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     let path = path_of(path);
     let mut guard = RECORDER.lock();
     let result = rustix::fs::mkdir(&path, Mode::from_raw_mode(mode));
     if result.is_ok()
-        && let Some(recorder) = guard.as_mut().filter(|recorder| inside(recorder, &path))
+        && let Some(recorder) = guard
+            .as_mut()
+            .filter(|recorder| is_under_root(recorder, &path))
     {
         let inode = rustix::fs::stat(&path).map(|stat| stat.st_ino).unwrap_or(0);
         recorder.create(path, inode, true);
@@ -338,7 +344,7 @@ extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     answer(result)
 }
 
-/// Stands in for the C library's function: forgets the descriptor, then closes it.
+/// Interposes the C library function: forgets the descriptor, then closes it.
 #[unsafe(no_mangle)]
 extern "C" fn close(descriptor: c_int) -> c_int {
     with(|recorder| recorder.open.remove(&descriptor));

@@ -14,11 +14,11 @@ use mete_test_support::Rng;
 
 pub(crate) const CLUSTER: ClusterId = *b"a power cut test";
 
-/// Small enough that a short life sees several generations.
+/// Small enough that a short workload sees several generations.
 pub(crate) fn settings(root: &Path) -> Settings {
     Settings {
         cache_bytes: 16 << 20,
-        // Many rounds in a short life.
+        // Wrap the WAL many times.
         journal_bytes: 64 << 10,
         rotate_above_bytes: 1 << 20,
         rotate_above_live_factor: 2,
@@ -30,10 +30,10 @@ pub(crate) fn settings(root: &Path) -> Settings {
 
 /// What was promised when an operation returned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct Promised {
     hard: HardState,
     entries: BTreeMap<u64, (u64, u64)>,
-    first_kept: u64,
+    first_retained: u64,
     manifest: Option<Manifest>,
     /// The applied index that is certainly on disk, and the newest written.
     applied: (u64, u64),
@@ -45,81 +45,81 @@ fn hash(bytes: &[u8]) -> u64 {
     })
 }
 
-struct Life {
+struct Workload {
     store: SledStore,
-    known: Known,
-    history: Vec<Known>,
+    promised: Promised,
+    history: Vec<Promised>,
     rng: Rng,
 }
 
-/// How a store lives.
+/// The kind of workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum Profile {
     /// With restarts and new generations, as over months.
-    Restless,
+    Restarting,
     /// One start and one generation, so that hardly anything but the log's own flush syncs.
     Steady,
 }
 
-/// Lives about 220 operations below `root`. Gives what was known after each.
-pub(crate) fn run(root: &Path, seed: u64, pace: Pace) -> Vec<Known> {
+/// Runs about 220 operations below `root`, and returns the promised state after each.
+pub(crate) fn run(root: &Path, seed: u64, profile: Profile) -> Vec<Promised> {
     let found = SledStore::found(settings(root), CLUSTER, 1).expect("an empty directory");
-    let (known, history) = (Known::default(), Vec::new());
-    let mut life = Life {
+    let (promised, history) = (Promised::default(), Vec::new());
+    let mut workload = Workload {
         store: found,
-        known,
+        promised,
         history,
         rng: Rng::new(seed),
     };
-    life.done();
+    workload.done();
     for _ in 0..220 {
-        match life.rng.index(20) {
-            0..=10 => life.append(0),
+        match workload.rng.index(20) {
+            0..=10 => workload.append(0),
             11 | 12 => {
-                let back = life.rng.below(30) + 1;
-                life.append(back);
+                let overwrite = workload.rng.below(30) + 1;
+                workload.append(overwrite);
             }
-            13 => life.vote(),
-            14 => life.save_applied(),
-            15..=17 => life.snapshot(pace),
-            18 => life.install(),
-            _ if pace == Pace::Steady => life.append(0),
-            _ => life = life.restart(root),
+            13 => workload.vote(),
+            14 => workload.save_applied(),
+            15..=17 => workload.snapshot(profile),
+            18 => workload.install(),
+            _ if profile == Profile::Steady => workload.append(0),
+            _ => workload = workload.restart(root),
         }
     }
-    life.store.close().expect("room on the disk");
-    life.done();
-    life.history
+    workload.store.close().expect("room on the disk");
+    workload.done();
+    workload.history
 }
 
-impl Life {
+impl Workload {
     fn done(&mut self) {
         recorder::mark(self.history.len());
-        self.history.push(self.known.clone());
+        self.history.push(self.promised.clone());
     }
 
     fn base(&self) -> u64 {
-        self.known
+        self.promised
             .manifest
             .as_ref()
             .map_or(0, |manifest| manifest.at.index)
     }
 
     fn last(&self) -> u64 {
-        self.known
+        self.promised
             .entries
             .last_key_value()
             .map_or(self.base(), |(index, _)| *index)
     }
 
-    fn append(&mut self, back: u64) {
+    fn append(&mut self, overwrite: u64) {
         let first = self
             .last()
-            .saturating_sub(back)
-            .max(self.base().max(self.known.applied.1))
+            .saturating_sub(overwrite)
+            .max(self.base().max(self.promised.applied.1))
             + 1;
-        self.known.hard.term += u64::from(back > 0 || self.known.hard.term == 0);
-        let term = self.known.hard.term;
+        self.promised.hard.term += u64::from(overwrite > 0 || self.promised.hard.term == 0);
+        let term = self.promised.hard.term;
         let count = [1, 1, 3, 10, 60][self.rng.index(5)];
         let mut entries = Vec::new();
         for index in first..first + count {
@@ -139,13 +139,13 @@ impl Life {
             });
         }
         self.store
-            .append(&entries, &self.known.hard)
+            .append(&entries, &self.promised.hard)
             .expect("room on the disk");
-        self.known.entries.split_off(&first);
+        self.promised.entries.split_off(&first);
         let stored = entries
             .iter()
             .map(|entry| (entry.index, (entry.term, hash(&entry.data))));
-        self.known.entries.extend(stored);
+        self.promised.entries.extend(stored);
         self.flushed();
     }
 
@@ -154,25 +154,25 @@ impl Life {
         if self.rng.index(3) > 0 {
             self.store.settle().expect("room on the disk");
         }
-        self.known.applied.0 = self.known.applied.1;
+        self.promised.applied.0 = self.promised.applied.1;
         self.done();
     }
 
     fn vote(&mut self) {
-        self.known.hard.term += 1;
-        self.known.hard.vote = self.rng.below(3) + 1;
+        self.promised.hard.term += 1;
+        self.promised.hard.vote = self.rng.below(3) + 1;
         self.store
-            .append(&[], &self.known.hard)
+            .append(&[], &self.promised.hard)
             .expect("room on the disk");
         self.flushed();
     }
 
     fn at(&self, index: u64) -> Applied {
         let term = self
-            .known
+            .promised
             .entries
             .get(&index)
-            .map_or(self.known.hard.term, |(term, _)| *term);
+            .map_or(self.promised.hard.term, |(term, _)| *term);
         Applied {
             index,
             term,
@@ -182,11 +182,11 @@ impl Life {
 
     fn save_applied(&mut self) {
         let at = self.at(self.last());
-        self.known.hard.commit = self.known.hard.commit.max(at.index);
+        self.promised.hard.commit = self.promised.hard.commit.max(at.index);
         self.store
-            .save_applied(&self.known.hard, &at)
+            .save_applied(&self.promised.hard, &at)
             .expect("room on the disk");
-        self.known.applied.1 = at.index;
+        self.promised.applied.1 = at.index;
         self.done();
     }
 
@@ -203,7 +203,7 @@ impl Life {
         writer.finish(hash(&content)).expect("room on the disk")
     }
 
-    fn snapshot(&mut self, pace: Pace) {
+    fn snapshot(&mut self, profile: Profile) {
         let index = self.last().saturating_sub(self.rng.below(40));
         if index <= self.base() {
             return;
@@ -212,14 +212,14 @@ impl Life {
         self.store
             .publish_snapshot(&manifest)
             .expect("room on the disk");
-        self.known.manifest = Some(manifest);
-        self.known.hard.commit = self.known.hard.commit.max(index);
+        self.promised.manifest = Some(manifest);
+        self.promised.hard.commit = self.promised.hard.commit.max(index);
         self.flushed();
-        let first_kept = self.base().saturating_sub(self.rng.below(30)) + 1;
-        self.store.trim(first_kept).expect("room on the disk");
-        self.known.first_kept = self.known.first_kept.max(first_kept);
+        let first_retained = self.base().saturating_sub(self.rng.below(30)) + 1;
+        self.store.trim(first_retained).expect("room on the disk");
+        self.promised.first_retained = self.promised.first_retained.max(first_retained);
         self.done();
-        if pace == Pace::Restless {
+        if profile == Profile::Restarting {
             self.store.tidy().expect("room on the disk");
             self.done();
         }
@@ -228,48 +228,48 @@ impl Life {
     fn install(&mut self) {
         let index = self.last() + self.rng.below(20) + 1;
         let manifest = self.write(index);
-        self.known.hard.commit = index;
+        self.promised.hard.commit = index;
         self.store
-            .install_snapshot(&manifest, &self.known.hard)
+            .install_snapshot(&manifest, &self.promised.hard)
             .expect("room on the disk");
-        self.known.entries.clear();
-        self.known.manifest = Some(manifest);
-        self.known.applied.1 = index;
+        self.promised.entries.clear();
+        self.promised.manifest = Some(manifest);
+        self.promised.applied.1 = index;
         self.flushed();
     }
 
     fn restart(self, root: &Path) -> Self {
         let Self {
             mut store,
-            known,
+            promised,
             history,
             rng,
         } = self;
         store.close().expect("room on the disk");
         drop(store);
         let store = SledStore::open(settings(root)).expect("a sound store");
-        let mut life = Self {
+        let mut workload = Self {
             store,
-            known,
+            promised,
             history,
             rng,
         };
-        life.flushed();
-        life
+        workload.flushed();
+        workload
     }
 }
 
-/// Opens the image and holds it against what was known before the cut, and what would have been
-/// known after the operation that was cut.
+/// Opens the image and compares it with the promised states before and after the interrupted
+/// operation.
 pub(crate) fn check_image(
     root: &Path,
-    before: Option<&Known>,
-    after: Option<&Known>,
+    before: Option<&Promised>,
+    after: Option<&Promised>,
 ) -> Result<(), String> {
     let settings = settings(root);
     let exists = SledStore::exists(&settings.dir).map_err(|error| error.to_string())?;
     let Some(before) = before else {
-        // Nothing was promised: a store that is not there yet can be founded again.
+        // Nothing was promised, and a missing store can be bootstrapped again.
         let opened = if exists {
             SledStore::open(settings)
         } else {
@@ -290,7 +290,7 @@ pub(crate) fn check_image(
     check_usable(store, settings, &loaded)
 }
 
-fn check_hard(loaded: &Loaded, before: &Known, after: &Known) -> Result<(), String> {
+fn check_hard(loaded: &Loaded, before: &Promised, after: &Promised) -> Result<(), String> {
     let vote = |hard: &HardState| (hard.term, hard.vote);
     if ![vote(&before.hard), vote(&after.hard)].contains(&vote(&loaded.hard)) {
         return Err(format!(
@@ -314,20 +314,23 @@ fn check_hard(loaded: &Loaded, before: &Known, after: &Known) -> Result<(), Stri
     Ok(())
 }
 
-fn check_entries(loaded: &Loaded, before: &Known, after: &Known) -> Result<(), String> {
+fn check_entries(loaded: &Loaded, before: &Promised, after: &Promised) -> Result<(), String> {
     let base = loaded
         .manifest
         .as_ref()
         .map_or(0, |manifest| manifest.at.index);
-    let kept = before.first_kept.max(after.first_kept);
-    let of = |known: &Known| -> Vec<(u64, (u64, u64))> {
-        known
+    let first_index = before.first_retained.max(after.first_retained);
+    let of = |promised: &Promised| -> Vec<(u64, (u64, u64))> {
+        promised
             .entries
-            .range(kept..)
+            .range(first_index..)
             .map(|(index, entry)| (*index, *entry))
             .collect()
     };
-    let above = loaded.entries.iter().filter(|entry| entry.index >= kept);
+    let above = loaded
+        .entries
+        .iter()
+        .filter(|entry| entry.index >= first_index);
     let found: Vec<(u64, (u64, u64))> = above
         .map(|entry| (entry.index, (entry.term, hash(&entry.data))))
         .collect();
@@ -343,12 +346,16 @@ fn check_entries(loaded: &Loaded, before: &Known, after: &Known) -> Result<(), S
         let (found, old, new) = (ends(&found), ends(&old), ends(&new));
         return Err(format!("entries {found:?} instead of {old:?} or {new:?}"));
     }
-    for entry in loaded.entries.iter().filter(|entry| entry.index < kept) {
+    for entry in loaded
+        .entries
+        .iter()
+        .filter(|entry| entry.index < first_index)
+    {
         let stored = (entry.term, hash(&entry.data));
         if before
             .entries
             .get(&entry.index)
-            .is_some_and(|known| *known != stored)
+            .is_some_and(|promised| *promised != stored)
         {
             return Err(format!("the entry at {} changed", entry.index));
         }
@@ -362,8 +369,8 @@ fn check_entries(loaded: &Loaded, before: &Known, after: &Known) -> Result<(), S
 fn check_manifest(
     store: &SledStore,
     loaded: &Loaded,
-    before: &Known,
-    after: &Known,
+    before: &Promised,
+    after: &Promised,
 ) -> Result<(), String> {
     if loaded.manifest != before.manifest && loaded.manifest != after.manifest {
         return Err(format!("an unknown snapshot {:?} is live", loaded.manifest));
@@ -385,7 +392,7 @@ fn check_manifest(
     }
 }
 
-/// The store must also go on from here, and remember that.
+/// The store must also accept and persist new writes.
 fn check_usable(mut store: SledStore, settings: Settings, loaded: &Loaded) -> Result<(), String> {
     let base = loaded
         .manifest
@@ -408,10 +415,10 @@ fn check_usable(mut store: SledStore, settings: Settings, loaded: &Loaded) -> Re
         .map_err(|fault| fault.to_string())?;
     drop(store);
     let mut store = SledStore::open(settings).map_err(|error| format!("second start: {error}"))?;
-    let again = store
+    let reloaded = store
         .take_loaded()
         .ok_or("a fresh store was asked already")?;
-    if again.entries.last() != Some(&entry) || again.hard != hard {
+    if reloaded.entries.last() != Some(&entry) || reloaded.hard != hard {
         return Err("what was written after the cut is not there".to_owned());
     }
     Ok(())

@@ -19,7 +19,7 @@ const WATCHED: [Kind; 6] = [
 const MAX_QUOTED_LEN: usize = 40;
 
 fn states(kind: Kind) -> Vec<&'static str> {
-    let words = match kind {
+    let names = match kind {
         Kind::Task => return TaskPhase::ALL.map(TaskPhase::word).into(),
         Kind::Ticket => return TicketPhase::ALL.map(TicketPhase::word).into(),
         Kind::Node => "ready unhealthy recovering draining drained deactivated unreachable gone",
@@ -29,7 +29,7 @@ fn states(kind: Kind) -> Vec<&'static str> {
         Kind::EndedOffer => "accepted declined rescinded expired",
         Kind::Role | Kind::Unspecified => "",
     };
-    words.split_whitespace().collect()
+    names.split_whitespace().collect()
 }
 
 /// Normalizes the filter's states, rejects a filter that can match no row, and returns warnings.
@@ -37,7 +37,7 @@ pub(super) fn check(filter: &mut Filter, kinds: &[Kind], faults: &mut Faults) ->
     use Kind::{Claim, EndedOffer, Framework, Node, Offer, Role, Ticket};
     let kinds = if kinds.is_empty() { &WATCHED } else { kinds };
     let at = At::root("filter");
-    for (field, is_unset, lacking) in [
+    for (field, is_unset, unsupported) in [
         ("states", filter.states.is_empty(), &[Role][..]),
         ("role", filter.role.is_empty(), &[Node]),
         ("framework", filter.framework.is_empty(), &[Node, Role]),
@@ -48,7 +48,7 @@ pub(super) fn check(filter: &mut Filter, kinds: &[Kind], faults: &mut Faults) ->
             &[Role, Ticket, Offer, EndedOffer],
         ),
     ] {
-        if !is_unset && kinds.iter().all(|kind| lacking.contains(kind)) {
+        if !is_unset && kinds.iter().all(|kind| unsupported.contains(kind)) {
             faults.add(at.field(field), "does not apply to this kind of object");
         }
     }
@@ -59,9 +59,9 @@ pub(super) fn check(filter: &mut Filter, kinds: &[Kind], faults: &mut Faults) ->
     let mut unknown = Vec::new();
     for state in &mut filter.states {
         let lower = state.to_ascii_lowercase();
-        let word = lower.strip_prefix("task_phase_").unwrap_or(&lower);
-        if known.contains(&word) {
-            word.clone_into(state);
+        let name = lower.strip_prefix("task_phase_").unwrap_or(&lower);
+        if known.contains(&name) {
+            name.clone_into(state);
         } else {
             unknown.push(format!("'{state:.MAX_QUOTED_LEN$}'"));
         }

@@ -101,15 +101,15 @@ fn state() -> State {
     State::from_parts(parts).expect("the parts fit together")
 }
 
-fn all(state: &State, filter: &Filter, room: usize) -> Vec<String> {
+fn all(state: &State, filter: &Filter, capacity: usize) -> Vec<String> {
     let (feed, _follower) = Feed::new(Default::default());
     let mut after = PagePosition::default();
     let mut found = Vec::new();
     loop {
-        let taken = take(state, &feed, wire::Kind::Task, filter, &after, room);
-        assert!(taken.rows.len() <= room);
-        found.extend(taken.afters.iter().map(|after| after.key.clone()));
-        match taken.next {
+        let batch = take(state, &feed, wire::Kind::Task, filter, &after, capacity);
+        assert!(batch.rows.len() <= capacity);
+        found.extend(batch.positions.iter().map(|after| after.key.clone()));
+        match batch.next {
             Some(next) => after = next,
             None => return found,
         }
@@ -117,19 +117,19 @@ fn all(state: &State, filter: &Filter, room: usize) -> Vec<String> {
 }
 
 #[test]
-fn pages_of_tasks_hold_each_run_once_in_key_order() {
+fn pages_list_each_run_once() {
     let state = state();
-    for room in [1, 7, 25, 1000] {
-        let found = all(&state, &Filter::default(), room);
-        assert_eq!(found.len(), 70, "with pages of {room}");
+    for capacity in [1, 7, 25, 1000] {
+        let found = all(&state, &Filter::default(), capacity);
+        assert_eq!(found.len(), 70, "with pages of {capacity}");
         let distinct: std::collections::BTreeSet<&String> = found.iter().collect();
-        assert_eq!(distinct.len(), 70, "with pages of {room}");
+        assert_eq!(distinct.len(), 70, "with pages of {capacity}");
         assert!(found.is_sorted_by_key(|key| split(key)));
     }
 }
 
 #[test]
-fn a_filter_leaves_out_before_rows_are_made_and_pages_still_go_on() {
+fn filtered_pages_continue() {
     let state = state();
     let filter = Filter {
         wire: wire::Filter {
@@ -139,13 +139,17 @@ fn a_filter_leaves_out_before_rows_are_made_and_pages_still_go_on() {
         },
         ..Filter::default()
     };
-    for room in [1, 3, 1000] {
-        assert_eq!(all(&state, &filter, room).len(), 10, "with pages of {room}");
+    for capacity in [1, 3, 1000] {
+        assert_eq!(
+            all(&state, &filter, capacity).len(),
+            10,
+            "with pages of {capacity}"
+        );
     }
 }
 
 #[test]
-fn live_tasks_of_a_node_are_listed_without_scanning_others() {
+fn node_filter_skips_other_tasks() {
     let state = state();
     let filter = |node: &str, states: &[&str]| Filter {
         wire: wire::Filter {
@@ -161,7 +165,7 @@ fn live_tasks_of_a_node_are_listed_without_scanning_others() {
         let live = filter(node, &["running"]);
         assert_eq!(all(&state, &live, 7), running);
         let batch = take_runs(&state, &live, &PagePosition::default(), 1000);
-        assert_eq!(batch.looked_at, 50);
+        assert_eq!(batch.scanned, 50);
         assert_eq!(
             all(&state, &filter(node, &["running", "finished"]), 7).len(),
             70

@@ -24,32 +24,34 @@ const MAX_NODES: usize = 8;
 const JOB: &str = "job";
 
 /// Fills every field except the plan id.
-pub(super) fn plan(state: &State, outlook: &QuotaForecast) -> wire::RolePlan {
-    let leaves = outlook.leaves.iter().take(MAX_ITEMS);
-    let starts = outlook.starts.iter().take(MAX_ITEMS);
-    let waits = outlook.waits.iter().take(MAX_ITEMS);
+pub(super) fn plan(state: &State, forecast: &QuotaForecast) -> wire::RolePlan {
+    let victims = forecast.victims.iter().take(MAX_ITEMS);
+    let starts = forecast.starts.iter().take(MAX_ITEMS);
+    let waiting_claims = forecast.waits.iter().take(MAX_ITEMS);
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     wire::RolePlan {
         id: String::new(),
-        revision: outlook.revision,
-        edits: edits(outlook),
-        roles: roles(outlook),
-        reclaims: leaves.map(|leaving| reclaim(state, leaving)).collect(),
-        reclaims_total: count(outlook.leaves.len()),
+        revision: forecast.revision,
+        edits: edits(forecast),
+        roles: roles(forecast),
+        reclaims: victims.map(|victim| reclaim(state, victim)).collect(),
+        reclaims_total: count(forecast.victims.len()),
         starts: starts
-            .map(|(claim, places)| starting(state, claim, places))
+            .map(|(claim, tasks_by_agent)| starting(state, claim, tasks_by_agent))
             .collect(),
-        starts_total: count(outlook.starts.len()),
-        waits: waits.map(|record| waiting(state, record)).collect(),
-        waits_total: count(outlook.waits.len()),
-        partial: !outlook.is_whole,
+        starts_total: count(forecast.starts.len()),
+        waits: waiting_claims
+            .map(|record| waiting(state, record))
+            .collect(),
+        waits_total: count(forecast.waits.len()),
+        partial: !forecast.is_complete,
     }
 }
 
-fn edits(outlook: &QuotaForecast) -> Vec<wire::RoleEdit> {
-    let root = outlook.root.as_ref();
+fn edits(forecast: &QuotaForecast) -> Vec<wire::RoleEdit> {
+    let root = forecast.root.as_ref();
     let root = root.map(|(before, after)| of_root((&before.0, &before.1), (&after.0, &after.1)));
-    let roles = outlook.edits.iter();
+    let roles = forecast.edits.iter();
     let roles = roles.map(|(path, (before, after))| {
         let [before, after] = [before, after].map(|it| it.as_ref().map(|it| (&it.0, &it.1)));
         of_role(path, before, after)
@@ -58,8 +60,8 @@ fn edits(outlook: &QuotaForecast) -> Vec<wire::RoleEdit> {
 }
 
 /// The roles whose numbers would change.
-fn roles(outlook: &QuotaForecast) -> Vec<wire::RoleOutlook> {
-    let (before, after) = (&outlook.before, &outlook.after);
+fn roles(forecast: &QuotaForecast) -> Vec<wire::RoleOutlook> {
+    let (before, after) = (&forecast.before, &forecast.after);
     let paths: BTreeSet<&RolePath> = before.keys().chain(after.keys()).collect();
     let changed = paths.into_iter().filter_map(|path| {
         let (before, after) = (before.get(path), after.get(path));
@@ -73,8 +75,8 @@ fn roles(outlook: &QuotaForecast) -> Vec<wire::RoleOutlook> {
 }
 
 fn node(state: &State, agent: AgentId) -> String {
-    let known = state.agent(agent).map(|agent| agent.node_name.clone());
-    known.unwrap_or_else(|| agent.to_string())
+    let name = state.agent(agent).map(|agent| agent.node_name.clone());
+    name.unwrap_or_else(|| agent.to_string())
 }
 
 fn job_of_run(run: &Run) -> String {
@@ -83,26 +85,26 @@ fn job_of_run(run: &Run) -> String {
     label.unwrap_or_default().to_owned()
 }
 
-fn reclaim(state: &State, leaving: &ForecastVictim) -> wire::PlannedReclaim {
-    let run = state.run(leaving.framework, &leaving.run);
-    let claimant = leaving.claimant.as_ref();
+fn reclaim(state: &State, victim: &ForecastVictim) -> wire::PlannedReclaim {
+    let run = state.run(victim.framework, &victim.run);
+    let claimant = victim.claimant.as_ref();
     wire::PlannedReclaim {
-        framework_id: leaving.framework.to_string(),
-        framework: framework_name(state, leaving.framework),
-        run: Some(write_run(&leaving.run)),
-        role: leaving.role.as_str().to_owned(),
-        claim: leaving
+        framework_id: victim.framework.to_string(),
+        framework: framework_name(state, victim.framework),
+        run: Some(write_run(&victim.run)),
+        role: victim.role.as_str().to_owned(),
+        claim: victim
             .claim
             .as_ref()
             .map(ClaimId::to_string)
             .unwrap_or_default(),
-        node: node(state, leaving.agent),
-        resources: Some(write_resources(&leaving.resources)),
-        cause: leaving.cause.to_string(),
+        node: node(state, victim.agent),
+        resources: Some(write_resources(&victim.resources)),
+        cause: victim.cause.to_string(),
         makes_room_for: claimant
             .map(|it| format!("{}/{}", framework_name(state, it.framework), it.claim))
             .unwrap_or_default(),
-        grace_ms: leaving.grace.0,
+        grace_ms: victim.grace.0,
         running_since_ms: run.and_then(|run| run.started).map_or(0, |at| at.0),
         job: run.map(job_of_run).unwrap_or_default(),
     }
@@ -126,10 +128,13 @@ fn tasks(state: &State, framework: FrameworkId, claim: &ClaimId) -> wire::Planne
 fn starting(
     state: &State,
     (framework, claim): &(FrameworkId, ClaimId),
-    places: &BTreeMap<AgentId, u32>,
+    tasks_by_agent: &BTreeMap<AgentId, u32>,
 ) -> wire::PlannedTasks {
-    let sum = places.values().copied().fold(0, u32::saturating_add);
-    let nodes = places.keys().take(MAX_NODES);
+    let sum = tasks_by_agent
+        .values()
+        .copied()
+        .fold(0, u32::saturating_add);
+    let nodes = tasks_by_agent.keys().take(MAX_NODES);
     wire::PlannedTasks {
         tasks: sum,
         nodes: nodes.map(|agent| node(state, *agent)).collect(),

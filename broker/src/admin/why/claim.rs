@@ -9,8 +9,8 @@ use mete_state::{ClaimRecord, Run, State};
 use super::others::unavailable_nodes;
 use super::preemption::{self, Finding};
 use super::{
-    constraints, detail_of, help, helps, layer, overhead, present, quota, reason, response,
-    sentence, task,
+    constraints, detail_of, help, helps, layer, overhead, present, quota, reason, reason_message,
+    response, task,
 };
 use crate::admin::ReadError;
 use crate::admin::list::each_run;
@@ -34,7 +34,7 @@ const MAX_EARLIER_REASONS: usize = 3;
 /// For this long after a reason has arisen, the planner may not have considered the claim.
 const PLANNING_DELAY: Span = Span::seconds(3);
 
-/// What the leader knows of a claim.
+/// The leader's in-memory details of a claim.
 struct ClaimDetails {
     record: Option<Record>,
     earlier: Vec<Record>,
@@ -42,7 +42,7 @@ struct ClaimDetails {
     explanation: Option<Explanation>,
     connected: bool,
     /// Why the leader has stopped all offers, if it has.
-    doubt: Option<String>,
+    stop_reason: Option<String>,
     /// The numbers of all roles, if the reason involves the quota.
     numbers: ByRole,
     /// The claim's position in its role's queue, and the queue's length.
@@ -56,7 +56,7 @@ struct ClaimDetails {
 }
 
 impl ClaimDetails {
-    /// The dominant reason, with what is short.
+    /// The dominant reason, with the shortage.
     fn reason(&self) -> (Code, Option<Short>) {
         match (&self.record, &self.explanation) {
             (Some(record), _) => (record.reason, record.short.clone()),
@@ -66,16 +66,16 @@ impl ClaimDetails {
     }
 }
 
-async fn known(
+async fn details(
     handle: &Handle,
     framework: FrameworkId,
     claim: ClaimId,
     nodes: bool,
 ) -> Result<Option<ClaimDetails>, ReadError> {
-    let known = handle.read(move |master| {
+    let details = handle.read(move |master| {
         let leader = master.leader()?;
         let record = leader.reasons().get(framework, &claim).cloned();
-        // Looks at every agent: only when asked for, or when the record does not say enough.
+        // This scans every agent, so do it only on request or if the record is insufficient.
         let needs_nodes = |it: &Record| constraints::may_cause(it.reason, it.short.as_ref());
         let explanation = (nodes || record.as_ref().is_none_or(needs_nodes))
             .then(|| explain(leader.view(), framework, &claim))
@@ -103,9 +103,9 @@ async fn known(
             position: leader.view().position(framework, &claim),
             shadow: leader.view().reservation(framework, &claim).cloned(),
             offered: leader.book().slots_of(framework, &claim),
-            connected: leader.framework_is_here(framework),
-            doubt: if leader.are_offers_stopped() {
-                master.doubts().into_iter().next()
+            connected: leader.framework_is_connected(framework),
+            stop_reason: if leader.are_offers_stopped() {
+                master.state_warnings().into_iter().next()
             } else {
                 None
             },
@@ -114,7 +114,7 @@ async fn known(
             forecast: None,
         })
     });
-    Ok(known.await?)
+    Ok(details.await?)
 }
 
 /// Explains one claim.
@@ -143,13 +143,13 @@ async fn waiting(
     claim: ClaimId,
     nodes: bool,
 ) -> Result<wire::ExplainResponse, ReadError> {
-    let mut known = known(handle, framework, claim.clone(), nodes).await?;
+    let mut details = details(handle, framework, claim.clone(), nodes).await?;
     let now = present(handle).await?;
-    if let Some(known) = &mut known
-        && preemption::may_resolve(known.reason().0)
-        && (known.record.as_ref()).is_none_or(|it| now.since(it.since) < PLANNING_DELAY)
+    if let Some(details) = &mut details
+        && preemption::may_resolve(details.reason().0)
+        && (details.record.as_ref()).is_none_or(|it| now.since(it.since) < PLANNING_DELAY)
     {
-        known.forecast = what_if.next_preemption(framework, &claim).await;
+        details.forecast = what_if.next_preemption(framework, &claim).await;
     }
     let state = handle.state();
     let Some(record) = state.claim(framework, &claim) else {
@@ -157,7 +157,7 @@ async fn waiting(
     };
     let name = framework_name(&state, framework);
     let title = title(&format!("{name}/{claim}"), record, now);
-    Ok(told((&state, now), record, title, known, nodes))
+    Ok(build_response((&state, now), record, title, details, nodes))
 }
 
 fn title(name: &str, record: &ClaimRecord, now: Timestamp) -> String {
@@ -170,11 +170,11 @@ fn title(name: &str, record: &ClaimRecord, now: Timestamp) -> String {
 }
 
 /// The answer for one claim.
-fn told(
+fn build_response(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
     title: String,
-    known: Option<ClaimDetails>,
+    details: Option<ClaimDetails>,
     nodes: bool,
 ) -> wire::ExplainResponse {
     let role = record.claim.role.as_str();
@@ -185,17 +185,17 @@ fn told(
         let reasons = vec![reason(Code::NothingWaits.as_str(), "placement", text)];
         return response(state.revision(), title, "running", reasons);
     }
-    let Some(known) = known else {
+    let Some(details) = details else {
         return response(state.revision(), title, "waiting", Vec::new());
     };
-    let explanation = known.explanation.as_ref();
-    let (code, short) = known.reason();
-    let mut first = match &known.record {
+    let explanation = details.explanation.as_ref();
+    let (code, short) = details.reason();
+    let mut first = match &details.record {
         Some(record) => reason(code.as_str(), layer(code), detail_of(record)),
         None => reason(
             code.as_str(),
             layer(code),
-            sentence(code, short.as_ref(), None),
+            reason_message(code, short.as_ref(), None),
         ),
     };
     if let Some(explanation) = explanation.filter(|_| constraints::may_cause(code, short.as_ref()))
@@ -203,17 +203,18 @@ fn told(
         first.detail = constraints::named(first.detail, &record.claim, explanation);
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
-    let bound = known.record.as_ref().and_then(|it| it.bound.as_ref());
+    let bound = details.record.as_ref().and_then(|it| it.bound.as_ref());
     first.amounts = quota::arithmetic(short.as_ref(), bound);
-    first.since_ms = known.record.as_ref().map_or(0, |record| record.since.0);
-    let doubt = known.doubt.iter();
-    let doubt = doubt.map(|doubt| reason(Code::StateBroken.as_str(), "placement", doubt.clone()));
-    let mut reasons: Vec<wire::Reason> = doubt.collect();
+    first.since_ms = details.record.as_ref().map_or(0, |record| record.since.0);
+    let stop_reason = details.stop_reason.iter();
+    let stop_reason = stop_reason
+        .map(|stop_reason| reason(Code::StateBroken.as_str(), "placement", stop_reason.clone()));
+    let mut reasons: Vec<wire::Reason> = stop_reason.collect();
     // The last round's reason may be older than the tickets.
     let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
     let mut findings = preemption::in_progress((state, now), tickets);
     if findings.is_empty() {
-        findings.extend(known.forecast.clone());
+        findings.extend(details.forecast.clone());
     }
     let (mut advice, preempts) = (
         Vec::new(),
@@ -230,14 +231,14 @@ fn told(
     if !preempts || code != Code::Reclaiming {
         reasons.push(first);
     }
-    if let Some(decided) = &known.record {
-        reasons.extend(quota::reasons(state, decided, &known.numbers));
+    if let Some(decided) = &details.record {
+        reasons.extend(quota::reasons(state, decided, &details.numbers));
     }
-    reasons.extend(known.unavailable.iter().cloned());
-    reasons.extend(others((state, now), record, &known, &name));
+    reasons.extend(details.unavailable.iter().cloned());
+    reasons.extend(others((state, now), record, &details, &name));
     let mut answer = response(state.revision(), title, "waiting", reasons);
     answer.helps = advice;
-    let shadow = known.shadow.as_ref().filter(|_| !preempts);
+    let shadow = details.shadow.as_ref().filter(|_| !preempts);
     answer
         .helps
         .splice(0..0, shadow.map(|it| expected(it, now)));
@@ -248,7 +249,7 @@ fn told(
             .helps
             .push(help("change", "see why each node does not fit", command));
     }
-    answer.decided_ms_ago = known
+    answer.decided_ms_ago = details
         .record
         .as_ref()
         .map_or(0, |record| now.since(record.decided).0);
@@ -279,7 +280,7 @@ fn expected(shadow: &Reservation, now: Timestamp) -> wire::Help {
 fn others(
     (state, now): (&State, Timestamp),
     record: &ClaimRecord,
-    known: &ClaimDetails,
+    details: &ClaimDetails,
     name: &str,
 ) -> Vec<wire::Reason> {
     let mut list = Vec::new();
@@ -289,8 +290,8 @@ fn others(
         "admission",
         format!("declared {age} ago, priority {}", record.claim.priority),
     ));
-    if let Some((place, all)) = known.position {
-        let text = format!("position {place} of {all} in role {}", record.claim.role);
+    if let Some((position, all)) = details.position {
+        let text = format!("position {position} of {all} in role {}", record.claim.role);
         list.push(reason("OK", "admission", text));
     }
     let framework = state.framework(record.framework);
@@ -303,7 +304,7 @@ fn others(
     } else if suppressed {
         let text = format!("{name} has suppressed role {}", record.claim.role);
         (Code::FrameworkAway.as_str(), text)
-    } else if known.connected {
+    } else if details.connected {
         ("OK", format!("{name} is connected, not suppressed"))
     } else {
         (
@@ -312,22 +313,25 @@ fn others(
         )
     };
     list.push(reason(code, "framework", text));
-    if known.offered > 0 {
-        let text = format!("{} of its tasks are covered by open offers", known.offered);
+    if details.offered > 0 {
+        let text = format!(
+            "{} of its tasks are covered by open offers",
+            details.offered
+        );
         list.push(reason(Code::Offered.as_str(), "offer", text));
     }
     if record.launched > 0 {
         let text = format!("{} of {} launched", record.launched, record.claim.count);
         list.push(reason("OK", "launch", text));
     }
-    for earlier in &known.earlier {
-        let mut told = reason(
+    for earlier in &details.earlier {
+        let mut entry = reason(
             earlier.reason.as_str(),
             layer(earlier.reason),
             format!("earlier: {}", detail_of(earlier)),
         );
-        told.since_ms = earlier.since.0;
-        list.push(told);
+        entry.since_ms = earlier.since.0;
+        list.push(entry);
     }
     list
 }
@@ -346,8 +350,8 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
             _ if group.because.is_some() => {
                 let because = group.because.as_deref().unwrap_or_default();
                 let tainted = group.code == Some(Code::Tainted);
-                let how = if tainted { "has the taint" } else { "fails" };
-                format!("{how} {because}")
+                let verb = if tainted { "has the taint" } else { "fails" };
+                format!("{verb} {because}")
             }
             (Some((agent, short)), _) => {
                 let lack =
@@ -358,7 +362,7 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
                 format!("closest is {}: {lack}", name(*agent))
             }
             (None, None) => "has room for one task now".to_owned(),
-            (None, Some(code)) => node_word(code).to_owned(),
+            (None, Some(code)) => node_verdict(code).to_owned(),
         };
         answer.nodes.push(wire::NodeGroup {
             code: code.to_owned(),
@@ -370,7 +374,7 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
     answer.nodes_total = u32::try_from(total).unwrap_or(u32::MAX);
 }
 
-fn node_word(code: Code) -> &'static str {
+fn node_verdict(code: Code) -> &'static str {
     if code == Code::NotReady {
         "unreachable, unhealthy, draining, deactivated, recovering or removed"
     } else if code == Code::NodeDeclined {
@@ -417,38 +421,38 @@ async fn job_claims(
     nodes: bool,
 ) -> Result<wire::ExplainResponse, ReadError> {
     let claims = claims_of(&handle.state(), name);
-    let (tasks, again) = (&runs.by_phase, runs.repeated);
+    let (tasks, repeated) = (&runs.by_phase, runs.repeated);
     let Some((framework, first)) = claims.first().cloned() else {
         return without_claims(handle, name, tasks);
     };
     let mut answer = waiting(handle, what_if, framework, first, nodes).await?;
     let now = present(handle).await?;
     let state = handle.state();
-    let known: Vec<&ClaimRecord> = claims
+    let records: Vec<&ClaimRecord> = claims
         .iter()
         .filter_map(|(framework, claim)| state.claim(*framework, claim))
         .collect();
-    let waiting: u64 = known
+    let waiting: u64 = records
         .iter()
         .map(|record| u64::from(record.remaining()))
         .sum();
-    let all: u64 = known
+    let all: u64 = records
         .iter()
         .map(|record| u64::from(record.claim.count))
         .sum();
-    let oldest = known.iter().map(|record| record.submitted).min();
+    let oldest = records.iter().map(|record| record.submitted).min();
     let age = oldest.map_or(Span::ZERO, |oldest| now.since(oldest));
     let age = age.rough();
-    let role = known
+    let role = records
         .first()
         .map_or("", |record| record.claim.role.as_str());
     // Claims count launches, which is not the number of tasks once some were restarted.
     let cut_short = [TaskPhase::Failed, TaskPhase::Killed, TaskPhase::Lost];
-    let is_once = again == 0 && !cut_short.iter().any(|it| tasks.contains_key(it.word()));
-    let waiting = match again {
-        0 if is_once => format!("{waiting} of {all} waiting"),
+    let no_restarts = repeated == 0 && !cut_short.iter().any(|it| tasks.contains_key(it.word()));
+    let waiting = match repeated {
+        0 if no_restarts => format!("{waiting} of {all} waiting"),
         0 => format!("{waiting} waiting"),
-        again => format!("{waiting} waiting, {again} restarted so far"),
+        repeated => format!("{waiting} waiting, {repeated} restarted so far"),
     };
     answer.title = format!("{name}  {waiting}  {age}  role {role}");
     if claims.len() > 1 {
@@ -504,7 +508,7 @@ struct JobRuns {
     preempted: usize,
     /// When the last preempted run ended, and for which ticket.
     last_preemption: Option<(Timestamp, String)>,
-    /// Of the first running task that has lost a part of its grant.
+    /// The fault of the first running task that has lost a part of its grant.
     fault: Option<wire::Reason>,
 }
 
@@ -542,7 +546,7 @@ async fn runs_of(state: &State, job: &str) -> JobRuns {
 fn counted(tasks: &Counts) -> String {
     let parts: Vec<String> = tasks
         .iter()
-        .map(|(word, count)| format!("{count} {word}"))
+        .map(|(phase, count)| format!("{count} {phase}"))
         .collect();
     format!("tasks: {}", parts.join(", "))
 }
@@ -556,7 +560,7 @@ fn without_claims(
         return Err(ReadError::not_found("job with claims or tasks", name));
     }
     let live = ["staging", "starting", "running", "finishing"];
-    let state = if live.iter().any(|word| tasks.contains_key(word)) {
+    let state = if live.iter().any(|phase| tasks.contains_key(phase)) {
         "running"
     } else {
         "ended"

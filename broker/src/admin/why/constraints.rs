@@ -4,7 +4,7 @@ use mete_allocator::Short;
 use mete_allocator::explain::Explanation;
 use mete_model::{Claim, Code};
 
-/// Constraints and taints that one sentence names.
+/// Constraints and taints that one message names.
 const MAX_NAMED: usize = 3;
 
 /// Whether constraints may be behind this reason, which is then worth a pass over all nodes.
@@ -12,8 +12,8 @@ pub(in crate::admin) fn may_cause(code: Code, short: Option<&Short>) -> bool {
     code == Code::Infeasible || short.is_some_and(|it| it.kind == "nodes" || it.kind == "tasks")
 }
 
-/// Completes the sentence of such a reason.
-pub(super) fn named(sentence: String, claim: &Claim, explanation: &Explanation) -> String {
+/// Completes the message of such a reason.
+pub(super) fn named(message: String, claim: &Claim, explanation: &Explanation) -> String {
     let ready = explanation.groups.iter();
     let ready: Vec<_> = ready.filter(|it| it.code != Some(Code::NotReady)).collect();
     if let [only] = ready.as_slice()
@@ -28,10 +28,10 @@ pub(super) fn named(sentence: String, claim: &Claim, explanation: &Explanation) 
     let excluded = ready.iter().filter_map(|group| {
         let (because, count) = (group.because.as_ref()?, group.count);
         let tainted = group.code == Some(Code::Tainted);
-        let what = if tainted { "taint" } else { "constraint" };
+        let noun = if tainted { "taint" } else { "constraint" };
         let total = ready.iter().map(|it| it.count).sum::<usize>();
         Some(format!(
-            "the {what} `{because}` excludes {count} of {total} nodes"
+            "the {noun} `{because}` excludes {count} of {total} nodes"
         ))
     });
     let constraints = &claim.terms.constraints;
@@ -40,5 +40,5 @@ pub(super) fn named(sentence: String, claim: &Claim, explanation: &Explanation) 
     let spread = constraints.spread.iter();
     let spread = spread.map(|it| format!("it asks for `spread {it}`"));
     let parts = excluded.take(MAX_NAMED).chain(together).chain(spread);
-    parts.fold(sentence, |text, part| format!("{text}; {part}"))
+    parts.fold(message, |text, part| format!("{text}; {part}"))
 }

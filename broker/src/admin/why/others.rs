@@ -23,7 +23,7 @@ const MAX_CLAIMS: usize = 10_000;
 const MAX_NAMED_NODES: usize = 3;
 
 /// Groups records by reason, most waiting tasks first, and keeps the oldest record of each.
-fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
+fn by_reason(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
     let mut by_code: BTreeMap<Code, (u64, Record)> = BTreeMap::new();
     for record in records.into_iter().flatten() {
         let weight = u64::from(record.remaining);
@@ -40,8 +40,8 @@ fn weighed(records: Vec<Option<Record>>) -> Vec<(u64, Record)> {
     list
 }
 
-fn reasons_of(weighed: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
-    weighed
+fn reasons_of(by_reason: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
+    by_reason
         .iter()
         .map(|(weight, record)| {
             let text = format!(
@@ -50,10 +50,10 @@ fn reasons_of(weighed: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
                 record.claim,
                 detail_of(record)
             );
-            let mut told = reason(record.reason.as_str(), layer(record.reason), text);
-            told.amounts = quota::arithmetic(record.short.as_ref(), record.bound.as_ref());
-            told.since_ms = record.since.0;
-            told
+            let mut entry = reason(record.reason.as_str(), layer(record.reason), text);
+            entry.amounts = quota::arithmetic(record.short.as_ref(), record.bound.as_ref());
+            entry.since_ms = record.since.0;
+            entry
         })
         .collect()
 }
@@ -67,16 +67,16 @@ fn waiting<'a>(claims: impl Iterator<Item = &'a ClaimRecord>) -> Vec<(FrameworkI
         .collect()
 }
 
-/// What the leader knows of a framework.
+/// The leader's view of a framework's offers.
 struct Offers {
-    here: bool,
+    connected: bool,
     open: usize,
     hidden: Vec<(AgentId, String)>,
     last: Option<(String, u64)>,
 }
 
 async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, ReadError> {
-    let known = handle.read(move |master| {
+    let summary = handle.read(move |master| {
         let leader = master.leader()?;
         let now = master.now().at;
         let hidden = leader
@@ -88,25 +88,28 @@ async fn offers(handle: &Handle, id: FrameworkId) -> Result<Option<Offers>, Read
         let last = ended
             .find(|ended| ended.offer.framework == id)
             .map(|ended| {
-                let how = match &ended.how {
+                let outcome = match &ended.outcome {
                     OfferOutcome::Accepted => "accepted".to_owned(),
                     OfferOutcome::Declined(why) => format!("declined ({why})"),
                     OfferOutcome::Rescinded(why) => format!("rescinded ({})", why.as_str()),
                     OfferOutcome::Expired => "expired unanswered".to_owned(),
                 };
-                (format!("{} {how}", ended.offer.id), now.since(ended.at).0)
+                (
+                    format!("{} {outcome}", ended.offer.id),
+                    now.since(ended.at).0,
+                )
             });
         Some(Offers {
-            here: leader.framework_is_here(id),
+            connected: leader.framework_is_connected(id),
             open: leader.book().open_of_framework(id, |_| true).len(),
             hidden: hidden.collect(),
             last,
         })
     });
-    Ok(known.await?)
+    Ok(summary.await?)
 }
 
-/// Explains why a framework gets nothing, or what it gets.
+/// Explains which offers a framework gets, or why it gets none.
 pub(super) async fn framework(
     handle: &Handle,
     id: FrameworkId,
@@ -119,25 +122,25 @@ pub(super) async fn framework(
         return Err(ReadError::not_found("framework", &id.to_string()));
     };
     let (name, settings) = (&known.name, &known.settings);
-    let here = offers.as_ref().is_some_and(|offers| offers.here);
+    let connected = offers.as_ref().is_some_and(|offers| offers.connected);
     let mut reasons = Vec::new();
-    if !here {
+    if !connected {
         let text = format!("{name} is not connected, so it gets no offers");
-        let mut told = reason(Code::FrameworkAway.as_str(), "framework", text);
-        told.since_ms = known.away.map_or(0, |at| at.0);
-        reasons.push(told);
+        let mut entry = reason(Code::FrameworkAway.as_str(), "framework", text);
+        entry.since_ms = known.away.map_or(0, |at| at.0);
+        reasons.push(entry);
     }
     for role in known.suppressed() {
         let text = format!("role {role} is suppressed");
         reasons.push(reason(Code::FrameworkAway.as_str(), "framework", text));
     }
-    let weighed = weighed(records);
-    reasons.extend(reasons_of(&weighed, &state));
+    let by_reason = by_reason(records);
+    reasons.extend(reasons_of(&by_reason, &state));
     if claims.is_empty() && !settings.plain_offers {
         let text = "the framework has no waiting claims and does not ask for plain offers, so it gets \
              no offers";
         reasons.push(reason(Code::NothingWaits.as_str(), "framework", text));
-    } else if weighed.is_empty() && reasons.is_empty() {
+    } else if by_reason.is_empty() && reasons.is_empty() {
         let text = format!(
             "{} claims are waiting and have not been evaluated yet",
             claims.len()
@@ -148,13 +151,13 @@ pub(super) async fn framework(
     if let Some(offers) = &offers {
         reasons.extend(offer_reasons(offers, &state));
     }
-    let word = if open > 0 { "offered" } else { "no_offers" };
+    let status = if open > 0 { "offered" } else { "no_offers" };
     let roles: Vec<&str> = settings.roles.iter().map(RolePath::as_str).collect();
     let title = format!("{name}  {open} offers  roles {}", roles.join(" "));
-    let mut answer = response(state.revision(), title, word, reasons);
+    let mut answer = response(state.revision(), title, status, reasons);
     let role = roles.first().copied().unwrap_or_default();
-    let code = if here {
-        weighed.first().map(|(_, record)| record)
+    let code = if connected {
+        by_reason.first().map(|(_, record)| record)
     } else {
         None
     };
@@ -165,7 +168,7 @@ pub(super) async fn framework(
             let role = claim.map_or(role, |known| known.claim.role.as_str());
             helps(&state, record.reason, numbers, name, role)
         }
-        None if !here => helps(&state, Code::FrameworkAway, (None, None), name, role),
+        None if !connected => helps(&state, Code::FrameworkAway, (None, None), name, role),
         None => vec![help(
             "change",
             "declare claims",
@@ -191,14 +194,17 @@ fn offer_reasons(offers: &Offers, state: &State) -> Vec<wire::Reason> {
         );
         list.push(reason(Code::Declined.as_str(), "framework", text));
     }
-    if let Some((what, ago)) = &offers.last {
-        let text = format!("last offer: {what} {} ago", mete_model::Span(*ago).rough());
+    if let Some((outcome, ago)) = &offers.last {
+        let text = format!(
+            "last offer: {outcome} {} ago",
+            mete_model::Span(*ago).rough()
+        );
         list.push(reason("OK", "offer", text));
     }
     list
 }
 
-/// Explains what a role holds and what of it waits.
+/// Explains a role's usage and waiting claims.
 pub(super) async fn role(
     handle: &Handle,
     path: RolePath,
@@ -229,12 +235,12 @@ pub(super) async fn role(
     let Some(known) = state.role(&path) else {
         return Err(ReadError::not_found("role", path.as_str()));
     };
-    let weighed = weighed(records);
-    let mut reasons = reasons_of(&weighed, &state);
+    let by_reason = by_reason(records);
+    let mut reasons = reasons_of(&by_reason, &state);
     if claims.is_empty() {
         let text = "the role has no waiting claims";
         reasons.push(reason(Code::NothingWaits.as_str(), "role", text));
-    } else if weighed.is_empty() {
+    } else if by_reason.is_empty() {
         let text = format!(
             "{} claims are waiting and have not been evaluated yet",
             claims.len()
@@ -250,7 +256,7 @@ pub(super) async fn role(
         .collect();
     let text = format!("weight {weight}; frameworks: {}", names.join(" "));
     reasons.push(reason("OK", "framework", text));
-    let word = if claims.is_empty() {
+    let status = if claims.is_empty() {
         "served"
     } else {
         "waiting"
@@ -260,15 +266,15 @@ pub(super) async fn role(
         claims.len(),
         names.len()
     );
-    let mut answer = response(state.revision(), title, word, reasons);
-    answer.helps = weighed.first().map_or_else(Vec::new, |(_, record)| {
+    let mut answer = response(state.revision(), title, status, reasons);
+    answer.helps = by_reason.first().map_or_else(Vec::new, |(_, record)| {
         let name = framework_name(&state, record.framework);
         let numbers = (record.short.as_ref(), record.bound.as_ref());
         helps(&state, record.reason, numbers, &name, path.as_str())
     });
-    let own = state.open_tickets();
-    let own = own.filter(|it| it.claimant.is_some() && it.role.as_ref() == Some(&path));
-    let mut findings = preemption::in_progress((&state, now), own);
+    let tickets = state.open_tickets();
+    let tickets = tickets.filter(|it| it.claimant.is_some() && it.role.as_ref() == Some(&path));
+    let mut findings = preemption::in_progress((&state, now), tickets);
     findings.extend(preemption::notices((&state, now), |run| run.role == path));
     preemption::add(&mut answer, findings);
     Ok(answer)
@@ -282,7 +288,7 @@ fn lent_to(state: &State, path: &RolePath, numbers: &ByRole) -> Vec<wire::Reason
         .collect()
 }
 
-/// Explains why nothing lands on a node, or what does.
+/// Explains what runs on a node, or why it gets no tasks.
 pub(super) async fn node(
     handle: &Handle,
     feed: &Feed,
@@ -294,7 +300,7 @@ pub(super) async fn node(
             let offered = leader.and_then(|leader| leader.book().offered_of_agent(id).cloned());
             let waiting = leader.map_or(0, |leader| leader.reasons().waiting());
             let recovering = leader.filter(|leader| leader.agent_is_recovering(id));
-            let recovering = recovering.map(|leader| leader.began().at);
+            let recovering = recovering.map(|leader| leader.started().at);
             let unhealthy = leader.and_then(|leader| Some(leader.agent_unhealthy(id)?.since));
             let now = master.now().at;
             let obstacles =
@@ -317,12 +323,12 @@ pub(super) async fn node(
         return Err(ReadError::not_found("node", &name));
     };
     let name = &agent.node_name;
-    let (word, since) = match (recovering, unhealthy, rows::standing(&state, agent)) {
+    let (status, since) = match (recovering, unhealthy, rows::state_name(&state, agent)) {
         (Some(since), ..) => ("recovering", since),
         (None, Some(since), "ready") => ("unhealthy", since),
-        (None, _, word) => (word, rows::since(agent)),
+        (None, _, status) => (status, rows::since(agent)),
     };
-    let away = now.since(since).rough();
+    let elapsed = now.since(since).rough();
     let mut reasons = obstacles.unwrap_or_default();
     reasons.extend(overcommitted(&state, agent));
     let free = state.free(id).cloned().unwrap_or_default();
@@ -330,19 +336,19 @@ pub(super) async fn node(
         reasons.push(placement(&free, &offered, waiting));
     }
     let total = &agent.inventory.total;
-    let holds = state.granted(id).cloned().unwrap_or_default();
+    let granted = state.granted(id).cloned().unwrap_or_default();
     let text = format!(
         "{} tasks hold {} of {} cpu and {} of {} memory",
         state.runs_on(id).count(),
-        holds.cpu,
+        granted.cpu,
         total.cpu,
-        holds.memory,
+        granted.memory,
         total.memory
     );
     reasons.push(reason("OK", "launch", text));
-    reasons.extend(sick_devices(agent));
-    let title = format!("{name}  {word}  {away}");
-    let mut answer = response(state.revision(), title, word, reasons);
+    reasons.extend(unhealthy_devices(agent));
+    let title = format!("{name}  {status}  {elapsed}");
+    let mut answer = response(state.revision(), title, status, reasons);
     answer
         .helps
         .push(if agent.condition == AgentCondition::Unreachable {
@@ -367,11 +373,11 @@ pub(super) async fn node(
     Ok(answer)
 }
 
-fn sick_devices(agent: &Agent) -> Option<wire::Reason> {
+fn unhealthy_devices(agent: &Agent) -> Option<wire::Reason> {
     let devices = agent.inventory.devices.iter();
-    let sick = devices.filter(|device| !device.healthy).count();
-    let text = format!("{sick} devices are unhealthy and never offered");
-    (sick > 0).then(|| reason(Code::DeviceShort.as_str(), "node", text))
+    let unhealthy = devices.filter(|device| !device.healthy).count();
+    let text = format!("{unhealthy} devices are unhealthy and never offered");
+    (unhealthy > 0).then(|| reason(Code::DeviceShort.as_str(), "node", text))
 }
 
 /// Every reason why a node gets no new tasks.
@@ -383,7 +389,7 @@ fn obstacles(agent: &Agent, leader: &LeaderTerm, now: Timestamp) -> Vec<wire::Re
             since_ms: unhealthy.since.0,
             ..reason(Code::NotReady.as_str(), "node", text)
         });
-    } else if all.is_empty() && !leader.agent_is_here(agent.id) {
+    } else if all.is_empty() && !leader.agent_is_connected(agent.id) {
         all.push(reason(
             Code::NotReady.as_str(),
             "node",
@@ -401,7 +407,7 @@ pub(super) fn unavailable_nodes(
     now: Timestamp,
 ) -> Vec<wire::Reason> {
     let could_run = |id| room_when_empty(leader.view(), &claim.shape, &claim.terms, id) > 0;
-    let named = state.agents().flat_map(|agent| {
+    let listed = state.agents().flat_map(|agent| {
         obstacles(agent, leader, now)
             .into_iter()
             .filter(move |_| could_run(agent.id))
@@ -410,7 +416,7 @@ pub(super) fn unavailable_nodes(
                 ..it
             })
     });
-    named.take(MAX_NAMED_NODES).collect()
+    listed.take(MAX_NAMED_NODES).collect()
 }
 
 /// Why nothing is offered from a node that is not ready.
@@ -423,12 +429,12 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
         let drained = agent.drain().map(|drain| drained(drain, now));
         return drained.or_else(|| agent.deactivation().map(|why| deactivated(why, now)));
     }
-    let away = now.since(agent.since).rough();
-    let word = condition(agent.condition);
-    let text = format!("{word} for {away}: its resources are not offered");
-    let mut told = reason(Code::NotReady.as_str(), "node", text);
-    told.since_ms = agent.since.0;
-    Some(told)
+    let elapsed = now.since(agent.since).rough();
+    let status = condition(agent.condition);
+    let text = format!("{status} for {elapsed}: its resources are not offered");
+    let mut entry = reason(Code::NotReady.as_str(), "node", text);
+    entry.since_ms = agent.since.0;
+    Some(entry)
 }
 
 fn drained(drain: &Drain, now: Timestamp) -> wire::Reason {
@@ -437,9 +443,9 @@ fn drained(drain: &Drain, now: Timestamp) -> wire::Reason {
         drain.actor,
         drain.deadline.since(now).rough()
     );
-    let mut told = reason(Code::AgentDraining.as_str(), "node", text);
-    told.since_ms = drain.since.0;
-    told
+    let mut entry = reason(Code::AgentDraining.as_str(), "node", text);
+    entry.since_ms = drain.since.0;
+    entry
 }
 
 fn deactivated(why: &Deactivation, now: Timestamp) -> wire::Reason {
@@ -448,14 +454,14 @@ fn deactivated(why: &Deactivation, now: Timestamp) -> wire::Reason {
         None => "until it is reactivated".to_owned(),
     };
     let text = format!("{why}. No new tasks start there {until}; running tasks continue");
-    let mut told = reason(Code::NotReady.as_str(), "node", text);
-    told.since_ms = why.since.0;
-    told
+    let mut entry = reason(Code::NotReady.as_str(), "node", text);
+    entry.since_ms = why.since.0;
+    entry
 }
 
 /// Tasks hold more than the node has.
 fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
-    let beyond = rows::overcommitted(state, agent)?;
+    let excess = rows::overcommitted(state, agent)?;
     let code = match agent.inventory.total.shortage(state.granted(agent.id)?)? {
         Shortage::Cpu { .. } => Code::CpuShort,
         Shortage::Memory { .. } => Code::MemoryShort,
@@ -465,15 +471,15 @@ fn overcommitted(state: &State, agent: &Agent) -> Option<wire::Reason> {
         Shortage::Local { of, .. } if of.page.is_some() => Code::PagesShort,
         Shortage::Local { .. } => Code::MemoryShort,
     };
-    let devices = beyond
+    let devices = excess
         .devices
         .iter()
         .map(|share| format!("device {}", share.id));
     let amounts = [
-        (!beyond.cpu.is_zero()).then(|| format!("{} cpu", beyond.cpu)),
-        (beyond.memory.0 > 0).then(|| format!("{} memory", beyond.memory)),
-        (beyond.disk.0 > 0).then(|| format!("{} disk", beyond.disk)),
-        (!beyond.cores.is_empty()).then(|| format!("cores {}", beyond.cores)),
+        (!excess.cpu.is_zero()).then(|| format!("{} cpu", excess.cpu)),
+        (excess.memory.0 > 0).then(|| format!("{} memory", excess.memory)),
+        (excess.disk.0 > 0).then(|| format!("{} disk", excess.disk)),
+        (!excess.cores.is_empty()).then(|| format!("cores {}", excess.cores)),
     ];
     let amounts: Vec<String> = amounts.into_iter().flatten().chain(devices).collect();
     let text = format!(

@@ -3,10 +3,10 @@
 use mete_model::{Claim, Code, fit_on};
 use mete_state::State;
 
-/// Completes the sentence of `INFEASIBLE` if a node would be large enough without its overhead.
-pub(super) fn named(sentence: String, code: Code, claim: &Claim, state: &State) -> String {
+/// Completes the message of `INFEASIBLE` if a node would be large enough without its overhead.
+pub(super) fn named(message: String, code: Code, claim: &Claim, state: &State) -> String {
     if code != Code::Infeasible {
-        return sentence;
+        return message;
     }
     let culprit = state.agents().find_map(|agent| {
         let topology = agent.inventory.topology.as_deref();
@@ -23,10 +23,10 @@ pub(super) fn named(sentence: String, code: Code, claim: &Claim, state: &State) 
     });
     match culprit {
         Some((node, run)) => format!(
-            "{sentence}; the rest of {node} is node overhead, such as task {}, which is never \
+            "{message}; the rest of {node} is node overhead, such as task {}, which is never \
              preempted",
             run.id
         ),
-        None => sentence,
+        None => message,
     }
 }

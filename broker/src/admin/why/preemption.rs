@@ -14,7 +14,7 @@ use crate::preemption_text;
 /// Tickets that one answer describes.
 const MAX_TICKETS: usize = 10;
 
-/// Victim roles that one sentence names.
+/// Victim roles that one message names.
 const MAX_ROLES: usize = 3;
 
 /// Reasons, with the advice that belongs to them.

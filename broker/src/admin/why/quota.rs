@@ -13,7 +13,7 @@ use crate::leader::LeaderTerm;
 use crate::leader::numbers::{ByRole, Numbers, numbers_by};
 use crate::leader::offers::reasons::Record;
 
-/// Roles named in one sentence.
+/// Roles named in one message.
 const MAX_NAMED: usize = 3;
 
 /// Reasons that are explained with the numbers of other roles.
@@ -43,7 +43,7 @@ pub(super) fn arithmetic(short: Option<&Short>, bound: Option<&Bound>) -> Vec<wi
     let Some(bound) = bound else {
         return short.map(super::amounts).unwrap_or_default();
     };
-    // Devices are charged in thousandths, and shown in pieces.
+    // Devices are charged in thousandths and shown in whole units.
     let unit = if matches!(bound.kind, Kind::Device(_)) {
         1000
     } else {
@@ -66,19 +66,19 @@ fn kind_of(record: &Record) -> Option<Kind> {
     bound.or_else(|| short?.kind.parse().ok())
 }
 
-/// Additional reasons: who set the limit, and who holds the resource.
+/// Additional reasons: the actor who set the limit, and the roles that hold the resource.
 pub(super) fn reasons(state: &State, record: &Record, numbers: &ByRole) -> Vec<wire::Reason> {
     let Some(kind) = kind_of(record) else {
         return Vec::new();
     };
-    let mut told = Vec::new();
+    let mut entries = Vec::new();
     if record.reason == Code::QuotaLimit
         && let Some(bound) = &record.bound
     {
-        told.extend(set_by(state, &bound.role, &kind));
+        entries.extend(set_by(state, &bound.role, &kind));
     }
-    told.extend(holders(state, numbers, &kind));
-    told
+    entries.extend(holders(state, numbers, &kind));
+    entries
 }
 
 /// The roles that borrow a resource kind or keep it idle as a reserve.
@@ -90,7 +90,7 @@ pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wi
             .any(|other| other.as_str().starts_with(&below))
     };
     let mut borrowers: Vec<(u64, &RolePath)> = Vec::new();
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     for (path, kinds) in numbers {
         let Some(numbers) = kinds.get(kind) else {
             continue;
@@ -98,9 +98,9 @@ pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wi
         if numbers.borrowed > 0 && is_leaf(path) {
             borrowers.push((numbers.borrowed, path));
         }
-        let keeps = kept(state, path, kind, numbers);
-        if keeps > 0 && said.len() < MAX_NAMED {
-            said.push(format!(
+        let keeps = idle_reserve(state, path, kind, numbers);
+        if keeps > 0 && parts.len() < MAX_NAMED {
+            parts.push(format!(
                 "{path} keeps {} free (reserve)",
                 kind.amount(keeps)
             ));
@@ -114,11 +114,11 @@ pub(super) fn holders(state: &State, numbers: &ByRole, kind: &Kind) -> Option<wi
             kind.amount(*borrowed)
         )
     });
-    let said: Vec<String> = borrowers.chain(said).collect();
-    (!said.is_empty()).then(|| reason("OK", "quota", said.join("; ")))
+    let parts: Vec<String> = borrowers.chain(parts).collect();
+    (!parts.is_empty()).then(|| reason("OK", "quota", parts.join("; ")))
 }
 
-fn kept(state: &State, path: &RolePath, kind: &Kind, numbers: &Numbers) -> u64 {
+fn idle_reserve(state: &State, path: &RolePath, kind: &Kind, numbers: &Numbers) -> u64 {
     let reserve = state
         .role(path)
         .and_then(|role| role.quota.reserve.get(kind));
@@ -126,7 +126,7 @@ fn kept(state: &State, path: &RolePath, kind: &Kind, numbers: &Numbers) -> u64 {
     reserve.saturating_sub(numbers.used)
 }
 
-/// Who set the limit that a role has now, as far as that is remembered.
+/// The actor who set a role's current limit, if the history still has the change.
 fn set_by(state: &State, role: &RolePath, kind: &Kind) -> Option<wire::Reason> {
     let limit = |quota: &Option<RoleQuota>| quota.as_ref()?.limit.get(kind).copied();
     let edit = state.role_edits().rev().find(|edit| match &edit.what {
@@ -140,9 +140,9 @@ fn set_by(state: &State, role: &RolePath, kind: &Kind) -> Option<wire::Reason> {
     let ago = state.clock().since(edit.at).rough();
     let (actor, revision) = (&edit.actor, edit.revision);
     let text = format!("the limit of '{role}' was set by {actor} {ago} ago (revision {revision})");
-    let mut told = reason("OK", "quota", text);
-    told.since_ms = edit.at.0;
-    Some(told)
+    let mut entry = reason("OK", "quota", text);
+    entry.since_ms = edit.at.0;
+    Some(entry)
 }
 
 /// Whether the state machine would accept these changes.
@@ -220,8 +220,8 @@ pub(super) fn raise_guarantee(state: &State, role: &str, bound: &Bound) -> Optio
 
 /// The command that plans twice the role's weight.
 pub(super) fn raise_weight(state: &State, role: &str) -> String {
-    let known = RolePath::new(role).ok().and_then(|path| state.role(&path));
-    let milli = known.map_or(0, |known| known.quota.weight_milli);
+    let record = RolePath::new(role).ok().and_then(|path| state.role(&path));
+    let milli = record.map_or(0, |record| record.quota.weight_milli);
     let milli = milli.saturating_mul(2).clamp(1000, LARGEST_WEIGHT_MILLI);
     format!("mete quota plan {role} --weight {}", MilliCpu(milli.into()))
 }
@@ -247,7 +247,7 @@ pub(super) fn typed(kind: &Kind, amount: u64) -> String {
 /// A role's guarantee, usage, borrowing, lending, limit and target for each resource kind.
 pub(super) fn of_role(role: &RolePath, numbers: &ByRole) -> Vec<wire::Reason> {
     let kinds = numbers.get(role).into_iter().flatten();
-    let told = kinds.map(|(kind, numbers)| {
+    let entries = kinds.map(|(kind, numbers)| {
         let amount = |amount| kind.amount(amount);
         let limit = numbers.limit.map_or_else(|| "none".to_owned(), amount);
         let text = format!(
@@ -260,25 +260,25 @@ pub(super) fn of_role(role: &RolePath, numbers: &ByRole) -> Vec<wire::Reason> {
         );
         reason("OK", "quota", text)
     });
-    told.collect()
+    entries.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn bound(kind: &str, held: u64, want: u64, most: u64) -> Bound {
+    fn bound(kind: &str, used: u64, want: u64, max: u64) -> Bound {
         Bound {
             role: RolePath::new("ml").expect("a role"),
             kind: kind.parse().expect("a kind"),
-            held,
+            held: used,
             want,
-            most,
+            most: max,
         }
     }
 
     #[test]
-    fn a_bound_has_its_arithmetic() {
+    fn bound_reports_shortfall() {
         let gpus = bound("gpu", 7000, 2000, 8000);
         let amounts = arithmetic(None, Some(&gpus));
         let amount = &amounts[0];
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_is_never_less_than_what_is_meant() {
+    fn typed_amount_rounds_up() {
         let typed = |kind: &str, amount| typed(&kind.parse().expect("a kind"), amount);
         assert_eq!(typed("cpu", 8500), "cpu=8.5");
         assert_eq!(typed("mem", 12 << 30), "mem=12GiB");

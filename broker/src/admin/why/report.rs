@@ -2,7 +2,7 @@
 //!
 //! One task per stream compares the leader's reasons with those that it has sent. A reason that
 //! names a constraint or a node needs a pass over all nodes. All streams share a budget for such
-//! passes; beyond it, a reason has the same code and a more general sentence.
+//! passes; beyond it, a reason has the same code and a more general message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub(crate) struct Reporter {
     scanned: Arc<Mutex<(Monotonic, usize)>>,
 }
 
-/// What a reason was about. The claim is reported again when any of this changes.
+/// The last report for a claim. The claim is reported again when any of this changes.
 struct Sent {
     code: Code,
     infeasible: bool,
@@ -69,7 +69,7 @@ impl Reporter {
             let (reporter, sent, outbox) = (self.clone(), Arc::clone(&sent), Arc::clone(&outbox));
             let report = handle.read(move |master| {
                 let leader = master.leader()?;
-                outbox.put(|queue| queue.has_room(REPORT_BYTES)).then(|| {
+                outbox.put(|queue| queue.has_space(REPORT_BYTES)).then(|| {
                     let changes = master.read_state(|state| {
                         reporter.changes(framework, &mut sent.lock(), (state, leader, master.now()))
                     });
@@ -95,7 +95,7 @@ impl Reporter {
         });
         let mut changes: Vec<ClaimWaiting> = served.collect();
         let mut bytes: usize = changes.iter().map(ClaimWaiting::encoded_len).sum();
-        let is_recovering = now.monotonic.since(leader.began().monotonic) < RECONNECT_MS
+        let is_recovering = now.monotonic.since(leader.started().monotonic) < RECONNECT_MS
             && leader.recovering_agents().next().is_some();
         for declared in state.claims(framework).filter(|it| it.remaining() > 0) {
             if bytes >= REPORT_BYTES {
@@ -144,23 +144,23 @@ impl Reporter {
         claim: &Claim,
         (state, leader, now): (&State, &LeaderTerm, Now),
     ) -> String {
-        let (code, sentence) = (record.reason, detail_of(record));
+        let (code, message) = (record.reason, detail_of(record));
         if code == Code::NoAgents && self.may_scan(state, now) {
             let nodes = unavailable_nodes(state, leader, claim, now.at).into_iter();
-            return nodes.fold(sentence, |text, node| format!("{text}; {}", node.detail));
+            return nodes.fold(message, |text, node| format!("{text}; {}", node.detail));
         }
         if constraints::may_cause(code, record.short.as_ref())
             && self.may_scan(state, now)
             && let Some(nodes) = mete_allocator::explain(leader.view(), record.framework, &claim.id)
         {
             return overhead::named(
-                constraints::named(sentence, claim, &nodes),
+                constraints::named(message, claim, &nodes),
                 code,
                 claim,
                 state,
             );
         }
-        sentence
+        message
     }
 
     /// Charges one pass over all nodes to the budget; false if it is used up.

@@ -17,13 +17,13 @@ pub(super) async fn run(
     framework: FrameworkId,
     id: &RunId,
 ) -> Result<wire::ExplainResponse, ReadError> {
-    let place = {
+    let location = {
         let state = handle.state();
         find(&state, framework, id)?.agent
     };
-    let recovering = leader_state::recovering(handle, vec![place])
+    let recovering = leader_state::recovering(handle, vec![location])
         .await?
-        .contains(&place);
+        .contains(&location);
     let now = present(handle).await?;
     let state = handle.state();
     let run = find(&state, framework, id)?;
@@ -51,12 +51,12 @@ pub(super) async fn run(
             reasons.push(reason("OK", "role", text));
         }
     }
-    let word = if run.phase.is_terminal() {
+    let status_name = if run.phase.is_terminal() {
         "ended"
     } else {
         run.phase.word()
     };
-    let mut answer = response(state.revision(), title, word, reasons);
+    let mut answer = response(state.revision(), title, status_name, reasons);
     if run.kill.is_none() {
         let is_it = |it: &Run| it.framework == framework && it.id == *id;
         preemption::add(&mut answer, preemption::notices((&state, now), is_it));
@@ -92,7 +92,7 @@ fn find<'a>(state: &'a State, framework: FrameworkId, id: &RunId) -> Result<&'a 
 fn ended(state: &State, caller: &Caller, run: &Run) -> wire::Reason {
     let end = run.end();
     let code = end.and_then(|status| status.reason);
-    let how = match end.and_then(|status| status.exit) {
+    let outcome = match end.and_then(|status| status.exit) {
         Some(Exit::Code(code)) => format!(" with exit code {code}"),
         Some(Exit::Signal(signal)) => format!(" by signal {signal}"),
         None => String::new(),
@@ -101,13 +101,13 @@ fn ended(state: &State, caller: &Caller, run: &Run) -> wire::Reason {
         .map(|status| preemption_text::message(state, run, status))
         .filter(|message| !message.is_empty() && caller.acts_for(&run.spec.user))
         .map_or(String::new(), |message| format!(": {message}"));
-    let mut told = reason(
+    let mut entry = reason(
         code.map_or("OK", Code::as_str),
         "launch",
-        format!("{}{how}{message}", run.phase),
+        format!("{}{outcome}{message}", run.phase),
     );
-    told.since_ms = run.ended.map_or(0, |at| at.0);
-    told
+    entry.since_ms = run.ended.map_or(0, |at| at.0);
+    entry
 }
 
 /// What a running task has lost of its grant: a device, a CPU or its NUMA binding.
@@ -124,9 +124,10 @@ fn live(
     agent: Option<&Agent>,
     recovering: bool,
 ) -> wire::Reason {
-    let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready) || recovering;
+    let is_unready =
+        agent.is_none_or(|agent| agent.condition != AgentCondition::Ready) || recovering;
     let since = |span: Span| format!("for {}", span.rough());
-    if away {
+    if is_unready {
         let text = "its node is not responding, so the task may or may not be running";
         return reason(Code::AgentUnavailable.as_str(), "node", text);
     }

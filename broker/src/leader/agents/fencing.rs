@@ -24,7 +24,7 @@ const MAX_MISSED_HEARTBEATS: u64 = 5;
 
 const MAX_RIVALS: usize = 64;
 
-/// Tells agent processes with one key apart: the epoch rises with every start.
+/// Distinguishes agent processes with the same key. The epoch rises with every start.
 #[derive(Debug, PartialEq, Eq)]
 struct Process {
     node_name: String,
@@ -48,8 +48,8 @@ impl Process {
 pub(super) struct Rivals(VecDeque<(Process, u64)>);
 
 impl Rivals {
-    /// Whether the connected agent has sent a heartbeat since `rival` first asked. Until then, its
-    /// stream may be the remains of a crashed predecessor.
+    /// Whether the connected agent has sent a heartbeat since `rival` first tried to register.
+    /// Until then, its stream may be the remains of a crashed predecessor.
     fn runs_alongside(&mut self, rival: Process, progress: u64) -> bool {
         if let Some((_, first)) = self.0.iter().find(|(known, _)| *known == rival) {
             return progress > *first;

@@ -34,8 +34,8 @@ pub(super) struct Flapping {
     /// Each agent's latest losses, at most `flaps.losses` of them.
     losses: BTreeMap<AgentId, VecDeque<Monotonic>>,
     /// Agents that have reached the threshold and are not deactivated yet.
-    unsteady: BTreeSet<AgentId>,
-    forget_again: Monotonic,
+    over_threshold: BTreeSet<AgentId>,
+    next_expiry: Monotonic,
 }
 
 impl Flapping {
@@ -43,57 +43,57 @@ impl Flapping {
         Self {
             flaps,
             losses: BTreeMap::new(),
-            unsteady: BTreeSet::new(),
-            forget_again: now.monotonic.after(flaps.within.0),
+            over_threshold: BTreeSet::new(),
+            next_expiry: now.monotonic.after(flaps.within.0),
         }
     }
 
     /// Records a loss.
     pub(super) fn lost(&mut self, agent: AgentId, now: Now) {
-        let Some(most) = usize::try_from(self.flaps.losses)
+        let Some(threshold) = usize::try_from(self.flaps.losses)
             .ok()
-            .filter(|most| *most > 0)
+            .filter(|threshold| *threshold > 0)
         else {
             return;
         };
         let losses = self.losses.entry(agent).or_default();
         losses.push_back(now.monotonic);
-        if losses.len() > most {
+        if losses.len() > threshold {
             losses.pop_front();
         }
-        if count(losses, &self.flaps, now) >= most {
-            self.unsteady.insert(agent);
+        if count(losses, &self.flaps, now) >= threshold {
+            self.over_threshold.insert(agent);
         }
     }
 
     /// Forgets the losses of a reactivated or removed agent.
     pub(super) fn forget(&mut self, agent: AgentId) {
         self.losses.remove(&agent);
-        self.unsteady.remove(&agent);
+        self.over_threshold.remove(&agent);
     }
 
     /// The command that deactivates one flapping agent. It is returned again until it has applied.
     pub(super) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
         self.age(now);
-        let agent = self.unsteady.first().copied()?;
-        let known = state.agent(agent);
-        let Some(known) = known.filter(|known| known.deactivation().is_none()) else {
-            self.unsteady.remove(&agent);
+        let agent = self.over_threshold.first().copied()?;
+        let record = state.agent(agent);
+        let Some(record) = record.filter(|record| record.deactivation().is_none()) else {
+            self.over_threshold.remove(&agent);
             return None;
         };
-        let (shaky, (_, agents)) = (self.shaky(now), state.unreachable_agents());
-        if is_mass_outage(shaky, agents) {
+        let (near_threshold, (_, agents)) = (self.near_threshold(now), state.unreachable_agents());
+        if is_mass_outage(near_threshold, agents) {
             tracing::warn!(
-                shaky,
+                shaky = near_threshold,
                 agents,
                 "too many agents are flapping, which suggests a network fault; none is \
                  deactivated"
             );
-            self.unsteady.clear();
+            self.over_threshold.clear();
             return None;
         }
         let flaps = self.flaps;
-        let pause = flaps.pause_after(known.activity.times(state.clock()));
+        let pause = flaps.pause_after(record.activity.times(state.clock()));
         Some(Command::DeactivateAgent {
             agent,
             pause: Some(pause),
@@ -103,7 +103,7 @@ impl Flapping {
     }
 
     /// The number of agents that are at most one loss below the threshold.
-    fn shaky(&self, now: Now) -> usize {
+    fn near_threshold(&self, now: Now) -> usize {
         let nearly = usize::try_from(self.flaps.losses).unwrap_or(usize::MAX);
         let nearly = nearly.saturating_sub(1).max(1);
         let losses = self.losses.values();
@@ -114,8 +114,8 @@ impl Flapping {
 
     /// Forgets agents whose losses have all left the window.
     fn age(&mut self, now: Now) {
-        if now.monotonic >= self.forget_again {
-            self.forget_again = now.monotonic.after(self.flaps.within.0);
+        if now.monotonic >= self.next_expiry {
+            self.next_expiry = now.monotonic.after(self.flaps.within.0);
             let flaps = self.flaps;
             self.losses
                 .retain(|_, losses| count(losses, &flaps, now) > 0);
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pause_is_twice_the_one_before_up_to_an_hour() {
+    fn pause_doubles_up_to_an_hour() {
         let flaps = FlapPolicy::default();
         let pauses = [0, 1, 2, 5, 6, 64, u32::MAX].map(|times| flaps.pause_after(times));
         let minutes = pauses.map(|pause| pause.0 / 60_000);

@@ -13,10 +13,10 @@ impl Agents {
             return;
         };
         for (item, (framework, run)) in items.iter_mut().zip(killed(command)) {
-            let is_owed = item.code == Code::Ok && item.detail.is_empty();
+            let is_pending = item.code == Code::Ok && item.detail.is_empty();
             let agent = state.run(framework, run).map(|run| run.agent);
             if let Some(agent) = agent.and_then(|agent| state.agent(agent))
-                && is_owed
+                && is_pending
                 && self.presence.is_awaited(agent.id)
             {
                 item.detail = format!(

@@ -22,10 +22,10 @@ pub(crate) struct LeaseRound(u64);
 /// The state of the confirmation rounds. At most one is in flight.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseConfirmation {
-    asked: LeaseRound,
+    requested: LeaseRound,
     confirmed: LeaseRound,
     in_flight: bool,
-    again: Monotonic,
+    next_round_at: Monotonic,
     /// Links whose registration logs nothing, and which wait for a round to be welcomed.
     unwelcomed: Vec<LinkId>,
 }
@@ -33,21 +33,21 @@ pub(crate) struct LeaseConfirmation {
 impl LeaseConfirmation {
     /// The first round that covers a message received now.
     pub(crate) fn next(&self) -> LeaseRound {
-        LeaseRound(self.asked.0.saturating_add(1))
+        LeaseRound(self.requested.0.saturating_add(1))
     }
 
     /// Whether this round or a later one has succeeded.
-    pub(crate) fn covers(&self, heard: LeaseRound) -> bool {
-        heard <= self.confirmed
+    pub(crate) fn covers(&self, round: LeaseRound) -> bool {
+        round <= self.confirmed
     }
 }
 
 impl Agents {
     /// Whether a periodic round is due. Rounds run only while agents are connected.
     pub(crate) fn is_lease_round_due(&mut self, now: Now) -> bool {
-        let is_due = now.monotonic >= self.lease.again && !self.links.is_empty();
+        let is_due = now.monotonic >= self.lease.next_round_at && !self.links.is_empty();
         if is_due {
-            self.lease.again = now.monotonic.after(ROUND_INTERVAL);
+            self.lease.next_round_at = now.monotonic.after(ROUND_INTERVAL);
         }
         is_due
     }
@@ -57,8 +57,8 @@ impl Agents {
         if std::mem::replace(&mut self.lease.in_flight, true) {
             return None;
         }
-        self.lease.asked = self.lease.next();
-        Some(self.lease.asked)
+        self.lease.requested = self.lease.next();
+        Some(self.lease.requested)
     }
 
     /// Records a successful round, and returns the links whose welcome was deferred.
@@ -70,7 +70,7 @@ impl Agents {
 
     pub(crate) fn lease_round_failed(&mut self, now: Now) {
         self.lease.in_flight = false;
-        self.lease.again = now.monotonic.after(ROUND_INTERVAL);
+        self.lease.next_round_at = now.monotonic.after(ROUND_INTERVAL);
     }
 
     /// Defers the link's welcome until the next successful round.
@@ -81,12 +81,14 @@ impl Agents {
     /// Whether the link may be welcomed without logging a command.
     pub(crate) fn may_welcome(&self, link: LinkId) -> bool {
         let entry = self.links.get(&link);
-        entry.is_none_or(|entry| entry.agent.is_some() || self.lease.covers(entry.came))
+        entry.is_none_or(|entry| {
+            entry.agent.is_some() || self.lease.covers(entry.registration_round)
+        })
     }
 
     /// An open link's registration, and whether a successful round covers it.
     pub(crate) fn registration(&self, link: LinkId) -> Option<(&AdmitAgent, bool)> {
         let entry = self.links.get(&link)?;
-        Some((&entry.hello, self.lease.covers(entry.came)))
+        Some((&entry.hello, self.lease.covers(entry.registration_round)))
     }
 }

@@ -46,12 +46,12 @@ enum Connection {
     Connected {
         link: LinkId,
         /// The last heartbeat that showed progress.
-        heard: Monotonic,
+        last_heartbeat: Monotonic,
     },
     /// Its stream has closed; it may come back.
     Disconnected {
         /// The last heartbeat that showed progress.
-        heard: Monotonic,
+        last_heartbeat: Monotonic,
     },
 }
 
@@ -59,30 +59,34 @@ enum Connection {
 #[derive(Debug)]
 pub struct Presence {
     timing: Timing,
-    began: Monotonic,
+    term_start: Monotonic,
     agents: BTreeMap<AgentId, Connection>,
     by_link: BTreeMap<LinkId, AgentId>,
     /// The token bucket, in thousandths of a registration.
     tokens: u64,
     tokens_at: Monotonic,
-    last_turned_away: Option<Monotonic>,
+    last_refusal: Option<Monotonic>,
     /// The last retry slot given to a rate-limited agent, in microseconds.
-    places_until: u64,
+    last_retry_slot: u64,
 }
 
 impl Presence {
     /// At the start of a term: all of `known` are awaited.
     #[must_use]
-    pub fn new(timing: Timing, began: Monotonic, known: impl Iterator<Item = AgentId>) -> Self {
+    pub fn new(
+        timing: Timing,
+        term_start: Monotonic,
+        known: impl Iterator<Item = AgentId>,
+    ) -> Self {
         Self {
             timing,
-            began,
+            term_start,
             agents: known.map(|agent| (agent, Connection::Awaited)).collect(),
             by_link: BTreeMap::new(),
             tokens: Self::burst(timing),
-            tokens_at: began,
-            last_turned_away: None,
-            places_until: 0,
+            tokens_at: term_start,
+            last_refusal: None,
+            last_retry_slot: 0,
         }
     }
 
@@ -103,11 +107,11 @@ impl Presence {
             self.tokens = self.tokens.saturating_sub(1000);
             return Ok(());
         }
-        self.last_turned_away = Some(now);
-        let place = 1_000_000_u64.div_ceil(rate);
+        self.last_refusal = Some(now);
+        let slot = 1_000_000_u64.div_ceil(rate);
         let now = now.0.saturating_mul(1000);
-        self.places_until = self.places_until.max(now).saturating_add(place);
-        let wait = self.places_until.saturating_sub(now).div_ceil(1000);
+        self.last_retry_slot = self.last_retry_slot.max(now).saturating_add(slot);
+        let wait = self.last_retry_slot.saturating_sub(now).div_ceil(1000);
         Err(wait.min(MAX_RETRY_DELAY))
     }
 
@@ -116,32 +120,43 @@ impl Presence {
         timing.admissions_per_second.max(1).saturating_mul(1000)
     }
 
-    /// The agent's stream is open and admitted. Gives the older stream it replaces.
-    pub fn here(&mut self, agent: AgentId, link: LinkId, now: Monotonic) -> Option<LinkId> {
+    /// The agent's stream is open and admitted. Returns the older stream it replaces.
+    pub fn connect(&mut self, agent: AgentId, link: LinkId, now: Monotonic) -> Option<LinkId> {
         let older = self.link(agent);
         if let Some(older) = older {
             self.by_link.remove(&older);
         }
-        self.agents
-            .insert(agent, Connection::Connected { link, heard: now });
+        self.agents.insert(
+            agent,
+            Connection::Connected {
+                link,
+                last_heartbeat: now,
+            },
+        );
         self.by_link.insert(link, agent);
         older
     }
 
     /// Records a heartbeat.
-    pub fn heard(&mut self, link: LinkId, now: Monotonic) {
+    pub fn record_heartbeat(&mut self, link: LinkId, now: Monotonic) {
         if let Some(agent) = self.by_link.get(&link) {
-            self.agents
-                .insert(*agent, Connection::Connected { link, heard: now });
+            self.agents.insert(
+                *agent,
+                Connection::Connected {
+                    link,
+                    last_heartbeat: now,
+                },
+            );
         }
     }
 
     /// Records a closed link. Returns its agent, unless a newer link has replaced it.
     pub fn closed(&mut self, link: LinkId) -> Option<AgentId> {
         let agent = self.by_link.remove(&link)?;
-        if let Some(Connection::Connected { heard, .. }) = self.agents.get(&agent).copied() {
+        if let Some(Connection::Connected { last_heartbeat, .. }) = self.agents.get(&agent).copied()
+        {
             self.agents
-                .insert(agent, Connection::Disconnected { heard });
+                .insert(agent, Connection::Disconnected { last_heartbeat });
         }
         Some(agent)
     }
@@ -217,9 +232,11 @@ impl Presence {
                 others.push(agent);
             }
         }
-        let gone = Connection::Disconnected { heard: now };
+        let disconnected = Connection::Disconnected {
+            last_heartbeat: now,
+        };
         self.agents
-            .extend(others.into_iter().map(|agent| (agent, gone)));
+            .extend(others.into_iter().map(|agent| (agent, disconnected)));
     }
 
     /// Milliseconds until the agent times out: 0 if it is overdue, `None` if it is not tracked.
@@ -227,8 +244,9 @@ impl Presence {
     pub fn time_left(&self, agent: AgentId, now: Monotonic) -> Option<u64> {
         let end = match self.agents.get(&agent)? {
             Connection::Awaited => self.window_end(),
-            Connection::Connected { heard, .. } | Connection::Disconnected { heard } => {
-                heard.after(self.timing.silence)
+            Connection::Connected { last_heartbeat, .. }
+            | Connection::Disconnected { last_heartbeat } => {
+                last_heartbeat.after(self.timing.silence)
             }
         };
         Some(end.since(now))
@@ -238,12 +256,12 @@ impl Presence {
     fn window_end(&self) -> Monotonic {
         let silence = self.timing.silence;
         // The window is extended while the rate limit still refuses agents.
-        match self.last_turned_away {
-            Some(turned_away) => turned_away
+        match self.last_refusal {
+            Some(refused_at) => refused_at
                 .after(silence)
-                .min(self.began.after(MAX_RECONNECT_WINDOW))
-                .max(self.began.after(silence)),
-            None => self.began.after(silence),
+                .min(self.term_start.after(MAX_RECONNECT_WINDOW))
+                .max(self.term_start.after(silence)),
+            None => self.term_start.after(silence),
         }
     }
 
@@ -254,8 +272,9 @@ impl Presence {
         let overdue = self.agents.iter().filter_map(|(agent, seen)| {
             let late = match seen {
                 Connection::Awaited => now >= window_end,
-                Connection::Connected { heard, .. } | Connection::Disconnected { heard } => {
-                    now.since(*heard) >= silence
+                Connection::Connected { last_heartbeat, .. }
+                | Connection::Disconnected { last_heartbeat } => {
+                    now.since(*last_heartbeat) >= silence
                 }
             };
             late.then_some(*agent)
@@ -278,10 +297,10 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_is_overdue_fifteen_seconds_after_its_last_beacon_not_after_its_stream() {
+    fn timeout_counts_from_last_heartbeat() {
         let mut presence = Presence::new(TIMING, Monotonic(0), std::iter::empty());
-        presence.here(agent(1), LinkId(1), Monotonic(1000));
-        presence.heard(LinkId(1), Monotonic(4000));
+        presence.connect(agent(1), LinkId(1), Monotonic(1000));
+        presence.record_heartbeat(LinkId(1), Monotonic(4000));
 
         assert!(presence.overdue(Monotonic(18_999)).is_empty());
         assert_eq!(presence.overdue(Monotonic(19_000)), [agent(1)]);
@@ -291,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn a_new_stream_replaces_the_old_one_whose_end_then_means_nothing() {
+    fn replaced_stream_close_is_ignored() {
         let mut presence = Presence::new(TIMING, Monotonic(0), std::iter::empty());
-        presence.here(agent(1), LinkId(1), Monotonic(0));
+        presence.connect(agent(1), LinkId(1), Monotonic(0));
 
         assert_eq!(
-            presence.here(agent(1), LinkId(2), Monotonic(5)),
+            presence.connect(agent(1), LinkId(2), Monotonic(5)),
             Some(LinkId(1))
         );
         assert_eq!(presence.closed(LinkId(1)), None);
@@ -304,10 +323,10 @@ mod tests {
     }
 
     #[test]
-    fn agents_of_the_term_before_are_awaited_for_the_window() {
+    fn known_agents_get_reconnect_window() {
         let known = [agent(1), agent(2)];
         let mut presence = Presence::new(TIMING, Monotonic(500), known.into_iter());
-        presence.here(agent(1), LinkId(1), Monotonic(14_000));
+        presence.connect(agent(1), LinkId(1), Monotonic(14_000));
 
         assert!(presence.is_awaited(agent(2)));
         assert!(presence.overdue(Monotonic(15_499)).is_empty());
@@ -315,28 +334,31 @@ mod tests {
     }
 
     #[test]
-    fn a_herd_that_comes_when_it_is_told_is_in_at_the_rate_and_asks_a_few_times_only() {
-        const HERD: u64 = 50_000;
+    fn retry_delays_match_admission_rate() {
+        const AGENTS: u64 = 50_000;
         let mut presence = Presence::new(TIMING, Monotonic(0), std::iter::empty());
-        let mut coming: std::collections::BTreeMap<u64, u64> =
-            std::collections::BTreeMap::from([(0, HERD)]);
-        let (mut asked, mut last) = (0, 0);
-        while let Some((now, count)) = coming.pop_first() {
+        let mut retries: std::collections::BTreeMap<u64, u64> =
+            std::collections::BTreeMap::from([(0, AGENTS)]);
+        let (mut attempts, mut last) = (0, 0);
+        while let Some((now, count)) = retries.pop_first() {
             for _ in 0..count {
-                asked += 1;
+                attempts += 1;
                 last = now;
                 if let Err(wait) = presence.admit(Monotonic(now)) {
-                    *coming.entry(now + wait).or_default() += 1;
+                    *retries.entry(now + wait).or_default() += 1;
                 }
             }
         }
-        let least = HERD * 1000 / TIMING.admissions_per_second;
-        assert!(last <= least + least / 10, "the last is in after {last} ms");
-        assert!(asked <= 3 * HERD, "{asked} hellos for {HERD} agents");
+        let min = AGENTS * 1000 / TIMING.admissions_per_second;
+        assert!(last <= min + min / 10, "the last is in after {last} ms");
+        assert!(
+            attempts <= 3 * AGENTS,
+            "{attempts} hellos for {AGENTS} agents"
+        );
     }
 
     #[test]
-    fn a_herd_is_admitted_at_the_rate_and_the_window_waits_for_it_but_not_for_ever() {
+    fn rate_limit_extends_window_up_to_cap() {
         let mut presence = Presence::new(TIMING, Monotonic(0), [agent(9)].into_iter());
         let mut admitted = 0;
         for millisecond in 0..1000 {

@@ -28,18 +28,18 @@ impl RecoveringAgents {
     }
 
     /// Records that an awaited agent reconnected at this revision.
-    pub fn back(&self, agent: AgentId, revision: u64) {
-        let mut inside = self.0.write();
-        if inside.awaited.remove(&agent) {
-            inside.returned.insert(agent, revision);
+    pub fn reconnected(&self, agent: AgentId, revision: u64) {
+        let mut inner = self.0.write();
+        if inner.awaited.remove(&agent) {
+            inner.returned.insert(agent, revision);
         }
     }
 
     /// Forgets an agent that is unreachable or removed.
     pub fn lost(&self, agent: AgentId) {
-        let mut inside = self.0.write();
-        inside.awaited.remove(&agent);
-        inside.returned.remove(&agent);
+        let mut inner = self.0.write();
+        inner.awaited.remove(&agent);
+        inner.returned.remove(&agent);
     }
 
     /// Whether the agent has yet to connect to this leader.

@@ -28,19 +28,19 @@ const OUTAGE_DIVISOR: usize = 5;
 /// The pacing state.
 #[derive(Debug)]
 pub(super) struct Replacements {
-    began: Monotonic,
-    again: Monotonic,
-    held: bool,
+    term_start: Monotonic,
+    next_mark: Monotonic,
+    suspended: bool,
     /// When this leader saw an agent become unreachable.
     lost: BTreeMap<AgentId, Monotonic>,
 }
 
 impl Replacements {
-    pub(super) fn begin(began: Now, window: u64) -> Self {
+    pub(super) fn begin(term_start: Now, window: u64) -> Self {
         Self {
-            began: began.monotonic,
-            again: began.monotonic.after(window),
-            held: false,
+            term_start: term_start.monotonic,
+            next_mark: term_start.monotonic.after(window),
+            suspended: false,
             lost: BTreeMap::new(),
         }
     }
@@ -61,17 +61,17 @@ impl Replacements {
         state: &State,
         now: Now,
     ) -> Option<AgentId> {
-        if now.monotonic < self.again {
+        if now.monotonic < self.next_mark {
             return None;
         }
         if state.replaceable_agents(now.at).next().is_none() {
-            self.held = false;
+            self.suspended = false;
             return None;
         }
-        self.again = now.monotonic.after(MARK_INTERVAL);
+        self.next_mark = now.monotonic.after(MARK_INTERVAL);
         let (unreachable, agents) = state.unreachable_agents();
-        let held = is_mass_outage(unreachable, agents);
-        if held && !self.held {
+        let suspended = is_mass_outage(unreachable, agents);
+        if suspended && !self.suspended {
             tracing::error!(
                 unreachable,
                 agents,
@@ -79,16 +79,16 @@ impl Replacements {
                  removed"
             );
         }
-        self.held = held;
-        if held {
+        self.suspended = suspended;
+        if suspended {
             return None;
         }
         let may_be = |agent: &AgentId| {
             // A reconnected agent is about to be admitted.
-            let is_back = presence.link(*agent).is_some();
+            let is_reconnected = presence.link(*agent).is_some();
             let silence = state.longest_silence(*agent, now.at);
             let is_over = |silence| self.is_over(*agent, silence, timeout, now);
-            !is_back && silence.is_none_or(is_over)
+            !is_reconnected && silence.is_none_or(is_over)
         };
         let agent = state.replaceable_agents(now.at).find(may_be)?;
         tracing::warn!(%agent, "agent has been unreachable for too long; its runs may be replaced");
@@ -101,15 +101,15 @@ impl Replacements {
     fn is_over(&self, agent: AgentId, silence: Span, timeout: Span, now: Now) -> bool {
         let (since, before) = match self.lost.get(&agent) {
             Some(lost) => (*lost, timeout),
-            None => (self.began, Span::ZERO),
+            None => (self.term_start, Span::ZERO),
         };
         let passed = now.monotonic.since(since).saturating_add(before.0);
         passed >= silence.0.saturating_add(SILENT_GRACE.0)
     }
 }
 
-/// Whether so many agents are affected that the network is the likely cause. A single agent never
-/// is, or a small cluster could replace nothing.
+/// Whether enough agents are affected that the network is the likely cause. A single agent never is
+/// enough, or a small cluster could replace nothing.
 #[must_use]
 pub fn is_mass_outage(unreachable: usize, agents: usize) -> bool {
     unreachable > 1 && unreachable.saturating_mul(OUTAGE_DIVISOR) > agents
@@ -120,8 +120,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_than_a_fifth_is_too_many_and_one_alone_never_is() {
-        for (unreachable, agents, held) in [
+    fn mass_outage_threshold() {
+        for (unreachable, agents, suspended) in [
             (0, 0, false),
             (1, 1, false),
             (1, 4, false),
@@ -133,7 +133,7 @@ mod tests {
         ] {
             assert_eq!(
                 is_mass_outage(unreachable, agents),
-                held,
+                suspended,
                 "{unreachable} of {agents}"
             );
         }

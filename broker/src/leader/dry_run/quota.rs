@@ -34,7 +34,7 @@ pub struct QuotaForecast {
     /// Tasks that start because of the change, by claim and agent.
     pub starts: BTreeMap<ClaimKey, BTreeMap<AgentId, u32>>,
     /// Runs that are preempted because of the change.
-    pub leaves: Vec<ForecastVictim>,
+    pub victims: Vec<ForecastVictim>,
     /// Claims with more waiting tasks than before, with their reasons.
     pub waits: Vec<Record>,
     /// The roles' figures before the change.
@@ -42,7 +42,7 @@ pub struct QuotaForecast {
     /// The roles' figures once the cluster has settled again.
     pub after: ByRole,
     /// The cluster settled. Otherwise the forecast shows only the first effects.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }
 
 /// A run that the change would preempt.
@@ -106,25 +106,28 @@ impl DryRun {
     }
 
     /// Compares the current state with the baseline.
-    pub(super) fn since(&self, baseline: Baseline, is_whole: bool) -> QuotaForecast {
+    pub(super) fn since(&self, baseline: Baseline, is_complete: bool) -> QuotaForecast {
         let root = self.root_settings();
         let root = (root != baseline.root).then_some((baseline.root, root));
-        let mut outlook = QuotaForecast {
-            revision: self.began,
+        let mut forecast = QuotaForecast {
+            revision: self.start_index,
             edits: edits(baseline.roles, self.quotas()),
             root,
             before: baseline.numbers,
             after: numbers(&self.state, self.term.view()),
-            is_whole,
+            is_complete,
             ..QuotaForecast::default()
         };
         for run in self.state.all_runs() {
             let is_new = run.launched_at > baseline.index;
             let is_over = run.phase.is_terminal();
             if is_new && !is_over {
-                outlook.begins(run);
-            } else if is_over && run.revision > baseline.index && run.launched_at <= self.began {
-                outlook.leaves.extend(self.leaving(run));
+                forecast.record_start(run);
+            } else if is_over
+                && run.revision > baseline.index
+                && run.launched_at <= self.start_index
+            {
+                forecast.victims.extend(self.victim(run));
             }
         }
         let more = self.term.reasons().iter().filter(|it| {
@@ -132,12 +135,12 @@ impl DryRun {
             let before = baseline.waiting.get(&key).copied();
             it.remaining > before.unwrap_or(0)
         });
-        outlook.waits = more.cloned().collect();
-        outlook
+        forecast.waits = more.cloned().collect();
+        forecast
     }
 
     /// Describes the run as a victim, if it was preempted.
-    fn leaving(&self, run: &Run) -> Option<ForecastVictim> {
+    fn victim(&self, run: &Run) -> Option<ForecastVictim> {
         let reclaimed = run.kill.as_ref()?.reclaimed?;
         let ticket = self.state.ticket(reclaimed.ticket);
         Some(ForecastVictim {
@@ -166,18 +169,18 @@ fn edits(
             edits.insert(path, (Some(before), after));
         }
     }
-    let made = after.into_iter();
-    edits.extend(made.map(|(path, after)| (path, (None, Some(after)))));
+    let created = after.into_iter();
+    edits.extend(created.map(|(path, after)| (path, (None, Some(after)))));
     edits
 }
 
 impl QuotaForecast {
-    fn begins(&mut self, run: &Run) {
+    fn record_start(&mut self, run: &Run) {
         let Some(claim) = run.claim.clone() else {
             return;
         };
-        let places = self.starts.entry((run.framework, claim)).or_default();
-        let tasks = places.entry(run.agent).or_default();
+        let tasks_by_agent = self.starts.entry((run.framework, claim)).or_default();
+        let tasks = tasks_by_agent.entry(run.agent).or_default();
         *tasks = tasks.saturating_add(1);
     }
 }

@@ -13,15 +13,15 @@ const MAX_EXTRA_ROUNDS: usize = 16;
 #[must_use]
 pub fn forecast(input: DryRunInput, framework: FrameworkId, claims: Vec<Claim>) -> Option<State> {
     let mut dry_run = DryRun::begin(input).ok()?;
-    let known = dry_run.state.framework(framework)?;
+    let record = dry_run.state.framework(framework)?;
     let declare = Command::UpdateDemand {
         caller: Caller {
             framework,
-            incarnation: known.incarnation,
+            incarnation: record.incarnation,
             call: 0,
             answered: 0,
         },
-        version: known.demand_version.saturating_add(1),
+        version: record.demand_version.saturating_add(1),
         upsert: claims,
         remove: Vec::new(),
     };

@@ -22,7 +22,7 @@ pub const MAX_BUFFERED_BYTES: usize = 32 << 20;
 /// Bytes of buffered calls for all frameworks together.
 pub const MAX_TOTAL_BUFFERED_BYTES: usize = 256 << 20;
 
-/// How long a gap is waited for, in milliseconds.
+/// How long to wait for a missing call, in milliseconds.
 pub const GAP_TIMEOUT: u64 = 2000;
 
 /// A call that waits for its predecessors.
@@ -37,7 +37,7 @@ pub struct BufferedCall {
     /// When it times out.
     pub until: Monotonic,
     /// Its share of the framework's byte budget and of the global one.
-    pub rooms: [BytePermit; 2],
+    pub permits: [BytePermit; 2],
 }
 
 /// What to do with a call that has arrived.
@@ -60,9 +60,9 @@ pub struct CallOrder {
     budgets: [Budget; 2],
     /// The number of the next call in order.
     next: u64,
-    held: BTreeMap<u64, BufferedCall>,
+    buffered: BTreeMap<u64, BufferedCall>,
     /// Calls that got a retryable refusal. Later calls wait for their retries.
-    again: BTreeSet<u64>,
+    awaiting_retry: BTreeSet<u64>,
     /// Calls in flight, each with the reply channels of its duplicates.
     in_flight: BTreeMap<u64, Vec<ReplyTo>>,
     /// The fingerprints of the unanswered calls that this leader has received.
@@ -76,8 +76,8 @@ impl CallOrder {
         Self {
             budgets: [Budget::new(MAX_BUFFERED_BYTES), all.clone()],
             next: 1,
-            held: BTreeMap::new(),
-            again: BTreeSet::new(),
+            buffered: BTreeMap::new(),
+            awaiting_retry: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             fingerprints: BTreeMap::new(),
         }
@@ -94,7 +94,9 @@ impl CallOrder {
             return false;
         };
         if self.fingerprints.get(&call).is_some_and(|old| *old != new)
-            && (self.in_flight.contains_key(&call) || self.held.contains_key(&call) || is_applied())
+            && (self.in_flight.contains_key(&call)
+                || self.buffered.contains_key(&call)
+                || is_applied())
         {
             return true;
         }
@@ -118,12 +120,12 @@ impl CallOrder {
         now: Monotonic,
     ) -> Arrived {
         self.next = self.next.max(answered.saturating_add(1));
-        self.again = self.again.split_off(&answered.saturating_add(1));
+        self.awaiting_retry = self.awaiting_retry.split_off(&answered.saturating_add(1));
         if let Some(others) = self.in_flight.get_mut(&call) {
             others.push(reply);
             return Arrived::Waits;
         }
-        let in_turn = call < self.next || (call == self.next && self.held.is_empty());
+        let in_turn = call < self.next || (call == self.next && self.buffered.is_empty());
         if in_turn && !self.is_blocked(call) {
             self.release(call);
             return Arrived::Now(action, reply);
@@ -133,19 +135,19 @@ impl CallOrder {
         }
         // The call that the others wait for is always admitted, because it drains the buffer.
         let is_missing = call <= self.next && !self.is_blocked(call);
-        match self.held.entry(call) {
-            Entry::Occupied(mut held) => held.get_mut().replies.push(reply),
-            Entry::Vacant(place) => {
+        match self.buffered.entry(call) {
+            Entry::Occupied(mut buffered) => buffered.get_mut().replies.push(reply),
+            Entry::Vacant(vacant) => {
                 let bytes = action.bytes();
-                let taken = self.budgets.each_ref().map(|budget| {
-                    let room = budget.take(bytes);
-                    room.or_else(|| is_missing.then(|| budget.take_anyway(bytes)))
+                let reserved = self.budgets.each_ref().map(|budget| {
+                    let permit = budget.take(bytes);
+                    permit.or_else(|| is_missing.then(|| budget.force_take(bytes)))
                 });
-                let [Some(own), Some(all)] = taken else {
+                let [Some(own), Some(all)] = reserved else {
                     return Arrived::BufferFull(reply);
                 };
-                place.insert(BufferedCall {
-                    rooms: [own, all],
+                vacant.insert(BufferedCall {
+                    permits: [own, all],
                     action,
                     answered,
                     replies: vec![reply],
@@ -166,35 +168,35 @@ impl CallOrder {
     ) {
         self.next = self.next.min(call);
         let bytes = action.bytes();
-        let held = BufferedCall {
-            rooms: self
+        let buffered = BufferedCall {
+            permits: self
                 .budgets
                 .each_ref()
-                .map(|budget| budget.take_anyway(bytes)),
+                .map(|budget| budget.force_take(bytes)),
             action,
             answered,
             replies,
             until: now.after(GAP_TIMEOUT),
         };
-        self.held.insert(call, held);
+        self.buffered.insert(call, buffered);
     }
 
     /// Takes the next call in order, if it has arrived.
     pub fn take_next(&mut self) -> Option<(u64, BufferedCall)> {
         // Skip numbers that the client has since declared answered.
-        let first = *self.held.first_key_value()?.0;
+        let first = *self.buffered.first_key_value()?.0;
         if first > self.next || self.is_blocked(first) {
             return None;
         }
-        let (call, held) = self.held.pop_first()?;
+        let (call, buffered) = self.buffered.pop_first()?;
         self.release(call);
-        Some((call, held))
+        Some((call, buffered))
     }
 
     /// Advances past a call. This must not happen on arrival: a buffered call may time out, and
     /// later calls must then still wait for it.
     fn release(&mut self, call: u64) {
-        self.again.remove(&call);
+        self.awaiting_retry.remove(&call);
         self.next = self.next.max(call.saturating_add(1));
     }
 
@@ -212,19 +214,21 @@ impl CallOrder {
     /// unnumbered calls.
     pub fn await_retry(&mut self, call: u64) {
         if call != 0 && call < self.next {
-            self.again.insert(call);
+            self.awaiting_retry.insert(call);
         }
     }
 
     /// Whether an earlier call must be retried first.
     fn is_blocked(&self, call: u64) -> bool {
-        self.again.first().is_some_and(|first| *first < call)
+        self.awaiting_retry
+            .first()
+            .is_some_and(|first| *first < call)
     }
 
     /// Whether any call is buffered.
     #[must_use]
     pub fn is_holding(&self) -> bool {
-        !self.held.is_empty()
+        !self.buffered.is_empty()
     }
 
     /// Whether any call is in flight.
@@ -241,33 +245,36 @@ impl CallOrder {
 
     /// Takes the buffered calls that have timed out, to be refused with `CALL_GAP`.
     pub fn take_overdue(&mut self, now: Monotonic) -> Vec<(u64, BufferedCall)> {
-        if self.held.values().all(|held| held.until > now) || self.has_in_flight() {
+        if self.buffered.values().all(|buffered| buffered.until > now) || self.has_in_flight() {
             return Vec::new();
         }
         let overdue: Vec<u64> = self
-            .held
+            .buffered
             .iter()
-            .filter(|(_, held)| held.until <= now)
+            .filter(|(_, buffered)| buffered.until <= now)
             .map(|(call, _)| *call)
             .collect();
         overdue
             .into_iter()
-            .filter_map(|call| self.held.remove(&call).map(|held| (call, held)))
+            .filter_map(|call| self.buffered.remove(&call).map(|buffered| (call, buffered)))
             .collect()
     }
 
     /// The number that is missing.
     #[must_use]
     pub fn next(&self) -> u64 {
-        self.again
+        self.awaiting_retry
             .first()
             .map_or(self.next, |first| self.next.min(*first))
     }
 
     /// The reply channels of buffered calls and of duplicates, when the incarnation or term ends.
     pub fn into_replies(self) -> impl Iterator<Item = ReplyTo> {
-        let held = self.held.into_values().flat_map(|held| held.replies);
-        held.chain(self.in_flight.into_values().flatten())
+        let buffered = self
+            .buffered
+            .into_values()
+            .flat_map(|buffered| buffered.replies);
+        buffered.chain(self.in_flight.into_values().flatten())
     }
 }
 
@@ -292,20 +299,24 @@ mod tests {
     }
 
     #[test]
-    fn large_calls_behind_one_that_is_missing_are_held_within_bytes() {
+    fn buffer_has_byte_limit() {
         let all = Budget::new(MAX_BUFFERED_BYTES + MAX_BUFFERED_BYTES / 2);
         let (mut one, mut other) = (CallOrder::new(&all), CallOrder::new(&all));
-        let held = |order: &mut CallOrder| {
+        let buffered = |order: &mut CallOrder| {
             let calls = 2..=WINDOW;
             let arrived = calls.map(|call| order.arrive(call, 0, large(), reply(), Monotonic(0)));
-            let (held, refused): (Vec<Arrived>, Vec<Arrived>) =
+            let (buffered, refused): (Vec<Arrived>, Vec<Arrived>) =
                 arrived.partition(|arrived| matches!(arrived, Arrived::Waits));
             assert!(matches!(refused[..], [Arrived::BufferFull(_), ..]));
-            held.len()
+            buffered.len()
         };
-        assert_eq!(held(&mut one), 7, "as many as are below the bytes of one");
-        assert_eq!(held(&mut other), 4, "and of all");
-        // The one that is missing is never refused, and gives the rest its turn.
+        assert_eq!(
+            buffered(&mut one),
+            7,
+            "as many as are below the bytes of one"
+        );
+        assert_eq!(buffered(&mut other), 4, "and of all");
+        // The missing call is never refused, and it releases the others.
         assert!(matches!(
             one.arrive(1, 0, large(), reply(), Monotonic(0)),
             Arrived::Waits | Arrived::Now(..)
@@ -324,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_was_refused_for_now_is_not_passed_by_later_ones() {
+    fn retryable_refusal_blocks_later_calls() {
         let mut order = order();
         assert!(matches!(arrive(&mut order, 1, 0, 0), Arrived::Now(..)));
         order.sent(1);
@@ -340,14 +351,14 @@ mod tests {
     }
 
     #[test]
-    fn one_that_came_again_and_waited_in_vain_is_not_passed_by_later_ones_either() {
+    fn timed_out_retry_blocks_later_calls() {
         let mut order = order();
         for call in [1, 2] {
             assert!(matches!(arrive(&mut order, call, 0, 0), Arrived::Now(..)));
         }
         order.await_retry(1);
         order.await_retry(2);
-        // The second is back, waits for the first, and is refused since that does not come.
+        // The second is retried, waits for the first, and times out.
         assert!(matches!(arrive(&mut order, 2, 0, 10), Arrived::Waits));
         assert_eq!(order.take_overdue(Monotonic(10 + GAP_TIMEOUT)).len(), 1);
 
@@ -359,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_again_does_not_take_back_those_that_passed_it() {
+    fn retry_does_not_block_released_calls() {
         let mut order = order();
         for call in 1..=5 {
             assert!(matches!(arrive(&mut order, call, 0, 0), Arrived::Now(..)));
@@ -390,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_done_in_the_order_of_their_numbers() {
+    fn calls_run_in_number_order() {
         let mut order = order();
         assert!(matches!(arrive(&mut order, 3, 0, 0), Arrived::Waits));
         assert!(matches!(arrive(&mut order, 2, 0, 0), Arrived::Waits));
@@ -407,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_waited_for_two_seconds_and_then_refused_alone() {
+    fn gap_times_out() {
         let mut order = order();
         arrive(&mut order, 2, 0, 100);
         arrive(&mut order, 3, 0, 1500);
@@ -428,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_begins_where_the_client_says_that_all_is_answered() {
+    fn new_leader_starts_after_answered_calls() {
         let mut order = order();
         assert!(matches!(arrive(&mut order, 501, 500, 0), Arrived::Now(..)));
         // A repeat of a call that another leader has answered is done again, by its key.
@@ -436,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_joins_the_call_that_is_on_its_way() {
+    fn duplicate_joins_call_in_flight() {
         let mut order = order();
         assert!(matches!(arrive(&mut order, 1, 0, 0), Arrived::Now(..)));
         order.sent(1);
@@ -446,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_bounds_what_waits() {
+    fn window_bounds_buffered_calls() {
         let mut order = order();
         assert!(matches!(arrive(&mut order, 1024, 0, 0), Arrived::Waits));
         assert!(matches!(

@@ -44,8 +44,8 @@ impl CallOrders {
     /// Takes the framework's next call in order, with its incarnation and number.
     pub(crate) fn take_next(&mut self, framework: FrameworkId) -> Option<(u64, u64, BufferedCall)> {
         let (incarnation, order) = self.by_framework.get_mut(&framework)?;
-        let (call, held) = order.take_next()?;
-        Some((*incarnation, call, held))
+        let (call, buffered) = order.take_next()?;
+        Some((*incarnation, call, buffered))
     }
 
     pub(crate) fn has_in_flight(&self, caller: Caller) -> bool {
@@ -97,7 +97,7 @@ impl CallOrders {
         self.holding.iter().copied().collect()
     }
 
-    /// Notes that the framework has buffered calls.
+    /// Records that the framework has buffered calls.
     pub(crate) fn mark_holding(&mut self, framework: FrameworkId) {
         self.holding.insert(framework);
     }
@@ -117,14 +117,14 @@ impl CallOrders {
             .map(|(_, order)| order)
     }
 
-    /// Removes the framework's call order if it belongs to an incarnation before `present`.
+    /// Removes the framework's call order if it belongs to an incarnation before `current`.
     pub(crate) fn remove_older(
         &mut self,
         framework: FrameworkId,
-        present: u64,
+        current: u64,
     ) -> Option<CallOrder> {
         let (incarnation, _) = self.by_framework.get(&framework)?;
-        if *incarnation >= present {
+        if *incarnation >= current {
             return None;
         }
         self.by_framework.remove(&framework).map(|(_, order)| order)

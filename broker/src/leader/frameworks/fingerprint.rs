@@ -28,7 +28,10 @@ pub(super) fn of(action: &Action) -> Option<u64> {
             labels,
         } => (runs, limit, labels).hash(hasher),
         Action::Resize { run, size } => (run, size).hash(hasher),
-        Action::AnswerReclaim { ticket, said } => (ticket, said).hash(hasher),
+        Action::AnswerReclaim {
+            ticket,
+            said: answer,
+        } => (ticket, answer).hash(hasher),
         Action::WriteStore { puts, deletes } => {
             puts.len().hash(hasher);
             puts.iter()

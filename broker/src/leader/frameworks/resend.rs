@@ -14,7 +14,8 @@ use crate::leader::agents::recovering::RecoveringAgents;
 use crate::leader::dispatch::{Dispatched, ToFramework};
 use crate::session::framework::{Source, Step};
 
-/// Produces the owed events in small steps: statuses, then agent conditions, then replaceable runs.
+/// Produces the missed events in small steps: statuses, then agent conditions, then replaceable
+/// runs.
 #[derive(Debug)]
 pub(super) struct ResendSource {
     /// The framework's part of the state.
@@ -60,15 +61,15 @@ impl ResendSource {
         }
     }
 
-    fn tell(&mut self, owed: &[Effect]) {
+    fn enqueue(&mut self, effects: &[Effect]) {
         let revision = self.missed.unwrap_or_else(|| self.part.revision());
         let mut dispatched = Dispatched::default();
-        for effect in owed {
+        for effect in effects {
             dispatched.add(&self.part, revision, effect);
         }
-        let told = dispatched.frameworks.remove(&self.framework);
-        for told in told.unwrap_or_default() {
-            match told {
+        let events = dispatched.frameworks.remove(&self.framework);
+        for events in events.unwrap_or_default() {
+            match events {
                 ToFramework::Event(event, _) => self.ready.push_back(*event),
                 ToFramework::Fence(_) | ToFramework::End => {}
             }
@@ -76,25 +77,25 @@ impl ResendSource {
     }
 
     fn statuses(&mut self, from: Bound<RunId>) -> Next {
-        let (mut owed, mut last) = (Vec::new(), None);
+        let (mut effects, mut last) = (Vec::new(), None);
         let runs = self
             .part
             .runs_from(self.framework, from)
             .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(run.id.clone());
-            owed.extend(owed_statuses(run));
+            effects.extend(owed_statuses(run));
             if !run.phase.is_terminal() {
                 self.agents.insert(run.agent);
             }
         }
-        self.tell(&owed);
+        self.enqueue(&effects);
         last.map_or(Next::Agents, |last| Next::Statuses(Bound::Excluded(last)))
     }
 
     /// Agents that are not ready, and those that have become ready since something was missed.
     fn agents(&mut self) -> Next {
-        let mut owed = Vec::new();
+        let mut effects = Vec::new();
         for _ in 0..ITEMS_PER_STEP {
             let Some(id) = self.agents.pop_first() else {
                 break;
@@ -104,18 +105,18 @@ impl ResendSource {
             };
             let is_ready = agent.condition == AgentCondition::Ready;
             let since = agent.revision.max(self.returning.returned(id).unwrap_or(0));
-            let is_news = self.missed.is_some_and(|missed| since >= missed);
+            let has_changed = self.missed.is_some_and(|missed| since >= missed);
             self.lost |= !is_ready;
-            let is_as_usual = is_ready && agent.deactivation().is_none();
-            if !is_as_usual || is_news && !self.returning.is_awaited(id) {
-                owed.push(Effect::TellAgent {
+            let is_normal = is_ready && agent.deactivation().is_none();
+            if !is_normal || has_changed && !self.returning.is_awaited(id) {
+                effects.push(Effect::TellAgent {
                     framework: self.framework,
                     agent: id,
                     condition: agent.condition,
                 });
             }
         }
-        self.tell(&owed);
+        self.enqueue(&effects);
         match (self.agents.is_empty(), self.lost) {
             (false, _) => Next::Agents,
             (true, true) => Next::Replaceable(Bound::Unbounded),
@@ -124,16 +125,16 @@ impl ResendSource {
     }
 
     fn replaceable(&mut self, from: Bound<RunId>) -> Next {
-        let (mut owed, mut last) = (Vec::new(), None);
+        let (mut effects, mut last) = (Vec::new(), None);
         let runs = self
             .part
             .runs_from(self.framework, from)
             .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(run.id.clone());
-            owed.extend(self.part.owed_leave(run));
+            effects.extend(self.part.owed_leave(run));
         }
-        self.tell(&owed);
+        self.enqueue(&effects);
         last.map_or(Next::Nothing, |last| {
             Next::Replaceable(Bound::Excluded(last))
         })

@@ -110,12 +110,12 @@ impl SnapshotSource {
             .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(&run.id);
-            if !is_news(&self.part, run, self.since, &self.returning) {
+            if !may_be_unseen(&self.part, run, self.since, &self.returning) {
                 continue;
             }
-            let shown = write_run_status(&self.part, run, &is_recovering);
-            self.bytes = self.bytes.saturating_add(shown.encoded_len());
-            self.page.runs.push(shown);
+            let status = write_run_status(&self.part, run, &is_recovering);
+            self.bytes = self.bytes.saturating_add(status.encoded_len());
+            self.page.runs.push(status);
             if self.bytes >= PAGE_BYTES {
                 break;
             }
@@ -136,9 +136,9 @@ impl SnapshotSource {
             .take(ITEMS_PER_STEP);
         for record in claims {
             last = Some(&record.claim.id);
-            let shown = write_claim_status(record);
-            self.bytes = self.bytes.saturating_add(shown.encoded_len());
-            self.page.claims.push(shown);
+            let status = write_claim_status(record);
+            self.bytes = self.bytes.saturating_add(status.encoded_len());
+            self.page.claims.push(status);
             if self.bytes >= PAGE_BYTES {
                 break;
             }
@@ -176,7 +176,12 @@ impl Source for SnapshotSource {
 
 /// Whether the framework may not know the run's current state. It may have received only some
 /// events of the revision `since` itself.
-fn is_news(state: &State, run: &Run, since: Option<u64>, returning: &RecoveringAgents) -> bool {
+fn may_be_unseen(
+    state: &State,
+    run: &Run,
+    since: Option<u64>,
+    returning: &RecoveringAgents,
+) -> bool {
     let Some(since) = since else {
         return true;
     };
@@ -209,7 +214,7 @@ pub fn write_run_status(
     is_recovering: &dyn Fn(AgentId) -> bool,
 ) -> RunStatus {
     #[cfg(test)]
-    tests::count_shown();
+    tests::count_serialized();
     let agent = state.agent(run.agent);
     let replicated = agent.map_or(AgentCondition::Gone, |agent| agent.condition);
     let condition = if replicated == AgentCondition::Ready && is_recovering(run.agent) {
@@ -218,7 +223,7 @@ pub fn write_run_status(
         write_condition(replicated)
     };
     let is_ready = condition == WireCondition::Ready;
-    let places = run.replacement.places();
+    let links = run.replacement.places();
     RunStatus {
         run: Some(write_run(&run.id)),
         agent_id: run.agent.to_string(),
@@ -246,12 +251,12 @@ pub fn write_run_status(
             .map(|status| preemption_text::status(state, run, status))
             .collect(),
         node_address: agent.map_or_else(String::new, |agent| agent.inventory.node_address.clone()),
-        replaceable_since_ms: places
+        replaceable_since_ms: links
             .replaceable
             .filter(|_| state.is_replaceable(run))
             .map_or(0, |since| since.0),
-        replaces: places.replaces.as_ref().map(write_run),
-        replaced_by: places.replaced_by.as_ref().map(write_run),
+        replaces: links.replaces.as_ref().map(write_run),
+        replaced_by: links.replaced_by.as_ref().map(write_run),
     }
 }
 
@@ -260,15 +265,15 @@ pub(crate) mod tests {
     use std::cell::Cell;
 
     thread_local! {
-        static SHOWN: Cell<usize> = const { Cell::new(0) };
+        static SERIALIZED: Cell<usize> = const { Cell::new(0) };
     }
 
-    pub(super) fn count_shown() {
-        SHOWN.set(SHOWN.get() + 1);
+    pub(super) fn count_serialized() {
+        SERIALIZED.set(SERIALIZED.get() + 1);
     }
 
     /// Runs that were written out on this thread since the last call.
-    pub(crate) fn take_shown() -> usize {
-        SHOWN.replace(0)
+    pub(crate) fn take_serialized() -> usize {
+        SERIALIZED.replace(0)
     }
 }

@@ -41,12 +41,12 @@ pub struct ValidLaunches {
 
 impl ValidLaunches {
     /// Each task's agent and resources.
-    pub fn asked(&self) -> Vec<(AgentId, Resources)> {
+    pub fn requested(&self) -> Vec<(AgentId, Resources)> {
         let tasks = |part: &AgentLaunches| {
             let agent = part.agent;
             let tasks = part.tasks.iter();
-            let asked = tasks.map(move |task| (agent, task.resources.clone()));
-            asked.collect::<Vec<_>>()
+            let requested = tasks.map(move |task| (agent, task.resources.clone()));
+            requested.collect::<Vec<_>>()
         };
         self.parts.iter().flat_map(tasks).collect()
     }
@@ -85,13 +85,13 @@ pub struct AgentLaunches {
 
 /// Validates an accept by `framework`.
 #[must_use]
-pub fn judge(
+pub fn validate(
     book: &OfferBook,
     framework: FrameworkId,
     accept: &Accept,
-    agent_is_here: &dyn Fn(AgentId) -> bool,
+    agent_is_connected: &dyn Fn(AgentId) -> bool,
 ) -> Validated {
-    match judge_offers(book, framework, &accept.offers, agent_is_here) {
+    match validate_offers(book, framework, &accept.offers, agent_is_connected) {
         Err((code, detail)) => {
             let refused = accept
                 .launches
@@ -99,7 +99,7 @@ pub fn judge(
                 .map(|_| refusal(code, detail.clone()));
             Validated::Refused(refused.collect())
         }
-        Ok(offers) => judge_launches(accept, offers),
+        Ok(offers) => validate_launches(accept, offers),
     }
 }
 
@@ -108,7 +108,7 @@ struct NamedOffers {
     /// The bundle that all the offers belong to, if any.
     bundle: Option<OfferId>,
     epochs: BTreeMap<AgentId, u64>,
-    together: BTreeMap<AgentId, Resources>,
+    by_agent: BTreeMap<AgentId, Resources>,
     claims: BTreeSet<Option<mete_model::ClaimId>>,
 }
 
@@ -117,19 +117,19 @@ impl NamedOffers {
         let epoch = self.epochs.entry(offer.agent);
         let epoch = epoch.or_insert(offer.topology_epoch);
         *epoch = offer.topology_epoch.min(*epoch);
-        let together = self.together.entry(offer.agent).or_default();
-        together.add(&offer.resources);
+        let by_agent = self.by_agent.entry(offer.agent).or_default();
+        by_agent.add(&offer.resources);
         self.claims.insert(offer.claim.clone());
     }
 }
 
 type Denial = (Code, String);
 
-fn judge_offers(
+fn validate_offers(
     book: &OfferBook,
     framework: FrameworkId,
     ids: &[OfferId],
-    agent_is_here: &dyn Fn(AgentId) -> bool,
+    agent_is_connected: &dyn Fn(AgentId) -> bool,
 ) -> Result<NamedOffers, Denial> {
     let mut seen = BTreeSet::new();
     let mut offers: Option<NamedOffers> = None;
@@ -152,13 +152,20 @@ fn judge_offers(
                 return Err((Code::OfferRescinded, detail));
             }
             Some(booked) => &booked.offer,
-            None => return Err(why_gone(book, *id, framework, agent_is_here)),
+            None => {
+                return Err(why_not_outstanding(
+                    book,
+                    *id,
+                    framework,
+                    agent_is_connected,
+                ));
+            }
         };
         let offers = offers.get_or_insert_with(|| NamedOffers {
             role: booked.role.clone(),
             bundle: booked.bundle,
             epochs: BTreeMap::from([(booked.agent, booked.topology_epoch)]),
-            together: BTreeMap::new(),
+            by_agent: BTreeMap::new(),
             claims: BTreeSet::new(),
         });
         if offers.bundle != booked.bundle {
@@ -190,11 +197,11 @@ fn judge_offers(
 
 /// Explains why an offer is not outstanding.
 #[must_use]
-pub fn why_gone(
+pub fn why_not_outstanding(
     book: &OfferBook,
     id: OfferId,
     framework: FrameworkId,
-    agent_is_here: &dyn Fn(AgentId) -> bool,
+    agent_is_connected: &dyn Fn(AgentId) -> bool,
 ) -> Denial {
     if id.term != book.term() {
         let detail = format!(
@@ -222,12 +229,12 @@ pub fn why_gone(
         );
     }
     let agent = ended.offer.agent;
-    match &ended.how {
+    match &ended.outcome {
         OfferOutcome::Expired => {
             let detail = format!("offer {id} expired at {} ms", ended.at.0);
             (Code::OfferExpired, detail)
         }
-        OfferOutcome::Rescinded(RescindReason::Agent) if !agent_is_here(agent) => {
+        OfferOutcome::Rescinded(RescindReason::Agent) if !agent_is_connected(agent) => {
             let detail = format!("agent {agent} of offer {id} is not connected");
             (Code::AgentUnavailable, detail)
         }
@@ -247,20 +254,20 @@ pub fn why_gone(
     }
 }
 
-fn judge_launches(accept: &Accept, offers: NamedOffers) -> Validated {
+fn validate_launches(accept: &Accept, offers: NamedOffers) -> Validated {
     if offers.bundle.is_some() && accept.each_alone {
         let detail = "a bundle must be accepted as a whole; omit the accept's mode";
         let refused = accept.launches.iter();
         let refused = refused.map(|_| refusal(Code::BundleSplit, detail.to_owned()));
         return Validated::Refused(refused.collect());
     }
-    let mut left = offers.together.clone();
+    let mut left = offers.by_agent.clone();
     let refused = accept.launches.iter().map(|launch| {
-        let no = judge_launch(launch, &offers, &mut left);
+        let no = validate_launch(launch, &offers, &mut left);
         no.map(|detail| refusal(Code::NotOffered, detail))
     });
     let refused: Vec<Option<LaunchVerdict>> = refused.collect();
-    if let Some(verdicts) = none_if_one_is_refused(&accept.launches, &refused, accept.each_alone) {
+    if let Some(verdicts) = refuse_all_if_any(&accept.launches, &refused, accept.each_alone) {
         return Validated::Refused(verdicts);
     }
     let passed = accept.launches.iter().zip(&refused);
@@ -270,12 +277,12 @@ fn judge_launches(accept: &Accept, offers: NamedOffers) -> Validated {
         role: offers.role.clone(),
         parts: parts(passed, &offers.epochs),
         refused,
-        offered: offers.together,
+        offered: offers.by_agent,
     })
 }
 
 /// For an all-or-nothing call with a refused launch, the verdicts that refuse every launch.
-pub(super) fn none_if_one_is_refused(
+pub(super) fn refuse_all_if_any(
     launches: &[AcceptLaunch],
     refused: &[Option<LaunchVerdict>],
     each_alone: bool,
@@ -315,24 +322,24 @@ pub(super) fn parts<'a>(
 
 /// The launch's agent. A launch may omit it if all offers are from one agent.
 fn agent_of(launch: &AcceptLaunch, offers: &NamedOffers) -> Option<AgentId> {
-    let mut agents = offers.together.keys().copied();
+    let mut agents = offers.by_agent.keys().copied();
     let only = agents.next().filter(|_| agents.next().is_none());
     launch.agent.or(only)
 }
 
 /// Subtracts the launch from the remaining offers, or explains why it does not fit.
-fn judge_launch(
+fn validate_launch(
     launch: &AcceptLaunch,
     offers: &NamedOffers,
     left: &mut BTreeMap<AgentId, Resources>,
 ) -> Option<String> {
     if !offers.claims.contains(&launch.claim) {
-        let named = match &launch.claim {
+        let claim_text = match &launch.claim {
             Some(claim) => format!("claim {claim}"),
             None => "no claim".to_owned(),
         };
         return Some(format!(
-            "the launch names {named}, which matches none of the offers"
+            "the launch names {claim_text}, which matches none of the offers"
         ));
     }
     if let Some(claim) = slots::to_pick(launch) {

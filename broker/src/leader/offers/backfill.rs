@@ -42,8 +42,8 @@ impl Offers {
         let left = Cell::new(MAX_RUNS_EXAMINED);
         let of_role = |role: &RolePath| -> Option<Vec<End<'_>>> {
             let holders = state.frameworks().filter(|it| {
-                let mut held = state.used_by_framework(it.id);
-                held.any(|(path, _)| path.is_within(role))
+                let mut used = state.used_by_framework(it.id);
+                used.any(|(path, _)| path.is_within(role))
             });
             let holders: Vec<FrameworkId> = holders.map(|it| it.id).collect();
             let counts = holders.iter().map(|id| state.run_count(*id));
@@ -68,15 +68,15 @@ impl Offers {
 
 /// A run's expected end, from its kill, its time limit or its claim's expected runtime.
 fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
-    let began = run.started.unwrap_or(run.launched);
+    let started = run.started.unwrap_or(run.launched);
     let killed = run.kill.as_ref().map(|kill| kill.since);
-    let limit = run.spec.time_limit.map(|limit| began.after(limit));
+    let limit = run.spec.time_limit.map(|limit| started.after(limit));
     let stopped = killed.into_iter().chain(limit);
     let stopped = stopped.map(|since| since.after(run.kill_grace()));
     let claim = run.claim.as_ref();
     let claim = claim.and_then(|claim| state.claim(run.framework, claim));
     let expected = claim.and_then(|record| record.claim.expected_runtime);
-    let expected = expected.map(|lasts| began.after(lasts));
+    let expected = expected.map(|runtime| started.after(runtime));
     // A run in a backfill window has a shorter limit than its claim's expected runtime.
     let hole = limit.filter(|_| run.terms.shortest.is_some());
     let expected = hole.or(expected).map(|end| not_before(now, end));
@@ -91,9 +91,9 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
 fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> {
     let claim = offer.claim.as_ref();
     let claim = claim.and_then(|claim| state.claim(offer.framework, claim));
-    let lasts = claim.and_then(|it| it.claim.terms.shortest.or(it.claim.expected_runtime));
+    let runtime = claim.and_then(|it| it.claim.terms.shortest.or(it.claim.expected_runtime));
     End {
-        at: lasts.map_or(NEVER, |lasts| now.after(lasts)),
+        at: runtime.map_or(NEVER, |runtime| now.after(runtime)),
         role: &offer.role,
         resources: &offer.resources,
     }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_late_is_given_as_long_again() {
+    fn overdue_run_doubles_its_overrun() {
         let now = Timestamp(1000);
         assert_eq!(not_before(now, Timestamp(1200)), Timestamp(1200));
         assert_eq!(not_before(now, Timestamp(900)), Timestamp(1100));

@@ -24,12 +24,12 @@ pub(crate) struct Balance<'a> {
 impl<'a> Balance<'a> {
     pub(crate) fn new<'s>(
         role: Option<&'a RolePath>,
-        places: impl Iterator<Item = (AgentId, &'s [Resources])>,
+        needs: impl Iterator<Item = (AgentId, &'s [Resources])>,
         runs: impl Iterator<Item = &'a Run>,
     ) -> Self {
         let (mut need, mut victims) = (Charge::default(), BTreeMap::<_, Charge>::new());
         let mut by_agent = BTreeMap::<_, Charge>::new();
-        for (agent, slots) in places {
+        for (agent, slots) in needs {
             for slot in slots {
                 need.add(&Charge::of(slot));
                 // Licences belong to no agent.
@@ -57,11 +57,11 @@ impl<'a> Balance<'a> {
     }
 
     pub(crate) fn of(ticket: &'a Ticket, state: &'a State) -> Self {
-        let places = ticket.places.iter().map(|it| (it.agent, &it.slots[..]));
+        let needs = ticket.places.iter().map(|it| (it.agent, &it.slots[..]));
         let runs = ticket
             .live()
             .filter_map(|(_, it)| state.run(it.framework, &it.run));
-        Self::new(ticket.role.as_ref(), places, runs)
+        Self::new(ticket.role.as_ref(), needs, runs)
     }
 
     /// Need and victims at or below a role; `None` is the cluster.
@@ -83,7 +83,8 @@ impl<'a> Balance<'a> {
         let surplus = limited.map(Some).chain([None]).map(|top| {
             let (mut need, mut freed) = self.under(top);
             if top.is_none() {
-                // Idle room that a ticket keeps cannot hold another role's reserve meanwhile.
+                // Idle resources that a ticket earmarks cannot hold another role's reserve
+                // meanwhile.
                 need.subtract(&self.idle);
             }
             need.subtract(&self.idle_reserve(top, state));

@@ -77,7 +77,7 @@ pub struct Ended {
     /// The offer.
     pub offer: Offer,
     /// How it ended.
-    pub how: OfferOutcome,
+    pub outcome: OfferOutcome,
     /// When it ended.
     pub at: Timestamp,
 }
@@ -145,8 +145,8 @@ pub struct Counts {
 }
 
 impl Counts {
-    fn ended(&mut self, how: &OfferOutcome, held: Span) {
-        let count = match how {
+    fn ended(&mut self, outcome: &OfferOutcome, held: Span) {
+        let count = match outcome {
             OfferOutcome::Accepted => &mut self.accepted,
             OfferOutcome::Declined(_) => &mut self.declined,
             OfferOutcome::Rescinded(_) => &mut self.rescinded,
@@ -160,8 +160,8 @@ impl Counts {
     #[must_use]
     pub fn average_hold(&self) -> Span {
         let answered = self.accepted.saturating_add(self.declined);
-        let taken = self.rescinded.saturating_add(self.expired);
-        let over = answered.saturating_add(taken);
+        let unanswered = self.rescinded.saturating_add(self.expired);
+        let over = answered.saturating_add(unanswered);
         Span(self.held.checked_div(over).unwrap_or(0))
     }
 }
@@ -174,7 +174,7 @@ struct ByFramework {
     halvings: u32,
     counts: Counts,
     /// The framework was removed. This entry is dropped with its last offer.
-    is_gone: bool,
+    is_removed: bool,
 }
 
 /// The offers of one term.
@@ -220,15 +220,15 @@ impl OfferBook {
         }
     }
 
-    /// Books an offer and gives its id.
-    pub fn make(&mut self, wanted: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
-        self.make_part(wanted, None, now, monotonic)
+    /// Books an offer and returns its id.
+    pub fn make(&mut self, spec: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
+        self.make_part(spec, None, now, monotonic)
     }
 
     /// Books a placeholder for a direct grant until [`Self::settle`] releases it. A placeholder
     /// appears in neither the counters nor the history.
-    pub fn hold(&mut self, wanted: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
-        let mut booked = self.booked_of(wanted, None, now, monotonic);
+    pub fn hold(&mut self, spec: OfferSpec, now: Timestamp, monotonic: Monotonic) -> OfferId {
+        let mut booked = self.booked_of(spec, None, now, monotonic);
         let id = booked.offer.id;
         booked.direct = true;
         self.book(booked);
@@ -238,13 +238,13 @@ impl OfferBook {
 
     fn make_part(
         &mut self,
-        wanted: OfferSpec,
+        spec: OfferSpec,
         bundle: Option<OfferId>,
         now: Timestamp,
         monotonic: Monotonic,
     ) -> OfferId {
-        let framework = wanted.framework;
-        let booked = self.booked_of(wanted, bundle, now, monotonic);
+        let framework = spec.framework;
+        let booked = self.booked_of(spec, bundle, now, monotonic);
         let id = booked.offer.id;
         self.counts.made = self.counts.made.saturating_add(1);
         self.book(booked);
@@ -256,7 +256,7 @@ impl OfferBook {
 
     fn booked_of(
         &mut self,
-        wanted: OfferSpec,
+        spec: OfferSpec,
         bundle: Option<OfferId>,
         now: Timestamp,
         monotonic: Monotonic,
@@ -272,14 +272,14 @@ impl OfferBook {
             direct: false,
             offer: Offer {
                 id,
-                framework: wanted.framework,
-                role: wanted.role,
-                claim: wanted.claim,
-                slots: wanted.slots,
+                framework: spec.framework,
+                role: spec.role,
+                claim: spec.claim,
+                slots: spec.slots,
                 bundle,
-                agent: wanted.agent,
-                topology_epoch: wanted.topology_epoch,
-                resources: wanted.resources,
+                agent: spec.agent,
+                topology_epoch: spec.topology_epoch,
+                resources: spec.resources,
                 made: now,
                 expires: now.after(self.lifetime),
             },
@@ -300,8 +300,8 @@ impl OfferBook {
         if id.term != self.term {
             return None;
         }
-        let place = self.ended.get(&id.number)?;
-        let at = place.checked_sub(self.dropped_from_history)?;
+        let position = self.ended.get(&id.number)?;
+        let at = position.checked_sub(self.dropped_from_history)?;
         self.history.get(usize::try_from(at).ok()?)
     }
 
@@ -381,24 +381,24 @@ impl OfferBook {
 
     /// Rescinds open offers and the rest of their bundles, and returns them.
     pub fn rescind(&mut self, ids: &[OfferId], why: RescindReason, now: Timestamp) -> Vec<Offer> {
-        let mut taken = Vec::new();
+        let mut rescinded = Vec::new();
         for id in &self.with_bundles(ids) {
             if self.open_mut(*id).is_none() {
                 continue;
             }
             if let Some(booked) = self.unbook(*id) {
                 self.end(booked.offer.clone(), OfferOutcome::Rescinded(why), now);
-                taken.push(booked.offer);
+                rescinded.push(booked.offer);
             }
         }
-        taken
+        rescinded
     }
 
     /// Forgets a removed framework once its accepted offers have ended. The caller rescinds its
     /// open offers first.
     pub fn forget_framework(&mut self, framework: FrameworkId) {
         if let Some(by) = self.by_framework.get_mut(&framework) {
-            by.is_gone = true;
+            by.is_removed = true;
             if by.numbers.is_empty() {
                 self.by_framework.remove(&framework);
             }
@@ -420,15 +420,15 @@ impl OfferBook {
         self.open_among(numbers, |_| true)
     }
 
-    /// The framework's open offers that match `wanted`.
+    /// The framework's open offers that match `predicate`.
     #[must_use]
     pub fn open_of_framework(
         &self,
         framework: FrameworkId,
-        wanted: impl Fn(&Offer) -> bool,
+        predicate: impl Fn(&Offer) -> bool,
     ) -> Vec<OfferId> {
         let numbers = self.by_framework.get(&framework).map(|by| &by.numbers);
-        self.open_among(numbers, wanted)
+        self.open_among(numbers, predicate)
     }
 
     /// Ends the offers that have expired, and returns them.
@@ -590,11 +590,11 @@ impl OfferBook {
     fn open_among(
         &self,
         numbers: Option<&BTreeSet<u64>>,
-        wanted: impl Fn(&Offer) -> bool,
+        predicate: impl Fn(&Offer) -> bool,
     ) -> Vec<OfferId> {
         let open = numbers.into_iter().flatten().filter_map(|number| {
             let booked = self.booked.get(number)?;
-            (!booked.accepted && wanted(&booked.offer)).then_some(booked.offer.id)
+            (!booked.accepted && predicate(&booked.offer)).then_some(booked.offer.id)
         });
         open.collect()
     }
@@ -647,7 +647,7 @@ impl OfferBook {
                     by.offered.remove(&offer.role);
                 }
             }
-            if by.is_gone && by.numbers.is_empty() {
+            if by.is_removed && by.numbers.is_empty() {
                 self.by_framework.remove(&offer.framework);
             }
         }
@@ -674,16 +674,16 @@ impl OfferBook {
         }
     }
 
-    fn end(&mut self, offer: Offer, how: OfferOutcome, at: Timestamp) {
+    fn end(&mut self, offer: Offer, outcome: OfferOutcome, at: Timestamp) {
         let held = at.since(offer.made);
-        self.counts.ended(&how, held);
+        self.counts.ended(&outcome, held);
         if let Some(by) = self.by_framework.get_mut(&offer.framework) {
-            by.counts.ended(&how, held);
+            by.counts.ended(&outcome, held);
         }
         let held = u64::try_from(self.history.len()).unwrap_or(u64::MAX);
-        let place = self.dropped_from_history.saturating_add(held);
-        self.ended.insert(offer.id.number, place);
-        self.history.push_back(Ended { offer, how, at });
+        let position = self.dropped_from_history.saturating_add(held);
+        self.ended.insert(offer.id.number, position);
+        self.history.push_back(Ended { offer, outcome, at });
         if self.history.len() > MAX_HISTORY
             && let Some(oldest) = self.history.pop_front()
         {

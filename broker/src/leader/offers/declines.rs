@@ -43,7 +43,7 @@ impl CallPosition {
     }
 
     fn lifts(self, decline: &Decline) -> bool {
-        self.call == 0 || decline.place.is_none_or(|place| place < self)
+        self.call == 0 || decline.position.is_none_or(|position| position < self)
     }
 }
 
@@ -56,9 +56,9 @@ pub struct DeclinedResources {
     /// is free.
     pub free: Resources,
     /// When the last of its offers was made.
-    pub made: Monotonic,
+    pub offered_at: Monotonic,
     /// The declining call; `None` if the offers expired.
-    pub place: Option<CallPosition>,
+    pub position: Option<CallPosition>,
 }
 
 /// One decline.
@@ -74,7 +74,7 @@ pub struct Decline {
     /// When it lapses; `None` = when demand changes.
     pub until: Option<Monotonic>,
     /// The declining call; `None` for an expiry, which new demand does not lift.
-    pub place: Option<CallPosition>,
+    pub position: Option<CallPosition>,
     /// Shapes of claims declared or changed since. The decline does not apply to them.
     pub except: Vec<Shape>,
     /// The reason that the framework gave.
@@ -85,14 +85,14 @@ impl Decline {
     /// Whether this decline hides everything that the other does, for at least as long.
     fn covers(&self, other: &Self) -> bool {
         // An open-ended decline and a timed one can each outlive the other.
-        let as_long = match (self.until, other.until) {
+        let outlasts = match (self.until, other.until) {
             (None, None) => true,
-            (Some(mine), Some(its)) => mine >= its,
+            (Some(end), Some(other_end)) => end >= other_end,
             (None, Some(_)) | (Some(_), None) => false,
         };
-        let is_later = self.place >= other.place;
+        let is_later = self.position >= other.position;
         is_later
-            && as_long
+            && outlasts
             && self.resources.contains(&other.resources)
             && self.free.contains(&other.free)
     }
@@ -121,12 +121,12 @@ impl Declines {
         let DeclinedResources {
             resources,
             free,
-            made,
-            place,
+            offered_at,
+            position,
         } = declined_resources;
-        let standing = self.by_key.entry(key.clone()).or_default();
-        let old = ends(standing);
-        for older in standing.iter_mut().filter(|older| made <= older.at) {
+        let active = self.by_key.entry(key.clone()).or_default();
+        let old = ends(active);
+        for older in active.iter_mut().filter(|older| offered_at <= older.at) {
             // The offer was outstanding during the older decline, so it frees nothing new.
             older.free.add(&resources);
         }
@@ -141,21 +141,21 @@ impl Declines {
             free,
             at: now,
             until,
-            place,
+            position,
             except: Vec::new(),
             reason: reason.to_owned(),
         };
-        standing.retain(|older| !new.covers(older));
-        standing.push(new);
-        if standing.len() > MAX_PER_KEY
-            && let Some((first, _)) = standing
+        active.retain(|older| !new.covers(older));
+        active.push(new);
+        if active.len() > MAX_PER_KEY
+            && let Some((first, _)) = active
                 .iter()
                 .enumerate()
                 .min_by_key(|(_, decline)| decline.until.unwrap_or(Monotonic(u64::MAX)))
         {
-            standing.remove(first);
+            active.remove(first);
         }
-        let new = ends(standing);
+        let new = ends(active);
         self.replace_ends(&key, old, new);
         self.touched.insert(key);
     }
@@ -171,7 +171,7 @@ impl Declines {
     ) {
         for key in self.keys(framework, role) {
             self.keep(&key, |decline| {
-                if decline.place.is_none() || !by.lifts(decline) {
+                if decline.position.is_none() || !by.lifts(decline) {
                     return true;
                 }
                 for shape in shapes {
@@ -244,7 +244,7 @@ impl Declines {
 
     fn from(&self, first: Bound<Key>) -> impl Iterator<Item = (&Key, &Decline)> {
         let lists = self.by_key.range((first, Bound::Unbounded));
-        lists.flat_map(|(key, standing)| standing.iter().map(move |decline| (key, decline)))
+        lists.flat_map(|(key, active)| active.iter().map(move |decline| (key, decline)))
     }
 
     /// All declines.
@@ -265,23 +265,23 @@ impl Declines {
             .collect()
     }
 
-    /// Retains the key's declines for which `wanted` returns true.
-    fn keep(&mut self, key: &Key, wanted: impl FnMut(&mut Decline) -> bool) {
-        let Some(standing) = self.by_key.get_mut(key) else {
+    /// Retains the key's declines for which `predicate` returns true.
+    fn keep(&mut self, key: &Key, predicate: impl FnMut(&mut Decline) -> bool) {
+        let Some(active) = self.by_key.get_mut(key) else {
             return;
         };
-        let size = |standing: &[Decline]| {
-            let except = standing.iter().map(|decline| decline.except.len());
-            (standing.len(), except.sum::<usize>())
+        let size = |active: &[Decline]| {
+            let except = active.iter().map(|decline| decline.except.len());
+            (active.len(), except.sum::<usize>())
         };
-        let before = size(standing);
-        let old = ends(standing);
-        standing.retain_mut(wanted);
-        if size(standing) == before {
+        let before = size(active);
+        let old = ends(active);
+        active.retain_mut(predicate);
+        if size(active) == before {
             return;
         }
-        let new = ends(standing);
-        if standing.is_empty() {
+        let new = ends(active);
+        if active.is_empty() {
             self.by_key.remove(key);
         }
         self.replace_ends(key, old, new);
@@ -301,11 +301,8 @@ impl Declines {
 }
 
 /// The end times of the timed declines.
-fn ends(standing: &[Decline]) -> Vec<Monotonic> {
-    standing
-        .iter()
-        .filter_map(|decline| decline.until)
-        .collect()
+fn ends(active: &[Decline]) -> Vec<Monotonic> {
+    active.iter().filter_map(|decline| decline.until).collect()
 }
 
 #[cfg(test)]

@@ -23,21 +23,21 @@ impl Offers {
         now: Now,
     ) -> Vec<ItemVerdict> {
         let mut returned: BTreeMap<Key, Resources> = BTreeMap::new();
-        let made = (self.book.last_made(offers), Some(CallPosition::of(caller)));
+        let offered_at = (self.book.last_made(offers), Some(CallPosition::of(caller)));
         let mut verdicts = Vec::with_capacity(offers.len());
         // Declining one offer of a bundle declines the whole bundle.
         let bundled = self.book.with_bundles(offers);
         let bundled = bundled.into_iter().filter(|id| !offers.contains(id));
         let bundled: Vec<OfferId> = bundled.collect();
         for id in offers.iter().chain(&bundled) {
-            let is_ours = self
+            let is_callers = self
                 .book
                 .get(*id)
                 .is_some_and(|booked| booked.offer.framework == caller.framework);
             // Declining an earmark cancels its ticket, which a refused accept must not do.
-            let stays = matches!(refuse, Refuse::Backoff | Refuse::Release)
+            let keeps_earmark = matches!(refuse, Refuse::Backoff | Refuse::Release)
                 && self.earmarks.is_earmarked(*id);
-            let declined = if is_ours && !stays {
+            let declined = if is_callers && !keeps_earmark {
                 self.book.decline(*id, reason, now.at)
             } else {
                 None
@@ -58,7 +58,7 @@ impl Offers {
         }
         let refuse = self.pacing.resolve(caller.framework, refuse, now.monotonic);
         for (key, resources) in returned {
-            let returned = self.declined_resources(state, key.2, resources, made);
+            let returned = self.declined_resources(state, key.2, resources, offered_at);
             self.declines
                 .note(key, returned, refuse, reason, now.monotonic);
         }
@@ -71,7 +71,7 @@ impl Offers {
         state: &State,
         agent: AgentId,
         resources: Resources,
-        (made, place): (Monotonic, Option<CallPosition>),
+        (offered_at, position): (Monotonic, Option<CallPosition>),
     ) -> DeclinedResources {
         let mut free = state.free(agent).cloned().unwrap_or_default();
         if let Some(offered) = self.book.offered_of_agent(agent) {
@@ -80,8 +80,8 @@ impl Offers {
         DeclinedResources {
             resources,
             free,
-            made,
-            place,
+            offered_at,
+            position,
         }
     }
 
@@ -89,7 +89,7 @@ impl Offers {
         let ended = self.book.ended(id);
         let declined_before = ended.is_some_and(|ended| {
             ended.offer.framework == caller.framework
-                && matches!(ended.how, OfferOutcome::Declined(_))
+                && matches!(ended.outcome, OfferOutcome::Declined(_))
         });
         if declined_before {
             return (Code::Ok, String::new());
@@ -104,7 +104,7 @@ impl Offers {
                 format!("offer {id} was made to another framework"),
             ),
             // A disconnected agent makes no difference to a decline.
-            None => accept::why_gone(&self.book, id, caller.framework, &|_| true),
+            None => accept::why_not_outstanding(&self.book, id, caller.framework, &|_| true),
         }
     }
 

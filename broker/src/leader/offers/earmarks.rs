@@ -42,8 +42,8 @@ impl Earmarks {
     /// The number of tasks in the offers of these tickets.
     pub(crate) fn slots_of(&self, tickets: &[&Ticket]) -> u32 {
         let all = self.offers.iter();
-        let own = all.filter(|((of, _), _)| tickets.iter().any(|ticket| ticket.id == *of));
-        own.fold(0, |sum, (_, earmarked)| sum.saturating_add(earmarked.slots))
+        let matching = all.filter(|((of, _), _)| tickets.iter().any(|ticket| ticket.id == *of));
+        matching.fold(0, |sum, (_, earmarked)| sum.saturating_add(earmarked.slots))
     }
 }
 
@@ -64,7 +64,7 @@ impl Offers {
             }
             awake.insert(*ticket);
             let ended = book.ended(earmarked.offer);
-            if ended.is_some_and(|ended| matches!(ended.how, OfferOutcome::Declined(_))) {
+            if ended.is_some_and(|ended| matches!(ended.outcome, OfferOutcome::Declined(_))) {
                 declined.push(*ticket);
             }
             false
@@ -86,12 +86,13 @@ impl Offers {
 
     fn offer_earmark(&mut self, ticket: &Ticket, claimant: &Claimant, cx: Context<'_>) {
         let (framework, claim) = (claimant.framework, &claimant.claim);
-        let known = cx.state.framework(framework);
-        let (Some(record), Some(known)) = (cx.state.claim(framework, claim), known) else {
+        let registered = cx.state.framework(framework);
+        let (Some(record), Some(registered)) = (cx.state.claim(framework, claim), registered)
+        else {
             return;
         };
         let role = &record.claim.role;
-        if !cx.frameworks.is_connected(framework) || known.is_suppressed(role) {
+        if !cx.frameworks.is_connected(framework) || registered.is_suppressed(role) {
             return;
         }
         let parts = if cx.state.missing_sets(record) > 1 {
@@ -105,7 +106,7 @@ impl Offers {
             (key, part.resources.clone(), part.slots)
         });
         let earmarked: Vec<_> = earmarked.collect();
-        let made = if record.claim.terms.is_gang() && parts.len() > 1 {
+        let offer_ids = if record.claim.terms.is_gang() && parts.len() > 1 {
             self.book.make_bundle(parts, cx.now.at, cx.now.monotonic)
         } else {
             let parts = parts.into_iter();
@@ -113,7 +114,7 @@ impl Offers {
                 .map(|part| self.book.make(part, cx.now.at, cx.now.monotonic))
                 .collect()
         };
-        for ((key, resources, slots), offer) in earmarked.into_iter().zip(&made) {
+        for ((key, resources, slots), offer) in earmarked.into_iter().zip(&offer_ids) {
             let earmarked = Earmarked {
                 offer: *offer,
                 resources,
@@ -121,7 +122,7 @@ impl Offers {
             };
             self.earmarks.offers.insert(key, earmarked);
         }
-        self.send_offers(framework, (&made, &BTreeMap::new()), cx);
+        self.send_offers(framework, (&offer_ids, &BTreeMap::new()), cx);
     }
 
     /// The ticket's ready earmarks that are not offered yet.
@@ -133,8 +134,8 @@ impl Offers {
     ) -> Vec<(TicketId, OfferSpec)> {
         let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
         // A gang is offered as a whole, so it waits while any of its agents is disconnected.
-        let is_away = |(agent, _): &(AgentId, _)| !cx.agents.is_available(*agent);
-        if record.claim.terms.is_gang() && cx.state.earmarks(ticket).iter().any(is_away) {
+        let is_unavailable = |(agent, _): &(AgentId, _)| !cx.agents.is_available(*agent);
+        if record.claim.terms.is_gang() && cx.state.earmarks(ticket).iter().any(is_unavailable) {
             return Vec::new();
         }
         let offered = self.book.slots_of(framework, claim);
@@ -145,16 +146,16 @@ impl Offers {
             if is_offered || !cx.agents.is_available(agent) {
                 continue;
             }
-            let taken = slots
+            let count = slots
                 .len()
                 .min(usize::try_from(wanted).unwrap_or(usize::MAX));
-            let slots = slots.get(..taken).unwrap_or_default();
+            let slots = slots.get(..count).unwrap_or_default();
             if slots.is_empty() {
                 break;
             }
             let mut resources = Resources::default();
             slots.iter().for_each(|slot| resources.add(slot));
-            let slots = u32::try_from(taken).unwrap_or(u32::MAX);
+            let slots = u32::try_from(count).unwrap_or(u32::MAX);
             wanted = wanted.saturating_sub(slots);
             let placement = Placement {
                 framework,
@@ -164,7 +165,7 @@ impl Offers {
                 resources,
                 slots,
             };
-            parts.push((ticket.id, round::wanted(placement, cx.state)));
+            parts.push((ticket.id, round::offer_spec(placement, cx.state)));
         }
         parts
     }

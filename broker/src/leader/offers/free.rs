@@ -32,26 +32,30 @@ pub(crate) struct AgentChanges {
     count: u64,
     last: BTreeMap<AgentId, u64>,
     /// Removed agents, oldest first.
-    gone: VecDeque<(u64, AgentId)>,
+    removed: VecDeque<(u64, AgentId)>,
     /// Changes up to this one may be forgotten.
     forgotten: u64,
 }
 
 impl AgentChanges {
     /// Records one change of these agents, and which of them were removed.
-    pub(crate) fn note(&mut self, agents: &BTreeSet<AgentId>, is_gone: impl Fn(AgentId) -> bool) {
+    pub(crate) fn note(
+        &mut self,
+        agents: &BTreeSet<AgentId>,
+        is_removed: impl Fn(AgentId) -> bool,
+    ) {
         if agents.is_empty() {
             return;
         }
         self.count = self.count.saturating_add(1);
         for agent in agents {
             self.last.insert(*agent, self.count);
-            if is_gone(*agent) {
-                self.gone.push_back((self.count, *agent));
+            if is_removed(*agent) {
+                self.removed.push_back((self.count, *agent));
             }
         }
-        while self.gone.len() > MAX_REMOVED
-            && let Some((change, agent)) = self.gone.pop_front()
+        while self.removed.len() > MAX_REMOVED
+            && let Some((change, agent)) = self.removed.pop_front()
         {
             if self.last.get(&agent) == Some(&change) {
                 self.last.remove(&agent);
@@ -111,14 +115,14 @@ impl Offers {
         &self,
         agents: &Agents,
         state: &State,
-        asked: PageRequest,
+        request: PageRequest,
     ) -> Result<Page, Refusal> {
         let changes = self.cache.changes();
         let now = ViewVersion {
             term: self.book.term(),
             change: changes.count,
         };
-        let (basis, since, after) = match asked.next {
+        let (basis, since, after) = match request.next {
             Some(next) if next.since.is_some() && next.basis.term != self.book.term() => {
                 let detail =
                     "the leader changed between two pages; read the view again from the start";
@@ -126,17 +130,17 @@ impl Offers {
             }
             Some(next) => (next.basis, next.since, Bound::Excluded(next.after)),
             None => {
-                let known = asked.since.filter(|since| {
+                let valid_since = request.since.filter(|since| {
                     let range = changes.forgotten..=changes.count;
                     since.term == self.book.term() && range.contains(&since.change)
                 });
-                (now, known.map(|since| since.change), Bound::Unbounded)
+                (now, valid_since.map(|since| since.change), Bound::Unbounded)
             }
         };
         let mut ids: Vec<AgentId> = match since {
             None => {
                 let all = state.agents_from(after).map(|agent| agent.id);
-                all.take(asked.size.saturating_add(1)).collect()
+                all.take(request.size.saturating_add(1)).collect()
             }
             Some(change) => {
                 // Include changes that the view has not counted yet.
@@ -147,26 +151,28 @@ impl Offers {
                     Bound::Included(_) | Bound::Unbounded => true,
                 });
                 let all: BTreeSet<AgentId> = changes.since(change, after).chain(fresh).collect();
-                all.into_iter().take(asked.size.saturating_add(1)).collect()
+                all.into_iter()
+                    .take(request.size.saturating_add(1))
+                    .collect()
             }
         };
-        let is_last = ids.len() <= asked.size;
-        ids.truncate(asked.size);
+        let is_last = ids.len() <= request.size;
+        ids.truncate(request.size);
         let next = ids.last().filter(|_| !is_last);
         let next = next.map(|after| PageCursor {
             basis,
             since,
             after: *after,
         });
-        let whole = since.is_none();
+        let is_full = since.is_none();
         let free = ids
             .into_iter()
             .map(|agent| (agent, self.startable(agent, agents, state)));
-        let free = free.filter(|(_, free)| !whole || free.is_some());
+        let free = free.filter(|(_, free)| !is_full || free.is_some());
         Ok(Page {
             revision: state.revision(),
             basis,
-            whole,
+            whole: is_full,
             since,
             agents: free.collect(),
             next,
@@ -182,10 +188,10 @@ impl Offers {
         }
         let mut free = self.free_on(agent, state);
         // Unpinned tasks use CPU without naming cores, so list no more cores than CPU is left.
-        let most = free.cpu.0.checked_div(1000).unwrap_or(0);
-        let most = u32::try_from(most).unwrap_or(u32::MAX);
-        if free.cores.len() > most {
-            free.cores = free.cores.lowest(most).unwrap_or_default();
+        let max_cores = free.cpu.0.checked_div(1000).unwrap_or(0);
+        let max_cores = u32::try_from(max_cores).unwrap_or(u32::MAX);
+        if free.cores.len() > max_cores {
+            free.cores = free.cores.lowest(max_cores).unwrap_or_default();
         }
         Some(free)
     }
@@ -249,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn places_in_a_view_survive_as_text_and_odd_ones_are_refused() {
+    fn tokens_round_trip() {
         let basis = ViewVersion { term: 3, change: 7 };
         assert_eq!(basis.to_string().parse(), Ok(basis));
         for since in [None, Some(5)] {
@@ -267,14 +273,14 @@ mod tests {
     }
 
     #[test]
-    fn agents_that_are_no_more_are_forgotten_after_a_while_and_nobody_misses_one_unseen() {
+    fn removed_agent_history_is_bounded() {
         let mut changes = AgentChanges::default();
         changes.note(&BTreeSet::from([agent(0)]), |_| false);
         for number in 1..=10_001 {
             changes.note(&BTreeSet::from([agent(number)]), |_| true);
         }
         assert_eq!(
-            (changes.last.len(), changes.gone.len()),
+            (changes.last.len(), changes.removed.len()),
             (10_001, MAX_REMOVED)
         );
         assert_eq!(changes.forgotten, 2);

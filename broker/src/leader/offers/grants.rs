@@ -73,14 +73,14 @@ pub struct Launches {
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     /// What each role may still take. Valid until the view changes.
-    dues: Option<Direct>,
+    quota: Option<Direct>,
     launches: BTreeMap<FrameworkId, Launches>,
 }
 
 impl Grants {
     /// Drops the cached quota.
     pub(super) fn invalidate_quota(&mut self) {
-        self.dues = None;
+        self.quota = None;
     }
 
     pub(crate) fn forget(&mut self, framework: FrameworkId) {
@@ -110,8 +110,8 @@ fn is_conflict(code: Code) -> bool {
 /// Replaces the advice in the verdicts of a direct grant, whose framework expects no offer.
 pub(super) fn with_direct_advice(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     for verdict in &mut verdicts {
-        if let Some(facts) = verdict.detail.strip_suffix("wait for the next offer") {
-            verdict.detail = format!("{facts}read the view again");
+        if let Some(cause) = verdict.detail.strip_suffix("wait for the next offer") {
+            verdict.detail = format!("{cause}read the view again");
         }
     }
     verdicts
@@ -217,7 +217,7 @@ impl Offers {
             each_alone: false,
             topology_epochs: BTreeMap::new(),
         };
-        if let Validated::Refused(verdicts) = self.judge_grant(*caller, &mut grant, cx)
+        if let Validated::Refused(verdicts) = self.validate_grant(*caller, &mut grant, cx)
             && let Some(no) = verdicts.into_iter().next()
         {
             return Err(Refusal::new(
@@ -229,32 +229,35 @@ impl Offers {
     }
 
     /// Validates a direct grant, after picking the resources that it leaves open.
-    pub(crate) fn judge_grant(
+    pub(crate) fn validate_grant(
         &mut self,
         caller: Caller,
         grant: &mut Grant,
         cx: Context<'_>,
     ) -> Validated {
-        let mut here: BTreeMap<AgentId, AgentCapacity> = BTreeMap::new();
+        let mut capacities: BTreeMap<AgentId, AgentCapacity> = BTreeMap::new();
         let mut refused: Vec<Option<LaunchVerdict>> = vec![None; grant.launches.len()];
         let mut named_first: Vec<_> = grant.launches.iter_mut().zip(&mut refused).collect();
         named_first.sort_by_key(|(launch, _)| launch.resources.is_zero());
         for (launch, no) in named_first {
             let agent = agent_of(launch);
-            let found = here.entry(agent);
-            let here = found.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
-            *no = pick(caller.framework, launch, &here.left, cx.state)
+            let entry = capacities.entry(agent);
+            let capacities =
+                entry.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
+            *no = pick(caller.framework, launch, &capacities.left, cx.state)
                 .or_else(|| unsuitable_device(caller.framework, launch, cx.state))
-                .or_else(|| self.place(launch, agent, here, cx).err());
+                .or_else(|| self.subtract_launch(launch, agent, capacities, cx).err());
         }
         let grant = &*grant;
         let launches = &grant.launches;
-        if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
+        if let Some(no) = accept::refuse_all_if_any(launches, &refused, grant.each_alone) {
             return Validated::Refused(no);
         }
-        let left = here.into_iter().map(|(agent, here)| (agent, here.left));
+        let left = capacities
+            .into_iter()
+            .map(|(agent, capacities)| (agent, capacities.left));
         self.check_quota((caller.framework, grant), left.collect(), &mut refused, cx);
-        if let Some(no) = accept::none_if_one_is_refused(launches, &refused, grant.each_alone) {
+        if let Some(no) = accept::refuse_all_if_any(launches, &refused, grant.each_alone) {
             return Validated::Refused(no);
         }
         let passed = launches.iter().zip(&refused);
@@ -312,11 +315,11 @@ impl Offers {
 
     /// Subtracts a launch from the agent's resources, or refuses it if it needs resources offered
     /// to others. Conflicts with grants and tickets are left to the state's check.
-    fn place(
+    fn subtract_launch(
         &self,
         launch: &AcceptLaunch,
         agent: AgentId,
-        here: &mut AgentCapacity,
+        capacity: &mut AgentCapacity,
         cx: Context<'_>,
     ) -> Result<(), LaunchVerdict> {
         if !cx.agents.is_available(agent) {
@@ -324,13 +327,13 @@ impl Offers {
                 format!("agent {agent} is not connected or is unhealthy; read the view again");
             return Err(refusal(Code::AgentUnavailable, detail));
         }
-        let Err(shortage) = here.left.subtract(&launch.resources) else {
+        let Err(shortage) = capacity.left.subtract(&launch.resources) else {
             return Ok(());
         };
-        let mut with_others = here.left.clone();
-        with_others.add(&here.others);
+        let mut with_others = capacity.left.clone();
+        with_others.add(&capacity.others);
         if !with_others.contains(&launch.resources) || is_adopted(launch, cx.state) {
-            here.left.saturating_subtract(&launch.resources);
+            capacity.left.saturating_subtract(&launch.resources);
             return Ok(());
         }
         let open = self.book.open_of_agent(agent).into_iter();
@@ -354,9 +357,9 @@ impl Offers {
         refused: &mut [Option<LaunchVerdict>],
         cx: Context<'_>,
     ) {
-        if self.grants.dues.is_none() {
+        if self.grants.quota.is_none() {
             self.patch(cx, PatchMode::MarkDirty);
-            self.grants.dues = Some(Direct::of(self.cache.view()));
+            self.grants.quota = Some(Direct::of(self.cache.view()));
         }
         let mut offered: BTreeMap<&ClaimId, u32> = BTreeMap::new();
         for claim in grant
@@ -373,7 +376,7 @@ impl Offers {
                 slots.fold(0, u32::saturating_add)
             });
         }
-        let Some(dues) = &mut self.grants.dues else {
+        let Some(quota) = &mut self.grants.quota else {
             return;
         };
         let launches = grant.launches.iter().zip(refused);
@@ -396,7 +399,7 @@ impl Offers {
                 agent,
                 left,
             };
-            if let Err(withheld) = dues.take(self.cache.view(), taking) {
+            if let Err(withheld) = quota.take(self.cache.view(), taking) {
                 *no = Some(quota_refusal(&grant.role, withheld));
                 left.add(&launch.resources);
             }
@@ -422,22 +425,22 @@ impl Offers {
         }
         let agents: BTreeSet<AgentId> = wanted.keys().map(|(agent, _)| *agent).collect();
         for agent in agents {
-            let here = wanted
+            let on_agent = wanted
                 .range((agent, None)..)
                 .take_while(|((at, _), _)| *at == agent);
             let mut all = Resources::default();
-            here.for_each(|(_, (resources, _))| all.add(resources));
+            on_agent.for_each(|(_, (resources, _))| all.add(resources));
             if !self.free_on(agent, cx.state).contains(&all) {
                 let own = self.own_offers(caller.framework, agent);
                 self.rescind(&own, RescindReason::Granted, cx.frameworks, cx.now);
-                let mut here = grant.launches.iter().filter(|it| agent_of(it) == agent);
-                if here.any(|launch| is_adopted(launch, cx.state)) {
+                let mut on_agent = grant.launches.iter().filter(|it| agent_of(it) == agent);
+                if on_agent.any(|launch| is_adopted(launch, cx.state)) {
                     let others = self.book.open_of_agent(agent);
                     self.rescind(&others, RescindReason::Agent, cx.frameworks, cx.now);
                 }
             }
         }
-        let held = wanted
+        let placeholders = wanted
             .into_iter()
             .map(|((agent, claim), (resources, slots))| {
                 let wanted = OfferSpec {
@@ -451,7 +454,7 @@ impl Offers {
                 };
                 self.book.hold(wanted, cx.now.at, cx.now.monotonic)
             });
-        held.collect()
+        placeholders.collect()
     }
 
     /// Counts launch outcomes, in total and for the framework.
@@ -463,9 +466,9 @@ impl Offers {
         state: &State,
         counters: &mut Counters,
     ) {
-        let count = |holds: &dyn Fn(Code) -> bool| {
-            let those = verdicts.iter().filter(|verdict| holds(verdict.code));
-            u64::try_from(those.count()).unwrap_or(u64::MAX)
+        let count = |predicate: &dyn Fn(Code) -> bool| {
+            let matching = verdicts.iter().filter(|verdict| predicate(verdict.code));
+            u64::try_from(matching.count()).unwrap_or(u64::MAX)
         };
         let granted = count(&|code| code == Code::Ok);
         let conflicts = count(&is_conflict);
@@ -498,8 +501,8 @@ impl Offers {
 
     /// The framework's launch outcomes in this term.
     pub(crate) fn launches_of(&self, framework: FrameworkId) -> Launches {
-        let known = self.grants.launches.get(&framework);
-        known.copied().unwrap_or_default()
+        let launches = self.grants.launches.get(&framework);
+        launches.copied().unwrap_or_default()
     }
 }
 
@@ -510,11 +513,11 @@ fn quota_refusal(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
             kind,
             held,
             want,
-            most,
+            most: max,
         }) => (
             Code::QuotaLimit,
             format!(
-                "role '{role}' holds {held} of {kind} and is limited to {most}; the launch needs \
+                "role '{role}' holds {held} of {kind} and is limited to {max}; the launch needs \
                  {want} more"
             ),
         ),

@@ -24,7 +24,7 @@ pub(crate) struct PendingLaunch {
     /// The offered resources by agent.
     offered: BTreeMap<AgentId, Resources>,
     /// Each proposed task's agent and resources.
-    asked: Vec<(AgentId, Resources)>,
+    requested: Vec<(AgentId, Resources)>,
     refused: Vec<Option<LaunchVerdict>>,
     /// One entry per requested launch.
     warnings: Vec<Option<String>>,
@@ -41,7 +41,7 @@ impl PendingLaunch {
     pub(crate) fn new(
         basis: &LaunchCall,
         passed: ValidLaunches,
-        asked: Vec<(AgentId, Resources)>,
+        requested: Vec<(AgentId, Resources)>,
         (framework, state): (FrameworkId, &State),
     ) -> Self {
         let launches = match basis {
@@ -64,7 +64,7 @@ impl PendingLaunch {
             offers,
             role: passed.role,
             offered: passed.offered,
-            asked,
+            requested,
             refused: passed.refused,
             warnings: warnings.collect(),
             unused_reason,
@@ -76,7 +76,7 @@ impl PendingLaunch {
 impl Offers {
     /// Validates an accept, after adding the rest of any bundle that it names and picking the
     /// resources that it leaves open.
-    pub(crate) fn judge_accept(
+    pub(crate) fn validate_accept(
         &self,
         framework: FrameworkId,
         accept: &mut Accept,
@@ -89,7 +89,7 @@ impl Offers {
             .iter()
             .filter_map(|id| Some(&self.book.get(*id)?.offer));
         slots::pick(offers, &mut accept.launches, state);
-        accept::judge(&self.book, framework, accept, &|agent| {
+        accept::validate(&self.book, framework, accept, &|agent| {
             agents.is_available(agent)
         })
     }
@@ -120,8 +120,8 @@ impl Offers {
     }
 
     /// Drops the placeholders of a resize that has applied: its growth is granted or free.
-    pub(crate) fn settle_growth(&mut self, held: &[OfferId]) {
-        self.reopen(held);
+    pub(crate) fn settle_growth(&mut self, placeholders: &[OfferId]) {
+        self.reopen(placeholders);
         self.grants.invalidate_quota();
     }
 
@@ -138,11 +138,11 @@ impl Offers {
     ) -> Vec<LaunchVerdict> {
         let mut unused = accept.offered;
         let mut granted: u64 = 0;
-        for (verdict, (agent, asked)) in verdicts.iter().zip(&accept.asked) {
+        for (verdict, (agent, requested)) in verdicts.iter().zip(&accept.requested) {
             if verdict.code == Code::Ok {
                 granted = granted.saturating_add(1);
                 if let Some(unused) = unused.get_mut(agent) {
-                    unused.saturating_subtract(asked);
+                    unused.saturating_subtract(requested);
                 }
             }
         }
@@ -159,7 +159,7 @@ impl Offers {
             reason = format!("the accept was refused: {}", fault.detail);
             refuse = Some(Refuse::Backoff);
         }
-        let made = self.book.last_made(&accept.offers);
+        let offered_at = self.book.last_made(&accept.offers);
         for offer in &accept.offers {
             if fault.is_some() && self.earmarks.is_earmarked(*offer) {
                 // Declining it would cancel its ticket, and a new one would be offered at once.
@@ -177,8 +177,8 @@ impl Offers {
             let refuse = self.pacing.resolve(caller.framework, refuse, now.monotonic);
             for (agent, unused) in unused {
                 let key = (caller.framework, accept.role.clone(), agent);
-                let made = (made, Some(CallPosition::of(caller)));
-                let returned = self.declined_resources(state, agent, unused, made);
+                let offered_at = (offered_at, Some(CallPosition::of(caller)));
+                let returned = self.declined_resources(state, agent, unused, offered_at);
                 self.declines
                     .note(key, returned, refuse, &reason, now.monotonic);
             }

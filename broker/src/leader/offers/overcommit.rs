@@ -4,7 +4,7 @@ use mete_model::quota::Charge;
 use mete_model::{AgentId, Resources};
 use mete_state::{Run, State, Ticket};
 
-/// Whether preemption must look at the agent: it is overcommitted, or has a ticket for that.
+/// Whether preemption must examine the agent: it is overcommitted, or has a ticket for that.
 pub(super) fn needs_planning(state: &State, agent: AgentId) -> bool {
     !excess(state, agent, |_| true).is_zero()
         || state.tickets_on(agent).any(Ticket::is_for_overcommit)
@@ -22,15 +22,15 @@ pub(crate) fn excess(state: &State, agent: AgentId, stays: impl Fn(&Run) -> bool
     else {
         return Charge::default();
     };
-    let beyond = |held: &Resources| {
+    let above_total = |used: &Resources| {
         Charge::of(&Resources {
-            cpu: held.cpu.saturating_sub(inventory.total.cpu),
-            memory: held.memory.saturating_sub(inventory.total.memory),
-            disk: held.disk.saturating_sub(inventory.total.disk),
+            cpu: used.cpu.saturating_sub(inventory.total.cpu),
+            memory: used.memory.saturating_sub(inventory.total.memory),
+            disk: used.disk.saturating_sub(inventory.total.disk),
             ..Resources::default()
         })
     };
-    if beyond(granted).is_zero() {
+    if above_total(granted).is_zero() {
         return Charge::default();
     }
     let (mut all, mut pods) = (Resources::default(), Resources::default());
@@ -43,7 +43,7 @@ pub(crate) fn excess(state: &State, agent: AgentId, stays: impl Fn(&Run) -> bool
     if pods.is_zero() {
         return Charge::default();
     }
-    let mut excess = beyond(&all);
-    excess.subtract(&beyond(&pods));
+    let mut excess = above_total(&all);
+    excess.subtract(&above_total(&pods));
     excess
 }

@@ -32,7 +32,7 @@ impl Penalties {
     }
 
     /// Forgets frameworks that are gone.
-    pub(super) fn keep(&mut self, is_there: impl Fn(FrameworkId) -> bool) {
-        self.0.retain(|framework, _| is_there(*framework));
+    pub(super) fn keep(&mut self, exists: impl Fn(FrameworkId) -> bool) {
+        self.0.retain(|framework, _| exists(*framework));
     }
 }

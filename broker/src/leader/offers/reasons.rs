@@ -51,7 +51,7 @@ pub struct Reasons {
 }
 
 impl Reasons {
-    /// Notes what a round said about a claim that still waits.
+    /// Records a round's reason for a claim that still waits.
     pub fn note(&mut self, waiting: Waiting, at: Timestamp) {
         let key = (waiting.framework, waiting.claim.clone());
         let since = match self.now.get(&key) {
@@ -115,7 +115,7 @@ impl Reasons {
         self.now.values()
     }
 
-    /// Says whether any claim waits.
+    /// Whether any claim waits.
     #[must_use]
     pub fn anything_waits(&self) -> bool {
         !self.now.is_empty()
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_holds_since_it_was_first_decided_and_changes_are_remembered() {
+    fn reason_keeps_start_time_and_history() {
         let (framework, claim) = (waiting(Code::Order).framework, waiting(Code::Order).claim);
         let mut reasons = Reasons::default();
         reasons.note(waiting(Code::NoCapacity), Timestamp(1));

@@ -22,9 +22,9 @@ impl Offers {
         frameworks: &Frameworks,
         now: Now,
     ) {
-        let taken = self.book.rescind(ids, why, now.at);
+        let rescinded = self.book.rescind(ids, why, now.at);
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
-        for offer in taken {
+        for offer in rescinded {
             by_framework
                 .entry(offer.framework)
                 .or_default()
@@ -84,8 +84,8 @@ impl Offers {
         let outdated = |id: &OfferId| {
             let booked = self.book.get(*id);
             // Earmarked offers stay; the others give way.
-            let is_too_much = !fits && !earmarks.is_earmarked(*id);
-            booked.is_some_and(|booked| is_too_much || Some(booked.offer.topology_epoch) != epoch)
+            let is_excess = !fits && !earmarks.is_earmarked(*id);
+            booked.is_some_and(|booked| is_excess || Some(booked.offer.topology_epoch) != epoch)
         };
         let outdated: Vec<OfferId> = self
             .book
@@ -151,30 +151,35 @@ impl Offers {
             .book
             .open_of_framework(framework, |offer| offer.claim.as_ref() == Some(claim));
         open.sort_unstable();
-        let mut taken = Vec::new();
+        let mut rescinded = Vec::new();
         while let Some(id) = open.pop()
             && surplus > 0
         {
-            let mut together = self.book.with_bundles(&[id]);
+            let mut bundle = self.book.with_bundles(&[id]);
             // The other sets of a super-gang are rescinded with it but do not count.
-            together.retain(|id| {
+            bundle.retain(|id| {
                 self.book
                     .get(*id)
                     .is_some_and(|it| it.offer.claim.as_ref() == Some(claim))
             });
-            if together.first() != Some(&id) {
+            if bundle.first() != Some(&id) {
                 // Consider each bundle once.
                 continue;
             }
-            let carried = together.iter().filter_map(|id| self.book.get(*id));
+            let carried = bundle.iter().filter_map(|id| self.book.get(*id));
             let carries = carried.fold(0_u32, |sum, booked| sum.saturating_add(booked.offer.slots));
             // An offer that is needed in part stays whole.
             if carries <= surplus || wanted == 0 {
                 surplus = surplus.saturating_sub(carries);
-                taken.push(id);
+                rescinded.push(id);
             }
         }
-        self.rescind(&taken, RescindReason::ClaimWithdrawn, cx.frameworks, cx.now);
+        self.rescind(
+            &rescinded,
+            RescindReason::ClaimWithdrawn,
+            cx.frameworks,
+            cx.now,
+        );
     }
 
     pub(crate) fn rescind_by_operator(
@@ -225,13 +230,13 @@ impl Offers {
             hidden.add(&before);
             let refuse = Refuse::For(self.timing.offer_lifetime);
             let reason = "an offer expired without an answer";
-            let made = cx
+            let offered_at = cx
                 .now
                 .monotonic
                 .0
                 .saturating_sub(self.timing.offer_lifetime.0);
-            let made = (Monotonic(made), None);
-            let returned = self.declined_resources(cx.state, offer.agent, hidden, made);
+            let offered_at = (Monotonic(offered_at), None);
+            let returned = self.declined_resources(cx.state, offer.agent, hidden, offered_at);
             self.declines
                 .note(key, returned, refuse, reason, cx.now.monotonic);
             by_framework

@@ -80,9 +80,9 @@ impl Offers {
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
         counters.agents_examined = counters.agents_examined.saturating_add(examined);
         let unfinished = round.unfinished;
-        let looked_at = dirty.claims;
-        self.carry_out(round, cx, explain);
-        for (framework, claim) in looked_at {
+        let examined_claims = dirty.claims;
+        self.apply_round(round, cx, explain);
+        for (framework, claim) in examined_claims {
             self.maybe_served(framework, &claim, cx.state);
         }
         self.patch(cx, PatchMode::Quiet);
@@ -105,26 +105,26 @@ impl Offers {
         let stale = std::mem::take(&mut self.stale);
         self.published.is_stale |= !stale.is_empty();
         let (penalties, earmarks) = (&self.penalties, &self.earmarks);
-        let facts = ViewSources {
+        let sources = ViewSources {
             state: cx.state,
             book: &self.book,
             declines: &self.declines,
             agent_is_unhealthy: &|agent| cx.agents.unhealthy(agent).is_some(),
-            agent_is_here: &|agent| cx.agents.is_connected(agent),
-            framework_is_here: &|framework| cx.frameworks.is_connected(framework),
+            agent_is_connected: &|agent| cx.agents.is_connected(agent),
+            framework_is_connected: &|framework| cx.frameworks.is_connected(framework),
             penalty_of: &|framework| penalties.of(framework),
             offered_of_ticket: &|ticket, agent| earmarks.offered(ticket, agent),
         };
         let counted = self.cache.view().counted().total.clone();
         match patching {
-            PatchMode::MarkDirty => self.cache.patch(stale, facts),
-            PatchMode::Quiet => self.cache.patch_quietly(stale, facts),
+            PatchMode::MarkDirty => self.cache.patch(stale, sources),
+            PatchMode::Quiet => self.cache.patch_unmarked(stale, sources),
         }
         // Counted totals are set at the root, which commands do not report as a changed object.
         self.published.is_stale |= counted != self.cache.view().counted().total;
     }
 
-    fn carry_out(
+    fn apply_round(
         &mut self,
         mut round: Round,
         cx: Context<'_>,
@@ -138,7 +138,7 @@ impl Offers {
             let served = placement.claim.clone();
             let bundle = served.clone().map(|claim| (framework, claim));
             let bundle = bundle.filter(|key| round.bundles.contains(key));
-            let wanted = wanted(placement, state);
+            let offer_spec = offer_spec(placement, state);
             if let Some((framework, claim)) = bundle {
                 // The sets of a super-gang form one bundle, keyed by the first set.
                 let record = state
@@ -146,10 +146,10 @@ impl Offers {
                     .filter(|it| state.missing_sets(it) > 1);
                 let first = record.and_then(|record| state.waiting_sets(record).next());
                 let bundle = (framework, first.map_or(claim, |it| it.claim.id.clone()));
-                bundles.entry(bundle).or_default().push(wanted);
+                bundles.entry(bundle).or_default().push(offer_spec);
                 continue;
             }
-            let id = self.book.make(wanted, now.at, now.monotonic);
+            let id = self.book.make(offer_spec, now.at, now.monotonic);
             by_framework.entry(framework).or_default().push(id);
             if let Some(claim) = served {
                 self.maybe_served(framework, &claim, state);
@@ -237,7 +237,7 @@ impl Offers {
     }
 }
 
-pub(super) fn wanted(placement: Placement, state: &State) -> OfferSpec {
+pub(super) fn offer_spec(placement: Placement, state: &State) -> OfferSpec {
     let agent = state.agent(placement.agent);
     OfferSpec {
         framework: placement.framework,

@@ -109,20 +109,24 @@ pub(super) fn pick<'a>(
     let mut by_claim: BTreeMap<&ClaimId, ClaimSlots<'_>> = BTreeMap::new();
     for offer in offers {
         if let (Some(claim), Some(slots)) = (&offer.claim, Slots::of(offer, state)) {
-            let own = by_claim.entry(claim).or_default();
-            own.order.push_back(offer.agent);
-            own.by_agent.entry(offer.agent).or_default().push(slots);
+            let claim_slots = by_claim.entry(claim).or_default();
+            claim_slots.order.push_back(offer.agent);
+            claim_slots
+                .by_agent
+                .entry(offer.agent)
+                .or_default()
+                .push(slots);
         }
     }
     let mut launches: Vec<&mut AcceptLaunch> = launches.iter_mut().collect();
     launches.sort_by_key(|launch| (launch.resources.is_zero(), launch.agent.is_none()));
     for launch in launches {
-        let Some(own) = launch.claim.as_ref().and_then(|it| by_claim.get_mut(it)) else {
+        let Some(claim_slots) = launch.claim.as_ref().and_then(|it| by_claim.get_mut(it)) else {
             continue;
         };
         if !launch.resources.is_zero() {
-            own.reserve(launch);
-        } else if let Some((agent, resources)) = own.take(launch.agent) {
+            claim_slots.reserve(launch);
+        } else if let Some((agent, resources)) = claim_slots.take(launch.agent) {
             (launch.agent, launch.resources) = (Some(agent), resources);
         }
     }
@@ -142,20 +146,23 @@ impl ClaimSlots<'_> {
         let Some(offers) = agent.and_then(|agent| self.by_agent.get_mut(agent)) else {
             return;
         };
-        let named = &launch.resources;
-        if !offers.iter_mut().any(|it| it.left.subtract(named).is_ok()) {
+        let requested = &launch.resources;
+        if !offers
+            .iter_mut()
+            .any(|it| it.left.subtract(requested).is_ok())
+        {
             for slots in offers {
-                slots.left.saturating_subtract(named);
+                slots.left.saturating_subtract(requested);
             }
         }
     }
 
-    fn take(&mut self, named: Option<AgentId>) -> Option<(AgentId, Resources)> {
+    fn take(&mut self, requested: Option<AgentId>) -> Option<(AgentId, Resources)> {
         loop {
-            let agent = named.or(self.order.front().copied())?;
+            let agent = requested.or(self.order.front().copied())?;
             let mut offers = self.by_agent.get_mut(&agent)?.iter_mut();
             match offers.find_map(Slots::take) {
-                None if named.is_none() => self.order.pop_front(),
+                None if requested.is_none() => self.order.pop_front(),
                 found => return Some((agent, found?)),
             };
         }

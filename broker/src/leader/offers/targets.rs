@@ -57,18 +57,18 @@ impl Offers {
     /// Recomputes stale targets, subject to the rate limit.
     pub(super) fn publish_targets(&mut self, state: &State, now: Now) {
         if self.published.is_due(now) {
-            self.work_out_targets(state, now);
+            self.compute_targets(state, now);
         }
     }
 
     /// Recomputes stale targets at once, for decisions that must not use old ones.
     pub(super) fn renew_targets(&mut self, state: &State, now: Now) {
         if self.published.is_stale {
-            self.work_out_targets(state, now);
+            self.compute_targets(state, now);
         }
     }
 
-    fn work_out_targets(&mut self, state: &State, now: Now) {
+    fn compute_targets(&mut self, state: &State, now: Now) {
         self.published.at = Some(now.monotonic);
         self.published.is_stale = false;
         let targets = targets(self.cache.view());

@@ -30,11 +30,11 @@ pub struct ViewSources<'a> {
     /// The declines in force.
     pub declines: &'a Declines,
     /// Agents whose stream is open.
-    pub agent_is_here: &'a dyn Fn(AgentId) -> bool,
+    pub agent_is_connected: &'a dyn Fn(AgentId) -> bool,
     /// Whether the agent reports problems.
     pub agent_is_unhealthy: &'a dyn Fn(AgentId) -> bool,
     /// Frameworks whose stream is open.
-    pub framework_is_here: &'a dyn Fn(FrameworkId) -> bool,
+    pub framework_is_connected: &'a dyn Fn(FrameworkId) -> bool,
     /// How many times a framework's waiting demand is halved as a penalty.
     pub penalty_of: &'a dyn Fn(FrameworkId) -> u32,
     /// The part of a ticket's earmark on an agent that is offered to its claim.
@@ -55,7 +55,7 @@ pub struct Stale {
     roles: BTreeSet<RolePath>,
     claims: BTreeSet<(FrameworkId, ClaimId)>,
     declines: BTreeSet<Key>,
-    /// Frameworks that came back, changed their settings, or have less out than before.
+    /// Frameworks that reconnected, changed their settings, or have fewer outstanding offers.
     relieved: BTreeSet<FrameworkId>,
     tickets: bool,
 }
@@ -72,7 +72,7 @@ impl Stale {
             && self.relieved.is_empty()
     }
 
-    /// Notes what a command has changed.
+    /// Records what a command has changed.
     pub fn changed(&mut self, change: &Change) {
         match change {
             Change::Agent(agent) => {
@@ -94,7 +94,7 @@ impl Stale {
         }
     }
 
-    /// Notes what has changed in the book.
+    /// Records what has changed in the book.
     pub fn touched(&mut self, touched: Touched) {
         self.agents.extend(touched.agents);
         self.relieved.extend(touched.relieved);
@@ -102,7 +102,7 @@ impl Stale {
         self.claims.extend(touched.claims);
     }
 
-    /// Notes declines that were made or lifted.
+    /// Records declines that were made or lifted.
     pub fn declined(&mut self, keys: BTreeSet<Key>) {
         self.declines.extend(keys);
     }
@@ -111,12 +111,12 @@ impl Stale {
         &self.agents
     }
 
-    /// Notes that an agent's stream has opened or closed.
+    /// Records that an agent's stream has opened or closed.
     pub fn agent(&mut self, agent: AgentId) {
         self.agents.insert(agent);
     }
 
-    /// Notes that a framework's stream has opened or closed, or that its settings have changed.
+    /// Records that a framework's stream has opened or closed, or that its settings have changed.
     pub fn framework(&mut self, framework: FrameworkId) {
         self.frameworks.insert(framework);
         self.relieved.insert(framework);
@@ -135,17 +135,17 @@ pub struct ViewCache {
 }
 
 impl ViewCache {
-    /// Builds the view of a new term; the first round looks at everything.
+    /// Builds the view of a new term. The first round is a full one.
     #[must_use]
-    pub fn build(facts: ViewSources<'_>) -> Self {
+    pub fn build(sources: ViewSources<'_>) -> Self {
         let mut view = View::default();
-        for patch in everything(facts) {
+        for patch in all_patches(sources) {
             view.patch(patch);
         }
-        let agents = facts.state.agents().map(|agent| agent.id);
+        let agents = sources.state.agents().map(|agent| agent.id);
         Self {
             overcommitted: agents
-                .filter(|agent| overcommit::needs_planning(facts.state, *agent))
+                .filter(|agent| overcommit::needs_planning(sources.state, *agent))
                 .collect(),
             ahead: BTreeSet::new(),
             view,
@@ -158,53 +158,53 @@ impl ViewCache {
     }
 
     /// Updates the view and marks the changes for the next round.
-    pub fn patch(&mut self, stale: Stale, facts: ViewSources<'_>) {
-        let better = self.bring_up_to_date(stale, facts);
+    pub fn patch(&mut self, stale: Stale, sources: ViewSources<'_>) {
+        let better = self.update(stale, sources);
         self.dirty.agents.extend(better.agents);
         self.dirty.claims.extend(better.claims);
         self.dirty.frameworks.extend(better.frameworks);
     }
 
     /// Updates the view with a round's own offers, which need no further round.
-    pub fn patch_quietly(&mut self, stale: Stale, facts: ViewSources<'_>) {
-        self.bring_up_to_date(stale, facts);
+    pub fn patch_unmarked(&mut self, stale: Stale, sources: ViewSources<'_>) {
+        self.update(stale, sources);
     }
 
     /// Returns the changes that may allow new offers.
-    fn bring_up_to_date(&mut self, stale: Stale, facts: ViewSources<'_>) -> Dirty {
+    fn update(&mut self, stale: Stale, sources: ViewSources<'_>) -> Dirty {
         let mut better = Dirty::default();
         let mut claims = stale.claims;
         if stale.tickets || !stale.roles.is_empty() {
-            self.view.patch(Patch::Promised(promised(facts.state)));
+            self.view.patch(Patch::Promised(promised(sources.state)));
         }
         for role in stale.roles {
-            let value = role_view(facts, &role);
+            let value = role_view(sources, &role);
             if highest_band(self.view.role(&role)) != highest_band(value.as_ref()) {
                 // The role's highest band caps the bands of its claims.
-                let own = self
+                let role_claims = self
                     .view
                     .claims()
                     .filter(|(_, _, claim)| claim.role == role);
-                claims.extend(own.map(|(framework, id, _)| (framework, id.clone())));
+                claims.extend(role_claims.map(|(framework, id, _)| (framework, id.clone())));
             }
             self.view.patch(Patch::Role(role, value));
         }
         for framework in stale.frameworks {
-            let value = framework_view(facts, framework);
+            let value = framework_view(sources, framework);
             self.view.patch(Patch::Framework(framework, value));
         }
-        better.claims.extend(self.settle_counted(facts));
+        better.claims.extend(self.settle_counted(sources));
         better.frameworks.extend(stale.relieved);
-        let is_gone = |agent| facts.state.agent(agent).is_none();
-        self.changes.note(&stale.agents, is_gone);
+        let is_removed = |agent| sources.state.agent(agent).is_none();
+        self.changes.note(&stale.agents, is_removed);
         for agent in stale.agents {
-            let value = agent_view(facts, agent);
+            let value = agent_view(sources, agent);
             if has_more(self.view.agent(agent), value.as_ref()) {
                 better.agents.push(agent);
             }
             self.view.patch(Patch::Agent(agent, value));
-            self.settle_site(agent, facts);
-            if overcommit::needs_planning(facts.state, agent) {
+            self.settle_site(agent, sources);
+            if overcommit::needs_planning(sources.state, agent) {
                 self.overcommitted.insert(agent);
             } else {
                 self.overcommitted.remove(&agent);
@@ -213,16 +213,16 @@ impl ViewCache {
         // An offer to one set of a super-gang holds back the others.
         let records = claims
             .iter()
-            .filter_map(|(framework, id)| facts.state.claim(*framework, id));
-        let sets = records.flat_map(|record| facts.state.waiting_sets(record));
+            .filter_map(|(framework, id)| sources.state.claim(*framework, id));
+        let sets = records.flat_map(|record| sources.state.waiting_sets(record));
         let sets: Vec<_> = sets
             .map(|set| (set.framework, set.claim.id.clone()))
             .collect();
         claims.extend(sets);
         for (framework, claim) in claims {
-            let value = claim_view(facts, framework, &claim);
+            let value = claim_view(sources, framework, &claim);
             better.claims.push((framework, claim.clone()));
-            let members = members(facts, framework, &claim);
+            let members = members(sources, framework, &claim);
             if !members.is_empty() || self.view.members(framework, &claim).is_some() {
                 let members = Patch::Members(framework, claim.clone(), members);
                 self.view.patch(members);
@@ -230,7 +230,7 @@ impl ViewCache {
             self.view.patch(Patch::Claim(framework, claim, value));
         }
         for key in stale.declines {
-            let value = refusal_view(facts, &key);
+            let value = refusal_view(sources, &key);
             // The decline may have been lifted.
             better.frameworks.push(key.0);
             self.view.patch(Patch::Refusal(key.0, key.1, key.2, value));
@@ -240,8 +240,8 @@ impl ViewCache {
 
     /// Updates the cluster-wide counted resources. If more is free, returns the claims that want
     /// them.
-    fn settle_counted(&mut self, facts: ViewSources<'_>) -> Vec<(FrameworkId, ClaimId)> {
-        let (before, now) = (self.view.counted(), counted_view(facts));
+    fn settle_counted(&mut self, sources: ViewSources<'_>) -> Vec<(FrameworkId, ClaimId)> {
+        let (before, now) = (self.view.counted(), counted_view(sources));
         if *before == now {
             return Vec::new();
         }
@@ -255,12 +255,12 @@ impl ViewCache {
     }
 
     /// Labels and devices rarely change, so compare them before rebuilding.
-    fn settle_site(&mut self, agent: AgentId, facts: ViewSources<'_>) {
-        let known = self.view.site(agent);
-        let record = facts.state.agent(agent);
+    fn settle_site(&mut self, agent: AgentId, sources: ViewSources<'_>) {
+        let cached = self.view.site(agent);
+        let record = sources.state.agent(agent);
         let record = record.filter(|_| self.view.agent(agent).is_some());
-        let is_same = match (known, record) {
-            (Some(known), Some(record)) => known.is_of(&record.node_name, &record.inventory),
+        let is_same = match (cached, record) {
+            (Some(cached), Some(record)) => cached.is_of(&record.node_name, &record.inventory),
             (None, None) => true,
             (Some(_), None) | (None, Some(_)) => false,
         };
@@ -276,9 +276,9 @@ impl ViewCache {
     }
 
     /// Updates the backfill reservations, and marks released agents for the next round.
-    pub fn update_reservations(&mut self, facts: reservation::ReservationInput<'_>) {
-        let brighter = reservation::compute(&mut self.view, self.dirty.all, facts);
-        self.dirty.agents.extend(brighter);
+    pub fn update_reservations(&mut self, input: reservation::ReservationInput<'_>) {
+        let released = reservation::compute(&mut self.view, self.dirty.all, input);
+        self.dirty.agents.extend(released);
     }
 
     /// Whether a changed claim needs newer targets for its backfill reservation. Each claim counts
@@ -346,21 +346,24 @@ fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
 }
 
 /// The patches that build the whole view.
-pub fn everything(facts: ViewSources<'_>) -> Vec<Patch> {
+pub fn all_patches(sources: ViewSources<'_>) -> Vec<Patch> {
     let mut patches = vec![
-        Patch::Counted(counted_view(facts)),
-        Patch::Promised(promised(facts.state)),
+        Patch::Counted(counted_view(sources)),
+        Patch::Promised(promised(sources.state)),
     ];
-    for role in facts.state.roles() {
-        patches.push(Patch::Role(role.path.clone(), role_view(facts, &role.path)));
+    for role in sources.state.roles() {
+        patches.push(Patch::Role(
+            role.path.clone(),
+            role_view(sources, &role.path),
+        ));
     }
-    for framework in facts.state.frameworks() {
+    for framework in sources.state.frameworks() {
         let id = framework.id;
-        patches.push(Patch::Framework(id, framework_view(facts, id)));
-        for record in facts.state.claims(id) {
+        patches.push(Patch::Framework(id, framework_view(sources, id)));
+        for record in sources.state.claims(id) {
             let claim = record.claim.id.clone();
-            let value = claim_view(facts, id, &claim);
-            let members = members(facts, id, &claim);
+            let value = claim_view(sources, id, &claim);
+            let members = members(sources, id, &claim);
             if !members.is_empty() {
                 patches.push(Patch::Members(id, claim.clone(), members));
             }
@@ -369,17 +372,17 @@ pub fn everything(facts: ViewSources<'_>) -> Vec<Patch> {
             }
         }
     }
-    for agent in facts.state.agents() {
-        let value = agent_view(facts, agent.id);
+    for agent in sources.state.agents() {
+        let value = agent_view(sources, agent.id);
         if value.is_some() {
             patches.push(Patch::Agent(agent.id, value));
             let site = Site::of(&agent.node_name, &agent.inventory);
             patches.push(Patch::Site(agent.id, Some(site)));
         }
     }
-    let keys: BTreeSet<&Key> = facts.declines.iter().map(|(key, _)| key).collect();
+    let keys: BTreeSet<&Key> = sources.declines.iter().map(|(key, _)| key).collect();
     for key in keys {
-        let value = refusal_view(facts, key);
+        let value = refusal_view(sources, key);
         let (framework, role, agent) = key.clone();
         patches.push(Patch::Refusal(framework, role, agent, value));
     }
@@ -387,38 +390,38 @@ pub fn everything(facts: ViewSources<'_>) -> Vec<Patch> {
 }
 
 /// The total and offerable amounts of cluster-wide counted resources.
-fn counted_view(facts: ViewSources<'_>) -> CountedView {
-    let total = facts.state.counted_total();
+fn counted_view(sources: ViewSources<'_>) -> CountedView {
+    let total = sources.state.counted_total();
     if total.is_empty() {
         return CountedView::default();
     }
-    let mut free = facts.state.counted_free();
-    free.subtract(&facts.book.counted);
-    for (ticket, mut kept) in facts.state.counted_kept() {
+    let mut free = sources.state.counted_free();
+    free.subtract(&sources.book.counted);
+    for (ticket, mut earmarked) in sources.state.counted_kept() {
         for place in &ticket.places {
-            if let Some(offered) = (facts.offered_of_ticket)(ticket.id, place.agent) {
-                kept.subtract(&offered.counted);
+            if let Some(offered) = (sources.offered_of_ticket)(ticket.id, place.agent) {
+                earmarked.subtract(&offered.counted);
             }
         }
-        free.subtract(&kept);
+        free.subtract(&earmarked);
     }
     CountedView { total, free }
 }
 
-fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
-    let agent = facts.state.agent(id)?;
+fn agent_view(sources: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
+    let agent = sources.state.agent(id)?;
     let is_active = match agent.condition {
-        AgentCondition::Ready => agent.takes_new_work() && !(facts.agent_is_unhealthy)(id),
+        AgentCondition::Ready => agent.takes_new_work() && !(sources.agent_is_unhealthy)(id),
         AgentCondition::Unreachable => false,
         AgentCondition::Gone => return None,
     };
-    let mut free = for_offers(facts.state, id, facts.offered_of_ticket);
-    if let Some(offered) = facts.book.offered_of_agent(id) {
+    let mut free = for_offers(sources.state, id, sources.offered_of_ticket);
+    if let Some(offered) = sources.book.offered_of_agent(id) {
         free.saturating_subtract(offered);
     }
     let mut total = agent.inventory.total.clone();
     let mut overhead = Charge::default();
-    for run in facts.state.overhead_on(id) {
+    for run in sources.state.overhead_on(id) {
         // Only what the agent still has: it may have shrunk below its grants.
         overhead.add(&Charge::of(&total));
         total.saturating_subtract(&run.resources);
@@ -428,7 +431,7 @@ fn agent_view(facts: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
         total,
         overhead,
         free,
-        schedulable: is_active && (facts.agent_is_here)(id),
+        schedulable: is_active && (sources.agent_is_connected)(id),
         active: is_active,
     })
 }
@@ -441,39 +444,39 @@ pub(super) fn for_offers<'a>(
     offered_of_ticket: &dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
 ) -> Resources {
     let mut free = state.free(agent).cloned().unwrap_or_default();
-    for (ticket, mut kept) in state.kept_on(agent) {
+    for (ticket, mut earmarked) in state.kept_on(agent) {
         if let Some(offered) = offered_of_ticket(ticket.id, agent) {
-            kept.saturating_subtract(offered);
+            earmarked.saturating_subtract(offered);
         }
-        free.saturating_subtract(&kept);
+        free.saturating_subtract(&earmarked);
     }
     free
 }
 
-fn framework_view(facts: ViewSources<'_>, id: FrameworkId) -> Option<FrameworkView> {
-    let framework = facts.state.framework(id)?;
+fn framework_view(sources: ViewSources<'_>, id: FrameworkId) -> Option<FrameworkView> {
+    let framework = sources.state.framework(id)?;
     let settings = &framework.settings;
-    let mut held: BTreeMap<RolePath, Charge> = facts
+    let mut held: BTreeMap<RolePath, Charge> = sources
         .state
         .used_by_framework(id)
         .map(|(role, charge)| (role.clone(), charge.clone()))
         .collect();
     let mut offered = Charge::default();
-    for (role, charge) in facts.book.offered_to(id).into_iter().flatten() {
+    for (role, charge) in sources.book.offered_to(id).into_iter().flatten() {
         offered.add(charge);
         held.entry(role.clone()).or_default().add(charge);
     }
     let roles = settings.roles.iter();
     Some(FrameworkView {
-        connected: (facts.framework_is_here)(id),
+        connected: (sources.framework_is_connected)(id),
         plain_offers: settings.plain_offers,
         roles: roles
             .map(|role| (role.clone(), framework.is_suppressed(role)))
             .collect(),
         held,
         offered,
-        cap_halvings: facts.book.halvings(id),
-        doubts: (facts.penalty_of)(id),
+        cap_halvings: sources.book.halvings(id),
+        doubts: (sources.penalty_of)(id),
     })
 }
 
@@ -482,32 +485,32 @@ fn highest_band(role: Option<&RoleView>) -> Band {
     role.map_or_else(Band::default, |role| role.quota.max_band)
 }
 
-fn role_view(facts: ViewSources<'_>, path: &RolePath) -> Option<RoleView> {
-    let role = facts.state.role(path)?;
+fn role_view(sources: ViewSources<'_>, path: &RolePath) -> Option<RoleView> {
+    let role = sources.state.role(path)?;
     Some(RoleView {
         quota: role.quota.clone(),
     })
 }
 
-fn claim_view(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> Option<ClaimView> {
-    let record = facts.state.claim(framework, id)?;
+fn claim_view(sources: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> Option<ClaimView> {
+    let record = sources.state.claim(framework, id)?;
     let waiting = record.remaining();
     if waiting == 0 {
         return None;
     }
     // While one bundle of a super-gang is outstanding, a second one could not be launched.
-    let mut sets = facts.state.waiting_sets(record);
-    let is_held = facts.state.missing_sets(record) > 1
-        && sets.any(|set| facts.book.slots_of(framework, &set.claim.id) > 0);
-    let waiting = if is_held { 0 } else { waiting };
+    let mut sets = sources.state.waiting_sets(record);
+    let is_blocked = sources.state.missing_sets(record) > 1
+        && sets.any(|set| sources.book.slots_of(framework, &set.claim.id) > 0);
+    let waiting = if is_blocked { 0 } else { waiting };
     Some(ClaimView {
         role: record.claim.role.clone(),
         shape: record.claim.shape.clone(),
-        remaining: waiting.saturating_sub(facts.book.slots_of(framework, id)),
-        priority: priority_of(facts.state, record),
+        remaining: waiting.saturating_sub(sources.book.slots_of(framework, id)),
+        priority: priority_of(sources.state, record),
         submitted: record.submitted.0,
         lasts: record.claim.expected_runtime,
-        terms: facts.state.terms_of(&record.claim),
+        terms: sources.state.terms_of(&record.claim),
     })
 }
 
@@ -523,13 +526,17 @@ fn priority_of(state: &State, record: &ClaimRecord) -> i32 {
 }
 
 /// A claim's live and offered tasks per agent; empty unless their placement depends on each other.
-fn members(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> BTreeMap<AgentId, u32> {
-    let record = facts.state.claim(framework, id);
+fn members(
+    sources: ViewSources<'_>,
+    framework: FrameworkId,
+    id: &ClaimId,
+) -> BTreeMap<AgentId, u32> {
+    let record = sources.state.claim(framework, id);
     if !record.is_some_and(|record| record.claim.terms.mind_others()) {
         return BTreeMap::new();
     }
-    let mut members = facts.book.places_of(framework, id);
-    let live = facts.state.places_of(framework, id);
+    let mut members = sources.book.slots_by_agent(framework, id);
+    let live = sources.state.places_of(framework, id);
     for (agent, tasks) in live.into_iter().flatten() {
         let sum = members.entry(*agent).or_default();
         *sum = sum.saturating_add(*tasks);
@@ -537,14 +544,14 @@ fn members(facts: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) -> BTre
     members
 }
 
-fn refusal_view(facts: ViewSources<'_>, key: &Key) -> Option<RefusalView> {
+fn refusal_view(sources: ViewSources<'_>, key: &Key) -> Option<RefusalView> {
     let one = |decline: &Decline| RefusalView {
         resources: decline.resources.clone(),
         free: decline.free.clone(),
         except: decline.except.clone(),
         others: Vec::new(),
     };
-    let (last, others) = facts.declines.get(key).split_last()?;
+    let (last, others) = sources.declines.get(key).split_last()?;
     Some(RefusalView {
         others: others.iter().map(one).collect(),
         ..one(last)

@@ -75,25 +75,23 @@ pub(super) fn groups(
     }
     if let Some(spread) = &constraints.spread {
         let value_of = |agent: AgentId| view.label(agent, &spread.label);
-        let most = Some(spread.most)
-            .filter(|most| *most > 0)
-            .unwrap_or(u32::MAX);
+        let max = Some(spread.most).filter(|max| *max > 0).unwrap_or(u32::MAX);
         for group in &mut groups {
             let values = group.agents.iter();
             let values = values.filter_map(|place| Some((*place, value_of(*agents.get(*place)?)?)));
             let members = members.iter();
             let members = members.filter_map(|(agent, tasks)| Some((value_of(*agent)?, *tasks)));
-            group.spread = Some(spread_over(values, members, most));
+            group.spread = Some(spread_over(values, members, max));
         }
     }
     groups
 }
 
-/// At most `most` tasks for each value of a label, given the agents' values and the members'.
+/// At most `max` tasks for each value of a label, given the agents' values and the members'.
 fn spread_over<'a>(
     agents: impl Iterator<Item = (usize, &'a str)>,
     members: impl Iterator<Item = (&'a str, u32)>,
-    most: u32,
+    max: u32,
 ) -> Spread {
     let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
     let domains = agents.map(|(place, value)| {
@@ -101,7 +99,7 @@ fn spread_over<'a>(
         (place, *numbers.entry(value).or_insert(next))
     });
     let domains = domains.collect();
-    let mut room = vec![most; numbers.len()];
+    let mut room = vec![max; numbers.len()];
     for (value, tasks) in members {
         if let Some(room) = numbers.get(value).and_then(|domain| room.get_mut(*domain)) {
             *room = room.saturating_sub(tasks);

@@ -71,9 +71,9 @@ impl BelowTarget {
     }
 }
 
-/// Whether fair share is planned in this round for a claim last planned in `looked_at`; 0 = never.
-pub(super) fn is_due(looked_at: u64, round: u64) -> bool {
-    let is_new = looked_at == 0 || round.saturating_sub(looked_at) >= CLAIM_INTERVAL;
+/// Whether fair share is planned for a claim in this round. `last_planned` is 0 for never.
+pub(super) fn is_due(last_planned: u64, round: u64) -> bool {
+    let is_new = last_planned == 0 || round.saturating_sub(last_planned) >= CLAIM_INTERVAL;
     is_new && round.is_multiple_of(ROUND_INTERVAL)
 }
 
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_counts_from_the_first_of_the_rounds_without_a_break() {
+    fn streak_starts_at_first_round() {
         let role = RolePath::new("a").expect("a role");
         let mut lacking = BelowTarget::default();
         for round in [1, 2, 3] {

@@ -44,7 +44,7 @@ pub(super) struct History {
     /// The last ticket that was read.
     last: Option<TicketId>,
     /// Thrashing pairs that were already logged.
-    said: BTreeSet<(RolePath, RolePath)>,
+    logged: BTreeSet<(RolePath, RolePath)>,
     pub(super) cycles: Cycles,
 }
 
@@ -67,7 +67,7 @@ impl History {
             .into_iter()
             .filter_map(|ticket| Some(ticket.claimant.as_ref()?.framework));
         let lapses: Vec<FrameworkId> = lapses.collect();
-        let is_news = !new.is_empty() || !self.said.is_empty();
+        let is_news = !new.is_empty() || !self.logged.is_empty();
         for ticket in new.into_iter().rev() {
             self.add(ticket, state);
             self.cycles.add(ticket, state);
@@ -148,9 +148,9 @@ impl History {
         let thrashing: BTreeSet<(RolePath, RolePath)> = thrashing
             .map(|(by, from)| (by.clone(), from.clone()))
             .collect();
-        for (by, from) in thrashing.difference(&self.said) {
+        for (by, from) in thrashing.difference(&self.logged) {
             tracing::warn!(%by, %from, "preemption is thrashing; fair share is paused");
         }
-        self.said = thrashing;
+        self.logged = thrashing;
     }
 }

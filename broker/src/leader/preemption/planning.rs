@@ -285,8 +285,8 @@ impl<'a> Planning<'a> {
                 if owned < claimant.min.max(1) {
                     return Found::Ending;
                 }
-                let least = if together { claimant.min } else { 0 };
-                let places = self.stopping(&plan, (&claim.shape, owned), (least, candidate.grace));
+                let min = if together { claimant.min } else { 0 };
+                let places = self.stopping(&plan, (&claim.shape, owned), (min, candidate.grace));
                 if places.is_empty() {
                     return Found::Ending;
                 }
@@ -351,10 +351,10 @@ impl<'a> Planning<'a> {
             let all = self.owned_tasks(candidate).min(claimant.count);
             if plan.is_err() && claimant.min <= 1 && all > 1 {
                 // A victim too large to preempt for one task may be justified for all of them.
-                let least = std::mem::replace(&mut claimant.min, all);
+                let min = std::mem::replace(&mut claimant.min, all);
                 match self.planner.plan(&claimant, candidate.rules) {
                     Ok(found) => plan = Ok(found),
-                    Err(_) => claimant.min = least,
+                    Err(_) => claimant.min = min,
                 }
             }
             let is_idle = matches!(&plan, Ok(plan) if plan.victims.is_empty());
@@ -382,8 +382,8 @@ impl<'a> Planning<'a> {
         let tasks = kinds.filter_map(|(kind, want)| {
             let has = [&role.used, &role.offered, &role.promised].map(|it| it.get(kind));
             let has = has.into_iter().fold(0, u64::saturating_add);
-            let most = role.guarantee.get(kind).saturating_add(more.get(kind));
-            most.saturating_sub(has).checked_div(want)
+            let max = role.guarantee.get(kind).saturating_add(more.get(kind));
+            max.saturating_sub(has).checked_div(want)
         });
         u32::try_from(tasks.max().unwrap_or(0)).unwrap_or(u32::MAX)
     }
@@ -493,12 +493,12 @@ impl<'a> Planning<'a> {
     }
 
     /// Assigns runs that are already stopping to an owner's ticket, so that two claims do not wait
-    /// for the same run. If `least` tasks must start together, idle agents are included too.
+    /// for the same run. If `min` tasks must start together, idle agents are included too.
     fn stopping(
         &mut self,
         plan: &Plan,
         (shape, mut owned): (&Shape, u32),
-        (least, grace): (u32, Span),
+        (min, grace): (u32, Span),
     ) -> Vec<PlacePlan> {
         let view = self.sources.view;
         let (mut places, mut given) = (Vec::new(), BTreeSet::new());
@@ -515,7 +515,7 @@ impl<'a> Planning<'a> {
             let stopping = self.stopping_until(agent, (&mut room, &need), grace);
             let victims = stopping.iter().map(|(of, run)| (*of, (*run).clone()));
             let victims: Vec<(FrameworkId, RunId)> = victims.collect();
-            let is_wanted = !victims.is_empty() || least > 0 && !slots.is_empty();
+            let is_wanted = !victims.is_empty() || min > 0 && !slots.is_empty();
             if is_wanted && room.contains(&need) {
                 owned = owned.saturating_sub(place.tasks);
                 given.extend(stopping);
@@ -527,7 +527,7 @@ impl<'a> Planning<'a> {
             }
         }
         let slots: usize = places.iter().map(|place| place.slots.len()).sum();
-        if given.is_empty() || u32::try_from(slots).is_ok_and(|slots| slots < least) {
+        if given.is_empty() || u32::try_from(slots).is_ok_and(|slots| slots < min) {
             return Vec::new();
         }
         self.given.extend(given);

@@ -131,7 +131,7 @@ impl<'a> Roles<'a> {
             };
             if let Some((marked, role)) = marked.get(&leaf).zip(cluster.roles.get_mut(leaf)) {
                 let owned = numbers.guarantee.iter();
-                let owned = owned.map(|(kind, most)| (kind.clone(), most.min(marked.get(kind))));
+                let owned = owned.map(|(kind, max)| (kind.clone(), max.min(marked.get(kind))));
                 role.guarantee = owned.collect();
             }
         }

@@ -92,17 +92,17 @@ fn gang_of(record: &ClaimRecord) -> Option<(FrameworkId, &RolePath, &Sets)> {
     ))
 }
 
-/// The first `most` candidates, then the sets of the first super-gang. The sets go last because
+/// The first `max` candidates, then the sets of the first super-gang. The sets go last because
 /// their bookings may be dropped, and later claims could not use what they booked.
 pub(super) fn with_one_super_gang<'a>(
     candidates: Vec<Candidate<'a>>,
-    most: usize,
+    max: usize,
     state: &State,
 ) -> Vec<Candidate<'a>> {
     let (sets, mut candidates): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|it| state.missing_sets(it.record) > 1);
-    candidates.truncate(most);
+    candidates.truncate(max);
     let first = sets.first().and_then(|it| gang_of(it.record));
     candidates.extend(sets.iter().filter(|it| gang_of(it.record) == first));
     candidates

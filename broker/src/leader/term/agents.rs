@@ -58,7 +58,7 @@ impl LeaderTerm {
             // Older masters would apply the command without the ports, and diverge.
             hello.inventory.total.set_ports(PortSet::default());
         }
-        let known = hello.agent;
+        let agent_id = hello.agent;
         // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_confirmed = self.agents.may_welcome(link);
         let command = Command::AdmitAgent(hello);
@@ -72,7 +72,7 @@ impl LeaderTerm {
                 self.welcome(link, agent, &discard, state, now);
             }
             Ok(Preview::NoChange(_) | Preview::Repeat { .. }) => {
-                self.welcome(link, known, &[], state, now);
+                self.welcome(link, agent_id, &[], state, now);
             }
             Ok(Preview::Change) => {
                 self.pending.propose(command, now, Waiting::Admit { link });
@@ -82,7 +82,7 @@ impl LeaderTerm {
 
     /// Admits a connected agent again, because its inventory changed or it returned while it was
     /// being marked unreachable.
-    pub(super) fn admit_again(&mut self, agent: AgentId, state: &State, now: Now) {
+    pub(super) fn readmit(&mut self, agent: AgentId, state: &State, now: Now) {
         if let Some((link, hello)) = self.agents.readmission(agent, state) {
             self.admit(link, hello, state, now);
         }
@@ -101,7 +101,7 @@ impl LeaderTerm {
         }
     }
 
-    /// Welcomes an admitted agent and sends it everything that it is owed.
+    /// Welcomes an admitted agent and sends it every message that it may have missed.
     pub(super) fn welcome(
         &mut self,
         link: LinkId,
@@ -117,16 +117,16 @@ impl LeaderTerm {
             return;
         }
         if self.agents.recover(agent, state.revision()) {
-            self.tell_ready(agent, state, now);
+            self.notify_ready(agent, state, now);
         }
         self.agents.connect(agent, link, now);
         self.offers.note_agent(agent);
-        self.agents.send_owed(agent, state, &mut self.counters);
+        self.agents.resend_pending(agent, state, &mut self.counters);
     }
 
-    /// Tells frameworks that a recovering agent is ready. Its return logs no command, so no effect
-    /// would tell them.
-    fn tell_ready(&mut self, agent: AgentId, state: &State, now: Now) {
+    /// Notifies frameworks that a recovering agent is ready. Its return logs no command, so no
+    /// effect would.
+    fn notify_ready(&mut self, agent: AgentId, state: &State, now: Now) {
         let condition = AgentCondition::Ready;
         let mut frameworks: Vec<FrameworkId> =
             state.names_on(agent).map(|(name, _)| *name).collect();

@@ -38,9 +38,9 @@ impl LeaderTerm {
                     dispatched.add(state, done.revision, effect);
                 }
                 // A framework's key-value store has no influence on its offers.
-                let is_own_record = matches!(done.command, Command::WriteStore { .. });
+                let is_store_write = matches!(done.command, Command::WriteStore { .. });
                 for change in &outcome.changes {
-                    if !is_own_record {
+                    if !is_store_write {
                         self.offers.note_change(change);
                     }
                     if let Change::Claim(framework, claim) = change {
@@ -63,10 +63,10 @@ impl LeaderTerm {
         for (framework, claim) in &claims {
             self.offers.rescind_surplus(*framework, claim, cx);
         }
-        let kept = tickets.iter().filter_map(|ticket| state.ticket(*ticket));
-        let kept = kept.flat_map(|ticket| &ticket.places);
-        let kept: BTreeSet<AgentId> = kept.map(|place| place.agent).collect();
-        for agent in kept {
+        let earmarks = tickets.iter().filter_map(|ticket| state.ticket(*ticket));
+        let earmarks = earmarks.flat_map(|ticket| &ticket.places);
+        let earmarks: BTreeSet<AgentId> = earmarks.map(|place| place.agent).collect();
+        for agent in earmarks {
             self.offers.agent_changed(agent, cx);
         }
         self.agents.send(dispatched.agents, &mut self.counters);
@@ -92,16 +92,19 @@ impl LeaderTerm {
         };
         match waiting {
             Waiting::Call(call) => {
-                if let CallKind::Growth(held) = &call.kind {
-                    self.offers.reopen(held);
+                if let CallKind::Growth(placeholders) = &call.kind {
+                    self.offers.reopen(placeholders);
                 } else if let CallKind::Accept(accept) = &call.kind {
                     self.offers.reopen(accept.offers());
                 }
-                let again = self.orders.done(call.caller);
+                let duplicates = self.orders.done(call.caller);
                 if refusal.code().is_retryable() {
                     self.orders.await_retry(call.caller);
                 }
-                self.refuse_all(call.replies.into_iter().chain(again).collect(), refusal);
+                self.refuse_all(
+                    call.replies.into_iter().chain(duplicates).collect(),
+                    refusal,
+                );
                 self.advance(call.caller.framework, state, now);
             }
             Waiting::Operator { reply } => self.refuse_all(vec![reply], refusal),
@@ -114,7 +117,7 @@ impl LeaderTerm {
             Waiting::NoStream(refused) => self.refuse_stream(refused.0, refusal.clone()),
             Waiting::Admit { link } => self.agents.reject_link(link, refusal),
             Waiting::Subscribe(opening) => {
-                self.frameworks.arrived(opening.framework);
+                self.frameworks.end_subscription(opening.framework);
                 self.refuse_stream(opening, refusal.clone());
             }
             // The agent keeps them, and sends them again on a new stream.
@@ -145,8 +148,8 @@ impl LeaderTerm {
     pub(super) fn answer_unknown(&mut self, waiting: Waiting, why: &Refusal) {
         match waiting {
             Waiting::Call(call) => {
-                let again = self.orders.done(call.caller);
-                let all = call.replies.into_iter().chain(again);
+                let duplicates = self.orders.done(call.caller);
+                let all = call.replies.into_iter().chain(duplicates);
                 self.pending.answer_all(all, &Err(Refusal::unknown()));
             }
             Waiting::Operator { reply } => {
@@ -210,7 +213,7 @@ impl LeaderTerm {
                 Err(rejection) => self.agents.reject_link(link, &Refusal::from(rejection)),
             },
             Waiting::Subscribe(opening) => {
-                self.frameworks.arrived(opening.framework);
+                self.frameworks.end_subscription(opening.framework);
                 match result {
                     Ok(outcome) => openings.push((opening, outcome.verdict)),
                     Err(rejection) => self.refuse_stream(opening, Refusal::from(rejection)),
@@ -251,11 +254,11 @@ impl LeaderTerm {
             replies,
             kind,
         } = call;
-        if let CallKind::Growth(held) = &kind {
-            self.offers.settle_growth(held);
+        if let CallKind::Growth(placeholders) = &kind {
+            self.offers.settle_growth(placeholders);
         }
-        let again = self.orders.done(caller);
-        let replies: Vec<ReplyTo> = replies.into_iter().chain(again).collect();
+        let duplicates = self.orders.done(caller);
+        let replies: Vec<ReplyTo> = replies.into_iter().chain(duplicates).collect();
         let answer = match result {
             Ok(outcome) => {
                 if matches!(kind, CallKind::Demand) {
@@ -327,7 +330,7 @@ impl LeaderTerm {
                     tracing::warn!(%agent, "agent unreachable");
                     self.agents.marked_unreachable(*agent, now);
                     self.agent_changed(*agent, state, now);
-                    self.admit_again(*agent, state, now);
+                    self.readmit(*agent, state, now);
                 }
                 AgentCondition::Gone => {
                     self.agents.clear_unreachable(*agent);

@@ -60,12 +60,13 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) {
-        let present = state
+        let current = state
             .framework(caller.framework)
             .map(|record| record.incarnation);
-        if caller.call == 0 || present != Some(caller.incarnation) {
+        if caller.call == 0 || current != Some(caller.incarnation) {
             // The call is unnumbered, or its incarnation is stale and it will be refused.
-            if let Handled::NotYet(_, replies) = self.judge(caller, action, vec![reply], state, now)
+            if let Handled::NotYet(_, replies) =
+                self.evaluate(caller, action, vec![reply], state, now)
             {
                 self.refuse_all(replies, &Refusal::unknown());
             }
@@ -80,7 +81,7 @@ impl LeaderTerm {
         }
         match order.arrive(caller.call, caller.answered, action, reply, now.monotonic) {
             Arrived::Now(action, reply) => {
-                self.judge_in_order(caller, action, vec![reply], state, now);
+                self.evaluate_in_order(caller, action, vec![reply], state, now);
                 self.advance(caller.framework, state, now);
             }
             Arrived::Waits => {
@@ -108,14 +109,14 @@ impl LeaderTerm {
 
     /// Handles the framework's buffered calls that are next in order.
     pub(super) fn advance(&mut self, framework: FrameworkId, state: &State, now: Now) {
-        while let Some((incarnation, call, held)) = self.orders.take_next(framework) {
+        while let Some((incarnation, call, buffered)) = self.orders.take_next(framework) {
             let caller = Caller {
                 framework,
                 incarnation,
                 call,
-                answered: held.answered,
+                answered: buffered.answered,
             };
-            if !self.judge_in_order(caller, held.action, held.replies, state, now) {
+            if !self.evaluate_in_order(caller, buffered.action, buffered.replies, state, now) {
                 return;
             }
         }
@@ -123,7 +124,7 @@ impl LeaderTerm {
     }
 
     /// Handles the next call in order; false if it had to be put back.
-    fn judge_in_order(
+    fn evaluate_in_order(
         &mut self,
         caller: Caller,
         action: FrameworkAction,
@@ -131,7 +132,7 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> bool {
-        let Handled::NotYet(action, replies) = self.judge(caller, action, replies, state, now)
+        let Handled::NotYet(action, replies) = self.evaluate(caller, action, replies, state, now)
         else {
             return true;
         };
@@ -142,7 +143,7 @@ impl LeaderTerm {
         false
     }
 
-    fn judge(
+    fn evaluate(
         &mut self,
         caller: Caller,
         action: FrameworkAction,
@@ -191,12 +192,12 @@ impl LeaderTerm {
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::Acknowledge { .. }
             | FrameworkAction::WriteStore { .. }
-            | FrameworkAction::Teardown => self.plain(caller, action, replies, state, now),
+            | FrameworkAction::Teardown => self.simple_call(caller, action, replies, state, now),
         }
     }
 
     /// Handles a call that maps to one command.
-    fn plain(
+    fn simple_call(
         &mut self,
         caller: Caller,
         action: FrameworkAction,
@@ -206,7 +207,7 @@ impl LeaderTerm {
     ) -> Handled {
         let kind = CallKind::of(&action);
         let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
-        let kept = is_busy.then(|| action.clone());
+        let retry = is_busy.then(|| action.clone());
         let Some(command) = framework_command(caller, action) else {
             return Handled::Yes;
         };
@@ -217,7 +218,7 @@ impl LeaderTerm {
         }
         match checked {
             // An earlier call that has not applied yet may supply what this one lacks.
-            Err(refusal) => match kept {
+            Err(refusal) => match retry {
                 Some(action) => return Handled::NotYet(action, replies),
                 None => self.refuse_confirmed(Some(caller), replies, refusal),
             },
@@ -242,11 +243,11 @@ impl LeaderTerm {
             Ok(Preview::NoChange(_) | Preview::Change) => {
                 let cx = Context::new(&self.agents, &self.frameworks, state, now);
                 match self.offers.hold_growth(&command, cx) {
-                    Ok(held) => self.send_call(
+                    Ok(placeholders) => self.send_call(
                         caller,
                         command,
                         replies,
-                        held.map_or(kind, CallKind::Growth),
+                        placeholders.map_or(kind, CallKind::Growth),
                         now,
                     ),
                     Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
@@ -306,12 +307,12 @@ impl LeaderTerm {
             let offer = accept.offers.first().map(tracing::field::display);
             span.in_scope(|| tracing::info!(target: "mete::task", kind = "offer_accepted", offer, "the framework accepts an offer"));
         }
-        let judged = self
-            .offers
-            .judge_accept(caller.framework, &mut accept, &self.agents, state);
-        self.launch_judged(
+        let validated =
+            self.offers
+                .validate_accept(caller.framework, &mut accept, &self.agents, state);
+        self.launch_validated(
             caller,
-            (LaunchCall::Offers(accept), judged),
+            (LaunchCall::Offers(accept), validated),
             replies,
             state,
             now,
@@ -334,10 +335,10 @@ impl LeaderTerm {
             return Handled::Yes;
         }
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
-        let judged = self.offers.judge_grant(caller, &mut grant, cx);
-        self.launch_judged(
+        let validated = self.offers.validate_grant(caller, &mut grant, cx);
+        self.launch_validated(
             caller,
-            (LaunchCall::Grant(grant), judged),
+            (LaunchCall::Grant(grant), validated),
             replies,
             state,
             now,
@@ -378,15 +379,15 @@ impl LeaderTerm {
         None
     }
 
-    fn launch_judged(
+    fn launch_validated(
         &mut self,
         caller: Caller,
-        (basis, judged): (LaunchCall, Validated),
+        (basis, validated): (LaunchCall, Validated),
         replies: Vec<ReplyTo>,
         state: &State,
         now: Now,
     ) -> Handled {
-        match judged {
+        match validated {
             Validated::Refused(verdicts) => {
                 let (direct, counters) = (basis.is_direct(), &mut self.counters);
                 self.offers
@@ -410,12 +411,12 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> Handled {
-        let asked = passed.asked();
+        let requested = passed.requested();
         let command = passed.command(caller, basis.each_alone());
-        let mut on_the_way = PendingLaunch::new(&basis, passed, asked, (caller.framework, state));
+        let mut pending = PendingLaunch::new(&basis, passed, requested, (caller.framework, state));
         let Some(command) = command else {
             // Nothing to launch: the offers are declined.
-            self.settle_unlogged(caller, on_the_way, Vec::new(), replies, state, now);
+            self.settle_unlogged(caller, pending, Vec::new(), replies, state, now);
             return Handled::Yes;
         };
         let is_busy = caller.call != 0 && self.orders.has_in_flight(caller);
@@ -428,12 +429,12 @@ impl LeaderTerm {
             Err(refusal) => self.refuse_confirmed(Some(caller), replies, refusal),
             Ok(Preview::NoChange(Verdict::Launched(verdicts))) if !is_busy => {
                 // The state refuses every launch: log nothing and release the offers.
-                self.settle_unlogged(caller, on_the_way, verdicts, replies, state, now);
+                self.settle_unlogged(caller, pending, verdicts, replies, state, now);
             }
             Ok(Preview::NoChange(_) | Preview::Change | Preview::Repeat { .. }) => {
                 let cx = Context::new(&self.agents, &self.frameworks, state, now);
-                self.offers.book_launch(caller, &basis, &mut on_the_way, cx);
-                let kind = CallKind::Accept(Box::new(on_the_way));
+                self.offers.book_launch(caller, &basis, &mut pending, cx);
+                let kind = CallKind::Accept(Box::new(pending));
                 self.send_call(caller, command, replies, kind, now);
             }
         }
@@ -512,20 +513,20 @@ impl LeaderTerm {
                 continue;
             };
             let missing = order.next();
-            for (call, held) in order.take_overdue(now.monotonic) {
+            for (call, buffered) in order.take_overdue(now.monotonic) {
                 let detail = format!(
                     "call {call} was not applied because call {missing} has not arrived; send \
                      both again"
                 );
-                self.refuse_all(held.replies, &Refusal::new(Code::CallGap, detail));
+                self.refuse_all(buffered.replies, &Refusal::new(Code::CallGap, detail));
             }
         }
     }
 
-    /// Refuses the buffered calls of an incarnation older than `present`.
-    pub(super) fn end_order(&mut self, framework: FrameworkId, present: u64) {
-        if let Some(order) = self.orders.remove_older(framework, present) {
-            let detail = format!("superseded by incarnation {present}; stop this process");
+    /// Refuses the buffered calls of an incarnation older than `current`.
+    pub(super) fn end_order(&mut self, framework: FrameworkId, current: u64) {
+        if let Some(order) = self.orders.remove_older(framework, current) {
+            let detail = format!("superseded by incarnation {current}; stop this process");
             let refusal = Refusal::new(Code::StaleIncarnation, detail);
             self.refuse_all(order.into_replies().collect(), &refusal);
         }
@@ -541,7 +542,7 @@ impl LeaderTerm {
     ) {
         // A retryable refusal is harmless even from a deposed leader.
         if matches!(&answer, Err(refusal) if refusal.code().is_retryable()) {
-            self.keep_place(caller);
+            self.keep_position(caller);
             return self.pending.answer_all(replies, &answer);
         }
         let unlogged = Box::new(UnloggedAnswer {
@@ -570,13 +571,13 @@ impl LeaderTerm {
         refusal: &Refusal,
     ) {
         if refusal.code().is_retryable() {
-            self.keep_place(caller);
+            self.keep_position(caller);
         }
         self.refuse_all(replies, refusal);
     }
 
-    /// Keeps the call's place in its framework's order until it is retried.
-    fn keep_place(&mut self, caller: Option<Caller>) {
+    /// Keeps the call's position in its framework's order until it is retried.
+    fn keep_position(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
             self.orders.await_retry(caller);
         }

@@ -28,8 +28,8 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) {
-        let known = state.framework_of_name(&request.principal, &request.name);
-        let framework = known.map_or_else(|| self.mint.framework(), |known| known.id);
+        let existing = state.framework_of_name(&request.principal, &request.name);
+        let framework = existing.map_or_else(|| self.mint.framework(), |existing| existing.id);
         let opening = PendingSubscription::new(framework, stream, &request, outbox, reply);
         let command = Command::Subscribe(Subscribe {
             framework,
@@ -48,7 +48,7 @@ impl LeaderTerm {
             Err(refusal) => self.refuse_stream(opening, refusal),
             // Always logged, so that the framework counts as connected from a known revision.
             Ok(Preview::NoChange(_) | Preview::Repeat { .. } | Preview::Change) => {
-                self.frameworks.comes(framework);
+                self.frameworks.begin_subscription(framework);
                 self.pending
                     .propose(command, now, Waiting::Subscribe(opening));
             }

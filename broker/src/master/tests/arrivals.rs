@@ -11,14 +11,14 @@ use crate::session::agent::AgentQueue;
 use crate::session::outbox::Outbox;
 
 #[test]
-fn an_agent_that_got_past_the_door_just_before_the_leader_was_lost_is_sent_away_and_not_held() {
+fn hello_after_leader_loss_is_refused() {
     let mut trio = Trio::new();
     trio.make_leader(1);
     trio.cut_off(1);
-    let mut asked = None;
+    let mut call = None;
     trio.until("another one stands", |trio| {
-        asked = [2, 3].into_iter().find(|node| trio.stands(*node));
-        asked.is_some()
+        call = [2, 3].into_iter().find(|node| trio.is_campaigning(*node));
+        call.is_some()
     });
     let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
     let hello = Event::AgentHello {
@@ -33,7 +33,7 @@ fn an_agent_that_got_past_the_door_just_before_the_leader_was_lost_is_sent_away_
         }),
         outbox: std::sync::Arc::clone(&outbox),
     };
-    trio.comes(asked.unwrap(), hello);
+    trio.deliver(call.unwrap(), hello);
     trio.turn();
     assert!(outbox.put(|queue| queue.is_ended()));
 }

@@ -6,8 +6,8 @@ use mete_model::{ClaimTerms, Span, TaskPhase};
 
 use super::world::*;
 
-/// Eight cores full of small tasks, six of which end one after the other while a task of six cores
-/// waits, and more small ones; gives how many tasks of each claim are offered meanwhile.
+/// Fills eight cores with small tasks. Six of them end one by one while a six-core task and more
+/// small ones wait. Returns the number of tasks offered to each claim meanwhile.
 fn offered(reserve_after: Option<Span>) -> BTreeMap<String, u32> {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
@@ -51,7 +51,7 @@ fn offered(reserve_after: Option<Span>) -> BTreeMap<String, u32> {
 }
 
 #[test]
-fn what_becomes_free_is_kept_for_a_large_task_that_has_waited_long_enough() {
+fn freed_cores_are_reserved_for_large_task() {
     let at_once = offered(Some(Span::ZERO));
     assert_eq!(at_once, BTreeMap::from([("large".to_owned(), 1)]));
     let later = offered(None);
@@ -60,7 +60,7 @@ fn what_becomes_free_is_kept_for_a_large_task_that_has_waited_long_enough() {
 }
 
 #[test]
-fn no_task_passes_a_large_one_that_came_a_moment_before_it() {
+fn small_task_does_not_overtake_large() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
     let mut framework = world.framework("f", &["a"]);
@@ -70,7 +70,7 @@ fn no_task_passes_a_large_one_that_came_a_moment_before_it() {
     let offer = framework.offers()[0].0;
     world.accept(&mut framework, &[offer], vec![launch("t", "first", 3000)]);
     world.pass_alive(1000, &mut [&mut agent]);
-    // Has the targets worked out, so that their pause begins now.
+    // Computes the targets, so that their rate limit starts now.
     world.set_role("other");
     let mut large = claim("large", "a", 4000, 1);
     large.terms = ClaimTerms {

@@ -8,7 +8,7 @@ use super::world::*;
 use crate::request::{FrameworkAction, Request};
 
 #[test]
-fn a_late_copy_of_a_refused_call_does_not_take_effect_after_a_later_call() {
+fn late_copy_of_refused_call_is_ineffective() {
     for new_leader in [false, true] {
         let mut world = World::new();
         world.set_role("c");
@@ -34,15 +34,21 @@ fn a_late_copy_of_a_refused_call_does_not_take_effect_after_a_later_call() {
         };
         let join_c = request(FrameworkAction::UpdateFramework { settings });
 
-        world.ask(claim_in_c()).expect_err("it is not in that role");
-        world.ask(join_c()).unwrap();
+        world
+            .send_call(claim_in_c())
+            .expect_err("it is not in that role");
+        world.send_call(join_c()).unwrap();
         if new_leader {
             world = world.restart();
         }
 
-        let refusal = world.ask(claim_in_c()).expect_err("call 2 is applied");
+        let refusal = world
+            .send_call(claim_in_c())
+            .expect_err("call 2 is applied");
         assert_eq!(refusal.code(), Code::Invalid, "{refusal}");
         assert!(refusal.to_string().contains("call 2"), "{refusal}");
-        world.ask(join_c()).expect("a repeat gets its first answer");
+        world
+            .send_call(join_c())
+            .expect("a repeat gets its first answer");
     }
 }

@@ -7,11 +7,11 @@ use super::offers::audits;
 use super::world::*;
 use crate::request::{FrameworkAction, Refuse};
 
-/// What leaks leaks with each: more of them show no more.
+/// A leak shows in every cycle, so a few are enough.
 const CYCLES: usize = 500;
 
-/// A role and a framework come, are offered something, use or decline it, and go.
-fn come_and_go(world: &mut World, agent: &Agent, cycle: usize) {
+/// Adds a role and a framework, accepts or declines an offer, and removes both.
+fn add_and_remove(world: &mut World, agent: &Agent, cycle: usize) {
     world.set_role("x/y");
     let mut framework = world.framework(&format!("f-{cycle}"), &["x/y"]);
     let claims = vec![
@@ -40,30 +40,29 @@ fn come_and_go(world: &mut World, agent: &Agent, cycle: usize) {
             path: role(path),
             actor: actor(),
         };
-        // The parent was not asked for, and may not be there.
+        // The parent was not created explicitly and may not exist.
         let removed = world.operate(remove);
         assert!(removed.is_ok() || path == "x", "{removed:?}");
     }
-    agent.hears();
+    agent.receive();
 }
 
-/// Case 31.
 #[test]
-fn frameworks_and_roles_that_come_and_go_leave_nothing_behind() {
+fn removed_frameworks_and_roles_do_not_leak() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
-    let mut stays = world.framework("stays", &["a"]);
-    world.demand(&mut stays, vec![claim("large", "a", 9000, 1)]);
+    let mut permanent = world.framework("stays", &["a"]);
+    world.demand(&mut permanent, vec![claim("large", "a", 9000, 1)]);
     let sizes = |world: &World| world.leader().sizes();
     world.pass(1000);
     let before = sizes(&world);
     let (view, _) = audits(&world);
 
     for cycle in 0..CYCLES {
-        come_and_go(&mut world, &agent, cycle);
+        add_and_remove(&mut world, &agent, cycle);
         if cycle.is_multiple_of(100) {
-            // What the state keeps of them for 14 days lapses.
-            world.ahead += Span::days(15).0;
+            // Their tombstones expire after 14 days.
+            world.clock_offset += Span::days(15).0;
             world.pass_alive(1000, &mut [&mut agent]);
         }
     }

@@ -61,13 +61,17 @@ fn requests() -> [Request; 3] {
     ]
 }
 
-fn asked(leader: &mut LeaderTerm, state: &State, request: Request) -> oneshot::Receiver<Answer> {
+fn send_request(
+    leader: &mut LeaderTerm,
+    state: &State,
+    request: Request,
+) -> oneshot::Receiver<Answer> {
     let (reply, answer) = oneshot::channel();
     leader.take(Event::Call { request, reply }, state, Now::default());
     answer
 }
 
-fn carry_out(outputs: Vec<Output>) {
+fn send_replies(outputs: Vec<Output>) {
     for output in outputs {
         let Output::Reply { to, answer } = output else {
             panic!("{output:?} answers no call");
@@ -77,15 +81,15 @@ fn carry_out(outputs: Vec<Output>) {
 }
 
 #[test]
-fn what_is_judged_by_the_state_alone_is_answered_once_a_majority_has_confirmed_the_leader() {
+fn unlogged_answer_waits_for_quorum() {
     let state = state();
     for request in requests() {
         let mut leader = term(&state);
-        let mut answer = asked(&mut leader, &state, request.clone());
+        let mut answer = send_request(&mut leader, &state, request.clone());
         let work = leader.take_work();
         assert!(work.commands.is_empty(), "{request:?} is logged");
         assert_eq!(work.reads.len(), 1, "{request:?}");
-        carry_out(leader.take_outputs());
+        send_replies(leader.take_outputs());
         assert!(
             answer.try_recv().is_err(),
             "{request:?} is answered at once"
@@ -93,7 +97,7 @@ fn what_is_judged_by_the_state_alone_is_answered_once_a_majority_has_confirmed_t
 
         leader.read_at(work.reads[0], state.revision(), &state, Now::default());
 
-        carry_out(leader.take_outputs());
+        send_replies(leader.take_outputs());
         let answer = answer.try_recv().unwrap();
         let is_final = answer.as_ref().is_err_and(|why| !why.code().is_retryable())
             || matches!(answer, Ok(Reply::Applied { .. }));
@@ -102,24 +106,28 @@ fn what_is_judged_by_the_state_alone_is_answered_once_a_majority_has_confirmed_t
 }
 
 #[test]
-fn a_leader_that_is_not_confirmed_any_more_sends_the_caller_on() {
+fn unconfirmed_leader_redirects_caller() {
     let state = state();
-    let gone = Refusal::new(Code::NoLeader, "the leader changed");
+    let no_leader = Refusal::new(Code::NoLeader, "the leader changed");
     for request in requests() {
         let mut leader = term(&state);
-        let mut answer = asked(&mut leader, &state, request.clone());
+        let mut answer = send_request(&mut leader, &state, request.clone());
         let read = leader.take_work().reads[0];
-        leader.refused(read, &gone, &state, Now::default());
-        carry_out(leader.take_outputs());
-        assert_eq!(answer.try_recv().unwrap(), Err(gone.clone()), "{request:?}");
+        leader.refused(read, &no_leader, &state, Now::default());
+        send_replies(leader.take_outputs());
+        assert_eq!(
+            answer.try_recv().unwrap(),
+            Err(no_leader.clone()),
+            "{request:?}"
+        );
 
         let mut leader = term(&state);
-        let mut answer = asked(&mut leader, &state, request.clone());
+        let mut answer = send_request(&mut leader, &state, request.clone());
         let next = Leader {
             address: "b:1".to_owned(),
             term: 4,
         };
-        carry_out(leader.end(next.clone()));
+        send_replies(leader.end(next.clone()));
         let answer = answer.try_recv().unwrap().unwrap_err();
         assert_eq!(
             (answer.code(), answer.leader),
@@ -176,26 +184,26 @@ fn demand(framework: FrameworkId, call: u64, role: &str) -> Request {
 }
 
 #[test]
-fn a_call_that_nobody_confirmed_keeps_its_place_before_later_ones() {
+fn unconfirmed_call_blocks_later_calls() {
     let (state, framework) = with_framework();
     let mut leader = term(&state);
-    // It does not hold the role: judged by the state, and nobody confirms that.
+    // The state refuses the call for its role, and no quorum confirms the leader.
     let first = demand(framework, 1, "of-another");
-    let mut answer = asked(&mut leader, &state, first.clone());
+    let mut answer = send_request(&mut leader, &state, first.clone());
     let read = leader.take_work().reads[0];
-    let gone = Refusal::new(Code::NoLeader, "nobody confirms");
-    leader.refused(read, &gone, &state, Now::default());
-    carry_out(leader.take_outputs());
+    let no_leader = Refusal::new(Code::NoLeader, "nobody confirms");
+    leader.refused(read, &no_leader, &state, Now::default());
+    send_replies(leader.take_outputs());
     assert_eq!(
         answer.try_recv().unwrap().unwrap_err().code(),
         Code::NoLeader
     );
 
-    let _second = asked(&mut leader, &state, demand(framework, 2, "a"));
+    let _second = send_request(&mut leader, &state, demand(framework, 2, "a"));
     let work = leader.take_work();
     assert!(work.commands.is_empty(), "it waits: {work:?}");
 
-    let _first = asked(&mut leader, &state, first);
+    let _first = send_request(&mut leader, &state, first);
     let work = leader.take_work();
     assert_eq!((work.reads.len(), work.commands.len()), (1, 1), "{work:?}");
 }

@@ -31,8 +31,8 @@ fn with(devices: impl IntoIterator<Item = usize>) -> Resources {
     }
 }
 
-/// Gives an agent so many devices.
-fn equip(inventory: &mut mete_model::Inventory, count: usize) {
+/// Gives an agent this number of devices.
+fn add_devices(inventory: &mut mete_model::Inventory, count: usize) {
     inventory.total.devices = (0..count).map(gpu).collect();
     let described = (0..count).map(gpu).map(|share| Device {
         id: share.id,
@@ -47,11 +47,11 @@ fn equip(inventory: &mut mete_model::Inventory, count: usize) {
 struct Race {
     trio: Trio,
     /// Only makes hellos and subscriptions.
-    maker: World,
+    factory: World,
     leader: u64,
     callers: Vec<Caller>,
     /// By task: its device, and the answer.
-    asked: BTreeMap<String, (usize, Answer)>,
+    requests: BTreeMap<String, (usize, Answer)>,
 }
 
 impl Race {
@@ -61,9 +61,9 @@ impl Race {
         let mut race = Self {
             leader: trio.leader().unwrap(),
             trio,
-            maker: World::new(),
+            factory: World::new(),
             callers: Vec::new(),
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
         };
         race.call(Request::operator(set_role("a", None)));
         race.connect(frameworks);
@@ -76,7 +76,8 @@ impl Race {
 
     fn call(&mut self, request: Request) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.trio.comes(self.leader, Event::Call { request, reply });
+        self.trio
+            .deliver(self.leader, Event::Call { request, reply });
         answer
     }
 
@@ -84,7 +85,7 @@ impl Race {
         (0..20).for_each(|_| self.trio.turn());
     }
 
-    /// The agent and the frameworks come to the leader.
+    /// Connects the agent and the frameworks to the leader.
     fn connect(&mut self, frameworks: usize) {
         self.settle();
         let held = self.read(|state| {
@@ -98,15 +99,15 @@ impl Race {
             held.collect()
         });
         let key = NodeKey(uuid::Uuid::from_u128(7));
-        let mut event = self.maker.hello(key, "n1", 64_000, held).event;
+        let mut event = self.factory.hello(key, "n1", 64_000, held).event;
         if let Event::AgentHello { hello, .. } = &mut event {
-            equip(&mut hello.inventory, 100);
+            add_devices(&mut hello.inventory, 100);
         }
-        self.trio.comes(self.leader, event);
+        self.trio.deliver(self.leader, event);
         let answers = (0..frameworks).map(|number| {
             let (reply, answer) = oneshot::channel();
-            let subscription = self.maker.subscription(&format!("f{number}"), &["a"], 0);
-            self.trio.comes(self.leader, subscription.event(reply));
+            let subscription = self.factory.subscription(&format!("f{number}"), &["a"], 0);
+            self.trio.deliver(self.leader, subscription.event(reply));
             answer
         });
         let answers: Vec<_> = answers.collect();
@@ -124,8 +125,8 @@ impl Race {
         self.callers = callers.collect();
     }
 
-    fn ask(&mut self, framework: usize, device: usize) {
-        let task = format!("t{}", self.asked.len());
+    fn send_call(&mut self, framework: usize, device: usize) {
+        let task = format!("t{}", self.requests.len());
         let action = FrameworkAction::Grant(Grant {
             role: role("a"),
             launches: vec![AcceptLaunch {
@@ -140,25 +141,25 @@ impl Race {
         self.callers[framework].call += 1;
         let caller = self.callers[framework];
         let answer = self.call(Request::Framework { caller, action });
-        self.asked.insert(task, (device, answer));
+        self.requests.insert(task, (device, answer));
     }
 
-    /// The leader is cut off, with whatever it has on its way, until another one leads.
+    /// Isolates the leader, with its commands in flight, until another one is elected.
     fn change_leader(&mut self) {
         let old = self.leader;
         self.trio.cut_off(old);
-        let leads = |trio: &Trio, node| trio.master(node).leader().is_some();
+        let is_leader = |trio: &Trio, node| trio.master(node).leader().is_some();
         self.trio.until("another leads", |trio| {
-            !leads(trio, old) && trio.leader().is_some()
+            !is_leader(trio, old) && trio.leader().is_some()
         });
         self.trio.join_all();
         self.leader = self.trio.leader().unwrap();
         self.connect(self.callers.len());
     }
 
-    /// Each device that was asked for has one holder, the same on all masters; who was told that he
-    /// has it is that one, and who was refused was told its name. Gives the codes of the answers.
-    fn judge(mut self) -> BTreeSet<Option<Code>> {
+    /// Checks that each requested device has one holder on all masters, that only the holder's
+    /// grant succeeded, and that each refusal names the device. Returns the reply codes.
+    fn check_holders(mut self) -> BTreeSet<Option<Code>> {
         self.settle();
         let holders = |state: &State| {
             let mut holders = BTreeMap::new();
@@ -170,55 +171,58 @@ impl Race {
         };
         let [holders, others @ ..] = NODES.map(|node| self.trio.master(node).read_state(holders));
         assert!(others.iter().all(|other| *other == holders));
-        let codes = self.asked.into_iter().map(|(task, (device, mut answer))| {
-            let id = gpu(device).id;
-            let has_it = holders[&id] == task;
-            // A leader that was cut off does not know.
-            let verdict = launched(Ok(answer.try_recv().unwrap().ok()?)).remove(0);
-            assert_eq!(verdict.code == Code::Ok, has_it, "{task}: {verdict:?}");
-            assert!(
-                has_it || verdict.detail.contains(id.as_str()),
-                "{verdict:?}"
-            );
-            Some(verdict.code)
-        });
+        let codes = self
+            .requests
+            .into_iter()
+            .map(|(task, (device, mut answer))| {
+                let id = gpu(device).id;
+                let has_it = holders[&id] == task;
+                // An isolated leader does not know the outcome.
+                let verdict = launched(Ok(answer.try_recv().unwrap().ok()?)).remove(0);
+                assert_eq!(verdict.code == Code::Ok, has_it, "{task}: {verdict:?}");
+                assert!(
+                    has_it || verdict.detail.contains(id.as_str()),
+                    "{verdict:?}"
+                );
+                Some(verdict.code)
+            });
         codes.collect()
     }
 }
 
-/// Granted, refused beside a grant on its way, refused by the ledger, and lost with a leader.
+/// Granted, refused because of a grant in flight, refused by the ledger, and lost with a leader.
 fn every_outcome() -> BTreeSet<Option<Code>> {
-    let told = [Code::Ok, Code::NamesOffered, Code::NamesTaken];
-    told.into_iter().map(Some).chain([None]).collect()
+    let expected = [Code::Ok, Code::NamesOffered, Code::NamesTaken];
+    expected.into_iter().map(Some).chain([None]).collect()
 }
 
-/// Case E1.
+/// Eight frameworks make two thousand grants while the leader changes.
 #[test]
-fn two_thousand_grants_of_eight_frameworks_under_changing_leaders_give_each_device_once() {
+fn contended_devices_are_granted_once() {
     let mut race = Race::new(8);
     for turn in 0..250 {
-        // Ten devices at a time are fought over, so that some are free under every leader.
+        // Ten devices are contended at a time, so that some are free under every leader.
         for framework in 0..8 {
-            race.ask(framework, turn / 25 * 10 + (turn + framework / 2) % 10);
+            race.send_call(framework, turn / 25 * 10 + (turn + framework / 2) % 10);
         }
         race.trio.turn();
         if [25, 76, 127, 178].contains(&turn) {
             race.change_leader();
         }
     }
-    assert_eq!(race.judge(), every_outcome());
+    assert_eq!(race.check_holders(), every_outcome());
 }
 
-/// Case E3.
+/// Interleaves two grants with the loss of the leader.
 #[test]
-fn a_device_has_one_holder_however_two_grants_and_the_loss_of_the_leader_interleave() {
+fn device_has_one_holder_across_failover() {
     let mut seen = BTreeSet::new();
     for (second, cut) in (0..5).flat_map(|second| (0..8).map(move |cut| (second, cut))) {
         let mut race = Race::new(3);
-        race.ask(0, 0);
+        race.send_call(0, 0);
         for turn in 0..8 {
             if turn == second {
-                race.ask(1, 0);
+                race.send_call(1, 0);
             }
             if turn == cut {
                 race.trio.cut_off(race.leader);
@@ -226,15 +230,14 @@ fn a_device_has_one_holder_however_two_grants_and_the_loss_of_the_leader_interle
             race.trio.turn();
         }
         race.change_leader();
-        race.ask(2, 0);
-        seen.extend(race.judge());
+        race.send_call(2, 0);
+        seen.extend(race.check_holders());
     }
     assert_eq!(seen, every_outcome());
 }
 
-/// Case E7.
 #[test]
-fn a_gang_with_devices_is_placed_after_many_attempts_that_came_to_nothing() {
+fn failed_gang_attempts_leak_no_devices() {
     let mut world = World::new();
     world.pass(1000);
     let mut agents: Vec<Agent> = (0..16)
@@ -246,7 +249,7 @@ fn a_gang_with_devices_is_placed_after_many_attempts_that_came_to_nothing() {
             boot_id: "boot".to_owned(),
             ..mete_model::Inventory::default()
         });
-        equip(&mut inventory, 4);
+        add_devices(&mut inventory, 4);
         let link = agent.link;
         world.step(vec![Event::AgentInventory { link, inventory }]);
     }

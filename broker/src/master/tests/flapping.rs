@@ -41,11 +41,11 @@ fn reactivate(world: &mut World, agent: AgentId) {
 /// The stream breaks, and the agent is back at once.
 fn flap(world: &mut World, agent: Agent) -> Agent {
     world.close_link(agent.link);
-    world.agent_back(agent, 4000, Vec::new())
+    world.reconnect_agent(agent, 4000, Vec::new())
 }
 
 #[test]
-fn a_deactivated_node_is_not_offered_and_its_open_offers_are_taken_back() {
+fn deactivation_rescinds_and_stops_offers() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
     let id = world.id_of(&agent);
@@ -54,7 +54,7 @@ fn a_deactivated_node_is_not_offered_and_its_open_offers_are_taken_back() {
     let offers = framework.offers();
 
     deactivate(&mut world, id, "bad fan");
-    assert_eq!(rescinds_in(&framework.hears()), [(1, "AGENT".to_owned())]);
+    assert_eq!(rescinds_in(&framework.receive()), [(1, "AGENT".to_owned())]);
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
     assert_eq!(verdicts[0].code, Code::OfferRescinded);
     world.pass_alive(5000, &mut [&mut agent]);
@@ -66,26 +66,26 @@ fn a_deactivated_node_is_not_offered_and_its_open_offers_are_taken_back() {
 }
 
 #[test]
-fn a_framework_is_told_that_nothing_new_starts_where_its_task_runs() {
+fn framework_is_notified_of_deactivation() {
     let mut world = World::new();
     let (agent, mut framework) = world.running();
     let id = world.id_of(&agent);
     deactivate(&mut world, id, "");
-    let told = |framework: &mut Framework| -> Vec<bool> {
-        let heard = framework.hears();
-        let told = heard.iter().filter_map(|heard| match &heard.event {
+    let deactivations = |framework: &mut Framework| -> Vec<bool> {
+        let events = framework.receive();
+        let deactivations = events.iter().filter_map(|events| match &events.event {
             Some(event::Event::AgentChanged(changed)) => Some(changed.deactivated),
             _ => None,
         });
-        told.collect()
+        deactivations.collect()
     };
-    assert_eq!(told(&mut framework), [true]);
+    assert_eq!(deactivations(&mut framework), [true]);
     reactivate(&mut world, id);
-    assert_eq!(told(&mut framework), [false]);
+    assert_eq!(deactivations(&mut framework), [false]);
 }
 
 #[test]
-fn an_agent_that_is_lost_every_20_s_for_10_minutes_is_left_out_for_ever_longer() {
+fn repeated_flapping_lengthens_deactivation() {
     let (mut world, mut agent, framework) = World::with_claim(4000, 1);
     let (mut offers, mut times) = (framework.offers().len(), Vec::new());
     for flaps in 1..=30 {
@@ -105,14 +105,14 @@ fn an_agent_that_is_lost_every_20_s_for_10_minutes_is_left_out_for_ever_longer()
     assert_eq!(times, [1, 2, 3, 4], "one, two, four and eight minutes");
     assert!(offers <= 12, "it was offered {offers} times");
 
-    // Steady again, it gets work again.
+    // Once it is stable, it gets work again.
     world.pass_alive(480_000, &mut [&mut agent]);
     assert_eq!(deactivation(&world, &agent), None);
     assert!(!framework.offers().is_empty());
 }
 
 #[test]
-fn agents_that_are_lost_together_again_and_again_are_not_at_fault() {
+fn correlated_losses_are_not_flapping() {
     let mut world = World::new();
     let mut agents = vec![world.agent("n1", 4000), world.agent("n2", 4000)];
     for _ in 0..5 {
@@ -128,7 +128,7 @@ fn agents_that_are_lost_together_again_and_again_are_not_at_fault() {
 }
 
 #[test]
-fn whom_an_operator_trusts_again_begins_anew() {
+fn reactivation_resets_flap_history() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
     for _ in 0..3 {

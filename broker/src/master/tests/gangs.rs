@@ -8,7 +8,7 @@ use super::world::*;
 use crate::request::AcceptLaunch;
 
 /// Two agents of two CPUs, and a framework that wants `min` tasks of one CPU together.
-fn wanting(min: u32, count: u32) -> (World, [Agent; 2], Framework) {
+fn with_gang(min: u32, count: u32) -> (World, [Agent; 2], Framework) {
     let mut world = World::new();
     world.pass(1000);
     let agents = ["n1", "n2"].map(|name| world.agent(name, 2000));
@@ -39,8 +39,8 @@ fn launches(offers: &[(OfferId, wire::Offer)]) -> Vec<AcceptLaunch> {
 }
 
 #[test]
-fn a_gang_is_offered_on_two_agents_at_once_and_accepted_by_any_of_its_offers() {
-    let (mut world, agents, mut framework) = wanting(4, 4);
+fn any_offer_accepts_whole_bundle() {
+    let (mut world, agents, mut framework) = with_gang(4, 4);
     let offers = framework.offers();
     assert_eq!(offers.len(), 2, "{offers:?}");
     let first = offers[0].1.id;
@@ -62,13 +62,13 @@ fn a_gang_is_offered_on_two_agents_at_once_and_accepted_by_any_of_its_offers() {
 }
 
 #[test]
-fn a_bundle_is_taken_back_whole_when_one_of_its_agents_is_lost() {
-    let (mut world, [first, mut second], framework) = wanting(4, 4);
+fn agent_loss_rescinds_whole_bundle() {
+    let (mut world, [first, mut second], framework) = with_gang(4, 4);
     assert_eq!(framework.offers().len(), 2);
 
     world.pass_alive(60_000, &mut [&mut second]);
 
-    let rescinded = rescinds_in(&framework.hears());
+    let rescinded = rescinds_in(&framework.receive());
     assert!(
         rescinded.is_empty() || rescinded[0].0 == 2,
         "{rescinded:?} of {}",
@@ -78,8 +78,8 @@ fn a_bundle_is_taken_back_whole_when_one_of_its_agents_is_lost() {
 }
 
 #[test]
-fn what_a_gang_has_lost_is_offered_again_and_what_it_has_above_its_minimum_alone() {
-    let (mut world, agents, mut framework) = wanting(2, 3);
+fn lost_and_elastic_tasks_are_offered() {
+    let (mut world, agents, mut framework) = with_gang(2, 3);
     let offers = framework.offers();
     let all = launches(&offers);
     assert_eq!(all.len(), 2, "one agent has room for two: {offers:?}");
@@ -89,7 +89,7 @@ fn what_a_gang_has_lost_is_offered_again_and_what_it_has_above_its_minimum_alone
         [Code::Ok; 2]
     );
 
-    // The third starts alone, wherever there is room.
+    // The third starts alone, wherever it fits.
     let third = framework.offers();
     assert_eq!(third.len(), 1, "{third:?}");
     assert_eq!((third[0].1.slots, third[0].1.bundle), (1, None));
@@ -111,8 +111,8 @@ fn what_a_gang_has_lost_is_offered_again_and_what_it_has_above_its_minimum_alone
 }
 
 #[test]
-fn a_gang_that_has_lost_a_task_gets_it_back_before_others_of_its_role() {
-    let (mut world, agents, mut framework) = wanting(2, 2);
+fn incomplete_gang_has_priority() {
+    let (mut world, agents, mut framework) = with_gang(2, 2);
     let offers = framework.offers();
     let verdicts = world.accept(&mut framework, &[offers[0].0], launches(&offers));
     assert_eq!(codes(&verdicts), [Code::Ok; 2]);
@@ -120,7 +120,7 @@ fn a_gang_that_has_lost_a_task_gets_it_back_before_others_of_its_role() {
     other.priority = 5;
     world.demand(&mut framework, vec![other.clone()]);
     for name in ["u0", "u1"] {
-        // One at a time: a quarter of the cluster may be out.
+        // One at a time, because offers are capped at a quarter of the cluster.
         let offers = framework.offers();
         let more = vec![launch(name, "d", 1000)];
         let verdicts = world.accept(&mut framework, &[offers[0].0], more);
@@ -139,9 +139,9 @@ fn a_gang_that_has_lost_a_task_gets_it_back_before_others_of_its_role() {
     assert_eq!(offers[0].1.claim, "c");
 }
 
-/// Tasks whose gates the agent is told to open.
+/// The tasks whose gates the master has opened on this agent.
 fn opened(agent: &Agent) -> Vec<String> {
-    let messages = agent.hears().into_iter();
+    let messages = agent.receive().into_iter();
     let opened = messages.filter_map(|message| {
         if let Message::OpenGates(open) = message {
             Some(open.runs)
@@ -154,8 +154,8 @@ fn opened(agent: &Agent) -> Vec<String> {
 }
 
 #[test]
-fn tasks_that_begin_at_once_wait_for_each_other_and_need_neither_framework_nor_leader() {
-    let (mut world, agents, mut framework) = wanting(4, 4);
+fn start_gate_survives_failover() {
+    let (mut world, agents, mut framework) = with_gang(4, 4);
     let mut claim = claim("c", "a", 1000, 4);
     claim.terms = Terms::from(ClaimTerms {
         min: 4,
@@ -179,21 +179,21 @@ fn tasks_that_begin_at_once_wait_for_each_other_and_need_neither_framework_nor_l
     world.status(&agents[1], framework.id, ready(&tasks[1][1]));
     assert_eq!(agents.each_ref().map(opened), tasks);
 
-    // An agent that has not heard it is told again, by another leader.
+    // The next leader resends it to an agent that missed it.
     let [first, _] = agents;
     let mut world = world.restart();
     let held = tasks[0].iter().map(|name| mete_state::command::HeldRun {
         phase: TaskPhase::Starting,
         ..held_run(&framework, name)
     });
-    let first = world.agent_back(first, 2000, held.collect());
+    let first = world.reconnect_agent(first, 2000, held.collect());
     assert_eq!(opened(&first), tasks[0]);
 }
 
-/// Case 123.
+/// Each gang needs more than half of the cluster. One runs, and the other holds nothing.
 #[test]
-fn of_two_gangs_that_each_need_more_than_half_one_runs_and_the_other_holds_nothing() {
-    let (mut world, agents, mut first) = wanting(3, 3);
+fn competing_gangs_do_not_deadlock() {
+    let (mut world, agents, mut first) = with_gang(3, 3);
     let mut second = world.framework("g", &["b"]);
     world.demand(&mut second, vec![gang_claim("c", "b", 3)]);
     world.pass(1000);
@@ -220,12 +220,12 @@ fn of_two_gangs_that_each_need_more_than_half_one_runs_and_the_other_holds_nothi
 }
 
 #[test]
-fn a_gang_that_does_not_fit_holds_nothing() {
-    let (mut world, _agents, framework) = wanting(5, 5);
+fn oversized_gang_holds_nothing() {
+    let (mut world, _agents, framework) = with_gang(5, 5);
     world.pass(2000);
     assert!(framework.offers().is_empty());
     let leader = world.leader();
     assert!(leader.book().is_empty());
-    let known = leader.reasons().get(framework.id, &"c".parse().unwrap());
-    assert_eq!(known.unwrap().reason, Code::Infeasible);
+    let record = leader.reasons().get(framework.id, &"c".parse().unwrap());
+    assert_eq!(record.unwrap().reason, Code::Infeasible);
 }

@@ -13,7 +13,7 @@ use crate::leader::offers::free::{Page, PageRequest};
 use crate::leader::offers::grants::LaunchCounts;
 use crate::request::{AcceptLaunch, FrameworkAction, Grant, Request};
 
-fn asked() -> PageRequest {
+fn page_request() -> PageRequest {
     PageRequest {
         since: None,
         next: None,
@@ -21,14 +21,16 @@ fn asked() -> PageRequest {
     }
 }
 
-fn view(world: &World, asked: PageRequest) -> Page {
+fn view(world: &World, request: PageRequest) -> Page {
     let leader = world.leader();
-    world.read(|state| leader.free_page(state, asked)).unwrap()
+    world
+        .read(|state| leader.free_page(state, request))
+        .unwrap()
 }
 
 /// The agents of a view with their free CPU.
 fn free(world: &World) -> Vec<(AgentId, u64)> {
-    let agents = view(world, asked()).agents.into_iter();
+    let agents = view(world, page_request()).agents.into_iter();
     let free = agents.map(|(agent, free)| (agent, free.unwrap().cpu.0));
     free.collect()
 }
@@ -46,8 +48,8 @@ pub(super) fn grant(in_role: &str, at: AgentId, launches: Vec<AcceptLaunch>) -> 
     })
 }
 
-/// A claim of one task, for which room is kept from its first moment on.
-fn kept_for(name: &str, in_role: &str, milli: u64) -> Claim {
+/// A claim of one task that gets a backfill reservation immediately.
+fn reserving_claim(name: &str, in_role: &str, milli: u64) -> Claim {
     let terms = ClaimTerms {
         reserve_after: Some(Span::ZERO),
         ..ClaimTerms::default()
@@ -67,7 +69,7 @@ pub(super) fn task(name: &str, milli: u64) -> AcceptLaunch {
 }
 
 #[test]
-fn who_comes_second_is_refused_and_the_conflict_is_counted_for_him() {
+fn second_grant_counts_as_conflict() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let mut first = world.framework("first", &["a"]);
@@ -96,17 +98,17 @@ fn who_comes_second_is_refused_and_the_conflict_is_counted_for_him() {
     assert_eq!(codes(&verdicts()), [Code::NamesOffered]);
     assert_eq!(agent.starts(), ["t1"]);
 
-    // An old view is refused by the ledger, with what is left.
+    // The ledger refuses a grant from a stale view, and reports what is left.
     let late = grant("b", at, vec![task("t2", 3000)]);
     let verdicts = launched(world.call(&mut second, late));
     assert_eq!(codes(&verdicts), [Code::NotEnough]);
     let detail = &verdicts[0].detail;
     assert!(detail.ends_with("read the view again"), "{detail}");
 
-    // From a new one it gets what is left, and the same task id as before.
+    // With a fresh view it gets the rest, under the same task id.
     assert_eq!(free(&world), [(at, 1000)]);
-    let again = grant("b", at, vec![task("t2", 1000)]);
-    assert_eq!(codes(&launched(world.call(&mut second, again))), [Code::Ok]);
+    let retry = grant("b", at, vec![task("t2", 1000)]);
+    assert_eq!(codes(&launched(world.call(&mut second, retry))), [Code::Ok]);
     let leader = world.leader();
     let counted = |granted, conflicts| LaunchCounts {
         granted,
@@ -120,7 +122,7 @@ fn who_comes_second_is_refused_and_the_conflict_is_counted_for_him() {
 }
 
 #[test]
-fn what_is_on_offer_to_another_is_not_free_and_own_offers_make_room() {
+fn grant_overrides_only_own_offers() {
     let mut world = World::new();
     world.agent("n1", 4000);
     let mut offered = world.framework("offered", &["a"]);
@@ -136,15 +138,15 @@ fn what_is_on_offer_to_another_is_not_free_and_own_offers_make_room() {
         [Code::NamesOffered]
     );
 
-    // The one to whom it is offered may take it with everything else; the offer is void then.
+    // The offer's recipient may take it with everything else, which rescinds the offer.
     let all = grant("a", at, vec![task("t", 4000)]);
     assert_eq!(codes(&launched(world.call(&mut offered, all))), [Code::Ok]);
-    assert_eq!(rescinds_in(&offered.hears()), [(1, "GRANTED".to_owned())]);
+    assert_eq!(rescinds_in(&offered.receive()), [(1, "GRANTED".to_owned())]);
     assert!(world.leader().book().is_empty());
 }
 
 #[test]
-fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entitled_to() {
+fn grants_respect_reserves_and_limits() {
     let mut world = World::new();
     world.agent("n1", 10_000);
     let cpu = |milli| BTreeMap::from([(Kind::Cpu, Some(milli))]);
@@ -154,18 +156,21 @@ fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entit
         ..RolePatch::default()
     };
     world.change_role("b", owner);
-    let mut guest = world.framework("guest", &["a"]);
+    let mut borrower = world.framework("guest", &["a"]);
     let mut owner = world.framework("owner", &["b"]);
     let (at, _) = free(&world)[0];
 
     let too_much = grant("a", at, vec![task("t1", 7000)]);
-    let verdicts = launched(world.call(&mut guest, too_much));
+    let verdicts = launched(world.call(&mut borrower, too_much));
     assert_eq!(codes(&verdicts), [Code::QuotaBorrowExhausted]);
     let idle = grant("a", at, vec![task("t1", 6000)]);
-    assert_eq!(codes(&launched(world.call(&mut guest, idle))), [Code::Ok]);
+    assert_eq!(
+        codes(&launched(world.call(&mut borrower, idle))),
+        [Code::Ok]
+    );
 
     let reserved = grant("a", at, vec![task("t2", 1000)]);
-    let verdicts = launched(world.call(&mut guest, reserved));
+    let verdicts = launched(world.call(&mut borrower, reserved));
     assert_eq!(codes(&verdicts), [Code::QuotaBorrowExhausted]);
     // A role may use its own reserve without a claim.
     let unclaimed = grant("b", at, vec![task("t1", 500)]);
@@ -183,47 +188,47 @@ fn reserves_and_limits_hold_back_direct_grants_and_a_claim_gets_what_it_is_entit
         ..RolePatch::default()
     };
     world.change_role("b", limit);
-    let beyond = grant("b", at, vec![task("t4", 1000)]);
-    let verdicts = launched(world.call(&mut owner, beyond));
+    let over_limit = grant("b", at, vec![task("t4", 1000)]);
+    let verdicts = launched(world.call(&mut owner, over_limit));
     assert_eq!(codes(&verdicts), [Code::QuotaLimit]);
 }
 
 #[test]
-fn room_that_is_kept_for_a_claim_is_taken_only_by_what_is_gone_in_time() {
+fn reservation_admits_only_short_tasks() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
-    let mut patient = world.framework("patient", &["a"]);
+    let mut waiter = world.framework("patient", &["a"]);
     let mut direct = world.framework("direct", &["b"]);
-    let lasting = |name: &str, role: &str, milli, lasts| Claim {
-        expected_runtime: Some(lasts),
+    let timed_claim = |name: &str, role: &str, milli, runtime| Claim {
+        expected_runtime: Some(runtime),
         ..claim(name, role, milli, 1)
     };
     world.demand(
-        &mut patient,
-        vec![lasting("first", "a", 3000, Span::minutes(1))],
+        &mut waiter,
+        vec![timed_claim("first", "a", 3000, Span::minutes(1))],
     );
-    let (offer, _) = patient.offers().remove(0);
-    world.accept(&mut patient, &[offer], vec![launch("t1", "first", 3000)]);
+    let (offer, _) = waiter.offers().remove(0);
+    world.accept(&mut waiter, &[offer], vec![launch("t1", "first", 3000)]);
     assert_eq!(agent.starts(), ["t1"]);
-    world.demand(&mut patient, vec![kept_for("large", "a", 4000)]);
+    world.demand(&mut waiter, vec![reserving_claim("large", "a", 4000)]);
     world.pass_alive(1000, &mut [&mut agent]);
     let (at, milli) = free(&world)[0];
     assert_eq!(milli, 1000);
 
-    // Nobody knows when it will end.
+    // Its end time is unknown.
     let open_end = grant("b", at, vec![task("t2", 1000)]);
     let verdicts = launched(world.call(&mut direct, open_end));
     assert_eq!(codes(&verdicts), [Code::Order]);
     assert!(verdicts[0].detail.contains("'large'"), "{verdicts:?}");
-    let short = lasting("short", "b", 1000, Span::seconds(10));
+    let short = timed_claim("short", "b", 1000, Span::seconds(10));
     world.demand(&mut direct, vec![short]);
-    let gone_in_time = grant("b", at, vec![launch("t2", "short", 1000)]);
-    let verdicts = launched(world.call(&mut direct, gone_in_time));
+    let backfill = grant("b", at, vec![launch("t2", "short", 1000)]);
+    let verdicts = launched(world.call(&mut direct, backfill));
     assert_eq!(codes(&verdicts), [Code::Ok], "{verdicts:?}");
 }
 
 #[test]
-fn the_last_of_a_roles_limit_is_kept_for_its_claim_that_has_waited() {
+fn remaining_limit_is_reserved_for_waiting_claim() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let limit = RolePatch {
@@ -231,19 +236,19 @@ fn the_last_of_a_roles_limit_is_kept_for_its_claim_that_has_waited() {
         ..RolePatch::default()
     };
     world.change_role("a", limit);
-    let mut patient = world.framework("patient", &["a"]);
+    let mut waiter = world.framework("patient", &["a"]);
     let mut direct = world.framework("direct", &["a"]);
     let first = Claim {
         expected_runtime: Some(Span::seconds(10)),
         ..claim("first", "a", 2000, 1)
     };
-    world.demand(&mut patient, vec![first]);
-    let (offer, _) = patient.offers().remove(0);
-    world.accept(&mut patient, &[offer], vec![launch("t1", "first", 2000)]);
-    world.demand(&mut patient, vec![kept_for("large", "a", 4000)]);
+    world.demand(&mut waiter, vec![first]);
+    let (offer, _) = waiter.offers().remove(0);
+    world.accept(&mut waiter, &[offer], vec![launch("t1", "first", 2000)]);
+    world.demand(&mut waiter, vec![reserving_claim("large", "a", 4000)]);
     world.pass_alive(1000, &mut [&mut agent]);
 
-    // The node has room for both, and the role's limit has not.
+    // Both fit the node, but not the role's limit.
     let (at, milli) = free(&world)[0];
     assert_eq!(milli, 6000);
     let more = grant("a", at, vec![task("t2", 1000)]);
@@ -252,23 +257,29 @@ fn the_last_of_a_roles_limit_is_kept_for_its_claim_that_has_waited() {
 }
 
 #[test]
-fn a_view_is_brought_up_to_date_by_what_has_changed() {
+fn view_lists_changes() {
     let mut world = World::new();
     let agents = ["n1", "n2", "n3"].map(|name| world.agent(name, 1000));
     let mut framework = world.framework("f", &["a"]);
-    let whole = view(&world, PageRequest { size: 2, ..asked() });
-    assert_eq!((whole.whole, whole.agents.len()), (true, 2));
+    let full = view(
+        &world,
+        PageRequest {
+            size: 2,
+            ..page_request()
+        },
+    );
+    assert_eq!((full.whole, full.agents.len()), (true, 2));
     let next = PageRequest {
-        next: whole.next,
-        ..asked()
+        next: full.next,
+        ..page_request()
     };
     let rest = view(&world, next);
     assert_eq!((rest.agents.len(), rest.next), (1, None));
-    assert_eq!(rest.basis, whole.basis);
+    assert_eq!(rest.basis, full.basis);
 
     let since = |basis| PageRequest {
         since: Some(basis),
-        ..asked()
+        ..page_request()
     };
     let (at, _) = rest.agents[0];
     let some = grant("a", at, vec![task("t", 400)]);
@@ -276,7 +287,7 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
         codes(&launched(world.call(&mut framework, some))),
         [Code::Ok]
     );
-    let changed = view(&world, since(whole.basis));
+    let changed = view(&world, since(full.basis));
     assert!(!changed.whole);
     let seen: Vec<(AgentId, u64)> = changed
         .agents
@@ -291,20 +302,20 @@ fn a_view_is_brought_up_to_date_by_what_has_changed() {
     let lost = changed.agents.iter().filter(|(_, free)| free.is_none());
     assert_eq!(lost.count(), 1);
 
-    // Another leader counts anew.
+    // A new leader restarts the change counter.
     let mut world = world.restart();
     world.pass(5000);
     assert!(view(&world, since(changed.basis)).whole);
 }
 
 #[test]
-fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() {
+fn resize_respects_offers_and_reaches_agent() {
     use mete_model::{Container, ContainerGroup, GroupSize, Size, TaskPhase};
     let mut world = World::new();
     world.set_role("a");
     world.set_role("b");
     let agent = world.agent("n1", 4000);
-    let (mut ours, mut other) = (
+    let (mut owner, mut other) = (
         world.framework("ours", &["a"]),
         world.framework("other", &["b"]),
     );
@@ -318,10 +329,10 @@ fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() 
     let spec = std::sync::Arc::make_mut(&mut pod.spec);
     (spec.command, spec.containers) = (Vec::new(), Some(Box::new(group.clone())));
     assert_eq!(
-        codes(&launched(world.call(&mut ours, grant("a", at, vec![pod])))),
+        codes(&launched(world.call(&mut owner, grant("a", at, vec![pod])))),
         [Code::Ok]
     );
-    world.report(&agent, ours.id, "pod", TaskPhase::Running);
+    world.report(&agent, owner.id, "pod", TaskPhase::Running);
     world.demand(&mut other, vec![claim("c", "b", 2000, 1)]);
     world.pass(100);
     assert_eq!(other.offers().len(), 1);
@@ -335,32 +346,32 @@ fn a_run_grows_into_nothing_that_is_on_offer_to_another_and_its_agent_is_told() 
         }),
     };
     assert_eq!(
-        world.call(&mut ours, to(2500)).unwrap_err().code(),
+        world.call(&mut owner, to(2500)).unwrap_err().code(),
         Code::NamesOffered
     );
     assert_eq!(free(&world), [(at, 1000)]);
-    world.call(&mut ours, to(1500)).unwrap();
+    world.call(&mut owner, to(1500)).unwrap();
     assert_eq!(free(&world), [(at, 500)]);
-    let heard = format!("{:?}", agent.hears());
-    assert_eq!(heard.matches("ResizeTask(").count(), 1, "{heard}");
+    let messages = format!("{:?}", agent.receive());
+    assert_eq!(messages.matches("ResizeTask(").count(), 1, "{messages}");
 }
 
-/// Case 129. What stands for the tasks of a session is the grant of a run, its executor.
+/// The master sees an executor's tasks only as the grant of the executor's run.
 #[test]
-fn a_grant_on_an_agent_that_is_cut_off_is_unconfirmed_and_goes_with_its_owner() {
+fn unconfirmed_grant_ends_with_its_framework() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let mut owner = world.framework("owner", &["a"]);
     let at = free(&world)[0].0;
-    let mut ask = |world: &mut World, name| {
+    let mut try_grant = |world: &mut World, name| {
         codes(&launched(
             world.call(&mut owner, grant("a", at, vec![task(name, 1000)])),
         ))
     };
-    // The agent says nothing from here on.
-    assert_eq!(ask(&mut world, "early"), [Code::Ok]);
+    // The agent sends nothing from here on.
+    assert_eq!(try_grant(&mut world, "early"), [Code::Ok]);
     world.pass(120_000);
-    assert_eq!(ask(&mut world, "late"), [Code::AgentUnavailable]);
+    assert_eq!(try_grant(&mut world, "late"), [Code::AgentUnavailable]);
     let held = world.held_by("n1");
     assert_eq!(
         held.iter().map(|run| run.phase).collect::<Vec<_>>(),
@@ -369,11 +380,13 @@ fn a_grant_on_an_agent_that_is_cut_off_is_unconfirmed_and_goes_with_its_owner() 
 
     world.call(&mut owner, FrameworkAction::Teardown).unwrap();
     assert_eq!(world.used("a"), 1, "it may have begun");
-    let agent = world.agent_back(agent, 4000, held);
-    let heard = agent.hears();
+    let agent = world.reconnect_agent(agent, 4000, held);
+    let messages = agent.receive();
     assert!(
-        heard.iter().any(|it| matches!(it, Message::KillTasks(_))),
-        "{heard:?}"
+        messages
+            .iter()
+            .any(|it| matches!(it, Message::KillTasks(_))),
+        "{messages:?}"
     );
     world.report(&agent, owner.id, "early", TaskPhase::Killed);
     assert_eq!(free(&world), [(at, 4000)]);

@@ -3,7 +3,7 @@
 use super::trio::Trio;
 
 #[test]
-fn a_leader_whose_heartbeats_come_seldom_by_its_settings_is_not_missed_between_them() {
+fn long_interval_does_not_lose_leader() {
     let mut trio = Trio::with(|config| {
         let timers = &mut config.replica.timers;
         timers.heartbeat_ticks = 30;
@@ -15,6 +15,10 @@ fn a_leader_whose_heartbeats_come_seldom_by_its_settings_is_not_missed_between_t
     for _ in 0..500 {
         trio.turn();
         let master = trio.master(follower);
-        assert!(master.peers.is_heard(leader, master.now().monotonic));
+        assert!(
+            master
+                .peers
+                .has_recent_contact(leader, master.now().monotonic)
+        );
     }
 }

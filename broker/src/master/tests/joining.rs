@@ -7,7 +7,7 @@ use mete_state::{Command, DesiredMembership};
 use super::world::*;
 
 #[test]
-fn a_master_is_not_added_before_the_leader_has_recorded_itself() {
+fn add_waits_for_leaders_own_record() {
     let add = || {
         Command::AddMaster(AddMaster {
             address: "second:7443".to_owned(),

@@ -6,9 +6,8 @@ use mete_state::{Command, Verdict};
 use super::world::*;
 use crate::request::{FrameworkAction, Reply};
 
-/// Case 73.
 #[test]
-fn a_kill_is_answered_for_runs_that_are_awaited_over_or_unknown() {
+fn recovering_ended_and_unknown_runs_get_verdicts() {
     let mut world = World::new();
     let (agent, mut framework) = world.running();
     world.demand(&mut framework, vec![claim("d", "a", 1000, 1)]);
@@ -51,5 +50,5 @@ fn a_kill_is_answered_for_runs_that_are_awaited_over_or_unknown() {
             "{items:?}"
         );
     }
-    world.agent_back(agent, 8000, Vec::new());
+    world.reconnect_agent(agent, 8000, Vec::new());
 }

@@ -1,4 +1,4 @@
-//! A kubelet's pods: entered beyond free room and quota, and spared by drains.
+//! A kubelet's pods: entered beyond free capacity and quota, and spared by drains.
 
 use std::sync::Arc;
 
@@ -45,11 +45,11 @@ impl Node {
             assert_eq!(node.launch(role, task(name, *milli)), Code::Ok);
             node.world.second(&mut [&mut node.agent]);
         }
-        let owns = RolePatch {
+        let quota = RolePatch {
             guarantee: cores(2000),
             ..RolePatch::default()
         };
-        node.world.change_role("owner", owns);
+        node.world.change_role("owner", quota);
         node
     }
 
@@ -111,7 +111,7 @@ impl Node {
 }
 
 #[test]
-fn an_adopted_pod_preempts_only_the_borrowed_work_that_it_needs() {
+fn adopted_pod_preempts_minimal_borrowed_work() {
     let mut node = Node::with(&[
         ("large", "guest", 1500),
         ("small", "guest", 500),
@@ -130,7 +130,7 @@ fn an_adopted_pod_preempts_only_the_borrowed_work_that_it_needs() {
 }
 
 #[test]
-fn an_adopted_pod_overrides_limits_and_offers() {
+fn adopted_pod_overrides_limits_and_offers() {
     let mut node = Node::with(&[]);
     let limited = RolePatch {
         limit: cores(100),
@@ -142,14 +142,14 @@ fn an_adopted_pod_overrides_limits_and_offers() {
         .demand(&mut other, vec![claim("whole", "guest", 4000, 1)]);
     assert_eq!(other.offers().len(), 1);
     assert_eq!(node.pod("daemon", 1000, OVERHEAD), Code::Ok);
-    assert_eq!(rescinds_in(&other.hears()).len(), 1);
+    assert_eq!(rescinds_in(&other.receive()).len(), 1);
     assert_eq!((node.victims().as_str(), other.offers().len()), ("", 0));
     node.report("daemon", TaskPhase::Finished);
     assert_eq!((node.victims().as_str(), other.offers().len()), ("", 1));
 }
 
 #[test]
-fn a_pod_grows_beyond_its_node_and_only_tasks_leave() {
+fn pod_growth_preempts_only_tasks() {
     let mut node = Node::with(&[("job", "guest", 3000)]);
     assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);
     node.report("web", TaskPhase::Running);
@@ -170,7 +170,7 @@ fn a_pod_grows_beyond_its_node_and_only_tasks_leave() {
 }
 
 #[test]
-fn a_cordon_spares_all_pods_and_a_drain_only_overhead() {
+fn cordon_spares_pods_drain_spares_overhead() {
     let mut node = Node::with(&[("job", "guest", 1000)]);
     assert_eq!(node.set_drain(Drain::CORDON, true), Code::Ok);
     assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);

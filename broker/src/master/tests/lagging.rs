@@ -7,7 +7,7 @@ use super::world::*;
 use crate::event::Event;
 use crate::session::OUTBOX_BYTES;
 
-/// As much as an outbox holds: nothing that is persisted finds room behind it.
+/// An event that fills the outbox, so that later durable events are dropped.
 fn filler() -> wire::Event {
     wire::Event {
         revision: 1,
@@ -19,64 +19,66 @@ fn filler() -> wire::Event {
     }
 }
 
-/// The conditions of agents that are told, each with its event's revision.
-fn conditions(heard: &[wire::Event]) -> Vec<(u64, wire::AgentCondition)> {
-    let told = heard.iter().filter_map(|heard| match &heard.event {
-        Some(event::Event::AgentChanged(changed)) if changed.node.len() < 100 => {
-            Some((heard.revision, changed.condition()))
-        }
-        _ => None,
-    });
-    told.collect()
+/// The agent conditions in these events, each with its revision.
+fn conditions(received: &[wire::Event]) -> Vec<(u64, wire::AgentCondition)> {
+    let changes = received
+        .iter()
+        .filter_map(|received| match &received.event {
+            Some(event::Event::AgentChanged(changed)) if changed.node.len() < 100 => {
+                Some((received.revision, changed.condition()))
+            }
+            _ => None,
+        });
+    changes.collect()
 }
 
-/// The agent is lost and comes back while nothing finds room.
-fn goes_and_comes_back(world: &mut World, agent: Agent, framework: &Framework) -> Agent {
+/// The agent is lost and reconnects while the outbox is full.
+fn reconnect_while_full(world: &mut World, agent: Agent, framework: &Framework) -> Agent {
     let put = |queue: &mut crate::session::framework::FrameworkQueue| {
-        queue.push_firm(filler(), None).queued
+        queue.push_durable(filler(), None).queued
     };
     assert!(framework.outbox.put(put));
     world.pass(16_000);
     let held = held_run(framework, "t");
-    world.agent_back(agent, 8000, vec![held])
+    world.reconnect_agent(agent, 8000, vec![held])
 }
 
 fn drained(world: &mut World, framework: &Framework) -> Vec<wire::Event> {
     world.step(vec![Event::StreamDrained {
         stream: framework.stream,
     }]);
-    framework.hears()
+    framework.receive()
 }
 
 #[test]
-fn an_agent_that_is_ready_again_is_told_when_the_reader_has_caught_up() {
+fn missed_condition_is_resent_after_drain() {
     let mut world = World::new();
     let (agent, mut framework) = world.running();
     let before = world.read(mete_state::State::revision);
-    let _agent = goes_and_comes_back(&mut world, agent, &framework);
-    assert_eq!(conditions(&framework.hears()), [], "there was no room");
+    let _agent = reconnect_while_full(&mut world, agent, &framework);
+    assert_eq!(conditions(&framework.receive()), [], "there was no room");
     world.demand(&mut framework, vec![claim("d", "a", 99_000, 1)]);
 
-    let told = conditions(&drained(&mut world, &framework));
+    let changes = conditions(&drained(&mut world, &framework));
 
-    let [(revision, wire::AgentCondition::Ready)] = told[..] else {
-        panic!("the agent is ready: {told:?}");
+    let [(revision, wire::AgentCondition::Ready)] = changes[..] else {
+        panic!("the agent is ready: {changes:?}");
     };
     let now = world.read(mete_state::State::revision);
     assert!(
         before < revision && revision < now,
         "{before} {revision} {now}"
     );
-    // Once: nothing is owed any more.
+    // It is resent only once.
     assert_eq!(conditions(&drained(&mut world, &framework)), []);
 
-    // A process that was told in part resumes below what it heard.
+    // A process that received only a part resumes from an earlier revision.
     let incarnation = framework.incarnation;
     let resumed = world.try_resume("f", &["a"], incarnation, revision - 1);
-    let opening = resumed.unwrap().hears();
+    let opening = resumed.unwrap().receive();
     let runs: usize = opening
         .iter()
-        .map(|heard| match &heard.event {
+        .map(|received| match &received.event {
             Some(event::Event::Snapshot(page)) => page.runs.len(),
             _ => 0,
         })
@@ -85,40 +87,40 @@ fn an_agent_that_is_ready_again_is_told_when_the_reader_has_caught_up() {
 }
 
 #[test]
-fn nothing_overtakes_what_is_to_be_told_again() {
+fn new_events_do_not_overtake_resend() {
     let mut world = World::new();
     let (agent, framework) = world.running();
-    let agent = goes_and_comes_back(&mut world, agent, &framework);
-    framework.hears();
-    // The reader has caught up; the loop has not heard of it.
+    let agent = reconnect_while_full(&mut world, agent, &framework);
+    framework.receive();
+    // The reader has caught up, but the loop has no drain notice yet.
     world.status(&agent, framework.id, status("t", 2, TaskPhase::Running));
-    assert_eq!(phases_in(&framework.hears()), []);
+    assert_eq!(phases_in(&framework.receive()), []);
 
-    let told = drained(&mut world, &framework);
+    let changes = drained(&mut world, &framework);
 
-    assert_eq!(phases_in(&told), [("t".to_owned(), 2)]);
-    assert_eq!(conditions(&told).len(), 1);
+    assert_eq!(phases_in(&changes), [("t".to_owned(), 2)]);
+    assert_eq!(conditions(&changes).len(), 1);
     world.status(&agent, framework.id, status("t", 3, TaskPhase::Running));
-    assert_eq!(phases_in(&framework.hears()), [("t".to_owned(), 3)]);
+    assert_eq!(phases_in(&framework.receive()), [("t".to_owned(), 3)]);
 }
 
 #[test]
-fn what_is_told_again_needs_no_room_and_comes_once() {
+fn resend_bypasses_full_outbox() {
     let mut world = World::new();
     let (agent, framework) = world.running();
-    let _agent = goes_and_comes_back(&mut world, agent, &framework);
-    framework.hears();
-    // Full again at the very moment at which it is to be told.
+    let _agent = reconnect_while_full(&mut world, agent, &framework);
+    framework.receive();
+    // The outbox is full again just when the resend starts.
     framework.outbox.put(|queue| {
         queue.caught_up();
-        queue.push_firm(filler(), None)
+        queue.push_durable(filler(), None)
     });
 
-    let told = conditions(&drained(&mut world, &framework));
+    let changes = conditions(&drained(&mut world, &framework));
 
     assert!(
-        matches!(told[..], [(_, wire::AgentCondition::Ready)]),
-        "{told:?}"
+        matches!(changes[..], [(_, wire::AgentCondition::Ready)]),
+        "{changes:?}"
     );
     assert_eq!(conditions(&drained(&mut world, &framework)), []);
 }

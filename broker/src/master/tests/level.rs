@@ -30,13 +30,13 @@ fn level(world: &World) -> u32 {
     world.read(mete_state::State::level)
 }
 
-fn assert_says_what_to_do(refused: &RunError) {
+fn assert_has_advice(refused: &RunError) {
     assert_eq!(refused.code, Code::StateDirectory);
-    let said = format!(
+    let expected = format!(
         "level {}, this release knows up to level {LEVEL}",
         LEVEL + 1
     );
-    assert!(refused.detail.contains(&said), "{}", refused.detail);
+    assert!(refused.detail.contains(&expected), "{}", refused.detail);
     assert!(
         refused.next.contains("start the release"),
         "{}",
@@ -45,12 +45,12 @@ fn assert_says_what_to_do(refused: &RunError) {
 }
 
 #[test]
-fn an_older_release_does_not_start_on_a_log_that_has_gone_beyond_it() {
-    assert_says_what_to_do(&refusal(raised(newer)));
+fn newer_log_prevents_start() {
+    assert_has_advice(&refusal(raised(newer)));
 }
 
 #[test]
-fn an_older_release_does_not_start_on_a_snapshot_that_has_gone_beyond_it() {
+fn newer_snapshot_prevents_start() {
     let mut world = raised(|config| {
         newer(config);
         config.replica.snapshot_entries = 1;
@@ -61,19 +61,19 @@ fn an_older_release_does_not_start_on_a_snapshot_that_has_gone_beyond_it() {
     world.pass(1000);
     let snapshot = world.master.replica().live_snapshot().unwrap();
     assert!(snapshot.at.index > raised_before, "the log alone tells it");
-    assert_says_what_to_do(&refusal(world));
+    assert_has_advice(&refusal(world));
 }
 
 #[test]
-fn the_release_that_raised_the_level_starts_again() {
+fn newer_release_restarts() {
     let world = raised(newer).restart_with(newer).unwrap();
     assert_eq!(level(&world), LEVEL + 1);
 }
 
 #[test]
-fn a_running_master_ends_in_front_of_a_level_that_it_does_not_know() {
+fn unknown_level_stops_running_master() {
     let mut world = World::new();
-    // It says that it knows more than it does.
+    // It advertises a higher level than it supports.
     world.master.level = LEVEL + 1;
     let fault = (0..100).find_map(|_| {
         world.skip(20);
@@ -84,5 +84,5 @@ fn a_running_master_ends_in_front_of_a_level_that_it_does_not_know() {
     };
     assert_eq!((found.level, found.known), (LEVEL + 1, LEVEL));
     assert_eq!(level(&world), LEVEL, "it was not applied");
-    assert_says_what_to_do(&Fault::TooNew(found).into());
+    assert_has_advice(&Fault::TooNew(found).into());
 }

@@ -32,7 +32,7 @@ fn task(name: &str, of_claim: &str) -> AcceptLaunch {
     task
 }
 
-/// So many licences, of which role b owns some.
+/// A cluster with licences, of which role b owns some.
 fn world(count: u64, owned: u64) -> World {
     let mut world = World::new();
     let guarantee = BTreeMap::from([(kind(), Some(owned).filter(|owned| *owned > 0))]);
@@ -59,9 +59,9 @@ impl World {
         self.master.read_state(used)
     }
 
-    /// Accepts all that is offered, a task for each slot; gives their names.
+    /// Accepts all that is offered, a task for each slot; returns their names.
     fn take_licensed(&mut self, framework: &mut Framework, of_claim: &str) -> Vec<String> {
-        let mut taken = Vec::new();
+        let mut tasks = Vec::new();
         for (id, offer) in framework.offers() {
             let offered = &offer.resources.as_ref().unwrap().counted;
             assert_eq!(offered[0].kind, "count/matlab");
@@ -72,12 +72,12 @@ impl World {
             let launches = names.iter().map(|name| task(name, of_claim)).collect();
             let verdicts = self.accept(framework, &[id], launches);
             assert!(verdicts.iter().all(|it| it.grant.is_some()), "{verdicts:?}");
-            taken.extend(names);
+            tasks.extend(names);
         }
-        taken
+        tasks
     }
 
-    /// Launches whatever is offered for a claim while one agent is there; gives the tasks.
+    /// Launches whatever is offered for a claim while one agent is there; returns the tasks.
     fn take_all(
         &mut self,
         framework: &mut Framework,
@@ -100,7 +100,7 @@ impl World {
 }
 
 #[test]
-fn licences_are_offered_once_wherever_there_is_room_and_again_when_a_task_ends() {
+fn licences_are_offered_once_and_reused() {
     let mut world = world(3, 0);
     let mut small = world.agent("n1", 2000);
     let mut one = world.framework("one", &["a"]);
@@ -128,7 +128,7 @@ fn licences_are_offered_once_wherever_there_is_room_and_again_when_a_task_ends()
 }
 
 #[test]
-fn who_chooses_his_nodes_himself_gets_no_more_licences_than_there_are() {
+fn direct_grants_respect_licence_total() {
     let mut world = world(1, 0);
     let agent = world.agent("n1", 8000);
     let mut first = world.framework("first", &["a"]);
@@ -159,14 +159,14 @@ fn who_chooses_his_nodes_himself_gets_no_more_licences_than_there_are() {
 }
 
 #[test]
-fn an_owner_gets_licences_back_that_are_used_on_another_node() {
+fn owner_reclaims_licences_across_nodes() {
     let mut world = world(2, 1);
     let mut busy = world.agent("n1", 2000);
     let mut borrower = world.framework("borrower", &["a"]);
     let mut owner = world.framework("owner", &["b"]);
     world.demand(&mut borrower, vec![licensed("many", "a", 9)]);
     world.take_all(&mut borrower, "many", &mut busy);
-    // There is room here, and no licence.
+    // This node has free capacity, but no licence is free.
     let mut idle = world.agent("n2", 1000);
     world.demand(&mut owner, vec![licensed("back", "b", 2)]);
     world.pass_alive(2000, &mut [&mut busy, &mut idle]);

@@ -25,9 +25,8 @@ fn offered(framework: &Framework) -> BTreeMap<String, u64> {
     offered
 }
 
-/// Case 17.
 #[test]
-fn a_limit_that_was_set_without_any_agent_holds_for_the_first_one_after_a_failover() {
+fn limit_set_without_agents_survives_failover() {
     let mut world = World::new();
     limit(&mut world, "a", 2000);
     let mut world = world.restart();
@@ -38,9 +37,10 @@ fn a_limit_that_was_set_without_any_agent_holds_for_the_first_one_after_a_failov
     assert_eq!(offered(&framework), [("a".to_owned(), 2000)].into());
 }
 
-/// Case 25. Nodes of one core: 40 are used by a role at its limit, 50 by one with room for 20 more.
+/// One-core nodes: a role at its limit uses 40, and a role that may use 20 more uses 50. A tenth of
+/// the agents reconnect to the new leader.
 #[test]
-fn a_leader_to_whom_a_tenth_of_the_agents_came_back_keeps_limits_and_offers_what_is_free_there() {
+fn limits_hold_during_partial_reconnect() {
     let mut world = World::new();
     limit(&mut world, "a", 40_000);
     limit(&mut world, "b", 70_000);
@@ -59,7 +59,7 @@ fn a_leader_to_whom_a_tenth_of_the_agents_came_back_keeps_limits_and_offers_what
 
     let (free, busy): (Vec<u32>, Vec<u32>) =
         (0..100).partition(|number| world.held_by(&name(*number)).is_empty());
-    let back: Vec<u32> = free
+    let reconnected: Vec<u32> = free
         .into_iter()
         .take(5)
         .chain(busy.into_iter().take(5))
@@ -67,27 +67,27 @@ fn a_leader_to_whom_a_tenth_of_the_agents_came_back_keeps_limits_and_offers_what
     for _ in 0..5 {
         world = world.restart();
         let full = world.framework("full", &["a"]);
-        let mut roomy = world.framework("roomy", &["b"]);
-        world.demand(&mut roomy, vec![claim("c", "b", 1000, 80)]);
+        let mut below_limit = world.framework("roomy", &["b"]);
+        world.demand(&mut below_limit, vec![claim("c", "b", 1000, 80)]);
         agents = agents
             .into_iter()
             .map(|agent| {
-                if !back.iter().any(|it| name(*it) == agent.name) {
+                if !reconnected.iter().any(|it| name(*it) == agent.name) {
                     return agent;
                 }
                 let held = world.held_by(&agent.name);
-                world.agent_back(agent, 1000, held)
+                world.reconnect_agent(agent, 1000, held)
             })
             .collect();
         world.pass(1000);
         assert_eq!(offered(&full), BTreeMap::new());
-        assert_eq!(offered(&roomy), [("b".to_owned(), 5000)].into());
+        assert_eq!(offered(&below_limit), [("b".to_owned(), 5000)].into());
         assert_eq!((world.used("a"), world.used("b")), (40, 50));
     }
 }
 
 #[test]
-fn what_a_role_has_above_a_lowered_limit_ends_after_delay_and_grace_though_nothing_waits() {
+fn lowered_limit_preempts_without_demand() {
     let (mut world, mut agent, mut framework) = World::with_claim(8000, 4);
     while world.take(&mut framework, "c") > 0 {
         world.pass(1000);

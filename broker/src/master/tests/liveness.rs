@@ -14,26 +14,26 @@ use crate::request::{FrameworkAction, Reply, Request};
 use crate::session::outbox::Listener;
 
 #[test]
-fn offers_of_a_lost_agent_are_taken_back_at_once_and_a_racing_accept_hears_why() {
+fn agent_loss_rescinds_offers() {
     let (mut world, agent, mut framework) = World::with_claim(4000, 1);
     let offers = framework.offers();
 
     world.close_link(agent.link);
 
-    assert_eq!(rescinds_in(&framework.hears()), [(1, "AGENT".to_owned())]);
+    assert_eq!(rescinds_in(&framework.receive()), [(1, "AGENT".to_owned())]);
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
     assert_eq!(verdicts[0].code, Code::AgentUnavailable);
 }
 
 #[test]
-fn a_frozen_work_loop_is_unreachable_though_its_network_thread_still_beats() {
+fn stalled_agent_becomes_unreachable() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 4000);
     let key = agent.key;
     world.pass_alive(20_000, &mut [&mut agent]);
     assert_eq!(world.condition(key), AgentCondition::Ready);
 
-    // Beacons go on, but their progress stands still.
+    // Heartbeats continue, but without progress.
     for _ in 0..16 {
         world.pass(1000);
         world.step(vec![Event::AgentBeacon {
@@ -42,18 +42,18 @@ fn a_frozen_work_loop_is_unreachable_though_its_network_thread_still_beats() {
         }]);
     }
     assert_eq!(world.condition(key), AgentCondition::Unreachable);
-    let last = agent.hears().pop();
+    let last = agent.receive().pop();
     assert!(
         matches!(last, Some(Message::Redirect(_))),
         "its stream is ended: {last:?}"
     );
 
-    let _back = world.agent_back(agent, 4000, Vec::new());
+    let _reconnected = world.reconnect_agent(agent, 4000, Vec::new());
     assert_eq!(world.condition(key), AgentCondition::Ready);
 }
 
 #[test]
-fn an_agent_of_the_leader_before_is_awaited_and_then_unreachable() {
+fn recovering_agent_times_out() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let mut world = world.restart();
@@ -67,7 +67,7 @@ fn an_agent_of_the_leader_before_is_awaited_and_then_unreachable() {
 }
 
 #[test]
-fn a_new_process_fences_the_old_one_and_its_offers_are_gone() {
+fn new_incarnation_fences_old() {
     let mut world = World::new();
     let _agent = world.agent("n1", 4000);
     let mut old = world.framework("f", &["a"]);
@@ -77,7 +77,10 @@ fn a_new_process_fences_the_old_one_and_its_offers_are_gone() {
     let new = world.framework("f", &["a"]);
 
     assert_eq!((new.id, new.incarnation), (old.id, old.incarnation + 1));
-    assert_eq!(moved_in(&old.hears()), Some("STALE_INCARNATION".to_owned()));
+    assert_eq!(
+        moved_in(&old.receive()),
+        Some("STALE_INCARNATION".to_owned())
+    );
     let accept = accept_of(&[offers[0].0], vec![launch("t", "c", 1000)]);
     let refused = world
         .call(&mut old, FrameworkAction::Accept(accept))
@@ -93,39 +96,41 @@ fn a_new_process_fences_the_old_one_and_its_offers_are_gone() {
 }
 
 #[test]
-fn the_last_stream_closed_is_a_committed_disconnect_and_a_resume_keeps_everything() {
+fn disconnect_is_logged_and_resumable() {
     let (mut world, _agent, framework) = World::with_claim(4000, 1);
     let id = framework.id;
     world.close_stream(framework.stream);
-    let away = |world: &World| world.read(|state| state.framework(id).unwrap().away.is_some());
-    assert!(away(&world));
+    let is_disconnected =
+        |world: &World| world.read(|state| state.framework(id).unwrap().away.is_some());
+    assert!(is_disconnected(&world));
     assert!(
         world.leader().book().is_empty(),
         "its offers are taken back"
     );
 
-    let back = world
+    let resumed = world
         .try_subscribe("f", &["a"], framework.incarnation)
         .unwrap();
-    assert_eq!(back.incarnation, framework.incarnation);
-    assert!(!away(&world));
-    assert_eq!(back.offers().len(), 1);
+    assert_eq!(resumed.incarnation, framework.incarnation);
+    assert!(!is_disconnected(&world));
+    assert_eq!(resumed.offers().len(), 1);
 }
 
-/// Nobody is told of what the reader does.
-struct Deaf;
+/// Ignores the reader's notices.
+struct NoopListener;
 
-impl Listener for Deaf {
+impl Listener for NoopListener {
     fn drained(&self) {}
     fn closed(&self) {}
 }
 
 #[test]
-fn a_framework_is_here_though_the_end_of_its_older_stream_comes_after_its_newer_subscription() {
+fn late_close_keeps_framework_connected() {
     let (mut world, _agent, framework) = World::with_claim(4000, 1);
-    let is_here = |world: &World, framework: &Framework| {
-        let away = |state: &mete_state::State| state.framework(framework.id).unwrap().away;
-        world.read(away).is_none()
+    let is_connected = |world: &World, framework: &Framework| {
+        let is_disconnected =
+            |state: &mete_state::State| state.framework(framework.id).unwrap().away;
+        world.read(is_disconnected).is_none()
     };
 
     // The old connection is seen to break last.
@@ -134,27 +139,27 @@ fn a_framework_is_here_though_the_end_of_its_older_stream_comes_after_its_newer_
     world.step(vec![event, Event::StreamClosed { stream }]);
     world.pass(1_000);
     let framework = world.subscribed(newer).unwrap();
-    assert!(is_here(&world, &framework));
+    assert!(is_connected(&world, &framework));
     assert_eq!(framework.offers().len(), 1, "it is served");
 
-    // The process has given up one subscription, and the next one stands in line behind it.
-    let (given_up, gone) = world.subscribe("f", &["a"], framework.incarnation, 0);
-    drop(gone.outbox.reader(Arc::new(Deaf)));
+    // The process has abandoned one subscription, and the next is queued behind it.
+    let (abandoned, subscription) = world.subscribe("f", &["a"], framework.incarnation, 0);
+    drop(subscription.outbox.reader(Arc::new(NoopListener)));
     let (event, newer) = world.subscribe("f", &["a"], framework.incarnation, 0);
-    world.step(vec![given_up, event]);
+    world.step(vec![abandoned, event]);
     world.pass(1_000);
     let framework = world.subscribed(newer).unwrap();
-    assert!(is_here(&world, &framework));
+    assert!(is_connected(&world, &framework));
     assert_eq!(framework.offers().len(), 1, "it is served");
 }
 
 #[test]
-fn after_a_teardown_the_name_is_free_and_the_id_is_not() {
+fn teardown_frees_name_but_not_id() {
     let mut world = World::new();
     let mut old = world.framework("f", &["a"]);
     let torn = world.call(&mut old, FrameworkAction::Teardown).unwrap();
     assert!(matches!(torn, Reply::Applied { .. }));
-    assert_eq!(moved_in(&old.hears()), Some("TORN_DOWN".to_owned()));
+    assert_eq!(moved_in(&old.receive()), Some("TORN_DOWN".to_owned()));
     let refused = world.call(&mut old, FrameworkAction::Read).unwrap_err();
     assert_eq!(refused.code(), Code::TornDown);
 
@@ -163,7 +168,7 @@ fn after_a_teardown_the_name_is_free_and_the_id_is_not() {
 }
 
 #[test]
-fn a_framework_without_a_stream_is_ended_after_its_failover_timeout_once() {
+fn failover_timeout_removes_framework_once() {
     let mut world = World::new();
     let framework = world.framework("f", &["a"]);
     let id = framework.id;
@@ -180,7 +185,7 @@ fn a_framework_without_a_stream_is_ended_after_its_failover_timeout_once() {
 }
 
 #[test]
-fn calls_are_done_in_the_order_of_their_numbers_and_a_gap_is_refused() {
+fn calls_are_ordered_and_gaps_refused() {
     let mut world = World::new();
     let mut framework = world.framework("f", &["a"]);
     let first = framework.next_caller();
@@ -215,22 +220,25 @@ fn calls_are_done_in_the_order_of_their_numbers_and_a_gap_is_refused() {
         answered: 2,
         ..framework.next_caller()
     };
-    let mut alone = send(&mut world, fourth, demand(3));
+    let mut after_gap = send(&mut world, fourth, demand(3));
     world.pass(1900);
-    assert!(alone.try_recv().is_err());
+    assert!(after_gap.try_recv().is_err());
     world.pass(200);
-    assert_eq!(alone.try_recv().unwrap().unwrap_err().code(), Code::CallGap);
+    assert_eq!(
+        after_gap.try_recv().unwrap().unwrap_err().code(),
+        Code::CallGap
+    );
 }
 
 #[test]
-fn heartbeats_tell_the_version_and_the_hash_of_the_demand() {
+fn heartbeats_carry_demand_version_and_hash() {
     let mut world = World::new();
     let mut framework = world.framework("f", &["a"]);
-    framework.hears();
+    framework.receive();
     world.demand(&mut framework, vec![claim("c", "a", 100, 1)]);
     world.pass(3100);
-    let heard = framework.hears();
-    let heartbeat = heard.iter().find_map(|event| match &event.event {
+    let received = framework.receive();
+    let heartbeat = received.iter().find_map(|event| match &event.event {
         Some(event::Event::Heartbeat(heartbeat)) => Some(heartbeat.clone()),
         _ => None,
     });
@@ -240,31 +248,31 @@ fn heartbeats_tell_the_version_and_the_hash_of_the_demand() {
 }
 
 #[test]
-fn a_herd_of_agents_is_admitted_at_the_rate_and_the_rest_is_told_when_to_come() {
+fn agent_admission_is_rate_limited() {
     let slow = |config: &mut crate::config::Config| config.timing.admissions_per_second = 5000;
     let mut world = World::new().restart_with(slow).unwrap();
-    let mut turned_away = 0;
+    let mut refused = 0;
     for number in 0..6000 {
         let agent = world.agent(&format!("n{number}"), 1000);
-        let last = agent.hears().pop();
+        let last = agent.receive().pop();
         match last {
             Some(Message::Redirect(redirect)) => {
                 assert_eq!(redirect.code, "BUSY");
                 assert!(redirect.retry_after_ms > 0);
-                turned_away += 1;
+                refused += 1;
             }
             Some(_) => {}
             None => panic!("an agent always hears something"),
         }
     }
-    assert_eq!(turned_away, 1000, "a second's worth is admitted at once");
+    assert_eq!(refused, 1000, "a second's worth is admitted at once");
 }
 
-/// Runs in a stream's opening, and whether it says that it holds changes only.
+/// The runs in a stream's opening snapshot, and whether it has only changes.
 fn opened(framework: &Framework) -> (Vec<String>, bool) {
     let (mut names, mut changes_only) = (Vec::new(), false);
-    for heard in framework.hears() {
-        match heard.event {
+    for received in framework.receive() {
+        match received.event {
             Some(event::Event::Subscribed(subscribed)) => changes_only = subscribed.changes_only,
             Some(event::Event::Snapshot(page)) => {
                 let tasks = page.runs.into_iter().filter_map(|run| Some(run.run?.task));
@@ -277,7 +285,7 @@ fn opened(framework: &Framework) -> (Vec<String>, bool) {
 }
 
 #[test]
-fn a_process_that_comes_back_is_told_only_what_it_may_not_know() {
+fn resume_sends_only_changes() {
     let mut world = World::new();
     let agent = world.agent("n1", 8000);
     let mut framework = world.framework("f", &["a"]);
@@ -294,7 +302,7 @@ fn a_process_that_comes_back_is_told_only_what_it_may_not_know() {
         .unwrap();
     world.suppress(&mut framework, &["a"], true);
     let seen = world.read(mete_state::State::revision);
-    // What the process does not see: its stream is gone.
+    // The process misses these changes, because its stream is closed.
     world.report(&agent, framework.id, "moves", TaskPhase::Running);
 
     let incarnation = framework.incarnation;
@@ -320,7 +328,7 @@ fn a_process_that_comes_back_is_told_only_what_it_may_not_know() {
 }
 
 #[test]
-fn an_agent_that_is_awaited_and_comes_back_is_told_to_the_frameworks_on_it() {
+fn agent_recovery_notifies_frameworks() {
     let mut world = World::new();
     let (agent, framework) = world.running();
 
@@ -336,9 +344,9 @@ fn an_agent_that_is_awaited_and_comes_back_is_told_to_the_frameworks_on_it() {
         "it is awaited now"
     );
     let held = vec![held_run(&framework, "t")];
-    let _agent = world.agent_back(agent, 8000, held);
-    let ready = early.hears().into_iter().any(|heard| {
-        matches!(heard.event, Some(event::Event::AgentChanged(changed))
+    let _agent = world.reconnect_agent(agent, 8000, held);
+    let ready = early.receive().into_iter().any(|received| {
+        matches!(received.event, Some(event::Event::AgentChanged(changed))
             if changed.condition == i32::from(wire::AgentCondition::Ready))
     });
     assert!(ready, "the framework hears that the agent is back");

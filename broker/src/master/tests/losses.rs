@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 use super::world::*;
 use crate::event::Event;
 
-fn is_away(world: &World, framework: FrameworkId) -> bool {
+fn is_disconnected(world: &World, framework: FrameworkId) -> bool {
     world.read(|state| state.framework(framework).unwrap().away.is_some())
 }
 
 #[test]
-fn an_agent_that_is_lost_while_the_disk_is_full_is_unreachable_when_there_is_room_again() {
+fn agent_loss_is_logged_after_full_disk() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     world.close_link(agent.link);
@@ -28,25 +28,25 @@ fn an_agent_that_is_lost_while_the_disk_is_full_is_unreachable_when_there_is_roo
 }
 
 #[test]
-fn an_agent_that_is_back_before_its_loss_could_be_logged_was_never_lost() {
+fn reconnect_cancels_unlogged_loss() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let key = agent.key;
     world.close_link(agent.link);
     world.fill_disk(true);
     world.pass(20_000);
-    let mut back = world.agent_back(agent, 4000, Vec::new());
+    let mut reconnected = world.reconnect_agent(agent, 4000, Vec::new());
     let revision = world.read(mete_state::State::revision);
 
     world.fill_disk(false);
-    world.pass_alive(5000, &mut [&mut back]);
+    world.pass_alive(5000, &mut [&mut reconnected]);
     assert_eq!(world.condition(key), AgentCondition::Ready);
     let now = world.read(mete_state::State::revision);
     assert_eq!(now, revision, "nothing was logged");
 }
 
 #[test]
-fn an_agent_whose_stream_closed_before_its_admission_applied_is_missed() {
+fn close_during_admission_times_out() {
     let mut world = World::new();
     let key = NodeKey(uuid::Uuid::from_u128(1));
     let hello = world.hello(key, "n1", 4000, Vec::new());
@@ -58,23 +58,23 @@ fn an_agent_whose_stream_closed_before_its_admission_applied_is_missed() {
 }
 
 #[test]
-fn a_framework_whose_stream_closed_while_the_disk_was_full_is_away_when_there_is_room_again() {
+fn disconnect_is_logged_after_full_disk() {
     let mut world = World::new();
     let framework = world.framework("f", &["a"]);
-    // Beyond the time in which frameworks are awaited.
+    // Past the reconnection window.
     world.pass(16_000);
     world.fill_disk(true);
     world.close_stream(framework.stream);
     world.pass(3000);
-    assert!(!is_away(&world, framework.id));
+    assert!(!is_disconnected(&world, framework.id));
 
     world.fill_disk(false);
     world.pass(3000);
-    assert!(is_away(&world, framework.id));
+    assert!(is_disconnected(&world, framework.id));
 }
 
 #[test]
-fn the_end_of_the_older_stream_does_not_outlast_the_newer_one_of_the_same_turn() {
+fn old_close_does_not_override_new_stream() {
     let mut world = World::new();
     let framework = world.framework("f", &["a"]);
     let newer = world.subscription("f", &["a"], framework.incarnation);
@@ -86,14 +86,14 @@ fn the_end_of_the_older_stream_does_not_outlast_the_newer_one_of_the_same_turn()
         },
     ]);
     assert_eq!(answer.try_recv().unwrap().unwrap(), framework.id);
-    assert!(!is_away(&world, framework.id), "it has a stream");
+    assert!(!is_disconnected(&world, framework.id), "it has a stream");
     assert!(!Arc::clone(&newer.outbox).is_closed());
     world.pass(17_000);
-    assert!(!is_away(&world, framework.id));
+    assert!(!is_disconnected(&world, framework.id));
 }
 
 #[test]
-fn an_agent_that_is_unreachable_is_so_since_the_same_moment_for_the_next_leader() {
+fn unreachable_since_survives_failover() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     let known = |world: &World| {
@@ -108,7 +108,7 @@ fn an_agent_that_is_unreachable_is_so_since_the_same_moment_for_the_next_leader(
     assert_eq!(condition, AgentCondition::Unreachable);
 
     for _ in 0..3 {
-        // Each leader misses it anew, for longer than it takes to be given up.
+        // Under each leader it stays disconnected for longer than the timeout.
         world = world.restart();
         world.pass(40_000);
 

@@ -10,7 +10,7 @@ use super::world::*;
 use crate::event::Event;
 use crate::leader::dispatch::{Dispatched, ToFramework};
 use crate::leader::frameworks::snapshot::ITEMS_PER_STEP;
-use crate::leader::frameworks::snapshot::tests::take_shown;
+use crate::leader::frameworks::snapshot::tests::take_serialized;
 use crate::session::OUTBOX_BYTES;
 use crate::session::framework::FrameworkQueue;
 use crate::session::outbox::{Popped, Queue};
@@ -36,62 +36,64 @@ fn many() -> (World, Agent, Framework) {
             launched = names.end;
         }
     }
-    agent.hears();
+    agent.receive();
     (world, agent, framework)
 }
 
-fn names_of(heard: &[wire::Event]) -> BTreeSet<String> {
-    let pages = heard.iter().filter_map(|heard| match &heard.event {
-        Some(event::Event::Snapshot(page)) => Some(page),
-        _ => None,
-    });
+fn names_of(received: &[wire::Event]) -> BTreeSet<String> {
+    let pages = received
+        .iter()
+        .filter_map(|received| match &received.event {
+            Some(event::Event::Snapshot(page)) => Some(page),
+            _ => None,
+        });
     let runs = pages.flat_map(|page| &page.runs);
     runs.map(|run| run.run.clone().unwrap().task).collect()
 }
 
 #[test]
-fn the_turn_that_opens_a_stream_shows_no_run_and_the_reader_a_few_at_a_time() {
+fn reader_serializes_runs_incrementally() {
     let (mut world, _agent, framework) = many();
-    take_shown();
-    let again = world
+    take_serialized();
+    let resumed = world
         .try_subscribe("f", &["a"], framework.incarnation)
         .unwrap();
-    assert_eq!(take_shown(), 0, "nothing is written in the turn");
+    assert_eq!(take_serialized(), 0, "nothing is written in the turn");
 
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     loop {
-        let popped = again.outbox.put(Queue::pop);
-        assert!(take_shown() <= ITEMS_PER_STEP);
+        let popped = resumed.outbox.put(Queue::pop);
+        assert!(take_serialized() <= ITEMS_PER_STEP);
         match popped {
-            Popped::Item(Ok(event)) => heard.push(event),
+            Popped::Item(Ok(event)) => received.push(event),
             Popped::Soon => {}
             Popped::Item(Err(_)) | Popped::Empty | Popped::End => break,
         }
     }
-    assert_eq!(names_of(&heard).len(), RUNS);
-    let first = heard.first().and_then(|event| event.event.as_ref());
+    assert_eq!(names_of(&received).len(), RUNS);
+    let first = received.first().and_then(|event| event.event.as_ref());
     assert!(matches!(first, Some(event::Event::Subscribed(_))));
 }
 
 #[test]
-fn a_stream_shows_the_state_of_its_beginning_however_late_it_is_read() {
+fn snapshot_is_fixed_at_subscription() {
     let (mut world, agent, framework) = many();
-    let again = world
+    let resumed = world
         .try_subscribe("f", &["a"], framework.incarnation)
         .unwrap();
-    let begun = world.read(State::revision);
+    let opened_at = world.read(State::revision);
     world.report(&agent, framework.id, "t7", TaskPhase::Running);
 
-    let heard = again.hears();
+    let received = resumed.receive();
 
-    let end = heard.iter().position(|heard| {
-        matches!(&heard.event, Some(event::Event::SnapshotEnd(end)) if end.revision == begun)
+    let end = received.iter().position(|received| {
+        matches!(&received.event, Some(event::Event::SnapshotEnd(end)) if end.revision == opened_at)
     });
-    let told = heard
+    let status_index = received
         .iter()
-        .position(|heard| matches!(heard.event, Some(event::Event::Status(_))));
-    assert!(end.unwrap() < told.unwrap());
-    let staging = heard.iter().any(|heard| match &heard.event {
+        .position(|received| matches!(received.event, Some(event::Event::Status(_))));
+    assert!(end.unwrap() < status_index.unwrap());
+    let staging = received.iter().any(|received| match &received.event {
         Some(event::Event::Snapshot(page)) => page
             .runs
             .iter()
@@ -102,9 +104,9 @@ fn a_stream_shows_the_state_of_its_beginning_however_late_it_is_read() {
 }
 
 #[test]
-fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
+fn resend_is_complete_and_lazy() {
     let (mut world, agent, framework) = many();
-    framework.hears();
+    framework.receive();
     let filler = wire::Event {
         revision: 1,
         waiting: Vec::new(),
@@ -113,7 +115,9 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
             ..wire::AgentChanged::default()
         })),
     };
-    framework.outbox.put(|queue| queue.push_firm(filler, None));
+    framework
+        .outbox
+        .put(|queue| queue.push_durable(filler, None));
     for at in 0..RUNS {
         let status = status(&format!("t{at}"), 1, TaskPhase::Running);
         world.status(&agent, framework.id, status);
@@ -121,7 +125,7 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
     // The agent is lost as well.
     world.close_link(agent.link);
     world.pass(16_000);
-    framework.hears();
+    framework.receive();
     world.step(vec![Event::StreamDrained {
         stream: framework.stream,
     }]);
@@ -130,24 +134,24 @@ fn what_is_told_again_is_all_that_is_owed_and_none_of_it_waits_in_the_outbox() {
         framework.outbox.put(|queue| FrameworkQueue::bytes(queue)),
         0
     );
-    let told: BTreeSet<String> = framework.hears().iter().map(said).collect();
-    let owed = world.read(|state| {
-        let owed: Vec<Effect> = state.owed_to_framework(framework.id);
+    let resent: BTreeSet<String> = framework.receive().iter().map(describe).collect();
+    let expected = world.read(|state| {
+        let expected: Vec<Effect> = state.owed_to_framework(framework.id);
         let mut dispatched = Dispatched::default();
-        for effect in &owed {
+        for effect in &expected {
             dispatched.add(state, 1, effect);
         }
         dispatched.frameworks.remove(&framework.id).unwrap()
     });
-    let owed = owed.iter().map(|owed| match owed {
-        ToFramework::Event(event, _) => said(event),
+    let expected = expected.iter().map(|expected| match expected {
+        ToFramework::Event(event, _) => describe(event),
         ToFramework::Fence(_) | ToFramework::End => panic!("no end is owed"),
     });
-    let owed: BTreeSet<String> = owed.collect();
-    assert_eq!(owed.len(), RUNS + 1);
-    assert_eq!(told, owed);
+    let expected: BTreeSet<String> = expected.collect();
+    assert_eq!(expected.len(), RUNS + 1);
+    assert_eq!(resent, expected);
 }
 
-fn said(event: &wire::Event) -> String {
+fn describe(event: &wire::Event) -> String {
     format!("{:?}", event.event)
 }

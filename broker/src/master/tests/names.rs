@@ -7,16 +7,16 @@ use mete_state::AgentCondition;
 use super::world::*;
 use crate::event::Event;
 
-/// What an agent of another key under the same name is told.
+/// The reply to an agent with the same name and another key.
 fn second(world: &mut World, name: &str) -> Vec<Message> {
     let hello = world.hello(NodeKey(uuid::Uuid::from_u128(999)), name, 8000, Vec::new());
     world.step(vec![hello.event]);
     queued(&hello.outbox)
 }
 
-/// The code and the time of a refusal.
-fn refused(heard: &[Message]) -> Option<(String, u64)> {
-    match heard {
+/// The code and the retry delay of a refusal.
+fn refused(messages: &[Message]) -> Option<(String, u64)> {
+    match messages {
         [Message::Redirect(redirect)] => Some((redirect.code.clone(), redirect.retry_after_ms)),
         _ => None,
     }
@@ -30,35 +30,35 @@ fn phase(world: &World, framework: &Framework) -> TaskPhase {
 }
 
 #[test]
-fn while_an_agent_is_awaited_nobody_takes_its_place_and_it_comes_back_to_its_runs() {
+fn recovering_agent_keeps_its_name() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     let mut world = world.restart();
     world.pass(1000);
 
-    let (code, again) = refused(&second(&mut world, "n1")).expect("it is turned away");
+    let (code, retry_after) = refused(&second(&mut world, "n1")).expect("it is turned away");
     assert_eq!(code, Code::Busy.as_str());
-    assert!((500..=5000).contains(&again), "{again}");
+    assert!((500..=5000).contains(&retry_after), "{retry_after}");
 
-    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
-    assert!(matches!(agent.hears()[0], Message::Welcome(_)));
+    let agent = world.reconnect_agent(agent, 8000, vec![held_run(&framework, "t")]);
+    assert!(matches!(agent.receive()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
 
 #[test]
-fn an_unreachable_node_with_runs_keeps_its_name() {
+fn unreachable_node_with_runs_keeps_name() {
     let mut world = World::new();
     let (agent, framework) = world.running();
-    let told = refused(&second(&mut world, "n1")).expect("the first one is connected");
-    assert_eq!(told.0, Code::InUse.as_str());
+    let refusal = refused(&second(&mut world, "n1")).expect("the first one is connected");
+    assert_eq!(refusal.0, Code::InUse.as_str());
 
     world.close_link(agent.link);
     world.pass(10_000);
-    let (code, again) = refused(&second(&mut world, "n1")).expect("it may come back");
+    let (code, retry_after) = refused(&second(&mut world, "n1")).expect("it may come back");
     assert_eq!(code, Code::Busy.as_str());
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 
-    world.pass(again + 500);
+    world.pass(retry_after + 500);
     let condition = world.condition(agent.key);
     assert_eq!(condition, AgentCondition::Unreachable);
     let (code, _) = refused(&second(&mut world, "n1")).expect("its task may still run");
@@ -67,7 +67,7 @@ fn an_unreachable_node_with_runs_keeps_its_name() {
 }
 
 #[test]
-fn an_unreachable_node_without_runs_is_replaced() {
+fn idle_unreachable_node_is_replaced() {
     let mut world = World::new();
     let agent = world.agent("n1", 8000);
     world.close_link(agent.link);
@@ -87,7 +87,7 @@ fn register(world: &mut World, key: NodeKey, boot: &str, address: &str) -> Vec<M
 }
 
 #[test]
-fn a_wiped_host_returns_only_if_its_address_identifies_it() {
+fn wiped_host_needs_identifying_address() {
     for (first, second, is_admitted) in [
         ("10.0.0.1:7444", "10.0.0.1:7000", true),
         ("10.0.0.1:7444", "10.0.0.2:7444", false),
@@ -111,7 +111,7 @@ fn a_wiped_host_returns_only_if_its_address_identifies_it() {
 }
 
 #[test]
-fn a_clone_is_refused_for_good_once_the_original_sends_a_heartbeat() {
+fn heartbeat_of_original_rejects_clone() {
     let mut world = World::new();
     let (mut agent, framework) = world.running();
     let key = agent.key;
@@ -123,19 +123,19 @@ fn a_clone_is_refused_for_good_once_the_original_sends_a_heartbeat() {
 }
 
 #[test]
-fn a_clone_cannot_win_the_race_to_a_new_leader() {
+fn clone_is_refused_after_failover() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     let mut world = world.restart();
     world.pass(1000);
     assert!(refused(&register(&mut world, agent.key, "other", "")).is_some());
-    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
-    assert!(matches!(agent.hears()[0], Message::Welcome(_)));
+    let agent = world.reconnect_agent(agent, 8000, vec![held_run(&framework, "t")]);
+    assert!(matches!(agent.receive()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
 
 #[test]
-fn a_rebooted_node_is_admitted_when_its_old_stream_has_timed_out() {
+fn rebooted_node_waits_for_old_stream() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     for _ in 0..2 {
@@ -149,7 +149,7 @@ fn a_rebooted_node_is_admitted_when_its_old_stream_has_timed_out() {
 }
 
 #[test]
-fn as_long_as_the_loss_cannot_be_logged_nobody_takes_the_place() {
+fn unlogged_loss_blocks_replacement() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     world.close_link(agent.link);
@@ -158,13 +158,13 @@ fn as_long_as_the_loss_cannot_be_logged_nobody_takes_the_place() {
     let (code, _) = refused(&second(&mut world, "n1")).expect("it may come back");
     assert_eq!(code, Code::Busy.as_str());
     world.fill_disk(false);
-    let agent = world.agent_back(agent, 8000, vec![held_run(&framework, "t")]);
-    assert!(matches!(agent.hears()[0], Message::Welcome(_)));
+    let agent = world.reconnect_agent(agent, 8000, vec![held_run(&framework, "t")]);
+    assert!(matches!(agent.receive()[0], Message::Welcome(_)));
     assert_eq!(phase(&world, &framework), TaskPhase::Running);
 }
 
 #[test]
-fn a_long_heartbeat_timeout_does_not_keep_a_rebooted_node_out() {
+fn long_timeout_does_not_block_reboot() {
     let mut world = World::new();
     let (agent, _framework) = world.running();
     let hour = mete_model::Span::seconds(3600);

@@ -1,4 +1,4 @@
-//! Whatever comes in, the loop goes on, every call is answered, and no invariant breaks.
+//! On any input, the loop continues, every call is answered, and all invariants hold.
 //!
 //! `METE_LONG=1` makes ten million calls; `METE_SEED=n` repeats a flood.
 
@@ -136,11 +136,11 @@ fn assert_sound_and_working(world: &mut World) {
     assert!(after.is_ok(), "{after:?}");
 }
 
-/// Calls of one flood, and how many of them are open at once at the most.
+/// The number of calls in one flood, and the maximum in flight.
 const CALLS: (u64, usize) = (12_000, 2_000);
 
-/// What comes in beside calls: agents that say odd things of themselves, processes of frameworks
-/// from nowhere, frames of masters that there are not.
+/// Inputs other than calls: invalid agent reports, unknown framework processes, and frames from
+/// unknown masters.
 #[derive(Clone, Debug)]
 enum Odd {
     Hello(u128, u64, Vec<(FrameworkId, TaskPhase, u64)>),
@@ -158,7 +158,11 @@ fn odd() -> impl Strategy<Value = Odd> {
     let bytes = prop::collection::vec(any::<u8>(), 0..60);
     prop_oneof![
         (0..5_u128, number(), held).prop_map(|(key, milli, held)| Odd::Hello(key, milli, held)),
-        (name, number(), number()).prop_map(|(name, life, seen)| Odd::Subscribe(name, life, seen)),
+        (name, number(), number()).prop_map(|(name, incarnation, seen)| Odd::Subscribe(
+            name,
+            incarnation,
+            seen
+        )),
         (number(), number()).prop_map(|(link, milli)| Odd::Inventory(LinkId(link), milli)),
         (number(), bytes).prop_map(|(from, bytes)| Odd::Frames(from, bytes)),
         (number(), any::<bool>()).prop_map(|(from, low)| Odd::Health(from, low)),
@@ -216,7 +220,7 @@ fn odd_event(world: &mut World, odd: Odd) -> Event {
 }
 
 #[test]
-fn a_flood_of_odd_calls_is_answered_and_breaks_nothing() {
+fn random_calls_preserve_invariants() {
     let seeds = [2, mete_test_support::seed()];
     let long = mete_test_support::env_number("METE_LONG").is_some_and(|value| value != 0);
     let calls = if long { 10_000_000 } else { CALLS.0 } / seeds.len() as u64;
@@ -245,7 +249,7 @@ fn runner(seed: u64) -> TestRunner {
     TestRunner::new_with_rng(ProptestConfig::default(), rng)
 }
 
-fn flood(seed: u64, most: u64) {
+fn flood(seed: u64, max: u64) {
     let (mut world, agent, mut framework) = World::with_claim(4000, 2);
     let offers = framework.offers();
     let tasks = vec![launch("t1", "c", 1000)];
@@ -260,7 +264,7 @@ fn flood(seed: u64, most: u64) {
         number(),
     );
     let mut pending = Vec::new();
-    for at in 0..most {
+    for at in 0..max {
         let (action, mut operator, id, incarnation, call, answered) =
             calls.new_tree(&mut runner).unwrap().current();
         let (reply, answer) = oneshot::channel();
@@ -313,7 +317,7 @@ fn flood(seed: u64, most: u64) {
 }
 
 #[test]
-fn a_role_that_does_not_exist_is_denied_not_ignored() {
+fn unknown_role_is_denied() {
     let mut world = World::new();
     let refused = world.try_subscribe("f", &["nowhere"], 0).err().unwrap();
     assert_eq!(refused.code(), Code::Denied);
@@ -321,7 +325,7 @@ fn a_role_that_does_not_exist_is_denied_not_ignored() {
 }
 
 #[test]
-fn an_incarnation_that_was_never_given_out_is_invalid() {
+fn unissued_incarnation_is_invalid() {
     let mut world = World::new();
     assert!(
         world.master.replica().standing().ready,
@@ -337,6 +341,6 @@ fn an_incarnation_that_was_never_given_out_is_invalid() {
         },
         action: FrameworkAction::Read,
     };
-    let refused = world.ask(request).unwrap_err();
+    let refused = world.send_call(request).unwrap_err();
     assert_eq!(refused.code(), Code::Invalid);
 }

@@ -9,12 +9,12 @@ use crate::admin::Feed;
 use crate::request::{FrameworkAction, Reply, Request};
 
 #[test]
-fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
+fn offer_becomes_running_task() {
     let (mut world, agent, mut framework) = World::with_claim(8000, 2);
 
-    let heard = framework.hears();
-    assert!(matches!(heard[0].event, Some(event::Event::Subscribed(_))));
-    let offers = offers_in(&heard);
+    let events = framework.receive();
+    assert!(matches!(events[0].event, Some(event::Event::Subscribed(_))));
+    let offers = offers_in(&events);
     assert_eq!(offers.len(), 1, "both tasks fit one offer of the one agent");
     assert_eq!((offers[0].1.node.as_str(), offers[0].1.slots), ("n1", 2));
 
@@ -25,10 +25,10 @@ fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
         "{verdicts:?}"
     );
 
-    let heard = agent.hears();
-    assert!(matches!(heard[0], Message::Welcome(_)));
-    let Some(Message::StartTasks(start)) = heard.last() else {
-        panic!("the agent is told to start: {heard:?}");
+    let events = agent.receive();
+    assert!(matches!(events[0], Message::Welcome(_)));
+    let Some(Message::StartTasks(start)) = events.last() else {
+        panic!("the agent is told to start: {events:?}");
     };
     assert_eq!(
         (start.tasks.len(), start.specs.len()),
@@ -37,9 +37,9 @@ fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
     );
 
     world.report(&agent, framework.id, "t1", TaskPhase::Running);
-    assert_eq!(phases_in(&framework.hears()), [("t1".to_owned(), 1)]);
+    assert_eq!(phases_in(&framework.receive()), [("t1".to_owned(), 1)]);
     assert!(matches!(
-        agent.hears().last(),
+        agent.receive().last(),
         Some(Message::ForgetStatuses(_))
     ));
 
@@ -55,7 +55,7 @@ fn an_offer_becomes_a_running_task_whose_status_is_acknowledged() {
 }
 
 #[test]
-fn the_same_accept_twice_is_answered_the_same_and_starts_one_run() {
+fn accept_is_idempotent() {
     let (mut world, agent, mut framework) = World::with_claim(8000, 1);
     let offers = framework.offers();
     let caller = framework.next_caller();
@@ -65,18 +65,18 @@ fn the_same_accept_twice_is_answered_the_same_and_starts_one_run() {
         action: FrameworkAction::Accept(accept),
     };
 
-    let first = world.ask(request.clone());
-    let again = world.ask(request);
+    let first = world.send_call(request.clone());
+    let repeated = world.send_call(request);
 
     assert!(matches!(first, Ok(Reply::Applied { .. })));
-    assert_eq!(first, again);
+    assert_eq!(first, repeated);
     assert_eq!(agent.starts(), ["t"]);
 }
 
 #[test]
-fn a_claim_that_has_what_it_wants_gives_its_other_offers_back() {
+fn satisfied_claim_releases_other_offers() {
     let mut world = World::new();
-    // A quarter of the cluster may be out: two of eight.
+    // Offers are capped at a quarter of the cluster: two of eight.
     let _agents: Vec<Agent> = (1..=8)
         .map(|number| world.agent(&format!("n{number}"), 1000))
         .collect();
@@ -85,16 +85,16 @@ fn a_claim_that_has_what_it_wants_gives_its_other_offers_back() {
     world.pass(1100);
     let offers = framework.offers();
     assert_eq!(offers.len(), 2, "one of each agent");
-    // The claim is lowered while both are out.
+    // The claim is lowered while both offers are outstanding.
     world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);
     assert_eq!(
-        rescinds_in(&framework.hears()),
+        rescinds_in(&framework.receive()),
         [(1, "CLAIM_WITHDRAWN".to_owned())]
     );
 }
 
 #[test]
-fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
+fn restart_resends_starts_and_statuses() {
     let (mut world, agent, mut framework) = World::with_claim(8000, 2);
     let offers = framework.offers();
     let launches = vec![launch("seen", "c", 1000), launch("unseen", "c", 1000)];
@@ -106,7 +106,7 @@ fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
     let old = framework.offers();
     let held = vec![held_run(&framework, "seen")];
     let commits = world.master.counters().commits;
-    let agent = world.agent_back(agent, 8000, held);
+    let agent = world.reconnect_agent(agent, 8000, held);
     assert_eq!(agent.starts(), ["unseen"], "owed to the agent");
     assert_eq!(
         world.master.counters().commits,
@@ -114,13 +114,13 @@ fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
         "nothing new: nothing is logged"
     );
 
-    let again = world
+    let resumed = world
         .try_subscribe("f", &["a"], framework.incarnation)
         .unwrap();
-    assert_eq!(again.id, framework.id);
-    let heard = again.hears();
-    let Some(event::Event::Snapshot(page)) = &heard[1].event else {
-        panic!("the snapshot comes second: {heard:?}");
+    assert_eq!(resumed.id, framework.id);
+    let events = resumed.receive();
+    let Some(event::Event::Snapshot(page)) = &events[1].event else {
+        panic!("the snapshot comes second: {events:?}");
     };
     let seen = page
         .runs
@@ -133,12 +133,12 @@ fn a_restart_starts_what_was_never_seen_and_tells_what_was_not_acknowledged() {
 }
 
 #[test]
-fn an_accept_of_the_leader_before_is_told_that_its_offers_are_gone() {
+fn offers_do_not_survive_failover() {
     let (world, agent, framework) = World::with_claim(8000, 1);
     let old = framework.offers();
 
     let mut world = world.restart();
-    let _agent = world.agent_back(agent, 8000, Vec::new());
+    let _agent = world.reconnect_agent(agent, 8000, Vec::new());
     let calls = framework.calls;
     let mut framework = world
         .try_subscribe("f", &["a"], framework.incarnation)
@@ -161,7 +161,7 @@ fn every_kill_gets_an_answer() {
     let launches = vec![launch("lives", "c", 1000), launch("over", "c", 1000)];
     world.accept(&mut framework, &[offers[0].0], launches);
     world.report(&agent, framework.id, "over", TaskPhase::Finished);
-    agent.hears();
+    agent.receive();
 
     let runs = vec![run("lives"), run("over"), run("never")];
     let action = FrameworkAction::Kill {
@@ -180,12 +180,12 @@ fn every_kill_gets_an_answer() {
     let codes: Vec<Code> = items.iter().map(|item| item.code).collect();
     assert_eq!(codes, [Code::Ok, Code::AlreadyTerminal, Code::NotFound]);
     assert!(
-        matches!(agent.hears().last(), Some(Message::KillTasks(kills)) if kills.tasks.len() == 1)
+        matches!(agent.receive().last(), Some(Message::KillTasks(kills)) if kills.tasks.len() == 1)
     );
 }
 
 #[test]
-fn a_watch_goes_on_over_a_restart_as_far_back_as_the_log_goes() {
+fn watch_resumes_from_log_after_restart() {
     let mut world = World::new();
     world.set_role("early");
     let before = world.master.replica().applied_index();
@@ -195,14 +195,14 @@ fn a_watch_goes_on_over_a_restart_as_far_back_as_the_log_goes() {
 
     world.master.follow_with_log(Box::new(follower));
 
-    let place = feed.events_after(before, false).expect("it is in the log");
-    let batch = feed.events(place, 10, false).expect("held");
+    let cursor = feed.events_after(before, false).expect("it is in the log");
+    let batch = feed.events(cursor, 10, false).expect("held");
     let [(revision, happened)] = batch.entries.as_slice() else {
         panic!("{batch:?}");
     };
     assert_eq!(*revision, before + 1);
     assert!(
-        format!("{:?}", happened.what).contains("late"),
+        format!("{:?}", happened.kind).contains("late"),
         "{happened:?}"
     );
     assert_eq!(feed.revision(), world.master.replica().applied_index());

@@ -1,4 +1,4 @@
-//! Who gets offers, when offers end, and what a decline filters.
+//! Which frameworks get offers, when offers end, and what a decline filters.
 
 use mete_model::{Code, Span};
 use proptest::prelude::*;
@@ -31,7 +31,7 @@ fn no_demand_no_offers() {
 }
 
 #[test]
-fn an_offer_that_nobody_answers_expires_and_goes_to_another() {
+fn expired_offer_goes_to_another_framework() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 1000);
     let mut silent = world.framework("silent", &["a"]);
@@ -50,11 +50,11 @@ fn an_offer_that_nobody_answers_expires_and_goes_to_another() {
     assert!(served, "an offer that expired is made to the other");
     let counts = world.leader().book().counts();
     assert!(counts.expired >= 1, "{counts:?}");
-    assert!(rescinds_in(&silent.hears()).contains(&(1, "EXPIRED".to_owned())));
+    assert!(rescinds_in(&silent.receive()).contains(&(1, "EXPIRED".to_owned())));
 }
 
 #[test]
-fn a_late_accept_is_told_that_the_offer_expired_and_leaves_no_task() {
+fn late_accept_reports_expiry() {
     let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     world.pass_alive(11_000, &mut [&mut agent]);
@@ -66,7 +66,7 @@ fn a_late_accept_is_told_that_the_offer_expired_and_leaves_no_task() {
 }
 
 #[test]
-fn suppressing_is_by_role_and_takes_offers_back() {
+fn suppress_rescinds_offers_of_role() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut framework = world.framework("f", &["a", "b"]);
@@ -83,7 +83,7 @@ fn suppressing_is_by_role_and_takes_offers_back() {
 
     world.suppress(&mut framework, &["a"], true);
     assert_eq!(
-        rescinds_in(&framework.hears()),
+        rescinds_in(&framework.receive()),
         [(1, "SUPPRESSED".to_owned())]
     );
     world.pass_alive(12_000, &mut [&mut agent]);
@@ -96,14 +96,14 @@ fn suppressing_is_by_role_and_takes_offers_back() {
 
     world.suppress(&mut framework, &["b"], true);
     world.suppress(&mut framework, &["a"], false);
-    framework.hears();
+    framework.receive();
     world.pass_alive(12_000, &mut [&mut agent]);
     let later = roles(&framework.offers());
     assert!(later.iter().all(|role| role == "a"), "{later:?}");
 }
 
 #[test]
-fn a_refusal_hides_no_more_than_was_refused_until_demand_changes() {
+fn decline_filters_until_demand_changes() {
     let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     assert_eq!(world.decline(&mut framework, &[offers[0].0]), [Code::Ok]);
@@ -124,7 +124,7 @@ fn a_refusal_hides_no_more_than_was_refused_until_demand_changes() {
     assert!(!framework.offers().is_empty());
 }
 
-/// Gives both calls to the master in one turn: neither has applied when the other is judged.
+/// Sends both calls in one iteration, so neither has applied when the other is checked.
 fn send_both(world: &mut World, framework: &mut Framework, actions: [FrameworkAction; 2]) {
     let answered = framework.calls;
     let events = actions.map(|action| {
@@ -147,9 +147,8 @@ fn decline_for(id: mete_model::OfferId, refuse: Refuse) -> FrameworkAction {
     }
 }
 
-/// Case 39.
 #[test]
-fn declines_new_demand_and_revivals_work_in_the_order_in_which_they_were_sent() {
+fn decline_demand_and_revive_are_ordered() {
     let (mut world, mut agent, mut framework) = World::with_claim(1000, 1);
     let offer = framework.offers()[0].0;
     let demand = FrameworkAction::UpdateDemand {
@@ -183,9 +182,8 @@ fn declines_new_demand_and_revivals_work_in_the_order_in_which_they_were_sent() 
     assert_eq!(framework.offers().len(), 1);
 }
 
-/// Case 39.
 #[test]
-fn claims_that_are_new_or_changed_are_offered_what_was_declined_for_an_hour_before() {
+fn changed_claims_bypass_timed_decline() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 1000);
     let mut framework = world.framework("f", &["a"]);
@@ -218,7 +216,7 @@ fn claims_that_are_new_or_changed_are_offered_what_was_declined_for_an_hour_befo
 }
 
 #[test]
-fn a_short_decline_does_not_end_a_long_one_of_the_same_agent() {
+fn short_decline_preserves_long_one() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut framework = world.framework("f", &["a"]);
@@ -255,7 +253,7 @@ fn a_short_decline_does_not_end_a_long_one_of_the_same_agent() {
 }
 
 #[test]
-fn a_small_offer_declined_on_a_large_agent_is_not_made_again() {
+fn declined_small_offer_is_not_repeated() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut framework = world.framework("f", &["a"]);
@@ -272,10 +270,10 @@ fn a_small_offer_declined_on_a_large_agent_is_not_made_again() {
 }
 
 #[test]
-fn what_an_accept_does_not_use_is_free_at_once_or_refused_as_it_says() {
+fn unused_resources_are_freed_or_declined() {
     let mut world = World::new();
     let _agent = world.agent("n1", 2000);
-    // Too small for the claim, but part of the cluster: a quarter of it may be out.
+    // Too small for the claim, but it raises the offer cap, a quarter of the cluster.
     let _small: Vec<Agent> = (0..12)
         .map(|number| world.agent(&format!("small-{number}"), 500))
         .collect();
@@ -297,16 +295,16 @@ fn what_an_accept_does_not_use_is_free_at_once_or_refused_as_it_says() {
 }
 
 #[test]
-fn an_operator_takes_offers_back() {
+fn operator_rescinds_offers() {
     let (mut world, _agent, mut framework) = World::with_claim(1000, 1);
     let offers = framework.offers();
     let request = Request::RescindOffers {
         offers: vec![offers[0].0],
         dry_run: false,
     };
-    world.ask(request).unwrap();
+    world.send_call(request).unwrap();
 
-    assert!(rescinds_in(&framework.hears()).contains(&(1, "OPERATOR".to_owned())));
+    assert!(rescinds_in(&framework.receive()).contains(&(1, "OPERATOR".to_owned())));
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch("t", "c", 1000)]);
     assert_eq!(verdicts[0].code, Code::OfferRescinded);
 }
@@ -340,10 +338,9 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
-    /// Whatever happens, the view that was patched all along is the one that would be built now,
-    /// and the ledger's invariants hold.
+    /// Also checks the ledger's invariants.
     #[test]
-    fn a_patched_view_equals_a_rebuilt_one(moves in moves()) {
+    fn patched_view_equals_rebuilt_view(moves in moves()) {
         let mut world = World::new();
         let mut agents = vec![world.agent("n1", 4000), world.agent("n2", 3000)];
         let mut frameworks =
@@ -380,8 +377,8 @@ proptest! {
                 }
                 Move::Back => {
                     let old = agents.remove(0);
-                    let back = world.agent_back(old, 4000, Vec::new());
-                    agents.insert(0, back);
+                    let reconnected = world.reconnect_agent(old, 4000, Vec::new());
+                    agents.insert(0, reconnected);
                 }
                 Move::Finish(f) => {
                     let id = frameworks[f].id;
@@ -408,29 +405,29 @@ proptest! {
     }
 }
 
-/// The view that was patched all along, and the one that would be built now.
+/// The incrementally patched view and a freshly built one.
 pub(super) fn audits(world: &World) -> (String, String) {
     let leader = world.leader();
     world.read(|state| {
-        let facts = ViewSources {
+        let sources = ViewSources {
             state,
             book: leader.book(),
             declines: leader.declines(),
             agent_is_unhealthy: &|agent| leader.agent_unhealthy(agent).is_some(),
-            agent_is_here: &|agent| leader.agent_is_here(agent),
-            framework_is_here: &|framework| leader.framework_is_here(framework),
+            agent_is_connected: &|agent| leader.agent_is_connected(agent),
+            framework_is_connected: &|framework| leader.framework_is_connected(framework),
             penalty_of: &|_| 0,
             offered_of_ticket: &|_, _| None,
         };
         (
             leader.view().audit(),
-            ViewCache::build(facts).view().audit(),
+            ViewCache::build(sources).view().audit(),
         )
     })
 }
 
 #[test]
-fn an_accept_that_the_commit_refuses_counts_each_launch_once() {
+fn rejected_accept_counts_launches_once() {
     let (mut world, _agent, mut framework) = World::with_claim(4000, 1);
     let offers = framework.offers();
     // Both pass the check; the teardown is ahead in the log.

@@ -7,7 +7,7 @@ use mete_proto::explain::v1::Subject;
 
 use super::offers::audits;
 use super::quota::cores;
-use super::why::ask;
+use super::why::explain_object;
 use super::world::*;
 
 /// A node of 3 CPUs. Role `a` owns nothing and runs `plain`, then `daemon` as overhead, with 1 CPU
@@ -35,19 +35,19 @@ fn cluster() -> (World, Agent, Framework) {
 pub(super) fn victims(world: &World) -> Vec<String> {
     world.read(|state| {
         let runs = state.agents().flat_map(|agent| state.runs_on(agent.id));
-        let asked = runs.filter(|run| state.ticket_of_run(run.framework, &run.id).is_some());
-        asked.map(|run| run.id.task.to_string()).collect()
+        let preempted = runs.filter(|run| state.ticket_of_run(run.framework, &run.id).is_some());
+        preempted.map(|run| run.id.task.to_string()).collect()
     })
 }
 
 #[test]
-fn a_guarantee_preempts_everything_but_overhead() {
+fn guarantee_spares_overhead() {
     let (mut world, mut agent, _framework) = cluster();
-    let owns_all = RolePatch {
+    let full_guarantee = RolePatch {
         guarantee: cores(3000),
         ..RolePatch::default()
     };
-    world.change_role("b", owns_all);
+    world.change_role("b", full_guarantee);
     let mut owner = world.framework("owner", &["b"]);
     world.demand(&mut owner, vec![claim("all", "b", 1000, 3)]);
     for _ in 0..5 {
@@ -58,14 +58,14 @@ fn a_guarantee_preempts_everything_but_overhead() {
 }
 
 #[test]
-fn overhead_uses_up_the_guarantee_of_its_role() {
+fn overhead_consumes_guarantee() {
     let (mut world, mut agent, _framework) = cluster();
     for (role, owned) in [("a", 1000), ("b", 2000)] {
-        let owns = RolePatch {
+        let quota = RolePatch {
             guarantee: cores(owned),
             ..RolePatch::default()
         };
-        world.change_role(role, owns);
+        world.change_role(role, quota);
     }
     let mut owner = world.framework("owner", &["b"]);
     world.demand(&mut owner, vec![claim("two", "b", 2000, 1)]);
@@ -74,7 +74,7 @@ fn overhead_uses_up_the_guarantee_of_its_role() {
 }
 
 #[test]
-fn a_lowered_limit_preempts_everything_but_overhead() {
+fn lowered_limit_spares_overhead() {
     let (mut world, mut agent, _framework) = cluster();
     let lowered = RolePatch {
         limit: cores(500),
@@ -87,12 +87,12 @@ fn a_lowered_limit_preempts_everything_but_overhead() {
 }
 
 #[tokio::test]
-async fn a_claim_for_the_whole_node_is_infeasible_while_overhead_runs() {
+async fn overhead_makes_whole_node_infeasible() {
     let (mut world, mut agent, framework) = cluster();
     let mut other = world.framework("other", &["b"]);
     world.demand(&mut other, vec![claim("whole", "b", 3000, 1)]);
     world.pass_alive(2000, &mut [&mut agent]);
-    let answer = ask(&mut world, Subject::Claim, "other/whole").await;
+    let answer = explain_object(&mut world, Subject::Claim, "other/whole").await;
     let reason = &answer.reasons[0];
     assert_eq!(reason.code, "INFEASIBLE");
     let expected =

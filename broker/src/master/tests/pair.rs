@@ -68,13 +68,13 @@ impl Stream {
         }
     }
 
-    /// Everything that waits to be sent to it.
-    pub(super) fn hears(&self) -> Vec<Message> {
+    /// Takes the queued messages.
+    pub(super) fn receive(&self) -> Vec<Message> {
         queued(&self.outbox)
     }
 }
 
-/// See the module.
+/// A leader and its state.
 pub(super) struct Pair {
     state: State,
     leader: LeaderTerm,
@@ -95,7 +95,7 @@ impl Pair {
         }
     }
 
-    /// The next term: whatever was on its way is lost.
+    /// Starts the next term, dropping everything in flight.
     pub(super) fn next_term(&mut self, now: Now) {
         self.leader = term(4, &self.state, now);
         self.commands.clear();
@@ -118,7 +118,7 @@ impl Pair {
         self.reads.extend(work.reads);
     }
 
-    /// A majority says that this leader leads.
+    /// Confirms the pending reads, as a quorum would.
     pub(super) fn confirm(&mut self, now: Now) {
         for token in std::mem::take(&mut self.reads) {
             self.leader.read_at(token, self.revision, &self.state, now);
@@ -126,16 +126,16 @@ impl Pair {
         self.take_work();
     }
 
-    /// Nobody says so.
+    /// Fails the pending reads.
     pub(super) fn leave_unconfirmed(&mut self, now: Now) {
-        let gone = Refusal::new(Code::NoLeader, "nobody answers");
+        let no_leader = Refusal::new(Code::NoLeader, "nobody answers");
         for token in std::mem::take(&mut self.reads) {
-            self.leader.refused(token, &gone, &self.state, now);
+            self.leader.refused(token, &no_leader, &self.state, now);
         }
         self.take_work();
     }
 
-    /// What waits to be logged is committed; gives the commands.
+    /// Commits the proposed commands and returns them.
     pub(super) fn commit(&mut self, now: Now) -> Vec<Command> {
         let commands = std::mem::take(&mut self.commands);
         let mut done = Vec::new();

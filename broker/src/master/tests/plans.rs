@@ -20,11 +20,11 @@ fn guarantees(name: &str, milli: u64) -> Change {
     [(role(name), Some(patch))].into()
 }
 
-/// A cluster in which everybody does at once what is asked of him.
+/// A cluster whose agents and frameworks respond immediately.
 pub(super) struct Cluster {
     pub(super) world: World,
     agents: Vec<Agent>,
-    /// Each with what it has declared.
+    /// Each framework with its claim.
     frameworks: Vec<(Framework, Vec<Claim>)>,
     names: u64,
     ended: BTreeSet<(FrameworkId, RunId)>,
@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     /// A framework of its own for a role, with one claim.
-    pub(super) fn wants(&mut self, name: &str, milli: u64, count: u32) {
+    pub(super) fn add_claim(&mut self, name: &str, milli: u64, count: u32) {
         let mut framework = self.world.framework(name, &[name]);
         let claims = vec![claim(name, name, milli, count)];
         self.world.demand(&mut framework, claims.clone());
@@ -79,7 +79,7 @@ impl Cluster {
         }
     }
 
-    /// What was told to stop has stopped, and is wanted again.
+    /// Ends the killed tasks and requests them again.
     fn end(&mut self) {
         let killed = self.world.read(|state| {
             let live = state.all_runs().filter(|run| !run.phase.is_terminal());
@@ -88,9 +88,9 @@ impl Cluster {
             killed.collect::<Vec<_>>()
         });
         for (framework, agent, run) in killed {
-            let here = self.agents.iter().find(|it| self.world.id_of(it) == agent);
-            let (here, task) = (here.unwrap(), run.task.as_str());
-            self.world.report(here, framework, task, TaskPhase::Killed);
+            let host = self.agents.iter().find(|it| self.world.id_of(it) == agent);
+            let (host, task) = (host.unwrap(), run.task.as_str());
+            self.world.report(host, framework, task, TaskPhase::Killed);
             self.ended.insert((framework, run));
             let own = self
                 .frameworks
@@ -113,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// Roles that get back only what they own: what fairness takes is no part of a plan.
+/// Limits roles to reclaiming their guarantees, because plans exclude fair share.
 fn without_fairness(names: &[&str]) -> Change {
     let patch = RolePatch {
         reclaim: Some(ReclaimPolicy::Guarantee),
@@ -125,52 +125,52 @@ fn without_fairness(names: &[&str]) -> Change {
         .collect()
 }
 
-/// A borrower has all of it, and somebody else is to own a part.
+/// A cluster that one borrower uses entirely.
 fn borrowed() -> Cluster {
     let mut cluster = Cluster::new(&[8]);
     cluster.set(without_fairness(&["a", "b"]));
-    cluster.wants("a", 1000, 8);
+    cluster.add_claim("a", 1000, 8);
     cluster.seconds(5);
-    cluster.wants("b", 1000, 3);
+    cluster.add_claim("b", 1000, 3);
     cluster.seconds(5);
     cluster
 }
 
 #[test]
-fn a_plan_names_who_starts_who_leaves_and_who_waits_then() {
+fn plan_lists_starts_victims_and_waiters() {
     let cluster = borrowed();
-    let outlook = cluster.plan(&guarantees("b", 3000));
+    let forecast = cluster.plan(&guarantees("b", 3000));
 
-    assert!(outlook.is_whole);
-    assert_eq!(outlook.leaves.len(), 3, "{outlook:?}");
-    assert!(outlook.leaves.iter().all(|it| it.role == role("a")));
-    assert!(outlook.leaves.iter().all(|it| it.claimant.is_some()));
-    let starts: u32 = outlook.starts.values().flat_map(BTreeMap::values).sum();
+    assert!(forecast.is_complete);
+    assert_eq!(forecast.victims.len(), 3, "{forecast:?}");
+    assert!(forecast.victims.iter().all(|it| it.role == role("a")));
+    assert!(forecast.victims.iter().all(|it| it.claimant.is_some()));
+    let starts: u32 = forecast.starts.values().flat_map(BTreeMap::values).sum();
     assert_eq!(starts, 3);
-    let waits: Vec<(&str, u32)> = outlook
+    let waiting: Vec<(&str, u32)> = forecast
         .waits
         .iter()
         .map(|it| (it.claim.as_str(), it.remaining))
         .collect();
-    assert_eq!(waits, [("a", 3)]);
+    assert_eq!(waiting, [("a", 3)]);
     let used = |of: &BTreeMap<_, BTreeMap<Kind, crate::leader::numbers::Numbers>>, name| {
         of[&role(name)][&Kind::Cpu].used
     };
     assert_eq!(
-        (used(&outlook.before, "a"), used(&outlook.after, "a")),
+        (used(&forecast.before, "a"), used(&forecast.after, "a")),
         (8000, 5000)
     );
-    assert_eq!(used(&outlook.after, "b"), 3000);
+    assert_eq!(used(&forecast.after, "b"), 3000);
     let used = |state: &mete_state::State| state.used_by_role(&role("a")).get(&Kind::Cpu);
     assert_eq!(cluster.world.read(used), 8000, "nothing has changed");
 }
 
 #[test]
-fn a_plan_without_a_change_says_so_and_a_wrong_one_is_refused_as_the_change_would_be() {
+fn empty_and_invalid_changes() {
     let cluster = borrowed();
     let nothing = cluster.plan(&Change::from([(role("a"), Some(RolePatch::default()))]));
     assert!(
-        nothing.edits.is_empty() && nothing.leaves.is_empty(),
+        nothing.edits.is_empty() && nothing.victims.is_empty(),
         "{nothing:?}"
     );
 
@@ -185,28 +185,28 @@ fn a_plan_without_a_change_says_so_and_a_wrong_one_is_refused_as_the_change_woul
 }
 
 #[test]
-fn a_lower_limit_takes_back_what_is_above_it_after_its_delay() {
+fn lowered_limit_preempts_after_delay() {
     let mut cluster = borrowed();
     let patch = RolePatch {
         limit: [(Kind::Cpu, Some(6000))].into(),
         ..RolePatch::default()
     };
     let change: Change = [(role("a"), Some(patch))].into();
-    let outlook = cluster.plan(&change);
-    assert_eq!(outlook.leaves.len(), 2, "{outlook:?}");
+    let forecast = cluster.plan(&change);
+    assert_eq!(forecast.victims.len(), 2, "{forecast:?}");
 
     cluster.set(change);
     cluster.seconds(110);
-    assert_eq!(cluster.ended, leaves(&outlook));
+    assert_eq!(cluster.ended, victims(&forecast));
 }
 
 /// With or without the change, fairness evens things out later.
 #[test]
-fn what_fairness_takes_is_no_part_of_a_plan() {
+fn plan_excludes_fair_share() {
     let mut cluster = Cluster::new(&[8]);
-    cluster.wants("a", 1000, 8);
+    cluster.add_claim("a", 1000, 8);
     cluster.seconds(5);
-    cluster.wants("b", 1000, 3);
+    cluster.add_claim("b", 1000, 3);
     cluster.seconds(1);
 
     let weight = RolePatch {
@@ -214,16 +214,16 @@ fn what_fairness_takes_is_no_part_of_a_plan() {
         ..RolePatch::default()
     };
     let heavier = cluster.plan(&[(role("b"), Some(weight))].into());
-    assert!(heavier.leaves.is_empty(), "{heavier:?}");
-    assert_eq!(cluster.plan(&guarantees("b", 3000)).leaves.len(), 3);
+    assert!(heavier.victims.is_empty(), "{heavier:?}");
+    assert_eq!(cluster.plan(&guarantees("b", 3000)).victims.len(), 3);
 
     cluster.seconds(120);
     assert!(!cluster.ended.is_empty(), "fairness has taken something");
 }
 
-fn leaves(outlook: &QuotaForecast) -> BTreeSet<(FrameworkId, RunId)> {
-    let leaves = outlook.leaves.iter();
-    leaves.map(|it| (it.framework, it.run.clone())).collect()
+fn victims(forecast: &QuotaForecast) -> BTreeSet<(FrameworkId, RunId)> {
+    let victims = forecast.victims.iter();
+    victims.map(|it| (it.framework, it.run.clone())).collect()
 }
 
 /// Roles, claims and a change out of a seed; the cluster is at rest before the change.
@@ -245,24 +245,23 @@ pub(super) fn random_cluster(rng: &mut Rng) -> (Cluster, Change) {
     cluster.set(without_fairness(&ROLES));
     cluster.set(own(rng));
     for at in 0..3 {
-        // In another order each time: who is first borrows.
+        // Vary the order, since the first role borrows.
         let name = ["a", "b", "c/x"][(rng.index(3) + at) % 3];
-        let known = cluster.frameworks.iter().any(|(it, _)| it.name == name);
-        let name = if known { "c" } else { name };
+        let exists = cluster.frameworks.iter().any(|(it, _)| it.name == name);
+        let name = if exists { "c" } else { name };
         if cluster.frameworks.iter().any(|(it, _)| it.name == name) {
             continue;
         }
         let (milli, count) = (1000 * (1 + rng.below(3)), rng.below(all) + 1);
-        cluster.wants(name, milli, u32::try_from(count).unwrap());
+        cluster.add_claim(name, milli, u32::try_from(count).unwrap());
         cluster.seconds(3);
     }
     cluster.seconds(60);
     (cluster, own(rng))
 }
 
-/// A3: whoever is named has to leave, and nobody else.
 #[test]
-fn whoever_a_plan_names_has_to_leave_and_nobody_else() {
+fn planned_victims_match_actual() {
     let mut with_victims = 0;
     for seed in 1..=40 {
         let mut rng = Rng::new(seed);
@@ -271,13 +270,13 @@ fn whoever_a_plan_names_has_to_leave_and_nobody_else() {
             let runs = state.all_runs().filter(|run| !run.phase.is_terminal());
             runs.map(|run| (run.framework, run.id.clone())).collect()
         });
-        let outlook = cluster.plan(&change);
-        assert!(outlook.is_whole, "seed {seed}");
+        let forecast = cluster.plan(&change);
+        assert!(forecast.is_complete, "seed {seed}");
         cluster.ended.clear();
         cluster.set(change);
         cluster.seconds(150);
         let ended: BTreeSet<_> = cluster.ended.intersection(&before).cloned().collect();
-        assert_eq!(ended, leaves(&outlook), "seed {seed}: {outlook:#?}");
+        assert_eq!(ended, victims(&forecast), "seed {seed}: {forecast:#?}");
         with_victims += usize::from(!ended.is_empty());
     }
     assert!(
@@ -286,14 +285,13 @@ fn whoever_a_plan_names_has_to_leave_and_nobody_else() {
     );
 }
 
-/// Of the shape's CPU only what is asked for is taken.
 #[test]
-fn tasks_of_a_plan_take_what_their_claims_ask_for() {
+fn planned_tasks_use_claimed_resources() {
     let mut cluster = Cluster::new(&[8]);
-    cluster.wants("a", 3000, 1);
+    cluster.add_claim("a", 3000, 1);
     cluster.seconds(2);
-    cluster.wants("b", 2000, 9);
-    let outlook = cluster.plan(&guarantees("b", 1000));
-    let after = &outlook.after[&role("b")][&Kind::Cpu];
+    cluster.add_claim("b", 2000, 9);
+    let forecast = cluster.plan(&guarantees("b", 1000));
+    let after = &forecast.after[&role("b")][&Kind::Cpu];
     assert_eq!(MilliCpu(after.used), MilliCpu(4000));
 }

@@ -22,7 +22,7 @@ fn offer_ports(world: &mut World, agent: &Agent, ports: &str) {
     }]);
 }
 
-fn wanting(role: &str, count: u16, fixed: &str) -> Claim {
+fn port_claim(role: &str, count: u16, fixed: &str) -> Claim {
     let mut claim = claim("c", role, 1000, 1);
     claim.shape = claim.shape.with_ports(count, fixed.parse().unwrap());
     claim
@@ -61,7 +61,7 @@ fn all_taken() -> (World, Agent, Framework) {
 }
 
 #[test]
-fn ports_enter_the_log_only_when_the_level_rises() {
+fn ports_require_feature_level() {
     let mut world = World::unsettled();
     world.master.level = PORTS_LEVEL - 1;
     world.pass(3000);
@@ -77,7 +77,7 @@ fn ports_enter_the_log_only_when_the_level_rises() {
     );
     let demand = FrameworkAction::UpdateDemand {
         version: 1,
-        upsert: vec![wanting("a", 1, "")],
+        upsert: vec![port_claim("a", 1, "")],
         remove: Vec::new(),
     };
     assert_eq!(
@@ -91,13 +91,13 @@ fn ports_enter_the_log_only_when_the_level_rises() {
 }
 
 #[test]
-fn a_port_stays_with_its_task_while_the_range_changes() {
+fn task_keeps_port_across_range_change() {
     let (mut world, mut agent, mut holder) = all_taken();
     for range in ["90", "80-82"] {
         offer_ports(&mut world, &agent, range);
         assert_ne!(grant(&mut world, &mut holder, "again", "81"), Code::Ok);
     }
-    world.demand(&mut holder, vec![wanting("a", 1, "")]);
+    world.demand(&mut holder, vec![port_claim("a", 1, "")]);
     world.pass_alive(2000, &mut [&mut agent]);
     assert_eq!(holder.offers(), []);
     world.report(&agent, holder.id, "81", TaskPhase::Finished);
@@ -108,7 +108,7 @@ fn a_port_stays_with_its_task_while_the_range_changes() {
 }
 
 #[test]
-fn only_a_task_that_frees_a_needed_port_is_preempted() {
+fn only_port_holder_is_preempted() {
     for (range, count, fixed, expected) in [
         ("80-82", 0, "81", vec!["81"]),
         ("80-82", 0, "90", vec![]),
@@ -125,7 +125,7 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
             },
         );
         let mut owner = world.framework("owner", &["b"]);
-        world.demand(&mut owner, vec![wanting("b", count, fixed)]);
+        world.demand(&mut owner, vec![port_claim("b", count, fixed)]);
         world.pass_alive(3000, &mut [&mut agent]);
         let victims: Vec<String> = world.read(|state| {
             let victims = state.open_tickets().flat_map(|ticket| ticket.live());
@@ -136,7 +136,7 @@ fn only_a_task_that_frees_a_needed_port_is_preempted() {
 }
 
 #[test]
-fn a_refused_accept_keeps_the_ticket() {
+fn refused_accept_keeps_ticket() {
     let (mut world, mut agent, holder) = all_taken();
     let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
     world.change_role(
@@ -147,7 +147,7 @@ fn a_refused_accept_keeps_the_ticket() {
         },
     );
     let mut owner = world.framework("owner", &["b"]);
-    world.demand(&mut owner, vec![wanting("b", 0, "81")]);
+    world.demand(&mut owner, vec![port_claim("b", 0, "81")]);
     world.pass_alive(3000, &mut [&mut agent]);
     world.report(&agent, holder.id, "81", TaskPhase::Finished);
     world.pass(100);
@@ -166,8 +166,8 @@ fn a_refused_accept_keeps_the_ticket() {
 }
 
 #[test]
-fn waiting_for_the_port_of_a_service_reserves_no_cpu() {
-    for (mut blocked, offers) in [(claim("c", "a", 2000, 1), 0), (wanting("a", 0, "81"), 1)] {
+fn waiting_for_service_port_reserves_nothing() {
+    for (mut blocked, offers) in [(claim("c", "a", 2000, 1), 0), (port_claim("a", 0, "81"), 1)] {
         let (mut world, mut agent, mut holder) = all_taken();
         blocked.terms = ClaimTerms {
             reserve_after: Some(Span::ZERO),

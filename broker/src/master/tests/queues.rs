@@ -7,9 +7,8 @@ use mete_state::State;
 use super::quota::cores;
 use super::world::*;
 
-/// Case G1.
 #[test]
-fn a_claim_that_no_eviction_can_serve_stops_nobody_and_writes_nothing() {
+fn unservable_claim_blocks_and_logs_nothing() {
     let mut world = World::new();
     let [mut one, mut two] = ["n1", "n2"].map(|name| world.agent(name, 4000));
     for name in ["a", "b"] {
@@ -21,32 +20,32 @@ fn a_claim_that_no_eviction_can_serve_stops_nobody_and_writes_nothing() {
         world.change_role(name, patch);
     }
     let (mut owner, mut other) = (world.framework("f", &["a"]), world.framework("g", &["b"]));
-    let mut place = |world: &mut World, name: &str, node: &str| {
+    let mut launch_on = |world: &mut World, name: &str, node: &str| {
         let mut terms = ClaimTerms::default();
         terms.constraints.add(&format!("node={node}")).unwrap();
-        let mut wanted = claim(name, "b", 1000, 1);
-        wanted.terms = terms.into();
-        world.demand(&mut other, vec![wanted]);
+        let mut demand = claim(name, "b", 1000, 1);
+        demand.terms = terms.into();
+        world.demand(&mut other, vec![demand]);
         world.pass(100);
         assert_eq!(world.take(&mut other, name), 1, "{name}");
     };
     // The owner needs a whole node, and each has a task that is within its role's guarantee.
-    place(&mut world, "first", "n1");
-    place(&mut world, "second", "n2");
+    launch_on(&mut world, "first", "n1");
+    launch_on(&mut world, "second", "n2");
     world.demand(&mut owner, vec![claim("whole", "a", 4000, 1)]);
     for (name, node) in [("third", "n1"), ("fourth", "n2")] {
         let before = world.read(State::revision);
         world.pass_alive(15_000, &mut [&mut one, &mut two]);
         assert_eq!(world.read(State::revision), before);
-        place(&mut world, name, node);
+        launch_on(&mut world, name, node);
     }
     assert!(owner.offers().is_empty());
     assert_eq!(world.used("b"), 4);
 }
 
-/// Case G5.
+/// Each claim's constraints exclude most kinds of nodes.
 #[test]
-fn claims_that_pass_over_most_kinds_of_nodes_are_all_served_in_turn() {
+fn constrained_claims_are_all_served() {
     let mut world = World::new();
     let mut agents = ["spot", "wanted", "old"].map(|kind| {
         world.labels.insert("kind".to_owned(), kind.to_owned());
@@ -57,9 +56,9 @@ fn claims_that_pass_over_most_kinds_of_nodes_are_all_served_in_turn() {
     let claims = names.map(|name| {
         let mut terms = ClaimTerms::default();
         terms.constraints.add("kind=wanted").unwrap();
-        let mut wanted = claim(name, "a", 1000, 1);
-        wanted.terms = terms.into();
-        wanted
+        let mut demand = claim(name, "a", 1000, 1);
+        demand.terms = terms.into();
+        demand
     });
     world.demand(&mut framework, claims.to_vec());
     for name in names {

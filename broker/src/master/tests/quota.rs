@@ -20,21 +20,21 @@ impl World {
         self.master.read_state(used) / 1000
     }
 
-    /// Accepts all that is offered, a task of one core for each slot; gives their number.
+    /// Accepts all that is offered, a task of one core for each slot; returns their number.
     pub(super) fn take(&mut self, framework: &mut Framework, of_claim: &str) -> usize {
-        let mut taken = 0;
+        let mut count = 0;
         for (id, offer) in framework.offers() {
             let names =
                 (0..offer.slots).map(|slot| format!("{of_claim}-{}-{}-{slot}", id.term, id.number));
             let launches = names.map(|name| launch(&name, of_claim, 1000)).collect();
             let verdicts = self.accept(framework, &[id], launches);
             assert!(verdicts.iter().all(|it| it.grant.is_some()), "{verdicts:?}");
-            taken += verdicts.len();
+            count += verdicts.len();
         }
-        taken
+        count
     }
 
-    /// What the agent of a node still holds when it comes back.
+    /// The runs that a node's agent reports when it reconnects.
     pub(super) fn held_by(&self, node: &str) -> Vec<HeldRun> {
         self.master.read_state(|state| {
             let agent = state.agents().find(|agent| agent.node_name == node);
@@ -51,7 +51,7 @@ impl World {
 }
 
 #[test]
-fn what_waits_is_as_urgent_as_its_role_may_be_now() {
+fn current_max_band_caps_waiting_claims() {
     let mut world = World::new();
     let mut framework = world.framework("f", &["a"]);
     world.demand(&mut framework, vec![claim("c", "a", 1000, 1)]);

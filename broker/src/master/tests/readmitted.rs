@@ -8,16 +8,16 @@ use super::pair::{Pair, Stream, at};
 use super::world::*;
 
 #[test]
-fn one_that_comes_back_before_its_loss_is_committed_is_admitted_again() {
+fn return_before_loss_commits_readmits() {
     let mut pair = Pair::new();
     pair.take(Stream::new(1).hello(), at(0));
     pair.commit(at(0));
     assert_eq!(pair.condition(), AgentCondition::Ready);
 
-    // Silent for too long; its new stream comes, and is welcomed, before that is applied.
+    // It times out. Its new stream is welcomed before the loss applies.
     pair.pass(at(16_000));
     pair.take(Stream::new(2).hello(), at(16_010));
-    // One poll was on its way when it came.
+    // A confirmation round was in flight when it registered.
     pair.confirm(at(16_012));
     pair.confirm(at(16_015));
     let commands = pair.commit(at(16_020));
@@ -32,7 +32,7 @@ fn one_that_comes_back_before_its_loss_is_committed_is_admitted_again() {
 }
 
 #[test]
-fn one_that_is_welcomed_after_its_loss_was_committed_is_admitted_again() {
+fn welcome_after_loss_commits_readmits() {
     let mut pair = Pair::new();
     pair.take(Stream::new(1).hello(), at(0));
     pair.commit(at(0));
@@ -41,7 +41,7 @@ fn one_that_is_welcomed_after_its_loss_was_committed_is_admitted_again() {
     pair.commit(at(16_020));
     assert_eq!(pair.condition(), AgentCondition::Unreachable);
 
-    // One poll was on its way when it came.
+    // A confirmation round was in flight when it registered.
     pair.confirm(at(16_025));
     pair.confirm(at(16_027));
     pair.commit(at(16_030));
@@ -49,7 +49,7 @@ fn one_that_is_welcomed_after_its_loss_was_committed_is_admitted_again() {
 }
 
 #[test]
-fn one_that_was_removed_while_it_lived_comes_as_a_new_one_and_ends_what_it_still_runs() {
+fn removed_agent_rejoins_without_its_runs() {
     let mut world = World::new();
     let (agent, framework) = world.running();
     let the_only = |world: &World| {
@@ -65,11 +65,11 @@ fn one_that_was_removed_while_it_lived_comes_as_a_new_one_and_ends_what_it_still
     world.operate(remove).unwrap();
 
     let held = vec![held_run(&framework, "t")];
-    let again = world.agent_back(agent, 8000, held);
+    let reconnected = world.reconnect_agent(agent, 8000, held);
 
-    let heard = again.hears();
-    let Some(Message::Welcome(welcome)) = heard.first() else {
-        panic!("{heard:?}");
+    let messages = reconnected.receive();
+    let Some(Message::Welcome(welcome)) = messages.first() else {
+        panic!("{messages:?}");
     };
     assert_ne!(welcome.agent_id, before.to_string());
     assert_eq!(welcome.discard.len(), 1, "{welcome:?}");

@@ -16,7 +16,7 @@ struct Shared {
     owner: Framework,
 }
 
-fn own(world: &mut World, name: &str, milli: u64) {
+fn guarantee(world: &mut World, name: &str, milli: u64) {
     let patch = RolePatch {
         guarantee: cores(milli),
         grace: Some(Span::seconds(30)),
@@ -29,8 +29,8 @@ fn own(world: &mut World, name: &str, milli: u64) {
 fn lent() -> Shared {
     let mut world = World::new();
     let agent = world.agent("n1", 20_000);
-    own(&mut world, "a", 10_000);
-    own(&mut world, "b", 10_000);
+    guarantee(&mut world, "a", 10_000);
+    guarantee(&mut world, "b", 10_000);
     let borrower = world.framework("borrower", &["a"]);
     let owner = world.framework("owner", &["b"]);
     let mut shared = Shared {
@@ -72,8 +72,8 @@ impl Shared {
         self.world.read(all)
     }
 
-    /// The agent ends what it was told to end; gives how many.
-    fn end_what_is_killed(&mut self) -> usize {
+    /// Ends the tasks that the master has killed, and returns their number.
+    fn end_killed_tasks(&mut self) -> usize {
         let killed = self.world.read(|state| {
             let runs = state.runs(self.borrower.id);
             let killed = runs.filter(|run| run.kill.is_some() && !run.phase.is_terminal());
@@ -89,9 +89,9 @@ impl Shared {
     }
 }
 
-/// W3b, a tenth of it: 5 from what is idle at once, exactly 3 taken back, then still.
+/// Five tasks start on idle cores at once, exactly three are preempted, and the cluster settles.
 #[test]
-fn an_owner_gets_what_is_idle_at_once_and_the_rest_in_his_grace() {
+fn owner_gets_idle_then_preempted_cores() {
     let mut shared = lent();
     shared.claim("back", 8);
     let mut at_once = 0;
@@ -105,9 +105,9 @@ fn an_owner_gets_what_is_idle_at_once_and_the_rest_in_his_grace() {
     assert_eq!(tickets[0].live().count(), 3);
     assert_eq!(tickets[0].phase, TicketPhase::Notified);
     shared.pass(20_000);
-    assert_eq!(shared.end_what_is_killed(), 0, "the grace has not passed");
+    assert_eq!(shared.end_killed_tasks(), 0, "the grace has not passed");
     shared.pass(10_000);
-    assert_eq!(shared.end_what_is_killed(), 3);
+    assert_eq!(shared.end_killed_tasks(), 3);
     shared.pass(1000);
     assert_eq!(shared.world.take(&mut shared.owner, "back"), 3);
     shared.pass(60_000);
@@ -118,9 +118,8 @@ fn an_owner_gets_what_is_idle_at_once_and_the_rest_in_his_grace() {
     assert_eq!(tickets[0].reclaimed(), 3);
 }
 
-/// W29: an owner who changes his mind costs nobody anything.
 #[test]
-fn a_claim_that_leaves_within_the_grace_ends_nothing() {
+fn withdrawal_within_grace_kills_nothing() {
     let mut shared = lent();
     shared.claim("back", 8);
     shared.world.take(&mut shared.owner, "back");
@@ -134,7 +133,7 @@ fn a_claim_that_leaves_within_the_grace_ends_nothing() {
     };
     shared.world.call(&mut shared.owner, withdrawn).unwrap();
     shared.pass(60_000);
-    assert_eq!(shared.end_what_is_killed(), 0);
+    assert_eq!(shared.end_killed_tasks(), 0);
     let tickets = shared.tickets();
     assert_eq!(tickets[0].phase, TicketPhase::Cancelled);
     let spared = |ticket: &Ticket| ticket.victims().all(|(_, it)| it.end == VictimEnd::Spared);
@@ -142,10 +141,9 @@ fn a_claim_that_leaves_within_the_grace_ends_nothing() {
     assert_eq!(shared.running("a"), 15);
 }
 
-/// What was set aside and is not wanted goes back to everybody, and its claim is not believed again
-/// at once.
+/// The earmark is released to all roles, and its claim gets no new ticket for a while.
 #[test]
-fn what_an_owner_does_not_take_goes_back() {
+fn unused_earmark_is_released() {
     let mut shared = lent();
     shared.claim("back", 8);
     for _ in 0..3 {
@@ -153,7 +151,7 @@ fn what_an_owner_does_not_take_goes_back() {
         shared.pass(1000);
     }
     shared.pass(30_000);
-    assert_eq!(shared.end_what_is_killed(), 3);
+    assert_eq!(shared.end_killed_tasks(), 3);
     shared.pass(25_000);
     assert_eq!(shared.tickets()[0].phase, TicketPhase::Earmarked);
     shared.pass(10_000);
@@ -162,9 +160,9 @@ fn what_an_owner_does_not_take_goes_back() {
     assert_eq!(tickets[0].phase, TicketPhase::Expired);
 }
 
-/// A leader that dies in the middle changes nothing about the deadline, and nothing ends twice.
+/// Also checks that no task is killed twice.
 #[test]
-fn a_new_leader_keeps_the_deadline() {
+fn deadline_survives_failover() {
     let mut shared = lent();
     shared.claim("back", 8);
     shared.world.take(&mut shared.owner, "back");
@@ -180,7 +178,7 @@ fn a_new_leader_keeps_the_deadline() {
     let mut world = world.restart();
     drop((borrower, owner));
     let held = world.held_by("n1");
-    let agent = world.agent_back(agent, 20_000, held);
+    let agent = world.reconnect_agent(agent, 20_000, held);
     let mut shared = Shared {
         borrower: world.framework("borrower", &["a"]),
         owner: world.framework("owner", &["b"]),
@@ -188,17 +186,17 @@ fn a_new_leader_keeps_the_deadline() {
         world,
     };
     shared.pass(20_000);
-    assert_eq!(shared.end_what_is_killed(), 0);
+    assert_eq!(shared.end_killed_tasks(), 0);
     assert_eq!(shared.tickets()[0].deadline, before[0].deadline);
     shared.pass(15_000);
-    assert_eq!(shared.end_what_is_killed(), 3, "{:?}", shared.tickets());
+    assert_eq!(shared.end_killed_tasks(), 3, "{:?}", shared.tickets());
 }
 
 #[test]
-fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
+fn stopping_child_tasks_are_not_counted_as_gained() {
     let mut world = World::new();
-    own(&mut world, "a", 6000);
-    own(&mut world, "b", 4000);
+    guarantee(&mut world, "a", 6000);
+    guarantee(&mut world, "b", 4000);
     world.set_role("b/x");
     let mut below = world.framework("below", &["b/x"]);
     let mut borrower = world.framework("borrower", &["a"]);
@@ -220,7 +218,7 @@ fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
     }
     assert_eq!((world.used("a"), world.used("b/x")), (10, 2));
 
-    // What is below ends slowly; the role itself asks for more than small nodes have.
+    // The child's tasks stop slowly, and the parent's claim is too large for the small nodes.
     let runs = |state: &mete_state::State| {
         let runs = state.runs(below.id).map(|run| run.id.clone());
         runs.collect()
@@ -233,7 +231,7 @@ fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
     world.call(&mut below, kill).unwrap();
     world.demand(&mut owner, vec![claim("back", "b", 2000, 1)]);
     pass(&mut world, &mut agents, 2000);
-    // New ones begin below, on small nodes that have just come.
+    // New tasks of the child start on small nodes that have just joined.
     agents.extend(["n4", "n5"].map(|name| world.agent(name, 1000)));
     world.demand(&mut below, vec![claim("second", "b/x", 1000, 2)]);
     world.take(&mut below, "second");
@@ -250,10 +248,10 @@ fn what_leaves_below_a_role_is_not_what_it_has_found_elsewhere() {
 }
 
 #[test]
-fn who_has_all_that_he_owns_is_told_that_and_not_what_was_in_the_way_before() {
+fn reason_updates_once_guarantee_is_met() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 10_000);
-    own(&mut world, "b", 6000);
+    guarantee(&mut world, "b", 6000);
     world.set_role("a");
     let mut borrower = world.framework("borrower", &["a"]);
     let mut owner = world.framework("owner", &["b"]);
@@ -271,25 +269,25 @@ fn who_has_all_that_he_owns_is_told_that_and_not_what_was_in_the_way_before() {
     };
     for _ in 0..45 {
         shared.pass(1000);
-        shared.end_what_is_killed();
+        shared.end_killed_tasks();
         shared.world.take(&mut shared.owner, "back");
     }
     assert_eq!((shared.running("a"), shared.running("b")), (4, 6));
 
     let leader = shared.world.leader();
-    let back = mete_model::ClaimId::new("back").unwrap();
-    let reason = leader.reasons().get(shared.owner.id, &back);
+    let claim_id = mete_model::ClaimId::new("back").unwrap();
+    let reason = leader.reasons().get(shared.owner.id, &claim_id);
     assert_eq!(reason.unwrap().reason, Code::FairWait);
 }
 
-/// He may never take it, and then he would be left without.
+/// The role may never accept the offer, and would then fall below its guarantee.
 #[test]
-fn who_is_offered_more_does_not_have_to_give_what_he_owns() {
+fn offer_does_not_expose_guaranteed_tasks() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 10_000);
-    own(&mut world, "a", 7000);
-    own(&mut world, "b", 1000);
-    own(&mut world, "c", 2000);
+    guarantee(&mut world, "a", 7000);
+    guarantee(&mut world, "b", 1000);
+    guarantee(&mut world, "c", 2000);
     let strict = RolePatch {
         strict_owner: Some(true),
         ..RolePatch::default()
@@ -317,9 +315,8 @@ fn who_is_offered_more_does_not_have_to_give_what_he_owns() {
     assert_eq!(tickets, []);
 }
 
-/// Case B15 of nodes.
 #[test]
-fn an_urgent_claim_on_a_full_agent_has_room_made_once() {
+fn urgent_claim_preempts_once() {
     let mut shared = lent();
     let patch = RolePatch {
         max_band: Some(Band::Production),
@@ -340,12 +337,12 @@ fn an_urgent_claim_on_a_full_agent_has_room_made_once() {
     }
     .into();
     shared.world.demand(&mut shared.borrower, vec![urgent]);
-    let (mut ended, mut begun) = (0, 0);
+    let (mut ended, mut started) = (0, 0);
     for _ in 0..120 {
         shared.pass(1000);
-        ended += shared.end_what_is_killed();
-        begun += shared.world.take(&mut shared.borrower, "urgent");
+        ended += shared.end_killed_tasks();
+        started += shared.world.take(&mut shared.borrower, "urgent");
     }
-    assert_eq!((ended, begun), (2, 2), "{:?}", shared.tickets());
+    assert_eq!((ended, started), (2, 2), "{:?}", shared.tickets());
     assert_eq!((shared.running("a"), shared.running("b")), (15, 5));
 }

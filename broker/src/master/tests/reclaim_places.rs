@@ -21,15 +21,17 @@ pub(super) fn own_half(world: &mut World, milli: u64) {
 }
 
 fn labelled(world: &mut World, name: &str, milli: u64, labels: &[(&str, &str)]) -> Agent {
-    let own = |text: &&str| (*text).to_owned();
-    let labels = labels.iter().map(|(key, value)| (own(key), own(value)));
+    let to_owned = |text: &&str| (*text).to_owned();
+    let labels = labels
+        .iter()
+        .map(|(key, value)| (to_owned(key), to_owned(value)));
     world.labels = labels.collect();
     let agent = world.agent(name, milli);
     world.labels = BTreeMap::new();
     agent
 }
 
-/// Takes all that role a is offered for so many tasks, until it runs them.
+/// Accepts role a's offers until it runs this number of tasks.
 pub(super) fn borrow(world: &mut World, framework: &mut Framework, tasks: u32) {
     world.demand(framework, vec![claim("many", "a", 1000, tasks)]);
     while world.take(framework, "many") > 0 {
@@ -43,19 +45,19 @@ pub(super) fn tickets(world: &World) -> Vec<Ticket> {
     world.read(open)
 }
 
-/// Nodes on which runs are to make room.
-fn asked(world: &World) -> BTreeSet<String> {
+/// The nodes that have victims.
+fn victim_nodes(world: &World) -> BTreeSet<String> {
     let tickets = tickets(world);
     world.read(|state| {
         let places = tickets.iter().flat_map(|ticket| &ticket.places);
-        let asked = places.filter(|place| !place.victims.is_empty());
-        let agents = asked.filter_map(|place| state.agent(place.agent));
+        let victim_nodes = places.filter(|place| !place.victims.is_empty());
+        let agents = victim_nodes.filter_map(|place| state.agent(place.agent));
         agents.map(|agent| agent.node_name.clone()).collect()
     })
 }
 
 #[test]
-fn an_idle_node_whose_taint_keeps_the_owner_out_is_no_room_for_him() {
+fn tainted_idle_node_does_not_count() {
     let mut world = World::new();
     let mut agents = [
         labelled(&mut world, "n1", 4000, &[]),
@@ -68,11 +70,11 @@ fn an_idle_node_whose_taint_keeps_the_owner_out_is_no_room_for_him() {
     world.demand(&mut owner, vec![claim("back", "b", 1000, 2)]);
     let [first, second] = &mut agents;
     world.pass_alive(3000, &mut [first, second]);
-    assert_eq!(asked(&world), ["n1".to_owned()].into());
+    assert_eq!(victim_nodes(&world), ["n1".to_owned()].into());
 }
 
 #[test]
-fn units_leave_only_nodes_that_the_claim_may_use() {
+fn preempts_only_on_eligible_nodes() {
     let mut world = World::new();
     let mut agents = [
         labelled(&mut world, "n1", 4000, &[("zone", "a")]),
@@ -82,27 +84,26 @@ fn units_leave_only_nodes_that_the_claim_may_use() {
     borrow(&mut world, &mut borrower, 8);
     own_half(&mut world, 2000);
     let mut owner = world.framework("owner", &["b"]);
-    let mut wanted = claim("back", "b", 1000, 2);
-    let mut terms = (*wanted.terms).clone();
+    let mut demand = claim("back", "b", 1000, 2);
+    let mut terms = (*demand.terms).clone();
     terms.constraints.nodes = vec!["zone=b".parse().unwrap()];
-    wanted.terms = terms.into();
-    world.demand(&mut owner, vec![wanted]);
+    demand.terms = terms.into();
+    world.demand(&mut owner, vec![demand]);
     let [first, second] = &mut agents;
     world.pass_alive(3000, &mut [first, second]);
-    assert_eq!(asked(&world), ["n2".to_owned()].into());
+    assert_eq!(victim_nodes(&world), ["n2".to_owned()].into());
 }
 
-/// What one task of the owner gains is less than the little that the gang owns; all of them gain
-/// more.
+/// One task of the owner gains less than the gang's small guarantee, but all of them gain more.
 #[test]
-fn a_large_gang_that_owns_a_little_does_not_keep_what_it_has_borrowed() {
+fn small_guarantee_does_not_protect_large_gang() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 16_000);
-    let little = RolePatch {
+    let small_guarantee = RolePatch {
         guarantee: cores(4000),
         ..RolePatch::default()
     };
-    world.change_role("a", little);
+    world.change_role("a", small_guarantee);
     let mut hog = world.framework("hog", &["a"]);
     let gang = gang_claim("gang", "a", 16);
     world.demand(&mut hog, vec![gang]);
@@ -116,9 +117,8 @@ fn a_large_gang_that_owns_a_little_does_not_keep_what_it_has_borrowed() {
     assert_eq!((tickets[0].slots(), tickets[0].live().count()), (12, 16));
 }
 
-/// A gang that has run before is as much a gang as one that starts for the first time.
 #[test]
-fn a_gang_that_starts_anew_gets_room_for_all_its_members_or_none() {
+fn restarted_gang_preempts_for_all_members() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     own_half(&mut world, 4000);
@@ -144,9 +144,9 @@ fn a_gang_that_starts_anew_gets_room_for_all_its_members_or_none() {
     assert_eq!((tickets[0].slots(), tickets[0].live().count()), (4, 3));
 }
 
-/// Somebody else's ticket must not get it meanwhile.
+/// Another claim's ticket must not take these resources meanwhile.
 #[test]
-fn what_is_ending_anyway_is_kept_for_a_gang_of_its_owner() {
+fn stopping_tasks_are_earmarked_for_gang() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut borrower = world.framework("borrower", &["a"]);
@@ -170,6 +170,6 @@ fn what_is_ending_anyway_is_kept_for_a_gang_of_its_owner() {
     world.pass_alive(3000, &mut [&mut agent]);
     let tickets = tickets(&world);
     assert_eq!(tickets.len(), 1, "{tickets:?}");
-    let named: BTreeSet<_> = tickets[0].live().map(|(_, it)| it.run.clone()).collect();
-    assert_eq!(named, ending.into_iter().collect());
+    let victims: BTreeSet<_> = tickets[0].live().map(|(_, it)| it.run.clone()).collect();
+    assert_eq!(victims, ending.into_iter().collect());
 }

@@ -9,8 +9,8 @@ use mete_proto::framework::v1::{self as wire, event};
 use super::world::*;
 use crate::request::AcceptLaunch;
 
-/// One that may be replaced when its agent has been unreachable for a minute.
-fn patient(name: &str) -> AcceptLaunch {
+/// A task that may be replaced once its agent has been unreachable for a minute.
+fn replaceable_task(name: &str) -> AcceptLaunch {
     with_policy(
         name,
         Partition {
@@ -28,20 +28,20 @@ fn with_policy(name: &str, partition: Partition) -> AcceptLaunch {
 
 /// A run "t" on "n1", running and acknowledged, that may be replaced.
 fn running(world: &mut World) -> (Agent, Framework) {
-    world.running_as(patient("t"))
+    world.running_as(replaceable_task("t"))
 }
 
-/// Tasks that are told to be replaceable.
-fn told(events: &[wire::Event]) -> Vec<String> {
+/// The tasks that these events report as replaceable.
+fn replaceable(events: &[wire::Event]) -> Vec<String> {
     let runs = events.iter().filter_map(|event| match &event.event {
-        Some(event::Event::RunsReplaceable(told)) => Some(&told.runs),
+        Some(event::Event::RunsReplaceable(replaceable)) => Some(&replaceable.runs),
         _ => None,
     });
     runs.flatten().map(|run| run.task.clone()).collect()
 }
 
 /// Tasks that a snapshot shows as replaceable.
-fn shown(events: &[wire::Event]) -> Vec<String> {
+fn replaceable_in_snapshot(events: &[wire::Event]) -> Vec<String> {
     let runs = events.iter().filter_map(|event| match &event.event {
         Some(event::Event::Snapshot(page)) => Some(&page.runs),
         _ => None,
@@ -64,25 +64,29 @@ fn kills(messages: &[Message]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_run_is_marked_in_its_time_told_replaced_and_ended_when_its_agent_is_back() {
+fn replaced_run_is_killed_on_reconnect() {
     let mut world = World::new();
     let (first, mut framework) = running(&mut world);
     let mut second = world.agent("n2", 8000);
 
     world.pass_alive(74_000, &mut [&mut second]);
-    assert_eq!(told(&framework.hears()), Vec::<String>::new(), "too early");
+    assert_eq!(
+        replaceable(&framework.receive()),
+        Vec::<String>::new(),
+        "too early"
+    );
     world.pass_alive(4000, &mut [&mut second]);
-    assert_eq!(told(&framework.hears()), ["t"]);
+    assert_eq!(replaceable(&framework.receive()), ["t"]);
 
     world.demand(&mut framework, vec![claim("c", "a", 1000, 2)]);
     let offers = framework.offers();
-    let mut launch = patient("u");
+    let mut launch = replaceable_task("u");
     launch.replaces = Some(run("t"));
     let verdicts = world.accept(&mut framework, &[offers[0].0], vec![launch]);
     assert_eq!(verdicts[0].code, Code::Ok, "{verdicts:?}");
 
-    let back = world.agent_back(first, 8000, vec![held_run(&framework, "t")]);
-    let kills = kills(&back.hears());
+    let reconnected = world.reconnect_agent(first, 8000, vec![held_run(&framework, "t")]);
+    let kills = kills(&reconnected.receive());
     assert!(!kills.is_empty());
     for kill in kills {
         assert_eq!(kill, ("t".to_owned(), "REPLACED".to_owned()));
@@ -91,7 +95,7 @@ fn a_run_is_marked_in_its_time_told_replaced_and_ended_when_its_agent_is_back() 
 }
 
 #[test]
-fn nothing_is_replaced_while_more_than_a_fifth_of_the_agents_are_unreachable() {
+fn mass_outage_suspends_replacement() {
     let mut world = World::new();
     let (_first, framework) = running(&mut world);
     let second = world.agent("n2", 8000);
@@ -101,16 +105,16 @@ fn nothing_is_replaced_while_more_than_a_fifth_of_the_agents_are_unreachable() {
     let mut alive: Vec<&mut Agent> = others.iter_mut().collect();
 
     world.pass_alive(120_000, &mut alive);
-    assert_eq!(told(&framework.hears()), Vec::<String>::new());
+    assert_eq!(replaceable(&framework.receive()), Vec::<String>::new());
 
-    let mut second = world.agent_back(second, 8000, Vec::new());
+    let mut second = world.reconnect_agent(second, 8000, Vec::new());
     alive.push(&mut second);
     world.pass_alive(3000, &mut alive);
-    assert_eq!(told(&framework.hears()), ["t"]);
+    assert_eq!(replaceable(&framework.receive()), ["t"]);
 }
 
 #[test]
-fn a_new_leader_waits_for_returning_agents_and_shows_what_was_marked() {
+fn failover_delays_marking_and_keeps_marks() {
     let mut world = World::new();
     let (_first, framework) = running(&mut world);
     let incarnation = framework.incarnation;
@@ -120,23 +124,27 @@ fn a_new_leader_waits_for_returning_agents_and_shows_what_was_marked() {
     let mut world = world.restart();
     let framework = world.try_subscribe("f", &["a"], incarnation).unwrap();
     world.pass(14_000);
-    let events = framework.hears();
-    assert_eq!(shown(&events), Vec::<String>::new());
-    assert_eq!(told(&events), Vec::<String>::new(), "it has just begun");
+    let events = framework.receive();
+    assert_eq!(replaceable_in_snapshot(&events), Vec::<String>::new());
+    assert_eq!(
+        replaceable(&events),
+        Vec::<String>::new(),
+        "it has just begun"
+    );
     world.pass(5000);
-    assert_eq!(told(&framework.hears()), ["t"]);
+    assert_eq!(replaceable(&framework.receive()), ["t"]);
 
-    // What is marked is owed to every new stream, also by the next leader.
+    // Every new stream gets the marks, under the next leader too.
     world.close_stream(framework.stream);
-    let again = world.try_subscribe("f", &["a"], incarnation).unwrap();
-    assert_eq!(shown(&again.hears()), ["t"]);
+    let resumed = world.try_subscribe("f", &["a"], incarnation).unwrap();
+    assert_eq!(replaceable_in_snapshot(&resumed.receive()), ["t"]);
     let mut world = world.restart();
-    let again = world.try_subscribe("f", &["a"], incarnation).unwrap();
-    assert_eq!(shown(&again.hears()), ["t"]);
+    let resumed = world.try_subscribe("f", &["a"], incarnation).unwrap();
+    assert_eq!(replaceable_in_snapshot(&resumed.receive()), ["t"]);
 }
 
 /// A run "t" on "n1" that ends itself after a minute out of reach, and may be replaced then.
-fn running_alone(world: &mut World) -> (Agent, Framework) {
+fn running_with_lease(world: &mut World) -> (Agent, Framework) {
     let minute = Some(Span::minutes(1));
     let policy = Partition {
         replace_after: minute,
@@ -147,33 +155,42 @@ fn running_alone(world: &mut World) -> (Agent, Framework) {
 }
 
 #[test]
-fn a_run_that_ends_itself_has_its_time_by_a_clock_that_does_not_jump() {
+fn lease_ignores_wall_clock_jump() {
     let mut world = World::new();
-    let (_first, framework) = running_alone(&mut world);
+    let (_first, framework) = running_with_lease(&mut world);
     let mut second = world.agent("n2", 8000);
     // Unreachable, and then the leader's clock is set an hour ahead.
     world.pass_alive(16_000, &mut [&mut second]);
-    world.ahead += 3_600_000;
+    world.clock_offset += 3_600_000;
 
     world.pass_alive(53_000, &mut [&mut second]);
-    assert_eq!(told(&framework.hears()), Vec::<String>::new(), "too early");
+    assert_eq!(
+        replaceable(&framework.receive()),
+        Vec::<String>::new(),
+        "too early"
+    );
     world.pass_alive(8000, &mut [&mut second]);
-    assert_eq!(told(&framework.hears()), ["t"]);
+    assert_eq!(replaceable(&framework.receive()), ["t"]);
 }
 
 #[test]
-fn a_new_leader_with_another_clock_gives_a_run_that_ends_itself_its_whole_time() {
+fn new_leader_waits_full_lease() {
     let mut world = World::new();
-    let (_first, framework) = running_alone(&mut world);
+    let (_first, framework) = running_with_lease(&mut world);
     let incarnation = framework.incarnation;
     world.pass(16_000);
 
-    world.ahead += 3_600_000;
+    world.clock_offset += 3_600_000;
     let mut world = world.restart();
     let framework = world.try_subscribe("f", &["a"], incarnation).unwrap();
-    // A minute and the grace, from when it began to lead: its agent may have had a word until then.
+    // A minute plus the grace from the start of the term, since the previous leader may have
+    // renewed the lease until then.
     world.pass(69_000);
-    assert_eq!(told(&framework.hears()), Vec::<String>::new(), "too early");
+    assert_eq!(
+        replaceable(&framework.receive()),
+        Vec::<String>::new(),
+        "too early"
+    );
     world.pass(3000);
-    assert_eq!(told(&framework.hears()), ["t"]);
+    assert_eq!(replaceable(&framework.receive()), ["t"]);
 }

@@ -10,7 +10,7 @@ use super::reclaim_places::{borrow, own_half, tickets};
 use super::world::*;
 use crate::request::AcceptLaunch;
 
-/// The set `id` of the claims whose names are the letters of `of`; `min` tasks of so many CPUs.
+/// The set `id` of the claims named by the letters of `of`, with `min` tasks of the given CPU.
 fn set(id: &str, (of, needed): (&str, u32), min: u32, cpus: u64) -> Claim {
     let claims = of
         .chars()
@@ -28,15 +28,14 @@ fn set(id: &str, (of, needed): (&str, u32), min: u32, cpus: u64) -> Claim {
     }
 }
 
-/// Accepts the one bundle that is out, for the claims among `these`; gives a letter for each task,
-/// or the refusal.
-fn take(world: &mut World, framework: &mut Framework, these: &str) -> Result<String, Code> {
+/// Accepts the only outstanding bundle for `claims`. Returns a letter per task, or the refusal.
+fn take(world: &mut World, framework: &mut Framework, claims: &str) -> Result<String, Code> {
     let offers = framework.offers();
     let Some((first, _)) = offers.first() else {
         return Ok(String::new());
     };
     let mut launches = BTreeMap::new();
-    for (id, offer) in offers.iter().filter(|it| these.contains(&it.1.claim)) {
+    for (id, offer) in offers.iter().filter(|it| claims.contains(&it.1.claim)) {
         assert_eq!(offer.bundle, offers[0].1.bundle, "{offers:?}");
         let milli = offer.resources.as_ref().unwrap().cpu_milli / u64::from(offer.slots);
         for slot in 0..offer.slots {
@@ -60,9 +59,9 @@ fn take(world: &mut World, framework: &mut Framework, these: &str) -> Result<Str
     }
 }
 
-/// Case Q95.
+/// One super-gang runs, and the other holds nothing.
 #[test]
-fn of_two_pairs_that_come_interleaved_one_runs_and_the_other_holds_nothing() {
+fn interleaved_super_gangs_do_not_deadlock() {
     let mut world = World::new();
     let agents = ["n1", "n2"].map(|name| world.agent(name, 3000));
     let mut framework = world.framework("f", &["b"]);
@@ -71,11 +70,11 @@ fn of_two_pairs_that_come_interleaved_one_runs_and_the_other_holds_nothing() {
         world.pass(100);
         assert!(framework.offers().is_empty());
     }
-    let known = world
+    let record = world
         .leader()
         .reasons()
         .get(framework.id, &"a".parse().unwrap());
-    let short = known.unwrap().short.clone().unwrap();
+    let short = record.unwrap().short.clone().unwrap();
     assert_eq!((&*short.kind, short.want, short.have), ("sets", 2, 1));
     world.demand(&mut framework, vec![set("b", ("ab", 2), 2, 1)]);
     world.demand(&mut framework, vec![set("d", ("cd", 2), 2, 1)]);
@@ -96,9 +95,8 @@ fn of_two_pairs_that_come_interleaved_one_runs_and_the_other_holds_nothing() {
     assert_eq!(take(&mut world, &mut framework, "abcd").unwrap(), "cdd");
 }
 
-/// Case Q103.
 #[test]
-fn a_set_that_cannot_form_does_not_block_the_one_that_is_enough() {
+fn infeasible_optional_set_does_not_block() {
     let mut world = World::new();
     let _agent = world.agent("n1", 2000);
     let mut framework = world.framework("f", &["b"]);
@@ -112,7 +110,7 @@ fn a_set_that_cannot_form_does_not_block_the_one_that_is_enough() {
 }
 
 #[test]
-fn sets_that_fit_only_one_by_one_keep_no_room() {
+fn jointly_infeasible_sets_reserve_nothing() {
     let mut world = World::new();
     let _agent = world.agent("n1", 4000);
     let mut framework = world.framework("f", &["b"]);
@@ -125,7 +123,7 @@ fn sets_that_fit_only_one_by_one_keep_no_room() {
 }
 
 #[test]
-fn room_is_kept_for_all_sets_while_small_tasks_wait() {
+fn reservation_covers_all_sets() {
     let mut world = World::new();
     let agent = world.agent("n1", 4000);
     let mut other = world.framework("other", &["a"]);
@@ -144,7 +142,7 @@ fn room_is_kept_for_all_sets_while_small_tasks_wait() {
 }
 
 #[test]
-fn an_owner_gets_room_for_all_sets_whether_idle_or_lent_and_for_no_part_of_them() {
+fn owner_preempts_for_all_sets_or_none() {
     for borrowed in [6, 8] {
         let mut world = World::new();
         let mut agent = world.agent("n1", 8000);
@@ -159,10 +157,10 @@ fn an_owner_gets_room_for_all_sets_whether_idle_or_lent_and_for_no_part_of_them(
         world.pass_alive(3000, &mut [&mut agent]);
         let open = tickets(&world);
         assert_eq!(open.len(), 2, "{open:?}");
-        // Another leader goes on with them.
+        // The next leader continues the tickets.
         let held = world.held_by("n1");
         let mut world = world.restart();
-        let mut agent = world.agent_back(agent, 8000, held);
+        let mut agent = world.reconnect_agent(agent, 8000, held);
         let mut owner = world.framework("owner", &["b"]);
         for (_, victim) in open.iter().flat_map(|ticket| ticket.live()) {
             assert!(owner.offers().is_empty());
@@ -180,7 +178,7 @@ fn an_owner_gets_room_for_all_sets_whether_idle_or_lent_and_for_no_part_of_them(
 }
 
 #[test]
-fn what_a_set_wants_above_its_minimum_waits_for_the_bundle_to_be_accepted() {
+fn elastic_tasks_wait_for_bundle() {
     let mut world = World::new();
     let _agent = world.agent("n1", 64_000);
     let mut framework = world.framework("f", &["b"]);
@@ -195,7 +193,7 @@ fn what_a_set_wants_above_its_minimum_waits_for_the_bundle_to_be_accepted() {
 }
 
 #[test]
-fn sets_that_pass_their_limit_together_keep_no_room() {
+fn sets_above_limit_reserve_nothing() {
     let mut world = World::new();
     let _agent = world.agent("n1", 8000);
     let limit = RolePatch {
@@ -213,7 +211,7 @@ fn sets_that_pass_their_limit_together_keep_no_room() {
 }
 
 #[test]
-fn nobody_leaves_for_a_set_whose_partner_is_gone() {
+fn orphaned_set_preempts_nothing() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut borrower = world.framework("borrower", &["a"]);
@@ -227,7 +225,7 @@ fn nobody_leaves_for_a_set_whose_partner_is_gone() {
     world.demand(&mut owner, vec![set("a", ("ac", 2), 1, 2)]);
     world.pass_alive(3000, &mut [&mut agent]);
     assert_eq!(tickets(&world), []);
-    // Nor does it stand in the way of another claim.
+    // It does not block another claim either.
     world.demand(&mut owner, vec![claim("d", "b", 4000, 1)]);
     world.pass_alive(3000, &mut [&mut agent]);
     assert_eq!(tickets(&world).len(), 1);

@@ -6,7 +6,7 @@ use super::world::*;
 use crate::event::Event;
 
 fn shrink(world: &mut World, agent: &Agent, milli: u64) {
-    // As an agent would that does not raise its epoch.
+    // The agent does not raise its topology epoch.
     let inventory = Inventory {
         total: cpu(milli),
         boot_id: "boot".to_owned(),
@@ -18,16 +18,15 @@ fn shrink(world: &mut World, agent: &Agent, milli: u64) {
     }]);
 }
 
-/// Case 27.
 #[test]
-fn offers_of_more_than_an_agent_still_has_are_taken_back_and_no_more_is_offered() {
+fn excess_offers_are_rescinded() {
     let mut world = World::new();
     let agent = world.agent("n1", 16_000);
     let mut framework = world.framework("f", &["a"]);
     world.demand(&mut framework, vec![claim("c", "a", 16_000, 1)]);
     let offer = framework.offers()[0].0;
     shrink(&mut world, &agent, 8_000);
-    assert_eq!(rescinds_in(&framework.hears()), [(1, "AGENT".to_owned())]);
+    assert_eq!(rescinds_in(&framework.receive()), [(1, "AGENT".to_owned())]);
     let late = vec![launch("late", "c", 16_000)];
     let verdicts = world.accept(&mut framework, &[offer], late);
     assert_eq!(verdicts[0].code, Code::OfferRescinded);
@@ -40,7 +39,7 @@ fn offers_of_more_than_an_agent_still_has_are_taken_back_and_no_more_is_offered(
     let verdicts = world.accept(&mut framework, &[offers[0].0], granted);
     assert_eq!(verdicts[0].code, Code::Ok);
 
-    // What runs goes on; there is nothing free until it fits again.
+    // Running tasks continue, and nothing is free until they fit again.
     shrink(&mut world, &agent, 4_000);
     world.demand(&mut framework, vec![claim("e", "a", 100, 1)]);
     world.pass(2000);

@@ -3,7 +3,7 @@
 use super::trio::Trio;
 
 #[test]
-fn a_leader_whose_disk_is_much_slower_hands_over_once_and_the_leadership_stays_there() {
+fn slow_leader_transfers_once() {
     let mut trio = Trio::new();
     trio.make_leader(1);
     for node in [1, 2, 3] {
@@ -11,16 +11,16 @@ fn a_leader_whose_disk_is_much_slower_hands_over_once_and_the_leadership_stays_t
     }
     trio.write_for(70_000);
     assert_eq!(trio.leader(), Some(1), "all is well, and it stays");
-    assert!(trio.master(1).health_of(1).is_well());
+    assert!(trio.master(1).health_of(1).is_healthy());
 
     trio.set_flush_time(1, 200);
     trio.write_for(15_000);
     let transferee = trio.leader().expect("one leads");
     assert_ne!(transferee, 1, "it has handed over");
-    let told = trio.master(transferee).health_of(1);
-    assert_eq!((told.disk_slow, told.flush_us), (true, 200_000));
+    let health = trio.master(transferee).health_of(1);
+    assert_eq!((health.disk_slow, health.flush_us), (true, 200_000));
 
-    // Now that one's is slow, and the first one's is well: not before its time is over.
+    // The new leader's disk is now the slow one, but it serves its minimum term first.
     trio.set_flush_time(1, 2);
     trio.set_flush_time(transferee, 300);
     trio.write_for(40_000);
@@ -34,7 +34,7 @@ fn a_leader_whose_disk_is_much_slower_hands_over_once_and_the_leadership_stays_t
 }
 
 #[test]
-fn a_leader_stays_when_the_other_disks_are_as_slow() {
+fn equally_slow_peers_cause_no_transfer() {
     let mut trio = Trio::new();
     let leader = trio.leader();
     for node in [1, 2, 3] {
@@ -47,7 +47,7 @@ fn a_leader_stays_when_the_other_disks_are_as_slow() {
 }
 
 #[test]
-fn a_hand_over_that_does_not_come_off_is_tried_seldom_and_work_goes_on() {
+fn failed_transfer_backs_off() {
     let mut trio = Trio::new();
     trio.make_leader(1);
     trio.refuse_transfers();
@@ -56,7 +56,7 @@ fn a_hand_over_that_does_not_come_off_is_tried_seldom_and_work_goes_on() {
     assert_eq!(trio.leader(), Some(1));
     assert!(trio.master(1).flush_times().slow);
 
-    // While an transferee is waited for, nothing new is logged.
-    let written = trio.written_of_a_hundred();
+    // Nothing new is logged during a transfer.
+    let written = trio.write_success_percent();
     assert!((80..100).contains(&written), "{written}");
 }

@@ -21,21 +21,21 @@ use crate::store::{FaultPlan, MemoryDisk, MemoryStore};
 
 pub(super) const NODES: [u64; 3] = [1, 2, 3];
 
-/// Behind version and cluster each frame names its kind; this one makes its receiver stand at once.
-const STAND_NOW: (usize, [u8; 2]) = (17, [8, 14]);
+/// The type of Raft's `MsgTimeoutNow`, which follows the version and the cluster id in a frame.
+const TIMEOUT_NOW: (usize, [u8; 2]) = (17, [8, 14]);
 
 type Answer = oneshot::Receiver<Result<Reply, Refusal>>;
 
-/// What one master gave for the others since it was looked at.
+/// A master's outgoing messages since they were last collected.
 #[derive(Default)]
 struct Sent {
     frames: BTreeMap<u64, Vec<Vec<u8>>>,
     health: Option<PeerHealth>,
 }
 
-struct Way(Arc<Mutex<Sent>>);
+struct TestOutlet(Arc<Mutex<Sent>>);
 
-impl Outlet for Way {
+impl Outlet for TestOutlet {
     fn send(&mut self, outgoing: Outgoing) {
         if let Outgoing::Message { to, bytes } = outgoing {
             self.0.lock().frames.entry(to).or_default().push(bytes);
@@ -49,38 +49,38 @@ impl Outlet for Way {
     }
 }
 
-struct One {
+struct Node {
     master: Master,
     disk: MemoryDisk,
     sent: Arc<Mutex<Sent>>,
     arrived: Vec<Event>,
 }
 
-/// See the module.
+/// Three masters and their network.
 pub(super) struct Trio {
-    masters: BTreeMap<u64, One>,
+    masters: BTreeMap<u64, Node>,
     milliseconds: u64,
     roles: u32,
-    /// Nothing comes from them or to them.
+    /// Masters that neither send nor receive.
     cut_off: BTreeSet<u64>,
-    /// Whoever is to take over is never told.
+    /// Drops `MsgTimeoutNow`, so that leadership transfers fail.
     refuses_transfers: bool,
 }
 
 impl Trio {
-    /// Three that have a leader.
+    /// Starts three masters and elects a leader.
     pub(super) fn new() -> Self {
         Self::with(|_| {})
     }
 
-    /// The same with other settings.
+    /// Like [`Self::new`], with other settings.
     pub(super) fn with(tune: fn(&mut Config)) -> Self {
         let masters = NODES.map(|node| {
             let others = NODES.into_iter().filter(|other| *other != node);
-            let hellos = others.map(|other| Event::Peer(PeerEvent::Hello(facts(other))));
-            let mut one = start(node, tune);
-            one.arrived = hellos.collect();
-            (node, one)
+            let hellos = others.map(|other| Event::Peer(PeerEvent::Hello(identity(other))));
+            let mut member = start(node, tune);
+            member.arrived = hellos.collect();
+            (node, member)
         });
         let mut trio = Self {
             masters: BTreeMap::from(masters),
@@ -99,11 +99,11 @@ impl Trio {
 
     pub(super) fn leader(&self) -> Option<u64> {
         let mut masters = self.masters.iter();
-        let leads = masters.find(|(_, one)| one.master.leader().is_some());
-        leads.map(|(node, _)| *node)
+        let leader = masters.find(|(_, member)| member.master.leader().is_some());
+        leader.map(|(node, _)| *node)
     }
 
-    /// Its flushes take so long from now on.
+    /// Sets the duration of a master's flushes.
     pub(super) fn set_flush_time(&mut self, node: u64, milliseconds: u64) {
         self.masters[&node].disk.set_faults(FaultPlan {
             flush_time: Duration::from_millis(milliseconds),
@@ -111,49 +111,49 @@ impl Trio {
         });
     }
 
-    /// This one is gone, as far as the others can tell.
+    /// Isolates a master.
     pub(super) fn cut_off(&mut self, node: u64) {
         self.cut_off.insert(node);
     }
 
-    /// All reach each other again.
+    /// Heals all partitions.
     pub(super) fn join_all(&mut self) {
         self.cut_off.clear();
     }
 
-    /// From now on no hand-over comes off.
+    /// Makes all further leadership transfers fail.
     pub(super) fn refuse_transfers(&mut self) {
         self.refuses_transfers = true;
     }
 
-    /// It asks the others for their votes.
-    pub(super) fn stands(&self, node: u64) -> bool {
+    /// Whether this master is campaigning.
+    pub(super) fn is_campaigning(&self, node: u64) -> bool {
         self.master(node).replica().standing().role == replica::Role::Candidate
     }
 
-    /// That comes to this one.
-    pub(super) fn comes(&mut self, to: u64, event: Event) {
+    /// Delivers an event to a master.
+    pub(super) fn deliver(&mut self, to: u64, event: Event) {
         self.masters.get_mut(&to).unwrap().arrived.push(event);
     }
 
-    /// This one has said that of itself.
-    pub(super) fn says(&mut self, from: u64, health: PeerHealth) {
-        self.tell_others(from, || PeerEvent::Health { from, health });
+    /// Sends a master's health report to the others.
+    pub(super) fn report_health(&mut self, from: u64, health: PeerHealth) {
+        self.broadcast(from, || PeerEvent::Health { from, health });
     }
 
-    /// This one has connected anew.
-    pub(super) fn says_hello(&mut self, from: u64) {
-        self.tell_others(from, || PeerEvent::Hello(facts(from)));
+    /// Sends a master's hello to the others.
+    pub(super) fn send_hello(&mut self, from: u64) {
+        self.broadcast(from, || PeerEvent::Hello(identity(from)));
     }
 
-    fn tell_others(&mut self, from: u64, event: impl Fn() -> PeerEvent) {
-        for (_, one) in self.masters.iter_mut().filter(|(node, _)| **node != from) {
-            one.arrived.push(Event::Peer(event()));
+    fn broadcast(&mut self, from: u64, event: impl Fn() -> PeerEvent) {
+        for (_, member) in self.masters.iter_mut().filter(|(node, _)| **node != from) {
+            member.arrived.push(Event::Peer(event()));
         }
     }
 
-    /// A command is applied on this one alone, as a defect would do it.
-    pub(super) fn meddle(&mut self, node: u64) {
+    /// Applies a command on one master only, so that it diverges.
+    pub(super) fn diverge(&mut self, node: u64) {
         let state = self.master(node).shared_state();
         let mut state = state.write();
         let (revision, at) = (state.revision(), state.clock());
@@ -165,8 +165,8 @@ impl Trio {
         state.apply(revision, &Stamped { at, command }).unwrap();
     }
 
-    /// A record of this one alone breaks a rule, as a defect of its memory would do it.
-    pub(super) fn break_rules(&mut self, node: u64) {
+    /// Corrupts a record on one master only, so that it violates an invariant.
+    pub(super) fn violate_invariant(&mut self, node: u64) {
         let state = self.master(node).shared_state();
         let mut state = state.write();
         let parts = state.to_parts().map(|mut part| {
@@ -181,15 +181,15 @@ impl Trio {
     /// One tick of every master.
     pub(super) fn turn(&mut self) {
         self.milliseconds += 20;
-        let mut arriving: Vec<(u64, u64, Event)> = Vec::new();
-        for (node, one) in &mut self.masters {
+        let mut in_flight: Vec<(u64, u64, Event)> = Vec::new();
+        for (node, member) in &mut self.masters {
             let turn = LoopInput {
                 now: Timestamp(1_700_000_000_000 + self.milliseconds),
                 monotonic: Monotonic(self.milliseconds),
                 tick: true,
-                events: std::mem::take(&mut one.arrived),
+                events: std::mem::take(&mut member.arrived),
             };
-            for output in one.master.step(turn).unwrap() {
+            for output in member.master.step(turn).unwrap() {
                 match output {
                     Output::Reply { to, answer } => drop(to.send(answer)),
                     Output::Subscribed { to, answer } => drop(to.send(answer)),
@@ -197,19 +197,21 @@ impl Trio {
                 }
             }
             let from = *node;
-            let sent = std::mem::take(&mut *one.sent.lock());
+            let sent = std::mem::take(&mut *member.sent.lock());
             for (to, mut frames) in sent.frames {
-                let (at, kind) = STAND_NOW;
+                let (at, kind) = TIMEOUT_NOW;
                 frames.retain(|frame| !self.refuses_transfers || !frame[at..].starts_with(&kind));
-                arriving.push((from, to, Event::Peer(PeerEvent::Frames { from, frames })));
+                in_flight.push((from, to, Event::Peer(PeerEvent::Frames { from, frames })));
             }
             for to in NODES.into_iter().filter(|to| *to != from) {
-                let told = sent.health.map(|health| PeerEvent::Health { from, health });
-                arriving.extend(told.map(|told| (from, to, Event::Peer(told))));
+                let health_event = sent.health.map(|health| PeerEvent::Health { from, health });
+                in_flight
+                    .extend(health_event.map(|health_event| (from, to, Event::Peer(health_event))));
             }
         }
-        arriving.retain(|(from, to, _)| ![from, to].iter().any(|node| self.cut_off.contains(node)));
-        for (_, to, event) in arriving {
+        in_flight
+            .retain(|(from, to, _)| ![from, to].iter().any(|node| self.cut_off.contains(node)));
+        for (_, to, event) in in_flight {
             self.masters.get_mut(&to).unwrap().arrived.push(event);
         }
     }
@@ -225,8 +227,8 @@ impl Trio {
         }
     }
 
-    /// Has a new role written ten times a second; gives how many of a hundred were.
-    pub(super) fn written_of_a_hundred(&mut self) -> usize {
+    /// Creates a hundred roles, ten per second, and returns how many succeeded.
+    pub(super) fn write_success_percent(&mut self) -> usize {
         let mut answers = Vec::new();
         for _ in 0..100 {
             answers.extend(self.write());
@@ -242,38 +244,38 @@ impl Trio {
             .count()
     }
 
-    /// Has a new role written, if there is a leader to ask.
+    /// Creates a role, if there is a leader.
     pub(super) fn write(&mut self) -> Option<Answer> {
         self.roles += 1;
         let command = set_role(&format!("r{}", self.roles % 100), Some(1 + self.roles));
-        self.ask(Request::operator(command))
+        self.send_call(Request::operator(command))
     }
 
-    fn ask(&mut self, request: Request) -> Option<Answer> {
+    fn send_call(&mut self, request: Request) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
-        let one = self.masters.get_mut(&self.leader()?)?;
-        one.arrived.push(Event::Call { request, reply });
+        let member = self.masters.get_mut(&self.leader()?)?;
+        member.arrived.push(Event::Call { request, reply });
         Some(answer)
     }
 
-    /// Lets time pass until that is so, a minute at the most.
-    pub(super) fn until(&mut self, what: &str, mut is_so: impl FnMut(&Self) -> bool) {
+    /// Advances time until the condition holds, for at most a minute.
+    pub(super) fn until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
         for _ in 0..3_000 {
-            if is_so(self) {
+            if condition(self) {
                 return;
             }
             self.turn();
         }
-        panic!("it did not come to this: {what}");
+        panic!("it did not come to this: {description}");
     }
 
-    /// Makes this one lead.
+    /// Makes this master the leader.
     pub(super) fn make_leader(&mut self, to: u64) {
         for _ in 0..100 {
             if self.leader() == Some(to) {
                 return;
             }
-            let answer = self.ask(Request::TransferLeadership {
+            let answer = self.send_call(Request::TransferLeadership {
                 to: Some(to),
                 dry_run: false,
             });
@@ -293,7 +295,7 @@ fn address(node: u64) -> String {
     format!("m{node}:1")
 }
 
-fn facts(node: u64) -> PeerIdentity {
+fn identity(node: u64) -> PeerIdentity {
     PeerIdentity {
         node,
         address: address(node),
@@ -303,7 +305,7 @@ fn facts(node: u64) -> PeerIdentity {
     }
 }
 
-fn start(node: u64, tune: fn(&mut Config)) -> One {
+fn start(node: u64, tune: fn(&mut Config)) -> Node {
     let disk = MemoryDisk::new();
     let store = MemoryStore::found(&disk, [7; 16], node).unwrap();
     let mut config = Config {
@@ -320,8 +322,8 @@ fn start(node: u64, tune: fn(&mut Config)) -> One {
     let mint = Box::new(SeededIds::new(node));
     let mut master = Master::open(&config, Box::new(store), mint, address(node)).unwrap();
     let sent = Arc::new(Mutex::new(Sent::default()));
-    master.connect(Box::new(Way(Arc::clone(&sent))));
-    One {
+    master.connect(Box::new(TestOutlet(Arc::clone(&sent))));
+    Node {
         master,
         disk,
         sent,

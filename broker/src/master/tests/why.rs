@@ -16,8 +16,8 @@ use crate::admin::why::explain;
 use crate::handle::{Handle, channel};
 use crate::leader::LeaderTerm;
 
-/// Asks a master that nobody else drives.
-pub(super) async fn ask(
+/// Calls `explain` while driving the master.
+pub(super) async fn explain_object(
     world: &mut World,
     subject: wire::Subject,
     name: &str,
@@ -57,14 +57,14 @@ pub(super) async fn serve<T>(world: &mut World, call: impl AsyncFnOnce(Handle) -
     }
 }
 
-/// What is so for a claim, by a look at every node, ticket and role above it.
+/// A claim's situation, found by scanning every node, ticket and ancestor role.
 #[derive(Debug, PartialEq)]
-struct Facts {
+struct GroundTruth {
     waits: bool,
     /// Some node could run a task of it if nothing else ran.
     is_feasible: bool,
-    /// Some node has room for a task of it now.
-    has_room: bool,
+    /// A task of it fits on some node now.
+    fits_now: bool,
     /// One more task would pass a limit.
     is_limited: bool,
     is_offered: bool,
@@ -77,7 +77,7 @@ fn is_under_notice(state: &State, run: &Run) -> bool {
     state.ticket_of_run(run.framework, &run.id).is_some()
 }
 
-fn facts(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> Facts {
+fn ground_truth(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> GroundTruth {
     let claim = &record.claim;
     let agents = || state.agents().filter_map(|it| leader.view().agent(it.id));
     let want = Charge::of_shape(&claim.shape);
@@ -90,18 +90,18 @@ fn facts(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> Facts {
     };
     let is_limited = claim.role.with_ancestors().any(|path| {
         let path = role(path);
-        let known = state.role(&path);
-        let limits = known.into_iter().flat_map(|role| &role.quota.limit);
+        let role_record = state.role(&path);
+        let limits = role_record.into_iter().flat_map(|role| &role.quota.limit);
         let (used, offered) = (state.used_by_role(&path), offered(path.as_str()));
         let passes = |(kind, limit): (&Kind, &u64)| {
             used.get(kind) + offered.get(kind) + want.get(kind) > *limit
         };
         limits.into_iter().any(passes)
     });
-    Facts {
+    GroundTruth {
         waits: record.remaining() > 0,
         is_feasible: agents().any(|agent| fit(&claim.shape, &agent.total).is_ok()),
-        has_room: agents().any(|agent| fit(&claim.shape, &agent.free).is_ok()),
+        fits_now: agents().any(|agent| fit(&claim.shape, &agent.free).is_ok()),
         is_limited,
         is_offered: leader.book().slots_of(record.framework, &claim.id) > 0,
         has_ticket: state
@@ -114,21 +114,21 @@ fn facts(state: &State, leader: &LeaderTerm, record: &ClaimRecord) -> Facts {
     }
 }
 
-/// Says whether a reason is the right one where this is so.
+/// Whether a reason is correct in this situation.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "no other reason is true of a claim"
 )]
-fn is_true(code: Code, facts: &Facts) -> bool {
-    let Facts {
+fn is_true(code: Code, ground_truth: &GroundTruth) -> bool {
+    let GroundTruth {
         waits,
         is_feasible,
-        has_room,
+        fits_now,
         is_limited,
         is_offered,
         has_ticket,
         is_under_notice,
-    } = *facts;
+    } = *ground_truth;
     match code {
         Code::NothingWaits => !waits && !is_under_notice,
         Code::Infeasible => waits && !is_feasible,
@@ -136,8 +136,7 @@ fn is_true(code: Code, facts: &Facts) -> bool {
         Code::Reclaiming | Code::Earmarked => waits && has_ticket,
         Code::QuotaLimit => waits && is_feasible && is_limited,
         Code::Offered => waits && is_offered,
-        // Somebody else goes first, or there is no room: by the sum, by the shape, or for this
-        // role.
+        // Another claim goes first, or capacity is short: in total, by shape, or for this role.
         Code::Order
         | Code::NoCapacity
         | Code::NoShape
@@ -145,7 +144,7 @@ fn is_true(code: Code, facts: &Facts) -> bool {
         | Code::LumpBlocked
         | Code::FairWait
         | Code::QuotaBorrowExhausted => {
-            waits && is_feasible && !has_room && !is_limited && !has_ticket
+            waits && is_feasible && !fits_now && !is_limited && !has_ticket
         }
         _ => false,
     }
@@ -171,7 +170,7 @@ fn code_of(answer: &wire::ExplainResponse) -> Code {
 
 type Named = (wire::Subject, String);
 
-/// Every object that there is, and its name.
+/// Every object with its name.
 fn objects(state: &State) -> Vec<Named> {
     let mut all: Vec<Named> = Vec::new();
     for framework in state.frameworks() {
@@ -199,7 +198,7 @@ fn codes_of(
     own.map(|(_, _, code)| *code).collect()
 }
 
-async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code>) {
+async fn assert_all_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code>) {
     let records: Vec<ClaimRecord> = cluster.world.read(|state| {
         let frameworks = state.frameworks();
         frameworks
@@ -213,13 +212,15 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
             let framework = state.framework(record.framework).unwrap();
             format!("{}/{}", framework.id, record.claim.id)
         });
-        let answer = ask(&mut cluster.world, wire::Subject::Claim, &name).await;
+        let answer = explain_object(&mut cluster.world, wire::Subject::Claim, &name).await;
         let code = code_of(&answer);
         let leader = cluster.world.leader();
-        let facts = cluster.world.read(|state| facts(state, leader, &record));
+        let ground_truth = cluster
+            .world
+            .read(|state| ground_truth(state, leader, &record));
         assert!(
-            is_true(code, &facts),
-            "{name} {code}: {facts:?} {answer:#?}"
+            is_true(code, &ground_truth),
+            "{name} {code}: {ground_truth:?} {answer:#?}"
         );
         assert_eq!(
             answer.helps.is_empty(),
@@ -230,7 +231,7 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
         claims.push((record.framework, record, code));
     }
     for (subject, name) in cluster.world.read(objects) {
-        let answer = ask(&mut cluster.world, subject, &name).await;
+        let answer = explain_object(&mut cluster.world, subject, &name).await;
         let code = code_of(&answer);
         let own = match subject {
             wire::Subject::Role => codes_of(&claims, &|record| record.claim.role.as_str() == name),
@@ -271,7 +272,7 @@ async fn everything_is_explained(cluster: &mut Cluster, seen: &mut BTreeSet<Code
 }
 
 #[tokio::test]
-async fn every_object_has_one_reason_and_a_look_at_everything_finds_the_same() {
+async fn reasons_match_exhaustive_search() {
     let mut seen = BTreeSet::new();
     for seed in 1..=12 {
         let mut rng = Rng::new(seed);
@@ -283,18 +284,18 @@ async fn every_object_has_one_reason_and_a_look_at_everything_finds_the_same() {
                 ..RolePatch::default()
             };
             cluster.set([(role("d"), Some(patch))].into());
-            cluster.wants("d", 1000, 3);
+            cluster.add_claim("d", 1000, 3);
         } else {
             // More than any node has.
             cluster.set([(role("d"), Some(RolePatch::default()))].into());
-            cluster.wants("d", 99_000, 1);
+            cluster.add_claim("d", 99_000, 1);
         }
         cluster.seconds(4);
-        everything_is_explained(&mut cluster, &mut seen).await;
-        // Somebody owns another part now, and takes it back.
+        assert_all_explained(&mut cluster, &mut seen).await;
+        // A guarantee changes, and its owner preempts.
         cluster.set(change);
         cluster.seconds(5);
-        everything_is_explained(&mut cluster, &mut seen).await;
+        assert_all_explained(&mut cluster, &mut seen).await;
     }
     for code in [
         Code::NothingWaits,

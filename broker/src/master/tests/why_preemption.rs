@@ -7,7 +7,7 @@ use mete_proto::explain::v1::{self as wire, Subject};
 use mete_proto::framework::v1::event::Event;
 
 use super::quota::cores;
-use super::why::{ask, serve};
+use super::why::{explain_object, serve};
 use super::world::*;
 use crate::admin::what_if::WhatIf;
 use crate::admin::{ReadError, admission};
@@ -58,7 +58,7 @@ impl Cluster {
 
     /// The dominant reason as `CODE: detail`, and the suggested commands.
     async fn why(&mut self, subject: Subject, name: &str) -> (String, Vec<String>) {
-        let answer = ask(&mut self.world, subject, name).await;
+        let answer = explain_object(&mut self.world, subject, name).await;
         summary(&answer.reasons[0], &answer.helps)
     }
 
@@ -94,7 +94,7 @@ fn summary(reason: &wire::Reason, helps: &[wire::Help]) -> (String, Vec<String>)
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_learns_of_the_preemption_before_its_ticket_exists() {
+async fn preemption_is_forecast_before_ticket() {
     let mut cluster = Cluster::new();
     let expected = "RECLAIMING: preempting 2 tasks of role a will start 2 tasks after a grace of \
                     30s: guarantee (R1)";
@@ -112,7 +112,7 @@ async fn an_owner_learns_of_the_preemption_before_its_ticket_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_preemption_is_promised_to_a_role_that_never_reclaims() {
+async fn never_policy_forecasts_no_preemption() {
     let mut cluster = Cluster::new();
     let patch = RolePatch {
         reclaim: Some(mete_model::quota::ReclaimPolicy::Never),
@@ -125,7 +125,7 @@ async fn no_preemption_is_promised_to_a_role_that_never_reclaims() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
+async fn both_sides_name_ticket_and_rule() {
     let ticket = "ticket t-1: guarantee (R1) for role b, claim back";
     let mut cluster = Cluster::new();
     cluster.want(claim("back", "b", 1000, 1));
@@ -166,12 +166,12 @@ async fn both_sides_of_a_preemption_name_the_ticket_and_the_rule() {
     let message = format!("preempted by {ticket}");
     let (reason, _) = cluster.why(Subject::Task, &task).await;
     assert!(reason.ends_with(&message), "{reason}");
-    let mut events = cluster.borrower.hears().into_iter();
+    let mut events = cluster.borrower.receive().into_iter();
     assert!(events.any(|it| matches!(it.event, Some(Event::Status(it)) if it.message == message)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unmatched_constraint_is_named() {
+async fn unmatched_constraint_is_named() {
     let mut cluster = Cluster::new();
     let mut terms = ClaimTerms::default();
     terms.constraints.nodes.push("rack=r9".parse().unwrap());
@@ -187,7 +187,7 @@ async fn an_unmatched_constraint_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_is_checked_against_guarantee_limit_and_max_band() {
+async fn check_covers_guarantee_limit_and_band() {
     let mut cluster = Cluster::new();
     let patch = RolePatch {
         limit: cores(3000),

@@ -35,14 +35,14 @@ pub(super) struct World {
     pub(super) master: Master,
     disk: MemoryDisk,
     milliseconds: u64,
-    /// How far the wall clock is ahead of where it began, beside the time that has passed.
-    pub(super) ahead: u64,
-    /// What frameworks subscribe with.
+    /// The wall clock's offset, in addition to the elapsed time.
+    pub(super) clock_offset: u64,
+    /// The failover timeout of new subscriptions.
     pub(super) failover_timeout: Span,
-    /// What agents come with.
+    /// The labels of new agents.
     pub(super) labels: BTreeMap<String, String>,
     last_stream: u64,
-    life: u64,
+    restarts: u64,
 }
 
 pub(super) struct Agent {
@@ -53,14 +53,14 @@ pub(super) struct Agent {
     progress: u64,
 }
 
-/// An agent's hello on its way.
+/// An agent's hello that is not delivered yet.
 pub(super) struct Hello {
     pub(super) link: LinkId,
     pub(super) outbox: Arc<AgentOutbox>,
     pub(super) event: Event,
 }
 
-/// A subscription on its way.
+/// A subscription that is not delivered yet.
 pub(super) struct Subscription {
     pub(super) stream: StreamId,
     pub(super) outbox: Arc<FrameworkOutbox>,
@@ -78,7 +78,7 @@ impl Subscription {
     }
 }
 
-/// A subscription that the master was given.
+/// A subscription that awaits its reply.
 pub(super) struct Subscribing {
     stream: StreamId,
     pub(super) outbox: Arc<FrameworkOutbox>,
@@ -150,18 +150,18 @@ impl World {
             master: open(Box::new(store), 0, |_| ()).unwrap(),
             disk,
             milliseconds: 0,
-            ahead: 0,
+            clock_offset: 0,
             failover_timeout: Span::days(7),
             labels: BTreeMap::new(),
             last_stream: 0,
-            life: 0,
+            restarts: 0,
         }
     }
 
     pub(super) fn new() -> Self {
         let mut world = Self::unsettled();
-        // It raises the level and names itself first of all; what came with the level is refused
-        // before.
+        // It first raises the level and records itself. Commands of that level are refused until
+        // then.
         let is_settled =
             |state: &State| state.level() == mete_state::LEVEL && state.master(1).is_some();
         while !world.master.read_state(is_settled) {
@@ -173,28 +173,28 @@ impl World {
         world
     }
 
-    /// The process dies and starts again on what is on its disk.
+    /// Crashes the master and restarts it from its disk.
     pub(super) fn restart(self) -> Self {
         self.restart_with(|_| ()).unwrap()
     }
 
-    /// The same with other settings.
+    /// Like [`Self::restart`], with other settings.
     pub(super) fn restart_with(self, tune: impl FnOnce(&mut Config)) -> Result<Self, RunError> {
         drop(self.master);
         self.disk.crash(0);
         let store = MemoryStore::open(&self.disk).unwrap();
-        let life = self.life + 1;
-        let master = open(Box::new(store), life, tune)?;
+        let restarts = self.restarts + 1;
+        let master = open(Box::new(store), restarts, tune)?;
         Ok(Self {
             master,
-            life,
+            restarts,
             ..self
         })
     }
 
     fn turn(&self, tick: bool, events: Vec<Event>) -> LoopInput {
         LoopInput {
-            now: Timestamp(START + self.ahead + self.milliseconds),
+            now: Timestamp(START + self.clock_offset + self.milliseconds),
             monotonic: Monotonic(self.milliseconds),
             tick,
             events,
@@ -232,8 +232,7 @@ impl World {
         (world, agent, framework)
     }
 
-    /// A run "t" on node "n1" that is acknowledged, so that nothing but its agent's condition is
-    /// ever owed.
+    /// An acknowledged run "t" on node "n1", so that only its agent's condition is ever resent.
     pub(super) fn running(&mut self) -> (Agent, Framework) {
         self.running_as(launch("t", "c", 1000))
     }
@@ -249,7 +248,7 @@ impl World {
         let items = vec![(run("t"), 1)];
         self.call(&mut framework, FrameworkAction::Acknowledge { items })
             .unwrap();
-        framework.hears();
+        framework.receive();
         (agent, framework)
     }
 
@@ -282,14 +281,14 @@ impl World {
         }
     }
 
-    /// Lets much time pass in one turn.
+    /// Advances time in a single iteration.
     pub(super) fn jump(&mut self, milliseconds: u64) {
         self.milliseconds += milliseconds;
         self.step(Vec::new());
         self.pass(1000);
     }
 
-    /// The same while these agents' work loops are alive.
+    /// Advances time while these agents send heartbeats.
     pub(super) fn pass_alive(&mut self, milliseconds: u64, agents: &mut [&mut Agent]) {
         for _ in 0..milliseconds.div_ceil(1000) {
             self.pass(1000);
@@ -297,13 +296,13 @@ impl World {
         }
     }
 
-    /// A second in one turn, in which these agents' work loops are alive.
+    /// Advances one second in a single iteration, in which these agents send heartbeats.
     pub(super) fn second(&mut self, agents: &mut [&mut Agent]) {
         self.skip(1000);
         self.step(agents.iter_mut().map(|it| it.heartbeat()).collect());
     }
 
-    pub(super) fn ask(&mut self, request: Request) -> Result<Reply, Refusal> {
+    pub(super) fn send_call(&mut self, request: Request) -> Result<Reply, Refusal> {
         let (reply, mut answer) = oneshot::channel();
         self.step(vec![Event::Call { request, reply }]);
         answer
@@ -312,7 +311,7 @@ impl World {
     }
 
     pub(super) fn operate(&mut self, command: Command) -> Result<Reply, Refusal> {
-        self.ask(Request::operator(command))
+        self.send_call(Request::operator(command))
     }
 
     pub(super) fn set_role(&mut self, name: &str) {
@@ -355,10 +354,10 @@ impl World {
             name: name.to_owned(),
             progress: 0,
         };
-        self.agent_back(agent, milli, Vec::new())
+        self.reconnect_agent(agent, milli, Vec::new())
     }
 
-    /// The disk is nearly full, or has room.
+    /// Sets whether the disk is nearly full.
     pub(super) fn fill_disk(&mut self, full: bool) {
         self.disk.set_faults(FaultPlan {
             space_low: full,
@@ -366,7 +365,7 @@ impl World {
         });
     }
 
-    /// A hello that is not given to the master.
+    /// Builds a hello without delivering it.
     pub(super) fn hello(
         &mut self,
         key: NodeKey,
@@ -402,7 +401,12 @@ impl World {
     }
 
     /// Opens a (new) stream for the agent.
-    pub(super) fn agent_back(&mut self, agent: Agent, milli: u64, held: Vec<HeldRun>) -> Agent {
+    pub(super) fn reconnect_agent(
+        &mut self,
+        agent: Agent,
+        milli: u64,
+        held: Vec<HeldRun>,
+    ) -> Agent {
         let hello = self.hello(agent.key, &agent.name, milli, held);
         self.step(vec![hello.event]);
         Agent {
@@ -426,7 +430,7 @@ impl World {
         self.try_resume(name, roles, incarnation, 0)
     }
 
-    /// A subscription that is not given to the master.
+    /// Builds a subscription without delivering it.
     pub(super) fn subscription(
         &mut self,
         name: &str,
@@ -452,7 +456,7 @@ impl World {
         }
     }
 
-    /// Subscribes with what the process has seen last.
+    /// Subscribes from the last revision that the process has seen.
     pub(super) fn try_resume(
         &mut self,
         name: &str,
@@ -465,7 +469,7 @@ impl World {
         self.subscribed(subscribing)
     }
 
-    /// A subscription that is still to be given to the master.
+    /// Builds a subscription's event for the caller to deliver.
     pub(super) fn subscribe(
         &mut self,
         name: &str,
@@ -485,7 +489,7 @@ impl World {
         (subscription.event(reply), subscribing)
     }
 
-    /// What a subscription that was given to the master has come to.
+    /// The result of a delivered subscription.
     pub(super) fn subscribed(&mut self, subscribing: Subscribing) -> Result<Framework, Refusal> {
         let Subscribing {
             stream,
@@ -512,7 +516,7 @@ impl World {
         action: FrameworkAction,
     ) -> Result<Reply, Refusal> {
         let caller = framework.next_caller();
-        self.ask(Request::Framework { caller, action })
+        self.send_call(Request::Framework { caller, action })
     }
 
     pub(super) fn demand(&mut self, framework: &mut Framework, upsert: Vec<Claim>) {
@@ -649,7 +653,7 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
 
 fn open(
     store: Box<MemoryStore>,
-    life: u64,
+    restarts: u64,
     tune: impl FnOnce(&mut Config),
 ) -> Result<Master, RunError> {
     let mut config = Config::single(Storage::Memory);
@@ -657,13 +661,13 @@ fn open(
     let opened = Master::open(
         &config,
         store,
-        Box::new(SeededIds::new(life)),
+        Box::new(SeededIds::new(restarts)),
         "here:1".to_owned(),
     );
     opened.map_err(RunError::from)
 }
 
-/// Everything that waits to be sent on an agent's stream.
+/// Takes the messages queued on an agent's stream.
 pub(super) fn queued(outbox: &AgentOutbox) -> Vec<Message> {
     let mut queued = Vec::new();
     while let Popped::Item(Ok(message)) = outbox.put(Queue::pop) {
@@ -679,15 +683,15 @@ impl Agent {
         Event::AgentBeacon { link, progress }
     }
 
-    /// Everything that waits to be sent to it.
-    pub(super) fn hears(&self) -> Vec<Message> {
+    /// Takes the queued messages.
+    pub(super) fn receive(&self) -> Vec<Message> {
         queued(&self.outbox)
     }
 
-    /// Names of the tasks it is told to start.
+    /// The task names in the queued start messages.
     pub(super) fn starts(&self) -> Vec<String> {
         let mut names = Vec::new();
-        for message in self.hears() {
+        for message in self.receive() {
             if let Message::StartTasks(start) = message {
                 names.extend(start.tasks.into_iter().map(|task| {
                     task.run
@@ -712,21 +716,21 @@ impl Framework {
         }
     }
 
-    /// Everything that waits to be sent to it.
-    pub(super) fn hears(&self) -> Vec<wire::Event> {
-        let mut heard = Vec::new();
+    /// Takes the queued events.
+    pub(super) fn receive(&self) -> Vec<wire::Event> {
+        let mut events = Vec::new();
         loop {
             match self.outbox.put(Queue::pop) {
-                Popped::Item(Ok(event)) => heard.push(event),
+                Popped::Item(Ok(event)) => events.push(event),
                 Popped::Soon => {}
-                Popped::Item(Err(_)) | Popped::Empty | Popped::End => return heard,
+                Popped::Item(Err(_)) | Popped::Empty | Popped::End => return events,
             }
         }
     }
 
-    /// Offers among what waits, with their agents' names.
+    /// The queued offers, with their agents' names.
     pub(super) fn offers(&self) -> Vec<(OfferId, wire::Offer)> {
-        offers_in(&self.hears())
+        offers_in(&self.receive())
     }
 }
 

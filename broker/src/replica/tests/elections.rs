@@ -6,7 +6,7 @@ use crate::replica::tests::net::Net;
 use crate::replica::{Input, Replica, Role};
 
 #[test]
-fn handing_over_the_leadership_needs_no_election_timeout() {
+fn transfer_skips_election_timeout() {
     let (mut net, old) = Net::settled();
     let transferee = if old == 1 { 2 } else { 1 };
 
@@ -22,7 +22,7 @@ fn handing_over_the_leadership_needs_no_election_timeout() {
     assert_eq!(net.leader(), Some(transferee));
 }
 
-/// Ticks until somebody leads after the leader has died and the others were told; and who died.
+/// Kills the leader and notifies the others. Returns the ticks without a leader and the dead node.
 fn ticks_without_leader(net: &mut Net) -> (u32, u64) {
     let old = net.elect();
     net.settle();
@@ -45,25 +45,25 @@ fn ticks_without_leader(net: &mut Net) -> (u32, u64) {
 }
 
 #[test]
-fn when_the_leaders_process_has_ended_the_next_one_stands_at_once() {
+fn leader_exit_triggers_immediate_election() {
     for founders in [&[1, 2, 3][..], &[1, 2, 3, 4, 5]] {
         let mut net = Net::new(founders);
-        // Whichever rank led: the others stand by their order without it.
+        // The others campaign by their rank without the dead leader.
         for _ in 0..4 {
             let (ticks, old) = ticks_without_leader(&mut net);
             assert!(ticks <= 4, "{ticks} ticks after master {old}");
             net.restart(old);
             // One that lacks entries would not be elected.
             net.run_until("the log is the same again", |net| {
-                let ends = net.replicas.values().map(Replica::last_index);
-                ends.collect::<BTreeSet<_>>().len() == 1
+                let last_indexes = net.replicas.values().map(Replica::last_index);
+                last_indexes.collect::<BTreeSet<_>>().len() == 1
             });
         }
     }
 }
 
 #[test]
-fn whoever_takes_a_living_leader_for_gone_ends_nothing() {
+fn false_exit_notice_is_harmless() {
     let (mut net, leader) = Net::settled();
     let term = net.replicas[&leader].standing().term;
     let other = if leader == 1 { 2 } else { 1 };
@@ -78,6 +78,6 @@ fn whoever_takes_a_living_leader_for_gone_ends_nothing() {
         net.settle();
     }
 
-    let standing = net.replicas[&leader].standing();
-    assert_eq!((standing.role, standing.term), (Role::Leader, term));
+    let status = net.replicas[&leader].standing();
+    assert_eq!((status.role, status.term), (Role::Leader, term));
 }

@@ -46,7 +46,7 @@ fn live(replica: &Replica<TestMachine>) -> u64 {
 }
 
 #[test]
-fn a_snapshot_that_fails_ends_nothing_is_tried_less_and_less_and_comes_when_there_is_room() {
+fn failed_snapshot_retries_with_backoff() {
     let disk = MemoryDisk::new();
     let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
     let mut replica = open(Box::new(store), Encoding::Inline);
@@ -60,18 +60,18 @@ fn a_snapshot_that_fails_ends_nothing_is_tried_less_and_less_and_comes_when_ther
     }
 
     assert_eq!(live(&replica), before);
-    let [trouble] = &replica.troubles()[..] else {
-        panic!("{:?}", replica.troubles());
+    let [failure] = &replica.maintenance_failures()[..] else {
+        panic!("{:?}", replica.maintenance_failures());
     };
-    assert_eq!(trouble.failures, 1, "{trouble:?}");
+    assert_eq!(failure.failures, 1, "{failure:?}");
     assert!(
-        trouble.why.contains("injected snapshot failure"),
-        "{trouble:?}"
+        failure.why.contains("injected snapshot failure"),
+        "{failure:?}"
     );
     for _ in 0..1_000 {
         tick(&mut replica);
     }
-    let failures = replica.troubles()[0].failures;
+    let failures = replica.maintenance_failures()[0].failures;
     assert!((2..=4).contains(&failures), "{failures} attempts in 20 s");
 
     disk.set_faults(FaultPlan::default());
@@ -79,11 +79,11 @@ fn a_snapshot_that_fails_ends_nothing_is_tried_less_and_less_and_comes_when_ther
         tick(&mut replica);
     }
     assert_eq!(live(&replica), replica.applied_index());
-    assert_eq!(replica.troubles(), []);
+    assert_eq!(replica.maintenance_failures(), []);
 }
 
 #[test]
-fn a_real_disk_without_room_for_a_snapshot_or_a_smaller_log_keeps_the_log_going() {
+fn log_survives_failed_maintenance() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(dir.path(), 96 << 10) else {
         return;
@@ -98,14 +98,14 @@ fn a_real_disk_without_room_for_a_snapshot_or_a_smaller_log_keeps_the_log_going(
     let mut replica = open(Box::new(store), Encoding::Thread);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     let until = |replica: &mut Replica<TestMachine>,
-                 wanted: &dyn Fn(&Replica<TestMachine>) -> bool| {
-        while !wanted(replica) {
+                 condition: &dyn Fn(&Replica<TestMachine>) -> bool| {
+        while !condition(replica) {
             tick(replica);
             std::thread::yield_now();
             assert!(
                 std::time::Instant::now() < deadline,
                 "{:?}",
-                replica.troubles()
+                replica.maintenance_failures()
             );
         }
     };
@@ -118,26 +118,30 @@ fn a_real_disk_without_room_for_a_snapshot_or_a_smaller_log_keeps_the_log_going(
     for _ in 0..40 {
         propose(&mut replica, 1_000);
     }
-    until(&mut replica, &|replica| !replica.troubles().is_empty());
-    let troubles = replica.troubles();
-    let told = troubles.iter().map(|trouble| &trouble.why);
+    until(&mut replica, &|replica| {
+        !replica.maintenance_failures().is_empty()
+    });
+    let failures = replica.maintenance_failures();
+    let errors = failures.iter().map(|failure| &failure.why);
     assert!(
-        told.clone().all(|why| why.contains("bytes are free there")),
-        "{troubles:?}"
+        errors
+            .clone()
+            .all(|why| why.contains("bytes are free there")),
+        "{failures:?}"
     );
-    let kinds: Vec<_> = troubles.iter().map(|trouble| trouble.what).collect();
-    assert!(kinds.contains(&"write a snapshot"), "{troubles:?}");
+    let kinds: Vec<_> = failures.iter().map(|failure| failure.task).collect();
+    assert!(kinds.contains(&"write a snapshot"), "{failures:?}");
     assert_eq!(live(&replica), before);
     propose(&mut replica, 1_000);
 
     disk.give_back("filler");
     until(&mut replica, &|replica| {
-        live(replica) > before && replica.troubles().is_empty()
+        live(replica) > before && replica.maintenance_failures().is_empty()
     });
     assert_eq!(replica.standing().role, Role::Leader);
     let lines = replica.machine().lines.len();
     replica.close().expect("room");
-    let again = SledStore::open(settings).expect("a sound store");
-    let again = open(Box::new(again), Encoding::Thread);
-    assert_eq!(again.machine().lines.len(), lines);
+    let reopened = SledStore::open(settings).expect("a sound store");
+    let reopened = open(Box::new(reopened), Encoding::Thread);
+    assert_eq!(reopened.machine().lines.len(), lines);
 }

@@ -12,7 +12,7 @@ use crate::store::{ClusterId, MemoryDisk, MemoryStore, TooNew};
 
 pub(super) const CLUSTER: ClusterId = *b"a test's cluster";
 
-/// A machine that keeps what it was told, in order.
+/// A machine that records its commands in order.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct TestMachine {
     pub(super) lines: Vec<(u64, Vec<u8>)>,
@@ -38,7 +38,7 @@ impl TestMachine {
     }
 
     pub(super) fn holds(&self, line: &[u8]) -> bool {
-        self.lines.iter().any(|(_, held)| held == line)
+        self.lines.iter().any(|(_, applied)| applied == line)
     }
 }
 
@@ -62,12 +62,12 @@ impl Machine for TestMachine {
         let mut rest = bytes.as_slice();
         let short = || RestoreError::Content("a line is cut off".to_owned());
         while !rest.is_empty() {
-            let (index, behind) = rest.split_first_chunk::<8>().ok_or_else(short)?;
-            let (length, behind) = behind.split_first_chunk::<8>().ok_or_else(short)?;
+            let (index, tail) = rest.split_first_chunk::<8>().ok_or_else(short)?;
+            let (length, tail) = tail.split_first_chunk::<8>().ok_or_else(short)?;
             let length = usize::try_from(u64::from_le_bytes(*length)).map_err(|_| short())?;
-            let (line, behind) = behind.split_at_checked(length).ok_or_else(short)?;
+            let (line, tail) = tail.split_at_checked(length).ok_or_else(short)?;
             self.lines.push((u64::from_le_bytes(*index), line.to_vec()));
-            rest = behind;
+            rest = tail;
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ pub(super) fn config(founders: &[u64]) -> Config {
     }
 }
 
-/// What callers were told, over all replicas.
+/// The answers that callers got from all replicas.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     pub(super) applied: Vec<(u64, Applied<usize>)>,
@@ -129,9 +129,9 @@ pub(super) struct Net {
     pub(super) replicas: BTreeMap<u64, Replica<TestMachine>>,
     founders: Vec<u64>,
     queue: VecDeque<(u64, Outgoing)>,
-    /// Nodes that nobody reaches and who reach nobody.
+    /// Nodes that are partitioned from all others.
     pub(super) isolated: BTreeSet<u64>,
-    pub(super) told: Answers,
+    pub(super) answers: Answers,
     /// Index → line as first applied anywhere: replicas must agree on it.
     history: BTreeMap<u64, Applied<usize>>,
     lines: BTreeMap<u64, Vec<u8>>,
@@ -154,7 +154,7 @@ impl Net {
             founders: founders.to_vec(),
             queue: VecDeque::new(),
             isolated: BTreeSet::new(),
-            told: Answers::default(),
+            answers: Answers::default(),
             history: BTreeMap::new(),
             lines: BTreeMap::new(),
             next_token: 0,
@@ -174,15 +174,15 @@ impl Net {
             .insert(node, replica.expect("a new replica opens"));
     }
 
-    /// Stops a replica as a power cut does; of the writes not flushed the first `kept` survive.
-    pub(super) fn crash(&mut self, node: u64, kept: usize) {
+    /// Simulates a power cut that the first `surviving` unflushed writes survive.
+    pub(super) fn crash(&mut self, node: u64, surviving: usize) {
         self.replicas.remove(&node);
-        self.disks[&node].crash(kept);
-        let (lost, kept): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.queue)
+        self.disks[&node].crash(surviving);
+        let (lost, surviving): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.queue)
             .into_iter()
             .partition(|(from, outgoing)| *from == node || receiver(outgoing) == node);
-        self.queue = kept;
-        // A transfer that ends with its receiver is reported by the sender's side, as ever.
+        self.queue = surviving;
+        // If the receiver of a transfer crashes, the sender reports the failure.
         for (from, outgoing) in lost {
             if matches!(outgoing, Outgoing::Snapshot { .. }) {
                 self.report(from, node, index_of(&outgoing), false);
@@ -207,11 +207,11 @@ impl Net {
         let (progress, mut more) = replica.step(input, &mut outlet).expect("the disk is well");
         let mut turns = vec![progress];
         while more {
-            let (progress, again) = replica
+            let (progress, has_more) = replica
                 .step(Input::default(), &mut outlet)
                 .expect("the disk is well");
             turns.push(progress);
-            more = again;
+            more = has_more;
         }
         for progress in turns {
             self.note(node, progress);
@@ -235,19 +235,19 @@ impl Net {
                 "two terms at index {}",
                 applied.index
             );
-            self.told.applied.push((node, applied));
+            self.answers.applied.push((node, applied));
         }
-        self.told.refused.extend(progress.refused);
-        self.told.unknown.extend(progress.unknown);
-        self.told.reads.extend(progress.reads);
-        self.told.reads_dropped.extend(progress.reads_dropped);
-        self.told
+        self.answers.refused.extend(progress.refused);
+        self.answers.unknown.extend(progress.unknown);
+        self.answers.reads.extend(progress.reads);
+        self.answers.reads_dropped.extend(progress.reads_dropped);
+        self.answers
             .restored
             .extend(progress.restored.map(|index| (node, index)));
-        self.told.frames_refused.extend(progress.frames_refused);
+        self.answers.frames_refused.extend(progress.frames_refused);
     }
 
-    /// Delivers what is under way until nothing is.
+    /// Delivers messages until none is in flight.
     pub(super) fn settle(&mut self) {
         for _ in 0..100_000 {
             let Some((from, outgoing)) = self.queue.pop_front() else {
@@ -355,7 +355,7 @@ impl Net {
     }
 
     /// Ticks and delivers until `done`, or fails after 20 seconds of virtual time.
-    pub(super) fn run_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
+    pub(super) fn run_until(&mut self, description: &str, done: impl Fn(&Self) -> bool) {
         for _ in 0..1_000 {
             if done(self) {
                 return;
@@ -363,7 +363,7 @@ impl Net {
             self.tick_all();
             self.settle();
         }
-        panic!("never: {what}; {:?}", self.replicas);
+        panic!("never: {description}; {:?}", self.replicas);
     }
 
     /// The leader that is ready, not isolated, and of the highest term.
@@ -383,7 +383,7 @@ impl Net {
         self.leader().expect("just seen")
     }
 
-    /// Proposes lines at `node`; gives their tokens.
+    /// Proposes lines at `node`; returns their tokens.
     pub(super) fn propose(&mut self, node: u64, lines: &[&str]) -> Vec<Token> {
         let mut tokens = Vec::new();
         let mut proposals = Vec::new();
@@ -420,7 +420,7 @@ impl Net {
         self.step(node, input);
     }
 
-    /// Crashes a replica with nothing unflushed kept, and starts it again.
+    /// Crashes a replica, dropping its unflushed writes, and restarts it.
     pub(super) fn reboot(&mut self, node: u64) {
         self.crash(node, 0);
         self.restart(node);

@@ -20,8 +20,8 @@ fn append(entries: Vec<(u64, Vec<u8>)>) -> RaftMessage {
 }
 
 #[test]
-fn every_kind_that_peers_send_comes_back_whole() {
-    let mut taken = 0;
+fn message_types_round_trip() {
+    let mut accepted = 0;
     for kind in MESSAGE_TYPES {
         let mut message = append(vec![(5, b"five".to_vec()), (6, Vec::new())]);
         message.set_msg_type(kind);
@@ -33,16 +33,16 @@ fn every_kind_that_peers_send_comes_back_whole() {
         match decode_frame(&CLUSTER, 1, &frame) {
             Ok(decoded) => {
                 assert_eq!(decoded, message);
-                taken += 1;
+                accepted += 1;
             }
             Err(error) => assert!(matches!(error, FrameError::Kind(_)), "{kind:?}: {error}"),
         }
     }
-    assert_eq!(taken, 11);
+    assert_eq!(accepted, 11);
 }
 
 #[test]
-fn the_mirror_reads_what_the_raft_crate_writes_about_members() {
+fn mirror_decodes_raft_membership() {
     let mut node = raft::RawNode::new(
         &raft::Config {
             id: 1,
@@ -74,7 +74,7 @@ fn the_mirror_reads_what_the_raft_crate_writes_about_members() {
 }
 
 #[test]
-fn a_frame_is_refused_for_the_right_reason() {
+fn invalid_frames_report_their_cause() {
     let frame = encode_frame(&CLUSTER, append(Vec::new()));
     let mut flipped = frame.clone();
     flipped[20] ^= 1;
@@ -93,7 +93,7 @@ fn a_frame_is_refused_for_the_right_reason() {
     let misrouted = FrameError::Misrouted {
         from: 2,
         to: 1,
-        here: 3,
+        local: 3,
     };
     assert_eq!(decode_frame(&CLUSTER, 3, &frame), Err(misrouted));
     let kind = decode_frame(&CLUSTER, 1, &forwarded);
@@ -106,7 +106,7 @@ fn a_frame_is_refused_for_the_right_reason() {
 }
 
 #[test]
-fn a_membership_survives_its_stored_form() {
+fn membership_round_trips() {
     let mut conf = founding_conf(&[9, 2, 2, 5]);
     conf.set_learners(vec![11]);
     conf.auto_leave = true;
@@ -117,7 +117,7 @@ fn a_membership_survives_its_stored_form() {
 
 proptest! {
     #[test]
-    fn entries_survive_the_way(
+    fn entries_round_trip(
         entries in prop::collection::vec(
             (any::<u64>(), prop::collection::vec(any::<u8>(), 0..99)), 0..9,
         ),
@@ -128,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn one_flipped_bit_is_always_noticed(at in 0..60_usize, bit in 0..8_u8) {
+    fn bit_flip_is_detected(at in 0..60_usize, bit in 0..8_u8) {
         let mut frame = encode_frame(&CLUSTER, append(vec![(5, b"five".to_vec())]));
         let at = at % frame.len();
         frame[at] ^= 1 << bit;

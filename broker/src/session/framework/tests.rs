@@ -59,14 +59,14 @@ fn drain(queue: &mut FrameworkQueue) -> Vec<Event> {
 }
 
 #[test]
-fn what_is_put_together_comes_before_what_waits_and_ends_with_the_stream() {
+fn sources_precede_queued_events() {
     let mut queue = FrameworkQueue::new(1 << 20);
     let event = |revision| Event {
         revision,
         waiting: Vec::new(),
         event: None,
     };
-    assert!(queue.push_firm(status(9), None).queued);
+    assert!(queue.push_durable(status(9), None).queued);
     queue.open(Box::new(Slow(vec![event(2), event(0), event(1)])));
     queue.open(Box::new(Slow(vec![event(3)])));
     let revisions: Vec<u64> = drain(&mut queue).iter().map(|it| it.revision).collect();
@@ -90,7 +90,7 @@ fn what_is_put_together_comes_before_what_waits_and_ends_with_the_stream() {
 }
 
 #[test]
-fn offers_pass_a_backlog_of_statuses_but_not_the_snapshot() {
+fn offers_overtake_statuses_but_not_snapshot() {
     let mut queue = FrameworkQueue::new(1 << 20);
     queue.open(Box::new(Slow(vec![Event {
         revision: 9,
@@ -98,7 +98,7 @@ fn offers_pass_a_backlog_of_statuses_but_not_the_snapshot() {
         event: Some(event::Event::SnapshotEnd(Default::default())),
     }])));
     for sequence in 1..=5 {
-        assert!(queue.push_firm(status(sequence), Some(run("t"))).queued);
+        assert!(queue.push_durable(status(sequence), Some(run("t"))).queued);
     }
     let (offers, ids) = offer(1);
     assert!(queue.push_offers(offers, ids).queued);
@@ -116,28 +116,28 @@ fn offers_pass_a_backlog_of_statuses_but_not_the_snapshot() {
 }
 
 #[test]
-fn when_bytes_run_out_statuses_merge_then_offers_go_and_ends_stay_owed() {
+fn overflow_merges_statuses_then_drops_offers() {
     let mut queue = FrameworkQueue::new(1000);
     let (offers, ids) = offer(7);
     assert!(queue.push_offers(offers, ids).queued);
-    // Steps of one run merge: any number of them fits.
+    // The non-terminal statuses of one run merge, so any number of them fits.
     for sequence in 1..=50 {
-        let put = queue.push_firm(status(sequence), Some(run("a")));
+        let put = queue.push_durable(status(sequence), Some(run("a")));
         assert_eq!(put, Put::queued(), "{sequence}");
     }
-    // Ends do not merge: first the offer makes room, then they stay owed.
+    // Terminal statuses do not merge. They displace the offer, and further ones await a resend.
     let mut dropped = Vec::new();
-    let mut ends = 0;
+    let mut terminal = 0;
     for sequence in 51..=70 {
-        let put = queue.push_firm(status(sequence), None);
+        let put = queue.push_durable(status(sequence), None);
         dropped.extend(put.dropped_offers);
         if !put.queued {
             break;
         }
-        ends += 1;
+        terminal += 1;
     }
     assert_eq!(dropped, [OfferId { term: 1, number: 7 }]);
-    assert!((4..12).contains(&ends), "{ends} ends found room");
+    assert!((4..12).contains(&terminal), "{terminal} ends found room");
     assert!(queue.bytes() <= 1000);
 
     let events = drain(&mut queue);
@@ -148,14 +148,14 @@ fn when_bytes_run_out_statuses_merge_then_offers_go_and_ends_stay_owed() {
     assert!(merged.coalesced);
     assert!(queue.take_drained(), "what was dropped can be sent again");
     assert_eq!(queue.bytes(), 0);
-    let early = queue.push_firm(status(71), None);
+    let early = queue.push_durable(status(71), None);
     assert!(!early.queued, "what was dropped goes first");
     queue.caught_up();
-    assert!(queue.push_firm(status(71), None).queued);
+    assert!(queue.push_durable(status(71), None).queued);
 }
 
 #[test]
-fn heartbeats_do_not_pile_up() {
+fn heartbeats_are_coalesced() {
     let mut queue = FrameworkQueue::new(1000);
     for revision in 1..=100 {
         queue.push_heartbeat(Heartbeat {
@@ -174,14 +174,14 @@ fn heartbeats_do_not_pile_up() {
 }
 
 #[test]
-fn an_end_is_the_last_thing_the_framework_hears() {
+fn end_is_last_event() {
     let mut queue = FrameworkQueue::new(1000);
-    queue.push_firm(status(1), None);
+    queue.push_durable(status(1), None);
     queue.end(Moved {
         code: "STALE_INCARNATION".to_owned(),
         ..Moved::default()
     });
-    assert!(!queue.push_firm(status(2), None).queued);
+    assert!(!queue.push_durable(status(2), None).queued);
 
     assert_eq!(drain(&mut queue).len(), 1);
     assert!(matches!(queue.pop(), Popped::End));

@@ -30,7 +30,7 @@ fn entry(index: u64, size: usize) -> Entry {
 }
 
 #[test]
-fn entries_fill_a_value_up_to_the_limit_and_not_beyond() {
+fn chunk_respects_value_limit() {
     let entries: Vec<Entry> = (80..180).map(|index| entry(index, 250)).collect();
 
     let (value, count) = encode_chunk(&stamp(), &entries);
@@ -45,7 +45,7 @@ fn entries_fill_a_value_up_to_the_limit_and_not_beyond() {
 }
 
 #[test]
-fn the_largest_entry_that_fits_alone_fills_one_value_and_the_next_one_goes_into_pieces() {
+fn oversized_entry_is_split() {
     let largest = VALUE_LIMIT - CHUNK_BYTES - ENTRY_BYTES;
     assert!(fits_alone(&entry(1, largest)) && !fits_alone(&entry(1, largest + 1)));
     assert_eq!(
@@ -67,7 +67,7 @@ fn the_largest_entry_that_fits_alone_fills_one_value_and_the_next_one_goes_into_
 }
 
 #[test]
-fn a_record_under_another_key_or_of_another_cluster_is_refused() {
+fn wrong_key_or_cluster_is_refused() {
     let (value, _) = encode_chunk(&stamp(), &[entry(80, 10)]);
 
     assert_eq!(
@@ -81,7 +81,7 @@ fn a_record_under_another_key_or_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn keys_sort_as_their_indexes_do() {
+fn keys_sort_by_index() {
     let keys = [
         entry_key(1, 0),
         entry_key(255, 0),
@@ -95,7 +95,7 @@ fn keys_sort_as_their_indexes_do() {
 }
 
 #[test]
-fn head_and_manifest_come_back() {
+fn head_and_manifest_round_trip() {
     let at = Applied {
         index: 70,
         term: 8,
@@ -121,14 +121,14 @@ fn head_and_manifest_come_back() {
 
 proptest! {
     #[test]
-    fn one_flipped_bit_is_always_noticed(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn bit_flip_is_detected(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let (mut value, _) = encode_chunk(&stamp(), &[entry(80, 40), entry(81, 0)]);
         let at = at.index(value.len());
         value[at] ^= 1 << bit;
         prop_assert!(decode(&entry_key(80, 0), &value, &CLUSTER).is_err());
     }
 
-    /// Also behind a right checksum: whatever wrote it, reading it never panics.
+    /// This includes records with a valid checksum.
     #[test]
     fn arbitrary_records_never_panic(
         kind in 0..5_u8, body in prop::collection::vec(any::<u8>(), 0..200),

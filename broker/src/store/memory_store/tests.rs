@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::store::chunk;
-use crate::store::contract::{Model, act, life, live};
+use crate::store::contract::{Model, action, live, scenario};
 use crate::store::{Entry, EntryKind};
 
 const CLUSTER: ClusterId = [5; 16];
@@ -37,8 +37,8 @@ fn hard(term: u64, commit: u64) -> HardState {
     }
 }
 
-/// A disk with three turns of three entries, the store closed without a goodbye.
-fn three_turns(size: usize) -> MemoryDisk {
+/// A disk with three appends of three entries, whose store was not closed gracefully.
+fn three_appends(size: usize) -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut store = open(&disk).expect("an empty disk");
     for turn in 0..3 {
@@ -54,46 +54,46 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_life_keeps_the_contract(acts in life()) {
+    fn satisfies_store_contract(actions in scenario()) {
         let disk = MemoryDisk::new();
-        live(&acts, || open(&disk));
+        live(&actions, || open(&disk));
     }
 
-    /// The last act is interrupted: of its writes only a prefix survives. What was there before
-    /// must be there, and the store must open.
+    /// The last action is interrupted, and only a prefix of its writes survives. The store must
+    /// open with all earlier data.
     #[test]
-    fn a_crash_in_the_middle_of_an_act_leaves_what_was_before(
-        acts in life(), last in act(), kept in 0..4_usize,
+    fn crash_preserves_earlier_writes(
+        actions in scenario(), last in action(), surviving in 0..4_usize,
     ) {
         let disk = MemoryDisk::new();
         let mut model = Model::default();
         let mut store = open(&disk).expect("an empty disk");
-        for act in &acts {
-            model.act(&mut store, act);
+        for action in &actions {
+            model.action(&mut store, action);
         }
         store.close().expect("a sound disk");
         let before = MemoryStore::open(&disk).expect("it opens").take_loaded().expect("new");
         disk.set_faults(FaultPlan { flushes_lie: true, ..FaultPlan::default() });
-        model.act(&mut store, &last);
+        model.action(&mut store, &last);
         drop(store);
-        disk.crash(kept);
+        disk.crash(surviving);
         disk.set_faults(FaultPlan::default());
-        // A lying flush lets the store delete the old snapshot too early; real ones are covered by
-        // the power-cut replay, so such a life ends here.
+        // A skipped flush lets the store delete the old snapshot too early, so stop here. The
+        // power-cut replay covers real flushes.
         let Ok(mut reopened) = MemoryStore::open(&disk) else { return Ok(()) };
         let after = reopened.take_loaded().expect("new");
         prop_assert!(after.hard.term >= before.hard.term);
         let floor = before.hard.commit;
         for entry in before.entries.iter().filter(|entry| entry.index <= floor) {
-            let gone_by_right = after.manifest.as_ref().is_some_and(|m| m.at.index >= entry.index);
-            prop_assert!(gone_by_right || after.entries.contains(entry), "lost {}", entry.index);
+            let is_superseded = after.manifest.as_ref().is_some_and(|m| m.at.index >= entry.index);
+            prop_assert!(is_superseded || after.entries.contains(entry), "lost {}", entry.index);
         }
     }
 }
 
 #[test]
-fn a_damaged_record_below_the_flushed_mark_refuses_and_names_the_last_good_index() {
-    let disk = three_turns(10);
+fn corrupt_flushed_record_is_refused() {
+    let disk = three_appends(10);
     assert!(disk.damage(&chunk::entry_key(4, 0), |value| value[70] ^= 1));
 
     let error = MemoryStore::open(&disk).expect_err("index 4 was flushed before the third turn");
@@ -117,8 +117,8 @@ fn a_damaged_record_below_the_flushed_mark_refuses_and_names_the_last_good_index
 }
 
 #[test]
-fn a_damaged_last_write_is_cut_off_as_unfinished() {
-    let disk = three_turns(10);
+fn corrupt_last_write_is_truncated() {
+    let disk = three_appends(10);
     assert!(disk.damage(&chunk::entry_key(7, 0), |value| value.truncate(50)));
 
     let loaded = MemoryStore::open(&disk)
@@ -127,16 +127,19 @@ fn a_damaged_last_write_is_cut_off_as_unfinished() {
         .expect("new");
 
     assert_eq!((loaded.cut_from, loaded.entries.len()), (Some(7), 6));
-    let again = MemoryStore::open(&disk)
+    let reopened = MemoryStore::open(&disk)
         .expect("it opens again")
         .take_loaded()
         .expect("new");
-    assert_eq!((again.cut_from, again.entries), (None, loaded.entries));
+    assert_eq!(
+        (reopened.cut_from, reopened.entries),
+        (None, loaded.entries)
+    );
 }
 
 #[test]
-fn after_a_graceful_end_even_the_last_record_is_known_to_be_whole() {
-    let disk = three_turns(10);
+fn close_marks_last_record_flushed() {
+    let disk = three_appends(10);
     MemoryStore::open(&disk)
         .expect("it opens")
         .close()
@@ -155,12 +158,12 @@ fn after_a_graceful_end_even_the_last_record_is_known_to_be_whole() {
 }
 
 #[test]
-fn a_missing_record_or_piece_below_the_mark_refuses() {
+fn missing_flushed_record_is_refused() {
     for (size, key) in [
         (10, chunk::entry_key(4, 0)),
         (20_000, chunk::entry_key(2, 1)),
     ] {
-        let disk = three_turns(size);
+        let disk = three_appends(size);
         disk.remove(&key)
             .and_then(|()| disk.flush(0))
             .expect("a sound disk");
@@ -172,8 +175,8 @@ fn a_missing_record_or_piece_below_the_mark_refuses() {
 }
 
 #[test]
-fn a_store_of_a_later_format_is_not_called_damaged() {
-    let disk = three_turns(10);
+fn newer_format_is_not_corruption() {
+    let disk = three_appends(10);
     let key = chunk::entry_key(1, 0);
     assert!(disk.damage(&key, |value| {
         value[0] = 9;
@@ -195,8 +198,8 @@ fn a_store_of_a_later_format_is_not_called_damaged() {
 }
 
 #[test]
-fn no_value_is_ever_above_the_limit() {
-    let disk = three_turns(30_000);
+fn values_respect_limit() {
+    let disk = three_appends(30_000);
     let records = disk.records();
 
     let longest = records.iter().map(|(_, value)| value.len()).max();
@@ -208,10 +211,10 @@ fn no_value_is_ever_above_the_limit() {
     assert!(records.len() > 9 * 4);
 }
 
-/// Its pieces share one sequence: one that is missing would not show in what was noted as flushed.
+/// Its pieces share one sequence, so the flush mark would not reveal a missing one.
 #[test]
-fn a_large_entry_is_written_as_one_and_small_ones_need_no_batch() {
-    let disk = three_turns(10);
+fn only_large_entries_need_batch() {
+    let disk = three_appends(10);
     let mut store = open(&disk).expect("a sound disk");
     let loaded = store.take_loaded().expect("the first time");
     let next = loaded.entries.last().map_or(1, |entry| entry.index + 1);
@@ -227,11 +230,11 @@ fn a_large_entry_is_written_as_one_and_small_ones_need_no_batch() {
 }
 
 #[test]
-fn a_write_that_is_torn_anywhere_is_cut_off_and_nothing_else_is() {
+fn only_torn_write_is_truncated() {
     // Large entries are in several records.
     for (size, more) in [(10, 7..=7), (20_000, 10..=12)] {
-        let whole = three_turns(size);
-        let lies = FaultPlan {
+        let intact = three_appends(size);
+        let skip_flushes = FaultPlan {
             flushes_lie: true,
             ..FaultPlan::default()
         };
@@ -239,12 +242,12 @@ fn a_write_that_is_torn_anywhere_is_cut_off_and_nothing_else_is() {
         for bytes in (1..length).step_by(length / 37 + 1) {
             let disk = MemoryDisk::new();
             *disk.lock() = Disk {
-                durable: whole.lock().durable.clone(),
+                durable: intact.lock().durable.clone(),
                 ..Disk::default()
             };
             let mut store = MemoryStore::open(&disk).expect("three whole turns");
             let before = store.take_loaded().expect("new").entries;
-            disk.set_faults(lies.clone());
+            disk.set_faults(skip_flushes.clone());
             let next = before.len() as u64 + 1;
             let more = entries(next..=next + more.clone().count() as u64 - 1, 1, size);
             store.append(&more, &hard(1, 0)).expect("it lies");
@@ -262,10 +265,10 @@ fn a_write_that_is_torn_anywhere_is_cut_off_and_nothing_else_is() {
 }
 
 #[test]
-fn power_that_goes_at_any_step_of_a_snapshot_leaves_the_old_one_or_the_new() {
+fn snapshot_is_atomic_under_power_loss() {
     let mut seen = std::collections::BTreeSet::new();
     for after in 1..12 {
-        let disk = three_turns(10);
+        let disk = three_appends(10);
         let mut store = MemoryStore::open(&disk).expect("it opens");
         snapshot(&mut store, 3).expect("there is power");
         let gone_at = Some(disk.steps() + after);

@@ -34,7 +34,7 @@ pub(super) struct Generation {
     tree: sled::Tree,
     /// Keeps sled alive; dropped after the tree.
     _database: sled::Db,
-    ahead: RefCell<Pending>,
+    pending: RefCell<Pending>,
 }
 
 /// Writes that sled may not have yet. Each is atomic.
@@ -66,7 +66,7 @@ impl Generation {
             dir: dir.to_owned(),
             tree,
             _database: database,
-            ahead: RefCell::default(),
+            pending: RefCell::default(),
         };
         let records = generation.read_all()?;
         Ok((generation, records))
@@ -121,29 +121,29 @@ impl Generation {
         self.tree.iter().map(owned).collect()
     }
 
-    /// All records. What waits for a flush is not among them.
+    /// All records, except unflushed ones.
     pub(super) fn records(&self) -> Result<Records, Fault> {
         self.settle()?;
         self.read_all().map_err(|error| self.sled_fault(&error))
     }
 
-    /// Replays the WAL into sled and returns whether there was anything to replay. `noted` is the
+    /// Replays the WAL into sled and returns whether there was anything to replay. `flushed` is the
     /// write sequence in `FLUSHED`.
-    pub(super) fn redo(&self, noted: u64) -> Result<bool, Fault> {
+    pub(super) fn redo(&self, flushed: u64) -> Result<bool, Fault> {
         if !self.dir.join(wal::NAME).exists() {
             return Ok(false);
         }
-        let (incarnation, known) = self.flushed_frame()?;
-        let read = Wal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(known)?, it)));
+        let (incarnation, position) = self.flushed_frame()?;
+        let read = Wal::open(&self.dir, 0).and_then(|it| Ok((it.read_after(position)?, it)));
         let (frames, mut journal) =
             read.map_err(Fault::io("read the write-ahead log in", &self.dir))?;
         // A WAL that ends before the mark is damaged. Ignore it, because a partial replay would
         // hide whether sled's own records reach the mark.
-        let reaches = frames.last().is_some_and(|frame| frame.newest >= noted);
-        let is_ours = incarnation == self.incarnation()?;
-        journal.skip_numbers_above(frames.last().map_or(known, |frame| frame.number));
-        self.ahead.borrow_mut().journal = Some(journal).filter(|journal| !journal.is_empty());
-        if !is_ours || !reaches {
+        let reaches = frames.last().is_some_and(|frame| frame.newest >= flushed);
+        let is_current = incarnation == self.incarnation()?;
+        journal.skip_numbers_above(frames.last().map_or(position, |frame| frame.number));
+        self.pending.borrow_mut().journal = Some(journal).filter(|journal| !journal.is_empty());
+        if !is_current || !reaches {
             return Ok(false);
         }
         let changes = frames.into_iter().map(|frame| frame.changes);
@@ -153,31 +153,31 @@ impl Generation {
 
     /// Flushes sled and starts the WAL, creating it if there is space.
     pub(super) fn begin_wal(&self, bytes: usize, incarnation: u64) -> Result<(), Fault> {
-        let mut ahead = self.ahead.borrow_mut();
-        if ahead.journal.is_none() && bytes > 0 {
+        let mut pending = self.pending.borrow_mut();
+        if pending.journal.is_none() && bytes > 0 {
             match Wal::open(&self.dir, bytes) {
-                Ok(journal) => ahead.journal = Some(journal),
+                Ok(journal) => pending.journal = Some(journal),
                 Err(error) => {
                     tracing::warn!(%error, "cannot create the write-ahead log: flushing sled directly, which is \
                          slower");
-                    // Half of one is worse than none.
+                    // A partly created WAL is unusable.
                     let _ = fs::remove_file(self.dir.join(wal::NAME));
                 }
             }
         }
-        ahead.incarnation = ahead.journal.is_some().then_some(incarnation);
-        self.begin_round(&mut ahead)
+        pending.incarnation = pending.journal.is_some().then_some(incarnation);
+        self.begin_round(&mut pending)
     }
 
     /// Flushes sled with the number of the last frame, and wraps the WAL around.
-    fn begin_round(&self, ahead: &mut Pending) -> Result<(), Fault> {
-        self.write_to_sled(std::mem::take(&mut ahead.in_wal))?;
-        let Some((journal, incarnation)) = ahead.journal.as_mut().zip(ahead.incarnation) else {
+    fn begin_round(&self, pending: &mut Pending) -> Result<(), Fault> {
+        self.write_to_sled(std::mem::take(&mut pending.in_wal))?;
+        let Some((journal, incarnation)) = pending.journal.as_mut().zip(pending.incarnation) else {
             return self.flush_sled();
         };
         let number = journal.number();
-        let known = [incarnation.to_le_bytes(), number.to_le_bytes()].concat();
-        let record = chunk::encode_meta(WAL_POSITION, &known);
+        let position = [incarnation.to_le_bytes(), number.to_le_bytes()].concat();
+        let record = chunk::encode_meta(WAL_POSITION, &position);
         self.write_to_sled(vec![vec![(WAL_POSITION.to_vec(), Some(record))]])?;
         self.flush_sled()?;
         journal.begin_round();
@@ -187,12 +187,12 @@ impl Generation {
     /// Incarnation and number of the last frame that sled has on disk.
     fn flushed_frame(&self) -> Result<(u64, u64), Fault> {
         let record = self.get(WAL_POSITION)?.unwrap_or_default();
-        let known = chunk::decode_meta(WAL_POSITION, &record).unwrap_or_default();
+        let position = chunk::decode_meta(WAL_POSITION, &record).unwrap_or_default();
         let number = |bytes: Option<&[u8]>| {
             let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
             bytes.map_or(0, u64::from_le_bytes)
         };
-        Ok((number(known.get(..8)), number(known.get(8..))))
+        Ok((number(position.get(..8)), number(position.get(8..))))
     }
 
     fn incarnation(&self) -> Result<u64, Fault> {
@@ -203,18 +203,18 @@ impl Generation {
 
     fn write_ahead(
         &self,
-        ahead: &mut Pending,
+        pending: &mut Pending,
         newest: u64,
         writes: &[Vec<Change>],
     ) -> Result<bool, Fault> {
-        let Some(journal) = &mut ahead.journal else {
+        let Some(journal) = &mut pending.journal else {
             return Ok(false);
         };
         let written = journal.write(newest, writes);
         written.map_err(Fault::io("write the write-ahead log in", &self.dir))
     }
 
-    /// Makes durable what sled was given.
+    /// Flushes sled.
     pub(super) fn flush_sled(&self) -> Result<(), Fault> {
         let flushed = self.tree.flush();
         flushed.map(drop).map_err(|error| self.sled_fault(&error))
@@ -222,13 +222,13 @@ impl Generation {
 
     /// Passes the writes in the WAL on to sled.
     pub(super) fn settle(&self) -> Result<(), Fault> {
-        let in_wal = std::mem::take(&mut self.ahead.borrow_mut().in_wal);
+        let in_wal = std::mem::take(&mut self.pending.borrow_mut().in_wal);
         self.write_to_sled(in_wal)
     }
 
     /// Flushes everything to sled, so that a release without a WAL can open the store.
     pub(super) fn end_round(&self) -> Result<(), Fault> {
-        self.begin_round(&mut self.ahead.borrow_mut())
+        self.begin_round(&mut self.pending.borrow_mut())
     }
 
     fn write_to_sled(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
@@ -252,11 +252,11 @@ impl Generation {
         Ok(())
     }
 
-    /// One write: whole or not at all.
+    /// Buffers one atomic write.
     fn take(&self, write: Vec<Change>) -> Result<(), Fault> {
-        let mut ahead = self.ahead.borrow_mut();
-        if ahead.incarnation.is_some() {
-            ahead.unflushed.push(write);
+        let mut pending = self.pending.borrow_mut();
+        if pending.incarnation.is_some() {
+            pending.unflushed.push(write);
             return Ok(());
         }
         self.write_to_sled(vec![write])
@@ -292,7 +292,7 @@ impl KeyValueStore for Generation {
         self.take(vec![(key.to_vec(), None)])
     }
 
-    fn carry_out(&self, plan: Plan) -> Result<(), Fault> {
+    fn apply_plan(&self, plan: Plan) -> Result<(), Fault> {
         let removals = plan.removals.into_iter().map(|key| (key, None));
         let writes = plan.writes.into_iter();
         let writes = writes.map(|(key, value)| (key, Some(value)));
@@ -301,9 +301,9 @@ impl KeyValueStore for Generation {
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         self.settle()?;
-        let ahead = self.ahead.borrow();
-        let mut newest_first = ahead.unflushed.iter().flatten().rev();
-        if let Some((_, value)) = newest_first.find(|(known, _)| known == key) {
+        let pending = self.pending.borrow();
+        let mut newest_first = pending.unflushed.iter().flatten().rev();
+        if let Some((_, value)) = newest_first.find(|(written_key, _)| written_key == key) {
             return Ok(value.clone());
         }
         let found = self.tree.get(key);
@@ -312,22 +312,22 @@ impl KeyValueStore for Generation {
     }
 
     fn flush(&self, newest: u64) -> Result<(), Fault> {
-        let mut ahead = self.ahead.borrow_mut();
-        let ahead = &mut *ahead;
-        if ahead.incarnation.is_none() {
+        let mut pending = self.pending.borrow_mut();
+        let pending = &mut *pending;
+        if pending.incarnation.is_none() {
             return self.flush_sled();
         }
-        let writes = std::mem::take(&mut ahead.unflushed);
+        let writes = std::mem::take(&mut pending.unflushed);
         if writes.is_empty() {
             return Ok(());
         }
-        let mut written = self.write_ahead(ahead, newest, &writes)?;
+        let mut written = self.write_ahead(pending, newest, &writes)?;
         if !written {
-            self.begin_round(ahead)?;
-            written = self.write_ahead(ahead, newest, &writes)?;
+            self.begin_round(pending)?;
+            written = self.write_ahead(pending, newest, &writes)?;
         }
         if written {
-            ahead.in_wal.extend(writes);
+            pending.in_wal.extend(writes);
             return Ok(());
         }
         // Too large for the WAL.
@@ -335,10 +335,10 @@ impl KeyValueStore for Generation {
         self.flush_sled()
     }
 
-    fn fault(&self, what: String) -> Fault {
+    fn fault(&self, detail: String) -> Fault {
         Fault::Log {
             dir: self.dir.clone(),
-            what,
+            what: detail,
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn has_side_files(generation: &Path) -> io::Result<bool> {
 
 /// Opens `FLUSHED`. If it is missing or damaged, only an operator can accept the log.
 pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<FlushMark, OpenError> {
-    let what = match flush_mark::look(dir)? {
+    let detail = match flush_mark::inspect(dir)? {
         flush_mark::Found::Noted(_) => return FlushMark::open(dir),
         flush_mark::Found::Accepted => {
             let newest = contents.log.sequence.saturating_sub(1);
@@ -39,7 +39,7 @@ pub(super) fn open_mark(dir: &Path, contents: &Contents) -> Result<FlushMark, Op
     };
     Err(OpenError::NoMark {
         dir: dir.to_owned(),
-        what,
+        what: detail,
         last: last_index(contents),
     })
 }
@@ -58,15 +58,19 @@ pub(super) fn last_index(contents: &Contents) -> u64 {
 
 /// Fails if the log ends before the flushed mark, which means that sled took damage for a torn
 /// write.
-pub(super) fn check_flushed(dir: &Path, contents: &Contents, noted: u64) -> Result<(), OpenError> {
+pub(super) fn check_flushed(
+    dir: &Path,
+    contents: &Contents,
+    flushed: u64,
+) -> Result<(), OpenError> {
     let newest = contents.log.sequence.saturating_sub(1);
-    if newest >= noted {
+    if newest >= flushed {
         return Ok(());
     }
     let last_good = last_index(contents);
     Err(OpenError::Damaged {
         dir: dir.to_owned(),
-        what: format!("{noted} writes were flushed, but only {newest} can be read"),
+        what: format!("{flushed} writes were flushed, but only {newest} can be read"),
         last_good: (last_good > 0).then_some(last_good),
         detail: None,
     })
@@ -88,7 +92,7 @@ pub(super) fn check_snapshot(
     cluster: &ClusterId,
     manifest: &Manifest,
 ) -> Result<(), OpenError> {
-    let damaged = |what: String| OpenError::damaged(dir, what);
+    let damaged = |detail: String| OpenError::damaged(dir, detail);
     let file = &manifest.file;
     let reader = SnapshotReader::open(&dir.join(file))
         .map_err(|error| damaged(format!("the snapshot {file}: {error}")))?;

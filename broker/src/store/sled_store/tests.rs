@@ -10,7 +10,7 @@ use rand::SeedableRng as _;
 use super::*;
 use crate::guard::run_guarded;
 use crate::store::EntryKind;
-use crate::store::contract::{life, live};
+use crate::store::contract::{live, scenario};
 
 const CLUSTER: ClusterId = *b"sled store tests";
 
@@ -25,8 +25,8 @@ fn settings(dir: &Path) -> Settings {
     }
 }
 
-/// Opens the store, or founds it. A child that another test is about to start has a copy of every
-/// lock of this process until it runs its program: that much is waited for.
+/// Opens or bootstraps the store. A child that another test has forked holds this process's locks
+/// until it calls exec, so this retries.
 fn open(dir: &Path) -> Result<SledStore, OpenError> {
     let end = Instant::now() + Duration::from_secs(10);
     loop {
@@ -73,7 +73,7 @@ const HARD: HardState = HardState {
     commit: 0,
 };
 
-/// A store with 60 turns of varied sizes, closed well.
+/// A store with 60 appends of varied sizes, closed gracefully.
 fn filled(dir: &Path) -> Vec<Entry> {
     let mut store = open(dir).expect("an empty directory");
     let mut all = Vec::new();
@@ -98,7 +98,7 @@ fn live_generation(dir: &Path) -> PathBuf {
     store.join(current.trim_end())
 }
 
-fn sentence(opened: Result<SledStore, OpenError>) -> String {
+fn error_message(opened: Result<SledStore, OpenError>) -> String {
     opened.map_or_else(|error| error.to_string(), |_| "it opened".to_owned())
 }
 
@@ -106,14 +106,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 10, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_life_keeps_the_contract(acts in life()) {
+    fn satisfies_store_contract(actions in scenario()) {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        live(&acts, || open(dir.path()));
+        live(&actions, || open(dir.path()));
     }
 }
 
 #[test]
-fn a_grown_file_is_replaced_by_a_smaller_generation_with_the_same_content() {
+fn rotation_shrinks_file_and_keeps_content() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut store = open(dir.path()).expect("an empty directory");
     let mut last = 0;
@@ -147,8 +147,8 @@ fn a_grown_file_is_replaced_by_a_smaller_generation_with_the_same_content() {
         "{} of {largest}",
         store.file_bytes()
     );
-    let (incarnation, birth) = (store.identity().incarnation, store.identity().birth);
-    assert_ne!(birth, 0);
+    let (incarnation, store_id) = (store.identity().incarnation, store.identity().birth);
+    assert_ne!(store_id, 0);
     drop(store);
 
     let mut store = open(dir.path()).expect("it opens");
@@ -162,10 +162,13 @@ fn a_grown_file_is_replaced_by_a_smaller_generation_with_the_same_content() {
         .collect();
     assert_eq!(found, expected);
     assert_eq!(loaded.identity.incarnation, incarnation + 1);
-    assert_eq!(loaded.identity.birth, birth, "also in another generation");
+    assert_eq!(
+        loaded.identity.birth, store_id,
+        "also in another generation"
+    );
     let other = tempfile::tempdir().expect("a temporary directory");
     let other = open(other.path()).expect("an empty directory");
-    assert_ne!(other.identity().birth, birth, "another store");
+    assert_ne!(other.identity().birth, store_id, "another store");
     let generations = fs::read_dir(dir.path().join("store"))
         .expect("it is there")
         .filter(|entry| {
@@ -176,23 +179,23 @@ fn a_grown_file_is_replaced_by_a_smaller_generation_with_the_same_content() {
 }
 
 #[test]
-fn a_second_master_on_one_directory_is_told_so() {
+fn second_open_reports_lock() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let _first = open(dir.path()).expect("an empty directory");
 
-    assert!(sentence(open_once(dir.path())).contains("another master holds it"));
+    assert!(error_message(open_once(dir.path())).contains("another master holds it"));
 }
 
 #[test]
-fn a_missing_and_a_foreign_directory_are_told_apart_and_left_alone() {
+fn missing_and_foreign_directories_are_refused() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let missing = sentence(SledStore::open(settings(dir.path())));
+    let missing = error_message(SledStore::open(settings(dir.path())));
     assert!(missing.contains("there is none"), "{missing}");
     assert!(!dir.path().join("store").exists());
 
     fs::create_dir(dir.path().join("store")).expect("room");
     fs::write(dir.path().join("store/thesis.tex"), "precious").expect("room");
-    let foreign = sentence(open(dir.path()));
+    let foreign = error_message(open(dir.path()));
     assert!(
         foreign.contains("not a mete store") && foreign.contains("thesis.tex"),
         "{foreign}"
@@ -204,15 +207,15 @@ fn a_missing_and_a_foreign_directory_are_told_apart_and_left_alone() {
 
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let on_a_file = SledStore::open(Settings::new(file.path()));
-    assert!(sentence(on_a_file).contains("not a mete store"));
+    assert!(error_message(on_a_file).contains("not a mete store"));
 }
 
 #[test]
-fn founding_where_a_store_is_names_whose_it_is() {
+fn bootstrap_reports_existing_store() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path()).expect("an empty directory"));
 
-    let text = sentence(SledStore::found(settings(dir.path()), [1; 16], 9));
+    let text = error_message(SledStore::found(settings(dir.path()), [1; 16], 9));
 
     assert!(
         text.contains("a store of cluster 736c6564") && text.contains("node 1"),
@@ -221,7 +224,7 @@ fn founding_where_a_store_is_names_whose_it_is() {
 }
 
 #[test]
-fn a_lost_or_wrong_current_is_refused_not_founded_anew() {
+fn missing_or_invalid_current_is_refused() {
     for wrong in [None, Some("gen-000044\n"), Some("generation one"), Some("")] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         filled(dir.path());
@@ -232,13 +235,16 @@ fn a_lost_or_wrong_current_is_refused_not_founded_anew() {
             None => fs::remove_file(&current).expect("it was there"),
         }
 
-        assert!(sentence(open(dir.path())).contains("damaged"), "{wrong:?}");
+        assert!(
+            error_message(open(dir.path())).contains("damaged"),
+            "{wrong:?}"
+        );
         assert!(generation.is_dir());
     }
 }
 
 #[test]
-fn a_note_of_what_was_flushed_that_is_lost_refuses_the_start_until_a_person_accepts_the_log() {
+fn lost_flush_mark_needs_operator() {
     for lost in [None, Some([].as_slice()), Some(&[0; 524])] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let expected = filled(dir.path());
@@ -248,7 +254,7 @@ fn a_note_of_what_was_flushed_that_is_lost_refuses_the_start_until_a_person_acce
             None => fs::remove_file(&note).expect("it was there"),
         }
         let before = copy_of(dir.path());
-        let text = sentence(open(dir.path()));
+        let text = error_message(open(dir.path()));
         let last = format!("up to index {}", expected.len());
         assert!(text.contains("FLUSHED") && text.contains(&last), "{text}");
         assert!(
@@ -267,7 +273,7 @@ fn a_note_of_what_was_flushed_that_is_lost_refuses_the_start_until_a_person_acce
 }
 
 #[test]
-fn a_store_whose_note_was_never_written_since_it_was_founded_opens() {
+fn initial_flush_mark_is_valid() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path()).expect("an empty directory"));
     let mut store = open(dir.path()).expect("nothing was flushed, and that is known");
@@ -275,7 +281,7 @@ fn a_store_whose_note_was_never_written_since_it_was_founded_opens() {
 }
 
 #[test]
-fn what_the_engine_says_of_damage_is_a_detail_below_words_for_readers() {
+fn sled_error_is_only_a_detail() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     filled(dir.path());
     let log = live_generation(dir.path()).join("db");
@@ -303,7 +309,7 @@ fn what_the_engine_says_of_damage_is_a_detail_below_words_for_readers() {
 }
 
 #[test]
-fn the_size_on_disk_counts_log_and_snapshots_and_not_the_reserve() {
+fn disk_usage_excludes_reserve() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     filled(dir.path());
     let store = open(dir.path()).expect("a whole store");
@@ -324,19 +330,19 @@ fn the_size_on_disk_counts_log_and_snapshots_and_not_the_reserve() {
 }
 
 #[test]
-fn side_files_refuse_the_start() {
+fn side_files_are_refused() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     filled(dir.path());
     // One far above anything real, so that sled's own cleaning does not take it for its own.
     let blob = live_generation(dir.path()).join("blobs/1");
     fs::write(blob, "never synced").expect("room");
 
-    assert!(sentence(open(dir.path())).contains("side files"));
+    assert!(error_message(open(dir.path())).contains("side files"));
 }
 
 #[test]
-fn a_live_snapshot_that_is_gone_or_changed_refuses_the_start() {
-    for gone in [true, false] {
+fn missing_or_changed_snapshot_is_refused() {
+    for is_deleted in [true, false] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut store = open(dir.path()).expect("an empty directory");
         store.append(&entries(1..=5, 10), &HARD).expect("room");
@@ -353,7 +359,7 @@ fn a_live_snapshot_that_is_gone_or_changed_refuses_the_start() {
         store.publish_snapshot(&manifest).expect("room");
         drop(store);
         let path = dir.path().join("store").join(&manifest.file);
-        if gone {
+        if is_deleted {
             fs::remove_file(&path).expect("it was there");
         } else {
             let mut bytes = fs::read(&path).expect("it is there");
@@ -361,7 +367,7 @@ fn a_live_snapshot_that_is_gone_or_changed_refuses_the_start() {
             fs::write(&path, bytes).expect("room");
         }
 
-        let text = sentence(open(dir.path()));
+        let text = error_message(open(dir.path()));
         assert!(
             text.contains("damaged") && text.contains(&manifest.file),
             "{text}"
@@ -370,20 +376,20 @@ fn a_live_snapshot_that_is_gone_or_changed_refuses_the_start() {
 }
 
 #[test]
-fn a_disk_without_room_says_how_much_is_wanted() {
+fn full_disk_reports_needed_bytes() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let greedy = Settings {
         reserve_bytes: u64::MAX / 4,
         ..settings(dir.path())
     };
 
-    let text = sentence(SledStore::found(greedy, CLUSTER, 1));
+    let text = error_message(SledStore::found(greedy, CLUSTER, 1));
 
     assert!(text.contains("are needed to start and compact"), "{text}");
 }
 
 #[test]
-fn below_the_reserve_space_is_low_and_the_reserve_is_real() {
+fn reserve_is_allocated_and_sets_threshold() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path()).expect("an empty directory");
     assert!(!store.space_low());
@@ -397,31 +403,31 @@ fn below_the_reserve_space_is_low_and_the_reserve_is_real() {
 }
 
 #[test]
-fn a_reserve_that_was_given_up_is_made_again_also_by_a_later_life() {
+fn released_reserve_is_recreated() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(dir.path(), 4 << 10) else {
         return;
     };
     let reserve = || Reserve::new(dir.path(), 1 << 20);
-    let is_there = || dir.path().join("RESERVE").exists();
+    let exists = || dir.path().join("RESERVE").exists();
     let mut first = reserve();
     first.settle(dir.path()).expect("there is plenty");
-    assert!(is_there());
+    assert!(exists());
     disk.take_all_but(100 << 10, "filler");
-    assert!(first.room_for(0) && !is_there());
+    assert!(first.room_for(0) && !exists());
 
     let mut second = reserve();
     second
         .settle(dir.path())
         .expect("what it gave up is enough");
-    assert!(second.room_for(0) && !is_there());
+    assert!(second.room_for(0) && !exists());
     disk.give_back("filler");
 
-    assert!(second.room_for(0) && is_there());
+    assert!(second.room_for(0) && exists());
 }
 
 #[test]
-fn an_unfinished_recovery_snapshot_of_the_engine_is_no_damage() {
+fn unfinished_sled_snapshot_is_harmless() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let expected = filled(dir.path());
     let left = live_generation(dir.path()).join("snap.FFFFFFFFFFFFFFFF.generating");
@@ -432,16 +438,16 @@ fn an_unfinished_recovery_snapshot_of_the_engine_is_no_damage() {
     assert_eq!(store.take_loaded().expect("new").entries, expected);
     assert!(!left.exists());
     drop(store);
-    // The same without room for a copy, where the generation itself is opened.
-    let again = live_generation(dir.path());
-    fs::write(again.join("snap.FFFFFFFFFFFFFFFF.generating"), "torn").expect("room");
+    // Without space for a copy, the generation itself is opened.
+    let live_dir = live_generation(dir.path());
+    fs::write(live_dir.join("snap.FFFFFFFFFFFFFFFF.generating"), "torn").expect("room");
     let (generation, records) =
-        Generation::open(&again, &again, 16 << 20).expect("it opens in place");
+        Generation::open(&live_dir, &live_dir, 16 << 20).expect("it opens in place");
     assert!(records.len() >= 60 && generation.file_bytes() > 0);
 }
 
 #[test]
-fn a_refused_store_stays_exactly_as_it_was_found() {
+fn refused_store_is_unchanged() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     filled(dir.path());
     let db = live_generation(dir.path()).join("db");
@@ -450,7 +456,7 @@ fn a_refused_store_stays_exactly_as_it_was_found() {
     fs::write(&db, bytes).expect("room");
     let before = copy_of(dir.path());
 
-    let text = sentence(open(dir.path()));
+    let text = error_message(open(dir.path()));
 
     assert!(text.contains("it is damaged"), "{text}");
     assert_eq!(copy_of(dir.path()), before);
@@ -466,7 +472,7 @@ fn engine_panics(generation: &Path) -> bool {
 }
 
 #[test]
-fn damage_at_which_the_engine_panics_is_a_sentence_that_names_what_is_on_the_disk() {
+fn sled_panic_becomes_error() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     // Several of sled's segments: damage in the last one passes for an unfinished write.
     let mut store = open(dir.path()).expect("an empty directory");
@@ -486,10 +492,10 @@ fn damage_at_which_the_engine_panics_is_a_sentence_that_names_what_is_on_the_dis
             fs::remove_file(&path).expect("it is there");
         }
     }
-    let whole = fs::read(live.join("db")).expect("it is there");
+    let intact = fs::read(live.join("db")).expect("it is there");
     let trial = dir.path().join("trial");
-    let damaged = (0..whole.len()).step_by(9_973).find_map(|at| {
-        let mut bytes = whole.clone();
+    let damaged = (0..intact.len()).step_by(9_973).find_map(|at| {
+        let mut bytes = intact.clone();
         *bytes.get_mut(at)? ^= 0x55;
         drop(fs::remove_dir_all(&trial));
         fs::create_dir_all(trial.join("blobs")).expect("room");
@@ -514,7 +520,7 @@ fn damage_at_which_the_engine_panics_is_a_sentence_that_names_what_is_on_the_dis
 }
 
 #[test]
-fn a_founding_that_did_not_finish_is_begun_anew() {
+fn unfinished_bootstrap_restarts() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path()).expect("an empty directory"));
     let store = dir.path().join("store");
@@ -526,7 +532,7 @@ fn a_founding_that_did_not_finish_is_begun_anew() {
     assert_eq!(store.take_loaded().expect("new").identity.incarnation, 1);
 }
 
-/// What is on the disk of a store that goes on: as a kill would leave it.
+/// Copies a running store's directory, as a kill would leave it.
 fn killed(from: &Path, change: impl FnOnce(&Path)) -> tempfile::TempDir {
     let killed = tempfile::tempdir().expect("a temporary directory");
     for (path, bytes) in copy_of(from) {
@@ -542,7 +548,7 @@ fn killed(from: &Path, change: impl FnOnce(&Path)) -> tempfile::TempDir {
 }
 
 #[test]
-fn what_only_the_journal_has_is_there_at_the_next_start_and_damage_in_it_refuses() {
+fn wal_is_replayed_and_verified() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut store = open(dir.path()).expect("an empty directory");
     // Ends in a round of the WAL that has just begun, and after one turn too large for any.
@@ -562,8 +568,8 @@ fn what_only_the_journal_has_is_there_at_the_next_start_and_damage_in_it_refuses
         all.extend(batch);
 
         let killed = killed(dir.path(), |_| {});
-        let mut again = open(killed.path()).expect("nothing is lost");
-        assert_eq!(again.take_loaded().expect("new").entries, all, "{turn}");
+        let mut reopened = open(killed.path()).expect("nothing is lost");
+        assert_eq!(reopened.take_loaded().expect("new").entries, all, "{turn}");
     }
 
     let damage = |at: usize| {
@@ -574,12 +580,12 @@ fn what_only_the_journal_has_is_there_at_the_next_start_and_damage_in_it_refuses
         })
     };
     for at in [5, 200, 400] {
-        let text = sentence(open(damage(at).path()));
+        let text = error_message(open(damage(at).path()));
         assert!(text.contains("it is damaged"), "{at}: {text}");
     }
-    let behind_all = damage((32 << 10) - 1);
-    let mut again = open(behind_all.path()).expect("nothing is there");
-    assert_eq!(again.take_loaded().expect("new").entries, all);
+    let past_last_frame = damage((32 << 10) - 1);
+    let mut reopened = open(past_last_frame.path()).expect("nothing is there");
+    assert_eq!(reopened.take_loaded().expect("new").entries, all);
 }
 
 /// Every file's bytes, by path.
@@ -602,10 +608,9 @@ fn copy_of(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Flips one bit per run in every kind of file: the store opens with the whole content, or says no.
-/// Never is anything missing or changed without a word.
+/// Flips one bit per run in every kind of file. The store must open with its whole content or fail.
 #[test]
-fn a_flipped_bit_is_harmless_or_refused_but_never_silent() {
+fn bit_flip_is_harmless_or_detected() {
     let original = tempfile::tempdir().expect("a temporary directory");
     let expected = filled(original.path());
     let files = copy_of(original.path());

@@ -28,7 +28,7 @@ fn content(bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_written_comes_back_with_its_manifest() {
+fn snapshot_round_trips() {
     for bytes in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 2 * PIECE_BYTES + 17] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let manifest = written(dir.path(), &content(bytes));
@@ -49,7 +49,7 @@ fn what_was_written_comes_back_with_its_manifest() {
 }
 
 #[test]
-fn an_unfinished_file_never_has_the_final_name() {
+fn unfinished_file_has_temporary_name() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut writer =
         FileWriter::create(dir.path(), &CLUSTER, &at(), Origin::Made).expect("a directory");
@@ -64,7 +64,7 @@ fn an_unfinished_file_never_has_the_final_name() {
     };
     assert_eq!(names(), ["snap-0000088213.new"]);
 
-    // One that broke off, or that nobody wants any more, takes no space while the process lives.
+    // An interrupted or abandoned file is deleted without waiting for a restart.
     drop(writer);
     assert!(names().is_empty(), "{:?}", names());
 }
@@ -85,45 +85,45 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_has_arrived_in_whole_pieces_is_there_for_the_next_attempt() {
+fn resume_keeps_complete_pieces() {
     const PIECE: u64 = PIECE_BYTES as u64;
     let dir = tempfile::tempdir().expect("a temporary directory");
     let all = content(4 * PIECE_BYTES);
-    let (mut writer, here) = receiving(dir.path(), &at(), 9);
-    assert_eq!(here, 0);
+    let (mut writer, received) = receiving(dir.path(), &at(), 9);
+    assert_eq!(received, 0);
     writer.write_all(&all[..3 * PIECE_BYTES + 5]).expect("room");
     drop(writer);
 
     // A start keeps it, as long as nothing newer is there.
     layout::clean(dir.path(), 1, Some("snap-0000088212")).expect("a directory");
-    let (writer, here) = receiving(dir.path(), &at(), 9);
-    assert_eq!(here, 3 * PIECE);
+    let (writer, received) = receiving(dir.path(), &at(), 9);
+    assert_eq!(received, 3 * PIECE);
     drop(writer);
 
-    // A damaged piece, and what follows it, come again.
+    // A corrupt piece and those after it are transferred again.
     let part = files(dir.path()).remove(0);
     let mut bytes = std::fs::read(&part).expect("it is there");
     bytes[PIECE_BYTES + 500] ^= 1;
     std::fs::write(&part, bytes).expect("room");
-    let (mut writer, here) = receiving(dir.path(), &at(), 9);
-    assert_eq!(here, PIECE);
+    let (mut writer, received) = receiving(dir.path(), &at(), 9);
+    assert_eq!(received, PIECE);
     writer.write_all(&all[PIECE_BYTES..]).expect("room");
     let manifest = Box::new(writer).finish(9).expect("room");
     let mut read = Vec::new();
-    let whole = dir.path().join(&manifest.file);
-    let mut reader = SnapshotReader::open(&whole).expect("a whole file");
+    let complete = dir.path().join(&manifest.file);
+    let mut reader = SnapshotReader::open(&complete).expect("a whole file");
     reader.read_to_end(&mut read).expect("a whole file");
     assert!(read == all, "it is not what was sent");
-    assert_eq!(files(dir.path()), [whole]);
+    assert_eq!(files(dir.path()), [complete]);
 }
 
 #[test]
-fn what_has_arrived_of_another_snapshot_goes_when_one_begins_and_when_a_newer_one_is_there() {
+fn obsolete_partial_files_are_deleted() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let later = Applied { term: 5, ..at() };
     for (at, digest) in [(at(), 9), (at(), 8), (later, 8)] {
-        let (mut writer, here) = receiving(dir.path(), &at, digest);
-        assert_eq!((here, files(dir.path()).len()), (0, 1));
+        let (mut writer, received) = receiving(dir.path(), &at, digest);
+        assert_eq!((received, files(dir.path()).len()), (0, 1));
         writer
             .write_all(&content(2 * PIECE_BYTES))
             .expect("room on the disk");
@@ -133,7 +133,7 @@ fn what_has_arrived_of_another_snapshot_goes_when_one_begins_and_when_a_newer_on
 }
 
 #[test]
-fn a_file_that_would_take_the_last_room_is_given_up_and_leaves_nothing() {
+fn low_space_aborts_and_cleans_up() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let writer = FileWriter::create(dir.path(), &CLUSTER, &at(), Origin::Made).expect("room");
     let mut writer = writer.leaving_free(u64::MAX);
@@ -151,16 +151,16 @@ fn a_file_that_would_take_the_last_room_is_given_up_and_leaves_nothing() {
 }
 
 #[test]
-fn a_file_cut_anywhere_or_longer_than_it_was_is_refused() {
+fn truncated_or_extended_file_is_refused() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let manifest = written(dir.path(), &content(500));
-    let whole = std::fs::read(dir.path().join(&manifest.file)).expect("just written");
+    let complete = std::fs::read(dir.path().join(&manifest.file)).expect("just written");
 
-    for length in 0..whole.len() {
-        assert!(read_all(&whole[..length]).is_err(), "cut at {length}");
+    for length in 0..complete.len() {
+        assert!(read_all(&complete[..length]).is_err(), "cut at {length}");
     }
-    assert!(read_all(&[whole.as_slice(), b"x"].concat()).is_err());
-    assert_eq!(read_all(&whole).expect("the whole one"), content(500));
+    assert!(read_all(&[complete.as_slice(), b"x"].concat()).is_err());
+    assert_eq!(read_all(&complete).expect("the whole one"), content(500));
 }
 
 fn read_all(bytes: &[u8]) -> io::Result<Vec<u8>> {
@@ -171,7 +171,7 @@ fn read_all(bytes: &[u8]) -> io::Result<Vec<u8>> {
 
 proptest! {
     #[test]
-    fn one_flipped_bit_anywhere_is_noticed(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn bit_flip_is_detected(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let manifest = written(dir.path(), &content(900));
         let mut bytes = std::fs::read(dir.path().join(&manifest.file)).expect("just written");

@@ -16,7 +16,7 @@ use tonic::Request;
 use world::{Master, fields, reason, role_of};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_together_are_the_whole_list_and_a_token_belongs_to_its_list() {
+async fn pages_cover_list_and_bind_tokens() {
     let master = Master::start().await;
     for number in 0..25 {
         master.set_role(&format!("team-{number:02}")).await;
@@ -54,12 +54,12 @@ async fn pages_together_are_the_whole_list_and_a_token_belongs_to_its_list() {
         assert_eq!(fields(&status), ["page_token"]);
     }
     assert_eq!(pages, 3);
-    let wanted: Vec<String> = (0..25).map(|number| format!("team-{number:02}")).collect();
-    assert_eq!(found, wanted);
+    let expected: Vec<String> = (0..25).map(|number| format!("team-{number:02}")).collect();
+    assert_eq!(found, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_has_what_was_acknowledged_before_it_however_many_write() {
+async fn list_includes_acknowledged_writes() {
     let master = std::sync::Arc::new(Master::start().await);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..4 {
@@ -91,7 +91,7 @@ async fn a_list_has_what_was_acknowledged_before_it_however_many_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_requests_name_every_wrong_field() {
+async fn invalid_requests_name_every_field() {
     let master = Master::start().await;
     let request = admin::ListRequest {
         kind: 99,
@@ -122,13 +122,13 @@ async fn wrong_requests_name_every_wrong_field() {
         ..admin::KillTasksRequest::default()
     };
     let status = master.admin().kill_tasks(request).await.unwrap_err();
-    let wanted = [
+    let expected = [
         "runs[0].framework_id",
         "runs[0].run.task",
         "runs[0].run.attempt",
         "grace_ms",
     ];
-    assert_eq!(fields(&status), wanted);
+    assert_eq!(fields(&status), expected);
 
     let status = master
         .why(explain::Subject::Unspecified, "", false)
@@ -138,7 +138,7 @@ async fn wrong_requests_name_every_wrong_field() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefix_finds_the_only_one_and_several_are_listed() {
+async fn prefix_resolves_or_lists_candidates() {
     let master = Master::start().await;
     master.set_role("alpha").await;
     master.set_role("beta-1").await;
@@ -169,7 +169,7 @@ async fn a_prefix_finds_the_only_one_and_several_are_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_say_what_happened_and_who_did_it_after_a_revision_only() {
+async fn events_report_change_and_actor() {
     let master = Master::start().await;
     let first = master.set_role("one").await;
     let mut request = Request::new(admin::SetRoleRequest {
@@ -181,32 +181,32 @@ async fn events_say_what_happened_and_who_did_it_after_a_revision_only() {
         .metadata_mut()
         .insert("mete-actor", "ada".parse().unwrap());
     master.admin().set_role(request).await.unwrap();
-    let rehearsed = admin::SetRoleRequest {
+    let dry_run = admin::SetRoleRequest {
         path: "three".to_owned(),
         dry_run: true,
         ..admin::SetRoleRequest::default()
     };
-    master.admin().set_role(rehearsed).await.unwrap();
+    master.admin().set_role(dry_run).await.unwrap();
 
-    let told = master.events(first).await;
-    let told: Vec<&events::Event> = told
+    let events = master.events(first).await;
+    let events: Vec<&events::Event> = events
         .iter()
         .filter(|event| event.kind == "role_set")
         .collect();
     assert_eq!(
-        told.len(),
+        events.len(),
         1,
-        "not before the revision, not of a dry run: {told:?}"
+        "not before the revision, not of a dry run: {events:?}"
     );
     assert_eq!(
-        (told[0].object.as_str(), told[0].actor.as_str()),
+        (events[0].object.as_str(), events[0].actor.as_str()),
         ("two", "ada")
     );
-    assert_eq!(told[0].facts["weight_milli"], "2500");
+    assert_eq!(events[0].facts["weight_milli"], "2500");
     assert!(
-        told[0].message.contains("weight 2.5"),
+        events[0].message.contains("weight 2.5"),
         "{}",
-        told[0].message
+        events[0].message
     );
 }
 
@@ -252,7 +252,7 @@ async fn newest_counts_only_matching_events() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_samples_utilization_from_its_start() {
+async fn utilization_is_sampled_from_start() {
     let master = Master::start().await;
     let sample = world::eventually("a sample", || async {
         let answer = master

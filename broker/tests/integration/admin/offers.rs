@@ -19,7 +19,7 @@ fn ids(page: &admin::ListResponse) -> Vec<(String, String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offers_that_are_over_are_listed_and_counted_by_framework() {
+async fn ended_offers_are_listed_and_counted() {
     let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "fits", 3000).await;
     let mut client = master.frameworks();
@@ -80,9 +80,8 @@ async fn offers_that_are_over_are_listed_and_counted_by_framework() {
     assert!(counts.made >= 3);
 }
 
-/// Case 27.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
+async fn shrunk_node_reports_overcommit() {
     let (master, agent, header) = cluster(16_000).await;
     claim(&master, &header, "fits", 16_000).await;
     let offer = offered(&master).await;
@@ -102,14 +101,14 @@ async fn a_node_that_has_less_than_its_tasks_hold_says_so() {
     };
     agent.send(shrunk).await.unwrap();
 
-    let beyond = eventually("the node to be overcommitted", || async {
+    let excess = eventually("the node to be overcommitted", || async {
         let rows = master.all(admin::Kind::Node).await;
         let Row::Node(node) = rows.into_iter().next()?.object? else {
             return None;
         };
         node.overcommitted
     });
-    assert_eq!(beyond.await.cpu_milli, 8_000);
+    assert_eq!(excess.await.cpu_milli, 8_000);
     let why = master.why(explain::Subject::Node, "n07", false).await;
     let why = why.unwrap();
     assert_eq!(why.reasons[0].code, "CPU_SHORT");

@@ -6,7 +6,7 @@ use tonic::Status;
 
 use super::world::{Master, reason};
 
-fn weighing(path: &str, weight: u32) -> types::RoleChange {
+fn weight_change(path: &str, weight: u32) -> types::RoleChange {
     types::RoleChange {
         path: path.to_owned(),
         quota: Some(types::RoleQuota {
@@ -44,11 +44,11 @@ async fn weight(master: &Master, path: &str) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plan_is_carried_out_in_one_step_and_only_as_long_as_it_holds() {
+async fn plan_applies_atomically_unless_outdated() {
     let master = Master::start().await;
     master.set_role("a").await;
     let request = admin::PlanRolesRequest {
-        roles: vec![weighing("a", 2000), weighing("new", 500)],
+        roles: vec![weight_change("a", 2000), weight_change("new", 500)],
         ..admin::PlanRolesRequest::default()
     };
     let first = plan(&master, request.clone()).await.unwrap();
@@ -70,15 +70,15 @@ async fn a_plan_is_carried_out_in_one_step_and_only_as_long_as_it_holds() {
         (2000, 500)
     );
 
-    // The second one was made for a tree that is not there any more.
+    // The role tree has changed since the second plan was made.
     let stale = apply(&master, &second.id).await.unwrap_err();
     assert_eq!(reason(&stale), "CONFLICT");
-    let again = admin::PlanRolesRequest {
+    let replan = admin::PlanRolesRequest {
         again: second.id,
         ..admin::PlanRolesRequest::default()
     };
-    let again = plan(&master, again).await.unwrap();
-    assert!(again.edits.is_empty(), "it is so already: {again:?}");
+    let replan = plan(&master, replan).await.unwrap();
+    assert!(replan.edits.is_empty(), "it is so already: {replan:?}");
     let unknown = apply(&master, "p-1-99").await.unwrap_err();
     assert_eq!(reason(&unknown), "NOT_FOUND");
 }

@@ -9,7 +9,7 @@ use mete_proto::types::v1 as types;
 use crate::admin::world::{accept, claim, cluster, eventually, fields, offered, reason};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn why_is_never_empty_and_carries_the_failing_number() {
+async fn why_reports_shortage() {
     let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "big", 9000).await;
 
@@ -74,7 +74,7 @@ async fn why_is_never_empty_and_carries_the_failing_number() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
+async fn job_counts_tasks_not_attempts() {
     let (master, _agent, header) = cluster(8000).await;
     claim(&master, &header, "some", 1000).await;
     let offer = offered(&master).await;
@@ -91,7 +91,7 @@ async fn a_job_with_repeated_tasks_says_how_many_and_not_a_sum_of_launches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator() {
+async fn operator_inspects_and_kills_task() {
     let (master, _agent, header) = cluster(4000).await;
     claim(&master, &header, "fits", 1000).await;
     let offer = offered(&master).await;
@@ -153,10 +153,10 @@ async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator()
         .collect();
     assert_eq!(codes, ["OK", "NOT_FOUND"]);
 
-    let told = master.events(before).await;
-    let kinds: Vec<&str> = told.iter().map(|event| event.kind.as_str()).collect();
+    let events = master.events(before).await;
+    let kinds: Vec<&str> = events.iter().map(|event| event.kind.as_str()).collect();
     assert!(kinds.contains(&"task_launched"), "{kinds:?}");
-    let kill = told
+    let kill = events
         .iter()
         .find(|event| event.kind == "task_kill_asked")
         .unwrap();
@@ -182,7 +182,7 @@ async fn a_launched_task_is_listed_watched_explained_and_killed_by_an_operator()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
+async fn preview_forecasts_without_changes() {
     let (master, _agent, header) = cluster(4000).await;
     let claim = |id: &str, role: &str, cpu_milli, count| types::Claim {
         id: id.to_owned(),
@@ -214,22 +214,22 @@ async fn a_preview_says_what_claims_would_get_and_changes_nothing() {
             claim("second", "ml", 1000, 1),
         ]
     };
-    let told = eventually("the node to count", || async {
-        let told = preview("batch", claims()).await.unwrap();
-        (told.claims[1].starting == 1).then_some(told)
+    let response = eventually("the node to count", || async {
+        let response = preview("batch", claims()).await.unwrap();
+        (response.claims[1].starting == 1).then_some(response)
     })
     .await;
 
-    let outlooks: Vec<_> = told.claims.iter().map(|it| it.outlook()).collect();
+    let forecasts: Vec<_> = response.claims.iter().map(|it| it.outlook()).collect();
     use explain::Outlook::{Never, Starts};
-    assert_eq!(outlooks, [Never, Starts, Starts]);
-    assert_eq!(told.claims[1].nodes[0].node, "n07");
-    assert!(told.claims[2].reason.is_none(), "nothing of it waits");
+    assert_eq!(forecasts, [Never, Starts, Starts]);
+    assert_eq!(response.claims[1].nodes[0].node, "n07");
+    assert!(response.claims[2].reason.is_none(), "nothing of it waits");
     let none = master.all(admin::Kind::Claim).await;
     assert!(none.is_empty(), "nothing was declared: {none:?}");
 
     let by_id = preview(&header.framework_id, claims()).await.unwrap();
-    assert_eq!(by_id.claims, told.claims);
+    assert_eq!(by_id.claims, response.claims);
     let refused = preview("batch", vec![claim("c", "other", 1, 1)]).await;
     assert_eq!(fields(&refused.unwrap_err()), ["claims[0].role"]);
     let refused = preview("batch", Vec::new()).await;

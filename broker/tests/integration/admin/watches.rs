@@ -10,7 +10,7 @@ use tokio_stream::StreamExt;
 use crate::admin::world::{DEADLINE, Master, role_of};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_and_a_watch_from_its_revision_miss_nothing_and_repeat_nothing() {
+async fn watch_continues_list_exactly() {
     let master = Master::start().await;
     master.set_role("a").await;
     let request = admin::ListRequest {
@@ -26,9 +26,9 @@ async fn a_list_and_a_watch_from_its_revision_miss_nothing_and_repeat_nothing() 
     };
     let mut watch = master.admin().watch(request).await.unwrap().into_inner();
 
-    let mut wanted = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for number in 0..20 {
-        wanted.insert(format!("b/{number}"));
+        expected.insert(format!("b/{number}"));
         master.set_role(&format!("b/{number}")).await;
     }
     let remove = admin::RemoveRoleRequest {
@@ -49,11 +49,11 @@ async fn a_list_and_a_watch_from_its_revision_miss_nothing_and_repeat_nothing() 
         removed.extend(message.removed.into_iter().map(|key| key.key));
     }
     assert_eq!(removed, ["a"]);
-    assert_eq!(put.len(), wanted.len(), "each once: {put:?}");
-    assert_eq!(put.into_iter().collect::<BTreeSet<_>>(), wanted);
+    assert_eq!(put.len(), expected.len(), "each once: {put:?}");
+    assert_eq!(put.into_iter().collect::<BTreeSet<_>>(), expected);
 }
 
-/// What a reader that lists once and then only watches knows.
+/// A client's cache, filled by one list and updated by a watch.
 #[derive(Default)]
 struct Mirror {
     rows: BTreeMap<String, admin::Object>,
@@ -75,7 +75,7 @@ impl Mirror {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_kept_by_a_watch_equals_the_list_after_many_concurrent_changes() {
+async fn mirror_matches_list_after_concurrent_changes() {
     let master = Master::start().await;
     let request = admin::WatchRequest {
         kinds: vec![admin::Kind::Role.into()],
@@ -117,12 +117,12 @@ async fn a_mirror_kept_by_a_watch_equals_the_list_after_many_concurrent_changes(
     }
     let mut mirror = Mirror::default();
     let mut revision = 0;
-    let mut wanted = None;
+    let mut expected = None;
     let mut open = 4;
     let mut last = 0;
     let deadline = tokio::time::sleep(DEADLINE);
     tokio::pin!(deadline);
-    while wanted.is_none_or(|wanted| revision < wanted) {
+    while expected.is_none_or(|expected| revision < expected) {
         tokio::select! {
             message = watch.next() => {
                 let message = message.unwrap().unwrap();
@@ -133,7 +133,7 @@ async fn a_mirror_kept_by_a_watch_equals_the_list_after_many_concurrent_changes(
                 last = last.max(done.unwrap());
                 open -= 1;
                 if open == 0 {
-                    wanted = Some(last);
+                    expected = Some(last);
                 }
             }
             () = &mut deadline => panic!("revision {last} has not come, {revision} has"),
@@ -149,7 +149,7 @@ async fn a_mirror_kept_by_a_watch_equals_the_list_after_many_concurrent_changes(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_row_that_no_longer_matches_a_watch_is_sent_as_removed() {
+async fn unmatched_row_is_sent_as_removed() {
     let master = Master::start().await;
     master.set_role("ml").await;
     let request = admin::WatchRequest {
@@ -180,7 +180,7 @@ async fn a_row_that_no_longer_matches_a_watch_is_sent_as_removed() {
 
     drop(stream);
 
-    let gone = tokio::time::timeout(DEADLINE, async {
+    let removal = tokio::time::timeout(DEADLINE, async {
         loop {
             let message = watch.next().await.unwrap().unwrap();
             if let Some(key) = message.removed.first() {
@@ -188,10 +188,10 @@ async fn a_row_that_no_longer_matches_a_watch_is_sent_as_removed() {
             }
         }
     });
-    assert_eq!(gone.await.unwrap(), row.id);
+    assert_eq!(removal.await.unwrap(), row.id);
 }
 
-/// What is offered is the leader's to know: lists show it, watches do not.
+/// Only the leader knows the offered amounts. Lists include them, and watches do not.
 fn without_offered(mut object: admin::Object) -> admin::Object {
     if let Some(Row::Role(role)) = &mut object.object {
         role.offered = None;

@@ -21,7 +21,7 @@ use tonic::Status;
 
 pub(crate) use crate::running::{Master, fields, reason};
 
-/// Longest time that anything here may take.
+/// The timeout of every wait.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
 impl Master {
@@ -77,10 +77,10 @@ impl Master {
     ) -> Result<Vec<events::Event>, Status> {
         let mut client = EventServiceClient::new(self.channel.clone());
         let stream = client.watch(request).await?.into_inner();
-        let taken: Vec<_> = tokio::time::timeout(DEADLINE, stream.collect())
+        let responses: Vec<_> = tokio::time::timeout(DEADLINE, stream.collect())
             .await
             .unwrap();
-        taken.into_iter().collect()
+        responses.into_iter().collect()
     }
 }
 
@@ -91,12 +91,12 @@ pub(crate) fn role_of(object: &admin::Object) -> String {
     role.path.clone()
 }
 
-/// Asks again until the answer is what is waited for.
+/// Polls until there is a result.
 pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(
-    what: &str,
-    ask: impl Fn() -> F,
+    description: &str,
+    poll: impl Fn() -> F,
 ) -> T {
-    mete_test_support::wait::eventually(DEADLINE, what, ask).await
+    mete_test_support::wait::eventually(DEADLINE, description, poll).await
 }
 
 /// A master with role "ml", node "n07" and framework "batch". The sender keeps the node connected.
@@ -114,7 +114,7 @@ pub(crate) async fn cluster(
     (master, agent, header)
 }
 
-/// An agent that starts nothing: it says hello and keeps its stream open.
+/// An agent that registers and keeps its stream open, but starts nothing.
 async fn join(master: &Master, name: &str, cpu_milli: u64) -> mpsc::Sender<agent::AgentMessage> {
     let (sender, receiver) = mpsc::channel(8);
     let hello = agent::Hello {
@@ -146,7 +146,7 @@ async fn join(master: &Master, name: &str, cpu_milli: u64) -> mpsc::Sender<agent
     sender
 }
 
-/// A framework that only listens; gives its id and incarnation.
+/// A framework that only listens; returns its id and incarnation.
 async fn subscribe(master: &Master, name: &str, role: &str) -> framework::CallHeader {
     let request = framework::SubscribeRequest {
         name: name.to_owned(),

@@ -23,7 +23,7 @@ pub(super) fn record() -> Part {
 }
 
 #[test]
-fn access_writes_keep_their_bytes_in_the_log() {
+fn log_encoding_is_stable() {
     const BYTES: &[u8] = b"\x08\x01\x10\x01\xea\x03\x1b\
         \x0a\x06\x0a\x01x\x1a\x01n\
         \x0a\x09\x0a\x01y\x12\x01o\x1a\x01n\
@@ -37,7 +37,7 @@ fn access_writes_keep_their_bytes_in_the_log() {
 }
 
 #[test]
-fn an_access_record_keeps_its_bytes_in_a_snapshot() {
+fn snapshot_encoding_is_stable() {
     const BYTES: &[u8] = b"\x0e\x00\x00\x00\x08\x01\x12\x08\x7a\x06\x0a\x01k\x12\x01\xff\x20\x01";
     assert_eq!(written(&[record()]), BYTES);
     assert_eq!(read(BYTES).unwrap(), [record()]);

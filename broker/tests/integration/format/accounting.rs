@@ -33,7 +33,7 @@ pub(super) fn records() -> [Part; 2] {
 }
 
 #[test]
-fn the_retention_keeps_its_bytes_in_the_log() {
+fn log_encoding_is_stable() {
     const BYTES: &[u8] = b"\x08\x01\x10\x01\xf2\x03\x05\x08\x05\x12\x01a";
     let stamped = Stamped {
         at: Timestamp(1),
@@ -44,7 +44,7 @@ fn the_retention_keeps_its_bytes_in_the_log() {
 }
 
 #[test]
-fn usage_records_keep_their_bytes_in_a_snapshot() {
+fn snapshot_encoding_is_stable() {
     let bytes = [
         &b"\x82\x00\x00\x00\x08\x01"[..],
         b"\x12\x0b\x82\x01\x08\x08\x01\x10\x02\x18\x03\x20\x04",

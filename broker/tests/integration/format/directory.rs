@@ -49,7 +49,7 @@ fn old_hard_state() -> HardState {
     }
 }
 
-fn old_place() -> Applied {
+fn old_position() -> Applied {
     Applied {
         index: 101,
         term: 6,
@@ -73,7 +73,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The engine's file ends in megabytes of nothing: the corpus leaves them out, with their number.
+/// sled's file ends in megabytes of zeros, so the corpus stores only their count.
 fn without_zeros(bytes: &[u8]) -> Vec<u8> {
     let end = bytes
         .iter()
@@ -99,7 +99,7 @@ fn write_old_directory(corpus: &Path) {
     };
     let mut store = SledStore::found(settings.clone(), CLUSTER, 3).unwrap();
     let mut writer = store
-        .snapshot_writer(&old_place(), Origin::Received)
+        .snapshot_writer(&old_position(), Origin::Received)
         .unwrap();
     let parts = parts(&mut Generator::new(2));
     std::io::Write::write_all(&mut writer, &written(&parts)).unwrap();
@@ -116,7 +116,7 @@ fn write_old_directory(corpus: &Path) {
             &old_hard_state(),
             &Applied {
                 index: 105,
-                ..old_place()
+                ..old_position()
             },
         )
         .unwrap();
@@ -133,7 +133,7 @@ fn write_old_directory(corpus: &Path) {
 }
 
 #[test]
-fn an_old_state_directory_still_opens_with_all_that_was_in_it() {
+fn old_directory_opens_intact() {
     let corpus = corpus("directory").join("first");
     if std::env::var_os("METE_WRITE_CORPUS").is_some() && !corpus.exists() {
         write_old_directory(&corpus);
@@ -161,13 +161,13 @@ fn an_old_state_directory_still_opens_with_all_that_was_in_it() {
         loaded.applied,
         Some(Applied {
             index: 105,
-            ..old_place()
+            ..old_position()
         })
     );
     assert_eq!(loaded.cut_from, None);
     assert_eq!(loaded.entries, old_log());
     let manifest = loaded.manifest.unwrap();
-    assert_eq!(manifest.at, old_place());
+    assert_eq!(manifest.at, old_position());
     let mut content = Vec::new();
     let mut source = store.open_snapshot(&manifest).unwrap();
     std::io::Read::read_to_end(&mut source, &mut content).unwrap();

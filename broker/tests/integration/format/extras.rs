@@ -61,7 +61,7 @@ pub(super) fn records() -> Vec<Part> {
 }
 
 #[test]
-fn extras_survive_the_log_and_a_snapshot() {
+fn extras_round_trip() {
     let bytes = encode_command(&command());
     assert_eq!(decode_command(&bytes).unwrap(), command());
     assert_eq!(read(&written(&records())).unwrap(), records());

@@ -1,7 +1,7 @@
 //! Tests that stored commands and snapshots round-trip, stay small and reject damage.
 //!
-//! `corpus/log/*.bin` and `corpus/snapshot/*.bin` hold bytes that some release has written, with
-//! what they mean beside them. `METE_WRITE_CORPUS=1` adds what is missing, and changes nothing.
+//! `corpus/log/*.bin` and `corpus/snapshot/*.bin` hold bytes that some release has written, each
+//! with a text dump. `METE_WRITE_CORPUS=1` adds missing files and changes no existing one.
 #![expect(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
 mod access;
@@ -191,7 +191,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         },
         Command::AddMaster(AddMaster {
             address: rng.text(),
-            seat: seat(rng),
+            seat: membership(rng),
             replaces: rng.upto(9),
             above: rng.next_u64(),
             actor: rng.text(),
@@ -199,7 +199,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         Command::SetMaster(SetMaster {
             node: rng.next_u64(),
             address: rng.maybe(Generator::text),
-            seat: rng.maybe(seat),
+            seat: rng.maybe(membership),
             replaces: rng.maybe(|rng| rng.upto(9)),
             birth: rng.maybe(Generator::next_u64),
             actor: rng.text(),
@@ -214,7 +214,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         Command::Tick,
         Command::MarkReplaceable { agent: rng.agent() },
         Command::Launch(launch(rng)),
-        // Last, so that the samples before it keep their places.
+        // Last, so that the earlier samples keep their indexes.
         Command::ExpireFramework {
             framework: rng.framework(),
             incarnation: rng.next_u64(),
@@ -261,7 +261,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         Command::AnswerReclaim {
             caller: caller(rng),
             ticket: TicketId(rng.next_u64()),
-            said: said(rng),
+            said: answer_kind(rng),
         },
         Command::EvictTicket {
             ticket: TicketId(rng.next_u64()),
@@ -317,7 +317,7 @@ fn claimant(rng: &mut Generator) -> Claimant {
     }
 }
 
-fn said(rng: &mut Generator) -> AnswerKind {
+fn answer_kind(rng: &mut Generator) -> AnswerKind {
     match rng.upto(2) {
         0 => AnswerKind::Accept(rng.list(3, Generator::run)),
         1 => AnswerKind::Counter(rng.list(3, Generator::agent)),
@@ -354,7 +354,7 @@ fn ticket(rng: &mut Generator) -> Ticket {
         answers: rng.list(3, |rng| Answer {
             framework: rng.framework(),
             at: time(rng),
-            said: said(rng),
+            said: answer_kind(rng),
         }),
         reason: rng.text(),
         revision: rng.next_u64(),
@@ -373,7 +373,7 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
         reclaim: rng.maybe(|rng| rng.of(&ReclaimPolicy::ALL)),
         max_band: rng.maybe(|rng| rng.of(&Band::ALL)),
         strict_owner: rng.maybe(Generator::yes),
-        // Came later: old bytes do not have it.
+        // Added later, so the old bytes lack it.
         movable: None,
         limit_delay: rng.maybe(Generator::long),
         starve_after: rng.maybe(Generator::long),
@@ -391,7 +391,7 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
     }
 }
 
-fn seat(rng: &mut Generator) -> DesiredMembership {
+fn membership(rng: &mut Generator) -> DesiredMembership {
     rng.of(&[
         DesiredMembership::Learner,
         DesiredMembership::Voter,
@@ -523,7 +523,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
         Part::Master(Master {
             node: rng.next_u64(),
             address: rng.text(),
-            seat: seat(rng),
+            seat: membership(rng),
             replaces: rng.upto(9),
             added: time(rng),
             revision: rng.next_u64(),
@@ -619,7 +619,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             verdict,
         })
     }));
-    // Last, so that the samples before them keep their places.
+    // Last, so that the earlier samples keep their indexes.
     parts.push(Part::Ticket(Box::new(ticket(rng))));
     parts.push(Part::Agent(Agent {
         id: rng.agent(),
@@ -684,11 +684,11 @@ fn role_edits(rng: &mut Generator) -> impl Iterator<Item = RoleEdit> {
             after: root(true),
         },
     ];
-    let edits = all.map(|what| RoleEdit {
+    let edits = all.map(|edited| RoleEdit {
         revision: rng.next_u64(),
         at: time(rng),
         actor: rng.text(),
-        what,
+        what: edited,
         extras: Default::default(),
     });
     edits.into_iter()
@@ -708,7 +708,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_command_comes_back_from_the_log_as_it_went_in(seed: u64) {
+    fn commands_round_trip(seed: u64) {
         let rng = &mut Generator::new(seed);
         for command in commands(rng) {
             let stamped = Stamped { at: time(rng), command };
@@ -718,58 +718,58 @@ proptest! {
     }
 
     #[test]
-    fn every_record_comes_back_from_a_snapshot_as_it_went_in(seed: u64) {
+    fn records_round_trip(seed: u64) {
         let parts = parts(&mut Generator::new(seed));
         prop_assert_eq!(read(&written(&parts)).unwrap(), parts);
     }
 
     #[test]
-    fn the_digest_shows_every_record_and_its_order_and_nothing_else(
+    fn digest_covers_records_and_order(
         seed: u64, at: prop::sample::Index,
     ) {
         let parts = parts(&mut Generator::new(seed));
-        let whole = digest(parts.iter().cloned());
-        prop_assert!(knows_digest_version(whole));
-        prop_assert_eq!(digest(read(&written(&parts)).unwrap().into_iter()), whole);
-        let place = at.index(parts.len());
+        let original = digest(parts.iter().cloned());
+        prop_assert!(knows_digest_version(original));
+        prop_assert_eq!(digest(read(&written(&parts)).unwrap().into_iter()), original);
+        let index = at.index(parts.len());
         let mut less = parts.clone();
-        let taken = less.remove(place);
-        prop_assert_ne!(digest(less.iter().cloned()), whole);
-        less.push(taken);
+        let removed = less.remove(index);
+        prop_assert_ne!(digest(less.iter().cloned()), original);
+        less.push(removed);
         if less != parts {
-            prop_assert_ne!(digest(less.into_iter()), whole);
+            prop_assert_ne!(digest(less.into_iter()), original);
         }
     }
 
     #[test]
-    fn damaged_bytes_are_an_error_or_another_command_and_never_a_panic(
+    fn corrupt_commands_never_panic(
         seed: u64, at: prop::sample::Index, flip in 1_u8..,
     ) {
         let rng = &mut Generator::new(seed);
         for command in commands(rng) {
             let mut bytes = encode_command(&Stamped { at: Timestamp(1), command });
-            let place = at.index(bytes.len());
-            // A cut either misses what is required or is a shorter message: it must not panic.
-            let _ = decode_command(&bytes[..place]);
-            bytes[place] ^= flip;
+            let index = at.index(bytes.len());
+            // A truncated message lacks a required field or is valid. It must not panic.
+            let _ = decode_command(&bytes[..index]);
+            bytes[index] ^= flip;
             let _ = decode_command(&bytes);
         }
         let mut bytes = written(&parts(rng));
-        let place = at.index(bytes.len());
-        prop_assert!(read(&bytes[..place]).is_err(), "a cut snapshot must not look whole");
-        bytes[place] ^= flip;
+        let index = at.index(bytes.len());
+        prop_assert!(read(&bytes[..index]).is_err(), "a cut snapshot must not look whole");
+        bytes[index] ^= flip;
         let _ = read(&bytes);
     }
 
     #[test]
-    fn noise_is_never_a_panic(noise in prop::collection::vec(any::<u8>(), 0..512)) {
+    fn arbitrary_bytes_never_panic(noise in prop::collection::vec(any::<u8>(), 0..512)) {
         let _ = decode_command(&noise);
         let _ = read(&noise);
     }
 }
 
 #[test]
-fn a_launch_of_ten_thousand_tasks_that_share_a_spec_fits_one_message() {
+fn large_launch_fits_one_message() {
     let rng = &mut Generator::new(7);
     let spec = Arc::new(TaskSpec {
         command: vec!["/bin/sh".to_owned(), "-c".to_owned(), "x".repeat(4000)],
@@ -802,7 +802,7 @@ fn a_launch_of_ten_thousand_tasks_that_share_a_spec_fits_one_message() {
 }
 
 #[test]
-fn specs_are_shared_again_after_a_snapshot_was_read() {
+fn restored_specs_are_shared() {
     let rng = &mut Generator::new(3);
     let spec = Arc::new(TaskSpec {
         command: vec!["x".repeat(100_000)],
@@ -824,9 +824,9 @@ fn specs_are_shared_again_after_a_snapshot_was_read() {
         bytes.len()
     );
 
-    let back = read(&bytes).unwrap();
-    assert_eq!(back, runs);
-    let specs = back.iter().map(|part| {
+    let decoded = read(&bytes).unwrap();
+    assert_eq!(decoded, runs);
+    let specs = decoded.iter().map(|part| {
         let Part::Run(run) = part else {
             panic!("only runs were written: {part:?}");
         };
@@ -836,7 +836,7 @@ fn specs_are_shared_again_after_a_snapshot_was_read() {
 }
 
 #[test]
-fn what_a_newer_release_wrote_is_refused_and_said_so() {
+fn newer_format_is_refused() {
     // Field 1 is the format: 2 is one more than this release knows.
     let error = decode_command(&[0x08, 0x02]).unwrap_err();
     assert!(
@@ -857,7 +857,7 @@ fn what_a_newer_release_wrote_is_refused_and_said_so() {
 }
 
 #[test]
-fn a_piece_that_claims_too_much_allocates_nothing() {
+fn oversized_piece_allocates_nothing() {
     let error = read(&[0xff, 0xff, 0xff, 0xff, 0]).unwrap_err();
     assert!(
         matches!(error, SnapshotError::TooLarge { piece: 0, .. }),
@@ -871,21 +871,21 @@ fn corpus(kind: &str) -> PathBuf {
         .join(kind)
 }
 
-fn add(kind: &str, name: &str, bytes: &[u8], meaning: &str) {
+fn add(kind: &str, name: &str, bytes: &[u8], dump: &str) {
     let folder = corpus(kind);
     std::fs::create_dir_all(&folder).unwrap();
     let file = folder.join(format!("{name}.bin"));
     if !file.exists() {
-        std::fs::write(folder.join(format!("{name}.txt")), meaning).unwrap();
+        std::fs::write(folder.join(format!("{name}.txt")), dump).unwrap();
         std::fs::write(file, bytes).unwrap();
     }
 }
 
-fn meaning_of_commands(bytes: &[u8]) -> String {
+fn dump_commands(bytes: &[u8]) -> String {
     format!("{:#?}\n", decode_command(bytes).unwrap())
 }
 
-fn meaning_of_parts(bytes: &[u8]) -> String {
+fn dump_parts(bytes: &[u8]) -> String {
     let parts = read(bytes).unwrap();
     format!("{:#?}\n{}\n", parts, digest_line(&parts))
 }
@@ -897,7 +897,7 @@ fn digest_line(parts: &[Part]) -> String {
 }
 
 #[test]
-fn old_stored_bytes_mean_what_they_meant() {
+fn corpus_decodes_unchanged() {
     if std::env::var_os("METE_WRITE_CORPUS").is_some() {
         let rng = &mut Generator::new(1);
         for (index, command) in commands(rng).into_iter().enumerate() {
@@ -907,28 +907,28 @@ fn old_stored_bytes_mean_what_they_meant() {
                 "log",
                 &format!("first-{index:02}"),
                 &bytes,
-                &meaning_of_commands(&bytes),
+                &dump_commands(&bytes),
             );
         }
         let bytes = written(&parts(rng));
-        add("snapshot", "first", &bytes, &meaning_of_parts(&bytes));
+        add("snapshot", "first", &bytes, &dump_parts(&bytes));
         let bytes = written(&parts(&mut Generator::new(2)));
-        add("snapshot", "second", &bytes, &meaning_of_parts(&bytes));
+        add("snapshot", "second", &bytes, &dump_parts(&bytes));
         let bytes = encode_command(&extras::command());
-        add("log", "extras", &bytes, &meaning_of_commands(&bytes));
+        add("log", "extras", &bytes, &dump_commands(&bytes));
         let bytes = written(&extras::records());
-        add("snapshot", "extras", &bytes, &meaning_of_parts(&bytes));
+        add("snapshot", "extras", &bytes, &dump_parts(&bytes));
     }
     let mut found = 0;
-    for (kind, meaning) in [
-        ("log", meaning_of_commands as fn(&[u8]) -> String),
-        ("snapshot", meaning_of_parts),
+    for (kind, dump) in [
+        ("log", dump_commands as fn(&[u8]) -> String),
+        ("snapshot", dump_parts),
     ] {
         for file in std::fs::read_dir(corpus(kind)).unwrap() {
             let file = file.unwrap().path();
             if file.extension().is_some_and(|extension| extension == "bin") {
                 let expected = std::fs::read_to_string(file.with_extension("txt")).unwrap();
-                let now = meaning(&std::fs::read(&file).unwrap());
+                let now = dump(&std::fs::read(&file).unwrap());
                 // A field added later shows with its empty value; none may be lost.
                 let lines: Vec<&str> = now.lines().map(str::trim).collect();
                 for line in expected.lines().map(str::trim) {

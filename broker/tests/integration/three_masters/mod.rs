@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::running::Master;
 
-/// Longest time that anything here may take.
+/// The timeout of every wait.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 type Admin = AdminServiceClient<Channel>;
@@ -32,7 +32,7 @@ struct World {
     dir: Arc<tempfile::TempDir>,
     running: BTreeMap<u64, Master>,
     addresses: BTreeMap<u64, String>,
-    /// Where some say that they are, instead of where they listen.
+    /// Advertised addresses that differ from the listeners' addresses.
     advertised: BTreeMap<u64, String>,
     cluster: Uuid,
 }
@@ -54,12 +54,12 @@ async fn listener() -> (TcpListener, String) {
 }
 
 impl World {
-    /// Founds a cluster of `nodes` and starts all of them.
+    /// Bootstraps a cluster of `nodes` and starts all of them.
     async fn found(nodes: &[u64]) -> Self {
-        Self::found_in(Arc::new(tempfile::tempdir().unwrap()), nodes).await
+        Self::bootstrap_in(Arc::new(tempfile::tempdir().unwrap()), nodes).await
     }
 
-    async fn found_in(dir: Arc<tempfile::TempDir>, nodes: &[u64]) -> Self {
+    async fn bootstrap_in(dir: Arc<tempfile::TempDir>, nodes: &[u64]) -> Self {
         let mut world = Self {
             dir,
             running: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl World {
         self.running.insert(node, master);
     }
 
-    /// Starts a master again where it was.
+    /// Restarts a master at its previous address.
     async fn start(&mut self, node: u64) {
         let address = self.addresses[&node].clone();
         let listener = until("the port is free again", || async {
@@ -118,7 +118,7 @@ impl World {
         Some(answer.into_inner())
     }
 
-    /// The node that leads, as it says itself.
+    /// The node that reports itself as the leader.
     async fn leader(&self) -> u64 {
         until("a leader", || async {
             for node in self.running.keys() {
@@ -143,7 +143,8 @@ impl World {
             (leader == to).then_some(())
         })
         .await;
-        self.see(to, "it leads", |raft| raft.leader == to).await;
+        self.wait_for_raft(to, "it leads", |raft| raft.leader == to)
+            .await;
     }
 
     async fn set_role(&self, path: &str) {
@@ -159,18 +160,23 @@ impl World {
         .await;
     }
 
-    /// Waits until what a master shows of its own replica is as `wanted` says.
-    async fn see(&self, node: u64, what: &str, wanted: impl Fn(&admin::GetRaftResponse) -> bool) {
-        until(what, || async {
+    /// Waits until a master's local Raft status satisfies `condition`.
+    async fn wait_for_raft(
+        &self,
+        node: u64,
+        description: &str,
+        condition: impl Fn(&admin::GetRaftResponse) -> bool,
+    ) {
+        until(description, || async {
             let raft = self.raft(node).await?;
-            wanted(&raft).then_some(())
+            condition(&raft).then_some(())
         })
         .await;
     }
 
-    /// Waits until a master says that exactly these take nothing of the log.
-    async fn see_full(&self, node: u64, expected: &[u64]) {
-        self.see(node, "who takes no entries", |raft| {
+    /// Waits until a master reports that exactly these nodes accept no log entries.
+    async fn wait_for_full_disks(&self, node: u64, expected: &[u64]) {
+        self.wait_for_raft(node, "who takes no entries", |raft| {
             let full = raft.masters.iter().filter(|one| one.takes_no_entries);
             full.map(|one| &one.id).eq(expected)
         })
@@ -202,8 +208,8 @@ impl World {
     }
 }
 
-async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
-    mete_test_support::wait::eventually(DEADLINE, what, look).await
+async fn until<T, F: Future<Output = Option<T>>>(description: &str, poll: impl Fn() -> F) -> T {
+    mete_test_support::wait::eventually(DEADLINE, description, poll).await
 }
 
 fn voters(raft: &admin::GetRaftResponse) -> Vec<u64> {
@@ -217,27 +223,31 @@ fn join(world: &World, node: u64) -> PathBuf {
     path
 }
 
-/// What a follower shows of its own says how old it may be.
-async fn see_freshness(world: &World, follower: u64, leader: u64) {
+/// Checks that a follower's local read reports how stale it may be.
+async fn check_freshness(world: &World, follower: u64, leader: u64) {
     let request = admin::ListRequest {
         kind: admin::Kind::Role.into(),
         local: true,
         ..admin::ListRequest::default()
     };
     let of = |node: u64| world.running[&node].admin();
-    let (mut own, mut leads) = (of(follower), of(leader));
-    let listed = own.list(request.clone()).await.unwrap().into_inner();
+    let (mut on_follower, mut on_leader) = (of(follower), of(leader));
+    let listed = on_follower
+        .list(request.clone())
+        .await
+        .unwrap()
+        .into_inner();
     let freshness = listed.freshness.unwrap();
     assert!(!freshness.leads && freshness.committed >= listed.revision);
     assert!(
         freshness
             .leader_heard_ms
-            .is_some_and(|heard| heard < 10_000)
+            .is_some_and(|elapsed| elapsed < 10_000)
     );
-    let listed = leads.list(request).await.unwrap().into_inner();
+    let listed = on_leader.list(request).await.unwrap().into_inner();
     assert!(listed.freshness.unwrap().leads);
     let status = admin::GetStatusRequest { local: true };
-    let status = own.get_status(status).await.unwrap().into_inner();
+    let status = on_follower.get_status(status).await.unwrap().into_inner();
     let warnings = status.warnings.join("; ");
     assert!(
         warnings.contains("this answer is from a follower"),
@@ -246,7 +256,7 @@ async fn see_freshness(world: &World, follower: u64, leader: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
+async fn masters_elect_replicate_and_transfer() {
     let mut world = World::found(&[1, 2, 3]).await;
     let first = world.leader().await;
     world.set_role("eng/one").await;
@@ -268,14 +278,14 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
         roles.contains(&"eng/one".to_owned()).then_some(())
     })
     .await;
-    see_freshness(&world, follower, first).await;
+    check_freshness(&world, follower, first).await;
     world
-        .see(first, "all answer", |raft| {
+        .wait_for_raft(first, "all answer", |raft| {
             raft.answering == 3 && raft.masters.iter().all(|master| master.lag == 0)
         })
         .await;
 
-    // A leader that ends gives the leadership away first: nobody waits for an election.
+    // A stopping leader transfers leadership first, so no election timeout passes.
     world.stop(first).await.unwrap();
     let second = world.leader().await;
     assert_ne!(second, first);
@@ -296,7 +306,7 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
     })
     .await;
     world
-        .see(first, "it leads", |raft| raft.leader == first)
+        .wait_for_raft(first, "it leads", |raft| raft.leader == first)
         .await;
     let unknown = admin::TransferLeadershipRequest {
         to: 77,
@@ -313,7 +323,7 @@ async fn three_masters_elect_replicate_redirect_and_hand_over_when_one_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_grows_from_one_to_three_by_snapshots_and_lets_its_first_master_go() {
+async fn cluster_grows_and_removes_founder() {
     let mut world = World::found(&[1]).await;
     for number in 0..200 {
         world.set_role(&format!("eng/r{number}")).await;
@@ -332,32 +342,32 @@ async fn a_cluster_grows_from_one_to_three_by_snapshots_and_lets_its_first_maste
             .into_inner();
         assert_eq!(added.id, node);
         assert_eq!(added.cluster_id, world.cluster.to_string());
-        // The same once more is the same master.
-        let again = admin.add_master(request).await.unwrap().into_inner();
-        assert_eq!(again.id, node);
+        // Repeating the call returns the same master.
+        let repeated = admin.add_master(request).await.unwrap().into_inner();
+        assert_eq!(repeated.id, node);
         join(&world, node);
         world.start_on(node, bound).await;
         world
-            .see(1, "it has its vote", |raft| voters(raft).contains(&node))
+            .wait_for_raft(1, "it has its vote", |raft| voters(raft).contains(&node))
             .await;
     }
     assert_eq!(world.roles(3).await.len(), 200);
 
-    // The first one leads, and goes: it hands over, is taken out, and ends by itself.
+    // Remove the leader: it transfers leadership, leaves the membership and exits.
     let request = admin::RemoveMasterRequest {
         id: 1,
         dry_run: false,
     };
     let mut admin = world.running[&1].admin();
     admin.remove_master(request).await.unwrap();
-    let gone = world.running.remove(&1).unwrap();
-    let ended = tokio::time::timeout(DEADLINE, gone.ended).await.unwrap();
+    let removed = world.running.remove(&1).unwrap();
+    let ended = tokio::time::timeout(DEADLINE, removed.ended).await.unwrap();
     let error = ended.unwrap().unwrap_err();
     assert_eq!(error.code, Code::MasterRemoved, "{error}");
     world.set_role("eng/after").await;
     let leader = world.leader().await;
     world
-        .see(leader, "two are left", |raft| {
+        .wait_for_raft(leader, "two are left", |raft| {
             voters(raft) == [2, 3] && raft.masters.len() == 2
         })
         .await;
@@ -366,7 +376,7 @@ async fn a_cluster_grows_from_one_to_three_by_snapshots_and_lets_its_first_maste
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
+async fn lost_master_is_replaced() {
     let mut world = World::found(&[1, 2, 3]).await;
     let leader = world.leader().await;
     let lost = *world.running.keys().find(|node| **node != leader).unwrap();
@@ -375,7 +385,7 @@ async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
         world.set_role(&format!("eng/r{number}")).await;
     }
 
-    // With one of three silent neither of the others may go.
+    // With one of three unreachable, neither of the others may be removed.
     let leader = world.leader().await;
     let admin = world.running[&leader].admin();
     let request = admin::RemoveMasterRequest {
@@ -387,7 +397,7 @@ async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
         Some(refused.get_details_error_info()?.reason)
     });
     assert_eq!(reason.await, "QUORUM_LOSS");
-    // Nor is its number given to whoever comes with its address and an empty disk.
+    // A master with its address and an empty disk does not get its node id.
     let request = admin::AddMasterRequest {
         address: world.addresses[&lost].clone(),
         ..admin::AddMasterRequest::default()
@@ -405,33 +415,35 @@ async fn a_master_whose_disk_is_lost_is_replaced_in_one_step_under_a_new_id() {
     join(&world, added.id);
     world.start_on(added.id, bound).await;
     world
-        .see(
+        .wait_for_raft(
             leader,
             "the new one votes and the lost one is gone",
             |raft| {
                 let voters = voters(raft);
-                let gone = raft.masters.iter().all(|master| master.id != lost);
-                voters.contains(&added.id) && voters.len() == 3 && gone
+                let removed = raft.masters.iter().all(|master| master.id != lost);
+                voters.contains(&added.id) && voters.len() == 3 && removed
             },
         )
         .await;
 
-    // The lost one comes back after all: it is told, and ends.
+    // The lost master returns, learns of its removal and exits.
     world.start(lost).await;
-    let back = world.running.remove(&lost).unwrap();
-    let ended = tokio::time::timeout(DEADLINE, back.ended).await.unwrap();
+    let returned = world.running.remove(&lost).unwrap();
+    let ended = tokio::time::timeout(DEADLINE, returned.ended)
+        .await
+        .unwrap();
     assert_eq!(ended.unwrap().unwrap_err().code, Code::MasterRemoved);
     world.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_has_moved_is_found_without_a_leader() {
+async fn moved_master_is_found_without_leader() {
     let mut world = World::found(&[1, 2, 3]).await;
     let leader = world.leader().await;
     world.set_role("eng/one").await;
     let moved = *world.running.keys().find(|node| **node != leader).unwrap();
 
-    // Two are left, one of them elsewhere: nobody leads who could record where.
+    // Two are left and one has moved, so there is no leader to record the new address.
     world.stop(moved).await.unwrap();
     world.stop(leader).await.unwrap();
     let (bound, _) = listener().await;
@@ -439,13 +451,13 @@ async fn a_master_that_has_moved_is_found_without_a_leader() {
     let transferee = world.leader().await;
     world.set_role("eng/two").await;
     world
-        .see(transferee, "both are heard", |raft| raft.answering == 2)
+        .wait_for_raft(transferee, "both are heard", |raft| raft.answering == 2)
         .await;
     world.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_there_is_room() {
+async fn full_leader_transfers_and_recovers() {
     // The directory can be removed only after the disk is unmounted.
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let state = dir.path().join("m1");
@@ -453,14 +465,14 @@ async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_
         return;
     };
     let has_reserve = || state.join("RESERVE").exists();
-    let world = World::found_in(Arc::clone(&dir), &[1, 2, 3]).await;
+    let world = World::bootstrap_in(Arc::clone(&dir), &[1, 2, 3]).await;
     world.make_leader(1).await;
     world.set_role("eng/before").await;
 
-    // Writes go on, led by one with room; the full one says so, and gives up what it has kept.
+    // Writes continue under another leader. The full master reports it and releases its reserve.
     disk.take_all_but(0, "snap-first");
     world
-        .see(1, "it hands over", |raft| ![0, 1].contains(&raft.leader))
+        .wait_for_raft(1, "it hands over", |raft| ![0, 1].contains(&raft.leader))
         .await;
     world.set_role("eng/led-elsewhere").await;
     until("the reserve is given up", || async {
@@ -476,25 +488,25 @@ async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_
     .await;
     let leader = world.leader().await;
     let admin = world.running[&leader].admin();
-    let warned = |admin: &Admin, what: &'static str| {
+    let warned = |admin: &Admin, description: &'static str| {
         let mut admin = admin.clone();
         async move {
             let request = admin::GetStatusRequest::default();
             let status = admin.get_status(request).await.ok()?.into_inner();
             let warnings = status.warnings.join("; ");
-            (warnings.contains("master 1 at") && warnings.contains(what)).then_some(())
+            (warnings.contains("master 1 at") && warnings.contains(description)).then_some(())
         }
     };
     until("the leader says so", || warned(&admin, "is nearly full")).await;
 
-    // The last room goes: it takes nothing more, and lives.
+    // With no space left, it accepts no entries but keeps running.
     disk.take_all_but(4 << 20, "snap-second");
     world.set_role("eng/without-the-first").await;
     until("it takes no entries", || {
         warned(&admin, "accepts no log entries")
     })
     .await;
-    world.see_full(leader, &[1]).await;
+    world.wait_for_full_disks(leader, &[1]).await;
     for number in 0..130 {
         world.set_role(&format!("eng/r{number}")).await;
     }
@@ -509,7 +521,7 @@ async fn a_leader_whose_disk_is_full_gives_the_leadership_away_and_is_back_when_
         roles.contains(&"eng/r129".to_owned()).then_some(())
     })
     .await;
-    world.see_full(leader, &[]).await;
+    world.wait_for_full_disks(leader, &[]).await;
     until("its reserve is made again", || async {
         has_reserve().then_some(())
     })

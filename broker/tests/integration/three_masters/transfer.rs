@@ -16,37 +16,37 @@ use super::*;
 
 const MEBIBYTE: u64 = 1 << 20;
 
-/// What is done to one sending.
+/// The fault injected into one transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wrong {
-    /// The connection breaks after so many pieces.
+enum Fault {
+    /// The connection breaks after this number of pieces.
     CutAfter(usize),
-    /// This piece is not what was sent.
+    /// This piece is corrupted.
     Damaged(usize),
-    /// It begins somewhere else than it says.
+    /// The declared offset is wrong.
     Misplaced,
 }
 
-/// One sending as it went by.
+/// One observed transfer.
 #[derive(Clone, Debug)]
-struct Sending {
+struct Transfer {
     announcement: Vec<u8>,
-    /// Where the receiver wanted it to begin, and how long it is in all.
+    /// The offset that the receiver requested.
     offset: u64,
     bytes: u64,
     passed: u64,
     refused: Option<String>,
 }
 
-/// Stands where the new master says that it is, and passes everything on.
+/// Listens at the new master's advertised address and forwards all calls.
 #[derive(Clone, Debug)]
-struct Between {
+struct Proxy {
     to: Channel,
-    wrong: Arc<Mutex<Vec<Wrong>>>,
-    seen: Arc<Mutex<Vec<Sending>>>,
+    fault: Arc<Mutex<Vec<Fault>>>,
+    seen: Arc<Mutex<Vec<Transfer>>>,
 }
 
-impl Between {
+impl Proxy {
     fn client(&self) -> PeerServiceClient<Channel> {
         let client = PeerServiceClient::new(self.to.clone());
         client
@@ -54,16 +54,16 @@ impl Between {
             .max_encoding_message_size(64 << 20)
     }
 
-    fn seen(&self) -> Vec<Sending> {
+    fn seen(&self) -> Vec<Transfer> {
         self.seen.lock().clone()
     }
 
-    /// Passes a sending on, as far as it shall come; gives the bytes that went by.
+    /// Forwards a transfer up to its fault, and returns the bytes forwarded.
     async fn pass(
         &self,
         offer: wire::SnapshotOffer,
         mut pieces: Streaming<wire::SnapshotMessage>,
-        wrong: Option<Wrong>,
+        fault: Option<Fault>,
     ) -> (u64, Result<Response<wire::SnapshotTaken>, Status>) {
         use wire::snapshot_message::Message;
         let of = |message| wire::SnapshotMessage {
@@ -74,10 +74,10 @@ impl Between {
         let sent =
             tokio::spawn(async move { client.send_snapshot(ReceiverStream::new(stream)).await });
         let mut first = offer;
-        first.offset += u64::from(wrong == Some(Wrong::Misplaced));
+        first.offset += u64::from(fault == Some(Fault::Misplaced));
         let _ended = sender.send(of(Message::Offer(first))).await;
         let (mut number, mut passed) = (0, 0);
-        while wrong != Some(Wrong::CutAfter(number)) {
+        while fault != Some(Fault::CutAfter(number)) {
             let Some(Ok(message)) = pieces.next().await else {
                 break;
             };
@@ -85,7 +85,7 @@ impl Between {
                 break;
             };
             let length = piece.content.len() as u64;
-            if wrong == Some(Wrong::Damaged(number)) {
+            if fault == Some(Fault::Damaged(number)) {
                 piece.checksum ^= 1;
             }
             if sender.send(of(Message::Bytes(piece))).await.is_err() {
@@ -99,7 +99,7 @@ impl Between {
 }
 
 #[tonic::async_trait]
-impl PeerService for Between {
+impl PeerService for Proxy {
     async fn exchange(
         &self,
         request: Request<Streaming<wire::PeerMessage>>,
@@ -124,12 +124,12 @@ impl PeerService for Between {
         let Some(wire::snapshot_message::Message::Offer(offer)) = first else {
             return Err(Status::internal("a sending begins with its offer"));
         };
-        let wrong = {
-            let mut wrong = self.wrong.lock();
-            (!wrong.is_empty()).then(|| wrong.remove(0))
+        let fault = {
+            let mut fault = self.fault.lock();
+            (!fault.is_empty()).then(|| fault.remove(0))
         };
-        let (passed, result) = self.pass(offer.clone(), pieces, wrong).await;
-        self.seen.lock().push(Sending {
+        let (passed, result) = self.pass(offer.clone(), pieces, fault).await;
+        self.seen.lock().push(Transfer {
             announcement: offer.announcement.to_vec(),
             offset: offer.offset,
             bytes: offer.bytes,
@@ -184,24 +184,24 @@ async fn fill(world: &World, mebibytes: u8) {
     }
 }
 
-/// A new master that says it is where `Between` stands.
-async fn add_behind(world: &mut World, wrong: Vec<Wrong>) -> Between {
+/// Adds a master that advertises the proxy's address.
+async fn add_behind_proxy(world: &mut World, fault: Vec<Fault>) -> Proxy {
     let (outside, address) = listener().await;
-    let (bound, own) = listener().await;
+    let (bound, real_address) = listener().await;
     let request = admin::AddMasterRequest {
         address: address.clone(),
         ..admin::AddMasterRequest::default()
     };
     let mut admin = world.running[&1].admin();
     let added = admin.add_master(request).await.unwrap().into_inner();
-    let between = Between {
-        to: Endpoint::from_shared(format!("http://{own}"))
+    let proxy = Proxy {
+        to: Endpoint::from_shared(format!("http://{real_address}"))
             .unwrap()
             .connect_lazy(),
-        wrong: Arc::new(Mutex::new(wrong)),
+        fault: Arc::new(Mutex::new(fault)),
         seen: Arc::default(),
     };
-    let service = PeerServiceServer::new(between.clone())
+    let service = PeerServiceServer::new(proxy.clone())
         .max_decoding_message_size(64 << 20)
         .max_encoding_message_size(64 << 20);
     let server = tonic::transport::Server::builder().add_service(service);
@@ -209,27 +209,27 @@ async fn add_behind(world: &mut World, wrong: Vec<Wrong>) -> Between {
     join(world, added.id);
     world.advertised.insert(added.id, address);
     world.start_on(added.id, bound).await;
-    between
+    proxy
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_breaks_off_goes_on_where_it_was_and_damage_is_not_kept() {
+async fn interrupted_transfer_resumes() {
     let mut world = World::found(&[1]).await;
     fill(&world, 6).await;
     for number in 0..80 {
         world.set_role(&format!("eng/r{number}")).await;
     }
-    let wrong = vec![Wrong::CutAfter(2), Wrong::Damaged(1), Wrong::Misplaced];
-    let between = add_behind(&mut world, wrong).await;
+    let fault = vec![Fault::CutAfter(2), Fault::Damaged(1), Fault::Misplaced];
+    let proxy = add_behind_proxy(&mut world, fault).await;
     world
-        .see(1, "it has its vote", |raft| voters(raft) == [1, 2])
+        .wait_for_raft(1, "it has its vote", |raft| voters(raft) == [1, 2])
         .await;
 
-    let seen = between.seen();
-    let [cut, damaged, misplaced, whole] = &seen[..] else {
+    let seen = proxy.seen();
+    let [cut, damaged, misplaced, complete] = &seen[..] else {
         panic!("four sendings: {seen:#?}");
     };
-    let same = |sending: &&Sending| sending.announcement == cut.announcement;
+    let same = |transfer: &&Transfer| transfer.announcement == cut.announcement;
     assert_eq!(seen.iter().filter(same).count(), 4, "one snapshot");
     assert!(cut.bytes > 6 * MEBIBYTE && cut.offset == 0);
     assert_eq!(
@@ -249,10 +249,10 @@ async fn a_snapshot_that_breaks_off_goes_on_where_it_was_and_damage_is_not_kept(
         why.contains("offset") && why.contains("but this master has received"),
         "{why}"
     );
-    assert_eq!((whole.offset, &whole.refused), (3 * MEBIBYTE, &None));
+    assert_eq!((complete.offset, &complete.refused), (3 * MEBIBYTE, &None));
     assert_eq!(
-        whole.passed,
-        whole.bytes - whole.offset,
+        complete.passed,
+        complete.bytes - complete.offset,
         "nothing is sent twice"
     );
     assert_eq!(world.roles(2).await.len(), 81);
@@ -260,28 +260,28 @@ async fn a_snapshot_that_breaks_off_goes_on_where_it_was_and_damage_is_not_kept(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_goes_on_where_it_was_though_its_receiver_was_started_again() {
+async fn transfer_resumes_after_receiver_restart() {
     let mut world = World::found(&[1]).await;
     fill(&world, 6).await;
     for number in 0..80 {
         world.set_role(&format!("eng/r{number}")).await;
     }
-    // Whatever is sent until it was started again brings nothing more.
-    let mut wrong = vec![Wrong::CutAfter(0); 60];
-    wrong[0] = Wrong::CutAfter(3);
-    let between = add_behind(&mut world, wrong).await;
+    // Transfers make no progress until the restart.
+    let mut fault = vec![Fault::CutAfter(0); 60];
+    fault[0] = Fault::CutAfter(3);
+    let proxy = add_behind_proxy(&mut world, fault).await;
     until("a part of it is there", || async {
-        (!between.seen().is_empty()).then_some(())
+        (!proxy.seen().is_empty()).then_some(())
     })
     .await;
     world.stop(2).await.unwrap();
     world.start(2).await;
-    between.wrong.lock().clear();
+    proxy.fault.lock().clear();
     world
-        .see(1, "it has its vote", |raft| voters(raft) == [1, 2])
+        .wait_for_raft(1, "it has its vote", |raft| voters(raft) == [1, 2])
         .await;
 
-    let seen = between.seen();
+    let seen = proxy.seen();
     let last = seen.last().unwrap();
     assert_eq!(last.announcement, seen[0].announcement, "one snapshot");
     assert_eq!(last.offset, 3 * MEBIBYTE, "{seen:#?}");
@@ -291,37 +291,37 @@ async fn a_snapshot_goes_on_where_it_was_though_its_receiver_was_started_again()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_came_of_an_older_snapshot_is_not_mixed_with_a_newer_one() {
+async fn newer_snapshot_discards_partial_one() {
     let mut world = World::found(&[1]).await;
     fill(&world, 3).await;
     for number in 0..80 {
         world.set_role(&format!("eng/r{number}")).await;
     }
-    // As often as it takes until there is a newer one.
-    let between = add_behind(&mut world, vec![Wrong::CutAfter(1); 200]).await;
+    // Repeat until there is a newer snapshot.
+    let proxy = add_behind_proxy(&mut world, vec![Fault::CutAfter(1); 200]).await;
     let mut number = 0;
-    while between
+    while proxy
         .seen()
         .iter()
-        .all(|seen| seen.announcement == between.seen()[0].announcement)
+        .all(|seen| seen.announcement == proxy.seen()[0].announcement)
     {
         world.set_role(&format!("eng/later{number}")).await;
         number += 1;
         assert!(
             number < 20_000,
             "no newer snapshot: {:?}",
-            between.seen().len()
+            proxy.seen().len()
         );
     }
-    between.wrong.lock().clear();
+    proxy.fault.lock().clear();
     world
-        .see(1, "it has its vote", |raft| voters(raft) == [1, 2])
+        .wait_for_raft(1, "it has its vote", |raft| voters(raft) == [1, 2])
         .await;
 
-    let seen = between.seen();
+    let seen = proxy.seen();
     let newer = seen
         .iter()
-        .find(|sending| sending.announcement != seen[0].announcement);
+        .find(|transfer| transfer.announcement != seen[0].announcement);
     assert_eq!(newer.unwrap().offset, 0, "it begins anew: {seen:#?}");
     let last = seen.last().unwrap();
     assert_eq!(last.passed, last.bytes - last.offset);

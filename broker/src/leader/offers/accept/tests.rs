@@ -24,7 +24,7 @@ fn cpu(milli: u64) -> Resources {
 }
 
 fn make(book: &mut OfferBook, owner: u128, on: u128, role: &str) -> OfferId {
-    let wanted = OfferSpec {
+    let spec = OfferSpec {
         framework: framework(owner),
         role: RolePath::new(role).expect("a role"),
         claim: Some(ClaimId::new("c").expect("a claim")),
@@ -33,7 +33,7 @@ fn make(book: &mut OfferBook, owner: u128, on: u128, role: &str) -> OfferId {
         topology_epoch: 1,
         resources: cpu(1000),
     };
-    book.make(wanted, Timestamp(1), Monotonic(0))
+    book.make(spec, Timestamp(1), Monotonic(0))
 }
 
 fn launch(name: &str, milli: u64) -> AcceptLaunch {
@@ -59,23 +59,23 @@ fn accept(offers: &[OfferId], launches: Vec<AcceptLaunch>) -> Accept {
     }
 }
 
-fn codes(judged: Validated) -> Vec<Code> {
-    match judged {
+fn codes(validated: Validated) -> Vec<Code> {
+    match validated {
         Validated::Refused(verdicts) => verdicts.into_iter().map(|verdict| verdict.code).collect(),
         Validated::Passed(passed) => panic!("passed: {passed:?}"),
     }
 }
 
-fn judged(book: &OfferBook, accept: &Accept) -> Validated {
-    judge(book, framework(1), accept, &|_| true)
+fn validated(book: &OfferBook, accept: &Accept) -> Validated {
+    validate(book, framework(1), accept, &|_| true)
 }
 
 #[test]
-fn launches_that_fit_the_offers_together_pass() {
+fn fitting_launches_pass() {
     let mut book = OfferBook::new(1, Span::seconds(10));
     let ids = [make(&mut book, 1, 1, "a"), make(&mut book, 1, 1, "a")];
 
-    let Validated::Passed(passed) = judged(&book, &accept(&ids, vec![launch("t", 1500)])) else {
+    let Validated::Passed(passed) = validated(&book, &accept(&ids, vec![launch("t", 1500)])) else {
         panic!("it fits both together");
     };
 
@@ -86,17 +86,17 @@ fn launches_that_fit_the_offers_together_pass() {
 }
 
 #[test]
-fn more_than_offered_refuses_all_or_that_one_alone() {
+fn excess_launch_refuses_all_or_itself() {
     let mut book = OfferBook::new(1, Span::seconds(10));
     let ids = [make(&mut book, 1, 1, "a")];
     let launches = vec![launch("a", 600), launch("b", 600), launch("c", 400)];
-    let mut wanted = accept(&ids, launches);
+    let mut request = accept(&ids, launches);
 
-    let all = codes(judged(&book, &wanted));
+    let all = codes(validated(&book, &request));
     assert_eq!(all, [Code::NotAlone, Code::NotOffered, Code::NotAlone]);
 
-    wanted.each_alone = true;
-    let Validated::Passed(passed) = judged(&book, &wanted) else {
+    request.each_alone = true;
+    let Validated::Passed(passed) = validated(&book, &request) else {
         panic!("two of three pass");
     };
     assert_eq!(passed.parts[0].tasks.len(), 2);
@@ -114,18 +114,18 @@ fn ok(grant: u64) -> LaunchVerdict {
 }
 
 #[test]
-fn offers_of_two_agents_or_two_roles_are_split_before_any_effect() {
+fn mixed_agents_or_roles_are_refused() {
     let mut book = OfferBook::new(1, Span::seconds(10));
     let agents = [make(&mut book, 1, 1, "a"), make(&mut book, 1, 2, "a")];
     let roles = [make(&mut book, 1, 3, "a"), make(&mut book, 1, 3, "b")];
     for ids in [agents, roles] {
-        let split = codes(judged(&book, &accept(&ids, vec![launch("t", 1)])));
+        let split = codes(validated(&book, &accept(&ids, vec![launch("t", 1)])));
         assert_eq!(split, [Code::BundleSplit]);
     }
 }
 
 #[test]
-fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
+fn bundle_accepts_launches_in_any_order() {
     let mut book = OfferBook::new(1, Span::seconds(10));
     let part = |on| OfferSpec {
         framework: framework(1),
@@ -149,7 +149,7 @@ fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
         ..launch(name, 500)
     };
     let launches = vec![on("t1", 1), on("t2", 2), on("t3", 2), on("t4", 1)];
-    let Validated::Passed(passed) = judged(&book, &accept(&ids, launches.clone())) else {
+    let Validated::Passed(passed) = validated(&book, &accept(&ids, launches.clone())) else {
         panic!("all of it was offered");
     };
     let sizes: Vec<(AgentId, usize)> = passed
@@ -161,18 +161,18 @@ fn a_bundle_is_accepted_as_one_whatever_the_order_of_its_launches() {
 
     let mut each = accept(&ids, launches);
     each.each_alone = true;
-    assert_eq!(codes(judged(&book, &each)), [Code::BundleSplit; 4]);
-    let nowhere = codes(judged(&book, &accept(&ids, vec![launch("t", 1)])));
+    assert_eq!(codes(validated(&book, &each)), [Code::BundleSplit; 4]);
+    let nowhere = codes(validated(&book, &accept(&ids, vec![launch("t", 1)])));
     assert_eq!(nowhere, [Code::NotOffered]);
     let mixed = accept(&[ids[0], other], vec![on("t", 1)]);
-    assert_eq!(codes(judged(&book, &mixed)), [Code::BundleSplit]);
+    assert_eq!(codes(validated(&book, &mixed)), [Code::BundleSplit]);
 
-    let taken = book.rescind(&ids[2..], RescindReason::Agent, Timestamp(2));
-    assert_eq!(taken.len(), 3, "one agent is lost, and all of it falls");
+    let rescinded = book.rescind(&ids[2..], RescindReason::Agent, Timestamp(2));
+    assert_eq!(rescinded.len(), 3, "one agent is lost, and all of it falls");
 }
 
 #[test]
-fn each_way_for_an_offer_to_be_gone_has_its_answer() {
+fn ended_offers_have_distinct_codes() {
     let mut book = OfferBook::new(4, Span::seconds(10));
     let ids: Vec<OfferId> = (1..=7).map(|on| make(&mut book, 1, on, "a")).collect();
     let others = make(&mut book, 2, 9, "a");
@@ -185,8 +185,8 @@ fn each_way_for_an_offer_to_be_gone_has_its_answer() {
     book.expire(Timestamp(2), Monotonic(60_000));
 
     let code = |id: OfferId| {
-        let wanted = accept(&[id], vec![launch("t", 1)]);
-        codes(judge(&book, framework(1), &wanted, &|agent_id| {
+        let request = accept(&[id], vec![launch("t", 1)]);
+        codes(validate(&book, framework(1), &request, &|agent_id| {
             agent_id != agent(5)
         }))[0]
     };
@@ -213,7 +213,7 @@ fn each_way_for_an_offer_to_be_gone_has_its_answer() {
 }
 
 #[test]
-fn a_repeated_accept_of_each_alone_recalls_the_first_answer() {
+fn repeated_accept_recalls_verdicts() {
     let launches = [launch("a", 1), launch("b", 1), launch("c", 1)];
     let taken = refusal(Code::NamesTaken, "core 1".to_owned());
     let first = vec![ok(7), taken.clone()];

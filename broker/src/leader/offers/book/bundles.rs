@@ -11,7 +11,7 @@ impl OfferBook {
     /// Books offers as one bundle.
     pub fn make_bundle(
         &mut self,
-        wanted: Vec<OfferSpec>,
+        specs: Vec<OfferSpec>,
         now: Timestamp,
         monotonic: Monotonic,
     ) -> Vec<OfferId> {
@@ -19,10 +19,10 @@ impl OfferBook {
             term: self.term,
             number: self.last_number.saturating_add(1),
         };
-        let bundle = (wanted.len() > 1).then_some(first);
-        let parts = wanted.into_iter();
+        let bundle = (specs.len() > 1).then_some(first);
+        let parts = specs.into_iter();
         parts
-            .map(|wanted| self.make_part(wanted, bundle, now, monotonic))
+            .map(|specs| self.make_part(specs, bundle, now, monotonic))
             .collect()
     }
 
@@ -48,19 +48,23 @@ impl OfferBook {
 
     /// The number of tasks offered to a claim on each agent.
     #[must_use]
-    pub fn places_of(&self, framework: FrameworkId, claim: &ClaimId) -> BTreeMap<AgentId, u32> {
-        let mut places: BTreeMap<AgentId, u32> = BTreeMap::new();
+    pub fn slots_by_agent(
+        &self,
+        framework: FrameworkId,
+        claim: &ClaimId,
+    ) -> BTreeMap<AgentId, u32> {
+        let mut slots: BTreeMap<AgentId, u32> = BTreeMap::new();
         if self.slots_of(framework, claim) == 0 {
-            return places;
+            return slots;
         }
         let numbers = self.by_framework.get(&framework).map(|by| &by.numbers);
         for number in numbers.into_iter().flatten() {
             let booked = self.booked.get(number).map(|booked| &booked.offer);
             if let Some(offer) = booked.filter(|offer| offer.claim.as_ref() == Some(claim)) {
-                let tasks = places.entry(offer.agent).or_default();
+                let tasks = slots.entry(offer.agent).or_default();
                 *tasks = tasks.saturating_add(offer.slots);
             }
         }
-        places
+        slots
     }
 }

@@ -11,7 +11,7 @@ fn framework(number: u128) -> FrameworkId {
     FrameworkId(uuid::Uuid::from_u128(1000 + number))
 }
 
-fn wanted(framework_number: u128, agent_number: u128) -> OfferSpec {
+fn spec(framework_number: u128, agent_number: u128) -> OfferSpec {
     OfferSpec {
         framework: framework(framework_number),
         role: RolePath::new("batch").expect("a role"),
@@ -32,9 +32,9 @@ fn book() -> OfferBook {
 }
 
 #[test]
-fn an_offer_lapses_at_its_time_and_not_before() {
+fn offer_expires_at_deadline() {
     let mut book = book();
-    let id = book.make(wanted(1, 1), Timestamp(5), Monotonic(1000));
+    let id = book.make(spec(1, 1), Timestamp(5), Monotonic(1000));
 
     assert!(book.expire(Timestamp(6), Monotonic(10_999)).is_empty());
     assert_eq!(book.next_expiry(), Some(Monotonic(11_000)));
@@ -43,7 +43,7 @@ fn an_offer_lapses_at_its_time_and_not_before() {
     assert_eq!(lapsed.len(), 1);
     assert!(book.get(id).is_none());
     assert_eq!(
-        book.ended(id).map(|ended| &ended.how),
+        book.ended(id).map(|ended| &ended.outcome),
         Some(&OfferOutcome::Expired)
     );
     assert!(book.offered_of_agent(agent(1)).is_none());
@@ -52,9 +52,9 @@ fn an_offer_lapses_at_its_time_and_not_before() {
 }
 
 #[test]
-fn an_accepted_offer_neither_lapses_nor_is_taken_back_until_its_command_applied() {
+fn accepted_offer_survives_expiry_and_rescind() {
     let mut book = book();
-    let id = book.make(wanted(1, 1), Timestamp(5), Monotonic(0));
+    let id = book.make(spec(1, 1), Timestamp(5), Monotonic(0));
 
     assert!(book.accept(id));
     assert!(!book.accept(id), "only once");
@@ -68,49 +68,49 @@ fn an_accepted_offer_neither_lapses_nor_is_taken_back_until_its_command_applied(
     book.settle(id, true, Timestamp(9));
     assert!(book.offered_of_agent(agent(1)).is_none());
     assert_eq!(
-        book.ended(id).map(|ended| &ended.how),
+        book.ended(id).map(|ended| &ended.outcome),
         Some(&OfferOutcome::Accepted)
     );
 }
 
 #[test]
-fn an_accept_that_was_never_logged_leaves_the_offer_open_with_its_old_deadline() {
+fn reopened_offer_keeps_deadline() {
     let mut book = book();
-    let id = book.make(wanted(1, 1), Timestamp(5), Monotonic(0));
+    let id = book.make(spec(1, 1), Timestamp(5), Monotonic(0));
     book.accept(id);
     book.reopen(id);
 
     assert_eq!(book.next_expiry(), Some(Monotonic(10_000)));
     assert!(book.decline(id, "too small", Timestamp(6)).is_some());
     assert_eq!(
-        book.ended(id).map(|ended| ended.how.clone()),
+        book.ended(id).map(|ended| ended.outcome.clone()),
         Some(OfferOutcome::Declined("too small".to_owned()))
     );
 }
 
 #[test]
-fn three_silences_in_a_row_halve_the_cap_and_an_accept_doubles_it_back() {
+fn expiries_halve_cap_until_accept() {
     let mut book = book();
     let mut monotonic = Monotonic(0);
     for round in 1..=6_u32 {
         for agent_number in 0..5 {
-            book.make(wanted(1, agent_number), Timestamp(0), monotonic);
+            book.make(spec(1, agent_number), Timestamp(0), monotonic);
         }
         monotonic = monotonic.after(10_000);
         assert_eq!(book.expire(Timestamp(0), monotonic).len(), 5);
         assert_eq!(book.halvings(framework(1)), round / 3, "round {round}");
     }
 
-    let id = book.make(wanted(1, 1), Timestamp(0), monotonic);
+    let id = book.make(spec(1, 1), Timestamp(0), monotonic);
     book.accept(id);
     book.settle(id, true, Timestamp(0));
     assert_eq!(book.halvings(framework(1)), 1);
 }
 
 #[test]
-fn what_became_of_a_frameworks_offers_is_counted_until_it_is_no_more() {
+fn outcomes_are_counted_per_framework() {
     let mut book = book();
-    let mut make = |of, at| book.make(wanted(of, 1), Timestamp(at), Monotonic(0));
+    let mut make = |of, at| book.make(spec(of, 1), Timestamp(at), Monotonic(0));
     let (first, second, others) = (make(1, 0), make(1, 0), make(2, 0));
     book.decline(first, "too small", Timestamp(3_000));
     book.accept(second);
@@ -118,7 +118,7 @@ fn what_became_of_a_frameworks_offers_is_counted_until_it_is_no_more() {
     assert_eq!((counts.made, counts.declined, counts.accepted), (2, 1, 0));
     assert_eq!(counts.average_hold(), Span(3_000));
 
-    // Its accept is still on its way.
+    // Its accept is still in flight.
     book.forget_framework(framework(1));
     assert_eq!(book.counts_of(framework(1)).made, 2);
     book.settle(second, true, Timestamp(1_000));
@@ -136,9 +136,9 @@ fn what_became_of_a_frameworks_offers_is_counted_until_it_is_no_more() {
 }
 
 #[test]
-fn ids_of_another_term_mean_nothing() {
+fn ids_of_other_terms_are_unknown() {
     let mut book = book();
-    let id = book.make(wanted(1, 1), Timestamp(0), Monotonic(0));
+    let id = book.make(spec(1, 1), Timestamp(0), Monotonic(0));
     let other = OfferId { term: 3, ..id };
 
     assert!(book.get(other).is_none());
@@ -152,11 +152,11 @@ fn ids_of_another_term_mean_nothing() {
 }
 
 #[test]
-fn history_is_bounded_and_still_finds_the_newest() {
+fn history_is_bounded() {
     let mut book = book();
     let mut last = None;
     for _ in 0..MAX_HISTORY + 10 {
-        let id = book.make(wanted(1, 1), Timestamp(0), Monotonic(0));
+        let id = book.make(spec(1, 1), Timestamp(0), Monotonic(0));
         book.decline(id, "", Timestamp(0));
         last = Some(id);
     }
@@ -191,16 +191,16 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever happens, the sums are those of the offers that are out, and each offer ends once.
+    /// Also checks that each offer ends exactly once.
     #[test]
-    fn sums_always_equal_the_offers_that_are_out(steps in steps()) {
+    fn sums_match_outstanding_offers(steps in steps()) {
         let mut book = book();
         let mut ids = Vec::new();
         let mut monotonic = Monotonic(0);
         for step in steps {
             let pick = |at: usize| ids.get(at).copied().unwrap_or(OfferId { term: 4, number: 0 });
             match step {
-                Step::Make(f, a) => ids.push(book.make(wanted(f, a), Timestamp(0), monotonic)),
+                Step::Make(f, a) => ids.push(book.make(spec(f, a), Timestamp(0), monotonic)),
                 Step::Accept(at) => { book.accept(pick(at)); }
                 Step::Settle(at) => {
                     let id = pick(at);
@@ -223,8 +223,8 @@ proptest! {
                 for booked in book.iter().filter(|booked| booked.offer.agent == agent(number)) {
                     sum.add(&booked.offer.resources);
                 }
-                let kept = book.offered_of_agent(agent(number)).cloned().unwrap_or_default();
-                prop_assert_eq!(kept, sum);
+                let cached = book.offered_of_agent(agent(number)).cloned().unwrap_or_default();
+                prop_assert_eq!(cached, sum);
             }
             for booked in book.iter() {
                 prop_assert!(booked.accepted || booked.expires > monotonic);
