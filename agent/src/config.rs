@@ -12,8 +12,10 @@ use mete_proto::dial::SharedDial;
 
 use crate::cri;
 use crate::device;
+use crate::device::gpu::{Discovery, Locks};
 use crate::discover::Roots;
 use crate::discover::part::Part;
+use crate::kubelet::Share;
 use crate::runtime::view::View;
 
 /// The valid ranges of numeric settings.
@@ -190,6 +192,27 @@ impl Config {
             allow_privileged: false,
             container_mounts: Vec::new(),
         }
+    }
+
+    /// Whether this agent pairs with a kubelet that it finds.
+    pub(crate) fn pairs_with_kubelet(&self) -> bool {
+        match self.kubelet.share {
+            Share::On => true,
+            Share::Off => false,
+            Share::Auto => {
+                rustix::process::geteuid().is_root()
+                    && self.part == Part::Whole
+                    && self.run_directory.is_none()
+            }
+        }
+    }
+
+    /// Starts GPU discovery, unless it is disabled.
+    pub(crate) fn discover_gpus(&self, locks: Option<Locks>) -> Discovery {
+        if self.device_settings.gpus.is_off() || !self.roots.live() {
+            return Discovery::default();
+        }
+        Discovery::start(&self.roots, &self.part, &self.state_directory, locks)
     }
 }
 

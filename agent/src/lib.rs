@@ -3,6 +3,9 @@
 //! [`core`] is a pure state machine, [`driver`] is its event loop, and [`link`] is the stream to
 //! the leader. A [`driver::Host`] carries out the actions: [`host`] on Linux, behind the `node`
 //! feature, or [`fake`] on any platform. The crate knows nothing of quota, offers or Raft.
+//!
+//! The Linux modules are layers, and each uses only earlier ones: `cgroup`, `discover`, `runtime`,
+//! `kubelet`, `device`, `cri`, then `config` and `api`, and `host` on top.
 
 pub mod contact;
 pub mod core;
@@ -38,6 +41,8 @@ mod not_found;
 mod private_dir;
 #[cfg(feature = "node")]
 pub mod removal;
+#[cfg(feature = "node")]
+mod run_name;
 #[cfg(feature = "node")]
 pub mod runtime;
 #[cfg(feature = "node")]

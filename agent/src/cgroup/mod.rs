@@ -34,6 +34,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 mod bpf;
+pub mod cache_slice;
 mod cpuset;
 mod delegation;
 mod devices;

@@ -8,7 +8,7 @@ use std::fs::{create_dir, read_to_string, remove_dir, write};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::device::Slice;
+use super::cache_slice::Slice;
 
 const SCHEMATA: &str = "schemata";
 

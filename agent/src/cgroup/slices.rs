@@ -172,7 +172,7 @@ impl CgroupFiles for SliceFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::RunName;
+    use crate::run_name::RunName;
 
     #[test]
     fn any_run_name_fits_a_unit_name_and_can_be_read_back() {

@@ -8,11 +8,11 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::api::{CdiDevice, ContainerConfig, KeyValue, Mount};
 use super::run::{Halt, Run, at};
-use crate::device::access::gpu_nodes::{NVIDIA_CONTROL, required_group};
+use crate::device::access::gpu_nodes::NVIDIA_CONTROL;
 use crate::device::access::nvidia_plugin::MARKERS;
-use crate::device::access::{
-    DELEGATED_GPUS, NO_GPUS, NVIDIA_VISIBLE_DEVICES, RDMA_DEVICES, driver_files,
-};
+use crate::device::access::{DELEGATED_GPUS, driver_files};
+use crate::runtime::edits::RDMA_DEVICES;
+use crate::runtime::gpu_access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES, required_group};
 use crate::runtime::identity::ProcessStat;
 
 /// Completes a configuration that already has all of its devices, mounts and variables.

@@ -33,7 +33,6 @@ mod confine;
 pub(crate) mod connection;
 mod containers;
 mod context;
-pub(crate) mod cores;
 mod device_access;
 mod dns;
 mod dra;

@@ -22,13 +22,13 @@ use super::api::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, Mount, NamespaceMode, NamespaceOption,
     PodSandboxConfig, PodSandboxMetadata, PortMapping, SecurityProfile,
 };
-use super::cores::{Cores, also_shares, divide};
 use super::pod::Pod;
 use super::record::nest;
 use super::volumes::cri_mount;
 use crate::cgroup::Limits;
 use crate::cpu_list::{format_list, parse_list};
 use crate::device::Edits;
+use crate::runtime::cores::{Cores, also_shares, divide};
 use crate::runtime::launch::GRANT_FILE;
 use crate::runtime::leftovers::RUN_VARIABLE;
 use crate::runtime::records::limits_to_wire;

@@ -10,7 +10,6 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::access::{gpu_nodes, nvidia_plugin};
-use super::edits::{Edits, MountEdit, NodeEdit};
 use super::names::of_plugin;
 use super::plugin::PluginConnection;
 use super::registry::Availability;
@@ -18,6 +17,7 @@ use super::{Devices, cdi, classes};
 use crate::kubelet::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerAllocateResponse, PreStartContainerRequest,
 };
+use crate::runtime::edits::{Edits, MountEdit, NodeEdit};
 
 /// Why a task cannot start with its devices.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::edits::{Edits, MountEdit, NodeEdit};
+use crate::runtime::edits::{Edits, MountEdit, NodeEdit};
 
 /// Limits on the size of a spec and on the number of specs per directory.
 const MAX_BYTES: u64 = 4 << 20;

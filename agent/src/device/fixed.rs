@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use mete_model::{Device, DeviceId};
 
 use super::Listed;
-use super::edits::{Edits, MountEdit, NodeEdit};
-use super::slice::{self, Slice};
+use crate::cgroup::cache_slice::{self, Slice};
+use crate::runtime::edits::{Edits, MountEdit, NodeEdit};
 
 /// Something that comes with a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,7 +146,8 @@ pub fn placed(
         let mut device = device.clone();
         for part in parts {
             nodes.extend(numa_node(part, sysfs));
-            if matches!(part, Part::Slice(_)) && !slice::can_divide(&slice::root(sysfs)) {
+            if matches!(part, Part::Slice(_)) && !cache_slice::can_divide(&cache_slice::root(sysfs))
+            {
                 device.healthy = false;
             }
         }

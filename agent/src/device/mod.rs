@@ -11,7 +11,6 @@ pub(crate) mod access;
 mod allocate;
 mod cdi;
 pub(crate) mod dra;
-mod edits;
 mod fixed;
 pub mod gpu;
 mod listen;
@@ -20,7 +19,6 @@ mod plugin;
 mod registry;
 mod rules;
 pub(crate) mod sharing;
-pub mod slice;
 mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,13 +36,13 @@ use tokio::time::Instant;
 
 pub use self::allocate::NotReady;
 pub use self::dra::Drivers;
-pub use self::edits::{Edits, MountEdit, NodeEdit};
 pub(crate) use self::fixed::lacking;
 pub use self::fixed::{BadPart, Part, placed};
 pub use self::names::{Classes, check_resource, of_plugin};
 pub(crate) use self::registry::{LINK, RESOURCE};
 pub use self::rules::{Attribute, ClassRule};
-pub use self::slice::Slice;
+pub use crate::cgroup::cache_slice::Slice;
+pub use crate::runtime::edits::{Edits, MountEdit, NodeEdit};
 
 use self::plugin::PluginConnection;
 use self::registry::{Availability, Registry};

@@ -24,7 +24,7 @@ use crate::checkpoint::records::{Folded, given_devices};
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
-use crate::device::gpu::{Discovery, Hold, Locks};
+use crate::device::gpu::{Hold, Locks};
 use crate::device::sharing::PodRun;
 use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
@@ -473,15 +473,17 @@ pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Dev
     let locks = (config.part != Part::Whole).then(|| Locks {
         directory: instance::shared_directory(config).join(".gpus"),
         agent: config.node_name.clone().unwrap_or_else(hostname),
-        config: config.clone(),
-        has_tasks: instance::has_tasks,
+        has_tasks: {
+            let config = config.clone();
+            Box::new(move |agent| instance::has_tasks(&config, agent))
+        },
         held: parking_lot::Mutex::default(),
     });
     let devices = Devices::with_gpus(
         settings,
         fixed,
         &known.unwrap_or_default(),
-        Discovery::start(config, locks),
+        config.discover_gpus(locks),
     );
     devices.set_pairing(pairing);
     if config.kubelet.share == crate::kubelet::Share::On {

@@ -37,6 +37,7 @@ use super::telemetry::{Telemetry, log_leader_contact};
 use super::{NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir};
 use crate::api::load::LoadMeter;
 use crate::api::node_api::{NodeApi, routes};
+use crate::cgroup::cache_slice::{self, Slice};
 use crate::cgroup::{
     Controller, Enforcement, EnforcementLevel, Interrupts, Isolation, PartLimits, disk_enforcement,
     resctrl,
@@ -45,7 +46,7 @@ use crate::checkpoint::records::read_description;
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RecordedRun};
 use crate::cri::{CriConfig, CriRuntime};
-use crate::device::{self, Drivers, Slice, slice};
+use crate::device::{self, Drivers};
 use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
@@ -238,7 +239,11 @@ async fn run_until(
     let instance = Instance::take(&config)?;
     let (checkpoint, recovered, folded) = instance.remembered()?;
     let isolation = Arc::new(isolation(&config, &instance, recovered.agent_id));
-    let pairing = pairing::start(&config);
+    let pairing = pairing::start(
+        &config.kubelet,
+        &config.state_directory,
+        config.pairs_with_kubelet(),
+    );
     let devices = run_devices::devices(&config, &folded, pairing.clone());
     let seen = view::enforcement(config.view);
     let own_view = seen.level == EnforcementLevel::Enforced;
@@ -434,8 +439,8 @@ fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
 fn keep_caches(config: &Config) {
     let parts = config.device_settings.parts.values().flatten();
     let slices: Vec<Slice> = parts.filter_map(device::Part::slice).cloned().collect();
-    let root = slice::root(&config.roots.sysfs);
-    if slices.is_empty() || !slice::can_divide(&root) {
+    let root = cache_slice::root(&config.roots.sysfs);
+    if slices.is_empty() || !cache_slice::can_divide(&root) {
         return;
     }
     if let Err(error) = resctrl::keep_back(&root, &slices) {

@@ -10,8 +10,6 @@ use mete_common::fs;
 use tokio::sync::watch;
 
 use super::detect::{self, Kubelet};
-use crate::config::Config;
-use crate::discover::part::Part;
 
 /// The file in the state directory that describes the paired kubelet.
 pub(crate) const FILE: &str = "kubelet.json";
@@ -78,25 +76,12 @@ impl Settings {
     }
 }
 
-/// Whether this agent pairs with a kubelet that it finds.
-pub(crate) fn is_enabled(config: &Config) -> bool {
-    match config.kubelet.share {
-        Share::On => true,
-        Share::Off => false,
-        Share::Auto => {
-            rustix::process::geteuid().is_root()
-                && config.part == Part::Whole
-                && config.run_directory.is_none()
-        }
-    }
-}
-
 /// Looks for the kubelet now, and again each time it starts, until all receivers are dropped.
-pub(crate) fn start(config: &Config) -> Pairing {
-    if !is_enabled(config) {
+pub(crate) fn start(settings: &Settings, state_directory: &Path, is_enabled: bool) -> Pairing {
+    if !is_enabled {
         return watch::channel(None).1;
     }
-    let (settings, home) = (config.kubelet.clone(), config.state_directory.clone());
+    let (settings, home) = (settings.clone(), state_directory.to_owned());
     let (sender, pairing) = watch::channel(settings.running().or_else(|| settings.stored(&home)));
     tokio::spawn(async move {
         let mut known = None;

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use mete_proto::exec::{Exec, Redirect, is_encoded};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
+use super::edits::RDMA_DEVICES;
+use super::gpu_access::{GpuIsolation, required_group};
 use super::leftovers::RUN_VARIABLE;
 use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
@@ -19,10 +21,8 @@ use super::shim_pool::{Assignment, Shim, ShimPool};
 use super::{Gate, GrantFile, Launch, exec, view};
 use crate::cgroup::{
     CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY,
-    TaskCgroup, limit_disk, resctrl,
+    TaskCgroup, cache_slice, limit_disk, resctrl,
 };
-use crate::device::access::{GpuIsolation, RDMA_DEVICES, gpu_nodes};
-use crate::device::slice;
 use crate::private_dir::inherited_mode;
 
 /// The variable that holds the path of a task's grant file.
@@ -192,7 +192,7 @@ fn in_directory(
         return Err(LaunchError::Failed("mount the task's device files", why));
     }
     let slices = &launch.edits.slices;
-    let cache_group = resctrl::group(&slice::root("/sys".as_ref()), launch.run.as_str());
+    let cache_group = resctrl::group(&cache_slice::root("/sys".as_ref()), launch.run.as_str());
     if !slices.is_empty() {
         spec.cache_group = cache_group.to_string_lossy().into_owned();
     }
@@ -290,7 +290,7 @@ fn spec(
     environment.extend(gpu_variables(context, isolation, launch));
     // The nodes in a task's own /dev belong to its user.
     let host_nodes = launch.edits.nodes.iter().filter(|_| !context.own_view);
-    let gpu_groups = host_nodes.filter_map(|node| gpu_nodes::required_group(&node.host));
+    let gpu_groups = host_nodes.filter_map(|node| required_group(&node.host));
     environment
         .entry("PATH".to_owned())
         .or_insert_with(|| exec::PATH.to_owned());

@@ -24,11 +24,12 @@ use mete_proto::internal::v1::Confinement;
 pub use mete_proto::internal::v1::StuckProcess;
 use tokio::sync::mpsc;
 
+use self::edits::Edits;
 use crate::cgroup::Limits;
 pub use crate::cgroup::{CgroupStats, OutOfMemory};
-use crate::device::Edits;
 
 pub mod contact;
+pub mod edits;
 pub mod frame;
 pub mod handle;
 pub mod identity;
@@ -39,6 +40,8 @@ pub mod session;
 pub mod spawn;
 pub mod view;
 
+pub(crate) mod cores;
+pub(crate) mod gpu_access;
 pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
@@ -54,8 +57,8 @@ mod shim_pool;
 mod supervise;
 mod ulimit;
 
-pub use self::identity::RunName;
 pub use self::session::Sessions;
+pub use crate::run_name::RunName;
 
 /// Whether a prepared run waits before it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

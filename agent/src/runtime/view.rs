@@ -13,9 +13,9 @@ use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 
 use super::Launch;
+use super::edits::NodeEdit;
 use super::spawn::can_create_namespaces;
 use crate::cgroup::{Enforcement, EnforcementLevel};
-use crate::device::NodeEdit;
 use crate::removal;
 
 /// What tasks of an agent see.

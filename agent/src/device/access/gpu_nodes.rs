@@ -1,15 +1,14 @@
 //! Adds the device nodes of granted GPUs and of their drivers to a task's edits.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
 use rustix::fs::{Access, access};
 
-use super::visibility::GrantedGpu;
 use crate::device::gpu::{Gpu, Vendor};
 use crate::device::{Edits, NodeEdit};
+use crate::runtime::gpu_access::{GrantedGpu, has_prefix};
 
 /// Every user of NVIDIA's driver opens this node.
 pub(crate) const NVIDIA_CONTROL: &str = "/dev/nvidiactl";
@@ -25,11 +24,6 @@ fn shared_nodes(vendor: Vendor) -> &'static [&'static str] {
         ],
         Vendor::Amd => &["/dev/kfd"],
     }
-}
-
-fn has_prefix(path: &Path, prefixes: &[&str]) -> bool {
-    let path = path.to_string_lossy();
-    prefixes.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Adds the nodes of the `granted` GPUs, and of those on the `machine` that `edits` already name.
@@ -119,13 +113,4 @@ fn add_node(edits: &mut Edits, path: &Path) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// The group, such as `render`, that a user needs to open this node of a GPU.
-pub(crate) fn required_group(node: &Path) -> Option<u32> {
-    if !has_prefix(node, &["/dev/nvidia", "/dev/kfd", "/dev/dri/"]) {
-        return None;
-    }
-    let found = node.metadata().ok()?;
-    (found.gid() != 0 && found.mode() & 0o006 != 0o006).then(|| found.gid())
 }

@@ -4,21 +4,17 @@ mod common;
 pub(crate) mod driver_files;
 pub(crate) mod gpu_nodes;
 pub(crate) mod nvidia_plugin;
-mod visibility;
 
 use mete_model::DeviceShare;
 use mete_model::container::GroupEnd;
 
-pub(crate) use self::visibility::{GpuAccess, GpuIsolation, NO_GPUS, NVIDIA_VISIBLE_DEVICES};
 use super::Devices;
 use crate::runtime::Launch;
+use crate::runtime::gpu_access::GpuIsolation;
 
 /// Marks a container whose GPUs only NVIDIA's container runtime can resolve. The value is their
 /// list.
 pub(crate) const DELEGATED_GPUS: &str = "mete/nvidia-visible-devices";
-
-/// The directory of the RDMA device nodes. Their users need locked memory.
-pub(crate) const RDMA_DEVICES: &str = "/dev/infiniband";
 
 impl Devices {
     /// Adds what depends on the kind of task: the common devices and the GPU visibility.

@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use super::common::expand;
-use super::{NO_GPUS, NVIDIA_VISIBLE_DEVICES};
 use crate::device::gpu::{Gpu, Vendor};
 use crate::device::{Edits, NodeEdit};
+use crate::runtime::gpu_access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES};
 
 /// In `volume-mounts` mode, each mount below this directory names a device.
 pub(crate) const MARKERS: &str = "/var/run/nvidia-container-devices";

@@ -5,21 +5,27 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
-use std::io;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use parking_lot::Mutex;
 
-use crate::config::Config;
 use crate::private_dir::private_directory;
 
-#[derive(Debug)]
 pub(crate) struct Locks {
     pub(crate) directory: PathBuf,
     pub(crate) agent: String,
-    pub(crate) config: Config,
-    pub(crate) has_tasks: fn(&Config, &str) -> bool,
+    /// Whether the named agent has live tasks.
+    pub(crate) has_tasks: Box<dyn Fn(&str) -> bool + Send + Sync>,
     pub(crate) held: Mutex<BTreeMap<String, File>>,
+}
+
+impl fmt::Debug for Locks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Locks")
+            .field("held", &self.held)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Locks {
@@ -43,9 +49,7 @@ impl Locks {
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         };
         let owner = std::fs::read_to_string(&path).map_err(failed)?;
-        if is_locked
-            || !owner.is_empty() && owner != self.agent && (self.has_tasks)(&self.config, &owner)
-        {
+        if is_locked || !owner.is_empty() && owner != self.agent && (self.has_tasks)(&owner) {
             return Err(format!("in use by the agent {owner}"));
         }
         if owner != self.agent {

@@ -26,18 +26,9 @@ pub(crate) use self::hold::Hold;
 pub(crate) use self::locks::Locks;
 use self::monitor::Monitor;
 pub use self::selection::{GpuName, Selection, Selector};
-use crate::config::Config;
+use crate::discover::Roots;
 use crate::discover::part::Part;
-
-/// A GPU vendor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Vendor {
-    /// NVIDIA.
-    #[default]
-    Nvidia,
-    /// AMD.
-    Amd,
-}
+pub use crate::runtime::gpu_access::Vendor;
 
 impl Vendor {
     fn name(self) -> &'static str {
@@ -149,14 +140,16 @@ pub(crate) struct Discovery {
 
 impl Discovery {
     /// Starts polling the drivers, and blocks for a few seconds at most until the first result.
-    pub(crate) fn start(config: &Config, locks: Option<Locks>) -> Self {
-        if config.device_settings.gpus.is_off() || !config.roots.live() {
-            return Self::default();
-        }
+    pub(crate) fn start(
+        roots: &Roots,
+        part: &Part,
+        state_directory: &Path,
+        locks: Option<Locks>,
+    ) -> Self {
         Self {
-            monitor: Monitor::start(config.roots.clone()),
-            has_whole_machine: config.part == Part::Whole,
-            state_directory: config.state_directory.clone(),
+            monitor: Monitor::start(roots.clone()),
+            has_whole_machine: *part == Part::Whole,
+            state_directory: state_directory.to_owned(),
             locks,
             holds: Mutex::default(),
         }

@@ -6,9 +6,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::device::access::gpu_nodes::NVIDIA_CONTROL;
-use crate::device::access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES, driver_files, nvidia_plugin};
+use crate::device::access::{driver_files, nvidia_plugin};
 use crate::device::{Devices, Edits};
 use crate::kubelet::deviceplugin::{CdiDevice, ContainerAllocateResponse, DeviceSpec, Mount};
+use crate::runtime::gpu_access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES};
 
 /// Calls the devices' plugins and resolves their nodes and files.
 pub(super) async fn edits(

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::{Outcome, Row};
 use crate::config::Config;
-use crate::device::gpu::Discovery;
 use crate::device::{Devices, placed};
 
 const NAME: &str = "gpus";
@@ -12,7 +11,7 @@ const NAME: &str = "gpus";
 pub(super) fn rows(config: &Config) -> Vec<Row> {
     let settings = &config.device_settings;
     let fixed = placed(&config.devices, &settings.parts, &config.roots.sysfs);
-    let devices = Devices::with_gpus(settings.clone(), fixed, &[], Discovery::start(config, None));
+    let devices = Devices::with_gpus(settings.clone(), fixed, &[], config.discover_gpus(None));
     let mut counts = BTreeMap::<String, usize>::new();
     for gpu in devices.gpus().iter().filter(|it| !it.is_split) {
         let kind = format!(

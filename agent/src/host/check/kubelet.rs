@@ -4,7 +4,7 @@ use super::{Outcome, Row};
 use crate::cgroup::Isolation;
 use crate::config::Config;
 use crate::host::kubelet_node::SHARED_RUNTIME;
-use crate::kubelet::{Share, nri, pairing, sharing};
+use crate::kubelet::{Share, nri, sharing};
 
 /// No rows if there is no kubelet and none is expected.
 pub(super) fn rows(config: &Config, isolation: &Isolation) -> Vec<Row> {
@@ -22,7 +22,7 @@ pub(super) fn rows(config: &Config, isolation: &Isolation) -> Vec<Row> {
 }
 
 async fn check(config: &Config, isolation: &Isolation) -> Vec<Row> {
-    let (settings, is_enabled) = (&config.kubelet, pairing::is_enabled(config));
+    let (settings, is_enabled) = (&config.kubelet, config.pairs_with_kubelet());
     let Some(kubelet) = settings.running() else {
         let is_expected = settings.share == Share::On
             || (is_enabled && settings.stored(&config.state_directory).is_some());

@@ -11,10 +11,9 @@ use prost::Message;
 use crate::cgroup::{Limits, PodGrant};
 use crate::checkpoint::records::read_description;
 use crate::cpu_list::{format_list, parse_list};
-use crate::cri::cores;
 use crate::private_dir::private_directory;
 use crate::runtime::records::{limits_from_wire, limits_to_wire};
-use crate::runtime::{Launch, RunName};
+use crate::runtime::{Launch, RunName, cores};
 
 #[derive(Clone, Message)]
 pub(super) struct Record {

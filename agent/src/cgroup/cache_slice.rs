@@ -31,7 +31,7 @@ impl Slice {
     }
 
     /// The cache's NUMA node. Memory bandwidth belongs to the last-level cache.
-    pub(super) fn numa_node(&self, sysfs: &Path) -> Option<u32> {
+    pub(crate) fn numa_node(&self, sysfs: &Path) -> Option<u32> {
         let level = if self.resource.starts_with("L2") {
             2
         } else {

@@ -1,16 +1,26 @@
-//! Computes the variables through which CUDA and ROCm select a task's GPUs.
+//! The groups that open a task's GPUs, and the variables through which CUDA and ROCm select them.
 //!
 //! Both libraries number only the GPUs that they can open. Numbers are preferred over UUIDs, which
 //! many programs fail to parse.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use crate::device::gpu::Vendor;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 /// Tells NVIDIA's container runtime which GPUs to add to a container.
 pub(crate) const NVIDIA_VISIBLE_DEVICES: &str = "NVIDIA_VISIBLE_DEVICES";
 /// The value with which that runtime adds nothing.
 pub(crate) const NO_GPUS: &str = "void";
+
+/// A GPU vendor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Vendor {
+    /// NVIDIA.
+    #[default]
+    Nvidia,
+    /// AMD.
+    Amd,
+}
 
 /// What keeps a task from the GPUs of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,20 +34,20 @@ pub(crate) enum GpuIsolation {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct GrantedGpu {
-    pub(super) vendor: Vendor,
+pub(crate) struct GrantedGpu {
+    pub(crate) vendor: Vendor,
     /// What selects it among all GPUs of the host, if discovery knows it.
-    pub(super) host_name: Option<String>,
+    pub(crate) host_name: Option<String>,
     /// A number would be ambiguous: it is a MIG instance, or shared through MPS.
-    pub(super) needs_name: bool,
+    pub(crate) needs_name: bool,
 }
 
 /// The GPUs of one process task or container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GpuAccess {
-    pub(super) granted: Vec<GrantedGpu>,
+    pub(crate) granted: Vec<GrantedGpu>,
     /// The vendors whose GPUs this agent offers, and so hides from tasks without a grant.
-    pub(super) managed: BTreeSet<Vendor>,
+    pub(crate) managed: BTreeSet<Vendor>,
 }
 
 impl GpuAccess {
@@ -71,6 +81,20 @@ impl GpuAccess {
         let names = names.filter(|it| !it.is_empty() || self.managed.contains(&vendor));
         Some(names?.join(","))
     }
+}
+
+/// The group, such as `render`, that a user needs to open this node of a GPU.
+pub(crate) fn required_group(node: &Path) -> Option<u32> {
+    if !has_prefix(node, &["/dev/nvidia", "/dev/kfd", "/dev/dri/"]) {
+        return None;
+    }
+    let found = node.metadata().ok()?;
+    (found.gid() != 0 && found.mode() & 0o006 != 0o006).then(|| found.gid())
+}
+
+pub(crate) fn has_prefix(path: &Path, prefixes: &[&str]) -> bool {
+    let path = path.to_string_lossy();
+    prefixes.iter().any(|prefix| path.starts_with(prefix))
 }
 
 #[cfg(test)]

@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::Slice;
-use super::access::GpuAccess;
+use super::gpu_access::GpuAccess;
+use crate::cgroup::cache_slice::Slice;
+
+/// The directory of the RDMA device nodes. Their users need locked memory.
+pub(crate) const RDMA_DEVICES: &str = "/dev/infiniband";
 
 /// A device node that a task may open.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +22,7 @@ pub struct NodeEdit {
 }
 
 impl NodeEdit {
-    pub(super) fn read_write(path: PathBuf) -> Self {
+    pub(crate) fn read_write(path: PathBuf) -> Self {
         Self {
             host: path.clone(),
             task: path,
@@ -67,7 +70,7 @@ impl Edits {
     }
 
     /// Adds a node unless the task has one at that path.
-    pub(super) fn add_node(&mut self, node: NodeEdit) {
+    pub(crate) fn add_node(&mut self, node: NodeEdit) {
         if !self.has_node(&node.task) {
             self.nodes.push(node);
         }
