@@ -18,8 +18,8 @@ use super::images::Images;
 use super::probes::{Kind, ProbeResult, ProbeStart, Prober};
 use super::run::{CALL_TIMEOUT, Halt, Run};
 use super::start::{has_sandbox_ended, start_container};
-use crate::runtime::Ending;
 use crate::runtime::records::now_ms;
+use crate::runtime::{Ending, StageKind};
 
 /// Initial and maximum restart backoff. The first restart is immediate.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
@@ -201,7 +201,7 @@ impl Containers {
                     && has_sandbox_ended(run, sandbox).await =>
             {
                 Err(Some(Ending::PrepareFailed {
-                    stage: run.stage().to_owned(),
+                    stage: run.stage().clone(),
                     text: "the sandbox has stopped; launch the task again".to_owned(),
                 }))
             }
@@ -523,7 +523,7 @@ pub(super) async fn stop(
 fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
     let (stage, text) = match why {
         Ending::PrepareFailed { stage, text } | Ending::ExecFailed { stage, text, .. } => {
-            (stage.as_str(), text.clone())
+            (stage, text)
         }
         Ending::Code(_)
         | Ending::Signal(_)
@@ -535,18 +535,12 @@ fn reason_of(why: &Ending, is_first: bool) -> (&'static str, String) {
         | Ending::Unknown
         | Ending::Rebooted => return ("RunContainerError", format!("{why:?}")),
     };
-    let reason = if stage.starts_with("pull the image") {
-        if is_first {
-            "ErrImagePull"
-        } else {
-            "ImagePullBackOff"
-        }
-    } else if stage.starts_with("find the image") {
-        "ErrImageNeverPull"
-    } else if stage.starts_with("check ") {
-        "CreateContainerConfigError"
-    } else {
-        "CreateContainerError"
+    let reason = match stage.kind {
+        StageKind::PullImage if is_first => "ErrImagePull",
+        StageKind::PullImage => "ImagePullBackOff",
+        StageKind::FindImage => "ErrImageNeverPull",
+        StageKind::CheckContainer => "CreateContainerConfigError",
+        StageKind::Other => "CreateContainerError",
     };
     (reason, format!("cannot {stage}: {text}"))
 }

@@ -372,7 +372,7 @@ fn judge(
     let seen = code.filter(is_telling);
     let ending = match (halt, status) {
         _ if run.is_late() => Ending::PrepareTimeout {
-            stage: run.stage().to_owned(),
+            stage: run.stage().clone(),
         },
         (Some(ending), _) => ending,
         (None, Some(_)) if for_memory => Ending::Signal(9),

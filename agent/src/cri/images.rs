@@ -16,7 +16,7 @@ use super::progress::ProgressFile;
 use super::retry::{back_off, is_temporary};
 use super::run::{Halt, RETRY_INTERVAL, Run, at};
 use super::{pull, watchdog};
-use crate::runtime::Ending;
+use crate::runtime::{Ending, Stage, StageKind};
 
 /// A background pull. Dropping it cancels the pull.
 struct BackgroundPull {
@@ -95,9 +95,7 @@ impl Images {
         if let Ok(id) = &fetched {
             self.ids.insert(image.clone(), id.clone());
         }
-        Ok(fetched
-            .map(|_| true)
-            .map_err(at(&format!("pull the image {image}"))))
+        Ok(fetched.map(|_| true).map_err(at(pull_stage(image))))
     }
 
     /// Forgets an image's id, so that its tag is resolved again.
@@ -128,7 +126,10 @@ impl Images {
 /// The id of a local image that the pull policy accepts; `None` if it must be pulled.
 async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<String>, Halt> {
     let name = step.image.as_str();
-    run.set_stage(format!("find the image {name}"));
+    run.set_stage(Stage::new(
+        StageKind::FindImage,
+        format!("find the image {name}"),
+    ));
     let who = &Requester::of(run, name).await?;
     let known = run.query(|cx| async move { pull::cached(&cx, name, who).await });
     let known = known.await?;
@@ -144,7 +145,7 @@ async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<Strin
             Ok(Some(id))
         }
         (None, ContainerPull::Never) => Err(Some(Ending::PrepareFailed {
-            stage: run.stage().to_owned(),
+            stage: run.stage().clone(),
             text: "the image is not on this node, or is private to another user, and its pull \
                    policy is never; import the image or change the policy"
                 .to_owned(),
@@ -153,11 +154,18 @@ async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<Strin
     }
 }
 
+fn pull_stage(image: &str) -> Stage {
+    Stage::new(StageKind::PullImage, format!("pull the image {image}"))
+}
+
 /// Pulls an image. Temporary errors are retried until the launch timeout.
 async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
-    run.set_stage(format!("pull the image {name}"));
+    run.set_stage(pull_stage(name));
     let cx = Arc::clone(&run.cx);
-    let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
+    let mut progress = ProgressFile::new(
+        run.stage().as_str(),
+        run.state.asked().log_directory.as_ref(),
+    );
     let who = Requester::of(run, name).await?;
     let mut failures = 0_u32;
     loop {

@@ -8,7 +8,7 @@ use mete_model::container::{GroupNetwork, is_inside};
 
 use super::api::{ContainerConfig, Int64Value};
 use super::run::{Halt, Run, at};
-use crate::runtime::Ending;
+use crate::runtime::{Ending, Stage, StageKind};
 
 /// Records the sandbox's IP addresses, unless it uses the host's network.
 pub(super) async fn find_address(run: &mut Run, sandbox: &str) -> Result<(), Halt> {
@@ -81,9 +81,10 @@ pub(super) async fn add_mounts(
         container.mounts.retain(|it| it.target != "/dev/shm");
     }
     let mounts = run.blocking(move || files.mounts(&group, &container)).await;
-    let mounts = mounts
-        .ok_or(None)?
-        .map_err(at("check the container's volumes"))?;
+    let mounts = mounts.ok_or(None)?.map_err(at(Stage::new(
+        StageKind::CheckContainer,
+        "check the container's volumes",
+    )))?;
     wanted.mounts.extend(mounts);
     Ok(())
 }
@@ -119,7 +120,7 @@ pub(super) async fn settle_user(
         ),
     };
     Err(Some(Ending::ExecFailed {
-        stage: "check the container's user".to_owned(),
+        stage: Stage::new(StageKind::CheckContainer, "check the container's user"),
         errno: 0,
         text,
     }))

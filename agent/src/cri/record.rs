@@ -22,7 +22,7 @@ use crate::not_found::if_found;
 use crate::runtime::records::{
     RunDirectory, cgroup_from_wire, ended_from_wire, limits_from_wire, stats_to_wire,
 };
-use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName};
+use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName, Stage};
 
 const ASKED: &str = "asked";
 const PROGRESS: &str = "progress";
@@ -123,10 +123,10 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
     let how = match &ended.ending {
         Ending::Code(code) => Some(exit_record::How::Code((*code).into())),
         Ending::Signal(signal) => Some(exit_record::How::Signal(*signal)),
-        Ending::ExecFailed { stage, errno, text } => failure(stage, *errno, text),
-        Ending::PrepareFailed { stage, text } => failure(stage, 0, text),
+        Ending::ExecFailed { stage, errno, text } => failure(stage.as_str(), *errno, text),
+        Ending::PrepareFailed { stage, text } => failure(stage.as_str(), 0, text),
         Ending::MemoryTooSmall { text } => failure("", 0, text),
-        Ending::PrepareTimeout { stage } => failure(stage, 0, ""),
+        Ending::PrepareTimeout { stage } => failure(stage.as_str(), 0, ""),
         Ending::NeverStarted => Some(exit_record::How::NeverStarted(true)),
         Ending::Abandoned | Ending::SupervisorLost | Ending::Unknown | Ending::Rebooted => None,
     };
@@ -154,6 +154,7 @@ pub(super) fn end_from_wire(end: &ContainerEnd) -> Ended {
     let mut ended = ended_from_wire(&record);
     if let Some(exit_record::How::Failure(failure)) = record.how {
         let LaunchFailure { stage, errno, text } = failure;
+        let stage = Stage::from(stage);
         ended.ending = match (end.is_late, end.is_asked_wrong) {
             (true, _) => Ending::PrepareTimeout { stage },
             (false, true) => Ending::ExecFailed { stage, errno, text },
@@ -180,7 +181,10 @@ mod tests {
 
     #[test]
     fn every_end_that_is_written_is_read_as_it_was() {
-        let (stage, text) = ("start container a".to_owned(), "no such program".to_owned());
+        let (stage, text) = (
+            Stage::from("start container a"),
+            "no such program".to_owned(),
+        );
         for ending in [
             Ending::Code(7),
             Ending::Signal(9),

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use super::client::CriError;
 use super::progress::ProgressFile;
 use super::run::{Halt, RETRY_INTERVAL, Run};
+use crate::runtime::Stage;
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -52,8 +53,9 @@ pub(super) async fn back_off(
 ) -> Result<(), Halt> {
     let pause = RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(failures));
     let pause = pause.min(MAX_BACKOFF);
-    run.set_stage(progress.retry(&failed.to_string()));
-    tracing::warn!(run = %run.cx.name, stage = run.stage(), ?pause, "backing off");
+    let description = progress.retry(&failed.to_string());
+    run.set_stage(Stage::new(run.stage().kind, description));
+    tracing::warn!(run = %run.cx.name, stage = run.stage().as_str(), ?pause, "backing off");
     run.interruptible(sleep(pause)).await
 }
 

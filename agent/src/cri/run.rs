@@ -17,7 +17,7 @@ use super::client::CriError;
 use super::context::RunContext;
 use super::state::RunState;
 use super::watchdog;
-use crate::runtime::{Ending, RuntimeEvent};
+use crate::runtime::{Ending, RuntimeEvent, Stage};
 
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
@@ -41,13 +41,13 @@ pub(super) struct Run {
     /// The launch timeout expired before that.
     is_late: bool,
     /// The step in progress, for error messages.
-    stage: String,
+    stage: Stage,
 }
 
 /// Turns an error into a failure of `stage`.
-pub(super) fn at<E: std::fmt::Display>(stage: &str) -> impl FnOnce(E) -> Ending {
+pub(super) fn at<E: std::fmt::Display>(stage: impl Into<Stage>) -> impl FnOnce(E) -> Ending {
     move |error| Ending::PrepareFailed {
-        stage: stage.to_owned(),
+        stage: stage.into(),
         text: error.to_string(),
     }
 }
@@ -62,7 +62,7 @@ impl Run {
             force_at: (progress.stop_ms != 0).then(|| Instant::now() + left),
             is_ready: progress.opened_ms != 0,
             is_late: false,
-            stage: "start the containers".to_owned(),
+            stage: "start the containers".into(),
             state: RunState::new(Arc::clone(&cx), asked, progress),
             cx,
         }
@@ -76,11 +76,11 @@ impl Run {
         self.is_late
     }
 
-    pub(super) fn stage(&self) -> &str {
+    pub(super) fn stage(&self) -> &Stage {
         &self.stage
     }
 
-    pub(super) fn set_stage(&mut self, stage: String) {
+    pub(super) fn set_stage(&mut self, stage: Stage) {
         self.stage = stage;
     }
 

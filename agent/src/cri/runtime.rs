@@ -322,7 +322,7 @@ impl CriRuntime {
         let text = "this node has no container runtime; launch the task on a node with the label \
          container-runtime";
         let ended = Ended::bare(Ending::PrepareFailed {
-            stage: "find a container runtime".to_owned(),
+            stage: "find a container runtime".into(),
             text: text.to_owned(),
         });
         let (shared, run) = (Arc::clone(&self.shared), launch.run.clone());

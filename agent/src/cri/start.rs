@@ -40,7 +40,7 @@ use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
 use crate::private_dir::inherited_mode;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
-use crate::runtime::{Ending, Launch, logs};
+use crate::runtime::{Ending, Launch, Stage, StageKind, logs};
 
 /// Name of the pod cgroup below the run's group.
 const POD_CGROUP: &str = "containers";
@@ -96,7 +96,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         write_grant(grant).map_err(at("write the grant file"))?;
     }
     let invalid = |text: String| Ending::ExecFailed {
-        stage: "check the containers".to_owned(),
+        stage: "check the containers".into(),
         errno: 0,
         text,
     };
@@ -225,8 +225,11 @@ fn is_last(run: &Run, sandbox: &PodSandbox) -> bool {
 /// Returns the run's ready sandbox, creating it unless a container has already started. A pod
 /// retries every error until its launch timeout, and a job every temporary one.
 pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
-    run.set_stage(MAKE_SANDBOX.to_owned());
-    let mut progress = ProgressFile::new(run.stage(), run.state.asked().log_directory.as_ref());
+    run.set_stage(MAKE_SANDBOX.into());
+    let mut progress = ProgressFile::new(
+        run.stage().as_str(),
+        run.state.asked().log_directory.as_ref(),
+    );
     let first = run.state.first_container();
     let (mut tries, mut refusals) = (0, 0_u32);
     while tries < MAX_TRIES.saturating_add(refusals) {
@@ -281,7 +284,7 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
             Err(failed) => {
                 refusals = refusals.saturating_add(1);
                 if !run.state.is_pod() && !is_temporary(&failed) && refusals >= MAX_REFUSALS {
-                    run.set_stage(MAKE_SANDBOX.to_owned());
+                    run.set_stage(MAKE_SANDBOX.into());
                     return Err(run.failed(&failed));
                 }
                 run.state
@@ -320,7 +323,7 @@ fn check_cgroup(run: &Run) -> Result<(), Halt> {
     match run.cx.shared.isolation.populated(&run.cx.nest.cgroup) {
         Ok(Some(true)) => Ok(()),
         Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
-            stage: "find the containers' cgroups".to_owned(),
+            stage: "find the containers' cgroups".into(),
             text: format!(
                 "the container runtime did not put the sandbox in cgroup {}; run the agent \
                  and the runtime directly on the host, not in containers",
@@ -340,7 +343,7 @@ pub(super) async fn start_container(
     attempt: u32,
 ) -> Result<String, Halt> {
     for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
-        run.set_stage(format!("start the container {}", step.name));
+        run.set_stage(format!("start the container {}", step.name).into());
         let last = run.state.begun(&step.name);
         let known = last.filter(|begun| begun.attempt == attempt);
         let (id, mut start) = match known.map(|begun| begun.id.clone()) {
@@ -432,7 +435,7 @@ async fn create(
     wanted.metadata.get_or_insert_default().attempt = attempt;
     let image = images.resolve(run, step).await?;
     settle_user(run, &step.name, &image, &mut wanted).await?;
-    run.set_stage(format!("start the container {}", step.name));
+    run.set_stage(format!("start the container {}", step.name).into());
     wanted.image = Some(ImageSpec { image });
     let given = run.state.progress().environment.clone().into_iter();
     let mut supplies = run.supplies().await?.unwrap_or_default();
@@ -500,7 +503,8 @@ async fn check_cdi(run: &mut Run, wanted: &ContainerConfig) -> Result<(), Halt> 
     if about.has_cdi {
         return Ok(());
     }
-    Err(Some(at("check the container's devices")(format!(
+    let stage = Stage::new(StageKind::CheckContainer, "check the container's devices");
+    Err(Some(at(stage)(format!(
         "CDI device {} needs hooks or groups, but {} {} has no CDI support; use containerd 2, \
          or 1.7 with enable_cdi = true",
         device.name, about.name, about.version
@@ -553,7 +557,7 @@ fn start_of(run: &Run, id: &str, status: &ContainerStatus) -> Result<Start, Halt
 
 /// Classifies a start error as the task's fault or the node's.
 fn not_started(run: &Run, text: &str) -> Ending {
-    let (stage, text) = (run.stage().to_owned(), text.to_owned());
+    let (stage, text) = (run.stage().clone(), text.to_owned());
     if text.contains("OOM-killed") {
         Ending::MemoryTooSmall { text }
     } else if is_task_error(&text) {

@@ -190,7 +190,7 @@ impl Supervisor {
         let for_memory = self.run.state.of(name).reason == OOM_KILLED;
         let why = if for_memory { ", out of memory" } else { "" };
         Ending::ExecFailed {
-            stage: format!("init container {name}"),
+            stage: format!("init container {name}").into(),
             errno: 0,
             text: format!("exit code {code}{why}"),
         }

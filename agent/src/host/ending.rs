@@ -16,7 +16,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         Ending::PrepareFailed { stage, text } => {
             core::Ending::PrepareFailed(format!("cannot {stage}: {text}"))
         }
-        Ending::PrepareTimeout { stage } => core::Ending::LaunchTimeout(stage.clone()),
+        Ending::PrepareTimeout { stage } => core::Ending::LaunchTimeout(stage.to_string()),
         Ending::NeverStarted => core::Ending::NeverStarted,
         Ending::Abandoned => core::Ending::Abandoned,
         Ending::SupervisorLost => core::Ending::SupervisorLost,

@@ -54,10 +54,13 @@ mod fork_server;
 mod found;
 mod reconcile;
 mod shim_pool;
+mod stage;
 mod supervise;
 mod ulimit;
 
 pub use self::session::Sessions;
+pub use self::stage::Stage;
+pub(crate) use self::stage::StageKind;
 pub use crate::run_name::RunName;
 
 /// Whether a prepared run waits before it starts.
@@ -221,7 +224,7 @@ pub enum Ending {
     /// The command cannot be run as it was asked for; code `EXEC_FAILED`.
     ExecFailed {
         /// What was tried: "check the command", "change directory", "execve".
-        stage: String,
+        stage: Stage,
         /// The kernel's number, 0 where there is none.
         errno: i32,
         /// The error message.
@@ -235,14 +238,14 @@ pub enum Ending {
     /// Something on this node failed before the gate: cgroup, disk, shim.
     PrepareFailed {
         /// The operation that failed, worded to follow "cannot".
-        stage: String,
+        stage: Stage,
         /// The error message.
         text: String,
     },
     /// Not ready within [`Launch::prepare_timeout_ms`]; code `LAUNCH_TIMEOUT`.
     PrepareTimeout {
         /// What was under way.
-        stage: String,
+        stage: Stage,
     },
     /// Stopped at or before the gate: no user instruction ran.
     NeverStarted,

@@ -26,7 +26,7 @@ use mete_proto::internal::v1::{
 use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 
-use super::{Ended, Ending, RunName};
+use super::{Ended, Ending, RunName, stage};
 use crate::cgroup::{CgroupStats, CgroupV1, Controller, DeviceRule, Limits, TaskCgroup};
 use crate::not_found::if_found;
 use crate::removal;
@@ -334,10 +334,10 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         }
         Some(exit_record::How::Signal(signal)) => Ending::Signal(*signal),
         Some(exit_record::How::Failure(failure)) => {
-            let (stage, text) = (failure.stage.clone(), failure.text.clone());
+            let (stage, text) = (failure.stage.as_str().into(), failure.text.clone());
             if matches!(
                 failure.stage.as_str(),
-                "execve" | "change directory" | "open the output file"
+                stage::EXECVE | stage::CHDIR | stage::OPEN_OUTPUT
             ) {
                 Ending::ExecFailed {
                     stage,

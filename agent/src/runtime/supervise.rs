@@ -193,12 +193,12 @@ impl Run {
             Some(Err(LaunchError::Stopped)) | None => Err(Ended::bare(Ending::NeverStarted)),
             Some(Err(LaunchError::Failed(stage, text))) => {
                 Err(Ended::bare(Ending::PrepareFailed {
-                    stage: stage.to_owned(),
+                    stage: stage.into(),
                     text,
                 }))
             }
             Some(Err(LaunchError::NotACommand(text))) => Err(Ended::bare(Ending::ExecFailed {
-                stage: "check the command".to_owned(),
+                stage: "check the command".into(),
                 errno: 0,
                 text,
             })),
@@ -247,7 +247,7 @@ impl Run {
 
     fn timeout(&self, stage: &str) -> Ended {
         Ended::bare(Ending::PrepareTimeout {
-            stage: stage.to_owned(),
+            stage: stage.into(),
         })
     }
 
@@ -479,7 +479,7 @@ impl Run {
                     (None, errors) => errors,
                 };
                 Ended::bare(Ending::PrepareFailed {
-                    stage: "run the shim".to_owned(),
+                    stage: "run the shim".into(),
                     text,
                 })
             }

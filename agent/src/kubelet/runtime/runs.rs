@@ -187,7 +187,7 @@ impl Runs {
                     self.handle(name, Request::Adopt);
                 }
                 Err(text) => {
-                    let stage = "reserve the pod's resources".to_owned();
+                    let stage = "reserve the pod's resources".into();
                     self.end(name, Ended::bare(Ending::PrepareFailed { stage, text }));
                 }
             },

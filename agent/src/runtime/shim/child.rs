@@ -24,7 +24,7 @@ use rustix::thread::{
 use super::init::Namespaces;
 use super::plan::{Plan, Program};
 use super::system;
-use crate::runtime::{frame, spawn};
+use crate::runtime::{frame, spawn, stage};
 
 /// First byte of the child's report: ready, waits at the gate.
 pub(super) const READY: u8 = b'R';
@@ -140,7 +140,9 @@ impl Child {
             .and_then(|()| self.wait_for_go())
             .and_then(|go| self.program(go))
         {
-            Ok(changed) => at("execve")(changed.as_ref().unwrap_or(&self.plan.program).execute()),
+            Ok(changed) => {
+                at(stage::EXECVE)(changed.as_ref().unwrap_or(&self.plan.program).execute())
+            }
             Err(failed) => failed,
         };
         let errno = error.raw_os_error().unwrap_or(0).to_le_bytes();
@@ -204,10 +206,9 @@ impl Child {
             terminal(size, borrow(to)).map_err(at("create a terminal"))?;
         }
         rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
-        rustix::process::chdir(plan.working_directory.as_c_str())
-            .map_err(at("change directory"))?;
+        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(at(stage::CHDIR))?;
         // As the task's user, and before the gate: no member of a gang truncates what another wrote.
-        redirect(spec).map_err(at("open the output file"))?;
+        redirect(spec).map_err(at(stage::OPEN_OUTPUT))?;
         // After the change of user, which would clear it.
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
             .map_err(at("set the parent-death signal"))?;
@@ -264,7 +265,7 @@ impl Child {
         }
         Program::new(&spec.command, &environment)
             .map(Some)
-            .map_err(at("execve"))
+            .map_err(at(stage::EXECVE))
     }
 }
 
@@ -340,7 +341,7 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
         errno => io::Error::from_raw_os_error(errno).to_string(),
     };
     let text = match command.first() {
-        Some(program) if stage == "execve" => format!("'{program}': {text}"),
+        Some(program) if stage == stage::EXECVE => format!("'{program}': {text}"),
         Some(_) | None if subject.is_empty() => text,
         Some(_) | None => format!("{subject}: {text}"),
     };

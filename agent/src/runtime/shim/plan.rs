@@ -14,6 +14,7 @@ use rustix::thread::CpuSet;
 use super::child::resource;
 use crate::cgroup::TaskCgroup;
 use crate::runtime::launch::DISK;
+use crate::runtime::stage;
 
 /// A stage and its error.
 type Failed = (String, io::Error);
@@ -79,9 +80,9 @@ impl Plan {
             affinity: affinity(&spec.cores)?,
             umask: Mode::from_raw_mode(umask.unwrap_or(0o022)),
             groups: groups.copied().map(Gid::from_raw).collect(),
-            working_directory: c_path("change directory", (&spec.working_directory).into())?,
+            working_directory: c_path(stage::CHDIR, (&spec.working_directory).into())?,
             program: Program::new(&spec.command, &spec.environment)
-                .map_err(|error| ("execve".to_owned(), error))?,
+                .map_err(|error| (stage::EXECVE.to_owned(), error))?,
             spec,
         })
     }

@@ -23,6 +23,7 @@ use super::control::Connection;
 use super::ending::MainEnd;
 use crate::runtime::logs::Stream;
 use crate::runtime::records::now_ms;
+use crate::runtime::stage;
 
 const MAX_SESSIONS: usize = 256;
 /// A command whose session is over gets this long between SIGTERM and SIGKILL.
@@ -130,7 +131,7 @@ impl Command {
         let rest = self.reported.get(usize::from(is_ready)..);
         match child::failure(rest.unwrap_or_default(), &self.arguments) {
             Some(failure) => {
-                let is_its_own = matches!(failure.stage.as_str(), "execve" | "change directory");
+                let is_its_own = matches!(failure.stage.as_str(), stage::EXECVE | stage::CHDIR);
                 let code = if is_its_own {
                     Code::ExecFailed
                 } else {

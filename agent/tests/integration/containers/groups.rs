@@ -193,7 +193,9 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
         let Ending::PrepareFailed { stage, text } = &ended.ending else {
             panic!("{ended:?}")
         };
-        assert!(stage.contains("mete.test/absent:1") && text.contains("pull policy is never"));
+        assert!(
+            stage.as_str().contains("mete.test/absent:1") && text.contains("pull policy is never")
+        );
     });
 }
 
@@ -218,7 +220,10 @@ fn an_image_that_never_comes_is_waited_for_no_longer_than_the_task_permits() {
         let Ending::PrepareTimeout { stage } = &ended.ending else {
             panic!("{ended:?}")
         };
-        assert!(stage.contains("pull the image 127.0.0.1"), "{stage}");
+        assert!(
+            stage.as_str().contains("pull the image 127.0.0.1"),
+            "{stage}"
+        );
         assert!(!node.ended.contains_key(&other));
         let ended = node.end(&other, 10_000).await;
         assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");

@@ -134,7 +134,7 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
                     assert_eq!((found.as_str(), errno), (stage, number), "{text}");
                 }
                 Ending::PrepareFailed { stage: found, text } => {
-                    assert_eq!(found, stage, "{text}");
+                    assert_eq!(found.as_str(), stage, "{text}");
                     assert!(text.contains("/etc/hostname"), "{text}");
                 }
                 other @ (Ending::Code(_)
@@ -161,7 +161,7 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
             let Ending::ExecFailed { stage, text, .. } = &ended.ending else {
                 panic!("{task}: {ended:?}")
             };
-            assert_eq!(stage, "check the command");
+            assert_eq!(stage.as_str(), "check the command");
             assert!(text.contains(word), "{task}: {text}");
         }
     });
@@ -404,7 +404,10 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
             let Ending::PrepareTimeout { stage } = &ended.ending else {
                 panic!("{ended:?}");
             };
-            assert!(!stage.is_empty() && ended.started_ms == 0, "{ended:?}");
+            assert!(
+                !stage.as_str().is_empty() && ended.started_ms == 0,
+                "{ended:?}"
+            );
             wait_for("no process of it is there", || {
                 processes_with(run.as_str()).is_empty()
             })

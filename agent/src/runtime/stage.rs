@@ -1,0 +1,52 @@
+//! The step of a launch that is in progress or has failed.
+
+use std::fmt;
+
+// The shim's steps whose failure is the task's fault. Exit records identify them by these strings,
+// and shims outlive an agent upgrade, so they must not change.
+pub(super) const EXECVE: &str = "execve";
+pub(super) const CHDIR: &str = "change directory";
+pub(super) const OPEN_OUTPUT: &str = "open the output file";
+
+/// The steps that callers distinguish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StageKind {
+    /// Looking up an image on the node.
+    FindImage,
+    PullImage,
+    /// Validating one container's user, volumes or devices.
+    CheckContainer,
+    Other,
+}
+
+/// A step of a launch. Exit records store only its description.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stage {
+    pub(crate) kind: StageKind,
+    description: String,
+}
+
+impl Stage {
+    pub(crate) fn new(kind: StageKind, description: impl Into<String>) -> Self {
+        let description = description.into();
+        Self { kind, description }
+    }
+
+    /// The description, for messages.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.description
+    }
+}
+
+impl<T: Into<String>> From<T> for Stage {
+    fn from(description: T) -> Self {
+        Self::new(StageKind::Other, description)
+    }
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.description)
+    }
+}
