@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Ok(());
     }
     let proto = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
-    for (folder, names) in [
+    for (directory, names) in [
         (
             "kubelet",
             [
@@ -25,11 +25,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ("nri", &["plugin"]),
         ("containerd", &["content"]),
     ] {
-        let root = proto.join(folder);
+        let root = proto.join(directory);
         let files = names.iter().map(|name| root.join(format!("{name}.proto")));
         tonic_prost_build::configure()
             .btree_map(".")
-            .include_file(format!("{folder}.rs"))
+            .include_file(format!("{directory}.rs"))
             .compile_fds(protox::compile(files, [&root])?)?;
     }
     Ok(())

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_read_in_its_own_boot_only() {
+    fn other_boots_are_ignored() {
         let runs = tempfile::tempdir().expect("a directory");
         let read = |boot: &str| BootFile::read(runs.path(), "n", boot);
         assert!(read("b1").lines().is_empty(), "nobody has written it");

@@ -94,10 +94,9 @@ struct Loaded {
 }
 
 impl Checkpoint {
-    /// Opens the checkpoint in `directory`, or begins one with `fresh_agent_id`.
+    /// Opens the checkpoint in `directory`, or creates one with `fresh_agent_id`.
     ///
-    /// `boot_id` is this boot's; when the file was written in another one, [`Recovered::rebooted`]
-    /// says so.
+    /// If the file was written under another `boot_id`, [`Recovered::rebooted`] is set.
     ///
     /// # Errors
     /// The directory cannot be written. Damaged content is not an error.
@@ -192,8 +191,8 @@ impl Checkpoint {
                     damage.push(format!("{name}: {what}"));
                     if name == CURRENT {
                         // Keep it for inspection; the next compaction would replace it.
-                        let kept = directory.join(DAMAGED);
-                        let _best_effort = std::fs::rename(directory.join(name), kept);
+                        let backup = directory.join(DAMAGED);
+                        let _best_effort = std::fs::rename(directory.join(name), backup);
                     }
                 }
             }
@@ -375,12 +374,12 @@ fn file_end_of_data(file: &File, size: u64) -> io::Result<u64> {
     }
 }
 
-/// Puts the new file in the place of the present one, which becomes the previous one.
+/// Renames the current file to the previous one, and the new file to the current one.
 fn swap(directory: &Path) -> io::Result<()> {
     let (current, previous) = (directory.join(CURRENT), directory.join(PREVIOUS));
     if_found(std::fs::rename(&current, &previous))?;
     if let Err(error) = std::fs::rename(directory.join(NEXT), &current) {
-        // Back, so that the open file keeps its name; if this fails too, reading finds `previous`.
+        // Undo the rename. If this fails too, recovery reads `previous`.
         let _best_effort = std::fs::rename(&previous, &current);
         return Err(error);
     }
@@ -396,12 +395,12 @@ fn spare(directory: &Path, size: u64) -> io::Result<()> {
         .truncate(true)
         .mode(inherited_mode(&path, 0o666))
         .open(&path)?;
-    let made = allocate(&file, 0, size);
-    if made.is_err() {
+    let allocated = allocate(&file, 0, size);
+    if allocated.is_err() {
         // A partial reservation would only waste space.
         std::fs::remove_file(&path)?;
     }
-    made
+    allocated
 }
 
 /// Calls `fallocate`, or writes zeros where the file system does not support it.
@@ -430,7 +429,7 @@ fn length(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
-/// Reads one file: `None` when it is not there, an error text when it has no valid header.
+/// Reads one file: `None` when it is missing, an error text when it has no valid header.
 fn load(path: &Path) -> Result<Option<Loaded>, String> {
     let file = match OpenOptions::new().read(true).write(true).open(path) {
         Ok(file) => file,

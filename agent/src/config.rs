@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_no_master_and_no_file_system_takes_is_refused_with_its_rule() {
+    fn invalid_node_name_cites_rule() {
         let long = "n".repeat(254);
         for (name, rule) in [
             ("", "1 to 253"),

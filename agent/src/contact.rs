@@ -65,7 +65,7 @@ impl LeaderContact {
 
     /// Records that the leader acknowledged the heartbeat `progress`; older leaders send `None`.
     /// Returns the contact time if it advanced.
-    pub fn heard(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
+    pub fn acknowledged(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
         let Some(progress) = progress else {
             return self.advance(now);
         };
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_counts_from_when_the_agent_sent_what_it_answers() {
+    fn contact_counts_from_send_time() {
         let mut contact = LeaderContact::new(BootTime(100));
         assert_eq!(contact.silence(BootTime(150)), Span(50));
 
@@ -104,39 +104,45 @@ mod tests {
         contact.beacon_sent(2, BootTime(400));
         contact.beacon_sent(3, BootTime(500));
 
-        // Held back on its way for long: it says no more than that the first heartbeat was heard.
-        assert_eq!(contact.heard(Some(1), BootTime(9000)), Some(BootTime(300)));
-        assert_eq!(contact.heard(Some(1), BootTime(9001)), None);
-        assert_eq!(contact.heard(Some(3), BootTime(9002)), Some(BootTime(500)));
+        // A delayed acknowledgement proves only that the first heartbeat arrived.
+        assert_eq!(
+            contact.acknowledged(Some(1), BootTime(9000)),
+            Some(BootTime(300))
+        );
+        assert_eq!(contact.acknowledged(Some(1), BootTime(9001)), None);
+        assert_eq!(
+            contact.acknowledged(Some(3), BootTime(9002)),
+            Some(BootTime(500))
+        );
         assert_eq!(contact.silence(BootTime(9002)), Span(8502));
     }
 
     #[test]
-    fn beacons_of_an_earlier_stream_are_never_taken_for_heard() {
+    fn earlier_streams_are_ignored() {
         let mut contact = LeaderContact::new(BootTime(0));
         contact.hello_sent(BootTime(10));
         contact.beacon_sent(7, BootTime(20));
         contact.hello_sent(BootTime(30));
-        assert_eq!(contact.heard(Some(7), BootTime(40)), None);
-        assert_eq!(contact.heard(Some(0), BootTime(41)), None);
+        assert_eq!(contact.acknowledged(Some(7), BootTime(40)), None);
+        assert_eq!(contact.acknowledged(Some(0), BootTime(41)), None);
         assert_eq!(contact.welcomed(), Some(BootTime(30)));
     }
 
     #[test]
-    fn a_master_that_does_not_say_what_it_heard_counts_from_now() {
+    fn older_master_counts_from_now() {
         let mut contact = LeaderContact::new(BootTime(0));
-        assert_eq!(contact.heard(None, BootTime(70)), Some(BootTime(70)));
+        assert_eq!(contact.acknowledged(None, BootTime(70)), Some(BootTime(70)));
     }
 
     #[test]
-    fn beacons_that_nobody_hears_are_bounded() {
+    fn unacknowledged_heartbeats_are_bounded() {
         let mut contact = LeaderContact::new(BootTime(0));
         for progress in 0..1000 {
             contact.beacon_sent(progress, BootTime(progress));
         }
         assert_eq!(contact.beacons.len(), MAX_UNACKNOWLEDGED);
         assert_eq!(
-            contact.heard(Some(999), BootTime(2000)),
+            contact.acknowledged(Some(999), BootTime(2000)),
             Some(BootTime(999))
         );
     }

@@ -77,21 +77,21 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn lists_without_meaning_are_refused_with_the_piece_at_fault() {
+    fn error_names_invalid_element() {
         for (text, piece) in [("0-3,x", "x"), ("3-1", "3-1"), ("0-99999999", "0-99999999")] {
             assert_eq!(parse_list(text), Err(piece.to_owned()), "{text}");
         }
     }
 
     #[test]
-    fn kernel_text_with_a_line_end_and_an_empty_file_are_lists() {
+    fn accepts_newline_and_empty_text() {
         assert_eq!(parse_list("0-1,4\n").map(|list| list.len()), Ok(3));
         assert_eq!(parse_list("\n").map(|list| list.len()), Ok(0));
     }
 
     proptest! {
         #[test]
-        fn a_list_survives_being_written_and_read(
+        fn list_round_trips(
             numbers in prop::collection::btree_set(0_u32..5000, 0..60)
         ) {
             prop_assert_eq!(parse_list(&format_list(&numbers)), Ok(numbers));

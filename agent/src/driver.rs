@@ -48,7 +48,7 @@ pub trait Host: Send {
     /// Watches a run that an earlier process started.
     fn adopt(&mut self, key: &RunKey);
 
-    /// Removes what is kept of an ended run.
+    /// Removes the records of an ended run.
     fn release(&mut self, key: &RunKey);
 
     /// Waits for the next event. Cancel-safe.
@@ -90,11 +90,11 @@ pub enum Query {
     Phase(RunKey, oneshot::Sender<Option<TaskPhase>>),
 }
 
-/// Asks for the ledger; `None` = the loop is over.
+/// Queries the ledger; `None` if the loop has ended.
 #[cfg(feature = "node")]
-pub(crate) async fn ledger(asker: &mpsc::Sender<Query>) -> Option<LedgerSnapshot> {
+pub(crate) async fn ledger(query_sender: &mpsc::Sender<Query>) -> Option<LedgerSnapshot> {
     let (reply, answer) = oneshot::channel();
-    asker.send(Query::Ledger(reply)).await.ok()?;
+    query_sender.send(Query::Ledger(reply)).await.ok()?;
     answer.await.ok()
 }
 
@@ -136,14 +136,14 @@ pub async fn drive<H: Host>(
     beacon: Duration,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let mut turns: u64 = 0;
+    let mut iterations: u64 = 0;
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beacons = every(beacon);
-    let began = host.boot_time();
-    let mut contact = LeaderContact::new(host.last_contact().unwrap_or(began));
+    let started_at = host.boot_time();
+    let mut contact = LeaderContact::new(host.last_contact().unwrap_or(started_at));
     let mut shutdown = std::pin::pin!(shutdown);
-    carry_out(&core, &mut host, first, &channels).await?;
+    execute(&core, &mut host, first, &channels).await?;
     loop {
         let mut events = Vec::new();
         tokio::select! {
@@ -156,10 +156,10 @@ pub async fn drive<H: Host>(
                 events.push(Event::Tick);
             }
             _ = beacons.tick() => {
-                let progress = ToLink::Beacon(turns);
+                let progress = ToLink::Beacon(iterations);
                 if channels.state.borrow().linked {
                     if channels.to_link.try_send(progress).is_ok() {
-                        contact.beacon_sent(turns, host.boot_time());
+                        contact.beacon_sent(iterations, host.boot_time());
                     } else {
                         tracing::debug!("skipping a heartbeat: the send queue is full");
                     }
@@ -185,13 +185,13 @@ pub async fn drive<H: Host>(
             );
         }
         events.extend(std::iter::from_fn(|| host.ready()).take(MAX_EVENTS));
-        turns = turns.saturating_add(1);
+        iterations = iterations.saturating_add(1);
         let now = host.now();
         let mut actions = Vec::new();
         for event in events {
             actions.extend(core.step(event, now));
         }
-        carry_out(&core, &mut host, actions, &channels).await?;
+        execute(&core, &mut host, actions, &channels).await?;
         publish(&core, &channels.state);
     }
 }
@@ -217,11 +217,11 @@ fn take<H: Host>(
                 held: core.held(),
             };
             contact.hello_sent(host.boot_time());
-            // The link has given up on this connection: it will ask again.
+            // The link has abandoned this connection, and requests another hello later.
             let _gone = answer.send(hello);
         }
-        FromLink::Heard(progress) => {
-            if let Some(at) = contact.heard(progress, host.boot_time()) {
+        FromLink::Heartbeat(progress) => {
+            if let Some(at) = contact.acknowledged(progress, host.boot_time()) {
                 host.record_contact(at);
             }
         }
@@ -243,7 +243,7 @@ fn answer(core: &AgentCore, query: Query) {
     let reply = match query {
         Query::Ledger(reply) => reply,
         Query::Phase(key, reply) => {
-            let _asker_gone = reply.send(core.phase(&key));
+            let _cancelled = reply.send(core.phase(&key));
             return;
         }
     };
@@ -253,7 +253,7 @@ fn answer(core: &AgentCore, query: Query) {
         inventory: core.inventory().clone(),
         free: core.free(),
     };
-    let _asker_gone = reply.send(answer);
+    let _cancelled = reply.send(answer);
 }
 
 fn publish(core: &AgentCore, state: &watch::Sender<AgentState>) {
@@ -271,7 +271,7 @@ fn publish(core: &AgentCore, state: &watch::Sender<AgentState>) {
 }
 
 /// Records first, in one durable write, then the rest in order.
-async fn carry_out<H: Host>(
+async fn execute<H: Host>(
     core: &AgentCore,
     host: &mut H,
     actions: Vec<Action>,
@@ -337,16 +337,16 @@ mod tests {
 
     use super::*;
 
-    /// A machine on which everything has begun by the next turn.
+    /// A host on which every run has started by the next iteration.
     #[derive(Default)]
-    struct AtOnce {
-        begun: VecDeque<RunKey>,
+    struct InstantHost {
+        started: VecDeque<RunKey>,
         /// How many records each durable write held.
         writes: Arc<parking_lot::Mutex<Vec<usize>>>,
         written: Arc<Notify>,
     }
 
-    impl Host for AtOnce {
+    impl Host for InstantHost {
         async fn record(&mut self, records: Vec<Record>) -> io::Result<()> {
             self.writes.lock().push(records.len());
             self.written.notify_one();
@@ -354,7 +354,7 @@ mod tests {
         }
 
         fn prepare(&mut self, start: StartTask) {
-            self.begun.push_back(start.key);
+            self.started.push_back(start.key);
         }
 
         fn open(&mut self, _key: &RunKey) {}
@@ -376,7 +376,7 @@ mod tests {
 
         fn ready(&mut self) -> Option<Event> {
             let at = self.now();
-            let key = self.begun.pop_front()?;
+            let key = self.started.pop_front()?;
             Some(Event::Started { key, at })
         }
 
@@ -405,13 +405,13 @@ mod tests {
 
     /// Drives an empty agent, whose link has delivered `first`, until `done` completes.
     async fn drive_until(
-        host: AtOnce,
+        host: InstantHost,
         first: FromLink,
         to_link: mpsc::Sender<ToLink>,
         done: impl Future<Output = ()> + Send,
     ) {
         let (to_driver, from_link) = mpsc::channel(1);
-        let (_asker, queries) = mpsc::channel(1);
+        let (_query_sender, queries) = mpsc::channel(1);
         let channels = Channels {
             from_link,
             to_link,
@@ -427,37 +427,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn runs_that_begin_together_cost_one_durable_write_to_start_and_one_to_tell() {
+    async fn concurrent_starts_batch_writes() {
         const RUNS: u32 = 500;
-        let host = AtOnce::default();
+        let host = InstantHost::default();
         let (writes, written) = (Arc::clone(&host.writes), Arc::clone(&host.written));
         let (to_link, _from_driver) = mpsc::channel(1);
         let events = FromLink::Events((0..RUNS).map(start).collect());
-        let all_told = async {
+        let all_reported = async {
             while writes.lock().iter().sum::<usize>() < 1000 {
                 written.notified().await;
             }
         };
-        drive_until(host, events, to_link, all_told).await;
+        drive_until(host, events, to_link, all_reported).await;
 
         assert_eq!(*writes.lock(), [500, 500]);
     }
 
     #[tokio::test]
-    async fn beacons_come_as_often_as_the_master_says() {
+    async fn master_sets_heartbeat_interval() {
         let (to_link, mut from_driver) = mpsc::channel(1);
         let welcome = Event::Welcome {
             agent: AgentId(Uuid::from_u128(3)),
             discard: Vec::new(),
         };
-        let often = FromLink::Welcomed(vec![welcome], Duration::from_millis(5));
-        let heard = async {
+        let short_interval = FromLink::Welcomed(vec![welcome], Duration::from_millis(5));
+        let acknowledged = async {
             let mut beacons = 0;
             while beacons < 3 {
                 let message = from_driver.recv().await.expect("it runs");
                 beacons += u32::from(matches!(message, ToLink::Beacon(_)));
             }
         };
-        drive_until(AtOnce::default(), often, to_link, heard).await;
+        drive_until(
+            InstantHost::default(),
+            short_interval,
+            to_link,
+            acknowledged,
+        )
+        .await;
     }
 }

@@ -88,7 +88,7 @@ impl FakeAgent {
     ) {
         let (to_link, from_driver) = mpsc::channel(64);
         let (to_driver, from_link) = mpsc::channel(64);
-        let (_asker, queries) = mpsc::channel(1);
+        let (_query_sender, queries) = mpsc::channel(1);
         let identity = Identity {
             node_key: self.node_key,
             node_name: self.node_name,
@@ -131,7 +131,7 @@ enum Step {
     Ready(StartTask),
     Start(StartTask),
     End(RunKey, RunEnd),
-    /// Ends by itself if no leader was heard for so long.
+    /// The run's `stop_if_silent` may have expired.
     Silence(RunKey, Span),
 }
 
@@ -149,8 +149,8 @@ struct FakeHost {
     held: BTreeMap<RunKey, StartTask>,
     /// Runs that were stopped, whose scheduled exit is ignored.
     stopped: BTreeSet<RunKey>,
-    began: Instant,
-    /// When a leader was last heard.
+    started_at: Instant,
+    /// The last contact with a leader.
     contact: BootTime,
 }
 
@@ -165,7 +165,7 @@ impl FakeHost {
             live: BTreeMap::new(),
             held: BTreeMap::new(),
             stopped: BTreeSet::new(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             contact: BootTime(0),
         }
     }
@@ -178,7 +178,7 @@ impl FakeHost {
         self.steps.insert((at, self.counter), step);
     }
 
-    /// Plays one step; `None` when it means nothing any more.
+    /// Simulates one step; `None` if it is obsolete.
     fn play(&mut self, step: Step) -> Option<Event> {
         match step {
             Step::Resized(key, number) => Some(Event::Resized { key, number }),
@@ -218,12 +218,12 @@ impl FakeHost {
                 if self.stopped.contains(&key) && !end.stop_asked {
                     return None;
                 }
-                let began = self.live.remove(&key)?;
+                let started_at = self.live.remove(&key)?;
                 self.stopped.remove(&key);
                 self.held.remove(&key);
                 let now = (self.clock)();
                 end.at = Some(now);
-                let wall_ms = now.since(began).0;
+                let wall_ms = now.since(started_at).0;
                 end.usage = Some(Usage {
                     cpu_ms: wall_ms,
                     wall_ms,
@@ -236,7 +236,7 @@ impl FakeHost {
 }
 
 /// How `sleep 30` ends is known without running it.
-fn slept(command: &[String]) -> Option<FakeTask> {
+fn sleep_behaviour(command: &[String]) -> Option<FakeTask> {
     let [program, seconds] = command else {
         return None;
     };
@@ -249,10 +249,10 @@ fn slept(command: &[String]) -> Option<FakeTask> {
 
 /// When and how the task ends unless it is stopped: at its simulated duration or its time limit.
 fn own_end(spec: &TaskSpec, default_task: FakeTask) -> Option<(Duration, RunEnd)> {
-    let is_said = spec.fake != FakeTask::default();
-    let is_played = default_task != FakeTask::default();
-    let fake = match slept(&spec.command).filter(|_| is_played) {
-        _ if is_said => spec.fake,
+    let has_own_behaviour = spec.fake != FakeTask::default();
+    let has_default = default_task != FakeTask::default();
+    let fake = match sleep_behaviour(&spec.command).filter(|_| has_default) {
+        _ if has_own_behaviour => spec.fake,
         Some(sleep) => sleep,
         None => default_task,
     };
@@ -337,7 +337,7 @@ impl Host for FakeHost {
     }
 
     fn boot_time(&self) -> BootTime {
-        let since = self.began.elapsed().as_millis();
+        let since = self.started_at.elapsed().as_millis();
         BootTime(u64::try_from(since).unwrap_or(u64::MAX))
     }
 
@@ -363,7 +363,7 @@ pub struct PooledDial {
     pool: Mutex<BTreeMap<String, Pool>>,
 }
 
-/// The connections to one address; each is opened by the first that is to use it.
+/// The connections to one address, each opened on first use.
 #[derive(Debug)]
 struct Pool {
     channels: Vec<Arc<OnceCell<Channel>>>,
@@ -371,7 +371,7 @@ struct Pool {
 }
 
 impl PooledDial {
-    /// Shares what `inner` opens among so many agents.
+    /// Shares the connections of `inner` among the given number of agents.
     #[must_use]
     pub fn for_agents(inner: SharedDial, agents: u32) -> Self {
         let connections = agents.div_ceil(STREAMS_PER_CONNECTION).max(1);
@@ -416,7 +416,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tonic::transport::Endpoint;
 
-    /// Opens nothing, and counts how often it was asked to.
+    /// Counts dials without connecting.
     #[derive(Debug, Default)]
     struct Counting(AtomicUsize);
 
@@ -429,11 +429,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_agents_share_a_few_connections_to_each_address_also_one_after_the_other() {
+    async fn agents_share_few_connections() {
         let opened = Arc::new(Counting::default());
         let dial = PooledDial::for_agents(opened.clone(), 600);
 
-        // Sent on by the masters that follow, agents come to the leader one by one.
+        // Followers redirect the agents to the leader one by one.
         for address in ["m1:7443", "m2:7443"] {
             for _agent in 0..600 {
                 dial.dial(address).await.expect("nothing is opened");

@@ -104,7 +104,7 @@ struct NodeHost {
     widened: BTreeMap<RunKey, String>,
     /// The node's launch defaults.
     defaults: launch::LaunchDefaults,
-    /// Tells the shims when a leader was last heard.
+    /// Passes the time of the last leader contact to the shims.
     contact: ContactFile,
 }
 
@@ -160,7 +160,7 @@ impl NodeHost {
         self.own_events.extend(ended);
     }
 
-    fn know(&mut self, key: &RunKey) -> RunName {
+    fn register(&mut self, key: &RunKey) -> RunName {
         let name = run_name(key);
         self.keys.insert(name.clone(), key.clone());
         name
@@ -264,7 +264,7 @@ impl NodeHost {
                 let ended = self.run_devices.ended(start.key, end);
                 self.own_events.extend(ended);
             }
-            DeviceEvent::Happened(event) => self.own_events.push_back(event),
+            DeviceEvent::Core(event) => self.own_events.push_back(event),
             DeviceEvent::Listed(devices) => {
                 self.hardware.set_devices(devices);
                 self.own_events.extend(self.run_devices.failed());
@@ -280,13 +280,13 @@ impl NodeHost {
         let RuntimeHealth {
             name,
             version,
-            unfit,
+            problem,
         } = answering;
         match self
             .kubelet
             .shares_runtime()
             .then(|| SHARED_RUNTIME.to_owned())
-            .or(unfit)
+            .or(problem)
         {
             None => {
                 tracing::info!(name, version, "connected to the container runtime");
@@ -328,7 +328,7 @@ impl NodeHost {
         }
     }
 
-    fn look_at_disk(&mut self) -> Option<Event> {
+    fn check_disk(&mut self) -> Option<Event> {
         let problem = self.health.get(Source::StateDisk);
         let previous = std::mem::replace(&mut self.disk_problem, problem.clone());
         (previous != problem).then_some(Event::DiskPressure(problem))
@@ -367,7 +367,7 @@ impl Host for NodeHost {
         if let Err(text) = self.hardware.update_ports(|ports| ports.acquire(&start)) {
             return self.fail(start.key, Ending::PrepareFailed(text));
         }
-        self.know(&start.key);
+        self.register(&start.key);
         // An earlier run of this name may have left one.
         self.early_resizes.remove(&start.key);
         if let Some(start) = self.run_devices.allocate(start) {
@@ -379,7 +379,7 @@ impl Host for NodeHost {
         if self.collides(key) {
             return;
         }
-        let run = self.know(key);
+        let run = self.register(key);
         self.runtime.start(&run, BTreeMap::new());
     }
 
@@ -387,13 +387,13 @@ impl Host for NodeHost {
         if self.collides(key) {
             return;
         }
-        if self.run_devices.give_up(key) {
+        if self.run_devices.cancel(key) {
             let end = RunEnd::bare(Ending::NeverStarted);
             let key = key.clone();
             self.own_events.push_back(Event::Ended { key, end });
             return;
         }
-        let run = self.know(key);
+        let run = self.register(key);
         self.runtime.stop(
             &run,
             Stop {
@@ -422,7 +422,7 @@ impl Host for NodeHost {
     }
 
     fn adopt(&mut self, key: &RunKey) {
-        let run = self.know(key);
+        let run = self.register(key);
         self.runtime.adopt(&run);
     }
 
@@ -431,7 +431,7 @@ impl Host for NodeHost {
             return;
         }
         // A pod's run can be released without a stop.
-        self.run_devices.give_up(key);
+        self.run_devices.cancel(key);
         self.run_devices.forget(key);
         self.hardware.update_ports(|ports| ports.release(key));
         self.early_resizes.remove(key);
@@ -468,9 +468,9 @@ impl Host for NodeHost {
                         return event;
                     }
                 }
-                machine = self.hardware.changed() => self.hardware.see(machine),
+                machine = self.hardware.changed() => self.hardware.update_machine(machine),
                 update = self.run_devices.next() => self.handle_device_event(update),
-                // Without a container runtime nobody ever answers.
+                // Never completes without a container runtime.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 Ok(()) = self.kubelet.sharing.changed() => {
                     self.kubelet.label(&mut self.hardware);
@@ -481,7 +481,7 @@ impl Host for NodeHost {
                     self.hardware.update_ports(ports::Ports::scan);
                 }
                 Ok(()) = self.problems.changed() => {
-                    if let Some(event) = self.look_at_disk() {
+                    if let Some(event) = self.check_disk() {
                         return event;
                     }
                 }

@@ -52,10 +52,10 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 
 const MAX_BYTES: usize = 4 << 20;
 
-/// Who this agent is.
+/// This agent's identity.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Made at the first start and kept.
+    /// Created at the first start.
     pub node_key: NodeKey,
     /// Unique among the nodes of a cluster.
     pub node_name: String,
@@ -105,7 +105,7 @@ impl LinkSettings {
 pub struct Hello {
     /// What the machine has.
     pub inventory: Inventory,
-    /// Every run there is.
+    /// All of its runs.
     pub held: Vec<HeldRun>,
 }
 
@@ -116,10 +116,10 @@ pub enum FromLink {
     HelloWanted(oneshot::Sender<Hello>),
     /// The leader has admitted this agent and set its heartbeat interval.
     Welcomed(Vec<Event>, Duration),
-    /// Things that happened, in order.
+    /// Events, in order.
     Events(Vec<Event>),
     /// The leader's heartbeat, with the last agent heartbeat that it acknowledges, if any.
-    Heard(Option<u64>),
+    Heartbeat(Option<u64>),
 }
 
 /// A message from the loop to the link.
@@ -182,7 +182,7 @@ pub async fn link(
         }
         let failure = match end {
             End::Closed => break,
-            End::Refused(refused) if refusals.heard(&refused, Instant::now()) => {
+            End::Refused(refused) if refusals.must_exit(&refused, Instant::now()) => {
                 return Err(refused);
             }
             End::Refused(refused) => {
@@ -384,10 +384,10 @@ async fn forward(
     sender: &mpsc::Sender<AgentMessage>,
 ) -> Forwarded {
     let mut stalled = false;
-    let mut handing = std::pin::pin!(to_driver.send(batch));
+    let mut delivery = std::pin::pin!(to_driver.send(batch));
     loop {
         tokio::select! {
-            result = &mut handing => return match (result, stalled) {
+            result = &mut delivery => return match (result, stalled) {
                 (Err(_), _) => Forwarded::Closed,
                 (Ok(()), true) => Forwarded::Stalled,
                 (Ok(()), false) => Forwarded::Done,
@@ -433,7 +433,7 @@ async fn open(
     let opening = wire::opening(identity, &hello, problems.borrow_and_update().clone());
     let (sender, outgoing) = mpsc::channel(MAX_UNSENT.saturating_add(opening.len()));
     for message in opening {
-        // The channel is new and empty: it has room.
+        // The channel is new, so it has capacity.
         let _ = sender.try_send(message);
     }
     let mut client = AgentServiceClient::new(channel)
@@ -476,15 +476,15 @@ fn receive(
         }
         Some(master_message::Message::Redirect(redirect)) => {
             // Redirects and retry delays are routine; anything else needs an operator's attention.
-            let final_word = redirect.leader_address.is_empty() && redirect.retry_after_ms == 0;
+            let is_final = redirect.leader_address.is_empty() && redirect.retry_after_ms == 0;
             let (node, code, detail) = (&identity.node_name, &redirect.code, &redirect.detail);
             let refused = refusals::read(node, address, code, detail);
-            if let Some(refused) = refused.filter(|_| final_word) {
+            if let Some(refused) = refused.filter(|_| is_final) {
                 return Received::End(End::Refused(refused));
             }
             // A master that stops or loses leadership is routine too.
-            let is_for_people = !["NOT_LEADER", "NO_LEADER"].contains(&&*redirect.code);
-            if final_word && is_for_people {
+            let needs_operator = !["NOT_LEADER", "NO_LEADER"].contains(&&*redirect.code);
+            if is_final && needs_operator {
                 tracing::warn!(
                     address,
                     code = %redirect.code,
@@ -511,7 +511,7 @@ fn receive(
             Received::End(End::Retry(failure))
         }
         Some(master_message::Message::Beacon(beacon)) => {
-            Received::Batch(FromLink::Heard(beacon.heard))
+            Received::Batch(FromLink::Heartbeat(beacon.heard))
         }
         None => Received::Batch(FromLink::Events(Vec::new())),
         Some(other) => Received::Batch(FromLink::Events(wire::incoming(other))),
@@ -523,10 +523,10 @@ mod tests {
     use super::*;
     use mete_proto::agent::v1::MasterBeacon;
 
-    /// Exchanges with a master that says `words`, one every three seconds, and then nothing, while
-    /// the loop heartbeats all the time; gives how long that went.
-    async fn exchanged_for(words: u64, read: bool) -> Duration {
-        let began = Instant::now();
+    /// Returns how long a stream lasts if the master sends `heartbeats` messages, one every three
+    /// seconds, and then falls silent, while the loop keeps sending its own.
+    async fn exchanged_for(heartbeats: u64, read: bool) -> Duration {
+        let started_at = Instant::now();
         let identity = Identity {
             node_key: NodeKey(uuid::Uuid::nil()),
             node_name: "n1".to_owned(),
@@ -539,20 +539,23 @@ mod tests {
             problems: watch::channel(Vec::new()).1,
         };
         let (sender, mut sent) = mpsc::channel(1);
-        let (says, incoming) = mpsc::channel(1);
+        let (from_master, incoming) = mpsc::channel(1);
         let (to_driver, mut from_link) = mpsc::channel(1);
         let (to_link, mut from_driver) = mpsc::channel(1);
         let master = async {
-            for heard in 0..words {
+            for sequence in 0..heartbeats {
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 let beacon = master_message::Message::Beacon(MasterBeacon {
                     term: 1,
-                    heard: Some(heard),
+                    heard: Some(sequence),
                 });
                 let message = MasterMessage {
                     message: Some(beacon),
                 };
-                says.send(Ok(message)).await.expect("the stream is open");
+                from_master
+                    .send(Ok(message))
+                    .await
+                    .expect("the stream is open");
             }
             std::future::pending::<()>().await;
         };
@@ -570,31 +573,31 @@ mod tests {
             }
         };
         let stream = (sender, ReceiverStream::new(incoming));
-        let went = tokio::select! {
-            went = exchange(&identity, target, stream, &to_driver, &mut from_driver) => went,
+        let elapsed = tokio::select! {
+            elapsed = exchange(&identity, target, stream, &to_driver, &mut from_driver) => elapsed,
             () = master => unreachable!("it goes on for ever"),
             () = reading => unreachable!("it goes on for ever"),
             () = driver => unreachable!("it goes on for ever"),
         };
-        assert!(matches!(went.end, End::Retry(Failure::Unavailable)));
-        began.elapsed()
+        assert!(matches!(elapsed.end, End::Retry(Failure::Unavailable)));
+        started_at.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_master_that_is_silent_is_given_up_however_much_is_sent_to_it() {
+    async fn silent_master_times_out() {
         assert_eq!(exchanged_for(0, true).await, WELCOME_TIMEOUT);
-        let spoke = Duration::from_secs(4 * 3);
-        assert_eq!(exchanged_for(4, true).await, spoke + WELCOME_TIMEOUT);
+        let active = Duration::from_secs(4 * 3);
+        assert_eq!(exchanged_for(4, true).await, active + WELCOME_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_master_that_takes_nothing_does_not_hold_up_the_loop() {
+    async fn stalled_master_does_not_block_loop() {
         let took = exchanged_for(100, false).await;
         assert!(took <= SEND_TIMEOUT + Duration::from_secs(1), "{took:?}");
     }
 
     #[test]
-    fn a_master_that_refuses_for_now_says_when_to_come_again() {
+    fn temporary_refusal_sets_retry_delay() {
         let identity = Identity {
             node_key: NodeKey(uuid::Uuid::nil()),
             node_name: "n1".to_owned(),
@@ -610,6 +613,6 @@ mod tests {
 
         let end = end_of(&busy, &identity, "a:1");
 
-        assert!(matches!(end, End::Retry(Failure::RetryAfter(told)) if told == wait));
+        assert!(matches!(end, End::Retry(Failure::RetryAfter(delay)) if delay == wait));
     }
 }

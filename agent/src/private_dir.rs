@@ -24,7 +24,7 @@ pub(crate) fn private_directory(directory: &Path) -> std::io::Result<()> {
 ///
 /// # Errors
 /// The same as for [`private_directory`].
-pub(crate) fn could_be_private(directory: &Path) -> std::io::Result<()> {
+pub(crate) fn check_private(directory: &Path) -> std::io::Result<()> {
     let above = directory.ancestors().find(|above| above.exists());
     match above {
         Some(above) if above == directory => is_private(directory),
@@ -44,14 +44,14 @@ fn is_private(directory: &Path) -> std::io::Result<()> {
     Err(std::io::Error::new(ErrorKind::PermissionDenied, text))
 }
 
-/// The mode for a new entry: `usual`, or only its owner's bits if others cannot list the parent
+/// The mode for a new entry: `default`, or only its owner's bits if others cannot list the parent
 /// directory. A secure agent's directories are like that, and others may still traverse them.
-pub(crate) fn inherited_mode(path: &Path, usual: u32) -> u32 {
+pub(crate) fn inherited_mode(path: &Path, default: u32) -> u32 {
     let parent = path.parent().and_then(|it| it.metadata().ok());
     if parent.is_some_and(|it| it.mode() & 0o044 == 0) {
-        usual & 0o700
+        default & 0o700
     } else {
-        usual
+        default
     }
 }
 

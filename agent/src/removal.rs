@@ -19,13 +19,13 @@ const MAX_PASSES: u32 = 100_000_000;
 /// Removes `path` and everything below it.
 ///
 /// # Errors
-/// It is not there, or something in it cannot be removed.
+/// It is missing, or something in it cannot be removed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
     if std::fs::remove_dir(path).is_ok() {
         return Ok(());
     }
     let top = match open(CWD, path) {
-        // A file, or a link: that alone.
+        // A file or symlink.
         Err(Errno::NOTDIR | Errno::LOOP) => return std::fs::remove_file(path),
         other => other?,
     };
@@ -54,7 +54,7 @@ fn permit(at: BorrowedFd<'_>, name: impl rustix::path::Arg) -> bool {
     !rustix::process::geteuid().is_root() && chmodat(at, name, Mode::RWXU, AtFlags::empty()).is_ok()
 }
 
-/// Does something to every entry until there is none.
+/// Visits the entries until the directory is empty.
 fn for_each_entry(
     directory: BorrowedFd<'_>,
     mut step: impl FnMut(&CStr) -> io::Result<()>,
@@ -105,13 +105,13 @@ fn remove(top: BorrowedFd<'_>, name: &CStr, names: &mut Names) -> io::Result<()>
         }
         // Moving a directory rewrites its `..` entry, which needs write permission.
         permit(inside.as_fd(), below);
-        bring_up(inside.as_fd(), below, top, names)
+        move_to_top(inside.as_fd(), below, top, names)
     })?;
     drop(inside);
     unlinkat(top, name, AtFlags::REMOVEDIR).map_err(io::Error::from)
 }
 
-fn bring_up(
+fn move_to_top(
     from: BorrowedFd<'_>,
     name: &CStr,
     top: BorrowedFd<'_>,
@@ -120,7 +120,7 @@ fn bring_up(
     loop {
         names.0 = names.0.checked_add(1).ok_or(io::ErrorKind::Other)?;
         match renameat(from, name, top, format!("up-{}", names.0)) {
-            // Something of that name is there already, and not an empty directory.
+            // Something of that name exists already and is not an empty directory.
             Err(Errno::EXIST | Errno::NOTEMPTY | Errno::NOTDIR) => {}
             other => return other.map_err(io::Error::from),
         }
@@ -133,20 +133,20 @@ mod tests {
 
     use super::*;
 
-    /// Directories in one another, each with a file, made without a path that grows.
-    fn dig(at: &Path, depth: u32) {
-        let mut here = File::open(at).expect("a directory");
+    /// Creates nested directories, each with a file, without using long paths.
+    fn create_nested(at: &Path, depth: u32) {
+        let mut current = File::open(at).expect("a directory");
         for _ in 0..depth {
-            rustix::fs::mkdirat(&here, "d", Mode::RWXU).expect("room");
+            rustix::fs::mkdirat(&current, "d", Mode::RWXU).expect("room");
             let flags = OFlags::CREATE | OFlags::WRONLY;
-            openat(&here, "f", flags, Mode::RUSR).expect("room");
-            here = open(here.as_fd(), c"d").expect("just made");
+            openat(&current, "f", flags, Mode::RUSR).expect("room");
+            current = open(current.as_fd(), c"d").expect("just made");
         }
     }
 
     #[test]
-    fn what_is_deeper_than_descriptors_and_paths_reach_is_removed() {
-        // In memory where there is some: disks take their time for each directory.
+    fn removes_very_deep_trees() {
+        // Prefer a tmpfs, because disks create directories slowly.
         let memory = Path::new("/dev/shm");
         let home = if memory.is_dir() {
             tempfile::tempdir_in(memory)
@@ -158,7 +158,7 @@ mod tests {
         std::fs::create_dir_all(task.join("wide/one/two")).expect("room");
         std::fs::create_dir_all(task.join("up-1/up-2")).expect("names of ours");
         std::fs::write(task.join("up-2"), "").expect("room");
-        dig(&task, 5_000);
+        create_nested(&task, 5_000);
         remove_all(&task).expect("all of it");
         assert!(!task.exists());
         let again = remove_all(&task).expect_err("it is gone");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_not_followed_and_forbidden_directories_go() {
+    fn handles_symlinks_and_unreadable_directories() {
         let home = tempfile::tempdir().expect("a directory");
         let (task, other) = (home.path().join("task"), home.path().join("other"));
         std::fs::create_dir_all(task.join("shut/inner")).expect("room");
@@ -175,8 +175,8 @@ mod tests {
         symlink(&other, task.join("link")).expect("room");
         symlink(&other, task.join("shut/inner/link")).expect("room");
         for shut in ["shut/inner", "shut"] {
-            let nobody = std::fs::Permissions::from_mode(0o000);
-            std::fs::set_permissions(task.join(shut), nobody).expect("ours");
+            let no_access = std::fs::Permissions::from_mode(0o000);
+            std::fs::set_permissions(task.join(shut), no_access).expect("ours");
         }
         remove_all(&task).expect("all of it");
         assert!(other.join("kept").exists());

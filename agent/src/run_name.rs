@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_that_differ_anywhere_have_different_names() {
+    fn names_are_distinct() {
         let names = [
             RunName::for_run("f", "a", 1),
             RunName::for_run("f", "a", 2),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_would_leave_its_directory_is_none() {
+    fn unsafe_names_are_rejected() {
         for text in ["", ".", "..", "a/b", "a\0", ".hidden", "é"] {
             assert_eq!(RunName::parse(text), None, "{text:?}");
         }

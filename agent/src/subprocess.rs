@@ -18,8 +18,8 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
         return 2;
     };
     if let Some(runs) = watchdog::parse_flag(&argument) {
-        let kept = system::reset_signals().and_then(|()| watchdog::enforce_deadlines(&runs));
-        return i32::from(kept.is_err());
+        let enforced = system::reset_signals().and_then(|()| watchdog::enforce_deadlines(&runs));
+        return i32::from(enforced.is_err());
     }
     if argument == connection::HOLDER_FLAG {
         return i32::from(hold().is_err());
@@ -28,7 +28,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
 }
 
 fn hold() -> io::Result<()> {
-    let both = system::inherited_connection().zip(system::kept());
+    let both = system::inherited_connection().zip(system::inherited_descriptor());
     let (agent, runtime) = both.ok_or(io::ErrorKind::NotConnected)?;
     system::reset_signals()?;
     connection::hold(agent, runtime)

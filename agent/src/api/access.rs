@@ -1,4 +1,4 @@
-//! Who may read, enter and change a run. In an open cluster, everybody may.
+//! Authorizes reading, entering and changing a run. An open cluster allows everything.
 
 use mete_client::Caller;
 use mete_model::FrameworkId;
@@ -60,9 +60,9 @@ mod tests {
     use crate::task_dir::test_key;
 
     #[test]
-    fn owners_enter_a_run_but_only_frameworks_and_admins_change_it() {
+    fn owners_can_enter_but_not_modify() {
         let key = test_key();
-        let person = |user: &str, rank: Rank| {
+        let user_identity = |user: &str, rank: Rank| {
             let grants = vec![Grant {
                 rank: rank.into(),
                 ..Grant::default()
@@ -81,9 +81,9 @@ mod tests {
         };
         for (caller, enters, changes) in [
             (Caller::default(), true, true),
-            (person("ada", Rank::User), true, false),
-            (person("bob", Rank::Operator), false, false),
-            (person("eve", Rank::Admin), true, true),
+            (user_identity("ada", Rank::User), true, false),
+            (user_identity("bob", Rank::Operator), false, false),
+            (user_identity("eve", Rank::Admin), true, true),
             (framework(key.framework.to_string()), true, true),
             (framework("another".to_owned()), false, false),
         ] {

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access;
 use super::node_api::NodeApi;
 use super::refusal::{invalid, invalid_field, refuse};
-use super::sessions::{ForwardStream, carry, first, no_begin};
+use super::sessions::{ForwardStream, first, no_begin, relay_bytes};
 use crate::cri::{CriRuntime, Entry, last_state};
 use crate::link::read_key;
 use crate::runtime::records::now_ms;
@@ -81,7 +81,7 @@ impl GroupApi {
         }
     }
 
-    /// The last state of a run that is over, as long as its logs are there.
+    /// The final state of an ended run, while its logs exist.
     fn last(&self, run: &RunRef) -> Result<GroupState, Status> {
         let key = read_key(Some(run.clone()), "run").map_err(|faults| invalid(&faults))?;
         let path = last_state(&self.node.logs_of(&run_name(&key)));
@@ -124,10 +124,10 @@ impl GroupService for GroupApi {
         &self,
         _request: Request<HealthRequest>,
     ) -> Result<Response<Self::HealthStream>, Status> {
-        let (api, place) = (self.clone(), self.node.sessions.enter()?);
+        let (api, permit) = (self.clone(), self.node.sessions.enter()?);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             api.report_health(sender).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -169,9 +169,9 @@ impl GroupService for GroupApi {
         } else {
             access::require_framework(&caller, framework, "watch all container groups")?;
         }
-        let board = self.containers.board();
+        let status_cache = self.containers.status_cache();
         if let Some(run) = &only {
-            let mut all = board.since(0).0.into_iter();
+            let mut all = status_cache.since(0).0.into_iter();
             if !all.any(|entry| {
                 named(&entry, framework).is_some_and(|it| it.run.as_ref() == only.as_ref())
             }) {
@@ -179,7 +179,9 @@ impl GroupService for GroupApi {
                 return Ok(Response::new(Box::pin(tokio_stream::once(Ok(last)))));
             }
         }
-        tokio::spawn(async move { tell(&board, framework, only.as_ref(), &sender).await });
+        tokio::spawn(async move {
+            stream_states(&status_cache, framework, only.as_ref(), &sender).await
+        });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -197,7 +199,7 @@ impl GroupService for GroupApi {
             .to
             .ok_or_else(|| invalid_field("begin.to", "must be given"))?;
         self.node.authorize(&caller, &key).await?;
-        let place = self.node.sessions.enter()?;
+        let permit = self.node.sessions.enter()?;
         // The runtime connects as root, and on the node's network to any of the node's ports.
         if matches!(to, tunnel_begin::To::Ports(_)) && !access::is_privileged(&caller) {
             let why = "only a privileged framework or an admin may; use the Forward call";
@@ -216,8 +218,8 @@ impl GroupService for GroupApi {
         });
         let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MAX_CHUNKS);
         tokio::spawn(async move {
-            let _place = place;
-            carry(bytes, pipe, forward_output::What::Url(url), sender).await;
+            let _permit = permit;
+            relay_bytes(bytes, pipe, forward_output::What::Url(url), sender).await;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -230,7 +232,7 @@ impl GroupService for GroupApi {
         let framework = framework(&request.into_inner().framework_id)?;
         access::require_framework(&caller, framework, "read container usage")?;
         let mut uses = self.containers.uses().await?;
-        let entries = self.containers.board().since(0).0;
+        let entries = self.containers.status_cache().since(0).0;
         let runs = entries
             .iter()
             .filter_map(|entry| named(entry, framework)?.run);
@@ -246,22 +248,22 @@ impl GroupService for GroupApi {
         Ok(Response::new(UsageResponse {
             at_ms: now_ms(),
             groups: groups.collect(),
-            node: node_use(Path::new("/proc")),
+            node: node_usage(Path::new("/proc")),
         }))
     }
 }
 
 /// Streams state changes until the client disconnects or the selected run ends.
-async fn tell(
-    board: &Arc<crate::cri::StatusCache>,
+async fn stream_states(
+    status_cache: &Arc<crate::cri::StatusCache>,
     framework: FrameworkId,
     only: Option<&RunRef>,
     sender: &States,
 ) {
-    let (mut changes, mut version) = (board.changes(), 0);
+    let (mut changes, mut version) = (status_cache.changes(), 0);
     loop {
         changes.mark_unchanged();
-        let (entries, now) = board.since(version);
+        let (entries, now) = status_cache.since(version);
         version = now;
         for state in entries.iter().filter_map(|entry| named(entry, framework)) {
             if only.is_some() && state.run.as_ref() != only {
@@ -295,9 +297,9 @@ fn meminfo(text: &str, name: &str) -> Option<u64> {
     Some(kib.saturating_mul(1024))
 }
 
-/// What the whole machine uses, by the kernel's own sums.
-pub(super) fn node_use(procfs: &Path) -> Option<ResourceUse> {
-    /// The kernel tells time in hundredths of a second here, on every machine.
+/// The usage of the whole machine, from procfs.
+pub(super) fn node_usage(procfs: &Path) -> Option<ResourceUse> {
+    /// `/proc/stat` counts in hundredths of a second on every architecture.
     const TICK_NS: u64 = 10_000_000;
     let stat = std::fs::read_to_string(procfs.join("stat")).ok()?;
     let times = stat.lines().next()?.split_whitespace().skip(1);

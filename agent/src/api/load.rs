@@ -9,7 +9,7 @@ use mete_proto::convert::write_run_ref;
 use mete_proto::node::v1::{CpuLoad, LoadResponse, RunLoad};
 use tokio::sync::{Mutex, mpsc};
 
-use super::groups::node_use;
+use super::groups::node_usage;
 use crate::cgroup::Isolation;
 use crate::device::Devices;
 use crate::driver::{self, LedgerSnapshot, Query};
@@ -89,7 +89,7 @@ impl LoadMeter {
         LoadResponse {
             cpus,
             runs: runs.collect(),
-            memory_bytes: node_use(&self.procfs).map_or(0, |it| it.working_set_bytes),
+            memory_bytes: node_usage(&self.procfs).map_or(0, |it| it.working_set_bytes),
             devices: devices
                 .filter_map(|it| self.devices.gpu_load(&it.id))
                 .collect(),
@@ -130,7 +130,7 @@ mod tests {
     use crate::device::Settings;
 
     #[test]
-    fn cpu_load_ignores_iowait_guest_time_and_new_cpus() {
+    fn load_ignores_iowait_guests_and_new_cpus() {
         let before = "cpu  9 0 0 9 0 0 0 0\ncpu0 5 0 0 5 0 0 0 0 0\ncpu2 4 0 0 4 0 0 0 0";
         let after = "cpu0 10 0 5 15 5 0 0 0 5\ncpu1 1 0 0 1 0 0 0 0\ncpu2 4 0 0 4 0 0 0 0";
         let expected = [(0, 400), (2, 0)].map(|(cpu, busy_milli)| CpuLoad { cpu, busy_milli });
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn callers_share_a_measurement_until_it_expires() {
+    async fn measurement_is_cached() {
         let isolation = Arc::new(Isolation::none(PartLimits::default(), String::new()));
         let devices = Devices::new(Settings::default(), Vec::new(), &[]);
         let meter = LoadMeter::new(Path::new("/proc"), isolation, devices);

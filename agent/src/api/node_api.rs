@@ -90,7 +90,7 @@ impl NodeApi {
         }
     }
 
-    /// Where the logs of a run are, whether it is over or not.
+    /// The log directory of a live or ended run.
     pub(super) fn logs_of(&self, run: &RunName) -> PathBuf {
         log_directory(&self.state_directory, run)
     }
@@ -109,7 +109,7 @@ impl NodeApi {
         }
         let directory = task_directory(&self.state_directory, &run_name(key));
         if !directory.exists() {
-            let rows = self.ask().await?.rows;
+            let rows = self.query_ledger().await?.rows;
             if let Some(row) = rows.iter().find(|row| row.key == *key) {
                 return access::require_owner(caller, key, owner_name(&row.spec, &row.labels));
             }
@@ -141,10 +141,10 @@ impl NodeApi {
     ) -> Result<LedgerRow, Status> {
         let key = read_key(run, "run").map_err(|faults| invalid(&faults))?;
         caller.describe(|| format!("run {key}"));
-        let rows = self.ask().await?.rows;
+        let rows = self.query_ledger().await?.rows;
         let Some(row) = rows.into_iter().find(|row| row.key == key) else {
-            let was_here = task_directory(&self.state_directory, &run_name(&key)).exists();
-            let (code, what) = if was_here {
+            let has_directory = task_directory(&self.state_directory, &run_name(&key)).exists();
+            let (code, what) = if has_directory {
                 (Code::AlreadyTerminal, "has ended")
             } else {
                 (Code::NotFound, "is unknown to this agent")
@@ -170,15 +170,15 @@ impl NodeApi {
         }
     }
 
-    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+    async fn query_ledger(&self) -> Result<LedgerSnapshot, Status> {
         driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
 
     /// `None` for a run that the agent does not hold.
     async fn phase(&self, key: RunKey) -> Result<Option<TaskPhase>, Status> {
         let (reply, answer) = oneshot::channel();
-        let asked = self.queries.send(Query::Phase(key, reply)).await;
-        asked.map_err(|_closed| stopping())?;
+        let sent = self.queries.send(Query::Phase(key, reply)).await;
+        sent.map_err(|_closed| stopping())?;
         answer.await.map_err(|_closed| stopping())
     }
 }
@@ -191,7 +191,7 @@ fn unreadable(error: &std::io::Error) -> Status {
     refuse(Code::Internal, &format!("cannot read the log: {error}"))
 }
 
-/// All services of an agent: the node API, that for groups of containers, health, reflection.
+/// The agent's services: the node API, container groups, health and reflection.
 #[must_use]
 pub fn routes(api: NodeApi, containers: CriRuntime) -> Routes {
     let mut routes = Routes::builder();
@@ -275,8 +275,8 @@ impl NodeService for NodeApi {
             );
             return Err(refuse(Code::NotFound, &detail));
         }
-        let place = Arc::clone(&self.readers).try_acquire_owned();
-        let place = place.map_err(|_full| {
+        let permit = Arc::clone(&self.readers).try_acquire_owned();
+        let permit = permit.map_err(|_full| {
             let detail =
                 format!("this node has reached its limit of {MAX_READERS} log readers; close one");
             refuse(Code::Busy, &detail)
@@ -305,7 +305,7 @@ impl NodeService for NodeApi {
             request,
             sender,
             preparing: None,
-            _place: place,
+            _permit: permit,
         };
         tokio::spawn(follower.run());
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -321,7 +321,7 @@ impl NodeService for NodeApi {
         request: Request<LedgerRequest>,
     ) -> Result<Response<LedgerResponse>, Status> {
         let caller = Caller::of(&request);
-        let mut answer = self.ask().await?;
+        let mut answer = self.query_ledger().await?;
         for row in &mut answer.rows {
             // The reason names the run's processes.
             if row.quarantined.is_some()
@@ -410,15 +410,15 @@ struct Follower {
     start_discarded: bool,
     request: LogsRequest,
     sender: mpsc::Sender<Result<LogChunk, Status>>,
-    /// What the node was last doing for a task that has not begun.
+    /// The last launch progress of a task that has not started.
     preparing: Option<LogPreparing>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Follower {
     async fn run(mut self) {
         loop {
-            // Asked before reading, so that what the run wrote last is never missed.
+            // Query the phase before reading, so that the run's last output is never missed.
             let phase = match self.phase().await {
                 Ok(phase) => phase,
                 Err(stopping) => return drop(self.sender.send(Err(stopping)).await),
@@ -433,7 +433,7 @@ impl Follower {
                 }
             }
             if matches!(phase, Some(TaskPhase::Staging | TaskPhase::Starting)) {
-                self.tell_of_preparing().await;
+                self.send_progress().await;
             }
             if over || !self.request.follow {
                 let mut end = self.end(over);
@@ -446,7 +446,7 @@ impl Follower {
         }
     }
 
-    async fn tell_of_preparing(&mut self) {
+    async fn send_progress(&mut self) {
         let path = log_directory(&self.api.state_directory, &self.run).join(logs::PREPARING);
         let preparing = std::fs::read(path).ok();
         let preparing = preparing.and_then(|bytes| LogPreparing::decode(bytes.as_slice()).ok());
@@ -512,7 +512,7 @@ impl Follower {
         }
     }
 
-    /// Sends everything there is now. False when the reader is gone.
+    /// Sends all available lines. Returns false if the reader has disconnected.
     async fn send_all(&mut self) -> std::io::Result<bool> {
         loop {
             let lines = self.reader.read()?;

@@ -37,7 +37,7 @@ struct Log {
 }
 
 /// Maintains the links below `root` for the agent with the state directory `home`.
-pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<StatusCache>) {
+pub async fn keep(root: PathBuf, home: PathBuf, status_cache: Arc<StatusCache>) {
     let home = std::path::absolute(&home).unwrap_or(home);
     let mut links = Links {
         root,
@@ -47,9 +47,9 @@ pub async fn keep(root: PathBuf, home: PathBuf, board: Arc<StatusCache>) {
     let (mut seen, mut swept) = (0, Instant::now());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (new, version) = board.since(seen);
+        let (new, version) = status_cache.since(seen);
         seen = version;
-        let all = (swept.elapsed() > LINGER).then(|| board.since(0).0);
+        let all = (swept.elapsed() > LINGER).then(|| status_cache.since(0).0);
         if all.is_some() {
             swept = Instant::now();
         } else if new.is_empty() {
@@ -77,10 +77,10 @@ struct Links {
 
 /// Any framework may set labels, and the agent writes as root.
 fn is_name(text: &str) -> bool {
-    text.starts_with(|sign: char| sign.is_ascii_alphanumeric())
+    text.starts_with(|character: char| character.is_ascii_alphanumeric())
         && text
             .chars()
-            .all(|sign| sign.is_ascii_alphanumeric() || "-.".contains(sign))
+            .all(|character| character.is_ascii_alphanumeric() || "-.".contains(character))
 }
 
 fn inside(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_outlast_their_pod_by_one_sweep_and_those_of_others_stay() {
+    fn sweep_removes_only_own_stale_links() {
         let root = tempfile::tempdir().expect("a directory");
         let mut links = Links {
             root: root.path().into(),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_leads_elsewhere() {
+    fn names_cannot_escape_root() {
         assert!(is_name("web-0.a"));
         assert!(!["", "..", "a/b", "a_b"].into_iter().any(is_name));
     }

@@ -28,7 +28,7 @@ use crate::kubelet::podresources::{
 use crate::not_found::if_found;
 use crate::task_dir::run_name;
 
-/// Labels by which a task says which pod it is.
+/// The labels that name a task's pod.
 const POD: &str = "pod";
 const NAMESPACE: &str = "namespace";
 
@@ -43,7 +43,7 @@ pub struct PodResourcesApi {
 /// Serves at `socket` until the agent ends; the loop answers `queries`.
 ///
 /// # Errors
-/// Somebody else serves there, or the socket cannot be made.
+/// The socket is in use or cannot be created.
 pub async fn serve(
     socket: &Path,
     queries: mpsc::Sender<Query>,
@@ -76,7 +76,7 @@ pub async fn serve_or_log(socket: PathBuf, queries: mpsc::Sender<Query>, contain
 }
 
 impl PodResourcesApi {
-    async fn ask(&self) -> Result<LedgerSnapshot, Status> {
+    async fn query_ledger(&self) -> Result<LedgerSnapshot, Status> {
         let stopping = || Status::unavailable("the agent is stopping; try again later");
         driver::ledger(&self.queries).await.ok_or_else(stopping)
     }
@@ -90,7 +90,7 @@ impl PodResourcesLister for PodResourcesApi {
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
         let LedgerSnapshot {
             rows, inventory, ..
-        } = self.ask().await?;
+        } = self.query_ledger().await?;
         let pod_resources = pods(&rows, &inventory, self.containers.as_ref());
         Ok(Response::new(ListPodResourcesResponse { pod_resources }))
     }
@@ -99,7 +99,7 @@ impl PodResourcesLister for PodResourcesApi {
         &self,
         _request: Request<AllocatableResourcesRequest>,
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
-        let inventory = self.ask().await?.inventory;
+        let inventory = self.query_ledger().await?.inventory;
         Ok(Response::new(AllocatableResourcesResponse {
             devices: devices(&inventory.total.devices, &inventory),
             cpu_ids: cpu_ids(&inventory.total.cores),
@@ -114,7 +114,7 @@ impl PodResourcesLister for PodResourcesApi {
         let wanted = request.into_inner();
         let LedgerSnapshot {
             rows, inventory, ..
-        } = self.ask().await?;
+        } = self.query_ledger().await?;
         let mut pods = pods(&rows, &inventory, self.containers.as_ref()).into_iter();
         let pod =
             pods.find(|pod| pod.name == wanted.pod_name && pod.namespace == wanted.pod_namespace);
@@ -140,7 +140,7 @@ pub(super) fn pod_of(
         .filter(|_| spec.containers.is_some())
 }
 
-/// Everything that has begun and is not over, by pod.
+/// The live runs that have started, by pod.
 fn pods(
     rows: &[LedgerRow],
     inventory: &Inventory,
@@ -231,17 +231,17 @@ fn devices(shares: &[DeviceShare], inventory: &Inventory) -> Vec<ContainerDevice
 }
 
 fn memory(resources: &mete_model::Resources) -> Vec<ContainerMemory> {
-    let local = resources.local.iter().map(|(place, amount)| {
-        let memory_type = match place.page {
+    let local = resources.local.iter().map(|(location, amount)| {
+        let memory_type = match location.page {
             None => "memory".to_owned(),
             Some(size) => format!("hugepages-{}", size.short()),
         };
         ContainerMemory {
             memory_type,
-            size: place
+            size: location
                 .page
                 .map_or(amount, |size| size.0.saturating_mul(amount)),
-            topology: Some(topology_of([place.node])),
+            topology: Some(topology_of([location.node])),
         }
     });
     local.collect()

@@ -27,7 +27,7 @@ pub(crate) fn refuse(code: Code, detail: &str) -> Status {
 pub(crate) fn invalid(faults: &Faults) -> Status {
     let mut details = details(Code::Invalid);
     for fault in faults.list().iter().take(MAX_FIELDS) {
-        details.add_bad_request_violation(cut(&fault.field), cut(&fault.fault));
+        details.add_bad_request_violation(truncate(&fault.field), truncate(&fault.fault));
     }
     let left = faults.list().len().saturating_sub(MAX_FIELDS) + faults.more();
     if left > 0 {
@@ -38,7 +38,7 @@ pub(crate) fn invalid(faults: &Faults) -> Status {
 
 pub(crate) fn invalid_field(field: &str, fault: &str) -> Status {
     let mut details = details(Code::Invalid);
-    details.add_bad_request_violation(field, cut(fault));
+    details.add_bad_request_violation(field, truncate(fault));
     status(Code::Invalid, &format!("{field}: {fault}"), details)
 }
 
@@ -61,10 +61,10 @@ fn status(code: Code, detail: &str, details: ErrorDetails) -> Status {
     ];
     let known = STATUSES.iter().find(|(listed, _)| *listed == code);
     let grpc = known.map_or(tonic::Code::FailedPrecondition, |(_, grpc)| *grpc);
-    Status::with_error_details(grpc, cut(detail), details)
+    Status::with_error_details(grpc, truncate(detail), details)
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_LEN).collect()
 }
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_carries_its_code_and_the_fields_at_fault_and_never_grows_large() {
+    fn details_are_complete_and_bounded() {
         let mut faults = Faults::new();
         for index in 0..5_000 {
             faults.add(At::root("run").index(index), "is wrong".repeat(90));

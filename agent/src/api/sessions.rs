@@ -50,7 +50,7 @@ pub(crate) type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardOutput, 
 #[derive(Clone, Debug)]
 pub(super) struct SessionRelay {
     sessions: Arc<dyn Sessions>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl From<SessionError> for Status {
@@ -59,7 +59,7 @@ impl From<SessionError> for Status {
     }
 }
 
-/// A message of a session that is under way, which can only be input.
+/// A client message after the first, which can only be input.
 trait Incoming {
     fn input(self) -> Option<session_input::What>;
 }
@@ -84,8 +84,8 @@ impl Incoming for AttachRequest {
 
 pub(super) async fn first<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
     let waited = timeout(BEGIN_TIMEOUT, requests.message()).await;
-    let came = waited.unwrap_or_else(|_late| Ok(None))?;
-    came.ok_or_else(no_begin)
+    let message = waited.unwrap_or_else(|_late| Ok(None))?;
+    message.ok_or_else(no_begin)
 }
 
 pub(super) fn no_begin() -> Status {
@@ -113,13 +113,13 @@ impl SessionRelay {
     }
 
     pub(super) fn new(sessions: Arc<dyn Sessions>) -> Self {
-        let room = Arc::new(Semaphore::new(MAX_SESSIONS));
-        Self { sessions, room }
+        let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
+        Self { sessions, permits }
     }
 
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
-        let room = Arc::clone(&self.room).try_acquire_owned();
-        room.map_err(|_full| {
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        permit.map_err(|_full| {
             let detail =
                 format!("this node has reached its limit of {MAX_SESSIONS} sessions; close one");
             refuse(Code::Busy, &detail)
@@ -141,8 +141,8 @@ impl SessionRelay {
             return Err(invalid_field("begin.command", "must name a program"));
         }
         let run = run_name(&api.running(&caller, begin.run.clone()).await?.key);
-        let place = self.enter()?;
-        let begun = SessionBegun {
+        let permit = self.enter()?;
+        let opened = SessionBegun {
             stdin: begin.stdin,
             terminal: begin.terminal.is_some(),
         };
@@ -155,7 +155,7 @@ impl SessionRelay {
         };
         note("running a command in a task", &run, from, &command);
         let session = self.sessions.exec(&run, exec(begin)).await?;
-        Ok(relay(requests, session, begun, true, place))
+        Ok(relay(requests, session, opened, true, permit))
     }
 
     pub(super) async fn attach(
@@ -170,20 +170,20 @@ impl SessionRelay {
             return Err(no_begin());
         };
         let row = api.running(&caller, begin.run).await?;
-        let place = self.enter()?;
+        let permit = self.enter()?;
         let run = run_name(&row.key);
         let group = row.spec.containers.as_ref();
         let first = group.and_then(|group| group.containers.first());
         // Only the task itself has stdin; in a group that is the first container.
         let is_the_task = begin.container.is_empty()
             || first.is_some_and(|container| container.name == begin.container);
-        let begun = SessionBegun {
+        let opened = SessionBegun {
             stdin: is_the_task && row.spec.stdin,
             terminal: is_the_task && row.spec.terminal,
         };
         note("attaching to a task", &run, from, &begin.container);
         let session = self.sessions.attach(&run, &begin.container).await?;
-        Ok(relay(requests, session, begun, false, place))
+        Ok(relay(requests, session, opened, false, permit))
     }
 
     pub(super) async fn set_time_limit(
@@ -215,7 +215,7 @@ impl SessionRelay {
         let none = || invalid_field("begin.port", "must be a port from 1 to 65535");
         let port = port.ok_or_else(none)?;
         let run = run_name(&api.running(&caller, begin.run).await?.key);
-        let place = self.enter()?;
+        let permit = self.enter()?;
         note(
             "forwarding a connection to a task's port",
             &run,
@@ -232,8 +232,8 @@ impl SessionRelay {
             })
         });
         tokio::spawn(async move {
-            let _place = place;
-            carry(bytes, pipe, forward_output::What::Begun(true), sender).await;
+            let _permit = permit;
+            relay_bytes(bytes, pipe, forward_output::What::Begun(true), sender).await;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -249,19 +249,19 @@ fn exec(begin: ExecBegin) -> Exec {
     }
 }
 
-/// Carries a session until it ends or the caller leaves. `ends_input`: the end of what the caller
-/// sends is the end of the command's input.
+/// Relays a session until it ends or the client disconnects. With `ends_input`, the end of the
+/// request stream closes the command's stdin.
 fn relay<T: Incoming + Send + 'static>(
     requests: Streaming<T>,
     session: Session,
-    begun: SessionBegun,
+    opened: SessionBegun,
     ends_input: bool,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) -> Response<SessionStream> {
     let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
     tokio::spawn(async move {
-        let _place = place;
-        let to_caller = bring(session.output, begun, &sender);
+        let _permit = permit;
+        let to_caller = relay_output(session.output, opened, &sender);
         let from_caller = take(requests, session.input, ends_input);
         tokio::select! {
             () = to_caller => {}
@@ -272,12 +272,12 @@ fn relay<T: Incoming + Send + 'static>(
     Response::new(Box::pin(ReceiverStream::new(receiver)))
 }
 
-async fn bring(
+async fn relay_output(
     mut outputs: mpsc::Receiver<Output>,
-    begun: SessionBegun,
+    opened: SessionBegun,
     sender: &mpsc::Sender<Result<SessionOutput, Status>>,
 ) {
-    let mut what = session_output::What::Begun(begun);
+    let mut what = session_output::What::Begun(opened);
     loop {
         let is_last = matches!(what, session_output::What::End(_));
         let message = SessionOutput { what: Some(what) };
@@ -344,16 +344,16 @@ fn forwarded(what: forward_output::What) -> Result<ForwardOutput, Status> {
     Ok(ForwardOutput { what: Some(what) })
 }
 
-/// Carries the bytes of one connection until both directions are closed.
-pub(super) async fn carry(
+/// Relays one connection until both directions are closed.
+pub(super) async fn relay_bytes(
     requests: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     pipe: Box<dyn Pipe>,
-    begun: forward_output::What,
+    opened: forward_output::What,
     sender: Outputs,
 ) {
     let (reading, writing) = tokio::io::split(pipe);
-    let begun = forwarded(begun);
-    if sender.send(begun).await.is_err() {
+    let opened = forwarded(opened);
+    if sender.send(opened).await.is_err() {
         return;
     }
     let both = async { tokio::try_join!(up(requests, writing), down(reading, &sender)) };
@@ -376,7 +376,7 @@ async fn up<W: AsyncWrite>(
                 written.map_err(|error| format!("cannot write to the task: {error}"))?;
             }
             None | Some(Err(_)) => {
-                // Also what is closed already is closed.
+                // It may be closed already.
                 let _closed = to.shutdown().await;
                 return Ok(());
             }

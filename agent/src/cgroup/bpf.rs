@@ -82,7 +82,7 @@ fn call(command: libc::c_int, arguments: &mut Arguments) -> io::Result<i32> {
 
 #[expect(unsafe_code, reason = "the kernel gives a number, not a descriptor")]
 fn opened(number: i32) -> OwnedFd {
-    // SAFETY: only given what the kernel has just opened for us.
+    // SAFETY: callers pass only descriptors that the kernel has just returned.
     unsafe { OwnedFd::from_raw_fd(number) }
 }
 
@@ -124,14 +124,14 @@ fn load_cached(name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
 
 fn present(group: &File) -> io::Result<Option<(OwnedFd, String)>> {
     let mut ids = [0_u32; MAX_PROGRAMS];
-    let mut asked = arguments(&[
+    let mut attributes = arguments(&[
         pair(descriptor(group), ATTACH_TYPE),
         0,
         address(ids.as_mut_ptr()),
         pair(number(MAX_PROGRAMS), 0),
     ]);
-    call(QUERY, &mut asked)?;
-    let count = asked.get(3).copied().map_or(0, first_of);
+    call(QUERY, &mut attributes)?;
+    let count = attributes.get(3).copied().map_or(0, first_of);
     for id in ids.iter().take(usize::try_from(count).unwrap_or(0)) {
         let mut wanted = arguments(&[pair(*id, 0)]);
         let program = opened(call(OPEN_BY_ID, &mut wanted)?);
@@ -146,8 +146,8 @@ fn present(group: &File) -> io::Result<Option<(OwnedFd, String)>> {
 fn name_of(program: &OwnedFd) -> io::Result<String> {
     let mut about = [0_u64; 10];
     let size = number(size_of_val(&about));
-    let mut asked = arguments(&[pair(descriptor(program), size), address(about.as_mut_ptr())]);
-    call(DESCRIBE, &mut asked)?;
+    let mut attributes = arguments(&[pair(descriptor(program), size), address(about.as_mut_ptr())]);
+    call(DESCRIBE, &mut attributes)?;
     let name: Vec<u8> = about
         .iter()
         .skip(8)

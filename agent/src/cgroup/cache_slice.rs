@@ -37,8 +37,8 @@ impl Slice {
         } else {
             3
         };
-        let names = |folder: &Path| {
-            let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let names = |directory: &Path| {
+            let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
             entries.filter_map(|entry| entry.file_name().into_string().ok())
         };
         let number = |file: PathBuf| -> Option<u32> {
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_read_as_the_kernel_writes_them() {
+    fn schemata_syntax_round_trips() {
         for text in ["L3:0=f0", "L2CODE:12=1", "MB:1=50"] {
             let slice: Slice = text.parse().expect("a slice");
             assert_eq!(slice.to_string(), text);

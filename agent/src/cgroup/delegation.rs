@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subgroup_is_not_mistaken_for_a_unit_of_a_user_manager() {
+    fn user_unit_is_not_a_subgroup() {
         let unit = |own| unit_of_subgroup(Path::new(own)).and_then(Path::to_str);
         assert_eq!(unit("/a.slice/b.service/main"), Some("/a.slice/b.service"));
         assert_eq!(unit("/a.slice/b.service"), None);

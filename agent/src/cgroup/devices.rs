@@ -43,7 +43,7 @@ impl DeviceRule {
     /// `access` is of `r`, `w` and `m`.
     ///
     /// # Errors
-    /// There is no such file, or it is no device node.
+    /// The file is missing or not a device node.
     pub fn of_node(path: &Path, access: &str) -> io::Result<Self> {
         let found = std::fs::metadata(path)?;
         let kind = found.file_type();
@@ -123,7 +123,7 @@ pub(super) fn shared_name(rules: &[DeviceRule]) -> String {
 
 /// Sets a v1 cgroup's rules, and returns the previous ones if they differed. Only differences are
 /// written, so an open device stays usable.
-pub(super) fn hold_v1(
+pub(super) fn enforce_v1(
     files: &dyn CgroupFiles,
     directory: &Path,
     rules: &[DeviceRule],
@@ -173,7 +173,7 @@ pub(super) fn hold_v1(
 
 /// Sets a v2 cgroup's rules by replacing its program atomically, and returns the previous program's
 /// name if it differed.
-pub(super) fn hold_v2(
+pub(super) fn enforce_v2(
     files: &dyn CgroupFiles,
     directory: &Path,
     rules: &[DeviceRule],
@@ -231,7 +231,7 @@ const SET: u8 = 0xb7;
 const AND: u8 = 0x57;
 const SHIFT_RIGHT: u8 = 0x77;
 const JUMP_IF_OTHER: u8 = 0x55;
-const LEAVE: u8 = 0x95;
+const EXIT: u8 = 0x95;
 
 /// Compiles rules to a `BPF_PROG_TYPE_CGROUP_DEVICE` program, which returns 1 to allow access.
 ///
@@ -251,7 +251,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     for rule in rules {
         let kind = if rule.block { BLOCK } else { CHARACTER };
         let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
-        // What is wanted beyond what the rule gives must be nothing.
+        // The request must have no access bits beyond the rule's.
         let mut row = vec![
             instruction(JUMP_IF_OTHER, 2, 0, 0, kind),
             instruction(COPY, 6, 3, 0, 0),
@@ -263,7 +263,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
             rule.minor
                 .map(|minor| instruction(JUMP_IF_OTHER, 5, 0, 0, number(minor))),
         );
-        row.extend([instruction(SET, 0, 0, 0, 1), instruction(LEAVE, 0, 0, 0, 0)]);
+        row.extend([instruction(SET, 0, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)]);
         let length = i16::try_from(row.len()).unwrap_or(i16::MAX);
         for (at, step) in (1..).zip(&mut row) {
             if step.operation == JUMP_IF_OTHER {
@@ -272,7 +272,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         }
         program.extend(row);
     }
-    program.extend([instruction(SET, 0, 0, 0, 0), instruction(LEAVE, 0, 0, 0, 0)]);
+    program.extend([instruction(SET, 0, 0, 0, 0), instruction(EXIT, 0, 0, 0, 0)]);
     program
 }
 
@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     /// Runs a program as the kernel would.
-    fn says(program: &[Instruction], block: bool, access: i32, major: i32, minor: i32) -> bool {
+    fn allows(program: &[Instruction], block: bool, access: i32, major: i32, minor: i32) -> bool {
         let context = [if block { 1 } else { 2 } | access << 16, major, minor];
         let mut registers = [0_i64; 11];
         let mut at = 0_usize;
@@ -323,7 +323,7 @@ mod tests {
                     at += usize::try_from(step.jump).expect("forward");
                 }
                 JUMP_IF_OTHER => {}
-                LEAVE => return registers[0] == 1,
+                EXIT => return registers[0] == 1,
                 other => panic!("operation {other}"),
             }
         }
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_says_yes_to_exactly_what_its_rules_say() {
+    fn program_matches_rules() {
         let granted = DeviceRule {
             make: false,
             ..DeviceRule::plain(10, Some(229))
@@ -355,8 +355,8 @@ mod tests {
                                 && access & !rule.access() == 0
                         };
                         let wanted = rules.iter().any(covers);
-                        let said = says(&program, block, access, major, minor);
-                        assert_eq!(said, wanted, "{block} {access} {major}:{minor}");
+                        let verdict = allows(&program, block, access, major, minor);
+                        assert_eq!(verdict, wanted, "{block} {access} {major}:{minor}");
                     }
                 }
             }
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_everybody_has_is_named_once_and_other_rules_make_another_name() {
+    fn names_follow_deduplicated_rules() {
         let null = DeviceRule::plain(1, Some(3));
         assert_eq!(rules(&[null]), rules(&[]));
         let other = rules(&[DeviceRule::plain(10, Some(229))]);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_node_is_refused() {
+    fn non_device_is_refused() {
         let rule = DeviceRule::of_node(Path::new("/dev/null"), "rw").expect("a device");
         assert_eq!(rule.to_string(), "c 1:3 rw");
         assert!(DeviceRule::of_node(Path::new("/dev"), "rw").is_err());

@@ -28,7 +28,7 @@ const BLOCK: u64 = 1024;
 /// The disk quota of a task's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskLimit {
-    /// Made if it is not there.
+    /// Created if missing.
     pub directory: PathBuf,
     /// Bytes of everything below it.
     pub bytes: u64,
@@ -38,7 +38,7 @@ pub struct DiskLimit {
 #[must_use]
 pub fn disk_enforcement(directory: &Path) -> Enforcement {
     let at = directory.display();
-    let (level, fact, fix) = match File::open(directory).and_then(|file| is_in_force(&file)) {
+    let (level, fact, fix) = match File::open(directory).and_then(|file| is_enforced(&file)) {
         Ok(true) if rustix::process::geteuid().is_root() => (
             EnforcementLevel::Enforced,
             format!("task directories are limited by project quotas on {at}"),
@@ -66,7 +66,7 @@ pub fn disk_enforcement(directory: &Path) -> Enforcement {
 /// Creates the directory and applies the quota to everything created in it later.
 ///
 /// # Errors
-/// The kernel refuses, or no number is free.
+/// The kernel refuses, or no project id is free.
 pub(crate) fn limit_disk(limit: &DiskLimit) -> io::Result<()> {
     std::fs::create_dir_all(&limit.directory)?;
     let directory = File::open(&limit.directory)?;
@@ -110,7 +110,7 @@ struct Attributes {
     reserved: [u8; 8],
 }
 
-/// What is made in the directory is of its project.
+/// New entries inherit the directory's project.
 const INHERIT: u32 = 0x200;
 
 #[expect(unsafe_code, reason = "rustix wants a promise about these two calls")]
@@ -166,17 +166,17 @@ unsafe fn quotactl<T>(
     }
 }
 
-/// Whether the limits of projects hold on the file system of a file.
+/// Whether a file's file system enforces project quotas.
 #[expect(unsafe_code, reason = "no crate wraps quotactl_fd")]
-fn is_in_force(file: &File) -> io::Result<bool> {
+fn is_enforced(file: &File) -> io::Result<bool> {
     /// `Q_XGETQSTATV`: every file system with quotas answers it.
     const STATE: libc::c_int = 0x5808;
-    // Larger than the kernel's structure; in front the version that we speak.
+    // Larger than the kernel's structure, which starts with the requested version.
     let mut state = [0_u8; 512];
     state.iter_mut().take(1).for_each(|version| *version = 1);
     // SAFETY: the kernel writes a `struct fs_quota_statv`, of 160 bytes, into what is larger.
     unsafe { quotactl(file, STATE, 0, &mut state)? };
-    // A byte of version, one of padding, then the flags, of which this says "limits of projects".
+    // A version byte and a padding byte precede the flags, one of which is project enforcement.
     let [_, _, low, high, ..] = state;
     Ok(u16::from_ne_bytes([low, high]) & 0x20 != 0)
 }

@@ -27,7 +27,7 @@ pub struct Enforcement {
 }
 
 impl Isolation {
-    /// How far each kind of limit is held here.
+    /// How strictly this host enforces each kind of limit.
     #[must_use]
     pub fn enforcement(&self) -> Vec<Enforcement> {
         let mut rows = vec![

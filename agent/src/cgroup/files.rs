@@ -15,7 +15,7 @@ pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     /// The whole content.
     fn read(&self, path: &Path) -> io::Result<String>;
 
-    /// Writes `value` in one call; the file is never made.
+    /// Writes `value` in one call, without creating the file.
     fn write(&self, path: &Path, value: &str) -> io::Result<()>;
 
     /// Makes one directory.
@@ -27,7 +27,7 @@ pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     /// Removes one empty directory.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// The names of what is in a directory.
+    /// Lists a directory.
     fn names(&self, path: &Path) -> io::Result<Names>;
 
     /// The name of mete's device program on a v2 cgroup, if it has one.
@@ -42,12 +42,12 @@ pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
     ) -> io::Result<()>;
 }
 
-/// What is in a directory.
+/// The entries of a directory.
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     /// Control files.
     pub files: Vec<String>,
-    /// Groups.
+    /// Child cgroups.
     pub directories: Vec<String>,
 }
 
@@ -133,7 +133,7 @@ pub(super) fn write(files: &dyn CgroupFiles, path: &Path, value: &str) -> Result
         .map_err(|source| error(format!("write {value:?} to"), path, source))
 }
 
-/// Makes a directory unless it is there; returns whether it was made.
+/// Creates a directory if it is missing; returns whether it did.
 pub(super) fn make(files: &dyn CgroupFiles, path: &Path) -> Result<bool, IsolateError> {
     match files.make_directory(path) {
         Ok(()) => Ok(true),
@@ -151,10 +151,10 @@ pub(super) fn remove(files: &dyn CgroupFiles, path: &Path) -> Result<(), Isolate
 }
 
 fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(), IsolateError> {
-    let is_gone = |found: &io::Error| found.kind() == io::ErrorKind::NotFound;
+    let is_deleted = |found: &io::Error| found.kind() == io::ErrorKind::NotFound;
     let source = match files.remove_directory(path) {
         Ok(()) => return Ok(()),
-        Err(found) if is_gone(&found) => return Ok(()),
+        Err(found) if is_deleted(&found) => return Ok(()),
         Err(found) => found,
     };
     let inner = files.names(path).unwrap_or_default().directories;
@@ -165,7 +165,7 @@ fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(),
         remove_below(files, &path.join(name), levels.saturating_sub(1))?;
     }
     match files.remove_directory(path) {
-        Err(found) if !is_gone(&found) => Err(error("remove", path, found)),
+        Err(found) if !is_deleted(&found) => Err(error("remove", path, found)),
         _ => Ok(()),
     }
 }
@@ -175,7 +175,10 @@ fn remove_below(files: &dyn CgroupFiles, path: &Path, levels: u32) -> Result<(),
 pub(super) const PROBE: &str = "probe";
 
 /// Checks that this user can create cgroups in `directory`, which another user may have created.
-pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), IsolateError> {
+pub(super) fn check_writable(
+    files: &dyn CgroupFiles,
+    directory: &Path,
+) -> Result<(), IsolateError> {
     let child = directory.join(PROBE);
     remove(files, &child)?;
     make(files, &child)?;
@@ -185,19 +188,19 @@ pub(super) fn prove(files: &dyn CgroupFiles, directory: &Path) -> Result<(), Iso
 /// Removes the group directory above a task cgroup when no other task cgroup is in it.
 pub(super) fn remove_group(files: &dyn CgroupFiles, cgroup: &Path) {
     if let Some(group) = group_above(cgroup) {
-        // Another task cgroup in it makes this fail, and then it must.
-        let _kept = files.remove_directory(group);
+        // This fails, as it should, while another task cgroup is in it.
+        let _in_use = files.remove_directory(group);
     }
 }
 
-/// The task cgroups below `top`, named `GROUP/RUN`, whoever created them. Skips the directories in
+/// The task cgroups below `top`, named `GROUP/RUN`, including foreign ones. Skips the directories in
 /// `others`.
 pub(super) fn cgroups(
     files: &dyn CgroupFiles,
     top: &Path,
     others: &[&str],
 ) -> Vec<(String, PathBuf)> {
-    // What goes away meanwhile is no task cgroup.
+    // Skip cgroups that are removed during the scan.
     let below = |at: &Path| files.names(at).unwrap_or_default().directories;
     let groups = below(top).into_iter();
     groups
@@ -288,14 +291,14 @@ pub(super) fn wait_frozen(files: &dyn CgroupFiles, path: &Path, is_frozen: fn(&s
 /// Removes an agent's top directory if no task is left in it; returns whether it is gone.
 pub(super) fn remove_top(files: &dyn CgroupFiles, top: &Path) -> bool {
     for common in ["shared", "shims", PROBE] {
-        let _kept = files.remove_directory(&top.join(common));
+        let _in_use = files.remove_directory(&top.join(common));
     }
-    let gone = remove(files, top).is_ok();
+    let is_removed = remove(files, top).is_ok();
     if let Some(mete) = top.parent() {
         // This fails, as it should, while another agent has a directory in it.
-        let _kept = files.remove_directory(mete);
+        let _in_use = files.remove_directory(mete);
     }
-    gone
+    is_removed
 }
 
 /// The directories from `base` down to `base/first/second/…`, `base` not included.

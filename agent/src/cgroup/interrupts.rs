@@ -23,10 +23,10 @@ struct Moved {
 /// The IRQ affinities that the agent manages.
 #[derive(Debug)]
 pub struct Interrupts {
-    folder: PathBuf,
+    directory: PathBuf,
     /// If false, only restores the interrupts that an earlier agent moved.
-    are_kept_off: bool,
-    /// By their numbers.
+    is_enabled: bool,
+    /// By IRQ number.
     moved: BTreeMap<u32, Moved>,
     /// Interrupts that the kernel refused to move off the current `cores`.
     bound: BTreeSet<u32>,
@@ -37,7 +37,7 @@ pub struct Interrupts {
 impl Interrupts {
     /// Loads the changes that an earlier agent process made in this boot. Moves nothing yet.
     #[must_use]
-    pub fn of(procfs: &Path, runs: &Path, boot_id: &str, are_kept_off: bool) -> Self {
+    pub fn of(procfs: &Path, runs: &Path, boot_id: &str, is_enabled: bool) -> Self {
         let saved = BootFile::read(runs, NAME, boot_id);
         let moved = |line: &String| {
             let mut words = line.split(' ');
@@ -47,8 +47,8 @@ impl Interrupts {
             Some((number, Moved { before, now }))
         };
         Self {
-            folder: procfs.join("irq"),
-            are_kept_off,
+            directory: procfs.join("irq"),
+            is_enabled,
             moved: saved.lines().iter().filter_map(moved).collect(),
             bound: BTreeSet::new(),
             cores: Cpus::new(),
@@ -57,30 +57,26 @@ impl Interrupts {
     }
 
     /// Moves interrupts off `cores`, onto the rest of `all` if need be.
-    pub(super) fn keep_off(&mut self, cores: Cpus, all: &Cpus) {
-        let cores = if self.are_kept_off {
-            cores
-        } else {
-            Cpus::new()
-        };
+    pub(super) fn avoid(&mut self, cores: Cpus, all: &Cpus) {
+        let cores = if self.is_enabled { cores } else { Cpus::new() };
         if cores.is_empty() && self.moved.is_empty() {
             return;
         }
-        let is_news = cores != self.cores;
-        if is_news {
+        let has_changed = cores != self.cores;
+        if has_changed {
             self.bound.clear();
             self.cores = cores;
         }
         let numbers = self.numbers();
         for number in &numbers {
-            self.place(*number, all);
+            self.update_affinity(*number, all);
         }
         self.moved.retain(|number, _| numbers.contains(number));
         let lines = self.moved.iter().map(|(number, Moved { before, now })| {
             format!("{number} {} {}", format_list(before), format_list(now))
         });
         self.saved.set(lines.collect());
-        if is_news && !self.bound.is_empty() {
+        if has_changed && !self.bound.is_empty() {
             tracing::info!(
                 cores = %format_list(&self.cores),
                 bound = self.bound.len(),
@@ -90,25 +86,25 @@ impl Interrupts {
     }
 
     fn numbers(&self) -> BTreeSet<u32> {
-        let entries = std::fs::read_dir(&self.folder).into_iter().flatten();
+        let entries = std::fs::read_dir(&self.directory).into_iter().flatten();
         let names = entries.flatten().map(|entry| entry.file_name());
         names
             .filter_map(|name| name.to_str()?.parse().ok())
             .collect()
     }
 
-    fn place(&mut self, number: u32, all: &Cpus) {
-        let file = self.folder.join(number.to_string()).join(FILE);
-        let here = std::fs::read_to_string(&file).ok();
-        let here = here.and_then(|text| parse_list(&text).ok());
-        let Some(here) = here.filter(|_| !self.bound.contains(&number)) else {
+    fn update_affinity(&mut self, number: u32, all: &Cpus) {
+        let file = self.directory.join(number.to_string()).join(FILE);
+        let current = std::fs::read_to_string(&file).ok();
+        let current = current.and_then(|text| parse_list(&text).ok());
+        let Some(current) = current.filter(|_| !self.bound.contains(&number)) else {
             return;
         };
         let moved = self.moved.remove(&number);
         // If another program changed the affinity meanwhile, that is the value to restore.
         let before = match moved {
-            Some(moved) if moved.now == here => moved.before,
-            Some(_) | None => here.clone(),
+            Some(moved) if moved.now == current => moved.before,
+            Some(_) | None => current.clone(),
         };
         let left = |of: &Cpus| of.difference(&self.cores).copied().collect::<Cpus>();
         let mut now = left(&before);
@@ -118,7 +114,7 @@ impl Interrupts {
         if now.is_empty() {
             return;
         }
-        if now != here && std::fs::write(&file, format_list(&now)).is_err() {
+        if now != current && std::fs::write(&file, format_list(&now)).is_err() {
             self.bound.insert(number);
             return;
         }
@@ -138,23 +134,23 @@ mod tests {
         fn new(interrupts: &[(u32, &str)]) -> Self {
             let host = Self(tempfile::tempdir().expect("a directory"));
             for (number, cpus) in interrupts {
-                let folder = host.0.path().join("irq").join(number.to_string());
-                std::fs::create_dir_all(&folder).expect("room");
-                std::fs::write(folder.join(FILE), format!("{cpus}\n")).expect("room");
+                let directory = host.0.path().join("irq").join(number.to_string());
+                std::fs::create_dir_all(&directory).expect("room");
+                std::fs::write(directory.join(FILE), format!("{cpus}\n")).expect("room");
             }
             host
         }
 
-        fn agent(&self, are_kept_off: bool) -> Interrupts {
+        fn agent(&self, is_enabled: bool) -> Interrupts {
             let at = self.0.path();
-            Interrupts::of(at, &at.join("runs"), "b1", are_kept_off)
+            Interrupts::of(at, &at.join("runs"), "b1", is_enabled)
         }
 
         fn file(&self, number: u32) -> PathBuf {
             self.0.path().join(format!("irq/{number}/{FILE}"))
         }
 
-        fn places(&self) -> Vec<String> {
+        fn affinities(&self) -> Vec<String> {
             let read = |number| std::fs::read_to_string(self.file(number)).expect("there");
             [24, 25, 26]
                 .map(|number| read(number).trim().to_owned())
@@ -163,36 +159,36 @@ mod tests {
     }
 
     #[test]
-    fn interrupts_leave_cores_with_their_task_and_come_back_after_it() {
+    fn interrupts_avoid_exclusive_cores() {
         let host = Host::new(&[(24, "0-3"), (25, "2"), (26, "0")]);
         let all: Cpus = (0..4).collect();
         let mut first = host.agent(true);
-        first.keep_off(Cpus::new(), &all);
-        assert_eq!(host.places(), ["0-3", "2", "0"], "nobody has a core");
-        first.keep_off([2, 3].into(), &all);
-        assert_eq!(host.places(), ["0-1", "0-1", "0"]);
-        first.keep_off([3].into(), &all);
-        assert_eq!(host.places(), ["0-2", "2", "0"]);
-        first.keep_off([2, 3].into(), &all);
+        first.avoid(Cpus::new(), &all);
+        assert_eq!(host.affinities(), ["0-3", "2", "0"], "nobody has a core");
+        first.avoid([2, 3].into(), &all);
+        assert_eq!(host.affinities(), ["0-1", "0-1", "0"]);
+        first.avoid([3].into(), &all);
+        assert_eq!(host.affinities(), ["0-2", "2", "0"]);
+        first.avoid([2, 3].into(), &all);
 
-        // Somebody balances, and the agent is started again.
+        // Another program rebalances the interrupts, and the agent restarts.
         std::fs::write(host.file(26), "1-2").expect("there");
         let mut second = host.agent(true);
-        second.keep_off([2, 3].into(), &all);
-        assert_eq!(host.places(), ["0-1", "0-1", "1"]);
-        // One that is told not to gives back what the last one took.
-        host.agent(false).keep_off([2, 3].into(), &all);
-        assert_eq!(host.places(), ["0-3", "2", "1-2"]);
+        second.avoid([2, 3].into(), &all);
+        assert_eq!(host.affinities(), ["0-1", "0-1", "1"]);
+        // With the feature off, an agent restores what its predecessor moved.
+        host.agent(false).avoid([2, 3].into(), &all);
+        assert_eq!(host.affinities(), ["0-3", "2", "1-2"]);
     }
 
     #[test]
-    fn what_cannot_be_moved_is_left_and_no_core_is_nowhere() {
+    fn unmovable_interrupts_stay() {
         let host = Host::new(&[(24, "0"), (25, "1"), (26, "nonsense")]);
         let all: Cpus = [0].into();
         let mut agent = host.agent(true);
-        agent.keep_off([0].into(), &all);
+        agent.avoid([0].into(), &all);
         assert_eq!(
-            host.places(),
+            host.affinities(),
             ["0", "1", "nonsense"],
             "nothing would be left"
         );

@@ -49,9 +49,9 @@ pub struct Isolation {
 }
 
 impl Isolation {
-    /// Finds and prepares what the host has.
+    /// Detects and prepares the host's hierarchies.
     ///
-    /// Never fails: what cannot be used is named in [`Isolation::enforcement`]. `chosen` is
+    /// Never fails: [`Isolation::enforcement`] reports what is unusable. `chosen` is
     /// `--cgroup-root`, a path inside every hierarchy.
     #[must_use]
     pub fn probe(procfs: &Path, chosen: Option<&str>, agent: &str, part: PartLimits) -> Self {
@@ -224,13 +224,13 @@ impl Isolation {
     }
 
     /// Keeps interrupts off exclusive cores, from the next grant or reconciliation on.
-    pub fn place_interrupts(&self, interrupts: Interrupts) {
+    pub fn manage_interrupts(&self, interrupts: Interrupts) {
         *self.interrupts.lock() = Some(interrupts);
     }
 
     /// Keeps this process's threads off exclusive cores, from the next grant on.
     pub fn place_own_threads(&self) {
-        let _placed = self.own_threads.set(OwnThreads::new());
+        let _already_set = self.own_threads.set(OwnThreads::new());
     }
 
     /// All CPUs that this agent's tasks may use; `None` without a cpuset controller.
@@ -239,7 +239,7 @@ impl Isolation {
     }
 
     /// Removes all known exclusive cores from the shared sets immediately.
-    pub fn settle(&self) {
+    pub fn apply_shared_cpus(&self) {
         // The next reconciliation retries a failure.
         let _later = self.share(&mut self.registry.lock());
     }
@@ -260,10 +260,10 @@ impl Isolation {
         }
         registry.is_settled = true;
         if let Some(own_threads) = self.own_threads.get() {
-            own_threads.keep_off(registry.own(""));
+            own_threads.avoid(registry.own(""));
         }
         if let Some(interrupts) = self.interrupts.lock().as_mut() {
-            interrupts.keep_off(registry.own(""), &all);
+            interrupts.avoid(registry.own(""), &all);
         }
         Ok(found)
     }
@@ -301,7 +301,7 @@ impl Isolation {
             mems: self.initial_nodes(&limits),
             ..limits.clone()
         };
-        let made = match once(&initial) {
+        let created = match once(&initial) {
             Err(error) if error.is_missing() => self
                 .versions()
                 .try_for_each(|version| version.prepare_top(&self.part))
@@ -311,10 +311,10 @@ impl Isolation {
                 }),
             other => other,
         };
-        let cgroup = match made {
+        let cgroup = match created {
             Ok(cgroup) => cgroup,
             Err(error) => {
-                self.registry.lock().leave(&label);
+                self.registry.lock().release(&label);
                 return Err(error);
             }
         };
@@ -330,7 +330,7 @@ impl Isolation {
         } else if takes || !registry.is_settled {
             self.share(&mut registry).map(drop)
         } else if let Some(all) = all.filter(|_| follows) {
-            // Nothing changes for the others, however many they are.
+            // The other tasks' cpusets are unaffected.
             let common = registry.common(&all);
             self.versions()
                 .try_for_each(|version| version.share(&common, &[&cgroup]).map(drop))
@@ -338,10 +338,10 @@ impl Isolation {
             Ok(())
         };
         drop(registry);
-        match shared.and_then(|()| self.make_room(&cgroup, &limits)) {
+        match shared.and_then(|()| self.rebalance_for(&cgroup, &limits)) {
             Ok(()) => Ok(cgroup),
             Err(error) => {
-                let _told = self.remove(&cgroup);
+                let _best_effort = self.remove(&cgroup);
                 Err(error)
             }
         }
@@ -354,15 +354,15 @@ impl Isolation {
             .chain(self.v2.iter().flat_map(V2::page_sizes))
             .map(|size| size.bytes)
             .collect();
-        let strange = limits.pages.keys().find(|bytes| !sizes.contains(bytes));
-        match strange.filter(|_| !sizes.is_empty()) {
+        let unsupported = limits.pages.keys().find(|bytes| !sizes.contains(bytes));
+        match unsupported.filter(|_| !sizes.is_empty()) {
             Some(bytes) => Err(IsolateError::NoSuchPages { bytes: *bytes }),
             None => Ok(()),
         }
     }
 
     /// Registers a task cgroup of an earlier agent process, without changing it.
-    pub fn know(&self, cgroup: &TaskCgroup, limits: &Limits) {
+    pub fn register(&self, cgroup: &TaskCgroup, limits: &Limits) {
         if let Some(name) = cgroup.name() {
             let limits = self.applicable(limits);
             self.registry
@@ -371,8 +371,8 @@ impl Isolation {
         }
     }
 
-    /// Like [`Isolation::know`], for a cgroup of which only the cores were recorded.
-    pub fn know_cores(&self, cgroup: &TaskCgroup, cores: &[u32]) {
+    /// Like [`Isolation::register`], for a cgroup of which only the cores were recorded.
+    pub fn register_cores(&self, cgroup: &TaskCgroup, cores: &[u32]) {
         if let Some(name) = cgroup.name() {
             let limits = Limits {
                 cores: cores.to_vec(),
@@ -401,10 +401,10 @@ impl Isolation {
             self.pin(&registry, &name, &registry.common(&all))?;
         }
         self.versions()
-            .try_for_each(|version| version.hold(cgroup, &limits.without_cpuset()).map(drop))?;
+            .try_for_each(|version| version.enforce(cgroup, &limits.without_cpuset()).map(drop))?;
         self.share_with_pods(&mut registry)?;
         drop(registry);
-        self.make_room(cgroup, &limits)
+        self.rebalance_for(cgroup, &limits)
     }
 
     fn create_once(
@@ -416,7 +416,7 @@ impl Isolation {
         for version in self.versions() {
             if let Err(error) = version.create(name, limits, &mut cgroup) {
                 // Report the first error. Removing an empty cgroup succeeds.
-                let _told = self.remove(&cgroup);
+                let _best_effort = self.remove(&cgroup);
                 return Err(error);
             }
         }
@@ -450,7 +450,7 @@ impl Isolation {
         }
     }
 
-    /// The version that tracks the processes of `cgroup`: v2 wherever it is there.
+    /// The version that tracks the processes of `cgroup`: v2 wherever it exists.
     fn tracker(&self, cgroup: &TaskCgroup) -> Option<&dyn Cgroups> {
         if cgroup.v2.is_some() {
             self.v2.as_ref().map(|version| version as &dyn Cgroups)
@@ -488,11 +488,11 @@ impl Isolation {
 
     /// Reads the cgroup's counters.
     #[must_use]
-    pub fn facts(&self, cgroup: &TaskCgroup) -> CgroupStats {
-        let mut facts = CgroupStats::default();
+    pub fn stats(&self, cgroup: &TaskCgroup) -> CgroupStats {
+        let mut stats = CgroupStats::default();
         self.versions()
-            .for_each(|version| version.read_stats(cgroup, &mut facts));
-        facts
+            .for_each(|version| version.read_stats(cgroup, &mut stats));
+        stats
     }
 
     /// Removes an empty task cgroup from every hierarchy.
@@ -507,14 +507,14 @@ impl Isolation {
             .collect();
         let removed: Result<(), IsolateError> = results.into_iter().collect();
         removed?;
-        self.give_up(cgroup);
+        self.release_cores(cgroup);
         Ok(())
     }
 
     /// Releases a task cgroup's cores. Call it for a cgroup that still exists only if it is empty.
-    pub(crate) fn give_up(&self, cgroup: &TaskCgroup) {
+    pub(crate) fn release_cores(&self, cgroup: &TaskCgroup) {
         let mut registry = self.registry.lock();
-        if cgroup.name().is_some_and(|name| registry.leave(&name)) {
+        if cgroup.name().is_some_and(|name| registry.release(&name)) {
             // The next reconciliation retries a failure.
             let _later = self.share_with_pods(&mut registry);
         }
@@ -523,7 +523,7 @@ impl Isolation {
     /// Removes the agent's own directories where nothing is left in them; returns whether all are
     /// gone.
     pub fn remove_top(&self) -> bool {
-        // Both, whatever becomes of the first.
+        // Try both, even if the first fails.
         let v1 = self.v1.as_ref().is_none_or(V1::remove_top);
         let v2 = self.v2.as_ref().is_none_or(V2::remove_top);
         self.remove_pod_tops();

@@ -44,7 +44,8 @@ pub(super) struct KubeletPods {
     names: ContainerNames,
     /// The CPUs last given to `kubepods`, while any cpuset in the tree may be restricted.
     restricted: Option<BTreeSet<u32>>,
-    /// A file that exists for as long, to tell the agent's own restriction from an operator's.
+    /// A file that exists while pods are restricted, to distinguish the agent's restriction from an
+    /// operator's.
     marker: Option<PathBuf>,
     properties: BTreeMap<PathBuf, BTreeSet<u32>>,
 }
@@ -58,7 +59,7 @@ impl KubeletPods {
         self.tree.as_ref().filter(|_| self.sets_cpusets)
     }
 
-    /// The pods for NUMA placement, by run. Room is made for a pod before it has a cgroup.
+    /// The pods for NUMA placement, by run. A pod's memory is reserved before it has a cgroup.
     pub(super) fn cgroups(&self, files: &dyn CgroupFiles) -> Vec<((TaskCgroup, Limits), String)> {
         let entry = |(run, grant): (&String, &PodGrant)| {
             let tree = self.writable_tree()?;
@@ -104,11 +105,11 @@ impl Isolation {
     }
 
     /// Registers a grant without checking or writing anything.
-    pub(crate) fn know_kubelet_pod(&self, run: &str, mut grant: PodGrant) {
+    pub(crate) fn register_kubelet_pod(&self, run: &str, mut grant: PodGrant) {
         grant.limits = self.applicable(&grant.limits);
         let mut registry = self.registry.lock();
         if grant.limits.cores.is_empty() {
-            registry.leave(run);
+            registry.release(run);
         } else {
             registry.note(run.to_owned(), None, only_cores(&grant));
         }
@@ -122,16 +123,16 @@ impl Isolation {
             self.check_cpu_is_left(&registry, run, &grant.limits)?;
             registry.enter(run, &only_cores(&grant), self.cpus().as_ref())?;
         }
-        let changes_cores = registry.knows(run) || registry.kubelet.is_spared();
+        let changes_cores = registry.contains(run) || registry.kubelet.is_spared();
         let is_bound = !grant.limits.mems.is_empty();
         drop(registry);
         let uid = grant.uid.clone();
-        self.know_kubelet_pod(run, grant);
+        self.register_kubelet_pod(run, grant);
         if changes_cores {
             self.share_with_pods(&mut self.registry.lock())?;
         }
         if is_bound {
-            self.place_pod_memory(&uid)
+            self.bind_pod_memory(&uid)
         } else {
             Ok(())
         }
@@ -144,7 +145,7 @@ impl Isolation {
         let grant = registry.kubelet.grants.remove(run).filter(|_| may_be_bound);
         let cgroup =
             grant.and_then(|it| registry.kubelet.writable_tree()?.pod(&*self.files, &it.uid));
-        if registry.leave(run) {
+        if registry.release(run) {
             // The next reconciliation retries a failure.
             let _later = self.share_with_pods(&mut registry);
         }
@@ -164,7 +165,7 @@ impl Isolation {
     }
 
     /// Writes the CPUs and memory nodes of a pod that has a new cgroup.
-    pub(crate) fn place_kubelet_pod(&self, uid: &str) -> Result<(), IsolateError> {
+    pub(crate) fn confine_kubelet_pod(&self, uid: &str) -> Result<(), IsolateError> {
         let cgroup = self.kubelet_pod_cgroup(uid);
         let Some(at) = cgroup.as_ref().and_then(cpuset::directory) else {
             let source = std::io::ErrorKind::NotFound.into();
@@ -175,10 +176,10 @@ impl Isolation {
             });
         };
         self.confine_pods(&mut self.registry.lock(), Some(at))?;
-        self.place_pod_memory(uid)
+        self.bind_pod_memory(uid)
     }
 
-    fn place_pod_memory(&self, uid: &str) -> Result<(), IsolateError> {
+    fn bind_pod_memory(&self, uid: &str) -> Result<(), IsolateError> {
         let grant = self
             .registry
             .lock()
@@ -188,7 +189,7 @@ impl Isolation {
             .find(|it| it.uid == uid)
             .cloned();
         grant.map_or(Ok(()), |grant| {
-            self.make_room(
+            self.rebalance_for(
                 &self.kubelet_pod_cgroup(uid).unwrap_or_default(),
                 &grant.limits,
             )

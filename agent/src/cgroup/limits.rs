@@ -25,7 +25,7 @@ const MAX_QUOTA_MILLI: u64 = 1_000_000_000;
 /// program fails at 384 KiB.
 pub const MIN_MEMORY: u64 = 512 << 10;
 
-/// What the kernel is to enforce for one run.
+/// The limits that the kernel enforces for one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Limits {
     /// The CPU weight in milli-CPUs; 0 means the kernel's minimum.
@@ -46,7 +46,7 @@ pub struct Limits {
     pub mems: Vec<u32>,
     /// Huge page counts by page size in bytes. Other sizes are limited to zero.
     pub pages: BTreeMap<u64, u64>,
-    /// Device nodes it may open, beside those that every task may.
+    /// Device nodes that it may open in addition to the default ones.
     pub devices: Vec<DeviceRule>,
     /// The disk quota, which the file system enforces.
     pub disk: Option<DiskLimit>,
@@ -81,7 +81,7 @@ pub struct PartLimits {
 pub struct Difference {
     /// The path.
     pub path: PathBuf,
-    /// What was wanted.
+    /// The desired value.
     pub wanted: String,
     /// The actual value.
     pub found: String,
@@ -238,7 +238,7 @@ fn memory_v1(bytes: Option<u64>) -> Vec<Setting> {
         return Vec::new();
     };
     let value = bytes.to_string();
-    // Memory with swap may never be below memory alone: in a new group this order raises nothing.
+    // The memory+swap limit may never be below the memory limit, so a new cgroup needs this order.
     vec![
         Setting::new(Controller::Memory, "memory.limit_in_bytes", value.clone()),
         Setting::optional(Controller::Memory, "memory.memsw.limit_in_bytes", value),
@@ -287,14 +287,14 @@ fn memory_v2(bytes: Option<u64>) -> Vec<Setting> {
     ]
 }
 
-fn pids(most: Option<u64>) -> Vec<Setting> {
-    most.map(|most| Setting::new(Controller::Pids, "pids.max", most.to_string()))
+fn pids(max: Option<u64>) -> Vec<Setting> {
+    max.map(|max| Setting::new(Controller::Pids, "pids.max", max.to_string()))
         .into_iter()
         .collect()
 }
 
 fn cpuset(limits: &Limits) -> Vec<Setting> {
-    // Those of a pod cgroup that also shares follow the shared set.
+    // A pod that also uses shared CPUs has a cpuset that follows the shared set.
     let cores = if limits.also_shares {
         &Vec::new()
     } else {
@@ -310,7 +310,7 @@ fn cpuset(limits: &Limits) -> Vec<Setting> {
 
 /// Limits both usage and reservations for every page size, to zero where none were granted.
 pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Vec<Setting> {
-    let [used, promised] = files;
+    let [used, reserved] = files;
     let mut settings = Vec::new();
     for size in sizes {
         let count = limits.pages.get(&size.bytes).copied().unwrap_or(0);
@@ -318,7 +318,7 @@ pub(super) fn pages(limits: &Limits, sizes: &[PageSize], files: [&str; 2]) -> Ve
         let name = |file| format!("hugetlb.{}.{file}", size.name);
         let controller = Controller::Hugetlb;
         settings.push(Setting::new(controller, name(used), value.clone()));
-        settings.push(Setting::optional(controller, name(promised), value));
+        settings.push(Setting::optional(controller, name(reserved), value));
     }
     settings
 }
@@ -344,7 +344,7 @@ pub(super) fn apply(
 }
 
 /// Writes each directory's CPUs, skipping empty sets and deleted cgroups.
-pub(super) fn give_cpus<'a>(
+pub(super) fn write_cpus<'a>(
     files: &dyn CgroupFiles,
     sets: impl Iterator<Item = (PathBuf, &'a BTreeSet<u32>)>,
 ) -> Result<Vec<Difference>, IsolateError> {
@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cpu_amount_up_to_256_cores_maps_monotonously_into_the_kernels_ranges() {
+    fn cpu_mapping_is_monotonic_and_in_range() {
         let (mut share, mut relative, mut quota) = (0, 0, 0);
         for milli in 1..=256_000 {
             assert!(
@@ -401,14 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn amounts_beyond_every_machine_do_not_wrap() {
+    fn huge_amounts_saturate() {
         assert_eq!(shares(u64::MAX), 262_144);
         assert_eq!(weight(u64::MAX), 10_000);
         assert_eq!(quota_us(u64::MAX), 100_000_000_000);
     }
 
     #[test]
-    fn named_cores_never_get_a_quota() {
+    fn exclusive_cores_get_no_quota() {
         let limits = Limits {
             cpu_limit_milli: Some(500),
             cores: vec![1, 2],

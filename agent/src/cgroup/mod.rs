@@ -218,12 +218,12 @@ pub struct CgroupName<'a> {
 impl CgroupName<'_> {
     /// The run name for a group with a single run. Both share one directory, `GROUP.main`, because
     /// creating and removing cgroups is much of a short task's cost.
-    pub const ALONE: &'static str = "main";
+    pub const SINGLE_RUN: &'static str = "main";
 
     /// Its directory, below the one that has all groups. A cpuset with exclusive cores always gets
     /// a parent, whose CPUs the kernel uses if those cores go offline.
     fn below(self, top: &Path, is_pinned_cpuset: bool) -> PathBuf {
-        let is_flat = self.run == Self::ALONE && !is_pinned_cpuset;
+        let is_flat = self.run == Self::SINGLE_RUN && !is_pinned_cpuset;
         let between = if is_flat { '.' } else { '/' };
         top.join(format!("{}{between}{}", self.group, self.run))
     }
@@ -231,10 +231,10 @@ impl CgroupName<'_> {
 
 /// The group's directory, unless group and run share one.
 fn group_above(cgroup: &Path) -> Option<&Path> {
-    let is_alone = cgroup
+    let is_merged = cgroup
         .extension()
-        .is_some_and(|run| run == CgroupName::ALONE);
-    cgroup.parent().filter(|_| !is_alone)
+        .is_some_and(|run| run == CgroupName::SINGLE_RUN);
+    cgroup.parent().filter(|_| !is_merged)
 }
 
 /// `GROUP/RUN` of a task cgroup's directory.
@@ -252,7 +252,7 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// The controllers that this version provides here.
     fn controllers(&self) -> Vec<Controller>;
 
-    /// Makes the agent's top directories, with `part` as their limits. Harmless when repeated.
+    /// Creates the agent's top directories, with `part` as their limits. Idempotent.
     ///
     /// # Errors
     /// The first write that the kernel refused.
@@ -274,7 +274,11 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// The first write refused, or the first value that reads back different.
-    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError>;
+    fn enforce(
+        &self,
+        cgroup: &TaskCgroup,
+        limits: &Limits,
+    ) -> Result<Vec<Difference>, IsolateError>;
 
     /// The CPUs that this agent's tasks may use at all; `None` if it does not serve them.
     fn cpus(&self) -> Option<BTreeSet<u32>>;
@@ -283,18 +287,19 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// their own cpuset but no exclusive cores.
     ///
     /// # Errors
-    /// As for [`Cgroups::hold`].
+    /// As for [`Cgroups::enforce`].
     fn share(
         &self,
         common: &CommonCpus,
         cgroups: &[&TaskCgroup],
     ) -> Result<Vec<Difference>, IsolateError>;
 
-    /// Adds the directories of all task cgroups below the agent's top, whoever made them, by name.
+    /// Adds the directories of all task cgroups below the agent's top by name, including foreign
+    /// ones.
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>);
 
-    /// Sends SIGKILL to every process in the task cgroup. One pass: repeat until
-    /// [`Cgroups::populated`] says no.
+    /// Sends SIGKILL to every process in the task cgroup. Repeat it while [`Cgroups::populated`] is
+    /// true.
     ///
     /// # Errors
     /// A control file that should be there cannot be used.
@@ -312,14 +317,14 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     /// A control file that should be there cannot be read.
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError>;
 
-    /// Reads the cgroup's counters into `facts`. Counters that this kernel lacks are unchanged.
-    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats);
+    /// Reads the cgroup's counters into `stats`. Counters that this kernel lacks are unchanged.
+    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats);
 
     /// Removes the task cgroup's own directories, and the group's if it is then empty. A directory
-    /// that is not there counts as removed.
+    /// that is missing counts as removed.
     ///
     /// # Errors
-    /// The kernel says it is busy: try again.
+    /// The cgroup is busy; retry.
     fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError>;
 }
 
@@ -366,7 +371,7 @@ pub enum IsolateError {
          exclusive cores"
     )]
     LastShared {
-        /// Asked for.
+        /// The requested cores.
         cores: String,
         /// How many tasks share.
         sharing: usize,
@@ -377,10 +382,10 @@ pub enum IsolateError {
          with the agent's setting node.reserved_cpus"
     )]
     LastOfPods {
-        /// Asked for.
+        /// The requested cores.
         cores: String,
     },
-    /// No CPU is there to share.
+    /// No shared CPU exists.
     #[error(
         "no CPU is left for tasks without exclusive cores: all of {machine} are exclusive, \
          reserved or isolated"

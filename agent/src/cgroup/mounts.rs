@@ -34,21 +34,20 @@ struct Mount {
 }
 
 impl Hierarchies {
-    /// Reads them below a procfs root. `chosen` is a path inside every hierarchy to use instead of
-    /// this process's own place.
+    /// Reads them below a procfs root. `chosen` replaces this process's own path in every
+    /// hierarchy.
     ///
     /// # Errors
     /// Neither file can be read.
     pub fn read(procfs: &Path, chosen: Option<&str>) -> std::io::Result<Self> {
         let mounts = std::fs::read_to_string(procfs.join("self/mountinfo"))?;
-        let places = std::fs::read_to_string(procfs.join("self/cgroup"))?;
-        Ok(Self::parse(&mounts, &places, chosen))
+        let proc_cgroup = std::fs::read_to_string(procfs.join("self/cgroup"))?;
+        Ok(Self::parse(&mounts, &proc_cgroup, chosen))
     }
 
-    /// From the text of the two files. What cannot be understood is passed over: such a hierarchy
-    /// is then not used.
+    /// Parses the two files. A hierarchy with an invalid line is skipped.
     #[must_use]
-    pub fn parse(mountinfo: &str, places: &str, chosen: Option<&str>) -> Self {
+    pub fn parse(mountinfo: &str, proc_cgroup: &str, chosen: Option<&str>) -> Self {
         let mut found = Self::default();
         for mount in mountinfo.lines().filter_map(mount) {
             found.mounts.push(mount.point.clone());
@@ -57,14 +56,16 @@ impl Hierarchies {
                 if found.v2.is_none() {
                     found.v2 = home(
                         &mount,
-                        place(places, |names, number| number == "0" && names.is_empty()),
+                        own_path(proc_cgroup, |names, number| {
+                            number == "0" && names.is_empty()
+                        }),
                         chosen,
                     );
                 }
                 continue;
             }
             for controller in mount.options.split(',').filter_map(Controller::named) {
-                let own = place(places, |names, _| {
+                let own = own_path(proc_cgroup, |names, _| {
                     names.split(',').any(|name| name == controller.name())
                 });
                 if let Some(home) = home(&mount, own, chosen) {
@@ -76,7 +77,7 @@ impl Hierarchies {
     }
 }
 
-/// What is mounted at or below a path, as this process sees it, in the order of mounting.
+/// The mount points at or below a path, in mount order.
 pub(crate) fn mounted_below(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     let path = match path.canonicalize() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -131,8 +132,8 @@ fn unescape(text: &str) -> String {
 }
 
 /// This process's path in the hierarchy that `matches` picks (its controllers, its number).
-fn place(places: &str, matches: impl Fn(&str, &str) -> bool) -> Option<&str> {
-    places.lines().find_map(|line| {
+fn own_path(proc_cgroup: &str, matches: impl Fn(&str, &str) -> bool) -> Option<&str> {
+    proc_cgroup.lines().find_map(|line| {
         let (number, rest) = line.split_once(':')?;
         let (names, path) = rest.split_once(':')?;
         matches(names, number).then_some(path)
@@ -144,7 +145,7 @@ fn home(mount: &Mount, own: Option<&str>, chosen: Option<&str>) -> Option<Home> 
         Some(path) => path.trim_matches('/'),
         None => {
             let own = own?;
-            // Outside of what is mounted here: this process cannot name its own place.
+            // This process's cgroup may be outside the mounted subtree.
             let below = own.strip_prefix(mount.root.trim_end_matches('/'))?;
             below.trim_matches('/')
         }
@@ -174,7 +175,7 @@ mod tests {
 33 30 0:29 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory
 34 30 0:30 / /sys/fs/cgroup/systemd rw - cgroup cgroup rw,xattr,name=systemd
 ";
-    const PLACES: &str = "\
+    const PROC_CGROUP: &str = "\
 4:memory:/pod/one
 3:cpu,cpuacct:/
 2:name=systemd:/user
@@ -182,8 +183,8 @@ mod tests {
 ";
 
     #[test]
-    fn a_hybrid_host_is_told_apart_by_controller_and_each_has_its_own_place() {
-        let found = Hierarchies::parse(HYBRID, PLACES, None);
+    fn hybrid_host_has_per_controller_paths() {
+        let found = Hierarchies::parse(HYBRID, PROC_CGROUP, None);
 
         let v2 = found.v2.expect("a cgroup2 mount is there");
         assert_eq!(v2.base, Path::new("/sys/fs/cgroup/unified/user"));
@@ -199,8 +200,8 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_root_is_the_same_path_in_every_hierarchy() {
-        let found = Hierarchies::parse(HYBRID, PLACES, Some("/mete.slice/"));
+    fn chosen_root_applies_to_all_hierarchies() {
+        let found = Hierarchies::parse(HYBRID, PROC_CGROUP, Some("/mete.slice/"));
 
         assert_eq!(
             found.v1[&Controller::Memory].base,
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_sees_only_its_own_subtree_works_below_it() {
+    fn container_uses_its_subtree() {
         let mounts = "31 30 0:27 /docker/ab /sys/fs/cgroup rw - cgroup2 cgroup rw\n";
 
         let inside = Hierarchies::parse(mounts, "0::/docker/ab/init\n", None);
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_without_meaning_are_passed_over() {
+    fn invalid_lines_are_skipped() {
         let found = Hierarchies::parse("\nnonsense\n1 2 - cgroup2\n", "zero\n", None);
 
         assert_eq!(found, Hierarchies::default());

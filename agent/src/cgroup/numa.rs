@@ -80,7 +80,7 @@ impl Isolation {
     /// # Errors
     /// The task cgroup cannot be confined, or its grant names nodes that others cannot be moved
     /// from.
-    pub(super) fn make_room(
+    pub(super) fn rebalance_for(
         &self,
         cgroup: &TaskCgroup,
         limits: &Limits,
@@ -90,7 +90,7 @@ impl Isolation {
         }
         let own = cpuset::directory(cgroup);
         let is_bound = !limits.mems.is_empty();
-        let failures = self.place_memory(|cache| {
+        let failures = self.rebalance_memory(|cache| {
             cache.written.retain(|at, _| Some(at) != own);
             if is_bound {
                 cache.resident.clear();
@@ -103,7 +103,7 @@ impl Isolation {
 
     /// Writes the nodes of every cpuset, after `invalidate` has dropped what must be read again.
     /// Returns the cpusets that the kernel refused to change.
-    pub(super) fn place_memory(
+    pub(super) fn rebalance_memory(
         &self,
         invalidate: impl FnOnce(&mut Cache),
     ) -> Vec<(PathBuf, IsolateError)> {

@@ -13,7 +13,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 type Cpus = BTreeSet<u32>;
 
 /// The cores of tasks, by agent: several may be in one process.
-static LEFT: Mutex<BTreeMap<u64, Cpus>> = Mutex::new(BTreeMap::new());
+static AVOIDED: Mutex<BTreeMap<u64, Cpus>> = Mutex::new(BTreeMap::new());
 static AGENTS: AtomicU64 = AtomicU64::new(0);
 
 /// One agent's exclusive cores. Dropping it lets the process use them again.
@@ -21,15 +21,15 @@ static AGENTS: AtomicU64 = AtomicU64::new(0);
 pub struct OwnThreads(u64);
 
 impl OwnThreads {
-    /// Nothing is kept off yet.
+    /// Starts without exclusive cores.
     #[must_use]
     pub fn new() -> Self {
         Self(AGENTS.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Moves all threads off `cores`, and lets them use the cores that were avoided before.
-    pub(super) fn keep_off(&self, cores: Cpus) {
-        let mut left = LEFT.lock();
+    pub(super) fn avoid(&self, cores: Cpus) {
+        let mut left = AVOIDED.lock();
         if left.get(&self.0).is_none_or(Cpus::is_empty) && cores.is_empty() {
             return;
         }
@@ -39,7 +39,7 @@ impl OwnThreads {
         left.insert(self.0, cores);
         let taken: Cpus = left.values().flatten().copied().collect();
         let own: Cpus = all.difference(&taken).copied().collect();
-        // With no other CPU there is nowhere to go.
+        // Use all CPUs if none would remain.
         let own = set(if own.is_empty() { &all } else { &own });
         // A thread that starts meanwhile inherits its creator's mask.
         for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten() {
@@ -62,14 +62,14 @@ impl Default for OwnThreads {
 
 impl Drop for OwnThreads {
     fn drop(&mut self) {
-        self.keep_off(Cpus::new());
-        LEFT.lock().remove(&self.0);
+        self.avoid(Cpus::new());
+        AVOIDED.lock().remove(&self.0);
     }
 }
 
 /// The CPUs that this process may use, including those that it avoids.
 pub(crate) fn allowed() -> Option<Cpus> {
-    with(&LEFT.lock())
+    with(&AVOIDED.lock())
 }
 
 /// Sets another process's affinity to all allowed CPUs.
@@ -100,21 +100,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_leaves_a_core_and_comes_back() {
+    fn affinity_shrinks_and_recovers() {
         let all = allowed().expect("a set");
         let Some(last) = all.last().copied().filter(|_| all.len() > 1) else {
             return;
         };
-        let here = || sched_getaffinity(None).expect("a set").count();
-        let before = here();
+        let cpu_count = || sched_getaffinity(None).expect("a set").count();
+        let before = cpu_count();
         let own = OwnThreads::new();
-        own.keep_off([last].into());
-        assert_eq!(here(), before - 1);
+        own.avoid([last].into());
+        assert_eq!(cpu_count(), before - 1);
         assert_eq!(allowed().as_ref(), Some(&all), "it is still counted");
-        own.keep_off(all.clone());
-        assert_eq!(here(), before, "there is nowhere else");
-        own.keep_off([last].into());
+        own.avoid(all.clone());
+        assert_eq!(cpu_count(), before, "there is nowhere else");
+        own.avoid([last].into());
         drop(own);
-        assert_eq!(here(), before);
+        assert_eq!(cpu_count(), before);
     }
 }

@@ -46,18 +46,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_size_is_known_by_its_file_and_nothing_else_is_one() {
+    fn parses_sizes_from_file_names() {
         let bytes = |file| PageSize::of_file(file).map(|size| size.bytes);
         assert_eq!(bytes("hugetlb.2MB.max"), Some(2 << 20));
         assert_eq!(bytes("hugetlb.64KB.limit_in_bytes"), Some(64 << 10));
         assert_eq!(bytes("hugetlb.16GB.rsvd.max"), Some(16 << 30));
-        for strange in [
+        for invalid in [
             "memory.max",
             "hugetlb.MB.max",
             "hugetlb.2.max",
             "hugetlb.99999999999999GB.max",
         ] {
-            assert_eq!(bytes(strange), None, "{strange}");
+            assert_eq!(bytes(invalid), None, "{invalid}");
         }
     }
 }

@@ -45,7 +45,7 @@ impl Isolation {
                 .unwrap_or_else(|| others.clone())
         };
         let (files, all) = (&*self.files, &own | others);
-        let mut write_leaf = || {
+        let mut write_task = || {
             found.extend(if cgroup.is_pod {
                 pod::confine(files, at, &all, cpus_of)?
             } else {
@@ -56,10 +56,10 @@ impl Isolation {
         match group_above(at) {
             Some(parent) => {
                 let cpus = &all | &common.fallback;
-                cpuset::write_parent(files, parent, CPUS, &cpus, write_leaf)?;
+                cpuset::write_parent(files, parent, CPUS, &cpus, write_task)?;
             }
             // Started by an earlier release.
-            None => write_leaf()?,
+            None => write_task()?,
         }
         Ok(found)
     }

@@ -178,7 +178,7 @@ impl Isolation {
     /// Checks that pod cgroups can be created.
     ///
     /// # Errors
-    /// There are no cgroups to make them in.
+    /// No hierarchy is usable.
     pub fn supports_pods(&self) -> Result<(), NoPodCgroups> {
         match self.pods {
             Some(_) => Ok(()),
@@ -186,18 +186,18 @@ impl Isolation {
         }
     }
 
-    /// Where a pod cgroup of this name and these limits would be made.
+    /// The path of a pod cgroup with this name and these limits.
     ///
     /// # Errors
-    /// There can be none, or it cannot have this name.
+    /// Pod cgroups are unsupported, or the name is invalid.
     fn pod_path(&self, name: CgroupName<'_>, limits: &Limits) -> Result<PathBuf, IsolateError> {
         check_name(name.group)?;
         check_name(name.run)?;
-        let place = self
+        let root = self
             .pods
             .as_ref()
             .ok_or(IsolateError::NoPodCgroups(NoPodCgroups))?;
-        let mut inside = place.inside.clone();
+        let mut inside = root.inside.clone();
         if limits.cores.is_empty() && self.v2.as_ref().is_some_and(super::V2::has_shared) {
             inside.push("shared");
         }
@@ -254,13 +254,13 @@ impl Isolation {
         let v1 = self.v1.as_ref().map_or(Ok(()), |v1| {
             v1.create_pod(inside, (limits, &self.part), &mut cgroup)
         });
-        let made = v1.and_then(|()| {
+        let created = v1.and_then(|()| {
             let v2 = self.v2.as_ref();
             v2.map_or(Ok(()), |v2| v2.create_pod(inside, limits, &mut cgroup))
         });
-        if let Err(error) = made {
+        if let Err(error) = created {
             // Report the first error. Removing an empty cgroup succeeds.
-            let _told = self.remove(&cgroup);
+            let _best_effort = self.remove(&cgroup);
             return Err(error);
         }
         Ok(cgroup)
@@ -272,10 +272,10 @@ impl Isolation {
     /// Busy: some process is still in it, or the kernel is not done with it. Try again.
     pub fn remove_pod(&self, pod: &PodCgroup) -> Result<(), IsolateError> {
         let inside = Path::new(pod.parent.trim_start_matches('/'));
-        if let Some(place) = &self.pods
+        if let Some(root) = &self.pods
             && !pod.parent.is_empty()
         {
-            for mount in &place.mounts {
+            for mount in &root.mounts {
                 let at = mount.join(inside);
                 files::remove(&*self.files, &at)?;
                 files::remove_group(&*self.files, &at);
@@ -286,12 +286,12 @@ impl Isolation {
 
     /// Removes the agent's directories from hierarchies that only pod cgroups used.
     pub(super) fn remove_pod_tops(&self) {
-        let Some(place) = &self.pods else { return };
-        for mount in &place.mounts {
-            let top = mount.join(&place.inside);
-            // A process in it makes this fail, and then it must.
-            let _kept = files::remove(&*self.files, &top);
-            let _kept = top.parent().map(|mete| self.files.remove_directory(mete));
+        let Some(root) = &self.pods else { return };
+        for mount in &root.mounts {
+            let top = mount.join(&root.inside);
+            // This fails, as it should, while it has processes.
+            let _in_use = files::remove(&*self.files, &top);
+            let _in_use = top.parent().map(|mete| self.files.remove_directory(mete));
         }
     }
 }

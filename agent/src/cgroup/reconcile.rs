@@ -32,7 +32,7 @@ impl Reconciled {
     fn add(&mut self, held: Result<Vec<Difference>, IsolateError>) {
         match held {
             Ok(found) => self.repaired.extend(found),
-            // A run that ends meanwhile.
+            // The run has ended meanwhile.
             Err(error) if error.is_missing() => {}
             Err(error) => self.refused.push(error),
         }
@@ -50,7 +50,7 @@ impl Isolation {
         let names = self.registry.lock().names();
         let mut without_cpu = Vec::new();
         for name in &names {
-            // Held while one task cgroup is looked at: it is not changed or removed in between.
+            // Keeps the task cgroup from being changed or removed during its check.
             let registry = self.registry.lock();
             let Some((cgroup, limits)) = registry.get(name) else {
                 continue;
@@ -63,12 +63,12 @@ impl Isolation {
                 }
             }
             for version in self.versions() {
-                done.add(version.hold(&cgroup, &limits.without_cpuset()));
+                done.add(version.enforce(&cgroup, &limits.without_cpuset()));
             }
         }
         let mut registry = self.registry.lock();
         registry.without_cpu = without_cpu;
-        done.orphans = self.set_aside(&mut registry);
+        done.orphans = self.track_orphans(&mut registry);
         let shared = self.share(&mut registry);
         done.add(shared);
         self.prune_pods(&mut registry.kubelet);
@@ -86,7 +86,7 @@ impl Isolation {
                 .filter_map(|name| self.registry.lock().get(name));
             done.add(v2.balance_slice(tasks).map(|()| Vec::new()));
         }
-        for (_, error) in self.place_memory(|cache| *cache = numa::Cache::default()) {
+        for (_, error) in self.rebalance_memory(|cache| *cache = numa::Cache::default()) {
             done.add(Err(error));
         }
         done
@@ -109,14 +109,14 @@ impl Isolation {
     /// registered.
     pub fn remove_orphans(&self) {
         for (name, cgroup) in self.cgroups() {
-            if !self.registry.lock().knows(&name) {
+            if !self.registry.lock().contains(&name) {
                 // This fails for a cgroup with processes, which keeps its resources.
                 let _populated = self
                     .versions()
                     .try_for_each(|version| version.remove(&cgroup));
             }
         }
-        self.set_aside(&mut self.registry.lock());
+        self.track_orphans(&mut self.registry.lock());
     }
 
     fn cgroups(&self) -> BTreeMap<String, TaskCgroup> {
@@ -126,8 +126,8 @@ impl Isolation {
         found
     }
 
-    /// Whether a task cgroup had directories of its own, and none of them is there.
-    fn is_gone(&self, cgroup: &TaskCgroup) -> bool {
+    /// Whether a task cgroup had directories of its own, and none of them exists.
+    fn is_deleted(&self, cgroup: &TaskCgroup) -> bool {
         let own = cgroup.owned_v1().into_iter().chain(cgroup.v2.as_deref());
         let is_missing = |at: &Path| {
             let read = self.files.read(&at.join("cgroup.procs"));
@@ -136,21 +136,22 @@ impl Isolation {
         cgroup.tracks() && own.into_iter().all(is_missing)
     }
 
-    fn set_aside(&self, registry: &mut Registry) -> Vec<PathBuf> {
+    fn track_orphans(&self, registry: &mut Registry) -> Vec<PathBuf> {
         let mut orphans = self.cgroups();
         // A cgroup that the agent failed to remove may have been removed externally since.
-        registry.leave_gone(|name, cgroup| !orphans.contains_key(name) && self.is_gone(cgroup));
-        orphans.retain(|name, _| !registry.knows(name));
+        registry
+            .forget_deleted(|name, cgroup| !orphans.contains_key(name) && self.is_deleted(cgroup));
+        orphans.retain(|name, _| !registry.contains(name));
         let cores = orphans
             .iter()
             .map(|(name, cgroup)| (name.clone(), self.cores_of(cgroup)));
-        registry.set_aside(cores.collect());
+        registry.track_orphans(cores.collect());
         let v1 = |cgroup: &TaskCgroup| cgroup.owned_v1().first().map(|at| at.to_path_buf());
         let at = |cgroup: &TaskCgroup| cgroup.v2.clone().or_else(|| v1(cgroup));
         orphans.values().filter_map(at).collect()
     }
 
-    /// The cores that a task cgroup has for itself, as its own file says.
+    /// A task cgroup's exclusive cores, according to its cpuset.
     fn cores_of(&self, cgroup: &TaskCgroup) -> Vec<u32> {
         let directory = cpuset::directory(cgroup);
         let text = directory.and_then(|at| self.files.read(&at.join("cpuset.cpus")).ok());

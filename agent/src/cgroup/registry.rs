@@ -159,7 +159,7 @@ impl Registry {
     }
 
     /// Replaces the set of orphaned cgroups, whose cores stay unavailable to others.
-    pub(super) fn set_aside(&mut self, orphans: BTreeMap<String, Vec<u32>>) {
+    pub(super) fn track_orphans(&mut self, orphans: BTreeMap<String, Vec<u32>>) {
         self.cgroups.retain(|_, entry| !entry.is_orphan);
         for (name, cores) in orphans {
             let limits = Limits {
@@ -176,26 +176,26 @@ impl Registry {
     }
 
     /// Removes a task cgroup, and returns whether it had exclusive cores.
-    pub(super) fn leave(&mut self, name: &str) -> bool {
+    pub(super) fn release(&mut self, name: &str) -> bool {
         self.containers.remove(name);
-        let gone = self.cgroups.remove(name);
-        gone.is_some_and(|gone| !gone.limits.cores.is_empty())
+        let removed = self.cgroups.remove(name);
+        removed.is_some_and(|removed| !removed.limits.cores.is_empty())
     }
 
-    /// Takes out the task cgroups that were there and are gone.
-    pub(super) fn leave_gone(&mut self, is_gone: impl Fn(&str, &TaskCgroup) -> bool) {
+    /// Forgets the task cgroups that were deleted.
+    pub(super) fn forget_deleted(&mut self, is_deleted: impl Fn(&str, &TaskCgroup) -> bool) {
         self.cgroups.retain(|name, entry| {
             let cgroup = entry.cgroup.as_ref();
-            let has_gone = cgroup.is_some_and(|cgroup| is_gone(name, cgroup));
-            if has_gone {
+            let was_deleted = cgroup.is_some_and(|cgroup| is_deleted(name, cgroup));
+            if was_deleted {
                 self.containers.remove(name);
             }
-            !has_gone
+            !was_deleted
         });
     }
 
     /// Whether it is the task cgroup of a run.
-    pub(super) fn knows(&self, name: &str) -> bool {
+    pub(super) fn contains(&self, name: &str) -> bool {
         let known = self.cgroups.get(name);
         known.is_some_and(|entry| !entry.is_orphan)
     }
@@ -265,9 +265,9 @@ mod tests {
     }
 
     #[test]
-    fn no_history_of_grants_leaves_somebody_without_a_cpu_or_gives_one_twice() {
+    fn grants_never_overlap_or_starve() {
         let all: BTreeSet<u32> = (0..4).collect();
-        // Every order of entering and leaving, four steps of these eight each.
+        // Every sequence of four steps, each of which adds or removes one of these grants.
         let grants: [&[u32]; 4] = [&[], &[1], &[2, 3], &[1, 2, 3]];
         for history in 0..8_usize.pow(4) {
             let mut registry = Registry {
@@ -280,7 +280,7 @@ mod tests {
                 let name = number.to_string();
                 let before = registry.names();
                 if !enters {
-                    registry.leave(&name);
+                    registry.release(&name);
                 } else if registry
                     .enter(&name, &pinned(grants[number]), Some(&all))
                     .is_err()
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_who_would_have_been_left_without_a_cpu() {
+    fn refusal_counts_starved_tasks() {
         let all: BTreeSet<u32> = (0..2).collect();
         let mut registry = Registry::default();
         let mut enter = |name: &str, cores: &[u32]| {
@@ -324,7 +324,7 @@ mod tests {
         );
         let taken = enter("three", &[0]).expect("taken");
         assert!(taken.contains("cores 0 are in another"), "{taken}");
-        registry.leave("shared");
+        registry.release("shared");
         assert!(registry.enter("two", &pinned(&[1]), Some(&all)).is_ok());
         let nothing = registry.enter("shared", &pinned(&[]), Some(&all));
         let nothing = nothing.expect_err("all are given out").to_string();

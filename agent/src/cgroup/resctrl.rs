@@ -19,11 +19,11 @@ type Schemata = BTreeMap<(String, u32), Slice>;
 ///
 /// # Errors
 /// The kernel refuses, for example because the remaining ways are not contiguous.
-pub(crate) fn keep_back(root: &Path, parts: &[Slice]) -> io::Result<()> {
+pub(crate) fn reserve(root: &Path, parts: &[Slice]) -> io::Result<()> {
     let mut common = read(root)?;
-    for (place, part) in sum(parts) {
+    for (key, part) in sum(parts) {
         let all = largest(root, &part)?;
-        if let Some(common) = common.get_mut(&place) {
+        if let Some(common) = common.get_mut(&key) {
             common.amount = if part.is_bandwidth() {
                 all.saturating_sub(part.amount)
             } else {
@@ -31,7 +31,7 @@ pub(crate) fn keep_back(root: &Path, parts: &[Slice]) -> io::Result<()> {
             };
         }
     }
-    hold(root, &common)
+    apply(root, &common)
 }
 
 pub(crate) fn group(root: &Path, run: &str) -> PathBuf {
@@ -41,13 +41,13 @@ pub(crate) fn group(root: &Path, run: &str) -> PathBuf {
 /// Creates a group with these slices. Other domains are copied from the default group.
 ///
 /// # Errors
-/// The kernel has no more groups, or refuses a part. The group may be there then.
+/// The kernel is out of groups or refuses a slice. The group may still exist.
 pub(crate) fn make(group: &Path, parts: &[Slice]) -> io::Result<()> {
     let mut own = read(group.parent().unwrap_or(group))?;
     own.extend(sum(parts));
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{group:?}: {error}"));
     create_dir(group).map_err(named)?;
-    hold(group, &own)
+    apply(group, &own)
 }
 
 /// Removes a group. Its remaining processes move to the default group.
@@ -63,15 +63,15 @@ pub(crate) fn clear(group: &Path) {
 fn sum(parts: &[Slice]) -> Schemata {
     let mut all = Schemata::new();
     for part in parts {
-        let place = (part.resource.clone(), part.domain);
-        let before = all.remove(&place).map_or(0, |before| before.amount);
+        let key = (part.resource.clone(), part.domain);
+        let before = all.remove(&key).map_or(0, |before| before.amount);
         let amount = if part.is_bandwidth() {
             before.saturating_add(part.amount)
         } else {
             before | part.amount
         };
         let part = part.clone();
-        all.insert(place, Slice { amount, ..part });
+        all.insert(key, Slice { amount, ..part });
     }
     all
 }
@@ -100,10 +100,10 @@ fn read(group: &Path) -> io::Result<Schemata> {
 }
 
 /// Writes what differs, and reads it back.
-fn hold(group: &Path, wanted: &Schemata) -> io::Result<()> {
+fn apply(group: &Path, wanted: &Schemata) -> io::Result<()> {
     let before = read(group)?;
-    for (place, slice) in wanted {
-        if before.get(place) != Some(slice) {
+    for (key, slice) in wanted {
+        if before.get(key) != Some(slice) {
             let written = write(group.join(SCHEMATA), format!("{slice}\n"));
             written.map_err(|error| refused(group, slice, &error.to_string()))?;
         }
@@ -111,10 +111,10 @@ fn hold(group: &Path, wanted: &Schemata) -> io::Result<()> {
     let held = read(group)?;
     match wanted
         .iter()
-        .find(|(place, slice)| held.get(*place) != Some(*slice))
+        .find(|(key, slice)| held.get(*key) != Some(*slice))
     {
-        Some((place, slice)) => {
-            let found = held.get(place).map(Slice::to_string).unwrap_or_default();
+        Some((key, slice)) => {
+            let found = held.get(key).map(Slice::to_string).unwrap_or_default();
             Err(refused(
                 group,
                 slice,
@@ -126,17 +126,17 @@ fn hold(group: &Path, wanted: &Schemata) -> io::Result<()> {
 }
 
 fn refused(group: &Path, slice: &Slice, error: &str) -> io::Error {
-    let said = group.parent().map(|root| root.join("info/last_cmd_status"));
-    let said = said.and_then(|file| read_to_string(file).ok());
-    let said = said.unwrap_or_default();
-    io::Error::other(format!("{slice}: {error}; {}", said.trim()))
+    let last_status = group.parent().map(|root| root.join("info/last_cmd_status"));
+    let last_status = last_status.and_then(|file| read_to_string(file).ok());
+    let last_status = last_status.unwrap_or_default();
+    io::Error::other(format!("{slice}: {error}; {}", last_status.trim()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// As the kernel has it, but that a file keeps the last line that was written only.
+    /// A fake resctrl. Unlike the kernel's, its files keep only the last line written.
     fn host() -> tempfile::TempDir {
         let host = tempfile::tempdir().expect("a directory");
         let write = |file: &str, text: &str| std::fs::write(host.path().join(file), text);
@@ -151,16 +151,16 @@ mod tests {
     }
 
     #[test]
-    fn what_tasks_may_have_alone_is_taken_from_everybody_else() {
+    fn reserved_slices_leave_default_group() {
         let host = host();
         let root = host.path();
-        keep_back(root, &[slice("L3:0=f000"), slice("L3:0=f00")]).expect("held");
+        reserve(root, &[slice("L3:0=f000"), slice("L3:0=f00")]).expect("held");
         assert_eq!(
             std::fs::read_to_string(root.join(SCHEMATA)).expect("there"),
             "L3:0=ff\n"
         );
         // After a restart the same is reserved, not more.
-        keep_back(root, &[slice("L3:0=f000"), slice("L3:0=f00")]).expect("held");
+        reserve(root, &[slice("L3:0=f000"), slice("L3:0=f00")]).expect("held");
         assert_eq!(
             std::fs::read_to_string(root.join(SCHEMATA)).expect("there"),
             "L3:0=ff\n"
@@ -168,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_that_does_not_take_a_part_is_heard() {
+    fn kernel_refusal_is_reported() {
         let host = host();
-        let no_such = keep_back(host.path(), &[slice("L2:0=f")]).expect_err("there is no L2");
+        let no_such = reserve(host.path(), &[slice("L2:0=f")]).expect_err("there is no L2");
         assert_eq!(no_such.kind(), io::ErrorKind::NotFound);
-        // A directory is made as anywhere, without the kernel's files in it.
+        // A plain directory lacks the files that the kernel would create.
         let group = group(host.path(), "run");
         make(&group, &[slice("L3:0=f0")]).expect_err("no schemata");
         clear(&group);

@@ -175,7 +175,7 @@ mod tests {
     use crate::run_name::RunName;
 
     #[test]
-    fn any_run_name_fits_a_unit_name_and_can_be_read_back() {
+    fn run_names_round_trip_through_units() {
         for task in ["", "a-b.c", "-.-", &"-".repeat(300)] {
             let run = RunName::for_run("batch", task, u32::MAX);
             let group = child(&child(&top("n1"), "shared"), run.as_str());

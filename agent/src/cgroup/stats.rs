@@ -62,7 +62,7 @@ impl Isolation {
         self.kubelet_pod_cgroup(&uid)
     }
 
-    /// The CPU time of a cgroup and its children, without the other reads of [`Self::facts`].
+    /// The CPU time of a cgroup and its children, without the other reads of [`Self::stats`].
     pub(crate) fn cpu_ns(&self, cgroup: &TaskCgroup) -> Option<u64> {
         if let Some(own) = cgroup.v1.get(&Controller::Cpuacct).filter(|it| it.owned) {
             let text = self.files.read(&own.directory.join("cpuacct.usage")).ok()?;

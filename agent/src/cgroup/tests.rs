@@ -46,12 +46,12 @@ fn level(isolation: &Isolation, kind: &str) -> EnforcementLevel {
 }
 
 #[test]
-fn a_v2_host_gets_one_leaf_with_every_limit_and_the_weight_on_the_group() {
+fn v2_applies_limits_and_weight() {
     let (fake, isolation) = open(&[], Some("cpuset cpu memory pids"));
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
 
-    // Below the directory whose CPUs all those have that have none of their own.
+    // Below the cgroup that holds the shared CPUs.
     assert_eq!(
         cgroup.v2.as_deref(),
         Some(Path::new("/cg/unified/mete/a/shared/g/r"))
@@ -76,15 +76,15 @@ fn a_v2_host_gets_one_leaf_with_every_limit_and_the_weight_on_the_group() {
             "{kind}"
         );
     }
-    let looked = isolation.reconcile();
+    let reconciled = isolation.reconcile();
     assert!(
-        looked.repaired.is_empty() && looked.refused.is_empty(),
-        "{looked:?}"
+        reconciled.repaired.is_empty() && reconciled.refused.is_empty(),
+        "{reconciled:?}"
     );
 }
 
 #[test]
-fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_tasks() {
+fn v1_shares_one_cpuset() {
     let (fake, isolation) = open(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
@@ -115,7 +115,7 @@ fn a_v1_host_gets_a_directory_in_each_hierarchy_and_one_cpuset_for_all_shared_ta
 }
 
 #[test]
-fn named_cores_get_a_cpuset_of_their_own_and_no_quota() {
+fn exclusive_cores_get_own_cpuset() {
     let (fake, isolation) = open(&["cpu", "cpuset"], None);
 
     let limits = Limits {
@@ -131,7 +131,7 @@ fn named_cores_get_a_cpuset_of_their_own_and_no_quota() {
 }
 
 #[test]
-fn a_hybrid_host_limits_in_v1_and_tracks_in_v2() {
+fn hybrid_limits_v1_tracks_v2() {
     let (fake, isolation) = open(&["cpu", "memory", "freezer"], Some("hugetlb pids"));
 
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
@@ -145,7 +145,7 @@ fn a_hybrid_host_limits_in_v1_and_tracks_in_v2() {
 }
 
 #[test]
-fn a_write_that_the_kernel_loses_is_noticed_and_the_leaf_is_removed_again() {
+fn lost_write_removes_cgroup() {
     let (fake, isolation) = open(&["memory", "pids"], None);
     fake.lose("memory.limit_in_bytes");
 
@@ -164,7 +164,7 @@ fn a_write_that_the_kernel_loses_is_noticed_and_the_leaf_is_removed_again() {
 }
 
 #[test]
-fn a_controller_that_may_not_be_written_is_accounted_only_with_a_reason_and_a_fix() {
+fn unwritable_controller_is_accounted_only() {
     let (fake, found) = Fake::new(&["cpu", "memory"], None);
     fake.refuse("memory.limit_in_bytes");
     let part = PartLimits {
@@ -186,7 +186,7 @@ fn a_controller_that_may_not_be_written_is_accounted_only_with_a_reason_and_a_fi
 }
 
 #[test]
-fn a_part_is_a_limit_on_the_top_and_no_quota_below_may_pass_it() {
+fn part_caps_task_quotas() {
     let (fake, found) = Fake::new(&["cpu", "memory", "cpuset"], None);
     let part = PartLimits {
         cpu_milli: Some(500),
@@ -206,7 +206,7 @@ fn a_part_is_a_limit_on_the_top_and_no_quota_below_may_pass_it() {
 }
 
 #[test]
-fn a_top_that_was_removed_from_outside_is_made_again_before_the_next_launch() {
+fn deleted_top_is_recreated() {
     let (fake, isolation) = open(&["cpu", "memory", "cpuset"], Some(""));
     isolation.remove_top();
     assert!(!fake.exists("/cg/memory/mete"));
@@ -217,7 +217,7 @@ fn a_top_that_was_removed_from_outside_is_made_again_before_the_next_launch() {
 }
 
 #[test]
-fn a_start_beside_an_agent_that_just_removes_the_directory_of_both_loses_no_hierarchy() {
+fn startup_survives_concurrent_removal() {
     let (fake, found) = Fake::new(&["cpu", "memory", "cpuset"], Some(""));
     for mount in ["cpu", "memory", "cpuset", "unified"] {
         let both = Path::new("/cg").join(mount).join("mete");
@@ -233,7 +233,7 @@ fn a_start_beside_an_agent_that_just_removes_the_directory_of_both_loses_no_hier
 }
 
 #[test]
-fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
+fn v1_writes_only_own_directory() {
     let (fake, isolation) = open(&["cpu", "cpuset", "memory", "pids", "freezer"], None);
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
     isolation.kill(&cgroup).expect("a freezer is there");
@@ -246,9 +246,9 @@ fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
             path.display()
         );
     }
-    for strange in ["..", "a/b", "", ".x"] {
+    for invalid in ["..", "a/b", "", ".x"] {
         let name = CgroupName {
-            group: strange,
+            group: invalid,
             run: "r",
         };
         assert!(matches!(
@@ -259,7 +259,7 @@ fn nothing_outside_of_our_own_directory_is_ever_written_on_v1() {
 }
 
 #[test]
-fn a_v1_kill_always_ends_thawed() {
+fn v1_kill_always_thaws() {
     let (fake, isolation) = open(&["freezer"], None);
     let cgroup = isolation.create(NAME, &limits()).expect("all there");
     // Never reaches FROZEN, as with a process that waits for a device.
@@ -276,7 +276,7 @@ fn a_v1_kill_always_ends_thawed() {
 }
 
 #[test]
-fn tasks_with_only_the_common_devices_share_a_cgroup_that_is_repaired() {
+fn common_devices_cgroup_is_repaired() {
     let (fake, isolation) = open(&["cpuacct", "devices"], Some("memory"));
     let rule = |minor| DeviceRule {
         block: false,
@@ -313,7 +313,7 @@ fn tasks_with_only_the_common_devices_share_a_cgroup_that_is_repaired() {
 }
 
 #[test]
-fn cpu_time_is_found_by_run_name_on_v1_and_v2() {
+fn finds_cpu_time_by_run() {
     let v1 = open(
         &["cpu", "cpuacct", "cpuset", "memory", "pids", "freezer"],
         None,

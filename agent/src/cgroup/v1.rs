@@ -82,7 +82,7 @@ impl V1 {
         let directory = top.join(devices::shared_name(&rules));
         let _filling = FILLING.lock();
         files::make(&*self.files, &directory)?;
-        devices::hold_v1(&*self.files, &directory, &rules)?;
+        devices::enforce_v1(&*self.files, &directory, &rules)?;
         Ok(directory)
     }
 
@@ -126,7 +126,7 @@ impl V1 {
         Ok(())
     }
 
-    /// Gives a directory what the one above it has.
+    /// Copies the parent's cpuset to a directory.
     fn copy_down(
         &self,
         directory: &Path,
@@ -194,9 +194,9 @@ impl V1 {
         }
         if controller == Controller::Devices {
             files::make(&*self.files, &top.join("shared"))?;
-            devices::hold_v1(&*self.files, &top.join("shared"), &devices::rules(&[]))?;
+            devices::enforce_v1(&*self.files, &top.join("shared"), &devices::rules(&[]))?;
         }
-        files::prove(&*self.files, &top)?;
+        files::check_writable(&*self.files, &top)?;
         limits::apply_all(&*self.files, &top, &limits::top_v1(part), &[controller])?;
         Ok(())
     }
@@ -246,7 +246,7 @@ impl V1 {
         found
     }
 
-    /// Finds out which sizes of huge pages it can limit, once its top is there.
+    /// Finds out which sizes of huge pages it can limit, once its top exists.
     pub(super) fn find_page_sizes(&mut self) {
         let home = self.homes.get(&Controller::Hugetlb);
         self.page_sizes = home.map_or_else(Vec::new, |home| {
@@ -267,11 +267,11 @@ impl V1 {
     /// Removes the agent's own directories if nothing is left in them; returns whether they are
     /// gone.
     pub(super) fn remove_top(&self) -> bool {
-        let mut gone = true;
+        let mut is_removed = true;
         for top in self.tops() {
-            gone &= files::remove_top(&*self.files, &top);
+            is_removed &= files::remove_top(&*self.files, &top);
         }
-        gone
+        is_removed
     }
 
     fn create_directory(
@@ -302,13 +302,13 @@ impl V1 {
         let cpuset = controllers.contains(&Controller::Cpuset);
         if !controllers
             .iter()
-            .any(|controller| needs_its_own(*controller, limits))
+            .any(|controller| needs_own_directory(*controller, limits))
         {
             let shared = CgroupV1 {
                 directory: top.join("shared"),
                 owned: false,
             };
-            // Removed from outside, it is made again by the caller before anything is launched.
+            // If it was removed externally, the caller recreates it before any launch.
             let probe = if cpuset {
                 "cpuset.cpus"
             } else {
@@ -328,7 +328,7 @@ impl V1 {
                 self.fill_cpuset(group)?;
             }
         }
-        // Recorded before it is filled: what fails half way must still be removed.
+        // Record it first, so that it is removed after a partial failure.
         for controller in &controllers {
             let own = CgroupV1 {
                 directory: directory.clone(),
@@ -410,7 +410,7 @@ impl V1 {
         )?);
         if controllers.contains(&Controller::Devices) && !is_pod {
             let rules = devices::rules(&limits.devices);
-            found.extend(devices::hold_v1(&*self.files, directory, &rules)?);
+            found.extend(devices::enforce_v1(&*self.files, directory, &rules)?);
         }
         Ok(found)
     }
@@ -479,7 +479,11 @@ impl Cgroups for V1 {
             .try_for_each(|top| self.create_directory(top, name, limits, cgroup))
     }
 
-    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
+    fn enforce(
+        &self,
+        cgroup: &TaskCgroup,
+        limits: &Limits,
+    ) -> Result<Vec<Difference>, IsolateError> {
         let mut found = Vec::new();
         if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
             found.extend(limits::raise_swap_v1(&*self.files, memory, limits)?);
@@ -488,12 +492,17 @@ impl Cgroups for V1 {
             let rules = devices::rules(&limits.devices);
             // The rules of one task must never widen those of the others.
             if shared.directory.ends_with(devices::shared_name(&rules)) {
-                found.extend(devices::hold_v1(&*self.files, &shared.directory, &rules)?);
+                found.extend(devices::enforce_v1(
+                    &*self.files,
+                    &shared.directory,
+                    &rules,
+                )?);
             }
         }
         for directory in cgroup.owned_v1() {
-            let here = cgroup.v1.iter().filter(|(_, at)| at.directory == directory);
-            let controllers: Vec<Controller> = here.map(|(controller, _)| *controller).collect();
+            let comounted = cgroup.v1.iter().filter(|(_, at)| at.directory == directory);
+            let controllers: Vec<Controller> =
+                comounted.map(|(controller, _)| *controller).collect();
             found.extend(self.fill((directory, cgroup.is_pod), limits, &controllers)?);
         }
         Ok(found)
@@ -524,7 +533,7 @@ impl Cgroups for V1 {
             (top.join("shared"), &common.shared),
             (top.join("shims"), &common.shims),
         ];
-        let mut found = limits::give_cpus(&*self.files, all.into_iter().chain(own))?;
+        let mut found = limits::write_cpus(&*self.files, all.into_iter().chain(own))?;
         let pods = pods
             .iter()
             .filter_map(|pod| Self::owned(pod, Controller::Cpuset));
@@ -538,8 +547,8 @@ impl Cgroups for V1 {
 
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
         for (controller, home) in &self.homes {
-            let here = files::cgroups(&*self.files, &self.top(home), &["shared", "shims"]);
-            for (name, directory) in here {
+            let listed = files::cgroups(&*self.files, &self.top(home), &["shared", "shims"]);
+            for (name, directory) in listed {
                 let owned = true;
                 let own = CgroupV1 { directory, owned };
                 let cgroup = found.entry(name).or_default();
@@ -561,7 +570,7 @@ impl Cgroups for V1 {
             files::wait_frozen(&*self.files, &state, |text| text.trim() == "FROZEN");
         }
         let signalled = files::kill_each(&*self.files, directory, cgroup.is_pod);
-        // Whatever went wrong above: a frozen process would never take its signal.
+        // Thaw even after an error, because a frozen process never receives its signal.
         files::write(&*self.files, &state, "THAWED")?;
         frozen.and(signalled)
     }
@@ -575,30 +584,30 @@ impl Cgroups for V1 {
         Self::tracker(cgroup).map(remaining).transpose()
     }
 
-    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
+    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         let number = |controller, file| self.number(cgroup, controller, file);
         if let Some(used) = number(Controller::Cpuacct, "cpuacct.usage") {
-            facts.cpu_ns = used;
+            stats.cpu_ns = used;
         }
         if let Some(peak) = number(Controller::Memory, "memory.max_usage_in_bytes") {
-            facts.memory_peak_bytes = peak;
+            stats.memory_peak_bytes = peak;
         }
         let keyed = |controller, file: &str, key| {
             let path = Self::owned(cgroup, controller)?.join(file);
             files::keyed(&self.files.read(&path).ok()?, key)
         };
         if let Some(kills) = keyed(Controller::Memory, "memory.oom_control", "oom_kill") {
-            facts.oom_kills = kills;
+            stats.oom_kills = kills;
         }
         if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
-            facts.memory_limit_hits = self.limit_hits(memory);
-            facts.group_limit_hits = group_above(memory).map_or(0, |group| self.limit_hits(group));
+            stats.memory_limit_hits = self.limit_hits(memory);
+            stats.group_limit_hits = group_above(memory).map_or(0, |group| self.limit_hits(group));
         }
         if let Some(throttled) = keyed(Controller::Cpu, "cpu.stat", "throttled_time") {
-            facts.throttled_ns = throttled;
+            stats.throttled_ns = throttled;
         }
         if let Some(hits) = keyed(Controller::Pids, "pids.events", "max") {
-            facts.pids_limit_hits = hits;
+            stats.pids_limit_hits = hits;
         }
         if let Some(directory) = Self::owned(cgroup, Controller::Hugetlb) {
             let sizes = PageSize::of_directory(&*self.files, directory);
@@ -606,7 +615,7 @@ impl Cgroups for V1 {
                 let file = format!("hugetlb.{}.failcnt", size.name);
                 self.number(cgroup, Controller::Hugetlb, &file)
             });
-            facts.pages_limit_hits = hits.fold(0, u64::saturating_add);
+            stats.pages_limit_hits = hits.fold(0, u64::saturating_add);
         }
     }
 
@@ -628,7 +637,7 @@ fn cpus(text: &str) -> BTreeSet<u32> {
 }
 
 /// Whether a run needs a directory of its own for this controller: making one costs time.
-fn needs_its_own(controller: Controller, limits: &Limits) -> bool {
+fn needs_own_directory(controller: Controller, limits: &Limits) -> bool {
     match controller {
         Controller::Cpuset => !limits.cores.is_empty() || !limits.mems.is_empty(),
         Controller::Devices => !limits.devices.is_empty(),

@@ -66,7 +66,7 @@ impl V2 {
         if tree.controllers.contains(&Controller::Hugetlb) {
             tree.page_sizes = PageSize::of_directory(&*tree.files, &tree.top());
         }
-        files::prove(&*tree.files, &tree.top())?;
+        files::check_writable(&*tree.files, &tree.top())?;
         Ok(tree)
     }
 
@@ -81,7 +81,7 @@ impl V2 {
     pub(super) fn guard_devices(&mut self) -> Result<(), IsolateError> {
         let trial = self.top().join(files::PROBE);
         files::make(&*self.files, &trial)?;
-        let tried = devices::hold_v2(&*self.files, &trial, &devices::rules(&[]));
+        let tried = devices::enforce_v2(&*self.files, &trial, &devices::rules(&[]));
         files::remove(&*self.files, &trial)?;
         self.guards_devices = tried.is_ok();
         tried.map(drop)
@@ -124,7 +124,7 @@ impl V2 {
                 self.enable(&at)?;
             }
         }
-        self.hold(cgroup, limits).map(drop)
+        self.enforce(cgroup, limits).map(drop)
     }
 
     fn shared_slice(&self) -> Option<PathBuf> {
@@ -216,12 +216,12 @@ impl V2 {
         let names: Vec<&str> = inside.iter().filter_map(|name| name.to_str()).collect();
         let mut above = self.home.mount.clone();
         for directory in path_down(&self.home.mount, &names) {
-            // Refused where an inner node holds processes; what then reaches us is read below.
+            // This fails if an inner node has processes. The available controllers are read below.
             let _not_ours = self.enable(&above);
             files::make(&*self.files, &directory)?;
             above = directory;
         }
-        self.leave_inner_node()?;
+        self.vacate_base()?;
         let _read_below = self.enable(&self.home.base);
         for directory in path_down(&self.home.base, &["mete", &self.agent]) {
             files::make(&*self.files, &directory)?;
@@ -234,20 +234,20 @@ impl V2 {
     /// Moves processes out of the base cgroup, which cannot delegate controllers while it holds
     /// any. The agent moves itself if it is alone there, and moves others only at a container's
     /// root and in the tasks' unit.
-    fn leave_inner_node(&self) -> Result<(), IsolateError> {
+    fn vacate_base(&self) -> Result<(), IsolateError> {
         let base = &self.home.base;
-        // The root of all has no type, and is the one inner node that may hold processes.
+        // The root cgroup has no type, and is the only inner node that may hold processes.
         if self.files.read(&base.join("cgroup.type")).is_err() {
             return Ok(());
         }
-        let here = files::pids(&files::read(&*self.files, &base.join("cgroup.procs"))?);
+        let members = files::pids(&files::read(&*self.files, &base.join("cgroup.procs"))?);
         let cgroup = base.join("mete-agent");
-        if here == [std::process::id()] {
+        if members == [std::process::id()] {
             files::make(&*self.files, &cgroup)?;
             files::write(&*self.files, &cgroup.join("cgroup.procs"), "0")?;
         } else if *base == self.home.mount || base.ends_with(TASKS_UNIT) {
             files::make(&*self.files, &cgroup)?;
-            for pid in here {
+            for pid in members {
                 let _has_ended = self
                     .files
                     .write(&cgroup.join("cgroup.procs"), &pid.to_string());
@@ -345,26 +345,30 @@ impl Cgroups for V2 {
                 self.enable(group)?;
             }
         }
-        // Recorded before it is filled: what fails half way must still be removed.
+        // Record it first, so that it is removed after a partial failure.
         cgroup.v2 = Some(directory.clone());
         files::make(&*self.files, &directory)?;
-        self.hold(cgroup, limits)?;
+        self.enforce(cgroup, limits)?;
         Ok(())
     }
 
-    fn hold(&self, cgroup: &TaskCgroup, limits: &Limits) -> Result<Vec<Difference>, IsolateError> {
+    fn enforce(
+        &self,
+        cgroup: &TaskCgroup,
+        limits: &Limits,
+    ) -> Result<Vec<Difference>, IsolateError> {
         let Some(directory) = &cgroup.v2 else {
             return Ok(Vec::new());
         };
         let group = group_above(directory).unwrap_or(directory);
         let mut found = self.apply(group, &limits::group_v2(limits))?;
         let mut settings = limits::task_v2(limits, &self.page_sizes);
-        // One container that asks for too much does not take the others with it.
+        // An OOM kill in one container must not kill the others.
         settings.retain(|setting| !cgroup.is_pod || setting.file != "memory.oom.group");
         found.extend(self.apply(directory, &settings)?);
         if self.guards_devices && !cgroup.is_pod {
             let rules = devices::rules(&limits.devices);
-            found.extend(devices::hold_v2(&*self.files, directory, &rules)?);
+            found.extend(devices::enforce_v2(&*self.files, directory, &rules)?);
         }
         Ok(found)
     }
@@ -386,20 +390,19 @@ impl Cgroups for V2 {
         let Some(shared) = self.shared() else {
             return Ok(Vec::new());
         };
-        // The task cgroups below have what this directory has. An earlier agent may have had
-        // another one.
-        let elsewhere = cgroups.iter().filter_map(|cgroup| cgroup.v2.as_ref());
+        // Task cgroups inherit this cpuset. An earlier agent may have used another parent.
+        let outside = cgroups.iter().filter_map(|cgroup| cgroup.v2.as_ref());
         let slice = self.shared_slice();
         let inherits = |at: &Path| slice.iter().chain([&shared]).any(|it| at.starts_with(it));
-        let elsewhere = elsewhere.filter(|at| !inherits(at)).chain(&slice);
-        let mut found = limits::give_cpus(
+        let outside = outside.filter(|at| !inherits(at)).chain(&slice);
+        let mut found = limits::write_cpus(
             &*self.files,
             [
                 (shared.clone(), &common.shared),
                 (self.shims(), &common.shims),
             ]
             .into_iter()
-            .chain(elsewhere.map(|at| (at.clone(), &common.shared))),
+            .chain(outside.map(|at| (at.clone(), &common.shared))),
         )?;
         // Weight it by its CPU count, since it competes with the shims' cgroup.
         let cpus = u64::try_from(common.shared.len()).unwrap_or(u64::MAX);
@@ -412,16 +415,16 @@ impl Cgroups for V2 {
     }
 
     fn find_cgroups(&self, found: &mut BTreeMap<String, TaskCgroup>) {
-        let mut here = files::cgroups(&*self.files, &self.top(), &["shared", "shims"]);
+        let mut listed = files::cgroups(&*self.files, &self.top(), &["shared", "shims"]);
         if let Some(shared) = self.shared() {
-            here.extend(files::cgroups(&*self.files, &shared, &[]));
+            listed.extend(files::cgroups(&*self.files, &shared, &[]));
         }
         if let (Some(top), Some(shared)) = (&self.top_slice, self.shared_slice()) {
             let name = shared.file_name().unwrap_or_default().to_string_lossy();
-            here.extend(files::cgroups(&*self.files, top, &[&name]));
-            here.extend(files::cgroups(&*self.files, &shared, &[]));
+            listed.extend(files::cgroups(&*self.files, top, &[&name]));
+            listed.extend(files::cgroups(&*self.files, &shared, &[]));
         }
-        for (name, directory) in here {
+        for (name, directory) in listed {
             found.entry(name).or_default().v2 = Some(directory);
         }
     }
@@ -459,34 +462,34 @@ impl Cgroups for V2 {
         cgroup.v2.as_deref().map(remaining).transpose()
     }
 
-    fn read_stats(&self, cgroup: &TaskCgroup, facts: &mut CgroupStats) {
+    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         let stat = self.read(cgroup, "cpu.stat").unwrap_or_default();
         let microseconds = |key| files::keyed(&stat, key).map(|us| us.saturating_mul(1000));
         // On a hybrid host without this controller the file still counts time, only in
         // microseconds: the v1 account, read first, is finer.
-        if let Some(used) = microseconds("usage_usec").filter(|_| facts.cpu_ns == 0) {
-            facts.cpu_ns = used;
+        if let Some(used) = microseconds("usage_usec").filter(|_| stats.cpu_ns == 0) {
+            stats.cpu_ns = used;
         }
-        if let Some(throttled) = microseconds("throttled_usec").filter(|_| facts.throttled_ns == 0)
+        if let Some(throttled) = microseconds("throttled_usec").filter(|_| stats.throttled_ns == 0)
         {
-            facts.throttled_ns = throttled;
+            stats.throttled_ns = throttled;
         }
         let peak = self.read(cgroup, "memory.peak");
         if let Some(peak) = peak.and_then(|text| text.trim().parse().ok()) {
-            facts.memory_peak_bytes = peak;
+            stats.memory_peak_bytes = peak;
         }
         if let Some(events) = self.read(cgroup, "memory.events") {
-            facts.oom_kills = files::keyed(&events, "oom_kill").unwrap_or(facts.oom_kills);
-            facts.memory_limit_hits =
-                files::keyed(&events, "oom").unwrap_or(facts.memory_limit_hits);
+            stats.oom_kills = files::keyed(&events, "oom_kill").unwrap_or(stats.oom_kills);
+            stats.memory_limit_hits =
+                files::keyed(&events, "oom").unwrap_or(stats.memory_limit_hits);
         }
         let group = cgroup.v2.as_deref().and_then(group_above);
         let events = group.and_then(|at| self.files.read(&at.join("memory.events.local")).ok());
         if let Some(hits) = events.and_then(|text| files::keyed(&text, "oom")) {
-            facts.group_limit_hits = hits;
+            stats.group_limit_hits = hits;
         }
         if let Some(events) = self.read(cgroup, "pids.events") {
-            facts.pids_limit_hits = files::keyed(&events, "max").unwrap_or(facts.pids_limit_hits);
+            stats.pids_limit_hits = files::keyed(&events, "max").unwrap_or(stats.pids_limit_hits);
         }
         let sizes = cgroup
             .v2
@@ -497,7 +500,7 @@ impl Cgroups for V2 {
             files::keyed(&events, "max")
         });
         let hits = hits.fold(0, u64::saturating_add);
-        facts.pages_limit_hits = facts.pages_limit_hits.max(hits);
+        stats.pages_limit_hits = stats.pages_limit_hits.max(hits);
     }
 
     fn remove(&self, cgroup: &TaskCgroup) -> Result<(), IsolateError> {

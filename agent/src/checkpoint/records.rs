@@ -61,7 +61,7 @@ pub fn to_entry(record: &Record) -> Entry {
 
 /// The entry for the plugins' `Allocate` replies for a run.
 #[must_use]
-pub fn given_devices(key: &RunKey, allocations: Vec<stored::DeviceAllocation>) -> Entry {
+pub fn allocations_entry(key: &RunKey, allocations: Vec<stored::DeviceAllocation>) -> Entry {
     Entry::Allocations(stored::CheckpointAllocations {
         run: write_key(key),
         allocations,
@@ -90,7 +90,7 @@ pub fn describe(start: &StartTask) -> stored::CheckpointRun {
     }
 }
 
-/// What [`describe`] wrote.
+/// Decodes the result of [`describe`].
 ///
 /// # Errors
 /// Every field that cannot be read.
@@ -137,9 +137,9 @@ pub struct Folded {
     allocations: BTreeMap<RunKey, Vec<stored::DeviceAllocation>>,
     /// The plugins' last device lists.
     devices: Option<stored::CheckpointDevices>,
-    /// Of kinds a newer release wrote: carried along.
+    /// Records of a newer release, which are preserved.
     unknown: Vec<checkpoint::Record>,
-    /// What could not be understood, one sentence each.
+    /// One message per undecodable record.
     pub damage: Vec<String>,
 }
 
@@ -165,10 +165,10 @@ impl Folded {
                 self.runs.remove(&key);
                 self.allocations.remove(&key);
             }),
-            Entry::Allocations(given) => read_key(given.run).map(|key| {
+            Entry::Allocations(replies) => read_key(replies.run).map(|key| {
                 let run = self.runs.get(&key);
                 if run.is_some_and(|run| !run.phase.is_terminal()) {
-                    self.allocations.insert(key, given.allocations);
+                    self.allocations.insert(key, replies.allocations);
                 }
             }),
             Entry::Devices(devices) => {
@@ -307,8 +307,9 @@ impl Folded {
             records.extend(all.map(|record| to_entry(&record).to_record()));
         }
         let allocations = self.allocations.iter();
-        records
-            .extend(allocations.map(|(key, given)| given_devices(key, given.clone()).to_record()));
+        records.extend(
+            allocations.map(|(key, replies)| allocations_entry(key, replies.clone()).to_record()),
+        );
         let devices = self.devices.clone().map(Entry::Devices);
         records.extend(devices.map(|entry| entry.to_record()));
         records.extend(self.unknown.iter().cloned());

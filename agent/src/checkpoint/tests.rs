@@ -45,7 +45,7 @@ fn whole_batches(batches: &[Vec<Record>], ends: &[u64], cut: u64) -> Vec<Record>
 }
 
 #[test]
-fn a_crash_at_every_byte_leaves_whole_batches_and_an_agent_that_starts() {
+fn truncation_leaves_whole_batches() {
     let (directory, batches, ends) = written();
     let bytes = fs::read(directory.path().join(CURRENT)).expect("written");
     let last = *ends.last().expect("three batches");
@@ -55,11 +55,11 @@ fn a_crash_at_every_byte_leaves_whole_batches_and_an_agent_that_starts() {
         for zeros_follow in [true, false] {
             let crashed = tempfile::tempdir().expect("a temporary directory");
             let length = usize::try_from(cut).expect("small");
-            let mut kept = bytes[..length].to_vec();
+            let mut truncated = bytes[..length].to_vec();
             if zeros_follow {
-                kept.resize(bytes.len(), 0);
+                truncated.resize(bytes.len(), 0);
             }
-            fs::write(crashed.path().join(CURRENT), kept).expect("room");
+            fs::write(crashed.path().join(CURRENT), truncated).expect("room");
 
             let (mut checkpoint, found) = open(crashed.path());
 
@@ -84,7 +84,7 @@ fn a_crash_at_every_byte_leaves_whole_batches_and_an_agent_that_starts() {
 }
 
 #[test]
-fn a_flipped_bit_ends_the_reading_there_and_never_invents_a_record() {
+fn flipped_bit_ends_replay() {
     let (directory, batches, ends) = written();
     let bytes = fs::read(directory.path().join(CURRENT)).expect("written");
     let all = batches.concat();
@@ -112,7 +112,7 @@ fn a_flipped_bit_ends_the_reading_there_and_never_invents_a_record() {
 }
 
 #[test]
-fn bytes_of_an_earlier_use_of_the_space_are_never_read_as_records() {
+fn stale_bytes_are_not_records() {
     let (directory, _, ends) = written();
     let path = directory.path().join(CURRENT);
     let bytes = fs::read(&path).expect("written");
@@ -121,7 +121,7 @@ fn bytes_of_an_earlier_use_of_the_space_are_never_read_as_records() {
         usize::try_from(ends[2]).expect("small"),
     );
 
-    // The first batch again, then what stood behind another one.
+    // The first batch, then bytes that followed another batch.
     let mut mixed = bytes[..first].to_vec();
     mixed.extend(&bytes[68..third]);
     fs::write(&path, mixed).expect("room");
@@ -136,7 +136,7 @@ fn bytes_of_an_earlier_use_of_the_space_are_never_read_as_records() {
 }
 
 #[test]
-fn a_crash_at_every_step_of_a_compaction_keeps_everything() {
+fn crash_during_compaction_loses_nothing() {
     let (directory, batches, _) = written();
     let all = batches.concat();
     let live = vec![record(1, "live")];
@@ -170,7 +170,7 @@ fn a_crash_at_every_step_of_a_compaction_keeps_everything() {
 }
 
 #[test]
-fn a_damaged_file_gives_way_to_the_one_before_it_and_is_kept_for_people() {
+fn damaged_file_falls_back_to_previous() {
     let (directory, batches, _) = written();
     drop(open(directory.path()));
     let path = directory.path().join(CURRENT);
@@ -194,7 +194,7 @@ fn a_damaged_file_gives_way_to_the_one_before_it_and_is_kept_for_people() {
 }
 
 #[test]
-fn with_both_files_damaged_the_agent_starts_and_says_that_it_knows_nothing() {
+fn starts_empty_when_both_are_damaged() {
     let (directory, _, _) = written();
     drop(open(directory.path()));
     for (name, content) in [(CURRENT, &b"METEAGNTgarbage"[..]), (PREVIOUS, b"")] {
@@ -210,7 +210,7 @@ fn with_both_files_damaged_the_agent_starts_and_says_that_it_knows_nothing() {
 }
 
 #[test]
-fn another_boot_is_told_once_and_the_identity_stays() {
+fn reboot_is_reported_once() {
     let (directory, batches, _) = written();
 
     let (_, first) =
@@ -223,7 +223,7 @@ fn another_boot_is_told_once_and_the_identity_stays() {
 }
 
 #[test]
-fn a_compaction_drops_what_is_over_and_is_wanted_when_the_file_has_doubled() {
+fn compacts_after_doubling() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (mut checkpoint, _) = open(directory.path());
     let mut appended = 0;
@@ -248,7 +248,7 @@ fn a_compaction_drops_what_is_over_and_is_wanted_when_the_file_has_doubled() {
 }
 
 #[test]
-fn each_life_of_an_agent_has_a_topology_epoch_above_those_before() {
+fn epoch_rises_at_each_start() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let epochs = [(); 3].map(|()| open(directory.path()).1.topology_epoch);
     assert_eq!(epochs, [1, 2, 3]);
@@ -265,17 +265,17 @@ fn each_life_of_an_agent_has_a_topology_epoch_above_those_before() {
 }
 
 #[test]
-fn an_epoch_that_rose_while_the_agent_ran_is_never_said_again() {
+fn recorded_epoch_is_never_reused() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let rose = |epoch| {
+    let epoch_record = |epoch| {
         crate::checkpoint::records::to_entry(&crate::core::Record::Epoch(epoch)).to_record()
     };
     let (mut checkpoint, _) = open(directory.path());
-    checkpoint.append(&[rose(5)]).expect("room");
+    checkpoint.append(&[epoch_record(5)]).expect("room");
     drop(checkpoint);
     let (mut checkpoint, found) = open(directory.path());
     assert_eq!(found.topology_epoch, 6);
-    checkpoint.append(&[rose(9)]).expect("room");
+    checkpoint.append(&[epoch_record(9)]).expect("room");
     checkpoint.compact(&[]).expect("room");
     drop(checkpoint);
     assert_eq!(
@@ -286,7 +286,7 @@ fn an_epoch_that_rose_while_the_agent_ran_is_never_said_again() {
 }
 
 #[test]
-fn a_header_of_a_later_format_is_refused_by_its_number() {
+fn newer_format_is_refused() {
     let header = Header {
         counter: 1,
         agent_id: AGENT,
@@ -307,7 +307,7 @@ fn a_header_of_a_later_format_is_refused_by_its_number() {
 }
 
 #[test]
-fn a_record_that_could_never_be_read_back_is_refused_before_it_is_written() {
+fn invalid_record_is_not_written() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (mut checkpoint, _) = open(directory.path());
     let size = checkpoint.size();
@@ -326,7 +326,7 @@ fn a_record_that_could_never_be_read_back_is_refused_before_it_is_written() {
 }
 
 #[test]
-fn entries_come_back_and_unknown_ones_are_carried_along() {
+fn known_and_unknown_entries_round_trip() {
     use mete_proto::internal::v1::CheckpointKill;
 
     let kill = Entry::Kill(CheckpointKill {
@@ -334,18 +334,18 @@ fn entries_come_back_and_unknown_ones_are_carried_along() {
         ..CheckpointKill::default()
     });
     assert_eq!(Entry::from_record(&kill.to_record()), kill);
-    for strange in [
+    for unknown in [
         record(77, "from the future"),
         record(4, "\u{7f} not a message"),
     ] {
-        let entry = Entry::from_record(&strange);
-        assert_eq!(entry, Entry::Unknown(strange.clone()));
-        assert_eq!(entry.to_record(), strange);
+        let entry = Entry::from_record(&unknown);
+        assert_eq!(entry, Entry::Unknown(unknown.clone()));
+        assert_eq!(entry.to_record(), unknown);
     }
 }
 
 #[test]
-fn a_checkpoint_of_the_first_format_still_loads() {
+fn first_format_still_loads() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus/checkpoint-1");
     if std::env::var_os("METE_WRITE_CORPUS").is_some() {
         let (directory, _, ends) = written();
@@ -366,7 +366,7 @@ fn a_checkpoint_of_the_first_format_still_loads() {
 }
 
 #[test]
-fn a_full_disk_stops_no_append_until_the_allocated_space_is_used_and_nothing_is_lost() {
+fn full_disk_uses_preallocated_space() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
         return;
@@ -376,21 +376,21 @@ fn a_full_disk_stops_no_append_until_the_allocated_space_is_used_and_nothing_is_
     disk.take_all_but(0, "filler");
     let piece = record(2, &"y".repeat(10_000));
 
-    let mut kept = 0;
+    let mut appended = 0;
     let error = loop {
         match checkpoint.append(std::slice::from_ref(&piece)) {
-            Ok(()) => kept += 1,
+            Ok(()) => appended += 1,
             Err(error) => break error,
         }
-        assert!(kept < 1000, "the disk was not full");
+        assert!(appended < 1000, "the disk was not full");
     };
 
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     assert!(
-        kept >= 50,
-        "half a chunk is allocated ahead, but only {kept} fitted"
+        appended >= 50,
+        "half a chunk is allocated ahead, but only {appended} fitted"
     );
-    // Compaction has its own space, and afterwards there is room again.
+    // Compaction has its own preallocated space, and appends work again afterwards.
     checkpoint
         .compact(std::slice::from_ref(&piece))
         .expect("has space kept for it");

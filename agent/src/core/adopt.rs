@@ -66,8 +66,8 @@ impl AgentCore {
             .map(|found| (found.key.clone(), found))
             .collect();
         for run in recorded {
-            let here = found.remove(&run.start.key);
-            self.restore_run(run, here.as_ref(), rebooted, now, &mut actions);
+            let found_run = found.remove(&run.start.key);
+            self.restore_run(run, found_run.as_ref(), rebooted, now, &mut actions);
         }
         for (key, orphan) in found {
             self.keep_orphan(key, orphan, now, &mut actions);
@@ -102,7 +102,7 @@ impl AgentCore {
             task.discarded = discard;
         }
         let over = task.phase.is_terminal();
-        let asked = task.kill;
+        let pending_kill = task.kill;
         let start = task.start.clone();
         task.released = over && found.is_none();
         self.tasks.insert(key.clone(), task);
@@ -116,10 +116,10 @@ impl AgentCore {
             self.ended(&key, &RunEnd::bare(Ending::Rebooted), now, actions);
             return;
         }
-        match (found.map(|found| found.state), asked) {
+        match (found.map(|found| found.state), pending_kill) {
             (Some(FoundState::Adoptable), _) => {
                 actions.push(Action::Adopt(key.clone()));
-                if let Some(kill) = asked {
+                if let Some(kill) = pending_kill {
                     actions.push(Action::Stop {
                         key,
                         grace: kill.grace,
@@ -139,7 +139,7 @@ impl AgentCore {
     }
 
     /// Whether an adopted run has turned out to be one that never started, and is still wanted.
-    pub(super) fn may_begin_again(&self, key: &RunKey, end: &RunEnd) -> bool {
+    pub(super) fn may_prepare_again(&self, key: &RunKey, end: &RunEnd) -> bool {
         let is_wanted = |task: &Task| {
             let is_known = task.quarantined.is_none();
             is_known && task.phase < TaskPhase::Running && task.kill.is_none() && !task.discarded
@@ -153,7 +153,7 @@ impl AgentCore {
         self.prepare_later(key);
     }
 
-    /// Prepared once everything that was recorded or found has its place in the ledger.
+    /// Defers the preparation until all recorded and found runs are in the ledger.
     fn prepare_later(&mut self, key: &RunKey) {
         if let Some(task) = self.tasks.get_mut(key) {
             task.waiting = true;

@@ -69,7 +69,7 @@ pub struct AgentCore {
     /// an older one.
     inventory_unsent: bool,
     /// When unconfirmed statuses were last sent again.
-    sent_again: Timestamp,
+    resent_at: Timestamp,
 }
 
 impl AgentCore {
@@ -83,7 +83,7 @@ impl AgentCore {
             disk_pressure: None,
             linked: false,
             inventory_unsent: false,
-            sent_again: Timestamp(0),
+            resent_at: Timestamp(0),
         }
     }
 
@@ -118,7 +118,7 @@ impl AgentCore {
                 self.devices_failed(&key, devices, now, &mut actions);
             }
             Event::Stuck { key, message } => self.stuck(&key, message, now, &mut actions),
-            Event::Ended { key, end } if self.may_begin_again(&key, &end) => {
+            Event::Ended { key, end } if self.may_prepare_again(&key, &end) => {
                 self.prepare_again(&key, &mut actions);
                 self.retry_waiting(now, &mut actions);
             }
@@ -187,18 +187,18 @@ impl AgentCore {
         if std::mem::take(&mut self.inventory_unsent) {
             actions.push(Action::SendInventory(Box::new(self.inventory.clone())));
         }
-        // Whatever the last stream lost on its way is sent again; the broker counts it once.
-        self.send_again(|_| true, now, actions);
+        // Resend what the last stream may have lost; the broker ignores duplicates.
+        self.resend(|_| true, now, actions);
     }
 
     /// Sends what the broker has not confirmed, in order per run.
-    fn send_again(
+    fn resend(
         &mut self,
         wanted: impl Fn(&Status) -> bool,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
-        self.sent_again = now;
+        self.resent_at = now;
         let statuses: Vec<_> = self
             .tasks
             .iter()
@@ -235,8 +235,8 @@ impl AgentCore {
             self.report_starting(&key, now, actions);
         }
         self.expire_waiting(now, actions);
-        if self.linked && now.since(self.sent_again) >= RESEND_INTERVAL {
-            self.send_again(
+        if self.linked && now.since(self.resent_at) >= RESEND_INTERVAL {
+            self.resend(
                 |status| now.since(status.at) >= RESEND_INTERVAL,
                 now,
                 actions,

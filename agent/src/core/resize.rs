@@ -25,8 +25,8 @@ pub struct ResizeTask {
 
 impl AgentCore {
     pub(super) fn resize(&mut self, resize: Box<ResizeTask>, actions: &mut Vec<Action>) {
-        let goes_on = |task: &&mut Task| task.phase <= TaskPhase::Running && !task.discarded;
-        let Some(task) = self.tasks.get_mut(&resize.key).filter(goes_on) else {
+        let is_live = |task: &&mut Task| task.phase <= TaskPhase::Running && !task.discarded;
+        let Some(task) = self.tasks.get_mut(&resize.key).filter(is_live) else {
             return;
         };
         let growth = resize.size.growth(&task.start.resources);

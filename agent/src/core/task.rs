@@ -41,7 +41,7 @@ pub(super) struct Task {
     pub(super) released: bool,
     /// Its gang barrier is open, so it starts as soon as it is prepared.
     pub(super) opened: bool,
-    /// When the start was asked for.
+    /// When the start was requested.
     pub(super) since: Timestamp,
     pub(super) quarantined: Option<String>,
     pub(super) health: Health,
@@ -83,12 +83,12 @@ impl Task {
         is_staging && !self.discarded && now.since(self.since) >= limit
     }
 
-    /// Another `Running` status. Its message describes the task's faults, or else is `news`.
-    pub(super) fn running_status(&self, news: &str, now: Timestamp) -> StatusDraft {
+    /// Another `Running` status. Its message describes the task's faults, or else is `fallback`.
+    pub(super) fn running_status(&self, fallback: &str, now: Timestamp) -> StatusDraft {
         let mut draft = StatusDraft::plain(TaskPhase::Running, now);
         (draft.reason, draft.message) = match self.health.fault() {
             Some((reason, message)) => (Some(reason), message),
-            None => (None, news.to_owned()),
+            None => (None, fallback.to_owned()),
         };
         draft
     }
@@ -249,7 +249,7 @@ impl AgentCore {
             self.drop_task(key, actions);
             return;
         }
-        // Nobody will stop the pod.
+        // Nothing will stop the pod.
         if is_pod(&task.start.spec) {
             return self.ended(key, &RunEnd::bare(super::Ending::Unknown), now, actions);
         }
@@ -307,7 +307,7 @@ impl AgentCore {
             return;
         };
         if task.start.held && !task.discarded {
-            // After a restart it may be made ready once more, and its gate be open already.
+            // After a restart it may be prepared again with its gate already open.
             if task.opened {
                 actions.push(Action::Open(key.clone()));
             }

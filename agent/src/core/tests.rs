@@ -124,24 +124,28 @@ fn sent(actions: &[Action]) -> Vec<Status> {
 }
 
 #[test]
-fn a_task_that_goes_on_without_a_device_is_told_so_once_and_again_when_it_works() {
+fn device_failure_and_recovery_are_reported() {
     let mut core = agent();
     core.step(launch("a", "1"), NOW);
     let gpu = mete_model::DeviceId::new("gpu/0").expect("an id");
     let mut failed = |devices: &[&mete_model::DeviceId], then: Option<Event>| {
         let devices = devices.iter().map(|id| (*id).clone()).collect();
         let key = key("a");
-        let mut told = sent(&core.step(Event::DevicesFailed { key, devices }, NOW));
+        let mut statuses = sent(&core.step(Event::DevicesFailed { key, devices }, NOW));
         let then = then.map(|event| core.step(event, NOW));
-        told.extend(then.iter().flat_map(|actions| sent(actions)));
-        let told = told.into_iter();
-        told.map(|status| (status.sequence, status.phase, status.reason))
+        statuses.extend(then.iter().flat_map(|actions| sent(actions)));
+        let statuses = statuses.into_iter();
+        statuses
+            .map(|status| (status.sequence, status.phase, status.reason))
             .collect::<Vec<_>>()
     };
-    let gone = Some(Code::DeviceGone);
+    let device_gone = Some(Code::DeviceGone);
     assert_eq!(
         failed(&[&gpu], Some(started("a"))),
-        [(1, TaskPhase::Running, None), (2, TaskPhase::Running, gone)],
+        [
+            (1, TaskPhase::Running, None),
+            (2, TaskPhase::Running, device_gone)
+        ],
         "before it runs there is nobody to choose"
     );
     assert_eq!(failed(&[&gpu], None), []);
@@ -159,7 +163,7 @@ fn prepares(actions: &[Action]) -> usize {
 }
 
 #[test]
-fn a_start_is_recorded_before_it_is_prepared_and_a_second_one_changes_nothing() {
+fn start_is_recorded_first_and_idempotent() {
     let mut core = agent();
 
     let actions = core.step(launch("t", ""), NOW);
@@ -173,18 +177,18 @@ fn a_start_is_recorded_before_it_is_prepared_and_a_second_one_changes_nothing() 
 }
 
 #[test]
-fn statuses_are_numbered_and_repeated_at_the_next_welcome_until_confirmed() {
+fn welcome_resends_unconfirmed_statuses() {
     let mut core = running(&[("t", "")]);
     core.step(ended("t", Ending::Code(7), false), NOW);
     core.step(Event::LinkLost, NOW);
 
     let again = sent(&core.step(welcome(), NOW));
-    let story: Vec<_> = again
+    let history: Vec<_> = again
         .iter()
         .map(|s| (s.sequence, s.phase, s.reason, s.exit))
         .collect();
     assert_eq!(
-        story,
+        history,
         [
             (1, TaskPhase::Running, None, None),
             (
@@ -202,7 +206,7 @@ fn statuses_are_numbered_and_repeated_at_the_next_welcome_until_confirmed() {
 }
 
 #[test]
-fn a_status_whose_confirmation_was_lost_is_sent_again_after_a_while() {
+fn unconfirmed_status_is_resent() {
     let mut core = running(&[("t", "")]);
 
     let soon = NOW.after(Span::seconds(20));
@@ -220,12 +224,12 @@ fn a_status_whose_confirmation_was_lost_is_sent_again_after_a_while() {
 }
 
 #[test]
-fn a_kill_that_overtakes_its_start_ends_the_run_once_and_for_all() {
+fn kill_before_start_is_final() {
     let mut core = agent();
 
-    let told = sent(&core.step(kill("t", None), NOW));
+    let statuses = sent(&core.step(kill("t", None), NOW));
     assert_eq!(
-        (told[0].phase, told[0].reason),
+        (statuses[0].phase, statuses[0].reason),
         (TaskPhase::Killed, Some(Code::KilledByFramework))
     );
 
@@ -234,7 +238,7 @@ fn a_kill_that_overtakes_its_start_ends_the_run_once_and_for_all() {
 }
 
 #[test]
-fn a_later_kill_may_shorten_the_grace_and_never_lengthens_it() {
+fn later_kill_only_shortens_grace() {
     let mut core = running(&[("t", "")]);
 
     let first = core.step(kill("t", Some(5_000)), NOW);
@@ -249,20 +253,20 @@ fn a_later_kill_may_shorten_the_grace_and_never_lengthens_it() {
         grace: Span(100)
     }));
 
-    let told = sent(&core.step(ended("t", Ending::Signal(15), true), NOW));
-    assert_eq!(told[0].phase, TaskPhase::Killed);
+    let statuses = sent(&core.step(ended("t", Ending::Signal(15), true), NOW));
+    assert_eq!(statuses[0].phase, TaskPhase::Killed);
 }
 
 #[test]
-fn a_run_that_ended_by_itself_before_the_kill_keeps_its_own_end() {
+fn exit_before_kill_keeps_status() {
     let mut core = running(&[("t", "")]);
     core.step(kill("t", None), NOW);
-    let told = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
-    assert_eq!(told[0].phase, TaskPhase::Finished);
+    let statuses = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
+    assert_eq!(statuses[0].phase, TaskPhase::Finished);
 }
 
 #[test]
-fn a_core_is_never_doubled_a_start_waits_until_a_discarded_holder_is_gone() {
+fn start_waits_for_discarded_core_holder() {
     let mut core = running(&[("old", "2")]);
     core.step(Event::Discard(key("old")), NOW);
 
@@ -275,23 +279,23 @@ fn a_core_is_never_doubled_a_start_waits_until_a_discarded_holder_is_gone() {
 }
 
 #[test]
-fn a_machine_that_changed_before_the_welcome_is_told_after_it() {
+fn inventory_change_follows_welcome() {
     let mut core = AgentCore::new(Inventory::default());
     let grown = Inventory {
         topology_epoch: 2,
         ..Inventory::default()
     };
-    // The first message of a stream is on its way, with the machine as it was.
+    // The hello is in flight with the old inventory.
     let done = core.step(Event::Inventory(Box::new(grown.clone())), NOW);
     assert!(
         done.contains(&Action::Record(Record::Epoch(2))),
         "durable before it is told"
     );
 
-    let told = core.step(welcome(), NOW);
+    let actions = core.step(welcome(), NOW);
 
     let expected = Action::SendInventory(Box::new(grown));
-    assert!(told.contains(&expected), "{told:?}");
+    assert!(actions.contains(&expected), "{actions:?}");
     assert!(
         !core.step(welcome(), NOW).contains(&expected),
         "once is enough"
@@ -299,7 +303,7 @@ fn a_machine_that_changed_before_the_welcome_is_told_after_it() {
 }
 
 #[test]
-fn a_start_that_waits_for_names_never_begins_after_too_long_a_silence() {
+fn silence_ends_waiting_start() {
     let mut core = running(&[("old", "2")]);
     core.step(Event::Discard(key("old")), NOW);
     let mut start = start_on("new", "2");
@@ -307,9 +311,9 @@ fn a_start_that_waits_for_names_never_begins_after_too_long_a_silence() {
     core.step(Event::Start(Box::new(start)), NOW);
 
     assert_eq!(core.step(Event::Silent(Span(29_999)), NOW), []);
-    let told = sent(&core.step(Event::Silent(Span::seconds(30)), NOW));
+    let statuses = sent(&core.step(Event::Silent(Span::seconds(30)), NOW));
     assert_eq!(
-        (told[0].phase, told[0].reason),
+        (statuses[0].phase, statuses[0].reason),
         (TaskPhase::Killed, Some(Code::OutOfContact))
     );
     let actions = core.step(ended("old", Ending::Signal(15), true), NOW);
@@ -321,21 +325,21 @@ fn a_start_that_waits_for_names_never_begins_after_too_long_a_silence() {
 }
 
 #[test]
-fn a_run_that_ended_itself_out_of_contact_says_so_whatever_its_process_made_of_it() {
+fn out_of_contact_overrides_exit() {
     for ending in [Ending::Code(0), Ending::Code(1), Ending::Signal(15)] {
         let mut core = running(&[("a", "")]);
         let mut end = RunEnd::bare(ending);
         (end.stop_asked, end.out_of_contact) = (true, true);
-        let told = sent(&core.step(Event::Ended { key: key("a"), end }, NOW));
+        let statuses = sent(&core.step(Event::Ended { key: key("a"), end }, NOW));
         assert_eq!(
-            (told[0].phase, told[0].reason),
+            (statuses[0].phase, statuses[0].reason),
             (TaskPhase::Killed, Some(Code::OutOfContact))
         );
     }
 }
 
 #[test]
-fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
+fn reused_key_waits_for_discarded_run() {
     let again = || {
         let mut core = running(&[("t", "2")]);
         core.step(Event::Discard(key("t")), NOW);
@@ -357,8 +361,8 @@ fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
     let mut core = again();
     core.step(kill("t", None), NOW);
     core.step(ended("t", Ending::Signal(15), true), NOW);
-    let told = sent(&core.step(ended("t", Ending::NeverStarted, true), NOW));
-    assert_eq!(told[0].phase, TaskPhase::Killed);
+    let statuses = sent(&core.step(ended("t", Ending::NeverStarted, true), NOW));
+    assert_eq!(statuses[0].phase, TaskPhase::Killed);
 
     // And so is a discard.
     let mut core = again();
@@ -367,7 +371,7 @@ fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
     assert_eq!(prepares(&actions), 0, "{actions:?}");
     assert_eq!(core.live_runs(), 0);
 
-    // After too long a silence it is not begun; the master owes it to the agent that is back.
+    // After a long silence it does not start; the master resends it on reconnect.
     let mut core = running(&[("t", "")]);
     core.step(Event::Discard(key("t")), NOW);
     let mut second = start_on("t", "");
@@ -379,13 +383,13 @@ fn a_run_of_the_name_of_a_discarded_one_begins_when_that_one_is_gone() {
 }
 
 #[test]
-fn disk_pressure_refuses_new_launches_and_leaves_running_ones_alone() {
+fn disk_pressure_refuses_only_launches() {
     let mut core = running(&[("a", "")]);
     core.step(Event::DiskPressure(Some("3 MiB left".to_owned())), NOW);
 
-    let told = sent(&core.step(launch("b", ""), NOW));
+    let statuses = sent(&core.step(launch("b", ""), NOW));
     assert_eq!(
-        (told[0].phase, told[0].reason),
+        (statuses[0].phase, statuses[0].reason),
         (TaskPhase::Refused, Some(Code::DiskPressure))
     );
     assert_eq!(core.live_runs(), 1);
@@ -396,28 +400,32 @@ fn disk_pressure_refuses_new_launches_and_leaves_running_ones_alone() {
 }
 
 #[test]
-fn names_that_the_machine_lacks_are_refused_and_named() {
+fn missing_cores_are_refused() {
     let mut core = agent();
-    let told = sent(&core.step(launch("t", "9"), NOW));
-    assert_eq!(told[0].phase, TaskPhase::Refused);
-    assert!(told[0].message.contains("cores 9"), "{}", told[0].message);
+    let statuses = sent(&core.step(launch("t", "9"), NOW));
+    assert_eq!(statuses[0].phase, TaskPhase::Refused);
+    assert!(
+        statuses[0].message.contains("cores 9"),
+        "{}",
+        statuses[0].message
+    );
 }
 
 #[test]
-fn an_agent_that_lost_its_memory_numbers_its_statuses_above_what_the_broker_has() {
+fn lost_checkpoint_renumbers_statuses() {
     let mut core = AgentCore::new(Inventory::default());
     let orphan = adoptable("t", Some(start_on("t", "")));
     core.restore(Vec::new(), vec![orphan], false, NOW);
     core.step(welcome(), NOW);
-    let told = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
-    assert_eq!(told[0].phase, TaskPhase::Finished);
-    assert!(told[0].sequence >= NOW.0, "{}", told[0].sequence);
+    let statuses = sent(&core.step(ended("t", Ending::Code(0), false), NOW));
+    assert_eq!(statuses[0].phase, TaskPhase::Finished);
+    assert!(statuses[0].sequence >= NOW.0, "{}", statuses[0].sequence);
 
     // Its clock may be wrong.
     let seen = NOW.0 + 1000;
-    let told = sent(&core.step(forget("t", seen), NOW));
+    let statuses = sent(&core.step(forget("t", seen), NOW));
     assert_eq!(
-        (told[0].sequence, told[0].phase),
+        (statuses[0].sequence, statuses[0].phase),
         (seen + 1, TaskPhase::Finished)
     );
 }
@@ -433,7 +441,7 @@ fn recorded(phase: TaskPhase, kill: Option<Record>) -> RecordedRun {
 }
 
 #[test]
-fn after_a_restart_a_live_run_is_adopted_and_nothing_is_told() {
+fn restart_adopts_silently() {
     let mut core = AgentCore::new(Inventory::default());
     let found = adoptable("t", None);
     let run = recorded(TaskPhase::Running, None);
@@ -442,7 +450,7 @@ fn after_a_restart_a_live_run_is_adopted_and_nothing_is_told() {
 }
 
 #[test]
-fn after_a_restart_a_recorded_start_without_a_trace_is_done_but_never_a_second_time() {
+fn restart_prepares_only_unstarted_runs() {
     let mut core = AgentCore::new(Inventory::default());
     let run = recorded(TaskPhase::Staging, None);
     let staged = core.restore(vec![run], Vec::new(), false, NOW);
@@ -456,7 +464,7 @@ fn after_a_restart_a_recorded_start_without_a_trace_is_done_but_never_a_second_t
 }
 
 #[test]
-fn after_a_restart_a_start_still_waits_for_cores_that_an_adopted_run_holds() {
+fn start_waits_for_adopted_cores() {
     let mut core = agent();
     let mut holder = recorded(TaskPhase::Running, None);
     holder.start = start_on("old", "1");
@@ -473,7 +481,7 @@ fn after_a_restart_a_start_still_waits_for_cores_that_an_adopted_run_holds() {
 }
 
 #[test]
-fn after_a_reboot_every_run_is_lost_and_none_is_looked_for() {
+fn reboot_loses_every_run() {
     let mut core = AgentCore::new(Inventory::default());
     let run = recorded(TaskPhase::Running, None);
     let actions = core.restore(vec![run], Vec::new(), true, NOW);
@@ -502,10 +510,10 @@ fn any_event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    /// Whatever happens, in whatever order: a run's phases only move forward, its numbers only
-    /// rise, nothing follows its end, and no core is with two runs at a time.
+    /// For any sequence of events, phases only advance, sequence numbers only rise, nothing follows
+    /// a run's end, and no two runs hold the same core.
     #[test]
-    fn any_history_keeps_the_promises(events in prop::collection::vec(any_event(), 1..60)) {
+    fn invariants_hold_for_any_history(events in prop::collection::vec(any_event(), 1..60)) {
         let mut core = agent();
         let mut last: BTreeMap<String, (u64, TaskPhase)> = BTreeMap::new();
         let mut now = NOW;
@@ -522,9 +530,9 @@ proptest! {
                 None
             };
             if !core.waits_on_time() {
-                for looked_at in [Event::Tick, Event::Silent(Span::seconds(3600))] {
-                    let undone = core.step(looked_at, now.after(Span::seconds(3600)));
-                    prop_assert_eq!(undone, vec![], "nobody would have looked at the time");
+                for timer in [Event::Tick, Event::Silent(Span::seconds(3600))] {
+                    let timer_actions = core.step(timer, now.after(Span::seconds(3600)));
+                    prop_assert_eq!(timer_actions, vec![], "nobody would have looked at the time");
                 }
             }
             let actions = core.step(event, now);
@@ -559,8 +567,8 @@ proptest! {
 }
 
 #[test]
-fn an_end_that_no_other_node_would_change_has_another_reason_than_this_nodes_trouble() {
-    let told = |end: RunEnd| {
+fn task_and_node_faults_differ() {
+    let status_of = |end: RunEnd| {
         let mut core = agent();
         let mut start = start_on("a", "");
         start.resources.memory = mete_model::Bytes(1 << 20);
@@ -571,25 +579,28 @@ fn an_end_that_no_other_node_would_change_has_another_reason_than_this_nodes_tro
         (status.reason, status.message)
     };
     let text = "what happened".to_owned();
-    let bare = |ending: Ending| told(RunEnd::bare(ending));
+    let status_for = |ending: Ending| status_of(RunEnd::bare(ending));
     assert_eq!(
-        bare(Ending::MemoryTooSmall(text.clone())),
+        status_for(Ending::MemoryTooSmall(text.clone())),
         (Some(Code::OutOfMemory), text.clone())
     );
     assert_eq!(
-        bare(Ending::ExecFailed(text.clone())),
+        status_for(Ending::ExecFailed(text.clone())),
         (Some(Code::ExecFailed), text.clone())
     );
     let prepare = Ending::PrepareFailed(text.clone());
-    assert_eq!(bare(prepare.clone()), (Some(Code::PrepareFailed), text));
-    // Ended by its own limit while it was made ready: the limit's doing, with the figures.
+    assert_eq!(
+        status_for(prepare.clone()),
+        (Some(Code::PrepareFailed), text)
+    );
+    // An OOM kill during preparation is attributed to the limit, with the figures.
     let mut end = RunEnd::bare(prepare);
     end.out_of_memory = Some(true);
     end.usage = Some(mete_model::Usage {
         memory_peak: mete_model::Bytes(1 << 20),
         ..mete_model::Usage::default()
     });
-    let (reason, message) = told(end);
+    let (reason, message) = status_of(end);
     assert_eq!(reason, Some(Code::OutOfMemory));
     assert_eq!(
         message,
@@ -598,7 +609,7 @@ fn an_end_that_no_other_node_would_change_has_another_reason_than_this_nodes_tro
 }
 
 #[test]
-fn a_held_run_is_told_as_starting_when_it_is_ready_and_begins_when_its_gate_is_opened() {
+fn held_run_waits_for_gate() {
     let mut core = agent();
     core.step(welcome(), NOW);
     let mut start = start_on("t", "");
@@ -612,8 +623,8 @@ fn a_held_run_is_told_as_starting_when_it_is_ready_and_begins_when_its_gate_is_o
     );
     assert!(core.step(Event::Open(key("t")), late).is_empty());
 
-    let told = sent(&core.step(Event::Prepared(key("t")), late));
-    let phases: Vec<TaskPhase> = told.iter().map(|status| status.phase).collect();
+    let statuses = sent(&core.step(Event::Prepared(key("t")), late));
+    let phases: Vec<TaskPhase> = statuses.iter().map(|status| status.phase).collect();
     assert_eq!(phases, [TaskPhase::Starting]);
     let opened = [Action::Open(key("t"))];
     assert_eq!(core.step(Event::Open(key("t")), late), opened);
@@ -623,6 +634,6 @@ fn a_held_run_is_told_as_starting_when_it_is_ready_and_begins_when_its_gate_is_o
         "it may be told twice"
     );
 
-    // Made ready once more, after a restart: the gate is open already.
+    // Prepared again after a restart, with the gate already open.
     assert_eq!(core.step(Event::Prepared(key("t")), late), opened);
 }

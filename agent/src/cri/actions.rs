@@ -86,8 +86,8 @@ impl Target {
             Ok(Ok(answer)) => {
                 let output = [answer.stdout, answer.stderr].concat();
                 let output = String::from_utf8_lossy(&output);
-                let said: String = output.trim().chars().take(MAX_OUTPUT_LEN).collect();
-                Outcome::Bad(format!("exit code {}: {said}", answer.exit_code))
+                let excerpt: String = output.trim().chars().take(MAX_OUTPUT_LEN).collect();
+                Outcome::Bad(format!("exit code {}: {excerpt}", answer.exit_code))
             }
             // The status code of a timeout differs between containerd releases.
             Ok(Err(failed)) if failed.to_string().contains("exceeded") => {
@@ -112,7 +112,7 @@ fn authority(host: &str, port: u16) -> String {
 async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
     let mut path = get.path.clone();
     for _ in 0..=MAX_REDIRECTS {
-        let head = ask(get, host, &path);
+        let head = send_get(get, host, &path);
         let head = head.await.map_err(|error| error.to_string())?;
         let (status, location) = read_head(&head).ok_or("the response is not HTTP")?;
         match (status, location) {
@@ -127,7 +127,7 @@ async fn http(get: &HttpGet, host: &str) -> Result<(), String> {
 }
 
 /// Sends a GET and returns the head of the response.
-async fn ask(get: &HttpGet, host: &str, path: &str) -> io::Result<String> {
+async fn send_get(get: &HttpGet, host: &str, path: &str) -> io::Result<String> {
     let authority = authority(host, get.port);
     let request = request(get, &authority, path)?;
     let stream = TcpStream::connect(&authority).await?;
@@ -171,7 +171,7 @@ fn request(get: &HttpGet, authority: &str, path: &str) -> io::Result<String> {
     Ok(request + "Connection: close\r\n\r\n")
 }
 
-/// Sends a request and takes the head of the answer.
+/// Sends a request and reads the head of the response.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
@@ -202,10 +202,10 @@ fn read_head(head: &str) -> Option<(u16, Option<String>)> {
 }
 
 async fn grpc(host: &str, port: u16, service: &str) -> Result<(), String> {
-    let told = |error: &dyn std::error::Error| error.to_string();
+    let describe = |error: &dyn std::error::Error| error.to_string();
     let endpoint = Endpoint::from_shared(format!("http://{}", authority(host, port)));
-    let channel = endpoint.map_err(|error| told(&error))?.connect().await;
-    let mut health = HealthClient::new(channel.map_err(|error| told(&error))?);
+    let channel = endpoint.map_err(|error| describe(&error))?.connect().await;
+    let mut health = HealthClient::new(channel.map_err(|error| describe(&error))?);
     let request = HealthCheckRequest {
         service: service.to_owned(),
     };
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_read_by_its_first_line_and_where_it_leads() {
+    fn parses_status_and_location() {
         let answer = "HTTP/1.1 302 Found\r\nServer: x\r\nlocation: /next\r\n\r\n";
         assert_eq!(read_head(answer), Some((302, Some("/next".to_owned()))));
         assert_eq!(read_head("HTTP/1.0 200 OK\r\n\r\n"), Some((200, None)));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_escapes_its_path_and_refuses_invalid_headers() {
+    fn request_escapes_path_and_validates_headers() {
         let with = |name: &str, value: &str| {
             let get = HttpGet {
                 host: String::new(),

@@ -69,9 +69,9 @@ impl From<Status> for CriError {
     fn from(status: Status) -> Self {
         let text = status.message().to_owned();
         let is_starting = text.contains("server is not initialized yet");
-        let away = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
+        let transient = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
         let is_broken = text.contains("transport error");
-        if is_starting || is_broken || away.contains(&status.code()) {
+        if is_starting || is_broken || transient.contains(&status.code()) {
             Self::Unavailable(text)
         } else if status.code() == Code::NotFound {
             Self::NotFound(text)
@@ -115,8 +115,8 @@ pub(super) struct Client {
     images: ImageServiceClient<Channel>,
     content: ContentClient<Channel>,
     /// For create and start calls; a read-only client has none.
-    line: Option<(Arc<HeldConnector>, RuntimeServiceClient<Channel>)>,
-    turns: Arc<Semaphore>,
+    held_connection: Option<(Arc<HeldConnector>, RuntimeServiceClient<Channel>)>,
+    permits: Arc<Semaphore>,
     sandboxes: Arc<Semaphore>,
 }
 
@@ -152,36 +152,41 @@ impl Client {
                 .max_decoding_message_size(MAX_RESPONSE_LEN),
             images: ImageServiceClient::new(channel.clone()),
             content: ContentClient::new(channel),
-            line: None,
-            turns: Arc::new(Semaphore::new(MAX_SLOW_CALLS)),
+            held_connection: None,
+            permits: Arc::new(Semaphore::new(MAX_SLOW_CALLS)),
             sandboxes: Arc::new(Semaphore::new(MAX_SANDBOX_CREATIONS)),
         })
     }
 
     /// Sends create and start calls over this connection.
-    pub(super) fn starting_on(mut self, line: HeldConnector) -> Self {
+    pub(super) fn starting_on(mut self, held_connection: HeldConnector) -> Self {
         let endpoint = Endpoint::from_static("http://localhost").connect_timeout(QUICK_TIMEOUT);
-        let channel = endpoint.connect_with_connector_lazy(line.clone());
-        self.line = Some((Arc::new(line), RuntimeServiceClient::new(channel)));
+        let channel = endpoint.connect_with_connector_lazy(held_connection.clone());
+        self.held_connection = Some((
+            Arc::new(held_connection),
+            RuntimeServiceClient::new(channel),
+        ));
         self
     }
 
     /// The number of slow calls in flight.
-    pub(super) fn under_way(&self) -> u32 {
-        u32::try_from(MAX_SLOW_CALLS.saturating_sub(self.turns.available_permits())).unwrap_or(0)
+    pub(super) fn in_flight(&self) -> u32 {
+        u32::try_from(MAX_SLOW_CALLS.saturating_sub(self.permits.available_permits())).unwrap_or(0)
     }
 
     /// Stops the process that holds the connection for starts.
-    pub(super) fn leave(&self) {
-        if let Some((line, _)) = &self.line {
-            line.end();
+    pub(super) fn close(&self) {
+        if let Some((held_connection, _)) = &self.held_connection {
+            held_connection.end();
         }
     }
 
     /// The connection for create and start calls, and a client on it.
-    fn line(&self) -> Result<(Arc<HeldConnector>, RuntimeServiceClient<Channel>), CriError> {
-        let only_looks = || CriError::Refused("this CRI client is read-only".to_owned());
-        self.line.clone().ok_or_else(only_looks)
+    fn held_connection(
+        &self,
+    ) -> Result<(Arc<HeldConnector>, RuntimeServiceClient<Channel>), CriError> {
+        let read_only = || CriError::Refused("this CRI client is read-only".to_owned());
+        self.held_connection.clone().ok_or_else(read_only)
     }
 
     /// Makes a slow call within the concurrency limit.
@@ -191,36 +196,49 @@ impl Client {
     ) -> Pin<Box<dyn Future<Output = Result<T, CriError>> + Send + 'a>> {
         Box::pin(async move {
             // Never closed.
-            let _turn = self.turns.acquire().await;
+            let _permit = self.permits.acquire().await;
             within(SLOW_TIMEOUT, call).await
         })
     }
 
     pub(super) async fn about(&self) -> Result<RuntimeInfo, CriError> {
-        let mut line = self.runtime.clone();
-        let version = within(QUICK_TIMEOUT, line.version(VersionRequest::default())).await?;
-        let status = within(QUICK_TIMEOUT, line.status(StatusRequest { verbose: true })).await?;
+        let mut held_connection = self.runtime.clone();
+        let version = within(
+            QUICK_TIMEOUT,
+            held_connection.version(VersionRequest::default()),
+        )
+        .await?;
+        let status = within(
+            QUICK_TIMEOUT,
+            held_connection.status(StatusRequest { verbose: true }),
+        )
+        .await?;
         let conditions = status.status.unwrap_or_default().conditions;
         let not_ready = conditions.into_iter().filter(|condition| !condition.status);
         let config = status.info.get("config");
-        let says = |text: &str| config.is_some_and(|config| config.contains(text));
-        let is_systemd =
-            match within(QUICK_TIMEOUT, line.runtime_config(RuntimeConfigRequest {})).await {
-                Ok(config) => config
-                    .linux
-                    .is_some_and(|linux| linux.cgroup_driver() == CgroupDriver::Systemd),
-                Err(failed) if failed.is_unavailable() => return Err(failed),
-                // Older releases say it among their settings only.
-                Err(_) => says("\"SystemdCgroup\":true"),
-            };
-        let lowers = says("\"restrictOOMScoreAdj\":false");
+        let config_has = |text: &str| config.is_some_and(|config| config.contains(text));
+        let is_systemd = match within(
+            QUICK_TIMEOUT,
+            held_connection.runtime_config(RuntimeConfigRequest {}),
+        )
+        .await
+        {
+            Ok(config) => config
+                .linux
+                .is_some_and(|linux| linux.cgroup_driver() == CgroupDriver::Systemd),
+            Err(failed) if failed.is_unavailable() => return Err(failed),
+            // Older releases report it only in their configuration.
+            Err(_) => config_has("\"SystemdCgroup\":true"),
+        };
+        let lowers = config_has("\"restrictOOMScoreAdj\":false");
         let is_old = version.runtime_name == "containerd"
             && version
                 .runtime_version
                 .trim_start_matches('v')
                 .starts_with("1.");
         Ok(RuntimeInfo {
-            has_cdi: says("\"enableCDI\":true") || !(is_old || says("\"enableCDI\":false")),
+            has_cdi: config_has("\"enableCDI\":true")
+                || !(is_old || config_has("\"enableCDI\":false")),
             wants_scores: lowers && !can_lower_score(),
             name: version.runtime_name,
             version: version.runtime_version,
@@ -233,8 +251,12 @@ impl Client {
 
     /// The messages of the runtime's status conditions that are false, by type.
     pub(super) async fn not_ready(&self) -> Result<BTreeMap<String, String>, CriError> {
-        let mut line = self.runtime.clone();
-        let status = within(QUICK_TIMEOUT, line.status(StatusRequest::default())).await?;
+        let mut held_connection = self.runtime.clone();
+        let status = within(
+            QUICK_TIMEOUT,
+            held_connection.status(StatusRequest::default()),
+        )
+        .await?;
         let all = status.status.unwrap_or_default().conditions.into_iter();
         Ok(all
             .filter(|it| !it.status)
@@ -247,10 +269,10 @@ impl Client {
         let image = Some(ImageSpec {
             image: name.to_owned(),
         });
-        let mut line = self.images.clone();
+        let mut held_connection = self.images.clone();
         let answer = within(
             QUICK_TIMEOUT,
-            line.image_status(ImageStatusRequest { image }),
+            held_connection.image_status(ImageStatusRequest { image }),
         )
         .await?;
         Ok(answer.image)
@@ -261,17 +283,21 @@ impl Client {
         let image = Some(ImageSpec {
             image: id.to_owned(),
         });
-        let mut line = self.images.clone();
+        let mut held_connection = self.images.clone();
         ignore_missing(
-            self.slow_call(line.remove_image(RemoveImageRequest { image }))
+            self.slow_call(held_connection.remove_image(RemoveImageRequest { image }))
                 .await,
         )
     }
 
     /// A directory on the file system that holds the images.
     pub(super) async fn image_directory(&self) -> Result<Option<String>, CriError> {
-        let mut line = self.images.clone();
-        let info = within(QUICK_TIMEOUT, line.image_fs_info(ImageFsInfoRequest {})).await?;
+        let mut held_connection = self.images.clone();
+        let info = within(
+            QUICK_TIMEOUT,
+            held_connection.image_fs_info(ImageFsInfoRequest {}),
+        )
+        .await?;
         Ok(info
             .image_filesystems
             .into_iter()
@@ -301,13 +327,13 @@ impl Client {
         let mut request = tonic::Request::new(ListStatusesRequest::default());
         let space = tonic::metadata::MetadataValue::from_static(NAMESPACE);
         request.metadata_mut().insert("containerd-namespace", space);
-        let mut line = self.content.clone();
-        let listed = within(QUICK_TIMEOUT, line.list_statuses(request)).await?;
+        let mut held_connection = self.content.clone();
+        let listed = within(QUICK_TIMEOUT, held_connection.list_statuses(request)).await?;
         let is_new = |status: &content::Status| {
-            let begun = status.started_at.as_ref();
-            let begun = begun.and_then(|at| u64::try_from(at.seconds).ok());
-            // Its seconds are whole.
-            begun.is_some_and(|begun| begun >= since_ms / 1000)
+            let started_at = status.started_at.as_ref();
+            let started_at = started_at.and_then(|at| u64::try_from(at.seconds).ok());
+            // The timestamp has whole seconds.
+            started_at.is_some_and(|started_at| started_at >= since_ms / 1000)
         };
         let new = listed.statuses.into_iter().filter(is_new);
         let number = |number: i64| u64::try_from(number).unwrap_or(0);
@@ -327,8 +353,8 @@ impl Client {
         let filter = Some(PodSandboxFilter {
             label_selector: labels,
         });
-        let mut line = self.runtime.clone();
-        let listed = line.list_pod_sandbox(ListPodSandboxRequest { filter });
+        let mut held_connection = self.runtime.clone();
+        let listed = held_connection.list_pod_sandbox(ListPodSandboxRequest { filter });
         Ok(within(QUICK_TIMEOUT, listed).await?.items)
     }
 
@@ -340,8 +366,8 @@ impl Client {
         let filter = Some(ContainerFilter {
             label_selector: labels,
         });
-        let mut line = self.runtime.clone();
-        let listed = line.list_containers(ListContainersRequest { filter });
+        let mut held_connection = self.runtime.clone();
+        let listed = held_connection.list_containers(ListContainersRequest { filter });
         Ok(within(QUICK_TIMEOUT, listed).await?.containers)
     }
 
@@ -356,23 +382,26 @@ impl Client {
         config: PodSandboxConfig,
         runtime_handler: String,
     ) -> Result<String, CriError> {
-        let (line, mut runtime) = self.line()?;
+        let (held_connection, mut runtime) = self.held_connection()?;
         let run = runtime.run_pod_sandbox(RunPodSandboxRequest {
             config: Some(config),
             runtime_handler,
         });
-        Ok(line.during(None, self.slow_call(run)).await?.pod_sandbox_id)
+        Ok(held_connection
+            .during(None, self.slow_call(run))
+            .await?
+            .pod_sandbox_id)
     }
 
     /// Stops and removes a sandbox and its containers. Succeeds if it is already gone.
     pub(super) async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let pod_sandbox_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let stop = line.stop_pod_sandbox(StopPodSandboxRequest {
+        let mut held_connection = self.runtime.clone();
+        let stop = held_connection.stop_pod_sandbox(StopPodSandboxRequest {
             pod_sandbox_id: pod_sandbox_id.clone(),
         });
         ignore_missing(self.slow_call(stop).await)?;
-        let remove = line.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id });
+        let remove = held_connection.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id });
         ignore_missing(self.slow_call(remove).await)
     }
 
@@ -387,16 +416,19 @@ impl Client {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        let (line, mut runtime) = self.line()?;
+        let (held_connection, mut runtime) = self.held_connection()?;
         let create = self.slow_call(runtime.create_container(request));
-        Ok(line.during(None, create).await?.container_id)
+        Ok(held_connection.during(None, create).await?.container_id)
     }
 
     pub(super) async fn start(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
-        let (line, mut runtime) = self.line()?;
+        let (held_connection, mut runtime) = self.held_connection()?;
         let start = runtime.start_container(StartContainerRequest { container_id });
-        line.during(Some(id), self.slow_call(start)).await.map(drop)
+        held_connection
+            .during(Some(id), self.slow_call(start))
+            .await
+            .map(drop)
     }
 
     /// Changes the limits of a running container.
@@ -409,8 +441,8 @@ impl Client {
             container_id: id.to_owned(),
             linux: Some(linux),
         };
-        let mut line = self.runtime.clone();
-        self.slow_call(line.update_container_resources(request))
+        let mut held_connection = self.runtime.clone();
+        self.slow_call(held_connection.update_container_resources(request))
             .await
             .map(drop)
     }
@@ -421,22 +453,22 @@ impl Client {
             container_id: id.to_owned(),
             timeout: whole_seconds(grace),
         };
-        let mut line = self.runtime.clone();
+        let mut held_connection = self.runtime.clone();
         let limit = grace.saturating_add(SLOW_TIMEOUT);
-        ignore_missing(within(limit, line.stop_container(request)).await)
+        ignore_missing(within(limit, held_connection.stop_container(request)).await)
     }
 
     pub(super) async fn remove(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let remove = line.remove_container(RemoveContainerRequest { container_id });
+        let mut held_connection = self.runtime.clone();
+        let remove = held_connection.remove_container(RemoveContainerRequest { container_id });
         ignore_missing(self.slow_call(remove).await)
     }
 
     pub(super) async fn status(&self, id: &str) -> Result<ContainerStatus, CriError> {
         let container_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let status = line.container_status(ContainerStatusRequest { container_id });
+        let mut held_connection = self.runtime.clone();
+        let status = held_connection.container_status(ContainerStatusRequest { container_id });
         let status = within(QUICK_TIMEOUT, status).await?.status;
         status
             .ok_or_else(|| CriError::Refused("the runtime returned no container status".to_owned()))
@@ -444,12 +476,13 @@ impl Client {
 
     pub(super) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let container_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let reopen = line.reopen_container_log(ReopenContainerLogRequest { container_id });
+        let mut held_connection = self.runtime.clone();
+        let reopen =
+            held_connection.reopen_container_log(ReopenContainerLogRequest { container_id });
         within(QUICK_TIMEOUT, reopen).await.map(drop)
     }
 
-    /// What the containers with these labels use.
+    /// The usage of the containers with these labels.
     pub(super) async fn stats(
         &self,
         labels: BTreeMap<String, String>,
@@ -457,16 +490,16 @@ impl Client {
         let filter = Some(ContainerStatsFilter {
             label_selector: labels,
         });
-        let mut line = self.runtime.clone();
-        let listed = line.list_container_stats(ListContainerStatsRequest { filter });
+        let mut held_connection = self.runtime.clone();
+        let listed = held_connection.list_container_stats(ListContainerStatsRequest { filter });
         Ok(within(QUICK_TIMEOUT, listed).await?.stats)
     }
 
     /// A sandbox with its network.
     pub(super) async fn sandbox_status(&self, id: &str) -> Result<PodSandboxStatus, CriError> {
         let pod_sandbox_id = id.to_owned();
-        let mut line = self.runtime.clone();
-        let status = line.pod_sandbox_status(PodSandboxStatusRequest { pod_sandbox_id });
+        let mut held_connection = self.runtime.clone();
+        let status = held_connection.pod_sandbox_status(PodSandboxStatusRequest { pod_sandbox_id });
         Ok(within(QUICK_TIMEOUT, status)
             .await?
             .status
@@ -486,26 +519,32 @@ impl Client {
             cmd: command.to_vec(),
             timeout: whole_seconds(limit),
         };
-        let mut line = self.runtime.clone();
-        Ok(line.exec_sync(request).await?.into_inner())
+        let mut held_connection = self.runtime.clone();
+        Ok(held_connection.exec_sync(request).await?.into_inner())
     }
 
     /// Returns the streaming URL for port forwarding.
     pub(super) async fn forward(&self, request: PortForwardRequest) -> Result<String, CriError> {
-        let mut line = self.runtime.clone();
-        Ok(within(QUICK_TIMEOUT, line.port_forward(request)).await?.url)
+        let mut held_connection = self.runtime.clone();
+        Ok(within(QUICK_TIMEOUT, held_connection.port_forward(request))
+            .await?
+            .url)
     }
 
     /// Returns the streaming URL for a new command.
     pub(super) async fn exec(&self, request: ExecRequest) -> Result<String, CriError> {
-        let mut line = self.runtime.clone();
-        Ok(within(QUICK_TIMEOUT, line.exec(request)).await?.url)
+        let mut held_connection = self.runtime.clone();
+        Ok(within(QUICK_TIMEOUT, held_connection.exec(request))
+            .await?
+            .url)
     }
 
     /// Returns the streaming URL for a container's own stdio.
     pub(super) async fn attach(&self, request: AttachRequest) -> Result<String, CriError> {
-        let mut line = self.runtime.clone();
-        Ok(within(QUICK_TIMEOUT, line.attach(request)).await?.url)
+        let mut held_connection = self.runtime.clone();
+        Ok(within(QUICK_TIMEOUT, held_connection.attach(request))
+            .await?
+            .url)
     }
 }
 

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_run_as_the_user_and_cannot_ask_for_more() {
+    fn containers_cannot_gain_privileges() {
         let to = Confinement {
             uid: 1001,
             gid: 100,
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_stay_inside_the_allowed_paths() -> io::Result<()> {
+    fn mounts_stay_in_allowed_paths() -> io::Result<()> {
         let home = tempfile::tempdir()?;
         let allowed = home.path().join("allowed");
         std::fs::create_dir(&allowed)?;

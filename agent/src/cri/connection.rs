@@ -66,7 +66,7 @@ struct Holder {
 }
 
 impl Calls {
-    fn say(&self, line: &str) {
+    fn send_line(&self, line: &str) {
         if let Some(holder) = &self.holder {
             let _gone = (&holder.connection).write_all(format!("{line}\n").as_bytes());
         }
@@ -94,7 +94,7 @@ impl HeldConnector {
         answer
     }
 
-    /// Ends the holder: its connection is of no more use.
+    /// Stops the holder, whose connection is no longer needed.
     pub(super) fn end(&self) {
         let holder = self.held.lock().holder.take();
         if let Some(Holder { handle, .. }) = holder {
@@ -102,27 +102,29 @@ impl HeldConnector {
         }
     }
 
-    fn note(&self, id: &str, is_under_way: bool) {
+    fn note(&self, id: &str, is_in_flight: bool) {
         let mut held = self.held.lock();
-        if is_under_way {
+        if is_in_flight {
             held.calls.insert(id.to_owned());
-            held.say(&format!("+{id}"));
+            held.send_line(&format!("+{id}"));
         } else {
             held.calls.remove(id);
-            held.say(&format!("-{id}"));
+            held.send_line(&format!("-{id}"));
         }
     }
 
-    fn hand_over(&self, stream: BorrowedFd<'_>) -> io::Result<()> {
+    fn start_holder(&self, stream: BorrowedFd<'_>) -> io::Result<()> {
         self.end();
-        let (connection, theirs) = UnixStream::pair()?;
+        let (connection, peer_end) = UnixStream::pair()?;
         connection.set_nonblocking(true)?;
         let names = ("mete-hold", OsStr::new(HOLDER_FLAG));
-        let handle = self.helpers.start(names, Some(theirs.as_fd()), stream)?;
+        let handle = self.helpers.start(names, Some(peer_end.as_fd()), stream)?;
         let mut held = self.held.lock();
         held.holder = Some(Holder { handle, connection });
-        held.say(&self.socket.to_string_lossy());
-        held.calls.iter().for_each(|id| held.say(&format!("+{id}")));
+        held.send_line(&self.socket.to_string_lossy());
+        held.calls
+            .iter()
+            .for_each(|id| held.send_line(&format!("+{id}")));
         Ok(())
     }
 }
@@ -140,13 +142,13 @@ impl Service<Uri> for HeldConnector {
         let line = self.clone();
         Box::pin(async move {
             let stream = tokio::net::UnixStream::connect(&line.socket).await?;
-            let handed = tokio::task::spawn_blocking(move || {
-                if let Err(error) = line.hand_over(stream.as_fd()) {
+            let spawned = tokio::task::spawn_blocking(move || {
+                if let Err(error) = line.start_holder(stream.as_fd()) {
                     tracing::warn!(%error, "cannot start the CRI connection holder");
                 }
                 TokioIo::new(stream)
             });
-            Ok(handed.await?)
+            Ok(spawned.await?)
         })
     }
 }
@@ -165,7 +167,7 @@ pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()>
             None => calls.remove(line.trim_start_matches('-')),
         };
     }
-    let alone = Instant::now();
+    let orphaned_at = Instant::now();
     let threads = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -176,12 +178,12 @@ pub(crate) fn hold(agent: UnixStream, runtime: BorrowedFd<'_>) -> io::Result<()>
         Ok(status) => status.state() == ContainerState::ContainerCreated,
         Err(failed) => !matches!(failed, CriError::NotFound(_)),
     };
-    let is_under_way = |id: &str| match id.starts_with(UNNAMED) {
-        true => alone.elapsed() < CREATE_TIMEOUT,
-        false => alone.elapsed() < SLOW_TIMEOUT && is_starting(id),
+    let is_in_flight = |id: &str| match id.starts_with(UNNAMED) {
+        true => orphaned_at.elapsed() < CREATE_TIMEOUT,
+        false => orphaned_at.elapsed() < SLOW_TIMEOUT && is_starting(id),
     };
     for id in calls {
-        while is_under_way(&id) {
+        while is_in_flight(&id) {
             if poll(
                 &mut [PollFd::new(&runtime, PollFlags::RDHUP)],
                 Some(&POLL_INTERVAL),

@@ -31,7 +31,7 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(3_600);
 const HIDDEN: &str = "(private)";
 
 fn loggable<'a>(run: &Run, detail: &'a dyn Debug) -> &'a dyn Debug {
-    if run.state.asked().secure {
+    if run.state.spec().secure {
         &HIDDEN
     } else {
         detail
@@ -52,8 +52,8 @@ pub(super) enum Phase {
 /// The in-memory restart state of a container.
 #[derive(Clone, Debug, Default)]
 struct RestartState {
-    /// The runtime has said that it runs or has run.
-    has_begun: bool,
+    /// The runtime has reported that it runs or has run.
+    has_started: bool,
     over: Option<i32>,
     /// The end of its backoff.
     until: Option<Instant>,
@@ -68,7 +68,7 @@ struct RestartState {
 /// Starts, probes and restarts the containers of one run.
 #[derive(Default)]
 pub(super) struct Containers {
-    lives: BTreeMap<String, RestartState>,
+    restart_states: BTreeMap<String, RestartState>,
     images: Images,
     prober: Prober,
 }
@@ -82,34 +82,43 @@ impl Containers {
     /// Reloads the run's spec. A container with a new image leaves its backoff.
     pub(super) async fn reload(&mut self, run: &mut Run) {
         for name in run.state.reload().await {
-            self.life(&name).until = None;
+            self.restart_state_of(&name).until = None;
         }
     }
 
     /// Waits for a probe result, the end of a backoff, or `latest`.
     pub(super) async fn changed(&self, latest: Instant) {
-        let backoffs = self.lives.values().filter_map(|life| life.until);
+        let backoffs = self
+            .restart_states
+            .values()
+            .filter_map(|restart_state| restart_state.until);
         let next = backoffs.fold(latest, Instant::min);
-        let _either_way = timeout_at(next, self.prober.changed()).await;
+        let _timed_out = timeout_at(next, self.prober.changed()).await;
     }
 
     pub(super) fn stop_probes(&mut self) {
         self.prober = Prober::default();
     }
 
-    fn life(&mut self, name: &str) -> &mut RestartState {
-        self.lives.entry(name.to_owned()).or_default()
+    fn restart_state_of(&mut self, name: &str) -> &mut RestartState {
+        self.restart_states.entry(name.to_owned()).or_default()
     }
 
     /// Whether a container has exited and will not restart.
     fn is_over(&self, name: &str) -> bool {
-        self.lives.get(name).is_some_and(|life| life.over.is_some())
+        self.restart_states
+            .get(name)
+            .is_some_and(|restart_state| restart_state.over.is_some())
     }
 
     /// Whether a container is in backoff.
-    fn is_put_off(&self, name: &str) -> bool {
-        let life = self.lives.get(name);
-        life.is_some_and(|life| life.until.is_some_and(|until| until > Instant::now()))
+    fn is_backing_off(&self, name: &str) -> bool {
+        let restart_state = self.restart_states.get(name);
+        restart_state.is_some_and(|restart_state| {
+            restart_state
+                .until
+                .is_some_and(|until| until > Instant::now())
+        })
     }
 
     /// Ends a container that the runtime has lost, with its last known exit code if there is one.
@@ -117,7 +126,7 @@ impl Containers {
         let state = run.state.of(&step.name);
         if state.phase() == ContainerPhase::Ended {
             let over = Some(state.exit_code);
-            *self.life(&step.name) = RestartState {
+            *self.restart_state_of(&step.name) = RestartState {
                 over,
                 ..RestartState::default()
             };
@@ -133,18 +142,21 @@ impl Containers {
         sandbox: &str,
         step: &ContainerStep,
     ) -> Result<Phase, Halt> {
-        let life = self.life(&step.name).clone();
-        if let Some(code) = life.over {
+        let restart_state = self.restart_state_of(&step.name).clone();
+        if let Some(code) = restart_state.over {
             return Ok(Phase::Exited(code));
         }
-        if life.until.is_some_and(|until| until > Instant::now()) {
+        if restart_state
+            .until
+            .is_some_and(|until| until > Instant::now())
+        {
             return Ok(Phase::Waiting);
         }
-        let begun = run.state.id_of(&step.name);
-        let last = run.state.begun(&step.name);
+        let container_id = run.state.id_of(&step.name);
+        let last = run.state.latest_attempt(&step.name);
         let has_other_image = last.is_some_and(|it| !it.image.is_empty() && it.image != step.image);
-        match begun.filter(|_| life.has_begun) {
-            None => self.begin_one(run, sandbox, step, life).await,
+        match container_id.filter(|_| restart_state.has_started) {
+            None => self.start_one(run, sandbox, step, restart_state).await,
             Some(id) if run.has_ended(&id).await? => {
                 let status = run.status(&id).await?;
                 Ok(self.end_one(run, step, &status).await)
@@ -159,17 +171,17 @@ impl Containers {
     }
 
     /// Starts a container, or finds that it has started.
-    async fn begin_one(
+    async fn start_one(
         &mut self,
         run: &mut Run,
         sandbox: &str,
         step: &ContainerStep,
-        life: RestartState,
+        restart_state: RestartState,
     ) -> Result<Phase, Halt> {
-        let before = run.state.begun(&step.name).cloned();
+        let before = run.state.latest_attempt(&step.name).cloned();
         let last = before.as_ref().map_or(0, |before| before.attempt);
-        let attempt = life.next.unwrap_or(last);
-        let begun = start_container(run, &mut self.images, sandbox, step, attempt).await;
+        let attempt = restart_state.next.unwrap_or(last);
+        let started = start_container(run, &mut self.images, sandbox, step, attempt).await;
         let now = run.state.id_of(&step.name);
         let old = before
             .clone()
@@ -179,19 +191,19 @@ impl Containers {
             let client = run.cx.client.clone();
             let remove = async move { client.remove(&old.id).await };
             // At the latest it is removed with the sandbox.
-            let _kept = run.mutate(remove).await?;
+            let _best_effort = run.mutate(remove).await?;
         }
-        let first = run.state.asked().containers.first();
+        let first = run.state.spec().containers.first();
         let is_task = first.is_some_and(|task| task.name == step.name);
         let ends = !run.state.is_pod() && !run.state.is_ephemeral(&step.name);
-        match begun {
+        match started {
             Ok(_id) => {
-                *self.life(&step.name) = RestartState {
-                    has_begun: true,
-                    pause: life.pause,
+                *self.restart_state_of(&step.name) = RestartState {
+                    has_started: true,
+                    pause: restart_state.pause,
                     ..RestartState::default()
                 };
-                self.has_begun(run, step).await
+                self.on_started(run, step).await
             }
             Err(None) => Err(None),
             Err(Some(why)) if ends && (before.is_none() || is_task) => Err(Some(why)),
@@ -205,110 +217,107 @@ impl Containers {
                     text: "the sandbox has stopped; launch the task again".to_owned(),
                 }))
             }
-            Err(Some(why)) => self.not_begun(run, step, life, &why).await,
+            Err(Some(why)) => self.on_start_failure(run, step, restart_state, &why).await,
         }
     }
 
     /// Handles a failed start that does not end the run.
-    async fn not_begun(
+    async fn on_start_failure(
         &mut self,
         run: &mut Run,
         step: &ContainerStep,
-        life: RestartState,
+        restart_state: RestartState,
         why: &Ending,
     ) -> Result<Phase, Halt> {
         let container = &step.name;
         tracing::warn!(run = %run.cx.name, container, why = ?loggable(run, why), "container failed to start");
         // Resolve the tag again next time.
         self.images.forget(&step.image);
-        let begun = run.state.begun(&step.name).cloned();
-        if let Some(begun) = &begun
-            && life.next.unwrap_or(0) <= begun.attempt
-            && let Ok(status) = run.cx.client.status(&begun.id).await
+        let created = run.state.latest_attempt(&step.name).cloned();
+        if let Some(created) = &created
+            && restart_state.next.unwrap_or(0) <= created.attempt
+            && let Ok(status) = run.cx.client.status(&created.id).await
             && (status.finished_at > 0 || *why == Ending::Unknown)
         {
             // A failed start counts as an exit. So does one during which the runtime was killed:
             // that attempt may have run.
             return Ok(self.end_one(run, step, &status).await);
         }
-        let pause = longer(life.pause.unwrap_or_default());
-        *self.life(&step.name) = RestartState {
+        let pause = next_backoff(restart_state.pause.unwrap_or_default());
+        *self.restart_state_of(&step.name) = RestartState {
             until: Some(Instant::now() + pause),
-            next: life.next,
+            next: restart_state.next,
             pause: Some(pause),
             ..RestartState::default()
         };
-        let (reason, text) = reason_of(why, life.pause.is_none_or(|pause| pause.is_zero()));
+        let (reason, text) =
+            reason_of(why, restart_state.pause.is_none_or(|pause| pause.is_zero()));
         run.state.set_waiting(&step.name, reason, &text).await;
         Ok(Phase::Waiting)
     }
 
     /// Runs the postStart hook of a started container, then starts its probes.
-    async fn has_begun(&mut self, run: &mut Run, step: &ContainerStep) -> Result<Phase, Halt> {
-        let Some(begun) = run.state.begun(&step.name).cloned() else {
+    async fn on_started(&mut self, run: &mut Run, step: &ContainerStep) -> Result<Phase, Halt> {
+        let Some(created) = run.state.latest_attempt(&step.name).cloned() else {
             return Ok(Phase::Waiting);
         };
         let container = run.state.container(&step.name);
-        run.state.hold_main(&step.name, &begun.id).await;
-        // An earlier agent process may have come as far.
-        if !run.state.is_recorded(&step.name, &begun.id) {
+        run.state.hold_main(&step.name, &created.id).await;
+        // An earlier agent process may have done this already.
+        if !run.state.is_recorded(&step.name, &created.id) {
             if let Some(hook) = &container.hooks.post_start {
-                let target = run.state.target(&begun.id);
+                let target = run.state.target(&created.id);
                 let outcome = run.interruptible(target.act(hook, HOOK_TIMEOUT)).await?;
                 if let Outcome::Bad(why) = outcome {
                     let why = format!("postStart hook failed: {why}");
                     self.stop_one(run, &step.name, None, why).await?;
                 }
             }
-            let status = run.status(&begun.id).await?;
-            run.state.set_running(&container, &begun, &status).await;
+            let status = run.status(&created.id).await?;
+            run.state.set_running(&container, &created, &status).await;
         }
-        self.begin_probes(run, &container, &begun.id);
+        self.start_probes(run, &container, &created.id);
         Ok(match run.state.of(&step.name).started {
             true => Phase::Running,
             false => Phase::Starting,
         })
     }
 
-    fn begin_probes(&mut self, run: &Run, container: &Container, id: &str) {
+    fn start_probes(&mut self, run: &Run, container: &Container, id: &str) {
         let target = run.state.target(id);
         let state = run.state.of(&container.name);
-        let begun = ProbeStart {
+        let probe_start = ProbeStart {
             name: container.name.clone(),
             at_ms: state.started_ms,
             is_started: state.started,
             is_ready: state.ready,
         };
-        self.prober.start(&container.probes, &begun, &target);
+        self.prober.start(&container.probes, &probe_start, &target);
     }
 
     /// Applies the probe results that arrived since the last call.
     pub(super) async fn apply_probe_results(&mut self, run: &mut Run) -> Result<(), Halt> {
-        for finding in self.prober.take_results() {
-            if self.prober.is_current(&finding) {
-                self.apply_probe_result(run, finding).await?;
+        for result in self.prober.take_results() {
+            if self.prober.is_current(&result) {
+                self.apply_probe_result(run, result).await?;
             }
         }
         Ok(())
     }
 
-    async fn apply_probe_result(
-        &mut self,
-        run: &mut Run,
-        finding: ProbeResult,
-    ) -> Result<(), Halt> {
+    async fn apply_probe_result(&mut self, run: &mut Run, result: ProbeResult) -> Result<(), Halt> {
         let ProbeResult {
             name,
             id,
             kind,
             fault,
-        } = finding;
+        } = result;
         let container = run.state.container(&name);
         match (kind, fault) {
             (Kind::Startup, None) => {
                 let is_ready = container.probes.readiness.is_none();
                 run.state.set_started(&name, is_ready);
-                self.begin_probes(run, &container, &id);
+                self.start_probes(run, &container, &id);
             }
             (Kind::Readiness, fault) => {
                 let container = &name;
@@ -323,7 +332,7 @@ impl Containers {
                     Kind::Liveness | Kind::Readiness => &probes.liveness,
                 };
                 let grace = probe.as_ref().and_then(|probe| probe.grace);
-                let why = format!("{} probe failed: {fault}", kind.word());
+                let why = format!("{} probe failed: {fault}", kind.name());
                 return self.stop_one(run, &name, grace, why).await;
             }
         }
@@ -340,18 +349,18 @@ impl Containers {
         grace: Option<Span>,
         why: String,
     ) -> Result<(), Halt> {
-        let shown = if run.state.asked().secure {
+        let logged = if run.state.spec().secure {
             HIDDEN
         } else {
             why.as_str()
         };
-        tracing::info!(run = %run.cx.name, container = name, why = shown, "stopping a container");
+        tracing::info!(run = %run.cx.name, container = name, why = logged, "stopping a container");
         self.prober.stop(name);
-        self.life(name).fault = Some(why);
+        self.restart_state_of(name).fault = Some(why);
         let Some(id) = run.state.id_of(name) else {
             return Ok(());
         };
-        let grace = grace.map_or(run.state.asked().kill_grace_ms, |grace| grace.0);
+        let grace = grace.map_or(run.state.spec().kill_grace_ms, |grace| grace.0);
         let grace = Duration::from_millis(grace);
         let hook = run.state.container(name).hooks.pre_stop;
         let (target, force_at) = (run.state.target(&id), Instant::now() + grace);
@@ -392,34 +401,37 @@ impl Containers {
         status: &ContainerStatus,
     ) -> Phase {
         self.prober.stop(&step.name);
-        let fault = self.life(&step.name).fault.take();
+        let fault = self.restart_state_of(&step.name).fault.take();
         let (code, ran) = run.state.set_ended(&step.name, status, fault).await;
-        let last = run.state.begun(&step.name);
-        if let Some(begun) = last.filter(|begun| begun.begins_anew) {
-            *self.life(&step.name) = RestartState {
-                next: Some(begun.attempt.saturating_add(1)),
+        let last = run.state.latest_attempt(&step.name);
+        if let Some(created) = last.filter(|created| created.begins_anew) {
+            *self.restart_state_of(&step.name) = RestartState {
+                next: Some(created.attempt.saturating_add(1)),
                 ..RestartState::default()
             };
             return Phase::Waiting;
         }
-        let begins_anew = match step.restart() {
+        let should_restart = match step.restart() {
             ContainerRestart::Unspecified => false,
             ContainerRestart::OnFailure => code != 0,
             ContainerRestart::Always => true,
         };
-        if !begins_anew {
-            *self.life(&step.name) = RestartState {
+        if !should_restart {
+            *self.restart_state_of(&step.name) = RestartState {
                 over: Some(code),
                 ..RestartState::default()
             };
             return Phase::Exited(code);
         }
-        let attempt = run.state.begun(&step.name).map_or(0, |begun| begun.attempt);
-        let last = self.life(&step.name).pause;
-        let pause = pause_after(ran, last, run.state.of(&step.name).restarts);
+        let attempt = run
+            .state
+            .latest_attempt(&step.name)
+            .map_or(0, |created| created.attempt);
+        let last = self.restart_state_of(&step.name).pause;
+        let pause = backoff_after(ran, last, run.state.of(&step.name).restarts);
         let since = now_ms().saturating_sub(run.state.of(&step.name).ended_ms);
         let left = pause.saturating_sub(Duration::from_millis(since));
-        *self.life(&step.name) = RestartState {
+        *self.restart_state_of(&step.name) = RestartState {
             until: Some(Instant::now() + left),
             next: Some(attempt.saturating_add(1)),
             pause: Some(pause),
@@ -440,12 +452,12 @@ impl Containers {
         run: &mut Run,
         sandbox: &str,
     ) -> Result<(), Halt> {
-        for step in run.state.asked().guests.clone() {
+        for step in run.state.spec().guests.clone() {
             if self.is_lost(run, &step).await? {
                 self.end_lost(run, &step).await;
                 continue;
             }
-            let is_fetched = match self.is_put_off(&step.name) {
+            let is_fetched = match self.is_backing_off(&step.name) {
                 true => Ok(true),
                 false => self.images.prefetch(run, &step).await?,
             };
@@ -455,8 +467,9 @@ impl Containers {
                 }
                 Ok(false) => {}
                 Err(why) => {
-                    let life = self.life(&step.name).clone();
-                    self.not_begun(run, &step, life, &why).await?;
+                    let restart_state = self.restart_state_of(&step.name).clone();
+                    self.on_start_failure(run, &step, restart_state, &why)
+                        .await?;
                 }
             }
         }
@@ -473,17 +486,17 @@ impl Containers {
         }
         // A list may be older than the container.
         let id = id.as_str();
-        let status = run.ask(|cx| async move { cx.client.status(id).await });
+        let status = run.retry_call(|cx| async move { cx.client.status(id).await });
         Ok(matches!(status.await?, Err(CriError::NotFound(_))))
     }
 }
 
 /// The backoff before a restart: none the first time or after a long run. After an agent restart,
 /// `last` is unknown and follows from the restart count.
-fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration {
+fn backoff_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration {
     match last {
         _ if ran > BACKOFF_RESET => Duration::ZERO,
-        Some(last) => longer(last),
+        Some(last) => next_backoff(last),
         None if restarts > 0 => {
             let doubled = BACKOFF.0.saturating_mul(1 << (restarts - 1).min(5));
             doubled.min(BACKOFF.1)
@@ -492,7 +505,7 @@ fn pause_after(ran: Duration, last: Option<Duration>, restarts: u32) -> Duration
     }
 }
 
-fn longer(pause: Duration) -> Duration {
+fn next_backoff(pause: Duration) -> Duration {
     if pause.is_zero() {
         BACKOFF.0
     } else {
@@ -508,7 +521,7 @@ pub(super) async fn stop(
 ) -> Result<(), CriError> {
     let left = || force_at.saturating_duration_since(Instant::now());
     if let Some(hook) = hook {
-        // Whatever comes of it, the container is to end.
+        // The container is stopped even if the hook fails.
         let _outcome = timeout(left(), target.act(&hook, left())).await;
     }
     let grace = left();
@@ -550,21 +563,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_waits_longer_each_time_and_not_at_all_after_it_has_run_well() {
+    fn backoff_doubles_and_resets() {
         let short = Duration::from_secs(1);
         let mut last = None;
         let mut all = Vec::new();
         for restarts in 0..8 {
-            let pause = pause_after(short, last, restarts);
-            // Another agent process would have had it wait as long.
-            assert_eq!(pause_after(short, None, restarts), pause, "{restarts}");
+            let pause = backoff_after(short, last, restarts);
+            // A restarted agent computes the same backoff.
+            assert_eq!(backoff_after(short, None, restarts), pause, "{restarts}");
             all.push(pause.as_secs());
             last = Some(pause);
         }
         assert_eq!(all, [0, 10, 20, 40, 80, 160, 300, 300]);
 
-        let settled = pause_after(BACKOFF_RESET + short, last, 8);
+        let settled = backoff_after(BACKOFF_RESET + short, last, 8);
         assert_eq!(settled, Duration::ZERO);
-        assert_eq!(pause_after(short, Some(settled), 9), BACKOFF.0, "as anew");
+        assert_eq!(backoff_after(short, Some(settled), 9), BACKOFF.0, "as anew");
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 use super::api::PodSandboxConfig;
 use super::client::Client;
 use super::plan::labels_of_run;
-use super::record::{Record, nest};
+use super::record::{Record, pod_cgroup};
 use super::runtime::Shared;
 use super::volumes::Volumes;
 use crate::cgroup::PodCgroup;
@@ -19,13 +19,13 @@ use crate::runtime::mailbox::Mailbox;
 pub(super) struct RunContext {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Client,
-    pub(super) desk: Arc<Mailbox>,
+    pub(super) mailbox: Arc<Mailbox>,
     pub(super) name: RunName,
     /// The launch's opaque reference, for watchers.
     pub(super) reference: Arc<[u8]>,
     pub(super) record: Record,
     pub(super) sandbox: PodSandboxConfig,
-    pub(super) nest: PodCgroup,
+    pub(super) pod_cgroup: PodCgroup,
     pub(super) files: Volumes,
 }
 
@@ -33,21 +33,21 @@ impl RunContext {
     /// `None` if the spec is corrupt or there is no container runtime.
     pub(super) fn new(
         shared: &Arc<Shared>,
-        desk: &Arc<Mailbox>,
+        mailbox: &Arc<Mailbox>,
         name: &RunName,
-        asked: &ContainerRun,
+        spec: &ContainerRun,
     ) -> Option<Self> {
-        let mut sandbox = PodSandboxConfig::decode(asked.sandbox.clone()).ok()?;
-        sandbox.linux.get_or_insert_default().cgroup_parent = asked.cgroup_parent.clone();
+        let mut sandbox = PodSandboxConfig::decode(spec.sandbox.clone()).ok()?;
+        sandbox.linux.get_or_insert_default().cgroup_parent = spec.cgroup_parent.clone();
         let record = shared.record(name);
         Some(Self {
             shared: Arc::clone(shared),
             client: shared.client.clone()?,
-            desk: Arc::clone(desk),
+            mailbox: Arc::clone(mailbox),
             name: name.clone(),
-            reference: Arc::from(&*asked.reference),
-            nest: nest(asked).0,
-            files: record.files(asked),
+            reference: Arc::from(&*spec.reference),
+            pod_cgroup: pod_cgroup(spec).0,
+            files: record.files(spec),
             record,
             sandbox,
         })

@@ -27,7 +27,7 @@ pub(super) async fn complete(run: &mut Run, wanted: &mut ContainerConfig) -> Res
 
     // Device plugins and metrics exporters need all GPUs, and are granted none.
     let is_kubelets = |it: &Mount| Path::new(&it.container_path).starts_with("/var/lib/kubelet");
-    let is_trusted = run.state.asked().confinement.is_none();
+    let is_trusted = run.state.spec().confinement.is_none();
     let manages_node = security.privileged || is_trusted && wanted.mounts.iter().any(is_kubelets);
     if has_nvidia || !manages_node && Path::new("/proc/driver/nvidia").exists() {
         restrict_nvidia_runtime(wanted);
@@ -38,7 +38,7 @@ pub(super) async fn complete(run: &mut Run, wanted: &mut ContainerConfig) -> Res
     if has_rdma {
         let cx = Arc::clone(&run.cx);
         let lifted = run.blocking(move || {
-            let processes = cx.shared.isolation.processes(&cx.nest.cgroup);
+            let processes = cx.shared.isolation.processes(&cx.pod_cgroup.cgroup);
             lift_memlock(&processes.ok().flatten().unwrap_or_default());
         });
         lifted.await.ok_or(None)?;
@@ -72,14 +72,18 @@ async fn add_driver(run: &mut Run, wanted: &mut ContainerConfig) -> Result<(), H
         // The mounts below replace the spec's hooks, which link the libraries.
         wanted.cdi_devices.retain(|it| !is_nvidias(it));
     }
-    let given: Vec<_> = wanted
+    let mounted: Vec<_> = wanted
         .mounts
         .iter()
         .map(|it| it.host_path.clone())
         .collect();
     let found = run.blocking(move || {
-        let is_given = || given.iter().any(|it| driver_files::has_driver(it.as_ref()));
-        driver_files::mounts().or_else(|| is_given().then(Vec::new))
+        let is_mounted = || {
+            mounted
+                .iter()
+                .any(|it| driver_files::has_driver(it.as_ref()))
+        };
+        driver_files::mounts().or_else(|| is_mounted().then(Vec::new))
     });
     let missing = "libcuda.so.1 is not in the node's linker cache; install the NVIDIA driver's \
                    libraries and run ldconfig";

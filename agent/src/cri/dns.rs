@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_comments_tabs_and_repeated_keywords() {
+    fn parses_resolv_conf() {
         let config = parse(
             "#nameserver ::1\nnameserver\t10.0.0.1 # lab\r\ndomain a\nsearch b .\noptions ndots:2\noptions rotate",
         );

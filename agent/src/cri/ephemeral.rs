@@ -6,7 +6,7 @@ use mete_proto::internal::v1::{ContainerRun, ContainerStep};
 use mete_proto::node::v1::SupplyRequest;
 
 use super::api::{ContainerConfig, NamespaceMode};
-use super::plan::guest;
+use super::plan::ephemeral_step;
 use super::run::Run;
 use crate::runtime::RunName;
 
@@ -17,10 +17,10 @@ use crate::runtime::RunName;
 pub(super) fn changed(
     agent: &str,
     run: &RunName,
-    asked: &ContainerRun,
+    spec: &ContainerRun,
     supplies: &SupplyRequest,
 ) -> Result<Option<ContainerRun>, String> {
-    let mut now = asked.clone();
+    let mut now = spec.clone();
     if let Some(limit) = supplies.time_limit_ms {
         now.time_limit_ms = limit;
     }
@@ -29,37 +29,40 @@ pub(super) fn changed(
             step.image.clone_from(image);
         }
     }
-    let mut wire = asked.group.clone().unwrap_or_default();
+    let mut wire = spec.group.clone().unwrap_or_default();
     let known = wire.init.len();
-    let mut beside = Vec::new();
-    for guest in &supplies.guests {
-        let container = guest.container.clone().unwrap_or_default();
-        if asked.guests.iter().any(|step| step.name == container.name) {
+    let mut targets = Vec::new();
+    for requested in &supplies.guests {
+        let container = requested.container.clone().unwrap_or_default();
+        if spec.guests.iter().any(|step| step.name == container.name) {
             continue;
         }
         wire.init.push(container);
-        beside.push(guest.beside.clone());
+        targets.push(requested.beside.clone());
     }
-    if !beside.is_empty() {
+    if !targets.is_empty() {
         let mut faults = Faults::new();
         let group = read_group(wire.clone(), At::root("guests"), &mut faults);
         let group = group.ok_or_else(|| faults.to_string())?;
-        for (container, beside) in group.init.iter().skip(known).zip(beside) {
-            let is_there = group.all().any(|other| other.name == beside);
-            if !beside.is_empty() && !is_there {
-                return Err(format!("guests: target container {beside} does not exist"));
+        for (container, target) in group.init.iter().skip(known).zip(targets) {
+            let exists = group.all().any(|other| other.name == target);
+            if !target.is_empty() && !exists {
+                return Err(format!("guests: target container {target} does not exist"));
             }
-            let step = guest(agent, (run, asked), &group, container)?;
-            now.guests.push(ContainerStep { beside, ..step });
+            let step = ephemeral_step(agent, (run, spec), &group, container)?;
+            now.guests.push(ContainerStep {
+                beside: target,
+                ..step
+            });
         }
         now.group = Some(wire);
     }
-    Ok((now != *asked).then_some(now))
+    Ok((now != *spec).then_some(now))
 }
 
 /// Joins the PID namespace of the target container, if there is one.
 pub(super) fn join_pid_namespace(run: &Run, step: &ContainerStep, wanted: &mut ContainerConfig) {
-    let Some(beside) = run.state.id_of(&step.beside) else {
+    let Some(target) = run.state.id_of(&step.beside) else {
         return;
     };
     let linux = wanted.linux.get_or_insert_default();
@@ -67,7 +70,7 @@ pub(super) fn join_pid_namespace(run: &Run, step: &ContainerStep, wanted: &mut C
     let namespaces = security.namespace_options.get_or_insert_default();
     if namespaces.pid() == NamespaceMode::Container {
         namespaces.set_pid(NamespaceMode::Target);
-        namespaces.target_id = beside;
+        namespaces.target_id = target;
     }
 }
 
@@ -86,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_joins_once_and_stays_as_it_was() {
+    fn container_is_added_once() {
         let run = RunName::parse("run").expect("a name");
-        let asked = ContainerRun {
+        let spec = ContainerRun {
             group: Some(ContainerGroup {
                 containers: vec![container("main")],
                 ..ContainerGroup::default()
@@ -96,27 +99,27 @@ mod tests {
             time_limit_ms: 5,
             ..ContainerRun::default()
         };
-        let named = |name: &str, beside: &str| SupplyRequest {
+        let named = |name: &str, target: &str| SupplyRequest {
             guests: vec![Guest {
                 container: Some(container(name)),
-                beside: beside.to_owned(),
+                beside: target.to_owned(),
             }],
             ..SupplyRequest::default()
         };
-        let change = |asked: &ContainerRun, supplies| changed("agent", &run, asked, &supplies);
-        let joined = change(&asked, named("look", "main")).expect("it may");
+        let change = |spec: &ContainerRun, supplies| changed("agent", &run, spec, &supplies);
+        let joined = change(&spec, named("look", "main")).expect("it may");
         let joined = joined.expect("it is new");
         assert_eq!(joined.guests.len(), 1);
         assert_eq!(change(&joined, named("look", "")), Ok(None));
         assert_eq!(change(&joined, SupplyRequest::default()), Ok(None));
-        for (name, beside) in [("main", ""), ("Look", ""), ("look", "nobody")] {
-            assert!(change(&asked, named(name, beside)).is_err(), "{name}");
+        for (name, target) in [("main", ""), ("Look", ""), ("look", "nobody")] {
+            assert!(change(&spec, named(name, target)).is_err(), "{name}");
         }
         let longer = SupplyRequest {
             time_limit_ms: Some(0),
             ..SupplyRequest::default()
         };
-        let longer = change(&asked, longer).expect("it may").expect("it is new");
+        let longer = change(&spec, longer).expect("it may").expect("it is new");
         assert_eq!(longer.time_limit_ms, 0);
     }
 }

@@ -41,7 +41,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of stuck processes in a report.
 const MAX_STUCK_REPORTED: usize = 32;
 
-/// Ends what is left, removes it, and says how the run ended.
+/// Stops and removes what remains of the run, and returns how it ended.
 pub(super) async fn finish(run: &mut Run, halt: Halt) -> Ended {
     let ended = match run.state.progress().end.as_ref().map(end_from_wire) {
         // A previous agent process was cleaning up, so the runtime may have forgotten it.
@@ -69,9 +69,9 @@ pub(super) async fn finish(run: &mut Run, halt: Halt) -> Ended {
 
 /// Stops all containers and records the outcome while the runtime still knows it.
 async fn end(run: &mut Run, halt: Halt) -> Ended {
-    let rest = match run.state.asked().rest_grace_ms {
+    let rest = match run.state.spec().rest_grace_ms {
         // A pod's sidecars get the full grace.
-        _ if run.state.is_pod() => Duration::from_millis(run.state.asked().kill_grace_ms),
+        _ if run.state.is_pod() => Duration::from_millis(run.state.spec().kill_grace_ms),
         0 => DEFAULT_REST_GRACE,
         grace => Duration::from_millis(grace),
     };
@@ -84,12 +84,12 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
         Some(id) => last_status(run, id).await,
         None => None,
     };
-    let facts = run.cx.shared.isolation.facts(&run.cx.nest.cgroup);
+    let stats = run.cx.shared.isolation.stats(&run.cx.pod_cgroup.cgroup);
     let mut ended = Ended {
         forced,
-        ..judge(run, halt, task.is_some(), status.as_ref(), facts)
+        ..determine_end(run, halt, task.is_some(), status.as_ref(), stats)
     };
-    run.state.sample_memory().await.apply(&mut ended.facts);
+    run.state.sample_memory().await.apply(&mut ended.stats);
     run.state.record_end(&ended).await;
     run.state.publish_last().await;
     ended
@@ -97,7 +97,7 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
 
 /// The container whose exit decides the run's: the first, or in a pod the first that failed.
 fn deciding(run: &Run) -> Option<String> {
-    let all = || run.state.asked().containers.iter();
+    let all = || run.state.spec().containers.iter();
     let has_failed = |name: &&String| run.state.is_pod() && run.state.of(name).exit_code != 0;
     let failed = all().map(|step| &step.name).find(has_failed);
     failed.or(all().map(|step| &step.name).next()).cloned()
@@ -106,25 +106,25 @@ fn deciding(run: &Run) -> Option<String> {
 /// Records the exit of each container that was still running.
 async fn record_exits(run: &mut Run) {
     let until = Instant::now() + STATUS_TIMEOUT;
-    for begun in run.state.progress().begun.clone() {
-        let is_known = run.state.of(&begun.name).phase() == ContainerPhase::Ended;
-        if is_known && run.state.of(&begun.name).id == begun.id {
+    for created in run.state.progress().begun.clone() {
+        let is_known = run.state.of(&created.name).phase() == ContainerPhase::Ended;
+        if is_known && run.state.of(&created.name).id == created.id {
             continue;
         }
         while Instant::now() < until {
             let left = until.saturating_duration_since(Instant::now());
-            let status = match timeout(left, run.cx.client.status(&begun.id)).await {
+            let status = match timeout(left, run.cx.client.status(&created.id)).await {
                 Ok(Ok(status)) => status,
                 Ok(Err(_)) | Err(_) => break,
             };
             match status.state() {
                 ContainerState::ContainerExited => {
-                    run.state.set_ended(&begun.name, &status, None).await;
+                    run.state.set_ended(&created.name, &status, None).await;
                     break;
                 }
                 // One that was never started has not ended either.
                 ContainerState::ContainerCreated => break,
-                // Its end is a moment away.
+                // It is about to exit.
                 ContainerState::ContainerRunning | ContainerState::ContainerUnknown => {
                     sleep(Duration::from_millis(20)).await;
                 }
@@ -137,9 +137,9 @@ async fn record_exits(run: &mut Run) {
 async fn end_containers(run: &mut Run, mut force_at: Instant) -> bool {
     let labels = run.cx.labels();
     let listed = timeout(CALL_TIMEOUT, run.cx.client.containers(labels)).await;
-    let is_away = !matches!(listed, Ok(Ok(_)));
-    let begun = run.state.progress().begun.iter();
-    let known = begun.map(|begun| begun.id.clone());
+    let is_unavailable = !matches!(listed, Ok(Ok(_)));
+    let created = run.state.progress().begun.iter();
+    let known = created.map(|created| created.id.clone());
     let running: BTreeSet<String> = match listed {
         Ok(Ok(listed)) => {
             let running = listed.into_iter().filter(|container| {
@@ -154,7 +154,7 @@ async fn end_containers(run: &mut Run, mut force_at: Instant) -> bool {
     };
     let any = !running.is_empty();
     for together in in_order(run, running) {
-        if end_together(run, together, is_away, &mut force_at).await {
+        if end_together(run, together, is_unavailable, &mut force_at).await {
             return true;
         }
     }
@@ -163,7 +163,7 @@ async fn end_containers(run: &mut Run, mut force_at: Instant) -> bool {
 
 /// The stop order: all other containers together, then the sidecars in reverse.
 fn in_order(run: &Run, mut running: BTreeSet<String>) -> Vec<Vec<String>> {
-    let init = run.state.asked().init.iter();
+    let init = run.state.spec().init.iter();
     let steps = init.rev().filter(|step| is_sidecar(step));
     let ids = steps.filter_map(|step| run.state.id_of(&step.name));
     let last: Vec<Vec<String>> = ids
@@ -178,7 +178,7 @@ fn in_order(run: &Run, mut running: BTreeSet<String>) -> Vec<Vec<String>> {
 async fn end_together(
     run: &mut Run,
     containers: Vec<String>,
-    is_away: bool,
+    is_unavailable: bool,
     force_at: &mut Instant,
 ) -> bool {
     let mut stops = JoinSet::new();
@@ -194,7 +194,7 @@ async fn end_together(
         }
         let until = *force_at;
         stops.spawn(async move {
-            if !is_away && stop(&target, hook, until).await.is_ok() {
+            if !is_unavailable && stop(&target, hook, until).await.is_ok() {
                 return;
             }
             // Without the runtime: send the same signal and poll the cgroup.
@@ -204,11 +204,11 @@ async fn end_together(
             }
         });
     }
-    let desk = Arc::clone(&run.cx.desk);
+    let mailbox = Arc::clone(&run.cx.mailbox);
     while !stops.is_empty() {
         tokio::select! {
             _ended = stops.join_next() => {}
-            () = desk.changed() => {
+            () = mailbox.changed() => {
                 run.handle_requests().await;
                 *force_at = run.force_at().map_or(*force_at, |at| at.min(*force_at));
             }
@@ -223,7 +223,7 @@ async fn end_together(
 
 async fn kill(run: &Run) {
     let cx = Arc::clone(&run.cx);
-    let kill = move || cx.shared.isolation.kill(&cx.nest.cgroup);
+    let kill = move || cx.shared.isolation.kill(&cx.pod_cgroup.cgroup);
     let killed = run.blocking(kill).await;
     if let Some(Err(error)) = killed {
         tracing::warn!(run = %run.cx.name, %error, "cannot kill the run's remaining processes");
@@ -249,7 +249,7 @@ async fn last_status(run: &Run, id: &str) -> Option<ContainerStatus> {
 async fn remove_sandboxes(run: &Run) {
     let labels = run.cx.labels();
     let until = Instant::now() + REMOVE_TIMEOUT;
-    let mut told = false;
+    let mut has_reported = false;
     while Instant::now() < until {
         let failed = match run.cx.client.sandboxes(labels.clone()).await {
             Ok(found) if found.is_empty() => return,
@@ -264,7 +264,7 @@ async fn remove_sandboxes(run: &Run) {
             Err(failed) => Some(failed),
         };
         if let Some(failed) = failed {
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut has_reported, true) {
                 tracing::warn!(run = %run.cx.name, %failed, "retrying sandbox removal");
             }
             sleep(RETRY_INTERVAL).await;
@@ -283,38 +283,40 @@ async fn clear_files(run: &Run) {
 }
 
 fn is_empty(run: &Run) -> bool {
-    let populated = run.cx.shared.isolation.populated(&run.cx.nest.cgroup);
+    let populated = run.cx.shared.isolation.populated(&run.cx.pod_cgroup.cgroup);
     matches!(populated, Ok(Some(false)))
 }
 
 /// Waits until no process is left, however long that takes.
 async fn empty(run: &Run) {
-    let begun = Instant::now();
-    let mut told: Option<(Instant, Vec<StuckProcess>)> = None;
+    let since = Instant::now();
+    let mut last_report: Option<(Instant, Vec<StuckProcess>)> = None;
     while !is_empty(run) {
         kill(run).await;
-        let is_due = match &told {
-            None => begun.elapsed() > STUCK_INTERVAL,
+        let is_due = match &last_report {
+            None => since.elapsed() > STUCK_INTERVAL,
             Some((at, _)) => at.elapsed() > STUCK_INTERVAL,
         };
         if is_due {
-            let pids = run.cx.shared.isolation.processes(&run.cx.nest.cgroup);
+            let pids = run.cx.shared.isolation.processes(&run.cx.pod_cgroup.cgroup);
             let pids = pids.ok().flatten().unwrap_or_default();
             let procfs = std::path::Path::new("/proc");
             let left: Vec<StuckProcess> = pids
                 .into_iter()
                 .filter_map(|pid| describe(procfs, pid))
                 .collect();
-            let is_new = told.as_ref().is_none_or(|(_, before)| *before != left);
+            let is_new = last_report
+                .as_ref()
+                .is_none_or(|(_, before)| *before != left);
             if is_new && !left.is_empty() {
                 let stuck = RuntimeEvent::Stuck {
                     run: run.cx.name.clone(),
                     total: u32::try_from(left.len()).unwrap_or(u32::MAX),
                     processes: left.iter().take(MAX_STUCK_REPORTED).cloned().collect(),
                 };
-                run.cx.shared.tell(stuck).await;
+                run.cx.shared.emit(stuck).await;
             }
-            told = Some((Instant::now(), left));
+            last_report = Some((Instant::now(), left));
         }
         sleep(Duration::from_millis(20)).await;
     }
@@ -325,7 +327,7 @@ async fn remove_groups(run: &Run) -> Option<String> {
     let until = Instant::now() + REMOVE_TIMEOUT;
     loop {
         let cx = Arc::clone(&run.cx);
-        let removed = run.blocking(move || cx.shared.isolation.remove_pod(&cx.nest));
+        let removed = run.blocking(move || cx.shared.isolation.remove_pod(&cx.pod_cgroup));
         match removed.await {
             Some(Err(error)) if Instant::now() > until => return Some(error.to_string()),
             Some(Err(_busy)) => sleep(Duration::from_millis(20)).await,
@@ -334,42 +336,42 @@ async fn remove_groups(run: &Run) -> Option<String> {
     }
 }
 
-fn judge(
+fn determine_end(
     run: &Run,
     halt: Halt,
-    has_begun: bool,
+    has_started: bool,
     status: Option<&ContainerStatus>,
-    mut facts: CgroupStats,
+    mut stats: CgroupStats,
 ) -> Ended {
     let ended_ms = status.map_or(0, |status| milliseconds(status.finished_at));
-    let (asked, progress) = (run.state.asked(), run.state.progress());
+    let (spec, progress) = (run.state.spec(), run.state.progress());
     let stop_ms = progress.stop_ms;
-    let after_stop = || watchdog::of_wall(asked, ended_ms) >= stop_ms;
+    let after_stop = || watchdog::of_wall(spec, ended_ms) >= stop_ms;
     let stop_asked = stop_ms != 0 && (ended_ms == 0 || after_stop());
     let for_memory = status.is_some_and(|status| {
         let by_kill = status.exit_code == i32::from(SIGNAL_EXIT_BASE) + 9;
-        by_kill && (status.reason == OOM_KILLED || facts.oom_kills > 0) && !stop_asked
+        by_kill && (status.reason == OOM_KILLED || stats.oom_kills > 0) && !stop_asked
     });
     let lost_a_process =
         status.is_some_and(|status| status.reason == OOM_KILLED) || run.state.has_oom_kill();
     if !for_memory && run.state.is_pod() {
         // A pod's phase follows its containers' exit codes; their states carry the reason.
-        facts.oom_kills = 0;
+        stats.oom_kills = 0;
     } else if (for_memory || lost_a_process)
-        && facts
+        && stats
             .out_of_memory()
-            .is_none_or(|whose| whose == OutOfMemory::Node)
+            .is_none_or(|cause| cause == OutOfMemory::Node)
     {
         // It was counted in the container's own group, which is gone.
-        facts.oom_kills = facts.oom_kills.max(1);
-        facts.memory_limit_hits = facts.memory_limit_hits.max(1);
+        stats.oom_kills = stats.oom_kills.max(1);
+        stats.memory_limit_hits = stats.memory_limit_hits.max(1);
     }
     let task = deciding(run).unwrap_or_default();
     let code = run.state.exit_code_of(&task);
     // A runtime that was killed during a start SIGKILLs the container before its first
     // instruction, so an unrequested kill says nothing about the task.
-    let is_telling = |code: &u8| stop_asked || *code != SIGNAL_EXIT_BASE + 9;
-    let seen = code.filter(is_telling);
+    let is_meaningful = |code: &u8| stop_asked || *code != SIGNAL_EXIT_BASE + 9;
+    let seen = code.filter(is_meaningful);
     let ending = match (halt, status) {
         _ if run.is_late() => Ending::PrepareTimeout {
             stage: run.stage().clone(),
@@ -384,27 +386,27 @@ fn judge(
                 Ending::NeverStarted
             }
         }
-        // It ended while the runtime was away.
+        // It ended while the runtime was unavailable.
         (None, Some(status)) if run.state.is_exit_unseen(&task, status) => {
             seen.map_or(Ending::Unknown, Ending::Code)
         }
         (None, Some(status)) => {
             u8::try_from(status.exit_code).map_or(Ending::Unknown, Ending::Code)
         }
-        (None, None) if !has_begun => Ending::NeverStarted,
+        (None, None) if !has_started => Ending::NeverStarted,
         // Killed while the runtime was not watching.
         (None, None) if stop_asked => seen.map_or(Ending::Signal(9), Ending::Code),
         (None, None) => seen.map_or(Ending::Unknown, Ending::Code),
     };
     let ended_ms = if ended_ms == 0 { now_ms() } else { ended_ms };
     Ended {
-        // Noted when the runtime said so, which may be after a short end.
+        // The start is recorded when the runtime reports it, which may be after a short run's end.
         started_ms: progress.started_ms.min(ended_ms),
         ended_ms,
-        facts,
+        stats,
         stop_asked,
         time_limit: progress.time_limit,
-        time_limit_ms: asked.time_limit_ms,
+        time_limit_ms: spec.time_limit_ms,
         out_of_contact: progress.out_of_contact,
         ..Ended::bare(ending)
     }

@@ -42,8 +42,8 @@ fn none(run: &RunName) -> SessionError {
 }
 
 /// Checks that the run declares each sent volume as supplied.
-fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), SessionError> {
-    let group = asked.group.clone().unwrap_or_default();
+fn check_volumes(spec: &ContainerRun, supplies: &SupplyRequest) -> Result<(), SessionError> {
+    let group = spec.group.clone().unwrap_or_default();
     let group = read_group(group, At::root("group"), &mut Faults::new()).unwrap_or_default();
     let is_supplied = |name: &str| {
         let volume = group.volume(name);
@@ -62,8 +62,8 @@ fn check_volumes(asked: &ContainerRun, supplies: &SupplyRequest) -> Result<(), S
 impl CriRuntime {
     /// The container states of all runs.
     #[must_use]
-    pub fn board(&self) -> Arc<StatusCache> {
-        Arc::clone(&self.shared().board)
+    pub fn status_cache(&self) -> Arc<StatusCache> {
+        Arc::clone(&self.shared().status_cache)
     }
 
     /// Stores a run's projected files, variables and registry logins, which lets it start. The call
@@ -76,11 +76,11 @@ impl CriRuntime {
             .map_err(|(field, rule)| SessionError::new(Code::Invalid, format!("{field} {rule}")))?;
         let shared = self.shared();
         let until = Instant::now() + LAUNCH_WAIT;
-        let (desk, asked) = loop {
+        let (mailbox, spec) = loop {
             let record = shared.record(run);
-            let asked = shared.blocking(move || record.asked()).await;
-            if let (Some(desk), Some(Ok(asked))) = (shared.desks.get(run), asked) {
-                break (desk, asked);
+            let spec = shared.blocking(move || record.spec()).await;
+            if let (Some(mailbox), Some(Ok(spec))) = (shared.mailboxes.get(run), spec) {
+                break (mailbox, spec);
             }
             if Instant::now() > until {
                 return Err(none(run));
@@ -88,7 +88,7 @@ impl CriRuntime {
             sleep(POLL_INTERVAL).await;
         };
         // Run names are not collision-resistant, and this run may be newer than the caller's check.
-        let launched = CheckpointRun::decode(&*asked.reference)
+        let launched = CheckpointRun::decode(&*spec.reference)
             .ok()
             .and_then(|it| it.run);
         if launched
@@ -97,24 +97,23 @@ impl CriRuntime {
         {
             return Err(none(run));
         }
-        check_volumes(&asked, &supplies)?;
-        if asked.confinement.is_some()
-            && !(supplies.guests.is_empty() && supplies.claims.is_empty())
+        check_volumes(&spec, &supplies)?;
+        if spec.confinement.is_some() && !(supplies.guests.is_empty() && supplies.claims.is_empty())
         {
             let detail = needs_privilege("ephemeral containers or ResourceClaims");
             return Err(SessionError::new(Code::Denied, detail));
         }
         let record = shared.record(run);
-        let _turn = shared.spec_locks.take(run.as_str()).await;
+        let _guard = shared.spec_locks.take(run.as_str()).await;
         let (agent, name) = (shared.agent.clone(), run.clone());
-        let kept = shared.blocking(move || {
+        let stored = shared.blocking(move || {
             // Another call may have changed it meanwhile.
-            let asked = record.asked().unwrap_or(asked);
-            let changed = changed(&agent, &name, &asked, &supplies);
-            let kept = supplies::keep(&record, &record.files(&asked), supplies);
+            let spec = record.spec().unwrap_or(spec);
+            let changed = changed(&agent, &name, &spec, &supplies);
+            let stored = supplies::keep(&record, &record.files(&spec), supplies);
             let written = match &changed {
-                Ok(Some(asked)) => kept.and_then(|()| record.write_asked(asked)),
-                Ok(None) | Err(_) => kept,
+                Ok(Some(spec)) => stored.and_then(|()| record.write_spec(spec)),
+                Ok(None) | Err(_) => stored,
             };
             written.map_err(|error| {
                 let detail =
@@ -125,9 +124,9 @@ impl CriRuntime {
             let refused = |why| SessionError::new(Code::Invalid, why);
             changed.map(drop).map_err(refused)
         });
-        let going_down = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
-        kept.await.ok_or_else(going_down)??;
-        desk.supply();
+        let stopping = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
+        stored.await.ok_or_else(stopping)??;
+        mailbox.supply();
         Ok(())
     }
 
@@ -143,9 +142,9 @@ impl CriRuntime {
         let shared = self.shared();
         let url = match to {
             To::Exec(exec) => {
-                let (client, place) = find(shared, run, &exec.container).await?;
+                let (client, target) = find(shared, run, &exec.container).await?;
                 let request = ExecRequest {
-                    container_id: place.id.clone(),
+                    container_id: target.id.clone(),
                     cmd: exec.command,
                     tty: exec.terminal,
                     stdin: exec.stdin,
@@ -154,12 +153,12 @@ impl CriRuntime {
                 };
                 let url = client.exec(request).await.map_err(refused)?;
                 // Other sessions find their process by comparing lists, so hold them off.
-                let turn = shared.exec_locks.take(&place.id).await;
-                let before = place.processes.commands();
+                let guard = shared.exec_locks.take(&target.id).await;
+                let before = target.processes.commands();
                 tokio::spawn(async move {
-                    let _turn = turn;
-                    let begun = async {
-                        while place
+                    let _guard = guard;
+                    let started = async {
+                        while target
                             .processes
                             .commands()
                             .iter()
@@ -168,14 +167,14 @@ impl CriRuntime {
                             sleep(POLL_INTERVAL).await;
                         }
                     };
-                    let _never = timeout(EXEC_START_TIMEOUT, begun).await;
+                    let _never = timeout(EXEC_START_TIMEOUT, started).await;
                 });
                 url
             }
             To::Attach(attach) => {
-                let (client, place) = find(shared, run, &attach.container).await?;
+                let (client, target) = find(shared, run, &attach.container).await?;
                 let request = AttachRequest {
-                    container_id: place.id,
+                    container_id: target.id,
                     stdin: attach.stdin,
                     tty: attach.terminal,
                     stdout: attach.stdout,

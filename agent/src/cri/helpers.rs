@@ -21,28 +21,31 @@ pub(super) struct HelperSpawner {
 }
 
 impl HelperSpawner {
-    /// Starts a helper with the process name `name` and the argument `word`.
-    /// It inherits `connection` as descriptor 3 and `kept` as 4.
+    /// Starts a helper with the process name `name` and one `argument`.
+    /// It inherits `connection` as descriptor 3 and `inherited` as 4.
     pub(super) fn start(
         &self,
-        (name, word): (&str, &OsStr),
+        (name, argument): (&str, &OsStr),
         connection: Option<BorrowedFd<'_>>,
-        kept: BorrowedFd<'_>,
+        inherited: BorrowedFd<'_>,
     ) -> io::Result<ProcessHandle> {
         let (program, first) = &self.shim;
         let first = first.iter().map(OsString::as_os_str);
-        let all = [OsStr::new(name)].into_iter().chain(first).chain([word]);
+        let all = [OsStr::new(name)]
+            .into_iter()
+            .chain(first)
+            .chain([argument]);
         let arguments: Result<Vec<_>, _> = all.map(|it| CString::new(it.as_bytes())).collect();
         // Outside the agent's cgroup, which a service manager kills as a whole.
-        let birthplace = self.isolation.shims().map(File::open).transpose()?;
-        let nowhere = File::options().read(true).write(true).open("/dev/null")?;
+        let cgroup = self.isolation.shims().map(File::open).transpose()?;
+        let dev_null = File::options().read(true).write(true).open("/dev/null")?;
         spawn::detached(&Detached {
             program,
             arguments: &arguments?,
-            errors: &nowhere,
-            connection: connection.unwrap_or(nowhere.as_fd()),
-            lock: kept,
-            cgroup: birthplace.as_ref().map(AsFd::as_fd),
+            errors: &dev_null,
+            connection: connection.unwrap_or(dev_null.as_fd()),
+            lock: inherited,
+            cgroup: cgroup.as_ref().map(AsFd::as_fd),
         })
     }
 }

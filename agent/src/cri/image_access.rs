@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_stays_private_after_a_crash_or_a_corrupt_file() -> io::Result<()> {
+    fn privacy_survives_crash_and_corruption() -> io::Result<()> {
         let home = tempfile::tempdir()?;
         let (file, image) = (home.path().join("records"), image("1", &["a"]));
         let load = || ImageAccess::load(Some(file.clone()));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_does_not_make_an_imported_image_private() -> io::Result<()> {
+    fn imported_image_stays_public() -> io::Result<()> {
         for (pulled, is_public) in [
             (image("1", &["a"]), true),
             (image("2", &["a", "imported"]), true),

@@ -22,7 +22,7 @@ const KUBELET_LABEL: &str = "io.kubernetes.pod.uid";
 pub(super) async fn find(cx: &RunContext, name: &str) -> Result<Option<Image>, CriError> {
     let _no_removal = cx.shared.images.removal.read().await;
     let image = cx.client.image(name).await?;
-    Ok(image.inspect(|it| cx.shared.images.mark_used(&it.id, &cx.desk)))
+    Ok(image.inspect(|it| cx.shared.images.mark_used(&it.id, &cx.mailbox)))
 }
 
 /// Pulls an image. It can be collected after the run, unless the node already had it.
@@ -39,7 +39,7 @@ pub(super) async fn pull(
         .map(|image| image.id)
         .filter(|id| before.as_ref() != Some(id))
     {
-        cx.shared.images.add(&id, name, &cx.desk);
+        cx.shared.images.add(&id, name, &cx.mailbox);
     }
     Ok(pulled)
 }
@@ -61,7 +61,7 @@ impl CriRuntime {
             .map(PathBuf::from)
     }
 
-    /// Removes one image that no run has asked for within `min_idle`. False if none was removed.
+    /// Removes one image that no run has used within `min_idle`. False if none was removed.
     pub(crate) async fn collect_image(&self, min_idle: Span) -> bool {
         let removed = remove_one(self.shared(), min_idle).await;
         removed
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_images_that_are_pinned_used_or_shared_with_a_kubelet() {
+    fn spares_pinned_used_and_kubelet_images() {
         let names = BTreeSet::from(["busybox".to_owned()]);
         let image = Image {
             id: "sha256:1".into(),

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn selects_the_most_specific_keys_of_the_same_registry() {
+    fn selects_most_specific_keys() {
         let hub = "https://index.docker.io/v1/";
         let keys = [hub, "*.test", "r.test", "r.test:5000", "r.test:5000/team/"].map(String::from);
         for (image, expected) in [

@@ -40,7 +40,7 @@ impl Images {
             return Ok(());
         }
         let all = run.state.steps();
-        let waiting = all.filter(|step| run.state.begun(&step.name).is_none());
+        let waiting = all.filter(|step| run.state.latest_attempt(&step.name).is_none());
         let steps: Vec<ContainerStep> = waiting.cloned().collect();
         for step in steps {
             self.resolve(run, &step).await?;
@@ -73,7 +73,7 @@ impl Images {
         step: &ContainerStep,
     ) -> Result<Result<bool, Ending>, Halt> {
         let image = &step.image;
-        if run.state.begun(&step.name).is_some() || self.ids.contains_key(image) {
+        if run.state.latest_attempt(&step.name).is_some() || self.ids.contains_key(image) {
             return Ok(Ok(true));
         }
         let Some(pull) = self.pulls.get_mut(image) else {
@@ -104,15 +104,15 @@ impl Images {
     }
 
     async fn fetch(&mut self, run: &Run, image: &str) -> Result<(), Halt> {
-        let who = Requester::of(run, image).await?;
+        let requester = Requester::of(run, image).await?;
         let (name, cx) = (image.to_owned(), Arc::clone(&run.cx));
-        let (tell, fetched) = oneshot::channel();
+        let (sender, fetched) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(async move {
-            // Nobody may want it any more.
-            drop(tell.send(pull::with_logins(&cx, &name, &who).await));
+            // The receiver may be gone.
+            drop(sender.send(pull::with_logins(&cx, &name, &requester).await));
             // Wake the run.
-            cx.desk.supply();
+            cx.mailbox.supply();
         });
         let fetching = BackgroundPull {
             fetched,
@@ -130,17 +130,17 @@ async fn known_image(run: &mut Run, step: &ContainerStep) -> Result<Option<Strin
         StageKind::FindImage,
         format!("find the image {name}"),
     ));
-    let who = &Requester::of(run, name).await?;
-    let known = run.query(|cx| async move { pull::cached(&cx, name, who).await });
+    let requester = &Requester::of(run, name).await?;
+    let known = run.query(|cx| async move { pull::cached(&cx, name, requester).await });
     let known = known.await?;
     if let (Some(id), ContainerPull::Never) = (&known, step.pull()) {
         // Such tasks could not pull it again.
         run.cx.shared.images.forget(id);
     }
     // One that an earlier agent process has fetched for this run is not fetched again.
-    let is_begun = !run.state.progress().begun.is_empty();
+    let has_started = !run.state.progress().begun.is_empty();
     match (known, step.pull()) {
-        (Some(id), ContainerPull::Always) if is_begun => Ok(Some(id)),
+        (Some(id), ContainerPull::Always) if has_started => Ok(Some(id)),
         (Some(id), ContainerPull::Missing | ContainerPull::Never | ContainerPull::Unspecified) => {
             Ok(Some(id))
         }
@@ -164,16 +164,16 @@ async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
     let cx = Arc::clone(&run.cx);
     let mut progress = ProgressFile::new(
         run.stage().as_str(),
-        run.state.asked().log_directory.as_ref(),
+        run.state.spec().log_directory.as_ref(),
     );
-    let who = Requester::of(run, name).await?;
+    let requester = Requester::of(run, name).await?;
     let mut failures = 0_u32;
     loop {
         let task_left = task_left(run);
         // A cancelled pull leaves layers that the next one reuses.
         let pulled = run.interruptible(Box::pin(async {
             tokio::select! {
-                pulled = pull::with_logins(&cx, name, &who) => Some(pulled),
+                pulled = pull::with_logins(&cx, name, &requester) => Some(pulled),
                 () = task_left => None,
                 () = progress.follow(&cx.client) => None,
             }
@@ -181,10 +181,10 @@ async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
         match pulled.await? {
             Some(Ok(id)) => return Ok(id),
             Some(Err(failed)) => {
-                let has_time = watchdog::now(run.state.asked()) < run.state.asked().ready_by_ms;
-                let may_pass = failed.is_unavailable() || (has_time && is_temporary(&failed));
-                // A pod's container backs off by itself, so that the others are looked after.
-                if run.state.is_pod() || !may_pass {
+                let has_time = watchdog::now(run.state.spec()) < run.state.spec().ready_by_ms;
+                let may_retry = failed.is_unavailable() || (has_time && is_temporary(&failed));
+                // A pod's container backs off by itself, so that the others stay supervised.
+                if run.state.is_pod() || !may_retry {
                     return Err(run.failed(&failed));
                 }
                 failures = failures.saturating_add(1);
@@ -204,11 +204,11 @@ async fn pull(run: &mut Run, name: &str) -> Result<String, Halt> {
 /// The id of the container whose exit ends the run. A pod has none.
 fn task(run: &Run) -> Option<String> {
     let is_task = run.state.group().end == GroupEnd::First;
-    let task = run.state.asked().containers.first().filter(|_| is_task)?;
+    let task = run.state.spec().containers.first().filter(|_| is_task)?;
     run.state.id_of(&task.name)
 }
 
-/// Waits until the task is no longer listed as running; for ever if it has not begun.
+/// Waits until the task is no longer listed as running; forever if it has not started.
 fn task_left(run: &Run) -> impl Future<Output = ()> + Send + use<> {
     let (task, mut listings) = (task(run), run.cx.shared.listings.clone());
     async move {

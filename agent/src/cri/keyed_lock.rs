@@ -12,7 +12,7 @@ impl KeyedLock {
     /// Locks the key until the guard is dropped.
     pub(super) async fn take(&self, name: &str) -> Option<OwnedMutexGuard<()>> {
         let sum: usize = name.bytes().map(usize::from).sum();
-        let turn = self.0.get(sum.checked_rem(self.0.len())?)?;
-        Some(Arc::clone(turn).lock_owned().await)
+        let mutex = self.0.get(sum.checked_rem(self.0.len())?)?;
+        Some(Arc::clone(mutex).lock_owned().await)
     }
 }

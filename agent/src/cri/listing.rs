@@ -41,14 +41,14 @@ pub struct RuntimeHealth {
     /// Its version.
     pub version: String,
     /// Why it cannot run containers, if so, as "problem; remedy".
-    pub unfit: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl From<RuntimeInfo> for RuntimeHealth {
     fn from(about: RuntimeInfo) -> Self {
         // The other conditions concern CNI, which few tasks need, and deprecated settings.
         let broken = about.not_ready.get_key_value("RuntimeReady");
-        let unfit = if about.wants_scores {
+        let problem = if about.wants_scores {
             Some(
                 "the runtime sets negative OOM scores, which this host refuses; set \
                  restrict_oom_score_adj = true in its configuration"
@@ -66,7 +66,7 @@ impl From<RuntimeInfo> for RuntimeHealth {
         Self {
             name: about.name,
             version: about.version,
-            unfit,
+            problem,
         }
     }
 }
@@ -75,8 +75,8 @@ impl From<RuntimeInfo> for RuntimeHealth {
 ///
 /// # Errors
 /// The runtime did not answer.
-pub fn look(socket: &Path) -> Result<RuntimeHealth, String> {
-    let ask = || {
+pub fn probe_health(socket: &Path) -> Result<RuntimeHealth, String> {
+    let query = || {
         let threads = tokio::runtime::Builder::new_current_thread();
         let threads = { threads }.enable_all().build();
         threads.map_err(|error| error.to_string())?.block_on(async {
@@ -88,7 +88,7 @@ pub fn look(socket: &Path) -> Result<RuntimeHealth, String> {
         })
     };
     // On its own thread, because the caller may be inside an async runtime.
-    std::thread::scope(|scope| scope.spawn(ask).join())
+    std::thread::scope(|scope| scope.spawn(query).join())
         .unwrap_or_else(|_panic| Err("the runtime check panicked".to_owned()))
 }
 
@@ -100,16 +100,16 @@ pub(super) async fn poll(
     answering: watch::Sender<Option<RuntimeHealth>>,
 ) {
     let (mut pause, mut swept) = (POLL_INTERVAL.0, None::<Instant>);
-    let (mut is_away, mut known_instance) = (false, None);
+    let (mut is_unavailable, mut known_instance) = (false, None);
     loop {
         let identify =
             |shared: Arc<Shared>| (shared.agent.clone(), runtime_instance(&shared.socket));
         let Some((agent, instance)) = shared.upgrade().map(identify) else {
             return;
         };
-        let asked = Instant::now();
+        let polled_at = Instant::now();
         // A runtime that restarted between two polls may have other settings.
-        let answered = match is_away || known_instance != Some(instance) {
+        let answered = match is_unavailable || known_instance != Some(instance) {
             true => client.about().await.map(Some),
             false => Ok(None),
         };
@@ -126,10 +126,10 @@ pub(super) async fn poll(
             }
             Err(failed) => Err(failed),
         };
-        let took = asked.elapsed();
+        let took = polled_at.elapsed();
         match listed {
             Ok(containers) => {
-                if std::mem::take(&mut is_away) {
+                if std::mem::take(&mut is_unavailable) {
                     tracing::info!("the container runtime is available");
                 }
                 let states = containers
@@ -145,13 +145,13 @@ pub(super) async fn poll(
                 listings.send_replace(listing);
             }
             Err(failed) => {
-                if !std::mem::replace(&mut is_away, true) {
-                    say_away(&failed, answering.borrow().is_some());
+                if !std::mem::replace(&mut is_unavailable, true) {
+                    log_unavailable(&failed, answering.borrow().is_some());
                 }
                 pause = RECONNECT_INTERVAL;
             }
         }
-        if !is_away && swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) {
+        if !is_unavailable && swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) {
             swept = Some(Instant::now());
             if let Some(shared) = shared.upgrade()
                 && let Err(failed) = sweep(&client, &shared).await
@@ -162,7 +162,7 @@ pub(super) async fn poll(
         let Some(poll_soon) = shared.upgrade().map(|shared| Arc::clone(&shared.poll_soon)) else {
             return;
         };
-        let rest = rest_after(took, &client);
+        let rest = pause_after(took, &client);
         if timeout(pause.max(rest), poll_soon.notified()).await.is_ok() {
             pause = POLL_INTERVAL.0;
             sleep(pause.max(rest)).await;
@@ -172,12 +172,14 @@ pub(super) async fn poll(
 
 /// The minimum pause after a list. A long list is slow and wakes every run, which would delay a
 /// burst of starts or stops.
-fn rest_after(took: Duration, client: &Client) -> Duration {
-    let crowd = POLL_INTERVAL.0 * 2 * client.under_way().saturating_sub(1);
-    (took * IDLE_FACTOR).max(crowd).min(POLL_INTERVAL.1 / 2)
+fn pause_after(took: Duration, client: &Client) -> Duration {
+    let load_delay = POLL_INTERVAL.0 * 2 * client.in_flight().saturating_sub(1);
+    (took * IDLE_FACTOR)
+        .max(load_delay)
+        .min(POLL_INTERVAL.1 / 2)
 }
 
-fn say_away(failed: &CriError, has_answered: bool) {
+fn log_unavailable(failed: &CriError, has_answered: bool) {
     if has_answered {
         tracing::warn!(%failed, "lost the container runtime; containers keep running");
     } else {
@@ -191,7 +193,7 @@ async fn sweep(client: &Client, shared: &Shared) -> Result<(), CriError> {
     let sandboxes = client.sandboxes(labels_of_agent(&shared.agent)).await?;
     for sandbox in sandboxes {
         let run = run_of(&sandbox.labels);
-        // Its directory is there from before the first call until everything is removed.
+        // Its directory exists from before the first call until everything is removed.
         if run.is_some_and(|run| shared.record(&run).0.path().exists()) {
             continue;
         }

@@ -50,7 +50,7 @@ pub(super) struct Logins {
 
 impl Requester {
     pub(super) async fn of(run: &Run, image: &str) -> Result<Self, Halt> {
-        let (name, image, asked) = (image, ImageName::parse(image), run.state.asked());
+        let (name, image, spec) = (image, ImageName::parse(image), run.state.spec());
         let logins = run.supplies().await?.unwrap_or_default().logins;
         let convert = |it: &RegistryLogin| auth(&it.username, &it.password, &it.identity_token);
         let mut supplied = image.select(logins.iter().map(|it| (&it.registry, convert(it))));
@@ -62,8 +62,8 @@ impl Requester {
         }
         Ok(Self {
             supplied,
-            uid: asked.confinement.as_ref().map(|it| it.uid).or(asked.uid),
-            is_secure: asked.secure,
+            uid: spec.confinement.as_ref().map(|it| it.uid).or(spec.uid),
+            is_secure: spec.secure,
             image,
         })
     }
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frameworks_login_covers_names_that_it_is_a_prefix_of() {
+    fn framework_login_matches_by_prefix() {
         let covers = |registry, name| is_prefix(registry, name, &ImageName::parse(name));
         assert!(covers("r.test", "r.test:5000/a"));
         assert!(covers("r.test/a:1", "r.test/a:1"));

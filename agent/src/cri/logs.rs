@@ -10,16 +10,16 @@ use crate::runtime::logs::{CURRENT, shift_files};
 
 /// Rotates the logs that are full.
 pub(super) async fn rotate_logs(run: &Run) {
-    let (asked, progress) = (run.state.asked(), run.state.progress());
-    let (limit, files) = (asked.log_file_bytes, asked.log_files.max(1));
+    let (spec, progress) = (run.state.spec(), run.state.progress());
+    let (limit, files) = (spec.log_file_bytes, spec.log_files.max(1));
     let writes = |name: &str| run.state.of(name).phase() != ContainerPhase::Ended;
-    for begun in progress.begun.iter().filter(|it| writes(&it.name)) {
-        let directory = run.state.log_directory(&begun.name);
-        let aside = run.blocking(move || rotate(&directory, limit, files)).await;
-        match aside {
+    for created in progress.begun.iter().filter(|it| writes(&it.name)) {
+        let directory = run.state.log_directory(&created.name);
+        let rotated = run.blocking(move || rotate(&directory, limit, files)).await;
+        match rotated {
             Some(Ok(true)) => {
                 // On failure the container has exited, or the next check retries.
-                if let Err(failed) = run.cx.client.reopen_log(&begun.id).await {
+                if let Err(failed) = run.cx.client.reopen_log(&created.id).await {
                     tracing::debug!(run = %run.cx.name, %failed, "cannot reopen a container log");
                 }
             }
@@ -50,7 +50,7 @@ mod tests {
     use crate::runtime::logs::file_path;
 
     #[test]
-    fn a_full_log_is_put_aside_and_as_many_are_kept_as_were_asked_for() {
+    fn full_log_is_rotated() {
         let home = tempfile::tempdir().expect("a directory");
         let write = |text: &str| std::fs::write(home.path().join(CURRENT), text).expect("room");
         let read = |number| std::fs::read_to_string(file_path(home.path(), number)).ok();

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! runtime      the entry point; sessions, group_api, time_limit: its node API calls
-//! plan         translates a launch into CRI configs; cores: divides exclusive cores; dns
+//! plan         translates a launch into CRI configs; dns
 //! confine      restricts unprivileged containers
 //! record       a run's files, for recovery
 //! supervisor   one async task per run; composes the parts below
@@ -76,7 +76,7 @@ pub(crate) mod watchdog;
 use std::path::{Path, PathBuf};
 
 pub use self::group_api::Uses;
-pub use self::listing::{RuntimeHealth, look};
+pub use self::listing::{RuntimeHealth, probe_health};
 pub use self::runtime::{CriConfig, CriRuntime, NodeFiles};
 pub use self::status_cache::{Entry, StatusCache, last_state};
 

@@ -23,7 +23,7 @@ use super::api::{
     PodSandboxConfig, PodSandboxMetadata, PortMapping, SecurityProfile,
 };
 use super::pod::Pod;
-use super::record::nest;
+use super::record::pod_cgroup;
 use super::volumes::cri_mount;
 use crate::cgroup::Limits;
 use crate::cpu_list::{format_list, parse_list};
@@ -41,7 +41,7 @@ pub(super) const RUN: &str = "mete/run";
 
 /// The namespace of sandboxes that are not pods.
 const NAMESPACE: &str = "mete";
-/// Where a container finds what its run was granted.
+/// The path of the grant file in a container.
 const GRANT: &str = "/run/mete/grant.json";
 /// The period of CPU time, microseconds.
 const PERIOD: u64 = 100_000;
@@ -68,12 +68,12 @@ const READ_ONLY: [&str; 5] = [
     "/proc/sysrq-trigger",
 ];
 
-/// The labels of everything that one agent has made.
+/// The labels of all sandboxes and containers of an agent.
 pub(super) fn labels_of_agent(agent: &str) -> BTreeMap<String, String> {
     [(AGENT.to_owned(), agent.to_owned())].into()
 }
 
-/// The labels of everything of one run.
+/// The labels of a run's sandbox and containers.
 pub(super) fn labels_of_run(agent: &str, run: &str) -> BTreeMap<String, String> {
     let mut labels = labels_of_agent(agent);
     labels.insert(RUN.to_owned(), run.to_owned());
@@ -92,8 +92,8 @@ pub(super) fn plan(
     dns: Option<DnsConfig>,
     booted_ms: u64,
 ) -> Result<ContainerRun, String> {
-    if let Some((place, rule)) = group.faults().first() {
-        return Err(format!("{place} {rule}"));
+    if let Some((field, rule)) = group.faults().first() {
+        return Err(format!("{field} {rule}"));
     }
     if group
         .all()
@@ -176,14 +176,14 @@ fn step(
 ///
 /// # Errors
 /// A host path is missing.
-pub(super) fn guest(
+pub(super) fn ephemeral_step(
     agent: &str,
-    (run, asked): (&RunName, &ContainerRun),
+    (run, spec): (&RunName, &ContainerRun),
     group: &ContainerGroup,
     container: &Container,
 ) -> Result<ContainerStep, String> {
     let mut launch = Launch::usual(run.clone(), Vec::new(), Path::new(""));
-    launch.limits = nest(asked).1;
+    launch.limits = pod_cgroup(spec).1;
     launch.containers = Some(Arc::new(group.clone()));
     let cores = launch.limits.cores.clone();
     step(agent, &launch, container, (&cores, false))
@@ -196,7 +196,7 @@ fn text(path: &Path) -> String {
 /// The limits of the pod cgroup.
 pub(super) fn held(launch: &Launch, group: &ContainerGroup) -> Limits {
     let mut held = launch.limits.clone();
-    // Devices are guarded for each container: the runtime is told which.
+    // The runtime restricts the devices of each container.
     held.devices.clear();
     held.also_shares = also_shares(&held.cores, held.cpu_milli, group);
     if let Some(limit) = group.memory_limit {
@@ -225,15 +225,15 @@ pub(super) fn cores_of(step: &ContainerStep) -> BTreeSet<u32> {
 ///
 /// # Errors
 /// The recorded group is invalid, or the grant has too few cores.
-pub(super) fn resized(asked: &ContainerRun, launch: &Launch) -> Result<ContainerRun, String> {
-    let wire = asked.group.clone().unwrap_or_default();
+pub(super) fn resized(spec: &ContainerRun, launch: &Launch) -> Result<ContainerRun, String> {
+    let wire = spec.group.clone().unwrap_or_default();
     let group = whole(|faults| read_group(wire, At::root("group"), faults));
     // The recorded group includes ephemeral containers, which the launch lacks.
     let mut group = group.map_err(|faults| faults.to_string())?;
     if let Some(sized) = &launch.containers {
         GroupSize::of(sized).apply(&mut group);
     }
-    let mut now = asked.clone();
+    let mut now = spec.clone();
     let steps = now.init.iter_mut().chain(&mut now.containers);
     let steps: Vec<&mut ContainerStep> = steps.chain(&mut now.guests).collect();
     let before = steps.iter().map(|step| (step.name.clone(), cores_of(step)));
@@ -457,13 +457,13 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
 /// The container's security context.
 fn security(launch: &Launch, container: &Container) -> LinuxContainerSecurityContext {
     let group = launch.containers.as_deref().cloned().unwrap_or_default();
-    let asked = &container.security;
+    let requested = &container.security;
     let mut security = user(launch, container);
-    let groups = asked.groups.iter().chain(&group.files_group);
+    let groups = requested.groups.iter().chain(&group.files_group);
     security
         .supplemental_groups
         .extend(groups.map(|group| i64::from(*group)));
-    if let Some(group) = asked.group {
+    if let Some(group) = requested.group {
         let value = group.into();
         security.run_as_group = Some(Int64Value { value });
     }
@@ -471,7 +471,7 @@ fn security(launch: &Launch, container: &Container) -> LinuxContainerSecurityCon
         let plain = |name: &String| name.strip_prefix("CAP_").unwrap_or(name).to_owned();
         names.iter().map(plain).collect()
     };
-    let hides = !asked.unmasked && !asked.privileged;
+    let hides = !requested.unmasked && !requested.privileged;
     let paths = |paths: &[&str]| -> Vec<String> {
         let hidden = paths.iter().filter(|_| hides);
         hidden.map(|path| (*path).to_owned()).collect()
@@ -481,14 +481,14 @@ fn security(launch: &Launch, container: &Container) -> LinuxContainerSecurityCon
         masked_paths: paths(&MASKED),
         readonly_paths: paths(&READ_ONLY),
         capabilities: Some(Capability {
-            add_capabilities: names(&asked.add_capabilities),
-            drop_capabilities: names(&asked.drop_capabilities),
+            add_capabilities: names(&requested.add_capabilities),
+            drop_capabilities: names(&requested.drop_capabilities),
         }),
-        privileged: asked.privileged,
-        readonly_rootfs: asked.read_only_root,
-        no_new_privs: asked.no_new_privileges,
-        seccomp: profile(&asked.seccomp),
-        apparmor: profile(&asked.apparmor),
+        privileged: requested.privileged,
+        readonly_rootfs: requested.read_only_root,
+        no_new_privs: requested.no_new_privileges,
+        seccomp: profile(&requested.seccomp),
+        apparmor: profile(&requested.apparmor),
         ..security
     }
 }

@@ -30,8 +30,8 @@ pub(super) async fn find_address(run: &mut Run, sandbox: &str) -> Result<(), Hal
 /// Waits for the framework's first `Supply` call.
 pub(super) async fn await_supplies(run: &mut Run) -> Result<(), Halt> {
     while run.supplies().await?.is_none() {
-        let desk = Arc::clone(&run.cx.desk);
-        run.interruptible(async move { desk.supplied().await })
+        let mailbox = Arc::clone(&run.cx.mailbox);
+        run.interruptible(async move { mailbox.supplied().await })
             .await?;
     }
     run.state.set_supplied();
@@ -45,7 +45,7 @@ pub(super) async fn make_files(run: &mut Run) -> Result<(), Halt> {
         GroupNetwork::Own => Some(run.state.progress().addresses.first().cloned()),
         GroupNetwork::Host => None,
     };
-    let made = run.blocking(move || {
+    let created = run.blocking(move || {
         files.make(&group)?;
         match group.hosts.is_empty() {
             true => Ok(()),
@@ -55,7 +55,10 @@ pub(super) async fn make_files(run: &mut Run) -> Result<(), Halt> {
             }
         }
     });
-    Ok(made.await.ok_or(None)?.map_err(at("create the volumes"))?)
+    Ok(created
+        .await
+        .ok_or(None)?
+        .map_err(at("create the volumes"))?)
 }
 
 /// Adds a container's volume mounts.
@@ -91,7 +94,7 @@ pub(super) async fn add_mounts(
 
 /// Resolves the image's user if only `runAsGroup` or `runAsNonRoot` is set, and enforces
 /// `runAsNonRoot`.
-pub(super) async fn settle_user(
+pub(super) async fn resolve_user(
     run: &mut Run,
     name: &str,
     image: &str,
@@ -100,8 +103,8 @@ pub(super) async fn settle_user(
     let non_root = run.state.container(name).security.non_root;
     let linux = wanted.linux.get_or_insert_default();
     let security = linux.security_context.get_or_insert_default();
-    let is_said = security.run_as_user.is_some() || !security.run_as_username.is_empty();
-    if !is_said && (non_root || security.run_as_group.is_some()) {
+    let has_user = security.run_as_user.is_some() || !security.run_as_username.is_empty();
+    if !has_user && (non_root || security.run_as_group.is_some()) {
         let found = run.query(|cx| async move { cx.client.image(image).await });
         let found = found.await?.unwrap_or_default();
         if found.username.is_empty() {

@@ -25,7 +25,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Startup => "startup",
             Self::Liveness => "liveness",
@@ -54,10 +54,10 @@ struct ProbeResults {
 }
 
 impl ProbeResults {
-    fn tell(&self, finding: ProbeResult) {
+    fn publish(&self, result: ProbeResult) {
         self.found
             .lock()
-            .insert((finding.name.clone(), finding.kind), finding);
+            .insert((result.name.clone(), result.kind), result);
         self.changed.notify_one();
     }
 }
@@ -83,32 +83,39 @@ pub(super) struct ProbeStart {
 
 impl Prober {
     /// Starts the startup probe or, once that has passed, the other two.
-    pub(super) fn start(&mut self, probes: &Probes, begun: &ProbeStart, target: &Target) {
+    pub(super) fn start(&mut self, probes: &Probes, initial: &ProbeStart, target: &Target) {
         let all = [
-            (Kind::Startup, &probes.startup, !begun.is_started, false),
-            (Kind::Liveness, &probes.liveness, begun.is_started, true),
+            (Kind::Startup, &probes.startup, !initial.is_started, false),
+            (Kind::Liveness, &probes.liveness, initial.is_started, true),
             (
                 Kind::Readiness,
                 &probes.readiness,
-                begun.is_started,
-                begun.is_ready,
+                initial.is_started,
+                initial.is_ready,
             ),
         ];
         let mut tasks = JoinSet::new();
         for (kind, probe, is_due, known) in all {
             if let Some(probe) = probe.as_ref().filter(|_| is_due) {
                 let (probe, findings) = (probe.clone(), Arc::clone(&self.results));
-                let (begun, target) = (begun.clone(), target.clone());
+                let (initial, target) = (initial.clone(), target.clone());
                 tasks.spawn(async move {
-                    Box::pin(run_probe(kind, &probe, (&begun, known), &target, &findings)).await;
+                    Box::pin(run_probe(
+                        kind,
+                        &probe,
+                        (&initial, known),
+                        &target,
+                        &findings,
+                    ))
+                    .await;
                 });
             }
         }
         if tasks.is_empty() {
-            self.stop(&begun.name);
+            self.stop(&initial.name);
         } else {
             let id = target.container.clone();
-            self.tasks.insert(begun.name.clone(), (id, tasks));
+            self.tasks.insert(initial.name.clone(), (id, tasks));
         }
     }
 
@@ -137,11 +144,11 @@ impl Prober {
 async fn run_probe(
     kind: Kind,
     probe: &Probe,
-    (begun, known): (&ProbeStart, bool),
+    (initial, known): (&ProbeStart, bool),
     target: &Target,
     findings: &ProbeResults,
 ) {
-    let since = now_ms().saturating_sub(begun.at_ms);
+    let since = now_ms().saturating_sub(initial.at_ms);
     sleep(Duration::from_millis(probe.delay.0.saturating_sub(since))).await;
     let mut row = Threshold::new(probe, known);
     loop {
@@ -156,10 +163,10 @@ async fn run_probe(
         };
         let is_good = fault.is_none();
         // A startup probe begins as failed, so report when it reaches the failure threshold.
-        let is_news = row.add(is_good) || (kind == Kind::Startup && row.has_failed());
-        if is_news {
-            findings.tell(ProbeResult {
-                name: begun.name.clone(),
+        let has_changed = row.add(is_good) || (kind == Kind::Startup && row.has_failed());
+        if has_changed {
+            findings.publish(ProbeResult {
+                name: initial.name.clone(),
                 id: target.container.clone(),
                 kind,
                 fault,
@@ -226,25 +233,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_in_a_row_change_a_result_and_one_other_begins_the_count_anew() {
+    fn threshold_counts_consecutive_results() {
         let probe = Probe {
             successes: 2,
             failures: 3,
             ..Probe::new(Action::Exec(vec!["true".to_owned()]))
         };
         let mut row = Threshold::new(&probe, true);
-        let told: Vec<bool> = [false, false, true, false, false, false, false, true, true]
+        let changes: Vec<bool> = [false, false, true, false, false, false, false, true, true]
             .into_iter()
             .map(|is_good| row.add(is_good))
             .collect();
         let wanted = [false, false, false, false, false, true, false, false, true];
-        assert_eq!(told, wanted);
+        assert_eq!(changes, wanted);
 
         let mut start = Threshold::new(&probe, false);
-        let told = [false, false, false].map(|is_good| {
+        let changes = [false, false, false].map(|is_good| {
             assert!(!start.add(is_good), "it has not been good yet");
             start.has_failed()
         });
-        assert_eq!(told, [false, false, true]);
+        assert_eq!(changes, [false, false, true]);
     }
 }

@@ -46,7 +46,7 @@ impl Process {
         let Ok(Some(handle)) = same else {
             return;
         };
-        // A container runtime makes each command the first of a group of its own.
+        // A container runtime makes each command a process group leader.
         let group = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if group.is_none_or(|group| kill_process_group(group, signal).is_err()) {
             handle.signal(signal);
@@ -62,7 +62,7 @@ pub(super) struct HeldProcess {
 }
 
 impl HeldProcess {
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn is_alive(&self) -> bool {
         let Process { pid, start_ticks } = self.process;
         !matches!(open_same(Path::new(PROCFS), pid, start_ticks), Ok(None))
     }
@@ -107,11 +107,14 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub(super) fn of(nest: &PodCgroup, container: &str, are_shared: bool) -> Self {
-        let (own, container) = (nest.cgroup.owned_v1(), nest.container(container));
-        let nest = nest.cgroup.v2.as_deref().or(own.first().copied());
+    pub(super) fn of(pod_cgroup: &PodCgroup, container: &str, are_shared: bool) -> Self {
+        let (own, container) = (
+            pod_cgroup.cgroup.owned_v1(),
+            pod_cgroup.container(container),
+        );
+        let pod_cgroup = pod_cgroup.cgroup.v2.as_deref().or(own.first().copied());
         Self {
-            list: nest.map(|nest| nest.join(container).join("cgroup.procs")),
+            list: pod_cgroup.map(|pod_cgroup| pod_cgroup.join(container).join("cgroup.procs")),
             are_shared,
         }
     }
@@ -121,8 +124,9 @@ impl Processes {
         if !self.are_shared {
             return pids.iter().copied().find(|pid| is_main(*pid));
         }
-        let born = |pid: &u32| ProcessStat::read(Path::new(PROCFS), *pid).map(|it| it.start_ticks);
-        let all = pids.iter().filter_map(|pid| Some((born(pid)?, *pid)));
+        let start_time =
+            |pid: &u32| ProcessStat::read(Path::new(PROCFS), *pid).map(|it| it.start_ticks);
+        let all = pids.iter().filter_map(|pid| Some((start_time(pid)?, *pid)));
         all.min().map(|(_, pid)| pid)
     }
 
@@ -179,7 +183,7 @@ impl Processes {
 
     /// Kills the processes started by exec.
     pub(super) fn end_commands(&self) {
-        // Before there is a main process, what is here is about to become it.
+        // Until a main process exists, any process here is about to become it.
         if self.main_of(&self.pids()).is_some() {
             let commands = self.commands();
             commands

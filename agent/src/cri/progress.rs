@@ -23,7 +23,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct ProgressFile {
     stage: String,
-    told: LogPreparing,
+    report: LogPreparing,
     file: PathBuf,
     /// By containerd's name. Kept here because containerd does not list finished layers.
     layers: BTreeMap<String, LayerDownload>,
@@ -33,7 +33,7 @@ impl ProgressFile {
     pub(super) fn new(stage: &str, log_directory: &Path) -> Self {
         Self {
             stage: stage.to_owned(),
-            told: LogPreparing {
+            report: LogPreparing {
                 stage: stage.to_owned(),
                 since_ms: now_ms(),
                 ..LogPreparing::default()
@@ -47,25 +47,35 @@ impl ProgressFile {
     pub(super) async fn follow(&mut self, client: &Client) {
         loop {
             sleep(UPDATE_INTERVAL).await;
-            self.look(client).await;
+            self.poll(client).await;
         }
     }
 
     /// Reports that the stage is retried after an error, and returns that text.
     pub(super) fn retry(&mut self, error: &str) -> String {
-        self.told.stage = format!("{} (retrying after: {error})", self.stage);
+        self.report.stage = format!("{} (retrying after: {error})", self.stage);
         self.write();
-        self.told.stage.clone()
+        self.report.stage.clone()
     }
 
-    async fn look(&mut self, client: &Client) {
-        self.add(client.fetches(self.told.since_ms).await.unwrap_or_default());
+    async fn poll(&mut self, client: &Client) {
+        self.add(
+            client
+                .fetches(self.report.since_ms)
+                .await
+                .unwrap_or_default(),
+        );
         self.write();
     }
 
     /// Ignores errors, since progress is only informative.
     fn write(&self) {
-        let _ignored = fs::replace(&self.file, &self.told.encode_to_vec(), 0o666, fs::Sync::No);
+        let _ignored = fs::replace(
+            &self.file,
+            &self.report.encode_to_vec(),
+            0o666,
+            fs::Sync::No,
+        );
     }
 
     fn add(&mut self, now: Vec<LayerDownload>) {
@@ -76,14 +86,14 @@ impl ProgressFile {
         }
         let now = now.into_iter().map(|fetch| (fetch.name.clone(), fetch));
         self.layers.extend(now);
-        self.told.done_bytes = self.layers.values().map(|layer| layer.done).sum();
-        self.told.total_bytes = self.layers.values().map(|layer| layer.total).sum();
+        self.report.done_bytes = self.layers.values().map(|layer| layer.done).sum();
+        self.report.total_bytes = self.layers.values().map(|layer| layer.total).sum();
     }
 }
 
 impl Drop for ProgressFile {
     fn drop(&mut self) {
-        let _never_told = std::fs::remove_file(&self.file);
+        let _never_written = std::fs::remove_file(&self.file);
     }
 }
 
@@ -92,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layers_that_are_complete_go_on_counting() {
+    fn finished_layers_still_count() {
         let mut progress = ProgressFile::new("pull", Path::new("/nowhere"));
         let fetch = |name: &str, done, total| LayerDownload {
             name: name.to_owned(),
@@ -100,9 +110,10 @@ mod tests {
             total,
         };
         progress.add(vec![fetch("a", 10, 100), fetch("b", 0, 50)]);
-        let told = |progress: &ProgressFile| (progress.told.done_bytes, progress.told.total_bytes);
-        assert_eq!(told(&progress), (10, 150));
+        let bytes =
+            |progress: &ProgressFile| (progress.report.done_bytes, progress.report.total_bytes);
+        assert_eq!(bytes(&progress), (10, 150));
         progress.add(vec![fetch("b", 20, 50), fetch("c", 1, 7)]);
-        assert_eq!(told(&progress), (121, 157));
+        assert_eq!(bytes(&progress), (121, 157));
     }
 }

@@ -14,9 +14,9 @@ use super::retry::is_temporary;
 pub(super) async fn cached(
     cx: &RunContext,
     name: &str,
-    who: &Requester,
+    requester: &Requester,
 ) -> Result<Option<String>, CriError> {
-    match (image_gc::find(cx, name).await?, who.identity()) {
+    match (image_gc::find(cx, name).await?, requester.identity()) {
         (Some(image), Some(identity)) => {
             access(cx, move |it| {
                 Ok(it.allows(&image, &identity).then_some(image.id))
@@ -31,12 +31,12 @@ pub(super) async fn cached(
 pub(super) async fn with_logins(
     cx: &RunContext,
     name: &str,
-    who: &Requester,
+    requester: &Requester,
 ) -> Result<String, CriError> {
-    let logins = who.logins(&cx.shared.files).await;
+    let logins = requester.logins(&cx.shared.files).await;
     let mut first = None;
     for login in logins.all.into_iter().map(Some).chain([None]) {
-        match attempt(cx, name, who, login).await {
+        match attempt(cx, name, requester, login).await {
             Err(error) if !error.is_unavailable() && !is_temporary(&error) => {
                 first.get_or_insert(error.to_string());
             }
@@ -51,15 +51,15 @@ pub(super) async fn with_logins(
 async fn attempt(
     cx: &RunContext,
     name: &str,
-    who: &Requester,
+    requester: &Requester,
     login: Option<Login>,
 ) -> Result<String, CriError> {
     let intent = login
         .as_ref()
         .filter(|it| it.is_personal)
-        .map(|_| who.image.to_string());
+        .map(|_| requester.image.to_string());
     let pull = image_gc::pull(cx, name, login.map(|it| it.auth));
-    let Some(identity) = who.identity() else {
+    let Some(identity) = requester.identity() else {
         return pull.await;
     };
     if let Some(intent) = intent.clone() {

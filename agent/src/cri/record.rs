@@ -24,7 +24,7 @@ use crate::runtime::records::{
 };
 use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName, Stage};
 
-const ASKED: &str = "asked";
+const SPEC: &str = "asked";
 const PROGRESS: &str = "progress";
 const END: &str = "end";
 const SUPPLIES: &str = "supplies";
@@ -34,12 +34,12 @@ const SUPPLIES: &str = "supplies";
 pub(super) struct Record(pub(super) RunDirectory);
 
 impl Record {
-    pub(super) fn write_asked(&self, asked: &ContainerRun) -> io::Result<()> {
-        self.0.write(ASKED, asked)
+    pub(super) fn write_spec(&self, spec: &ContainerRun) -> io::Result<()> {
+        self.0.write(SPEC, spec)
     }
 
-    pub(super) fn asked(&self) -> io::Result<ContainerRun> {
-        self.0.read(ASKED)
+    pub(super) fn spec(&self) -> io::Result<ContainerRun> {
+        self.0.read(SPEC)
     }
 
     pub(super) fn write_progress(&self, progress: &ContainerProgress) -> io::Result<()> {
@@ -59,13 +59,13 @@ impl Record {
         if_found(self.0.read(SUPPLIES))
     }
 
-    /// Where the files of its containers are.
-    pub(super) fn files(&self, asked: &ContainerRun) -> Volumes {
+    /// The volumes of its containers.
+    pub(super) fn files(&self, spec: &ContainerRun) -> Volumes {
         Volumes {
             run: self.0.path().to_owned(),
-            disk: (&asked.volume_directory).into(),
-            group: asked.group.as_ref().and_then(|group| group.files_group),
-            confinement: asked.confinement.clone(),
+            disk: (&spec.volume_directory).into(),
+            group: spec.group.as_ref().and_then(|group| group.files_group),
+            confinement: spec.confinement.clone(),
         }
     }
 
@@ -79,11 +79,11 @@ impl Record {
 
     /// Derives the run's state from its records.
     pub(super) fn inspect(&self, run: RunName, boot_id: &str) -> FoundRun {
-        let asked = self.asked();
-        let reference = asked.as_ref().ok().map(|asked| asked.reference.to_vec());
-        let state = match (self.end(), asked) {
+        let spec = self.spec();
+        let reference = spec.as_ref().ok().map(|spec| spec.reference.to_vec());
+        let state = match (self.end(), spec) {
             (Ok(Some(ended)), _) => FoundState::Ended(ended),
-            (Ok(None), Ok(asked)) if asked.boot_id != boot_id => FoundState::Lost(Ending::Rebooted),
+            (Ok(None), Ok(spec)) if spec.boot_id != boot_id => FoundState::Lost(Ending::Rebooted),
             (Ok(None), Ok(_)) => FoundState::Alive,
             // The container runtime was never called.
             (Ok(None), Err(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -100,16 +100,16 @@ impl Record {
 }
 
 /// A run's pod cgroup and its limits.
-pub(super) fn nest(asked: &ContainerRun) -> (PodCgroup, Limits) {
-    let cgroup = asked.cgroups.as_ref().map(cgroup_from_wire);
+pub(super) fn pod_cgroup(spec: &ContainerRun) -> (PodCgroup, Limits) {
+    let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
     let mut cgroup = cgroup.unwrap_or_default();
     cgroup.is_pod = true;
-    let nest = PodCgroup {
+    let pod_cgroup = PodCgroup {
         cgroup,
-        parent: asked.cgroup_parent.clone(),
+        parent: spec.cgroup_parent.clone(),
     };
-    let held = asked.held.as_ref().map(limits_from_wire);
-    (nest, held.unwrap_or_default())
+    let held = spec.held.as_ref().map(limits_from_wire);
+    (pod_cgroup, held.unwrap_or_default())
 }
 
 pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
@@ -136,7 +136,7 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
             how,
             started_ms: ended.started_ms,
             ended_ms: ended.ended_ms,
-            facts: Some(stats_to_wire(&ended.facts)),
+            facts: Some(stats_to_wire(&ended.stats)),
             stop_asked: ended.stop_asked,
             time_limit: ended.time_limit,
             time_limit_ms: ended.time_limit_ms,
@@ -170,8 +170,8 @@ pub(super) fn run_of(labels: &std::collections::BTreeMap<String, String>) -> Opt
 }
 
 /// Whether the containers share a PID namespace with each other or with the node.
-pub(super) fn shares_processes(asked: &ContainerRun) -> bool {
-    let shared = asked.group.as_ref().and_then(|group| group.shared.as_ref());
+pub(super) fn shares_processes(spec: &ContainerRun) -> bool {
+    let shared = spec.group.as_ref().and_then(|group| group.shared.as_ref());
     shared.is_some_and(|shared| shared.node_processes || shared.group_processes)
 }
 
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_end_that_is_written_is_read_as_it_was() {
+    fn end_round_trips() {
         let (stage, text) = (
             Stage::from("start container a"),
             "no such program".to_owned(),

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::containers::Containers;
 use super::plan::{resized, resources_of};
-use super::record::nest;
+use super::record::pod_cgroup;
 use super::run::{Halt, Run};
 use super::runtime::CriRuntime;
-use super::start::seat;
+use super::start::assign_resources;
 use crate::cgroup::Limits;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::limits_to_wire;
@@ -52,8 +52,8 @@ impl From<Halt> for Stop {
 impl CriRuntime {
     /// Requests a resize; [`RuntimeEvent::Resized`] reports when it is in force.
     pub fn resize(&self, resize: Resize) {
-        if let Some(desk) = self.shared().desks.get(&resize.launch.run) {
-            desk.resize(resize);
+        if let Some(mailbox) = self.shared().mailboxes.get(&resize.launch.run) {
+            mailbox.resize(resize);
         }
     }
 }
@@ -66,7 +66,12 @@ impl Resizer {
         containers: &mut Containers,
     ) -> Result<(), Halt> {
         let due = self.stalled.as_ref().filter(|it| it.1 <= Instant::now());
-        let Some(resize) = run.cx.desk.take_resize().or_else(|| Some(due?.0.clone())) else {
+        let Some(resize) = run
+            .cx
+            .mailbox
+            .take_resize()
+            .or_else(|| Some(due?.0.clone()))
+        else {
             return Ok(());
         };
         match apply(run, containers, &resize).await {
@@ -75,7 +80,7 @@ impl Resizer {
                 run.state.set_resize_fault(String::new());
                 let (name, number) = (run.cx.name.clone(), resize.number);
                 let resized = RuntimeEvent::Resized { run: name, number };
-                run.cx.shared.tell(resized).await;
+                run.cx.shared.emit(resized).await;
             }
             Err(Stop::Fault(why)) => {
                 if self.stalled.is_none() {
@@ -93,45 +98,45 @@ impl Resizer {
 }
 
 async fn apply(run: &mut Run, containers: &mut Containers, resize: &Resize) -> Result<(), Stop> {
-    let wanted = resized(run.state.asked(), &resize.launch)?;
+    let wanted = resized(run.state.spec(), &resize.launch)?;
     let steps = wanted.init.iter().chain(&wanted.containers);
     let is_running =
         |step: &&ContainerStep| run.state.of(&step.name).phase() == ContainerPhase::Running;
-    let begins_anew = |step: &&ContainerStep| {
+    let needs_restart = |step: &&ContainerStep| {
         let mut before = run.state.steps();
         resize.restart.contains(&step.name) && !before.any(|before| before == *step)
     };
-    let (anew, others): (Vec<_>, Vec<_>) = steps.filter(is_running).partition(begins_anew);
-    let limits = nest(&wanted).1;
+    let (restarting, others): (Vec<_>, Vec<_>) = steps.filter(is_running).partition(needs_restart);
+    let limits = pod_cgroup(&wanted).1;
     check_memory(run, &others).await?;
 
-    hold(run, both(nest(run.state.asked()).1, &limits)).await?;
+    hold(run, both(pod_cgroup(run.state.spec()).1, &limits)).await?;
     // Update unchanged containers too: an abandoned resize may have reached them.
     for step in others {
         let Some(id) = run.state.id_of(&step.name) else {
             continue;
         };
-        seat(run, step, &id).await??;
+        assign_resources(run, step, &id).await??;
         let (client, linux) = (run.cx.client.clone(), resources_of(step));
         let updated = run
             .mutate(async move { client.update(&id, linux).await })
             .await?;
         updated.map_err(|failed| format!("container {}: {failed}", step.name))?;
     }
-    for step in anew {
+    for step in restarting {
         if !containers.restart_for(run, step, "size").await? {
             return Err(format!("container {} has not stopped", step.name).into());
         }
     }
     let launch = resize.launch.clone();
-    rewrite(run, move |asked| {
+    rewrite(run, move |spec| {
         if let Some(grant) = &launch.grant {
             write_grant(grant).map_err(|error| format!("cannot write the grant file: {error}"))?;
         }
-        let held = asked.held.clone();
+        let held = spec.held.clone();
         Ok(ContainerRun {
             held,
-            ..resized(&asked, &launch)?
+            ..resized(&spec, &launch)?
         })
     })
     .await?;
@@ -146,7 +151,7 @@ async fn check_memory(run: &mut Run, steps: &[&ContainerStep]) -> Result<(), Sto
         .await?;
     let stats = stats.map_err(|failed| format!("cannot read container memory usage: {failed}"))?;
     let used = |step: &&ContainerStep| {
-        let id = &run.state.begun(&step.name)?.id;
+        let id = &run.state.latest_attempt(&step.name)?.id;
         let own = stats
             .iter()
             .find(|it| it.attributes.as_ref().is_some_and(|of| of.id == *id))?;
@@ -162,15 +167,15 @@ async fn check_memory(run: &mut Run, steps: &[&ContainerStep]) -> Result<(), Sto
 /// Applies limits to the pod cgroup and records them.
 async fn hold(run: &Run, limits: Limits) -> Result<(), Stop> {
     let cx = Arc::clone(&run.cx);
-    rewrite(run, move |asked| {
-        let (isolation, cgroup) = (&cx.shared.isolation, &cx.nest.cgroup);
+    rewrite(run, move |spec| {
+        let (isolation, cgroup) = (&cx.shared.isolation, &cx.pod_cgroup.cgroup);
         let used = isolation.memory_held(cgroup);
         within("the group", used, limits.memory_bytes)?;
         isolation
             .change(cgroup, &limits)
             .map_err(|error| error.to_string())?;
         let held = Some(limits_to_wire(&limits));
-        Ok(ContainerRun { held, ..asked })
+        Ok(ContainerRun { held, ..spec })
     })
     .await
 }
@@ -180,23 +185,23 @@ async fn rewrite(
     run: &Run,
     change: impl FnOnce(ContainerRun) -> Result<ContainerRun, String> + Send + 'static,
 ) -> Result<(), Stop> {
-    let _turn = run.cx.shared.spec_locks.take(run.cx.name.as_str()).await;
+    let _guard = run.cx.shared.spec_locks.take(run.cx.name.as_str()).await;
     let record = run.cx.record.clone();
     let written = run.blocking(move || {
-        let told = |error: std::io::Error| format!("cannot record the new size: {error}");
-        let asked = change(record.asked().map_err(told)?)?;
-        record.write_asked(&asked).map_err(told)
+        let describe = |error: std::io::Error| format!("cannot record the new size: {error}");
+        let spec = change(record.spec().map_err(describe)?)?;
+        record.write_spec(&spec).map_err(describe)
     });
     Ok(written.await.ok_or(Stop::Halt(None))??)
 }
 
-fn within(who: &str, used: Option<u64>, limit: Option<u64>) -> Result<(), String> {
+fn within(subject: &str, used: Option<u64>, limit: Option<u64>) -> Result<(), String> {
     match limit
         .filter(|limit| *limit > 0 && used > Some(*limit))
         .map(Bytes)
     {
         Some(limit) => Err(format!(
-            "{who} uses more memory than its new limit of {limit}"
+            "{subject} uses more memory than its new limit of {limit}"
         )),
         None => Ok(()),
     }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outages_are_temporary_and_mistakes_are_not() {
+    fn only_outages_are_temporary() {
         for (text, expected) in [
             (
                 "pulling from host r: [manifests 1]: 429 Too Many Requests",

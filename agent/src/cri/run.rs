@@ -53,9 +53,9 @@ pub(super) fn at<E: std::fmt::Display>(stage: impl Into<Stage>) -> impl FnOnce(E
 }
 
 impl Run {
-    pub(super) fn new(cx: RunContext, asked: ContainerRun, progress: ContainerProgress) -> Self {
+    pub(super) fn new(cx: RunContext, spec: ContainerRun, progress: ContainerProgress) -> Self {
         // A stop that a previous agent process began continues with its remaining grace.
-        let left = progress.force_at_ms.saturating_sub(watchdog::now(&asked));
+        let left = progress.force_at_ms.saturating_sub(watchdog::now(&spec));
         let left = Duration::from_millis(left).min(NEVER);
         let cx = Arc::new(cx);
         Self {
@@ -63,7 +63,7 @@ impl Run {
             is_ready: progress.opened_ms != 0,
             is_late: false,
             stage: "start the containers".into(),
-            state: RunState::new(Arc::clone(&cx), asked, progress),
+            state: RunState::new(Arc::clone(&cx), spec, progress),
             cx,
         }
     }
@@ -88,14 +88,14 @@ impl Run {
     pub(super) async fn pass_gate(&mut self) -> Result<(), Halt> {
         self.is_ready = true;
         let (shared, run, pid) = (&self.cx.shared, self.cx.name.clone(), 0);
-        shared.tell(RuntimeEvent::Prepared { run, pid }).await;
-        if self.state.progress().opened_ms == 0 && self.state.asked().go_at_once {
+        shared.emit(RuntimeEvent::Prepared { run, pid }).await;
+        if self.state.progress().opened_ms == 0 && self.state.spec().go_at_once {
             self.state.record_open(BTreeMap::new()).await;
         }
         while self.state.progress().opened_ms == 0 {
-            let (desk, deadline) = (Arc::clone(&self.cx.desk), self.next_deadline());
+            let (mailbox, deadline) = (Arc::clone(&self.cx.mailbox), self.next_deadline());
             tokio::select! {
-                () = desk.changed() => self.handle_requests().await,
+                () = mailbox.changed() => self.handle_requests().await,
                 () = sleep_until(deadline) => self.check_deadlines().await,
             }
             if self.force_at.is_some() {
@@ -118,13 +118,13 @@ impl Run {
         &mut self,
         work: impl Future<Output = T>,
     ) -> Result<T, Halt> {
-        let desk = Arc::clone(&self.cx.desk);
+        let mailbox = Arc::clone(&self.cx.mailbox);
         tokio::pin!(work);
         while self.force_at.is_none() {
             let deadline = self.next_deadline();
             tokio::select! {
                 done = &mut work => return Ok(done),
-                () = desk.changed() => self.handle_requests().await,
+                () = mailbox.changed() => self.handle_requests().await,
                 () = sleep_until(deadline) => self.check_deadlines().await,
             }
         }
@@ -139,16 +139,16 @@ impl Run {
         let mut call = tokio::spawn(call);
         match self.interruptible(&mut call).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_going_down)) => Err(None),
+            Ok(Err(_stopping)) => Err(None),
             Err(halt) => {
-                let _given_up = timeout(CALL_TIMEOUT, call).await;
+                let _timed_out = timeout(CALL_TIMEOUT, call).await;
                 Err(halt)
             }
         }
     }
 
     /// Repeats an idempotent call until the runtime answers.
-    pub(super) async fn ask<T, F: Future<Output = Result<T, CriError>>>(
+    pub(super) async fn retry_call<T, F: Future<Output = Result<T, CriError>>>(
         &mut self,
         call: impl Fn(Arc<RunContext>) -> F,
     ) -> Result<Result<T, CriError>, Halt> {
@@ -162,17 +162,19 @@ impl Run {
         }
     }
 
-    /// Like [`Self::ask`], but an error fails the current stage.
+    /// Like [`Self::retry_call`], but an error fails the current stage.
     pub(super) async fn query<T, F: Future<Output = Result<T, CriError>>>(
         &mut self,
         call: impl Fn(Arc<RunContext>) -> F,
     ) -> Result<T, Halt> {
-        self.ask(call).await?.map_err(|failed| self.failed(&failed))
+        self.retry_call(call)
+            .await?
+            .map_err(|failed| self.failed(&failed))
     }
 
     /// Handles the pending start, signal and stop requests.
     pub(super) async fn handle_requests(&mut self) {
-        let orders = self.cx.desk.take();
+        let orders = self.cx.mailbox.take();
         if let Some(environment) = orders.go
             && self.state.progress().opened_ms == 0
         {
@@ -195,7 +197,7 @@ impl Run {
             return;
         }
         self.force_at = Some(force_at);
-        let now = watchdog::now(self.state.asked());
+        let now = watchdog::now(self.state.spec());
         let force_at_ms = now.saturating_add(u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
         self.state.mark_stop(now, force_at_ms);
         if is_first {
@@ -205,29 +207,29 @@ impl Run {
         if is_first {
             let run = self.cx.name.clone();
             let stopping = RuntimeEvent::Stopping { run, force_at_ms };
-            self.cx.shared.tell(stopping).await;
+            self.cx.shared.emit(stopping).await;
         }
     }
 
     /// The launch timeout, time limit and `stop_if_silent` deadline, by [`watchdog::now`].
     fn deadlines(&self) -> [Option<u64>; 3] {
-        let ready = (!self.is_ready).then_some(self.state.asked().ready_by_ms);
+        let ready = (!self.is_ready).then_some(self.state.spec().ready_by_ms);
         let contact = Some(&self.cx.shared.contact);
         let [limit, silent] =
-            watchdog::deadlines(self.state.asked(), self.state.progress(), contact);
+            watchdog::deadlines(self.state.spec(), self.state.progress(), contact);
         [ready, limit, silent]
     }
 
     fn next_deadline(&self) -> Instant {
         let next = self.deadlines().into_iter().flatten().min();
         let left = next.map_or(NEVER, |at| {
-            Duration::from_millis(at.saturating_sub(watchdog::now(self.state.asked())))
+            Duration::from_millis(at.saturating_sub(watchdog::now(self.state.spec())))
         });
         Instant::now() + left.min(NEVER)
     }
 
     async fn check_deadlines(&mut self) {
-        let now = watchdog::now(self.state.asked());
+        let now = watchdog::now(self.state.spec());
         let [ready, limit, silent] = self
             .deadlines()
             .map(|end| end.is_some_and(|end| end <= now));
@@ -236,11 +238,11 @@ impl Run {
             self.stop(Duration::ZERO).await;
         } else if limit {
             self.state.mark_expired(true);
-            let grace = self.state.asked().kill_grace_ms;
+            let grace = self.state.spec().kill_grace_ms;
             self.stop(Duration::from_millis(grace)).await;
         } else if silent {
             self.state.mark_expired(false);
-            let grace = watchdog::silent_grace(self.state.asked());
+            let grace = watchdog::silent_grace(self.state.spec());
             self.stop(Duration::from_millis(grace)).await;
         }
     }
@@ -249,7 +251,7 @@ impl Run {
     pub(super) async fn status(&mut self, id: &str) -> Result<ContainerStatus, Halt> {
         let mut backoff = Backoff::new(RETRY_INTERVAL, CALL_TIMEOUT);
         loop {
-            let status = self.ask(|cx| async move { cx.client.status(id).await });
+            let status = self.retry_call(|cx| async move { cx.client.status(id).await });
             match status.await? {
                 Ok(status) => return Ok(status),
                 Err(CriError::NotFound(_)) => return Err(None),
@@ -274,7 +276,7 @@ impl Run {
         if state != ContainerState::ContainerUnknown {
             return Ok(state == ContainerState::ContainerExited);
         }
-        // The runtime has lost sight of it and will never say more.
+        // The runtime has lost the container and will report nothing more.
         let processes = self.state.processes_of(id);
         let left = self.blocking(move || processes.pids()).await;
         Ok(left.is_some_and(|left| left.is_empty()))
@@ -288,7 +290,7 @@ impl Run {
         })
     }
 
-    /// What the framework has sent, if it has.
+    /// The secrets and projected files from the framework, if they have arrived.
     pub(super) async fn supplies(&self) -> Result<Option<SupplyRequest>, Halt> {
         let record = self.cx.record.clone();
         let read = self.blocking(move || record.supplies()).await;
@@ -298,11 +300,11 @@ impl Run {
 
     /// Sends a signal to the main process of the task.
     async fn signal_task(&self, signal: u32) {
-        let task = self.state.asked().containers.first();
-        let begun = task.and_then(|task| self.state.begun(&task.name));
+        let task = self.state.spec().containers.first();
+        let created = task.and_then(|task| self.state.latest_attempt(&task.name));
         let signal = i32::try_from(signal).ok().and_then(Signal::from_named_raw);
-        if let (Some(begun), Some(signal)) = (begun, signal) {
-            let processes = self.state.processes_of(&begun.id);
+        if let (Some(created), Some(signal)) = (created, signal) {
+            let processes = self.state.processes_of(&created.id);
             self.blocking(move || processes.signal(signal)).await;
         }
     }

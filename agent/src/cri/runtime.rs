@@ -19,7 +19,7 @@ use super::image_access::ImageAccess;
 use super::keyed_lock::KeyedLock;
 use super::listing::{self, Listing, RuntimeHealth};
 use super::pulled_images::PulledImages;
-use super::record::{Record, nest};
+use super::record::{Record, pod_cgroup};
 use super::status_cache::StatusCache;
 use super::supervisor;
 use super::watchdog::AgentLock;
@@ -47,7 +47,7 @@ pub struct CriConfig {
     pub agent: String,
     /// The container runtime's socket. With `None`, launches are refused.
     pub socket: Option<PathBuf>,
-    /// Says when a leader was last heard.
+    /// Holds the time of the last leader contact.
     pub contact: ContactFile,
     /// The shim's program and leading arguments, used to start the helper processes.
     pub shim: (PathBuf, Vec<OsString>),
@@ -84,7 +84,7 @@ pub(super) struct Shared {
     pub(super) poll_soon: Arc<Notify>,
     /// Serializes exec per container, so that the one new process is the command's.
     pub(super) exec_locks: KeyedLock,
-    pub(super) board: Arc<StatusCache>,
+    pub(super) status_cache: Arc<StatusCache>,
     /// Serializes updates of a run's recorded spec and supplies.
     pub(super) spec_locks: KeyedLock,
     /// Of the container runtime.
@@ -92,10 +92,10 @@ pub(super) struct Shared {
     /// The runtime uses the systemd cgroup driver.
     pub(super) uses_systemd: AtomicBool,
     presence: AgentLock,
-    turns: Semaphore,
+    permits: Semaphore,
     run_directory: PathBuf,
     events: mpsc::Sender<RuntimeEvent>,
-    pub(super) desks: Mailboxes,
+    pub(super) mailboxes: Mailboxes,
     pub(super) images: PulledImages,
     pub(super) image_access: ImageAccess,
     pub(super) files: NodeFiles,
@@ -111,14 +111,14 @@ impl Shared {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _turn = self.turns.acquire().await.ok()?;
+        let _permit = self.permits.acquire().await.ok()?;
         tokio::task::spawn_blocking(work).await.ok()
     }
 
     /// Sends an event to the agent, with backpressure.
-    pub(super) async fn tell(&self, event: RuntimeEvent) {
+    pub(super) async fn emit(&self, event: RuntimeEvent) {
         // The agent is shutting down; the containers keep running.
-        let _going_down = self.events.send(event).await;
+        let _stopping = self.events.send(event).await;
     }
 
     /// Starts the watchdog, so that a stop is completed even if the agent dies.
@@ -131,8 +131,8 @@ impl Shared {
     }
 
     /// Starts the watchdog if the run has a deadline.
-    pub(super) fn guard_deadlines(&self, asked: &ContainerRun) -> io::Result<()> {
-        if asked.time_limit_ms == 0 && asked.stop_if_silent_ms == 0 {
+    pub(super) fn guard_deadlines(&self, spec: &ContainerRun) -> io::Result<()> {
+        if spec.time_limit_ms == 0 && spec.stop_if_silent_ms == 0 {
             return Ok(());
         }
         self.presence.start_watchdog()
@@ -144,11 +144,11 @@ impl Shared {
         if record.inspect(run.clone(), &self.boot_id).state == FoundState::Alive {
             return;
         }
-        if let Ok(asked) = record.asked() {
+        if let Ok(spec) = record.spec() {
             // Its removal may have failed when the run ended.
-            let _kept = self.isolation.remove_pod(&nest(&asked).0);
-            // What is still mounted there may be the files of others.
-            if let Err(error) = record.files(&asked).clear() {
+            let _best_effort = self.isolation.remove_pod(&pod_cgroup(&spec).0);
+            // A remaining mount may lead to other users' files.
+            if let Err(error) = record.files(&spec).clear() {
                 tracing::warn!(%run, %error, "cannot remove volumes; keeping the run's records");
                 return;
             }
@@ -175,9 +175,9 @@ fn socket_of_runs(directory: &Path, boot_id: &str) -> Option<PathBuf> {
     let mut runs = std::fs::read_dir(directory).ok()?;
     runs.find_map(|entry| {
         let record = Record(RunDirectory::at(entry.ok()?.path()));
-        let asked = record.asked().ok()?;
-        let may_run = asked.boot_id == boot_id && matches!(record.end(), Ok(None));
-        (may_run && !asked.socket.is_empty()).then(|| asked.socket.into())
+        let spec = record.spec().ok()?;
+        let may_run = spec.boot_id == boot_id && matches!(record.end(), Ok(None));
+        (may_run && !spec.socket.is_empty()).then(|| spec.socket.into())
     })
 }
 
@@ -210,8 +210,8 @@ fn client_of(socket: &Path, helpers: HelperSpawner) -> Result<Client, RuntimeErr
 impl CriRuntime {
     /// A container's recorded cores; empty if it runs on the shared CPUs.
     pub(crate) fn cores_of(&self, run: &RunName, container: &str) -> mete_model::CpuSet {
-        let asked = self.shared.record(run).asked().unwrap_or_default();
-        let steps = asked.init.iter().chain(&asked.containers);
+        let spec = self.shared.record(run).spec().unwrap_or_default();
+        let steps = spec.init.iter().chain(&spec.containers);
         steps
             .filter(|step| step.name == container)
             .flat_map(super::plan::cores_of)
@@ -259,15 +259,15 @@ impl CriRuntime {
             listings: listed,
             poll_soon: Arc::default(),
             exec_locks: KeyedLock::default(),
-            board: Arc::default(),
+            status_cache: Arc::default(),
             spec_locks: KeyedLock::default(),
             socket: socket.clone().unwrap_or_default(),
             uses_systemd: AtomicBool::new(false),
             presence,
-            turns: Semaphore::new(MAX_BLOCKING),
+            permits: Semaphore::new(MAX_BLOCKING),
             run_directory: directory,
             events,
-            desks: Mailboxes::default(),
+            mailboxes: Mailboxes::default(),
             images: PulledImages::default(),
             image_access: ImageAccess::load(config.files.image_access.clone()),
             files: config.files,
@@ -303,19 +303,19 @@ impl CriRuntime {
     /// The number of supervised runs.
     #[must_use]
     pub fn watched(&self) -> usize {
-        self.shared.desks.len()
+        self.shared.mailboxes.len()
     }
 
     /// Whether a run is watched here, or has left its records here.
     #[must_use]
     pub fn has(&self, run: &RunName) -> bool {
-        self.shared.desks.has(run) || self.shared.record(run).0.path().exists()
+        self.shared.mailboxes.has(run) || self.shared.record(run).0.path().exists()
     }
 
     /// Lets the helper processes exit. Call it when the agent shuts down without runs.
-    pub fn leave(&self) {
+    pub fn shut_down(&self) {
         self.shared.presence.end();
-        self.shared.client.iter().for_each(Client::leave);
+        self.shared.client.iter().for_each(Client::close);
     }
 
     fn refuse(&self, launch: &Launch) {
@@ -327,7 +327,7 @@ impl CriRuntime {
         });
         let (shared, run) = (Arc::clone(&self.shared), launch.run.clone());
         self.handle
-            .spawn(async move { shared.tell(RuntimeEvent::Ended { run, ended }).await });
+            .spawn(async move { shared.emit(RuntimeEvent::Ended { run, ended }).await });
     }
 }
 
@@ -335,28 +335,28 @@ impl Runtime for CriRuntime {
     fn prepare(&self, launch: Launch) {
         if !self.is_open {
             self.refuse(&launch);
-        } else if let Some((desk, launch)) = self.shared.desks.enter_launch(launch) {
+        } else if let Some((mailbox, launch)) = self.shared.mailboxes.enter_launch(launch) {
             let shared = Arc::clone(&self.shared);
             self.handle
-                .spawn(supervisor::launched(shared, desk, launch));
+                .spawn(supervisor::launched(shared, mailbox, launch));
         }
     }
 
     fn start(&self, run: &RunName, environment: BTreeMap<String, String>) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.go(environment);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.go(environment);
         }
     }
 
     fn signal(&self, run: &RunName, signal: u32) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.signal(signal);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.signal(signal);
         }
     }
 
     fn stop(&self, run: &RunName, stop: Stop) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            desk.stop(stop);
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            mailbox.stop(stop);
         }
     }
 
@@ -371,22 +371,19 @@ impl Runtime for CriRuntime {
             };
             let record = self.shared.record(&run);
             let run = record.inspect(run, &self.shared.boot_id);
-            if let (FoundState::Alive, Ok(asked)) = (&run.state, record.asked()) {
+            if let (FoundState::Alive, Ok(spec)) = (&run.state, record.spec()) {
                 // Register its resources before any launch can take them.
-                let (nest, held) = nest(&asked);
-                for begun in record.progress().unwrap_or_default().begun {
-                    let mut steps = asked
-                        .init
-                        .iter()
-                        .chain(&asked.containers)
-                        .chain(&asked.guests);
-                    if let Some(step) = steps.find(|step| step.name == begun.name) {
-                        self.shared
-                            .isolation
-                            .register_container(&nest, super::start::seat_of(step, &begun.id));
+                let (pod_cgroup, held) = pod_cgroup(&spec);
+                for created in record.progress().unwrap_or_default().begun {
+                    let mut steps = spec.init.iter().chain(&spec.containers).chain(&spec.guests);
+                    if let Some(step) = steps.find(|step| step.name == created.name) {
+                        self.shared.isolation.register_container(
+                            &pod_cgroup,
+                            super::start::cpus_of(step, &created.id),
+                        );
                     }
                 }
-                self.shared.isolation.know(&nest.cgroup, &held);
+                self.shared.isolation.register(&pod_cgroup.cgroup, &held);
                 let (drivers, name) = (&self.shared.drivers, run.run.as_str());
                 match record.supplies() {
                     Ok(supplies) => drivers.hold(name, &supplies.unwrap_or_default().claims),
@@ -400,26 +397,26 @@ impl Runtime for CriRuntime {
     }
 
     fn adopt(&self, run: &RunName) {
-        if let Some(desk) = self.shared.desks.enter(run) {
+        if let Some(mailbox) = self.shared.mailboxes.enter(run) {
             let shared = Arc::clone(&self.shared);
             self.handle
-                .spawn(supervisor::adopted(shared, desk, run.clone()));
+                .spawn(supervisor::adopted(shared, mailbox, run.clone()));
         }
     }
 
     fn forget(&self, run: &RunName) {
-        if let Some(desk) = self.shared.desks.get(run) {
-            // Not over yet: it tidies up when it is.
-            return desk.forget();
+        if let Some(mailbox) = self.shared.mailboxes.get(run) {
+            // The run is still live, and cleans up when it ends.
+            return mailbox.forget();
         }
         let (shared, run) = (Arc::clone(&self.shared), run.clone());
-        // Nobody launches a run of the same name in what is being removed.
-        shared.desks.begin_cleanup(&run);
+        // Block launches of the same name during the removal.
+        shared.mailboxes.begin_cleanup(&run);
         self.handle.spawn(async move {
             let (inside, name) = (Arc::clone(&shared), run.clone());
             shared.blocking(move || inside.forget(&name)).await;
-            if let Some((desk, launch)) = shared.desks.tidied(&run) {
-                supervisor::launched(shared, desk, launch).await;
+            if let Some((mailbox, launch)) = shared.mailboxes.end_cleanup(&run) {
+                supervisor::launched(shared, mailbox, launch).await;
             }
         });
     }

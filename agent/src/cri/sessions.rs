@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::api::{AttachRequest, ExecRequest};
 use super::client::{Client, CriError};
 use super::processes::{HeldProcess, Process, Processes};
-use super::record::{nest, shares_processes};
+use super::record::{pod_cgroup, shares_processes};
 
 use super::runtime::{CriRuntime, Shared};
 use super::spdy::{self, Frame, Incoming, Outgoing};
@@ -55,17 +55,17 @@ impl Sessions for CriRuntime {
     fn exec(&self, run: &RunName, exec: Exec) -> Opening<Session> {
         let (shared, run) = (Arc::clone(self.shared()), run.clone());
         Box::pin(async move {
-            let (client, place) = find(&shared, &run, &exec.container).await?;
-            let turn = shared.exec_locks.take(&place.id).await;
+            let (client, target) = find(&shared, &run, &exec.container).await?;
+            let guard = shared.exec_locks.take(&target.id).await;
             // Spawned, so that a cancelled caller drops a complete session, which kills the
             // command.
-            let begun = tokio::spawn(async move {
-                let _turn = turn;
-                begin_command(client, place, exec).await
+            let started = tokio::spawn(async move {
+                let _guard = guard;
+                begin_command(client, target, exec).await
             });
-            match begun.await {
-                Ok(begun) => begun,
-                Err(going_down) => Err(broken(io::Error::other(going_down))),
+            match started.await {
+                Ok(started) => started,
+                Err(stopping) => Err(broken(io::Error::other(stopping))),
             }
         })
     }
@@ -74,22 +74,22 @@ impl Sessions for CriRuntime {
         let (shared, run) = (Arc::clone(self.shared()), run.clone());
         let container = container.to_owned();
         Box::pin(async move {
-            let (client, place) = find(&shared, &run, &container).await?;
+            let (client, target) = find(&shared, &run, &container).await?;
             let request = AttachRequest {
-                container_id: place.id.clone(),
-                stdin: place.has_stdin,
-                tty: place.is_terminal,
+                container_id: target.id.clone(),
+                stdin: target.has_stdin,
+                tty: target.is_terminal,
                 stdout: true,
-                stderr: !place.is_terminal,
+                stderr: !target.is_terminal,
             };
             let url = client.attach(request).await.map_err(refused)?;
-            let wants = (place.has_stdin, place.is_terminal);
+            let wants = (target.has_stdin, target.is_terminal);
             let mut line = Streams::open(&url, wants).await.map_err(broken)?;
             // With the end of a terminal's input the runtime would end this session.
-            line.writer.has_endless_input = place.is_terminal;
+            line.writer.has_endless_input = target.is_terminal;
             let (session, ends) = session();
-            let main = shared.blocking(move || place.processes.main()).await;
-            tokio::spawn(line.carry(ends, Peer::Task(main.flatten())));
+            let main = shared.blocking(move || target.processes.main()).await;
+            tokio::spawn(line.relay(ends, Peer::Task(main.flatten())));
             Ok(session)
         })
     }
@@ -104,14 +104,14 @@ impl Sessions for CriRuntime {
         Box::pin(async move {
             let record = shared.record(&run);
             let inside = Arc::clone(&shared);
-            let look = move || {
-                let asked = record.asked().ok()?;
-                let pids = inside.isolation.processes(&nest(&asked).0.cgroup);
+            let find_addresses = move || {
+                let spec = record.spec().ok()?;
+                let pids = inside.isolation.processes(&pod_cgroup(&spec).0.cgroup);
                 let pids = pids.ok().flatten()?;
                 let addresses = listening::addresses("/proc".as_ref(), pids.get(..1)?, &pids, port);
                 Some((*pids.first()?, addresses))
             };
-            let Some(Some((member, addresses))) = shared.blocking(look).await else {
+            let Some(Some((member, addresses))) = shared.blocking(find_addresses).await else {
                 return Err(SessionError::new(
                     Code::AlreadyTerminal,
                     format!("run {run} has no process on this node; see `mete task show`"),
@@ -134,8 +134,8 @@ pub(super) async fn find(
     name: &str,
 ) -> Result<(Client, SessionTarget), SessionError> {
     let record = shared.record(run);
-    let read = move || (record.asked(), record.progress(), record.end());
-    let (Some((Ok(asked), Ok(progress), Ok(end))), Some(client)) =
+    let read = move || (record.spec(), record.progress(), record.end());
+    let (Some((Ok(spec), Ok(progress), Ok(end))), Some(client)) =
         (shared.blocking(read).await, shared.client.clone())
     else {
         let detail = format!("run {run} has no containers on this node");
@@ -146,11 +146,11 @@ pub(super) async fn find(
         return Err(SessionError::new(Code::AlreadyTerminal, detail));
     }
     let all = || {
-        let own = asked.init.iter().chain(&asked.containers);
-        own.chain(&asked.guests)
+        let own = spec.init.iter().chain(&spec.containers);
+        own.chain(&spec.guests)
     };
     let step = match name {
-        "" => asked.containers.first(),
+        "" => spec.containers.first(),
         name => all().find(|step| step.name == name),
     };
     let Some(step) = step else {
@@ -162,7 +162,11 @@ pub(super) async fn find(
         );
         return Err(SessionError::new(Code::NotFound, detail));
     };
-    let Some(begun) = progress.begun.iter().find(|begun| begun.name == step.name) else {
+    let Some(created) = progress
+        .begun
+        .iter()
+        .find(|created| created.name == step.name)
+    else {
         let detail = format!(
             "container {} of run {run} has not started; try again",
             step.name
@@ -171,18 +175,18 @@ pub(super) async fn find(
     };
     let config = <super::api::ContainerConfig as prost::Message>::decode(step.config.clone());
     let config = config.unwrap_or_default();
-    let place = SessionTarget {
-        id: begun.id.clone(),
-        processes: Processes::of(&nest(&asked).0, &begun.id, shares_processes(&asked)),
+    let target = SessionTarget {
+        id: created.id.clone(),
+        processes: Processes::of(&pod_cgroup(&spec).0, &created.id, shares_processes(&spec)),
         has_stdin: config.stdin,
         is_terminal: config.tty,
     };
-    Ok((client, place))
+    Ok((client, target))
 }
 
 async fn begin_command(
     client: Client,
-    place: SessionTarget,
+    target: SessionTarget,
     exec: Exec,
 ) -> Result<Session, SessionError> {
     // CRI's exec takes no variables, so use the image's `env`.
@@ -195,14 +199,14 @@ async fn begin_command(
     cmd.extend(exec.command);
     let is_terminal = exec.terminal.is_some();
     let request = ExecRequest {
-        container_id: place.id.clone(),
+        container_id: target.id.clone(),
         cmd,
         tty: is_terminal,
         stdin: exec.stdin,
         stdout: true,
         stderr: !is_terminal,
     };
-    let before = place.processes.commands();
+    let before = target.processes.commands();
     let url = client.exec(request).await.map_err(refused)?;
     let line = Streams::open(&url, (exec.stdin, is_terminal)).await;
     let mut line = line.map_err(broken)?;
@@ -212,21 +216,21 @@ async fn begin_command(
     let mut until = Instant::now() + START_TIMEOUT;
     let mut process: Option<HeldProcess> = None;
     while line.reader.verdict().is_none() && Instant::now() < until {
-        // Held from its set-up on: it may be over before the next look.
+        // Open the handle during its setup, because it may exit before the next poll.
         if process.is_none() {
-            let mut now = place.processes.commands().into_iter();
+            let mut now = target.processes.commands().into_iter();
             let new = now.find(|process| !before.contains(process));
             process = new.and_then(Process::hold);
         }
         match &process {
             Some(process) if process.is_set_up() => break,
-            // Whether it ran at all is told by its frames.
-            Some(process) if !process.is_there() => {
+            // Its frames show whether it ran.
+            Some(process) if !process.is_alive() => {
                 until = until.min(Instant::now() + DRAIN_TIMEOUT)
             }
             Some(_) | None => {}
         }
-        match timeout(START_POLL, line.hear()).await {
+        match timeout(START_POLL, line.buffer_frame()).await {
             Ok(Ok(true)) | Err(_) => {}
             Ok(Ok(false) | Err(_)) => break,
         }
@@ -235,7 +239,7 @@ async fn begin_command(
         return Err(SessionError::new(Code::ExecFailed, why));
     }
     let (session, ends) = session();
-    tokio::spawn(line.carry(ends, Peer::Command(process)));
+    tokio::spawn(line.relay(ends, Peer::Command(process)));
     Ok(session)
 }
 
@@ -300,7 +304,7 @@ struct Reader {
     /// Streams of output that have not ended.
     open: u32,
     /// The bytes of the error stream so far.
-    said: Vec<u8>,
+    error_bytes: Vec<u8>,
 }
 
 /// The sending half.
@@ -310,7 +314,7 @@ struct Writer {
     sizes: Option<u32>,
     /// The end of the input is not passed on.
     has_endless_input: bool,
-    /// What was typed last does not end a line.
+    /// The last input did not end a line.
     is_mid_line: bool,
 }
 
@@ -321,15 +325,18 @@ enum Received {
 }
 
 impl Streams {
-    /// As [`Streams::open_ever`], or an error when nobody answers in time.
+    /// [`Streams::open_without_timeout`] with a timeout.
     async fn open(url: &str, wants: (bool, bool)) -> io::Result<Self> {
-        match timeout(CONNECT_TIMEOUT, Self::open_ever(url, wants)).await {
+        match timeout(CONNECT_TIMEOUT, Self::open_without_timeout(url, wants)).await {
             Ok(opened) => opened,
             Err(late) => Err(io::Error::new(io::ErrorKind::TimedOut, late)),
         }
     }
 
-    async fn open_ever(url: &str, (has_stdin, is_terminal): (bool, bool)) -> io::Result<Self> {
+    async fn open_without_timeout(
+        url: &str,
+        (has_stdin, is_terminal): (bool, bool),
+    ) -> io::Result<Self> {
         let (incoming, mut outgoing) = spdy::open(url, PROTOCOL).await?;
         let errors = outgoing.begin(&[("streamtype", "error")]).await?;
         let mut begin = async |kind: &str, is_wanted: bool| -> io::Result<Option<u32>> {
@@ -340,7 +347,7 @@ impl Streams {
         };
         let stdin = begin("stdin", has_stdin).await?;
         let stdout = begin("stdout", true).await?.unwrap_or_default();
-        // Whatever is of no other stream is of this one.
+        // Frames of any unknown stream count as stderr.
         let _stderr = begin("stderr", !is_terminal).await?;
         let sizes = begin("resize", is_terminal).await?;
         let reader = Reader {
@@ -348,7 +355,7 @@ impl Streams {
             errors,
             stdout,
             open: if is_terminal { 1 } else { 2 },
-            said: Vec::new(),
+            error_bytes: Vec::new(),
         };
         let writer = Writer {
             outgoing,
@@ -365,7 +372,7 @@ impl Streams {
     }
 
     /// Reads one frame and buffers its output. Returns `false` at the end of the connection.
-    async fn hear(&mut self) -> io::Result<bool> {
+    async fn buffer_frame(&mut self) -> io::Result<bool> {
         match self.reader.next().await? {
             None => return Ok(false),
             Some(Received::Output(output)) => self.early.push(output),
@@ -377,7 +384,7 @@ impl Streams {
 
     /// Copies both directions until the process exits or the client leaves. A slow client blocks an
     /// exec command, but only loses output of an attached task.
-    async fn carry(self, (input, output): Ends, whose: Peer) {
+    async fn relay(self, (input, output): Ends, peer: Peer) {
         let Self {
             mut reader,
             writer,
@@ -386,27 +393,27 @@ impl Streams {
         for early in early.into_iter().flat_map(cut) {
             let _gone = output.send(early).await;
         }
-        let (pings, asked) = mpsc::channel(MAX_PINGS);
-        let writer = writer.carry(input, asked, whose.process());
-        let reader = reader.carry(&output, pings, &whose);
+        let (pings, pending_pings) = mpsc::channel(MAX_PINGS);
+        let writer = writer.relay(input, pending_pings, peer.process());
+        let reader = reader.relay(&output, pings, &peer);
         tokio::pin!(writer, reader);
-        let mut speaks = true;
+        let mut is_writing = true;
         let verdict = loop {
             tokio::select! {
                 verdict = &mut reader => break verdict,
-                // It reads no more, and how it ends is still to be heard.
-                () = &mut writer, if speaks => speaks = false,
+                // It has stopped reading, but its exit status is still to come.
+                () = &mut writer, if is_writing => is_writing = false,
                 () = output.closed() => {
-                    if let Peer::Command(Some(process)) = &whose {
+                    if let Peer::Command(Some(process)) = &peer {
                         process.signal(Signal::KILL);
                     }
                     return;
                 }
             }
         };
-        let code = match (verdict, &whose) {
+        let code = match (verdict, &peer) {
             (Some(ExecResult::Exit(code)), Peer::Command(_)) => Some(code),
-            // Of a task's streams the runtime says only that they are over.
+            // For a task, the runtime only reports that the streams have closed.
             (_, Peer::Task(Some(process))) => process.await_exit_code().await,
             (Some(ExecResult::CriError(_)) | None, Peer::Command(_)) | (_, Peer::Task(None)) => {
                 None
@@ -436,7 +443,7 @@ impl Reader {
         }
         match frame {
             Frame::Data { stream, bytes, .. } if stream == self.errors => {
-                self.said.extend(bytes);
+                self.error_bytes.extend(bytes);
                 Received::Nothing
             }
             Frame::Data { bytes, .. } if bytes.is_empty() => Received::Nothing,
@@ -451,7 +458,7 @@ impl Reader {
 
     /// Parses the `Status` object on the error stream, once it is complete.
     fn verdict(&self) -> Option<ExecResult> {
-        let status: serde_json::Value = serde_json::from_slice(&self.said).ok()?;
+        let status: serde_json::Value = serde_json::from_slice(&self.error_bytes).ok()?;
         if status.get("status")? == "Success" {
             return Some(ExecResult::Exit(0));
         }
@@ -477,47 +484,47 @@ impl Reader {
     }
 
     /// Forwards output until the result is known; `None` if it never will be.
-    async fn carry(
+    async fn relay(
         &mut self,
         output: &mpsc::Sender<SessionOutput>,
         pings: mpsc::Sender<Bytes>,
-        whose: &Peer,
+        peer: &Peer,
     ) -> Option<ExecResult> {
-        let process = whose.process();
-        let waits = matches!(whose, Peer::Command(_));
-        let mut heard_at = Instant::now();
+        let process = peer.process();
+        let waits = matches!(peer, Peer::Command(_));
+        let mut received_at = Instant::now();
         loop {
             if let Some(verdict) = self.verdict() {
                 return Some(verdict);
             }
-            let heard = match timeout(EXIT_POLL, self.next()).await {
-                Ok(heard) => heard,
-                // The end of a task's own streams is the runtime's to tell.
-                Err(_) if !waits || process.is_some_and(HeldProcess::is_there) => {
-                    heard_at = Instant::now();
+            let received = match timeout(EXIT_POLL, self.next()).await {
+                Ok(received) => received,
+                // Only the runtime can end a task's own streams.
+                Err(_) if !waits || process.is_some_and(HeldProcess::is_alive) => {
+                    received_at = Instant::now();
                     continue;
                 }
                 Err(_) => {
                     let code = process
                         .and_then(HeldProcess::exit_code)
                         .map(ExecResult::Exit);
-                    let is_late = heard_at.elapsed() > DRAIN_TIMEOUT;
+                    let is_late = received_at.elapsed() > DRAIN_TIMEOUT;
                     match (code, self.open) {
                         (Some(code), 0) => return Some(code),
                         (Some(code), _) if is_late => return Some(code),
-                        // Over before it was found, with something left that holds its output.
+                        // It exited before it was found, and a child keeps its output open.
                         (None, _) if is_late => return None,
-                        // The runtime will tell it with the end of the output.
+                        // The runtime reports the exit when the output ends.
                         (Some(_) | None, _) => continue,
                     }
                 }
             };
-            heard_at = Instant::now();
-            match heard {
+            received_at = Instant::now();
+            match received {
                 Ok(Some(Received::Output(piece))) => {
                     for piece in cut(piece) {
                         if waits {
-                            // One that is gone is seen to by the caller.
+                            // The caller handles a disconnected client.
                             let _gone = output.send(piece).await;
                         } else {
                             let _missed = output.try_send(piece);
@@ -525,7 +532,7 @@ impl Reader {
                     }
                 }
                 Ok(Some(Received::Ping(ping))) => {
-                    // Whoever hears nothing asks again.
+                    // The peer repeats an unanswered ping.
                     let _missed = pings.try_send(ping);
                 }
                 Ok(Some(Received::Nothing)) => {}
@@ -545,7 +552,7 @@ impl Writer {
     }
 
     /// Forwards input and ping replies until a write fails.
-    async fn carry(
+    async fn relay(
         mut self,
         mut input: mpsc::Receiver<SessionInput>,
         mut pings: mpsc::Receiver<Bytes>,
@@ -557,7 +564,7 @@ impl Writer {
                 Some(ping) = pings.recv() => self.outgoing.answer(&ping).await,
                 wanted = input.recv(), if has_input => {
                     has_input = wanted.is_some();
-                    self.pass_on(wanted, process).await
+                    self.forward_input(wanted, process).await
                 }
                 else => return,
             };
@@ -567,7 +574,7 @@ impl Writer {
         }
     }
 
-    async fn pass_on(
+    async fn forward_input(
         &mut self,
         wanted: Option<SessionInput>,
         process: Option<&HeldProcess>,
@@ -636,7 +643,7 @@ async fn connect_from(
             }
             Err(last)
         });
-        let _nobody_waits = sender.send(connected);
+        let _cancelled = sender.send(connected);
     };
     std::thread::Builder::new()
         .name("connect".to_owned())

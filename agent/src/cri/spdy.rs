@@ -31,11 +31,11 @@ pub(super) enum Frame {
         bytes: Bytes,
         is_last: bool,
     },
-    /// A stream is given up.
+    /// A stream was aborted.
     Reset(u32),
     /// Asks for the same frame back.
     Ping(Bytes),
-    /// The other side is leaving.
+    /// The peer is closing the connection.
     GoAway,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Incoming {
 #[derive(Debug)]
 pub(super) struct Outgoing {
     socket: OwnedWriteHalf,
-    /// Streams begun so far.
+    /// The number of streams opened.
     streams: u32,
 }
 
@@ -150,11 +150,11 @@ fn take(bytes: &mut BytesMut) -> Option<Option<Frame>> {
 impl Outgoing {
     /// Opens a stream and returns its id.
     pub(super) async fn begin(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
-        // Those of a client are odd.
+        // Client stream ids are odd.
         let stream = self.streams.saturating_mul(2).saturating_add(1);
         let mut payload = Vec::new();
         payload.extend(stream.to_be_bytes());
-        // No stream that it belongs to, no priority, no slot.
+        // No associated stream, priority or slot.
         payload.extend([0; 6]);
         payload.extend(pack(headers, self.streams == 0));
         self.streams = self.streams.saturating_add(1);
@@ -176,7 +176,7 @@ impl Outgoing {
         self.socket.write_all(bytes).await
     }
 
-    /// Gives a ping back.
+    /// Replies to a ping.
     pub(super) async fn answer(&mut self, ping: &[u8]) -> io::Result<()> {
         self.control(PING, ping).await
     }
@@ -228,9 +228,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_whole_and_what_says_nothing_is_passed_over() {
+    fn reassembles_frames_and_skips_irrelevant_ones() {
         let data = [0, 0, 0, 5, FIN, 0, 0, 2, b'o', b'k'];
-        // An answer to a stream, with headers that nobody reads.
+        // A `SYN_REPLY`, whose headers are ignored.
         let reply = [0x80, 3, 0, 2, 0, 0, 0, 5, 0, 0, 0, 5, 9];
         let reset = [0x80, 3, 0, RESET, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 1];
         let all: Vec<u8> = [&reply[..], &data[..], &reset[..]].concat();

@@ -28,7 +28,7 @@ use super::ephemeral::join_pid_namespace;
 use super::images::Images;
 use super::plan::{cores_of, held, plan};
 use super::pod::{Pod, earlier_sandboxes};
-use super::prepare::{add_mounts, settle_user};
+use super::prepare::{add_mounts, resolve_user};
 use super::progress::ProgressFile;
 use super::record::Record;
 use super::retry::{back_off, is_temporary};
@@ -118,29 +118,29 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         dns.map_err(at("read tasks.resolv_conf"))?,
         watchdog::booted_ms(),
     );
-    let mut asked = planned.map_err(invalid)?;
+    let mut spec = planned.map_err(invalid)?;
     make_logs(launch, &group).map_err(at("create the log directory"))?;
     let held = held(launch, &group);
     let name = CgroupName {
         group: launch.run.as_str(),
         run: POD_CGROUP,
     };
-    let nest = if shared.uses_systemd.load(Ordering::Acquire) {
+    let pod_cgroup = if shared.uses_systemd.load(Ordering::Acquire) {
         shared.isolation.create_pod_slice(name, &held)
     } else {
         shared.isolation.create_pod(name, &held)
     };
-    let nest = nest.map_err(at("create the cgroups"))?;
-    asked.cgroups = Some(cgroup_to_wire(&nest.cgroup));
-    asked.cgroup_parent.clone_from(&nest.parent);
-    asked.held = Some(limits_to_wire(&held));
-    asked.socket = shared.socket.to_string_lossy().into_owned();
-    asked.volume_directory = launch.volumes.to_string_lossy().into_owned();
-    asked.contact_file = shared.contact.path().to_string_lossy().into_owned();
-    let written = record.write_asked(&asked);
-    let written = written.and_then(|()| shared.guard_deadlines(&asked));
+    let pod_cgroup = pod_cgroup.map_err(at("create the cgroups"))?;
+    spec.cgroups = Some(cgroup_to_wire(&pod_cgroup.cgroup));
+    spec.cgroup_parent.clone_from(&pod_cgroup.parent);
+    spec.held = Some(limits_to_wire(&held));
+    spec.socket = shared.socket.to_string_lossy().into_owned();
+    spec.volume_directory = launch.volumes.to_string_lossy().into_owned();
+    spec.contact_file = shared.contact.path().to_string_lossy().into_owned();
+    let written = record.write_spec(&spec);
+    let written = written.and_then(|()| shared.guard_deadlines(&spec));
     if written.is_err() {
-        let _best_effort = shared.isolation.remove_pod(&nest);
+        let _best_effort = shared.isolation.remove_pod(&pod_cgroup);
     }
     written.map_err(at("write the run's record"))
 }
@@ -200,8 +200,8 @@ pub(super) fn may_have_run(text: &str) -> bool {
 /// only once it is complete; going on before that would create a second one, or leak the first.
 pub(super) async fn await_earlier_sandbox(run: &Run) {
     let progress = run.state.progress();
-    let has_gone_on = progress.sandbox_ms != 0 || !progress.begun.is_empty();
-    if progress.sandbox == 0 || has_gone_on || progress.end.is_some() {
+    let has_progressed = progress.sandbox_ms != 0 || !progress.begun.is_empty();
+    if progress.sandbox == 0 || has_progressed || progress.end.is_some() {
         return;
     }
     let labels = run.cx.labels();
@@ -214,7 +214,7 @@ pub(super) async fn await_earlier_sandbox(run: &Run) {
             sleep(RETRY_INTERVAL).await;
         }
     };
-    let _none_will_come = timeout(CREATE_TIMEOUT, listed).await;
+    let _timed_out = timeout(CREATE_TIMEOUT, listed).await;
 }
 
 /// Whether this is the sandbox of the latest attempt.
@@ -228,7 +228,7 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
     run.set_stage(MAKE_SANDBOX.into());
     let mut progress = ProgressFile::new(
         run.stage().as_str(),
-        run.state.asked().log_directory.as_ref(),
+        run.state.spec().log_directory.as_ref(),
     );
     let first = run.state.first_container();
     let (mut tries, mut refusals) = (0, 0_u32);
@@ -254,11 +254,11 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
             let _again_below = run.mutate(remove).await?;
         }
         // A host-network sandbox needs no CNI plugin, and may be the plugin's own pod.
-        let place = match run.state.group().network {
+        let permit = match run.state.group().network {
             GroupNetwork::Own => {
                 let client = run.cx.client.clone();
-                let place = async move { client.sandbox_permit().await };
-                run.interruptible(place).await?
+                let permit = async move { client.sandbox_permit().await };
+                run.interruptible(permit).await?
             }
             GroupNetwork::Host => None,
         };
@@ -271,11 +271,11 @@ pub(super) async fn make_sandbox(run: &mut Run) -> Result<String, Halt> {
         let mut config = run.cx.sandbox.clone();
         config.metadata.get_or_insert_default().attempt = run.state.progress().sandbox;
         let (client, handler) = (run.cx.client.clone(), run.state.group().handler.clone());
-        let made = async move {
-            let _place = place;
+        let created = async move {
+            let _permit = permit;
             client.run_sandbox(config, handler).await
         };
-        match run.mutate(made).await? {
+        match run.mutate(created).await? {
             Ok(_id) => {}
             // For a pod, a network plugin that hangs is a failure like any other.
             Err(failed) if failed.is_unavailable() && !run.state.is_pod() => {
@@ -320,14 +320,14 @@ async fn may_try_again(run: &mut Run, refusals: &mut u32) -> Result<bool, Halt> 
 
 /// Checks that the sandbox's processes are in the pod cgroup, which holds the limits.
 fn check_cgroup(run: &Run) -> Result<(), Halt> {
-    match run.cx.shared.isolation.populated(&run.cx.nest.cgroup) {
+    match run.cx.shared.isolation.populated(&run.cx.pod_cgroup.cgroup) {
         Ok(Some(true)) => Ok(()),
         Ok(_) | Err(_) => Err(Some(Ending::PrepareFailed {
             stage: "find the containers' cgroups".into(),
             text: format!(
                 "the container runtime did not put the sandbox in cgroup {}; run the agent \
                  and the runtime directly on the host, not in containers",
-                run.cx.nest.parent
+                run.cx.pod_cgroup.parent
             ),
         })),
     }
@@ -344,9 +344,9 @@ pub(super) async fn start_container(
 ) -> Result<String, Halt> {
     for attempt in attempt..attempt.saturating_add(MAX_STARTS) {
         run.set_stage(format!("start the container {}", step.name).into());
-        let last = run.state.begun(&step.name);
-        let known = last.filter(|begun| begun.attempt == attempt);
-        let (id, mut start) = match known.map(|begun| begun.id.clone()) {
+        let last = run.state.latest_attempt(&step.name);
+        let known = last.filter(|created| created.attempt == attempt);
+        let (id, mut start) = match known.map(|created| created.id.clone()) {
             Some(id) => {
                 let status = run.status(&id).await?;
                 let start = start_of(run, &id, &status)?;
@@ -358,12 +358,12 @@ pub(super) async fn start_container(
             ),
         };
         if start == Start::Pending {
-            let seated = seat(run, step, &id).await?;
-            seated.map_err(at("assign the container's cores and huge pages"))?;
+            let assigned = assign_resources(run, step, &id).await?;
+            assigned.map_err(at("assign the container's cores and huge pages"))?;
             start = call_start(run, &id).await?;
-            if run.cx.nest.is_slice() {
+            if run.cx.pod_cgroup.is_slice() {
                 // systemd has reset the cpuset while creating the container's scope.
-                let _reconciled_later = seat(run, step, &id).await;
+                let _reconciled_later = assign_resources(run, step, &id).await;
             }
         }
         if start == Start::Done {
@@ -376,28 +376,33 @@ pub(super) async fn start_container(
 }
 
 /// Assigns a container its share of the run's cores and huge pages.
-pub(super) async fn seat(
+pub(super) async fn assign_resources(
     run: &Run,
     step: &ContainerStep,
     id: &str,
 ) -> Result<Result<(), String>, Halt> {
-    let held = run.state.asked().held.as_ref();
+    let held = run.state.spec().held.as_ref();
     let has_cores = held.is_some_and(|held| !held.cores.is_empty());
-    let seat = has_cores.then(|| seat_of(step, id));
+    let cpus = has_cores.then(|| cpus_of(step, id));
     let mut all = run.state.group().all();
     let are_divided = all.any(|container| !container.pages.is_empty());
     let own = are_divided.then(|| run.state.container(&step.name).pages);
     let pages = own.map(|own| own.iter().map(|(size, count)| (size.0, count)).collect());
-    if seat.is_none() && pages.is_none() {
+    if cpus.is_none() && pages.is_none() {
         return Ok(Ok(()));
     }
     let (cx, id) = (Arc::clone(&run.cx), id.to_owned());
-    let seated = run.blocking(move || {
-        let (isolation, nest) = (&cx.shared.isolation, &cx.nest);
-        pages.map_or(Ok(()), |pages| isolation.limit_pages(nest, &id, pages))?;
-        seat.map_or(Ok(()), |seat| isolation.pin_container(nest, seat))
+    let assigned = run.blocking(move || {
+        let (isolation, pod_cgroup) = (&cx.shared.isolation, &cx.pod_cgroup);
+        pages.map_or(Ok(()), |pages| {
+            isolation.limit_pages(pod_cgroup, &id, pages)
+        })?;
+        cpus.map_or(Ok(()), |cpus| isolation.pin_container(pod_cgroup, cpus))
     });
-    Ok(seated.await.ok_or(None)?.map_err(|error| error.to_string()))
+    Ok(assigned
+        .await
+        .ok_or(None)?
+        .map_err(|error| error.to_string()))
 }
 
 /// Creates an attempt of a container and records it before it is started.
@@ -409,7 +414,7 @@ async fn make(
     attempt: u32,
 ) -> Result<String, Halt> {
     let id = create(run, images, sandbox, step, attempt).await?;
-    let begun = ContainerBegun {
+    let created = ContainerBegun {
         name: step.name.clone(),
         attempt,
         id: id.clone(),
@@ -417,7 +422,7 @@ async fn make(
         begins_anew: false,
         image: step.image.clone(),
     };
-    if !run.state.record_container(begun).await {
+    if !run.state.record_container(created).await {
         let text = "cannot record the container's start; see the agent's log".to_owned();
         return Err(run.failed(&CriError::Refused(text)));
     }
@@ -434,17 +439,19 @@ async fn create(
     let mut wanted = ContainerConfig::decode(step.config.clone()).unwrap_or_default();
     wanted.metadata.get_or_insert_default().attempt = attempt;
     let image = images.resolve(run, step).await?;
-    settle_user(run, &step.name, &image, &mut wanted).await?;
+    resolve_user(run, &step.name, &image, &mut wanted).await?;
     run.set_stage(format!("start the container {}", step.name).into());
     wanted.image = Some(ImageSpec { image });
-    let given = run.state.progress().environment.clone().into_iter();
+    let gate_variables = run.state.progress().environment.clone().into_iter();
     let mut supplies = run.supplies().await?.unwrap_or_default();
     let supplied = supplies.containers.remove(&step.name).unwrap_or_default();
-    let given = given.chain(supplied.environment);
-    wanted.envs.extend(given.map(|(key, value)| KeyValue {
-        key,
-        value: value.into_bytes(),
-    }));
+    let gate_variables = gate_variables.chain(supplied.environment);
+    wanted
+        .envs
+        .extend(gate_variables.map(|(key, value)| KeyValue {
+            key,
+            value: value.into_bytes(),
+        }));
     if !supplied.command.is_empty() {
         wanted.command = supplied.command;
     }
@@ -457,9 +464,9 @@ async fn create(
     check_cdi(run, &wanted).await?;
     join_pid_namespace(run, step, &mut wanted);
     if let Some(directory) = Path::new(&wanted.log_path).parent() {
-        let directory = Path::new(&run.state.asked().log_directory).join(directory);
-        let made = std::fs::create_dir_all(&directory);
-        made.map_err(|error| Some(at("create the container's log directory")(error)))?;
+        let directory = Path::new(&run.state.spec().log_directory).join(directory);
+        let created = std::fs::create_dir_all(&directory);
+        created.map_err(|error| Some(at("create the container's log directory")(error)))?;
     }
     let mut refusals = 0;
     for _ in 0..MAX_TRIES {
@@ -539,16 +546,16 @@ async fn call_start(run: &mut Run, id: &str) -> Result<Start, Halt> {
 fn start_of(run: &Run, id: &str, status: &ContainerStatus) -> Result<Start, Halt> {
     let text = &status.message;
     let mut all = run.state.progress().begun.iter();
-    let begun = all.find(|begun| begun.id == id);
-    let life = begun.map_or(0, |begun| begun.life);
+    let created = all.find(|created| created.id == id);
+    let instance = created.map_or(0, |created| created.life);
     // Records of older releases have 0 here.
-    let is_same_life = || life == 0 || life == runtime_instance(&run.cx.shared.socket);
+    let is_same_instance = || instance == 0 || instance == runtime_instance(&run.cx.shared.socket);
     match status.reason == NOT_STARTED {
         true if is_cancelled(text) && may_have_run(text) => Err(Some(Ending::Unknown)),
         true if is_cancelled(text) => Ok(Start::Cancelled),
         true => Err(Some(not_started(run, text))),
         false if status.state() != ContainerState::ContainerCreated => Ok(Start::Done),
-        false if is_same_life() => Ok(Start::Pending),
+        false if is_same_instance() => Ok(Start::Pending),
         // A runtime that was killed during a start reports `Created` even for a container that
         // has since run and exited.
         false => Err(Some(Ending::Unknown)),
@@ -569,7 +576,7 @@ fn not_started(run: &Run, text: &str) -> Ending {
 }
 
 /// The cpuset assignment of one attempt of a container.
-pub(super) fn seat_of(step: &ContainerStep, id: &str) -> ContainerCpus {
+pub(super) fn cpus_of(step: &ContainerStep, id: &str) -> ContainerCpus {
     ContainerCpus {
         name: step.name.clone(),
         id: id.to_owned(),
@@ -579,10 +586,10 @@ pub(super) fn seat_of(step: &ContainerStep, id: &str) -> ContainerCpus {
 
 /// Identifies the runtime's process by the mtime of its socket, which each start recreates.
 pub(super) fn runtime_instance(socket: &Path) -> u64 {
-    let made = std::fs::metadata(socket).and_then(|socket| socket.modified());
-    let since = made
+    let created = std::fs::metadata(socket).and_then(|socket| socket.modified());
+    let since = created
         .ok()
-        .and_then(|made| made.duration_since(UNIX_EPOCH).ok());
+        .and_then(|created| created.duration_since(UNIX_EPOCH).ok());
     since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(0))
 }
 
@@ -591,15 +598,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_that_nobody_waited_for_is_no_refusal_and_one_that_came_far_is_not_repeated() {
+    fn classifies_cancelled_starts() {
         let text = |stage: &str, why: &str| format!("failed to {stage} containerd task: {why}");
-        let given_up = text("create", "failed to create shim task: context canceled");
-        assert!(is_cancelled(&given_up) && !may_have_run(&given_up));
+        let cancelled = text("create", "failed to create shim task: context canceled");
+        assert!(is_cancelled(&cancelled) && !may_have_run(&cancelled));
         let shim = "failed to start shim: start failed: : signal: killed: unknown";
         let early = text("create", shim);
         assert!(is_cancelled(&early) && !may_have_run(&early));
-        let far = text("start", "context canceled");
-        assert!(is_cancelled(&far) && may_have_run(&far));
+        let cancelled_late = text("start", "context canceled");
+        assert!(is_cancelled(&cancelled_late) && may_have_run(&cancelled_late));
         let refused = text("create", "exec: \"x\": executable file not found in $PATH");
         assert!(!is_cancelled(&refused) && is_task_error(&refused));
     }

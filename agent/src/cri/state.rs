@@ -68,8 +68,8 @@ fn before(state: &mut ContainerState) -> Option<Box<ContainerState>> {
 /// A run's spec, its recorded progress, and the states of its containers.
 pub(super) struct RunState {
     cx: Arc<RunContext>,
-    asked: ContainerRun,
-    /// The parsed group of `asked`.
+    spec: ContainerRun,
+    /// The parsed group of `spec`.
     group: ContainerGroup,
     progress: ContainerProgress,
     states: BTreeMap<String, ContainerState>,
@@ -83,11 +83,11 @@ pub(super) struct RunState {
 impl RunState {
     pub(super) fn new(
         cx: Arc<RunContext>,
-        asked: ContainerRun,
+        spec: ContainerRun,
         progress: ContainerProgress,
     ) -> Self {
         // It was validated before it was recorded. Records of older releases have no group.
-        let group = group_of(&asked).unwrap_or_default();
+        let group = group_of(&spec).unwrap_or_default();
         let states = progress
             .states
             .iter()
@@ -98,19 +98,19 @@ impl RunState {
             awaits_supplies: group.awaits_supplies,
             resize_fault: String::new(),
             cx,
-            asked,
+            spec,
             group,
             progress,
         }
     }
 
-    pub(super) fn asked(&self) -> &ContainerRun {
-        &self.asked
+    pub(super) fn spec(&self) -> &ContainerRun {
+        &self.spec
     }
 
     /// The init containers, then the main containers.
     pub(super) fn steps(&self) -> impl Iterator<Item = &ContainerStep> {
-        self.asked.init.iter().chain(&self.asked.containers)
+        self.spec.init.iter().chain(&self.spec.containers)
     }
 
     pub(super) fn group(&self) -> &ContainerGroup {
@@ -120,25 +120,25 @@ impl RunState {
     /// Reloads the spec from its record, and returns the containers whose image changed.
     pub(super) async fn reload(&mut self) -> Vec<String> {
         let (record, mut changed) = (self.cx.record.clone(), Vec::new());
-        let Some(Ok(asked)) = self.cx.shared.blocking(move || record.asked()).await else {
+        let Some(Ok(spec)) = self.cx.shared.blocking(move || record.spec()).await else {
             return changed;
         };
-        if let Some(group) = group_of(&asked) {
-            let now = asked.init.iter().chain(&asked.containers);
+        if let Some(group) = group_of(&spec) {
+            let now = spec.init.iter().chain(&spec.containers);
             let steps = self.steps().zip(now);
             let steps = steps.filter(|(before, now)| before.image != now.image);
             changed.extend(steps.map(|(_, now)| now.name.clone()));
-            (self.group, self.asked) = (group, asked);
+            (self.group, self.spec) = (group, spec);
         }
         self.publish();
         changed
     }
 
     pub(super) fn is_ephemeral(&self, name: &str) -> bool {
-        self.asked.guests.iter().any(|step| step.name == name)
+        self.spec.guests.iter().any(|step| step.name == name)
     }
 
-    /// The container as it was asked for.
+    /// The container's spec.
     pub(super) fn container(&self, name: &str) -> Container {
         let found = self.group.all().find(|container| container.name == name);
         found.cloned().unwrap_or_default()
@@ -157,8 +157,8 @@ impl RunState {
 
     /// Where a container's log is; that of the first is the task's.
     pub(super) fn log_directory(&self, container: &str) -> PathBuf {
-        let directory = PathBuf::from(&self.asked.log_directory);
-        let first = self.asked.containers.first().map(|first| &*first.name);
+        let directory = PathBuf::from(&self.spec.log_directory);
+        let first = self.spec.containers.first().map(|first| &*first.name);
         if Some(container) == first {
             directory
         } else {
@@ -175,19 +175,22 @@ impl RunState {
 
     /// The runtime's id of a container's latest attempt.
     pub(super) fn id_of(&self, name: &str) -> Option<String> {
-        self.begun(name).map(|begun| begun.id.clone())
+        self.latest_attempt(name).map(|created| created.id.clone())
     }
 
     /// The latest attempt of a container, if one was created.
-    pub(super) fn begun(&self, name: &str) -> Option<&ContainerBegun> {
-        self.progress.begun.iter().find(|begun| begun.name == name)
+    pub(super) fn latest_attempt(&self, name: &str) -> Option<&ContainerBegun> {
+        self.progress
+            .begun
+            .iter()
+            .find(|created| created.name == name)
     }
 
     /// A container's preStop hook.
     pub(super) fn hook_before_stop(&self, id: &str) -> Option<Action> {
-        let mut begun = self.progress.begun.iter();
-        let begun = begun.find(|begun| begun.id == id)?;
-        self.container(&begun.name).hooks.pre_stop
+        let mut created = self.progress.begun.iter();
+        let created = created.find(|created| created.id == id)?;
+        self.container(&created.name).hooks.pre_stop
     }
 
     pub(super) fn target(&self, id: &str) -> Target {
@@ -200,7 +203,7 @@ impl RunState {
     }
 
     pub(super) fn processes_of(&self, container: &str) -> Processes {
-        Processes::of(&self.cx.nest, container, shares_processes(&self.asked))
+        Processes::of(&self.cx.pod_cgroup, container, shares_processes(&self.spec))
     }
 
     /// Writes the progress record; returns whether that succeeded. The next save repairs a failure.
@@ -225,7 +228,7 @@ impl RunState {
             cache: self.progress.max_cache_bytes,
         };
         let mut peak = before;
-        peak.sample(&self.cx.shared.isolation, &self.cx.nest.cgroup);
+        peak.sample(&self.cx.shared.isolation, &self.cx.pod_cgroup.cgroup);
         if peak != before {
             (self.progress.max_held_bytes, self.progress.max_cache_bytes) = (peak.held, peak.cache);
             self.save().await;
@@ -245,14 +248,14 @@ impl RunState {
 
     /// Records that the start gate is open, which starts the time limit.
     pub(super) async fn record_open(&mut self, environment: BTreeMap<String, String>) {
-        self.progress.opened_ms = watchdog::now(&self.asked);
+        self.progress.opened_ms = watchdog::now(&self.spec);
         self.progress.environment = environment;
         self.save().await;
     }
 
-    pub(super) async fn record_container(&mut self, begun: ContainerBegun) -> bool {
-        self.progress.begun.retain(|old| old.name != begun.name);
-        self.progress.begun.push(begun);
+    pub(super) async fn record_container(&mut self, created: ContainerBegun) -> bool {
+        self.progress.begun.retain(|old| old.name != created.name);
+        self.progress.begun.push(created);
         self.save().await
     }
 
@@ -272,9 +275,9 @@ impl RunState {
 
     /// Marks a container's next exit as a requested restart, and returns its id.
     pub(super) fn mark_restart(&mut self, name: &str) -> Option<String> {
-        let begun = self.progress.begun.iter_mut().find(|it| it.name == name)?;
-        begun.begins_anew = true;
-        Some(begun.id.clone())
+        let created = self.progress.begun.iter_mut().find(|it| it.name == name)?;
+        created.begins_anew = true;
+        Some(created.id.clone())
     }
 
     /// Marks the run as stopping since `now`, unless it already is.
@@ -379,7 +382,7 @@ impl RunState {
     pub(super) async fn set_running(
         &mut self,
         container: &Container,
-        begun: &ContainerBegun,
+        created: &ContainerBegun,
         status: &ContainerStatus,
     ) {
         let state = self.state(&container.name);
@@ -389,7 +392,7 @@ impl RunState {
             name: container.name.clone(),
             phase: ContainerPhase::Running.into(),
             started_ms: milliseconds(status.started_at).max(1),
-            id: begun.id.clone(),
+            id: created.id.clone(),
             image_id: status.image_ref.clone(),
             restarts: match before {
                 Some(_) => state.restarts.saturating_add(1),
@@ -412,8 +415,8 @@ impl RunState {
         fault: Option<String>,
     ) -> (i32, Duration) {
         let seen = self.exit_code_of(name);
-        let is_doubtful = status.exit_code == PLACEHOLDER_EXIT_CODE && seen.is_some();
-        let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0 && !is_doubtful;
+        let may_be_placeholder = status.exit_code == PLACEHOLDER_EXIT_CODE && seen.is_some();
+        let is_seen = status.reason != EXIT_UNSEEN && status.finished_at > 0 && !may_be_placeholder;
         let code = match (is_seen, seen) {
             (true, _) => status.exit_code,
             (false, Some(code)) => code.into(),
@@ -469,15 +472,15 @@ impl RunState {
     /// A container's termination message, from its file or from the end of its log.
     async fn termination_message(&self, name: &str, code: i32, created_ns: i64) -> String {
         let container = self.group.all().find(|container| container.name == name);
-        let Some(word) = container.map(|container| container.last_word.clone()) else {
+        let Some(policy) = container.map(|container| container.last_word.clone()) else {
             return String::new();
         };
         let (files, name) = (self.cx.files.clone(), name.to_owned());
         let log = self.log_directory(&name);
         let read = move || {
-            let said = files.termination_message(&name);
-            if !said.is_empty() || code == 0 || !word.or_output {
-                return said;
+            let message = files.termination_message(&name);
+            if !message.is_empty() || code == 0 || !policy.or_output {
+                return message;
             }
             let end = Begin {
                 tail: Some(LAST_LINES),
@@ -497,7 +500,7 @@ impl RunState {
     }
 
     fn group_state(&self) -> GroupState {
-        let all = self.steps().chain(&self.asked.guests);
+        let all = self.steps().chain(&self.spec.guests);
         let state = |name: &String| {
             let known = self.states.get(name).cloned();
             known.unwrap_or_else(|| waiting(name, "ContainerCreating"))
@@ -518,15 +521,15 @@ impl RunState {
 
     /// Publishes the current state to watchers.
     pub(super) fn publish(&self) {
-        let board = &self.cx.shared.board;
-        board.put(&self.cx.name, &self.cx.reference, self.group_state());
+        let status_cache = &self.cx.shared.status_cache;
+        status_cache.put(&self.cx.name, &self.cx.reference, self.group_state());
     }
 
     /// Publishes the final state and stores it beside the logs.
     pub(super) async fn publish_last(&self) {
         self.publish();
         let (path, state) = (
-            last_state(self.asked.log_directory.as_ref()),
+            last_state(self.spec.log_directory.as_ref()),
             self.group_state(),
         );
         let write = move || std::fs::write(path, state.encode_to_vec());
@@ -536,7 +539,7 @@ impl RunState {
     }
 }
 
-fn group_of(asked: &ContainerRun) -> Option<ContainerGroup> {
-    let wire = asked.group.clone().unwrap_or_default();
+fn group_of(spec: &ContainerRun) -> Option<ContainerGroup> {
+    let wire = spec.group.clone().unwrap_or_default();
     read_group(wire, At::root("group"), &mut Faults::new())
 }

@@ -104,27 +104,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_looks_sees_each_last_state_once() {
-        let board = StatusCache::default();
+    fn watcher_sees_latest_state_once() {
+        let status_cache = StatusCache::default();
         let run = |task: &str| RunName::for_run("f", task, 1);
         let none: Arc<[u8]> = Arc::from([].as_slice());
         let ready = |ready_ms| GroupState {
             ready_ms,
             ..GroupState::default()
         };
-        board.put(&run("a"), &none, ready(1));
-        board.put(&run("b"), &none, ready(2));
-        let (all, version) = board.since(0);
+        status_cache.put(&run("a"), &none, ready(1));
+        status_cache.put(&run("b"), &none, ready(2));
+        let (all, version) = status_cache.since(0);
         assert_eq!(all.len(), 2);
-        board.put(&run("b"), &none, ready(2));
-        assert!(board.since(version).0.is_empty(), "it is as it was");
-        board.put(&run("b"), &none, ready(3));
-        board.put(&run("b"), &none, ready(4));
-        let (new, version) = board.since(version);
+        status_cache.put(&run("b"), &none, ready(2));
+        assert!(status_cache.since(version).0.is_empty(), "it is as it was");
+        status_cache.put(&run("b"), &none, ready(3));
+        status_cache.put(&run("b"), &none, ready(4));
+        let (new, version) = status_cache.since(version);
         assert_eq!(
             new.iter().map(|new| new.state.ready_ms).collect::<Vec<_>>(),
             [4]
         );
-        assert!(board.since(version).0.is_empty());
+        assert!(status_cache.since(version).0.is_empty());
     }
 }

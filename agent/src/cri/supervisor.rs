@@ -20,7 +20,7 @@ use super::listing::Listing;
 use super::logs::rotate_logs;
 use super::plan::is_sidecar;
 use super::processes::Processes;
-use super::record::{nest, shares_processes};
+use super::record::{pod_cgroup, shares_processes};
 use super::resize::Resizer;
 use super::run::{Halt, Run};
 use super::runtime::Shared;
@@ -33,48 +33,48 @@ use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a new launch to its end.
-pub(super) async fn launched(shared: Arc<Shared>, desk: Arc<Mailbox>, launch: Launch) {
+pub(super) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch: Launch) {
     let run = launch.run.clone();
     let work = {
         let shared = Arc::clone(&shared);
         move || start::begin(&shared, &launch)
     };
     let ended = match shared.blocking(work).await {
-        Some(Ok(())) => return adopted(shared, desk, run).await,
+        Some(Ok(())) => return adopted(shared, mailbox, run).await,
         Some(Err(ending)) => Ended::bare(ending),
         None => Ended::bare(Ending::NeverStarted),
     };
-    over(&shared, &desk, run, ended).await;
+    report_end(&shared, &mailbox, run, ended).await;
 }
 
 /// Runs a recorded run to its end, whichever agent process launched it.
-pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Mailbox>, run: RunName) {
+pub(super) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, run: RunName) {
     let record = shared.record(&run);
     let work = {
         let (record, run, boot) = (record.clone(), run.clone(), shared.boot_id.clone());
         let inside = Arc::clone(&shared);
         move || {
             let state = record.inspect(run, &boot).state;
-            let (asked, progress) = (record.asked(), record.progress());
-            if let (FoundState::Alive, Ok(asked)) = (&state, &asked)
-                && let Err(error) = inside.guard_deadlines(asked)
+            let (spec, progress) = (record.spec(), record.progress());
+            if let (FoundState::Alive, Ok(spec)) = (&state, &spec)
+                && let Err(error) = inside.guard_deadlines(spec)
             {
                 tracing::warn!(%error, "cannot start the watchdog: time limits are not enforced while the agent is down");
             }
-            if let (FoundState::Alive, Ok(asked), Ok(progress)) = (&state, &asked, &progress) {
-                let nest = nest(asked).0;
-                for begun in &progress.begun {
+            if let (FoundState::Alive, Ok(spec), Ok(progress)) = (&state, &spec, &progress) {
+                let pod_cgroup = pod_cgroup(spec).0;
+                for created in &progress.begun {
                     // The exec sessions of the previous agent process have lost their clients.
-                    Processes::of(&nest, &begun.id, shares_processes(asked)).end_commands();
+                    Processes::of(&pod_cgroup, &created.id, shares_processes(spec)).end_commands();
                 }
             }
-            (state, asked, progress)
+            (state, spec, progress)
         }
     };
     let ended = match shared.blocking(work).await {
-        Some((FoundState::Alive, Ok(asked), Ok(progress))) => {
-            match RunContext::new(&shared, &desk, &run, &asked) {
-                Some(cx) => Box::pin(supervise(Run::new(cx, asked, progress))).await,
+        Some((FoundState::Alive, Ok(spec), Ok(progress))) => {
+            match RunContext::new(&shared, &mailbox, &run, &spec) {
+                Some(cx) => Box::pin(supervise(Run::new(cx, spec, progress))).await,
                 None => Ended::bare(Ending::Unknown),
             }
         }
@@ -83,18 +83,18 @@ pub(super) async fn adopted(shared: Arc<Shared>, desk: Arc<Mailbox>, run: RunNam
         Some((FoundState::NeverStarted, ..)) => Ended::bare(Ending::NeverStarted),
         Some((FoundState::Alive, ..)) | None => Ended::bare(Ending::Unknown),
     };
-    over(&shared, &desk, run, ended).await;
+    report_end(&shared, &mailbox, run, ended).await;
 }
 
-async fn over(shared: &Arc<Shared>, desk: &Mailbox, run: RunName, ended: Ended) {
+async fn report_end(shared: &Arc<Shared>, mailbox: &Mailbox, run: RunName, ended: Ended) {
     shared.drivers.release(run.as_str()).await;
-    shared.desks.leave(&run);
-    let told = RuntimeEvent::Ended {
+    shared.mailboxes.remove(&run);
+    let event = RuntimeEvent::Ended {
         run: run.clone(),
         ended,
     };
-    shared.tell(told).await;
-    if desk.is_forgotten() {
+    shared.emit(event).await;
+    if mailbox.is_forgotten() {
         let inside = Arc::clone(shared);
         shared.blocking(move || inside.forget(&run)).await;
     }
@@ -151,7 +151,7 @@ impl Supervisor {
         dra::prepare_claims(run).await?;
         prepare::make_files(run).await?;
         self.run_init_containers(&sandbox).await?;
-        self.begin_all(&sandbox).await?;
+        self.start_all(&sandbox).await?;
         self.watch(&sandbox).await
     }
 
@@ -163,23 +163,25 @@ impl Supervisor {
 
     /// Runs the init containers in order: each until it exits with 0, a sidecar until it started.
     async fn run_init_containers(&mut self, sandbox: &str) -> Result<(), Halt> {
-        let is_past = |step: &ContainerStep| self.run.state.begun(&step.name).is_some();
-        if self.run.state.asked().containers.iter().any(is_past) {
+        let is_past = |step: &ContainerStep| self.run.state.latest_attempt(&step.name).is_some();
+        if self.run.state.spec().containers.iter().any(is_past) {
             return Ok(());
         }
-        let steps = self.run.state.asked().init.clone();
+        let steps = self.run.state.spec().init.clone();
         for (index, step) in steps.iter().enumerate() {
             loop {
                 self.listings.mark_unchanged();
                 self.containers.apply_probe_results(&mut self.run).await?;
-                for beside in steps.iter().take(index).filter(|step| is_sidecar(step)) {
-                    self.reconcile(sandbox, beside).await?;
+                for sidecar in steps.iter().take(index).filter(|step| is_sidecar(step)) {
+                    self.reconcile(sandbox, sidecar).await?;
                 }
                 match self.reconcile(sandbox, step).await? {
                     Phase::Exited(0) => break,
                     Phase::Exited(code) => return Err(Some(self.step_failed(&step.name, code))),
                     Phase::Running if is_sidecar(step) => break,
-                    Phase::Waiting | Phase::Starting | Phase::Running => self.next_turn().await?,
+                    Phase::Waiting | Phase::Starting | Phase::Running => {
+                        self.wait_for_change().await?
+                    }
                 }
             }
         }
@@ -197,8 +199,8 @@ impl Supervisor {
     }
 
     /// Starts the main containers in order.
-    async fn begin_all(&mut self, sandbox: &str) -> Result<(), Halt> {
-        for step in self.run.state.asked().containers.clone() {
+    async fn start_all(&mut self, sandbox: &str) -> Result<(), Halt> {
+        for step in self.run.state.spec().containers.clone() {
             self.reconcile(sandbox, &step).await?;
             self.report_started().await;
         }
@@ -207,14 +209,16 @@ impl Supervisor {
 
     /// Reports once that the task runs, as soon as any main container was created.
     async fn report_started(&mut self) {
-        let mut all = self.run.state.asked().containers.iter();
-        if self.has_reported_start || !all.any(|step| self.run.state.begun(&step.name).is_some()) {
+        let mut all = self.run.state.spec().containers.iter();
+        if self.has_reported_start
+            || !all.any(|step| self.run.state.latest_attempt(&step.name).is_some())
+        {
             return;
         }
         self.has_reported_start = true;
         let at_ms = self.run.state.record_started().await;
         let (shared, run) = (&self.run.cx.shared, self.run.cx.name.clone());
-        shared.tell(RuntimeEvent::Started { run, at_ms }).await;
+        shared.emit(RuntimeEvent::Started { run, at_ms }).await;
     }
 
     /// Returns when the group has ended.
@@ -227,7 +231,7 @@ impl Supervisor {
                 return Ok(());
             }
             self.report_started().await;
-            self.next_turn().await?;
+            self.wait_for_change().await?;
         }
     }
 
@@ -236,7 +240,7 @@ impl Supervisor {
     async fn reconcile_all(&mut self, sandbox: &str) -> Result<bool, Halt> {
         let ends_with_first = self.run.state.group().end == GroupEnd::First;
         let mut are_over = true;
-        for (index, step) in self.run.state.asked().containers.clone().iter().enumerate() {
+        for (index, step) in self.run.state.spec().containers.clone().iter().enumerate() {
             let is_over = matches!(self.reconcile(sandbox, step).await?, Phase::Exited(_));
             if ends_with_first && index == 0 && is_over {
                 return Ok(true);
@@ -246,7 +250,7 @@ impl Supervisor {
         if are_over && !ends_with_first {
             return Ok(true);
         }
-        let init = self.run.state.asked().init.clone();
+        let init = self.run.state.spec().init.clone();
         for step in init.iter().filter(|step| is_sidecar(step)) {
             self.reconcile(sandbox, step).await?;
         }
@@ -256,8 +260,8 @@ impl Supervisor {
         Ok(false)
     }
 
-    /// Waits until something may have changed, and looks after the logs meanwhile.
-    async fn next_turn(&mut self) -> Result<(), Halt> {
+    /// Waits until something may have changed, and rotates the logs meanwhile.
+    async fn wait_for_change(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
             rotate_logs(&self.run).await;
             self.run.state.sample_memory().await;
@@ -270,16 +274,16 @@ impl Supervisor {
         // A clone also sees changes since the last reconcile began.
         let mut listings = self.listings.clone();
         let changed = self.containers.changed(self.logs_at);
-        let desk = Arc::clone(&self.run.cx.desk);
-        let turn = self.run.interruptible(async move {
+        let mailbox = Arc::clone(&self.run.cx.mailbox);
+        let woken = self.run.interruptible(async move {
             tokio::select! {
-                // The lists end with the agent only.
+                // The sender lives as long as the agent.
                 _ = listings.changed() => false,
                 () = changed => false,
-                () = desk.supplied() => true,
+                () = mailbox.supplied() => true,
             }
         });
-        if turn.await? {
+        if woken.await? {
             self.containers.reload(&mut self.run).await;
         }
         Ok(())

@@ -61,19 +61,19 @@ pub(super) fn check(supplies: &SupplyRequest) -> Result<(), (String, &'static st
     Ok(())
 }
 
-/// Stores a `Supply` call. Files go first, because the record signals that all is there.
+/// Stores a `Supply` call. Files go first, because the record signals completion.
 pub(super) fn keep(
     record: &Record,
     files: &Volumes,
     mut supplies: SupplyRequest,
 ) -> io::Result<()> {
     for mut volume in std::mem::take(&mut supplies.volumes) {
-        let place = files.supplied(&volume.volume);
+        let root = files.supplied(&volume.volume);
         if volume.partial {
-            add_unlisted(&place.join(DATA), Path::new(""), &mut volume.files)?;
+            add_unlisted(&root.join(DATA), Path::new(""), &mut volume.files)?;
         }
-        if !is_same(&place, &volume.files, files.group) {
-            replace(&place, &volume.files, files.group)?;
+        if !is_same(&root, &volume.files, files.group) {
+            replace(&root, &volume.files, files.group)?;
         }
     }
     if supplies.containers.values().any(|it| it.unchanged) {
@@ -105,17 +105,17 @@ fn add_unlisted(data: &Path, directory: &Path, files: &mut Vec<SuppliedFile>) ->
 }
 
 /// Whether a volume holds these files already.
-fn is_same(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> bool {
-    let data = place.join(DATA);
-    let is_there = |file: &SuppliedFile| {
+fn is_same(root: &Path, files: &[SuppliedFile], group: Option<u32>) -> bool {
+    let data = root.join(DATA);
+    let is_current = |file: &SuppliedFile| {
         let path = data.join(&file.path);
         let has_rights = std::fs::metadata(&path).is_ok_and(|found| {
-            let is_whose = file.user.is_none_or(|user| user == found.uid());
-            is_whose && found.mode() & 0o777 == mode_of(file, group)
+            let owner_matches = file.user.is_none_or(|user| user == found.uid());
+            owner_matches && found.mode() & 0o777 == mode_of(file, group)
         });
         has_rights && std::fs::read(path).is_ok_and(|content| content == file.content)
     };
-    data.is_dir() && files.iter().all(is_there) && count(&data) == files.len()
+    data.is_dir() && files.iter().all(is_current) && count(&data) == files.len()
 }
 
 /// Files below a directory.
@@ -128,13 +128,13 @@ fn count(directory: &Path) -> usize {
     entries.map(of_one).fold(0, usize::saturating_add)
 }
 
-fn replace(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Result<()> {
-    std::fs::create_dir_all(place)?;
-    let before = std::fs::read_link(place.join(DATA)).ok();
+fn replace(root: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Result<()> {
+    std::fs::create_dir_all(root)?;
+    let before = std::fs::read_link(root.join(DATA)).ok();
     let number = before.as_deref().and_then(number_of).unwrap_or(0);
     let version = format!("{VERSION}{}", number.saturating_add(1));
-    let new = place.join(&version);
-    // Left by an agent that was killed over it.
+    let new = root.join(&version);
+    // An agent may have been killed while writing it.
     let _nothing = remove_all(&new);
     std::fs::create_dir(&new)?;
     for file in files {
@@ -146,20 +146,20 @@ fn replace(place: &Path, files: &[SuppliedFile], group: Option<u32>) -> io::Resu
         .collect();
     // These links dangle until the swap. Creating them first means that a crash cannot skip them.
     for top in &tops {
-        match symlink(Path::new(DATA).join(top), place.join(top)) {
+        match symlink(Path::new(DATA).join(top), root.join(top)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             Ok(()) | Err(_) => {}
         }
     }
-    let _nothing = std::fs::remove_file(place.join(NEXT));
-    symlink(&version, place.join(NEXT))?;
-    std::fs::rename(place.join(NEXT), place.join(DATA))?;
-    for entry in std::fs::read_dir(place)?.flatten() {
+    let _nothing = std::fs::remove_file(root.join(NEXT));
+    symlink(&version, root.join(NEXT))?;
+    std::fs::rename(root.join(NEXT), root.join(DATA))?;
+    for entry in std::fs::read_dir(root)?.flatten() {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         let is_old = name.starts_with(VERSION) && *name != *version;
-        let is_gone = !name.starts_with("..") && !tops.contains(&*name);
-        if is_old || is_gone {
+        let is_obsolete = !name.starts_with("..") && !tops.contains(&*name);
+        if is_old || is_obsolete {
             remove_all(&entry.path())?;
         }
     }
@@ -214,32 +214,32 @@ mod tests {
     }
 
     #[test]
-    fn files_are_replaced_together_and_what_is_gone_leaves_nothing() {
+    fn files_are_replaced_atomically() {
         let home = tempfile::tempdir().expect("a directory");
-        let place = home.path().join("keys");
-        let read = |name: &str| std::fs::read_to_string(place.join(name)).ok();
+        let root = home.path().join("keys");
+        let read = |name: &str| std::fs::read_to_string(root.join(name)).ok();
         let first = [file("a", "1"), file("deep/b", "2")];
-        replace(&place, &first, None).expect("writable");
+        replace(&root, &first, None).expect("writable");
         assert_eq!(
             (read("a"), read("deep/b")),
             (Some("1".into()), Some("2".into()))
         );
-        assert!(is_same(&place, &first, None) && !is_same(&place, &first[..1], None));
+        assert!(is_same(&root, &first, None) && !is_same(&root, &first[..1], None));
         let mut closed = first.clone();
         closed[0].mode = 0o400;
-        assert!(!is_same(&place, &closed, None), "its rights are others");
+        assert!(!is_same(&root, &closed, None), "its rights are others");
 
-        // Whoever has opened the old version reads on in it.
-        let seen = std::fs::read_link(place.join(DATA)).expect("a link");
-        replace(&place, &[file("a", "3"), file("c", "4")], None).expect("writable");
-        assert_ne!(std::fs::read_link(place.join(DATA)).expect("a link"), seen);
+        // A reader that opened the old version can continue in it.
+        let seen = std::fs::read_link(root.join(DATA)).expect("a link");
+        replace(&root, &[file("a", "3"), file("c", "4")], None).expect("writable");
+        assert_ne!(std::fs::read_link(root.join(DATA)).expect("a link"), seen);
         assert_eq!((read("a"), read("c")), (Some("3".into()), Some("4".into())));
         assert_eq!(read("deep/b"), None);
-        assert!(!place.join("deep").exists() && !place.join(seen).exists());
+        assert!(!root.join("deep").exists() && !root.join(seen).exists());
     }
 
     #[test]
-    fn a_file_that_would_be_elsewhere_is_refused() {
+    fn escaping_path_is_refused() {
         for (path, is_good) in [
             ("a", true),
             ("a/b", true),

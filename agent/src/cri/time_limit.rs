@@ -15,9 +15,9 @@ pub(super) async fn set(
     run: RunName,
     limit_ms: u64,
 ) -> Result<(), SessionError> {
-    let desk = shared.desks.get(&run);
-    let desk = desk.ok_or_else(|| SessionError::stopping(false))?;
-    let _turn = shared.spec_locks.take(run.as_str()).await;
+    let mailbox = shared.mailboxes.get(&run);
+    let mailbox = mailbox.ok_or_else(|| SessionError::stopping(false))?;
+    let _guard = shared.spec_locks.take(run.as_str()).await;
     let (record, inside) = (shared.record(&run), Arc::clone(&shared));
     let written = shared.blocking(move || {
         let failed = |error: io::Error| {
@@ -30,13 +30,13 @@ pub(super) async fn set(
         if progress.stop_ms != 0 {
             return Err(SessionError::stopping(progress.time_limit));
         }
-        let mut asked = record.asked().map_err(failed)?;
-        asked.time_limit_ms = limit_ms;
-        inside.guard_deadlines(&asked).map_err(failed)?;
-        record.write_asked(&asked).map_err(failed)
+        let mut spec = record.spec().map_err(failed)?;
+        spec.time_limit_ms = limit_ms;
+        inside.guard_deadlines(&spec).map_err(failed)?;
+        record.write_spec(&spec).map_err(failed)
     });
-    let going_down = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
-    written.await.ok_or_else(going_down)??;
-    desk.supply();
+    let stopping = || SessionError::new(Code::Busy, "the agent is stopping; try again later");
+    written.await.ok_or_else(stopping)??;
+    mailbox.supply();
     Ok(())
 }

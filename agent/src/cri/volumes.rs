@@ -65,15 +65,15 @@ impl Volumes {
     pub(super) fn make(&self, group: &ContainerGroup) -> io::Result<()> {
         for volume in &group.volumes {
             if let Source::Empty { memory, size, page } = volume.source {
-                let (memory, path) = (memory || !page.is_zero(), self.place(volume));
+                let (memory, path) = (memory || !page.is_zero(), self.path_of(volume));
                 // Another attempt has made it, and it may be in use.
                 if path.exists() && (!memory || is_mounted(&path)?) {
                     continue;
                 }
                 // The parents stay private; only the volume is world-writable.
                 let mut builder = DirBuilder::new();
-                let made = builder.recursive(true).mode(0o700).create(&path);
-                made.map_err(failed(&path))?;
+                let created = builder.recursive(true).mode(0o700).create(&path);
+                created.map_err(failed(&path))?;
                 if memory {
                     let amounts = [("size", size), ("pagesize", page)];
                     let amounts = amounts.iter().filter(|(_, amount)| !amount.is_zero());
@@ -84,14 +84,15 @@ impl Volumes {
                     let flags = MountFlags::NOSUID | MountFlags::NODEV;
                     mount(kind, &path, kind, flags, options.as_c_str()).map_err(failed(&path))?;
                 }
-                self.give(&path, EMPTY_DIR_MODE).map_err(failed(&path))?;
+                self.set_access(&path, EMPTY_DIR_MODE)
+                    .map_err(failed(&path))?;
             }
         }
         Ok(())
     }
 
     /// Sets a directory's mode and group.
-    fn give(&self, path: &Path, mode: u32) -> io::Result<()> {
+    fn set_access(&self, path: &Path, mode: u32) -> io::Result<()> {
         let mode = match self.group {
             Some(group) => {
                 chown(path, None, Some(group))?;
@@ -103,7 +104,7 @@ impl Volumes {
     }
 
     /// Where a volume is on the node.
-    fn place(&self, volume: &Volume) -> PathBuf {
+    fn path_of(&self, volume: &Volume) -> PathBuf {
         match &volume.source {
             Source::Empty { memory, page, .. } if *memory || !page.is_zero() => {
                 self.run.join("memory").join(&volume.name)
@@ -151,10 +152,10 @@ impl Volumes {
         container: &Container,
     ) -> Result<Vec<Mount>, String> {
         let name = &container.name;
-        let told = |error: io::Error| format!("container {name} cannot mount {error}");
-        // Those of the attempt before, which has ended.
+        let describe = |error: io::Error| format!("container {name} cannot mount {error}");
+        // The subPath mounts of the previous attempt, which has ended.
         let parts = self.run.join("parts").join(name);
-        clear(&parts).map_err(told)?;
+        clear(&parts).map_err(describe)?;
         let mut mounts = Vec::new();
         for (index, wanted) in container.mounts.iter().enumerate() {
             if let Some(to) = &self.confinement
@@ -162,13 +163,13 @@ impl Volumes {
             {
                 let (found, is_writable) = confine::open(&path, to)
                     .map_err(failed(&path))
-                    .map_err(told)?;
+                    .map_err(describe)?;
                 let part = parts.join(index.to_string());
-                bind(&found, &part).map_err(told)?;
+                bind(&found, &part).map_err(describe)?;
                 // Otherwise the clean-up would also unmount what the node later mounts below it.
                 mount_change(&part, MountPropagationFlags::PRIVATE)
                     .map_err(failed(&part))
-                    .map_err(told)?;
+                    .map_err(describe)?;
                 // The runtime creates missing mount points and working directories as root.
                 let read_only = wanted.read_only || !is_writable;
                 let (source, target) = (part.display().to_string(), wanted.target.clone());
@@ -178,15 +179,15 @@ impl Volumes {
             let Some(volume) = group.volume(&wanted.volume) else {
                 continue;
             };
-            let mut path = self.place(volume);
+            let mut path = self.path_of(volume);
             if let Source::Host { kind, .. } = volume.source {
-                find(&path, kind).map_err(told)?;
+                find(&path, kind).map_err(describe)?;
             }
             if !wanted.path.is_empty() {
                 let part = parts.join(index.to_string());
                 // Never create paths in a projected volume.
                 let may_make = !matches!(volume.source, Source::Supplied);
-                mount_part(&path, &wanted.path, may_make, &part).map_err(told)?;
+                mount_part(&path, &wanted.path, may_make, &part).map_err(describe)?;
                 path = part;
             }
             let host_path = path.to_string_lossy().into_owned();
@@ -206,12 +207,17 @@ impl Volumes {
                 Propagation::None,
             ));
         }
-        let word = &container.last_word.path;
-        if !word.is_empty() && is_free(word) {
+        let message_path = &container.last_word.path;
+        if !message_path.is_empty() && is_free(message_path) {
             let path = self.message_file(name);
-            create_message_file(&path).map_err(told)?;
+            create_message_file(&path).map_err(describe)?;
             let path = path.to_string_lossy().into_owned();
-            mounts.push(cri_mount(path, word.clone(), false, Propagation::None));
+            mounts.push(cri_mount(
+                path,
+                message_path.clone(),
+                false,
+                Propagation::None,
+            ));
         }
         Ok(mounts)
     }
@@ -227,8 +233,8 @@ impl Volumes {
     /// Unmounts everything and removes the volumes on disk. After an error the run's directory must
     /// be kept, because a remaining mount may lead to others' files.
     pub(super) fn clear(&self) -> io::Result<()> {
-        for place in [&self.run, &self.disk] {
-            leave(place)?;
+        for root in [&self.run, &self.disk] {
+            unmount_all(root)?;
         }
         if_found(remove_all(&self.disk)).map(drop)
     }
@@ -268,7 +274,7 @@ fn is_mounted(path: &Path) -> io::Result<bool> {
 }
 
 /// Undoes every mount at or below a path, the deepest first.
-fn leave(path: &Path) -> io::Result<()> {
+fn unmount_all(path: &Path) -> io::Result<()> {
     for mounted in mounted_below(path)?.iter().rev() {
         unmount(mounted, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).map_err(failed(mounted))?;
     }
@@ -280,7 +286,7 @@ fn leave(path: &Path) -> io::Result<()> {
 
 /// Unmounts and removes the mount points in a directory.
 fn clear(directory: &Path) -> io::Result<()> {
-    leave(directory)?;
+    unmount_all(directory)?;
     let Ok(entries) = std::fs::read_dir(directory) else {
         return Ok(());
     };
@@ -333,32 +339,32 @@ fn find(path: &Path, kind: HostKind) -> io::Result<()> {
 
 /// Bind-mounts a subPath. Symlinks in the volume are untrusted: the path is resolved beneath the
 /// volume, and the opened descriptor is what is mounted.
-fn mount_part(volume: &Path, part: &str, may_make: bool, place: &Path) -> io::Result<()> {
+fn mount_part(volume: &Path, part: &str, may_make: bool, mount_point: &Path) -> io::Result<()> {
     let part = Path::new(part);
-    let there = |error| failed(&volume.join(part))(error);
+    let with_path = |error| failed(&volume.join(part))(error);
     let root = openat(CWD, volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    let root = root.map_err(there)?;
+    let root = root.map_err(with_path)?;
     let found = match open_inside(&root, part) {
         Err(Errno::NOENT) if may_make => make_inside(&root, part),
         found => found,
     };
-    let found = found.map_err(there)?;
-    bind(&File::from(found), place)
+    let found = found.map_err(with_path)?;
+    bind(&File::from(found), mount_point)
 }
 
-/// Bind-mounts an open file or directory at a new `place`.
-fn bind(found: &File, place: &Path) -> io::Result<()> {
-    if let Some(directory) = place.parent() {
+/// Bind-mounts an open file or directory at a new `mount_point`.
+fn bind(found: &File, mount_point: &Path) -> io::Result<()> {
+    if let Some(directory) = mount_point.parent() {
         std::fs::create_dir_all(directory).map_err(failed(directory))?;
     }
-    let made = if found.metadata()?.is_dir() {
-        std::fs::create_dir(place)
+    let created = if found.metadata()?.is_dir() {
+        std::fs::create_dir(mount_point)
     } else {
-        File::create_new(place).map(drop)
+        File::create_new(mount_point).map(drop)
     };
-    made.map_err(failed(place))?;
+    created.map_err(failed(mount_point))?;
     let source = format!("/proc/self/fd/{}", found.as_raw_fd());
-    mount_bind(source, place).map_err(failed(place))
+    mount_bind(source, mount_point).map_err(failed(mount_point))
 }
 
 fn open_inside(root: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
@@ -371,24 +377,24 @@ fn open_inside(root: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
 fn make_inside(root: &OwnedFd, part: &Path) -> rustix::io::Result<OwnedFd> {
     let mode = File::from(root.try_clone().map_err(|_| Errno::MFILE)?).metadata();
     let mode = Mode::from_raw_mode(mode.map_or(0o755, |found| found.mode() & 0o7777));
-    let mut so_far = PathBuf::new();
+    let mut prefix = PathBuf::new();
     for name in part {
-        let above = match so_far.as_os_str().is_empty() {
+        let above = match prefix.as_os_str().is_empty() {
             true => None,
-            false => Some(open_inside(root, &so_far)?),
+            false => Some(open_inside(root, &prefix)?),
         };
         let above = above.as_ref().unwrap_or(root);
         match mkdirat(above.as_fd(), name, mode) {
             Ok(()) => {
                 // Undo the umask.
                 let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                let made = openat(above.as_fd(), name, flags, Mode::empty())?;
-                fchmod(made, mode)?;
+                let created = openat(above.as_fd(), name, flags, Mode::empty())?;
+                fchmod(created, mode)?;
             }
             Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
-        so_far.push(name);
+        prefix.push(name);
     }
     open_inside(root, part)
 }
@@ -398,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_volume_is_made_where_it_is_missing_and_never_leads_out_of_it() {
+    fn sub_path_is_created_and_confined() {
         let home = tempfile::tempdir().expect("a directory");
         let volume = home.path().join("volume");
         std::fs::create_dir_all(volume.join("inside")).expect("writable");
@@ -424,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_of_the_node_has_to_be_what_was_asked_for() {
+    fn host_path_type_is_checked() {
         let home = tempfile::tempdir().expect("a directory");
         let at = |name: &str| home.path().join(name);
         find(&at("a/b"), HostKind::DirectoryOrCreate).expect("it is made");

@@ -24,7 +24,7 @@ use rustix::process::Signal;
 
 use super::helpers::HelperSpawner;
 use super::processes::Processes;
-use super::record::{Record, nest, shares_processes};
+use super::record::{Record, pod_cgroup, shares_processes};
 
 use crate::cgroup::Isolation;
 use crate::runtime::contact::{self, ContactFile};
@@ -44,16 +44,16 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const KILL_RETRY_MS: u64 = 50;
 
 /// The run's clock, in Unix milliseconds. It ignores changes of the wall clock since the launch.
-pub(super) fn now(asked: &ContainerRun) -> u64 {
-    match asked.booted_ms {
+pub(super) fn now(spec: &ContainerRun) -> u64 {
+    match spec.booted_ms {
         0 => now_ms(),
         booted => booted.saturating_add(contact::now().0),
     }
 }
 
 /// Converts a past wall-clock time to the clock of [`now`].
-pub(super) fn of_wall(asked: &ContainerRun, wall_ms: u64) -> u64 {
-    now(asked).saturating_sub(now_ms().saturating_sub(wall_ms))
+pub(super) fn of_wall(spec: &ContainerRun, wall_ms: u64) -> u64 {
+    now(spec).saturating_sub(now_ms().saturating_sub(wall_ms))
 }
 
 /// The origin of [`now`] for a run that is launched at this moment.
@@ -63,30 +63,30 @@ pub(super) fn booted_ms() -> u64 {
 
 /// The deadlines of the time limit and of `stop_if_silent`, on the clock of [`now`].
 pub(super) fn deadlines(
-    asked: &ContainerRun,
+    spec: &ContainerRun,
     progress: &ContainerProgress,
     contact: Option<&ContactFile>,
 ) -> [Option<u64>; 2] {
     let opened = progress.opened_ms;
-    let is_limited = opened != 0 && asked.time_limit_ms != 0;
-    let limit = is_limited.then(|| opened.saturating_add(asked.time_limit_ms));
-    let silent = (asked.stop_if_silent_ms != 0).then(|| {
-        let now = now(asked);
-        let heard = contact.and_then(ContactFile::read);
+    let is_limited = opened != 0 && spec.time_limit_ms != 0;
+    let limit = is_limited.then(|| opened.saturating_add(spec.time_limit_ms));
+    let silent = (spec.stop_if_silent_ms != 0).then(|| {
+        let now = now(spec);
+        let last_contact = contact.and_then(ContactFile::read);
         // Without any contact, count from the start of the run.
-        let silence = match heard {
-            Some(heard) => contact::now().since(heard).0,
+        let silence = match last_contact {
+            Some(last_contact) => contact::now().since(last_contact).0,
             None if opened == 0 => 0,
             None => now.saturating_sub(opened),
         };
-        now.saturating_add(asked.stop_if_silent_ms.saturating_sub(silence))
+        now.saturating_add(spec.stop_if_silent_ms.saturating_sub(silence))
     });
     [limit, silent]
 }
 
 /// The grace of a `stop_if_silent` stop, which must end before the run is replaced.
-pub(super) fn silent_grace(asked: &ContainerRun) -> u64 {
-    asked.kill_grace_ms.min(SILENT_GRACE.0)
+pub(super) fn silent_grace(spec: &ContainerRun) -> u64 {
+    spec.kill_grace_ms.min(SILENT_GRACE.0)
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -100,14 +100,14 @@ fn open(path: &Path) -> io::Result<File> {
 pub(super) struct AgentLock {
     directory: PathBuf,
     helpers: HelperSpawner,
-    here: File,
+    agent_lock: File,
 }
 
 impl AgentLock {
     pub(super) fn begin(directory: &Path, helpers: HelperSpawner) -> io::Result<Self> {
-        let here = open(&directory.join(AGENT_LOCK))?;
+        let agent_lock = open(&directory.join(AGENT_LOCK))?;
         let until = Instant::now() + LOCK_TIMEOUT;
-        while let Err(errno) = flock(&here, FlockOperation::NonBlockingLockExclusive) {
+        while let Err(errno) = flock(&agent_lock, FlockOperation::NonBlockingLockExclusive) {
             if errno != Errno::WOULDBLOCK {
                 return Err(errno.into());
             }
@@ -115,7 +115,7 @@ impl AgentLock {
                 let directory = directory.display();
                 tracing::warn!(%directory, "another process still locks the run directory");
                 // Take the lock once it is free: two processes must not write the records.
-                let later = here.try_clone()?;
+                let later = agent_lock.try_clone()?;
                 let take = move || retry_on_intr(|| flock(&later, FlockOperation::LockExclusive));
                 std::thread::Builder::new()
                     .name("presence".to_owned())
@@ -127,13 +127,13 @@ impl AgentLock {
         Ok(Self {
             directory: directory.to_owned(),
             helpers,
-            here,
+            agent_lock,
         })
     }
 
     /// Releases the lock, so that the watchdog can exit before this process does.
     pub(super) fn end(&self) {
-        let _it_ends_later = flock(&self.here, FlockOperation::Unlock);
+        let _it_ends_later = flock(&self.agent_lock, FlockOperation::Unlock);
     }
 
     /// Starts the watchdog unless it is running.
@@ -162,20 +162,20 @@ pub(crate) fn parse_flag(argument: &OsStr) -> Option<PathBuf> {
 /// # Errors
 /// The lock or the directory cannot be opened.
 pub(crate) fn enforce_deadlines(directory: &Path) -> io::Result<()> {
-    let here = open(&directory.join(AGENT_LOCK))?;
+    let agent_lock = open(&directory.join(AGENT_LOCK))?;
     let isolation = Isolation::detached();
     loop {
         // Blocks while an agent is alive.
-        retry_on_intr(|| flock(&here, FlockOperation::LockExclusive))?;
+        retry_on_intr(|| flock(&agent_lock, FlockOperation::LockExclusive))?;
         let runs = std::fs::read_dir(directory)?.flatten();
         let records = runs.map(|entry| Record(RunDirectory::at(entry.path())));
         let next = records.filter_map(|record| enforce(&record, &isolation));
         let Some(next) = next.min() else {
             // Release both locks together, at exit, so that a new agent finds no watchdog.
-            let _until_then = Box::leak(Box::new(here));
+            let _until_then = Box::leak(Box::new(agent_lock));
             return Ok(());
         };
-        flock(&here, FlockOperation::Unlock)?;
+        flock(&agent_lock, FlockOperation::Unlock)?;
         std::thread::sleep(
             Duration::from_millis(next).clamp(Duration::from_millis(1), MAX_SCAN_INTERVAL),
         );
@@ -187,30 +187,30 @@ pub(crate) fn has_containers(directory: &Path) -> bool {
     let mut runs = std::fs::read_dir(directory).into_iter().flatten().flatten();
     runs.any(|entry| {
         let record = Record(RunDirectory::at(entry.path()));
-        let (Ok(asked), Ok(progress)) = (record.asked(), record.progress()) else {
+        let (Ok(spec), Ok(progress)) = (record.spec(), record.progress()) else {
             return false;
         };
-        containers(&asked, &progress).any(|container| !container.pids().is_empty())
+        containers(&spec, &progress).any(|container| !container.pids().is_empty())
     })
 }
 
 fn containers(
-    asked: &ContainerRun,
+    spec: &ContainerRun,
     progress: &ContainerProgress,
 ) -> impl Iterator<Item = Processes> {
-    let (nest, are_shared) = (nest(asked).0, shares_processes(asked));
-    let begun = progress.begun.iter();
-    begun.map(move |begun| Processes::of(&nest, &begun.id, are_shared))
+    let (pod_cgroup, are_shared) = (pod_cgroup(spec).0, shares_processes(spec));
+    let created = progress.begun.iter();
+    created.map(move |created| Processes::of(&pod_cgroup, &created.id, are_shared))
 }
 
 /// Enforces a run's deadlines; returns the milliseconds until the next check.
 fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
-    let (asked, mut progress) = (record.asked().ok()?, record.progress().ok()?);
+    let (spec, mut progress) = (record.spec().ok()?, record.progress().ok()?);
     if progress.end.is_some() || !matches!(record.end(), Ok(None)) {
         return None;
     }
-    let now = now(&asked);
-    let containers: Vec<Processes> = containers(&asked, &progress).collect();
+    let now = now(&spec);
+    let containers: Vec<Processes> = containers(&spec, &progress).collect();
     if progress.stop_ms != 0 {
         if containers
             .iter()
@@ -221,11 +221,11 @@ fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
         if now < progress.force_at_ms {
             return Some(progress.force_at_ms.saturating_sub(now));
         }
-        let _again = isolation.kill(&nest(&asked).0.cgroup);
+        let _again = isolation.kill(&pod_cgroup(&spec).0.cgroup);
         return Some(KILL_RETRY_MS);
     }
-    let contact = ContactFile::at(Path::new(&asked.contact_file), asked.boot_id.clone());
-    let [limit, silent] = deadlines(&asked, &progress, contact.as_ref());
+    let contact = ContactFile::at(Path::new(&spec.contact_file), spec.boot_id.clone());
+    let [limit, silent] = deadlines(&spec, &progress, contact.as_ref());
     let next = limit.into_iter().chain(silent).min()?;
     if now < next {
         return Some(next.saturating_sub(now));
@@ -233,15 +233,15 @@ fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
     progress.time_limit = limit.is_some_and(|limit| limit <= now);
     progress.out_of_contact = !progress.time_limit;
     let grace = if progress.time_limit {
-        asked.kill_grace_ms
+        spec.kill_grace_ms
     } else {
-        silent_grace(&asked)
+        silent_grace(&spec)
     };
     progress.stop_ms = now;
     progress.force_at_ms = now.saturating_add(grace);
     // Unless the stop is recorded, the next agent would blame the task for its end.
     if record.write_progress(&progress).is_ok() {
-        let is_pod = asked.group.is_some_and(|it| it.end() == GroupEnd::All);
+        let is_pod = spec.group.is_some_and(|it| it.end() == GroupEnd::All);
         for container in &containers {
             container.signal(Signal::TERM);
             if !is_pod {

@@ -34,7 +34,7 @@ pub enum NotReady {
 type Wanted<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 impl Devices {
-    /// Calls `Allocate` on the plugins of these devices, except where `kept` has an earlier reply
+    /// Calls `Allocate` on the plugins of these devices, except where `stored` has an earlier reply
     /// for the same grant. Waits for a disconnected plugin until `until`.
     ///
     /// # Errors
@@ -42,14 +42,18 @@ impl Devices {
     pub async fn allocate(
         &self,
         shares: &[DeviceShare],
-        kept: Vec<DeviceAllocation>,
+        stored: Vec<DeviceAllocation>,
         until: Instant,
     ) -> Result<Vec<DeviceAllocation>, NotReady> {
         let mut all = Vec::new();
         for (resource, ids) in self.wanted(shares) {
-            let before = kept.iter().find(|kept| {
-                kept.resource == resource
-                    && kept.ids.iter().map(String::as_str).eq(ids.iter().copied())
+            let before = stored.iter().find(|stored| {
+                stored.resource == resource
+                    && stored
+                        .ids
+                        .iter()
+                        .map(String::as_str)
+                        .eq(ids.iter().copied())
             });
             if let Some(before) = before {
                 all.push(before.clone());
@@ -62,12 +66,12 @@ impl Devices {
                     devices_ids: ids.clone(),
                 }],
             };
-            let asked = connection.client.allocate(request);
+            let call = connection.client.allocate(request);
             let what = format!(
                 "the {resource} device plugin's Allocate call for {}",
                 ids.join(", ")
             );
-            let answer = self.answered(&what, asked, until).await?;
+            let answer = self.answered(&what, call, until).await?;
             let reply = answer.container_responses.into_iter().next();
             let reply = reply
                 .ok_or_else(|| NotReady::Refused(format!("{what} returned an empty reply")))?;
@@ -185,14 +189,14 @@ impl Devices {
     ) -> Result<PluginConnection, NotReady> {
         let mut changes = self.changes();
         loop {
-            let (connection, lacking) = self.check_devices(resource, ids);
-            if let (Some(connection), None) = (connection, &lacking) {
+            let (connection, problem) = self.check_devices(resource, ids);
+            if let (Some(connection), None) = (connection, &problem) {
                 return Ok(connection);
             }
             let changed = tokio::time::timeout_at(until, changes.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
-                let lacking = lacking.unwrap_or_else(|| format!("waiting for {resource}"));
-                return Err(NotReady::Late(lacking));
+                let problem = problem.unwrap_or_else(|| format!("waiting for {resource}"));
+                return Err(NotReady::Late(problem));
             }
         }
     }
@@ -208,18 +212,18 @@ impl Devices {
         for id in ids {
             let name = super::names::device_id(resource, id);
             let availability = name.map_or(Availability::Gone, |name| registry.availability(&name));
-            let lacking = match availability {
+            let problem = match availability {
                 Availability::Usable(found) => {
                     connection = Some(found);
                     continue;
                 }
                 Availability::Failed => "is not healthy",
                 Availability::Gone => "is gone",
-                Availability::Away => "has no connected plugin",
+                Availability::Disconnected => "has no connected plugin",
             };
             return (
                 None,
-                Some(format!("awaiting devices: {resource}/{id} {lacking}")),
+                Some(format!("awaiting devices: {resource}/{id} {problem}")),
             );
         }
         (connection, None)
@@ -239,27 +243,27 @@ impl Devices {
         let request = PreStartContainerRequest {
             devices_ids: ids.clone(),
         };
-        let asked = connection.client.pre_start_container(request);
+        let call = connection.client.pre_start_container(request);
         let what = format!(
             "the {resource} device plugin's PreStartContainer call for {}",
             ids.join(", ")
         );
-        self.answered(&what, asked, until).await.map(drop)
+        self.answered(&what, call, until).await.map(drop)
     }
 
     /// Awaits a plugin's reply until its timeout or `until`, whichever comes first.
     async fn answered<T>(
         &self,
         what: &str,
-        asked: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+        call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
         until: Instant,
     ) -> Result<T, NotReady> {
         let own = Instant::now() + self.0.settings.answer;
-        match tokio::time::timeout_at(own.min(until), asked).await {
+        match tokio::time::timeout_at(own.min(until), call).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => {
-                let said = status.message();
-                Err(NotReady::Refused(format!("{what} failed: {said}")))
+                let message = status.message();
+                Err(NotReady::Refused(format!("{what} failed: {message}")))
             }
             Err(_) => Err(NotReady::Late(format!("{what} timed out"))),
         }
@@ -293,14 +297,14 @@ fn add(edits: &mut Edits, reply: ContainerAllocateResponse) {
         task: PathBuf::from(mount.container_path),
         read_only: mount.read_only,
     });
-    let given = Edits {
+    let from_plugin = Edits {
         environment: reply.envs.into_iter().collect(),
         nodes: nodes.collect(),
         mounts: mounts.collect(),
         annotations: reply.annotations.into_iter().collect(),
         ..Edits::default()
     };
-    merge(edits, given);
+    merge(edits, from_plugin);
 }
 
 /// Adds `more` to `edits`. The later value of an environment variable wins.

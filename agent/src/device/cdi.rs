@@ -96,23 +96,23 @@ pub(super) fn is_name(text: &str) -> bool {
 /// The edits for these CDI devices. If two specs describe a device, the later directory wins.
 ///
 /// # Errors
-/// The first device that is not there.
+/// The first device that is missing.
 pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits, Unresolved> {
     let (mut known, mut unreadable) = (BTreeMap::new(), Vec::new());
     for directory in directories {
-        let mut here = BTreeMap::new();
+        let mut in_directory = BTreeMap::new();
         for file in files(directory) {
             match read(&file) {
-                Ok(spec) => take(spec, &mut here),
+                Ok(spec) => take(spec, &mut in_directory),
                 Err(why) => unreadable.push(format!("{}: {why}", file.display())),
             }
         }
-        known.extend(here);
+        known.extend(in_directory);
     }
     for file in &unreadable {
         tracing::warn!(file, "skipping an unreadable CDI spec");
     }
-    let lacking = |what: String| Unresolved {
+    let unresolved = |what: String| Unresolved {
         what,
         unreadable: unreadable.clone(),
         directories: directories.to_vec(),
@@ -121,14 +121,14 @@ pub(super) fn resolve(directories: &[PathBuf], names: &[String]) -> Result<Edits
     let mut general = Vec::new();
     for name in names {
         let Some((spec, own)) = known.get(name) else {
-            return Err(lacking(format!("no CDI spec describes {name}")));
+            return Err(unresolved(format!("no CDI spec describes {name}")));
         };
         let kind = name.split_once('=').map(|(kind, _)| kind);
         if !general.contains(&kind) {
             general.push(kind);
-            add(&mut edits, name, spec).map_err(lacking)?;
+            add(&mut edits, name, spec).map_err(unresolved)?;
         }
-        add(&mut edits, name, own).map_err(lacking)?;
+        add(&mut edits, name, own).map_err(unresolved)?;
         if [spec, own]
             .iter()
             .any(|it| !it.hooks.is_empty() || !it.additional_gids.is_empty())
@@ -172,14 +172,17 @@ fn take(spec: Spec, known: &mut BTreeMap<String, (ContainerEdits, ContainerEdits
     }
 }
 
-fn add(edits: &mut Edits, name: &str, given: &ContainerEdits) -> Result<(), String> {
-    let variables = given.env.iter().filter_map(|text| text.split_once('='));
+fn add(edits: &mut Edits, name: &str, spec_edits: &ContainerEdits) -> Result<(), String> {
+    let variables = spec_edits
+        .env
+        .iter()
+        .filter_map(|text| text.split_once('='));
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut more = Edits {
         environment: variables.collect(),
         ..Edits::default()
     };
-    for node in &given.device_nodes {
+    for node in &spec_edits.device_nodes {
         let host = node.host_path.as_ref().unwrap_or(&node.path);
         // The device numbers come from the existing node, not from the spec.
         std::fs::metadata(host)
@@ -191,7 +194,7 @@ fn add(edits: &mut Edits, name: &str, given: &ContainerEdits) -> Result<(), Stri
         });
     }
     more.mounts
-        .extend(given.mounts.iter().map(|mount| MountEdit {
+        .extend(spec_edits.mounts.iter().map(|mount| MountEdit {
             host: mount.host_path.clone(),
             task: mount.container_path.clone(),
             read_only: mount.options.iter().any(|option| option == "ro"),
@@ -225,12 +228,12 @@ mod tests {
     }
 
     #[test]
-    fn one_unreadable_spec_and_a_missing_directory_hide_no_other() {
+    fn bad_spec_hides_no_other() {
         let home = tempfile::tempdir().expect("a directory");
-        let (missing, there) = (home.path().join("missing"), home.path().join("there"));
-        std::fs::create_dir(&there).expect("a directory");
+        let (missing, existing) = (home.path().join("missing"), home.path().join("there"));
+        std::fs::create_dir(&existing).expect("a directory");
         let write =
-            |name: &str, text: &str| std::fs::write(there.join(name), text).expect("a file");
+            |name: &str, text: &str| std::fs::write(existing.join(name), text).expect("a file");
         write("a-bad.json", "{");
         write("b.json", &json("0", "/dev/null"));
         write(
@@ -238,7 +241,7 @@ mod tests {
             "kind: a.com/gpu\ndevices:\n- name: x\n  containerEdits:\n    env: [X=1]\n",
         );
         write("notes.txt", "nothing");
-        let all = [missing, there];
+        let all = [missing, existing];
 
         let edits = resolve(&all, &names(&["0", "x"])).expect("both are described");
         let variables: Vec<_> = edits.environment.keys().map(String::as_str).collect();
@@ -257,17 +260,17 @@ mod tests {
         let why = resolve(&all, &names(&["1"]))
             .expect_err("nobody describes it")
             .to_string();
-        for said in [
+        for expected in [
             "no CDI spec describes a.com/gpu=1",
             "a-bad.json",
             "missing and",
         ] {
-            assert!(why.contains(said), "{why}");
+            assert!(why.contains(expected), "{why}");
         }
     }
 
     #[test]
-    fn specs_are_read_anew_each_time_and_the_later_directory_counts() {
+    fn specs_reload_and_later_directory_wins() {
         let home = tempfile::tempdir().expect("a directory");
         let all = ["etc", "run"].map(|name| home.path().join(name));
         let write = |at: usize, path: &str| {

@@ -118,7 +118,7 @@ impl Part {
 }
 
 /// The first missing path of each configured device that has one. Blocks on the file system.
-pub(crate) fn lacking(parts: &BTreeMap<DeviceId, Vec<Part>>) -> BTreeMap<DeviceId, PathBuf> {
+pub(crate) fn missing_paths(parts: &BTreeMap<DeviceId, Vec<Part>>) -> BTreeMap<DeviceId, PathBuf> {
     let absent = |part: &Part| match part {
         Part::Path { path, .. } => (!path.exists()).then(|| path.clone()),
         Part::Cdi(_) | Part::Slice(_) => None,
@@ -135,12 +135,12 @@ fn is_node(kind: std::fs::FileType) -> bool {
 
 /// Looks up the NUMA nodes of configured devices in sysfs. A device with cache ways is unhealthy if
 /// resctrl is not mounted.
-pub fn placed(
+pub fn with_numa_nodes(
     devices: &[Device],
     parts: &BTreeMap<DeviceId, Vec<Part>>,
     sysfs: &Path,
 ) -> Vec<Listed> {
-    let placed = |device: &Device| {
+    let locate = |device: &Device| {
         let parts = parts.get(&device.id).into_iter().flatten();
         let mut nodes: Vec<u32> = Vec::new();
         let mut device = device.clone();
@@ -155,7 +155,7 @@ pub fn placed(
         nodes.dedup();
         Listed { device, nodes }
     };
-    devices.iter().map(placed).collect()
+    devices.iter().map(locate).collect()
 }
 
 fn numa_node(part: &Part, sysfs: &Path) -> Option<u32> {
@@ -177,6 +177,6 @@ fn numa_node(part: &Part, sysfs: &Path) -> Option<u32> {
         rustix::fs::minor(found.rdev()),
     );
     let file = sysfs.join(format!("dev/{kind}/{major}:{minor}/device/numa_node"));
-    // It says -1 where the kernel knows none.
+    // The file holds -1 if the node is unknown.
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }

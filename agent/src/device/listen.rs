@@ -22,13 +22,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Serves plugin registrations in `directory` and never returns. Yields the directory to a kubelet,
 /// whether that starts earlier or later.
 pub(super) async fn serve(devices: &Devices, directory: &Path) {
-    let mut told = false;
+    let mut has_logged = false;
     loop {
         match claim(directory).await {
             Ok((listener, inode)) => {
                 tracing::info!(directory = %directory.display(), "serving device plugins");
                 devices.0.is_served.send_replace(true);
-                told = false;
+                has_logged = false;
                 let service = RegistrationService {
                     devices: devices.clone(),
                     directory: directory.to_owned(),
@@ -49,10 +49,10 @@ pub(super) async fn serve(devices: &Devices, directory: &Path) {
                 }
                 devices.drop_plugins();
             }
-            Err(error) if !told => {
+            Err(error) if !has_logged => {
                 let directory = directory.display();
                 tracing::warn!(%error, "cannot serve device plugins in {directory}; retrying");
-                told = true;
+                has_logged = true;
             }
             Err(_) => {}
         }
@@ -101,14 +101,14 @@ impl Registration for RegistrationService {
             Status::invalid_argument(why)
         };
         if request.version != VERSION {
-            let given = &request.version;
-            let why = format!("API version '{given}' is not supported; register with {VERSION}");
+            let version = &request.version;
+            let why = format!("API version '{version}' is not supported; register with {VERSION}");
             return Err(refused(why));
         }
         let endpoint = Path::new(&request.endpoint);
         if endpoint.file_name() != Some(endpoint.as_os_str()) {
-            let given = &request.endpoint;
-            let why = format!("endpoint '{given}' is not the name of a socket in this directory");
+            let version = &request.endpoint;
+            let why = format!("endpoint '{version}' is not the name of a socket in this directory");
             return Err(refused(why));
         }
         let socket = self.directory.join(endpoint);

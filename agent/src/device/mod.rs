@@ -36,8 +36,8 @@ use tokio::time::Instant;
 
 pub use self::allocate::NotReady;
 pub use self::dra::Drivers;
-pub(crate) use self::fixed::lacking;
-pub use self::fixed::{BadPart, Part, placed};
+pub(crate) use self::fixed::missing_paths;
+pub use self::fixed::{BadPart, Part, with_numa_nodes};
 pub use self::names::{Classes, check_resource, of_plugin};
 pub(crate) use self::registry::{LINK, RESOURCE};
 pub use self::rules::{Attribute, ClassRule};
@@ -48,7 +48,7 @@ use self::plugin::PluginConnection;
 use self::registry::{Availability, Registry};
 
 /// The directory in which a kubelet serves its plugins.
-pub const USUAL_DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
+pub const DEFAULT_DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 
 /// The maximum number of devices that a master accepts from one agent.
 const MAX_DEVICES: usize = 4_096;
@@ -145,7 +145,7 @@ struct Shared {
     /// The configured devices.
     fixed: Vec<Listed>,
     /// The missing path of each unhealthy configured device.
-    lacking: watch::Sender<BTreeMap<DeviceId, PathBuf>>,
+    missing_paths: watch::Sender<BTreeMap<DeviceId, PathBuf>>,
     registry: Mutex<Registry<PluginConnection>>,
     /// The task that watches each resource's plugin.
     followers: Mutex<BTreeMap<String, AbortHandle>>,
@@ -176,7 +176,7 @@ impl Devices {
             drivers: Drivers::new(settings.cdi.clone(), devices.clone()),
             discovery,
             sharing: sharing::State::default(),
-            lacking: watch::Sender::new(lacking(&settings.parts)),
+            missing_paths: watch::Sender::new(missing_paths(&settings.parts)),
             settings,
             fixed,
             registry: Mutex::new(registry),
@@ -201,9 +201,9 @@ impl Devices {
         while !self.0.settings.parts.is_empty() {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let shared = Arc::clone(&self.0);
-            let found = tokio::task::spawn_blocking(move || lacking(&shared.settings.parts));
+            let found = tokio::task::spawn_blocking(move || missing_paths(&shared.settings.parts));
             if let Ok(now) = found.await
-                && self.0.lacking.send_replace(now.clone()) != now
+                && self.0.missing_paths.send_replace(now.clone()) != now
             {
                 tracing::info!(lacking = ?now, "the set of missing device paths changed");
                 self.0.changes.send_modify(|count| *count += 1);
@@ -239,7 +239,7 @@ impl Devices {
         if all.len() > MAX_DEVICES {
             let total = all.len();
             tracing::warn!(total, "too many devices; reporting only {MAX_DEVICES}");
-            // The longest lists lose most, so that none hides the others.
+            // Truncate the longest lists first, so that none displaces the others.
             let mut counts = BTreeMap::<Option<String>, usize>::new();
             all.sort_by_cached_key(|it| {
                 let count = counts
@@ -262,7 +262,7 @@ impl Devices {
         let mut lists = self.0.registry.lock().list();
         let mut fixed = self.0.fixed.clone();
         for Listed { device, .. } in &mut fixed {
-            device.healthy &= !self.0.lacking.borrow().contains_key(&device.id);
+            device.healthy &= !self.0.missing_paths.borrow().contains_key(&device.id);
         }
         lists.push(fixed);
         lists.into_iter().flatten().collect()
@@ -285,12 +285,12 @@ impl Devices {
     pub fn failed<'a>(&self, devices: impl Iterator<Item = &'a DeviceId>) -> Vec<DeviceId> {
         let registry = self.0.registry.lock();
         let has_failed = |id: &&DeviceId| {
-            self.0.lacking.borrow().contains_key(id)
+            self.0.missing_paths.borrow().contains_key(id)
                 || of_plugin(id).is_none() && self.gpus_of(id).iter().any(|it| it.fault.is_some())
                 || of_plugin(id).is_some()
                     && match registry.availability(id) {
                         Availability::Failed | Availability::Gone => true,
-                        Availability::Usable(_) | Availability::Away => false,
+                        Availability::Usable(_) | Availability::Disconnected => false,
                     }
         };
         devices.filter(has_failed).cloned().collect()
@@ -317,7 +317,7 @@ impl Devices {
         result
     }
 
-    /// Forgets devices whose plugin has been away for too long.
+    /// Forgets devices whose plugin has been disconnected for too long.
     async fn expire(&self) {
         let mut changes = self.changes();
         loop {
@@ -343,7 +343,7 @@ impl Devices {
             follower.abort();
         }
         drop(followers);
-        self.change(|registry| registry.leave_all(Instant::now()));
+        self.change(|registry| registry.disconnect_all(Instant::now()));
     }
 
     /// Replaces the task that watches a resource's plugin.

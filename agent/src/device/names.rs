@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_is_of_its_name_first_unless_one_was_chosen() {
+    fn class_is_derived_unless_configured() {
         let gpu = ClassPath::new("gpu/a100").expect("a class");
         let classes = Classes::new([("nvidia.com/gpu".to_owned(), gpu)].into());
         let of = |resource| classes.of(resource).map(|class| class.to_string());
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_says_whose_it_is() {
+    fn device_id_names_its_plugin() {
         for (resource, id) in [("a.com/gpu", "0"), ("a.com/net", "eth0/vf3")] {
             let name = device_id(resource, id).expect("a device");
             assert_eq!(of_plugin(&name), Some((resource, id)));

@@ -53,8 +53,8 @@ impl Devices {
         let class = self.0.settings.classes.of(resource);
         let class = class.map_err(|bad| bad.to_string())?;
         let session = self.change(|registry| {
-            let room = registry.resources() < MAX_RESOURCES;
-            room.then(|| registry.register(resource, Instant::now()))
+            let has_capacity = registry.resources() < MAX_RESOURCES;
+            has_capacity.then(|| registry.register(resource, Instant::now()))
         });
         let Some(session) = session else {
             return Err(format!(
@@ -85,36 +85,36 @@ struct Follower {
 impl Follower {
     /// Returns when the plugin's socket is gone or has not answered for the grace period.
     async fn run(self) {
-        let (mut backoff, mut heard) = (Backoff::new(BACKOFF.0, BACKOFF.1), Instant::now());
+        let (mut backoff, mut last_contact) = (Backoff::new(BACKOFF.0, BACKOFF.1), Instant::now());
         loop {
-            let mut told = false;
-            let end = self.listen(&mut told).await;
+            let mut has_listed = false;
+            let end = self.listen(&mut has_listed).await;
             let now = Instant::now();
             self.devices
-                .change(|registry| registry.leave(&self.resource, self.session, now));
+                .change(|registry| registry.disconnect(&self.resource, self.session, now));
             let why = end
                 .err()
                 .unwrap_or_else(|| "the plugin closed its ListAndWatch stream".to_owned());
             tracing::warn!(resource = self.resource, why, "device plugin disconnected");
-            if told {
+            if has_listed {
                 backoff.reset();
-                heard = now;
+                last_contact = now;
             }
-            let gone = !self.socket.exists();
-            if gone || heard.elapsed() > self.devices.0.settings.grace {
+            let is_removed = !self.socket.exists();
+            if is_removed || last_contact.elapsed() > self.devices.0.settings.grace {
                 return;
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    async fn listen(&self, told: &mut bool) -> Result<(), String> {
+    async fn listen(&self, has_listed: &mut bool) -> Result<(), String> {
         let channel = dial(&self.socket).await;
         let channel = channel.map_err(|error| format!("cannot connect: {}", chain(&error)))?;
         let mut client = DevicePluginClient::new(channel);
-        let asked =
+        let call =
             tokio::time::timeout(CONNECT_TIMEOUT, client.get_device_plugin_options(Empty {})).await;
-        let options = match asked {
+        let options = match call {
             Ok(Ok(options)) => options.into_inner(),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 DevicePluginOptions::default()
@@ -150,18 +150,18 @@ impl Follower {
             if !is_ours {
                 return Err("another plugin registered for the same resource".to_owned());
             }
-            *told = true;
+            *has_listed = true;
         }
     }
 
     fn read(&self, message: ListAndWatchResponse) -> BTreeMap<String, PluginDevice> {
         let total = message.devices.len();
         if total > super::MAX_DEVICES {
-            let most = super::MAX_DEVICES;
+            let max = super::MAX_DEVICES;
             tracing::warn!(
                 resource = self.resource,
                 total,
-                "the plugin lists too many devices; using only {most}"
+                "the plugin lists too many devices; using only {max}"
             );
         }
         let nameable = |device: &Device| match device_id(&self.resource, &device.id) {
@@ -176,14 +176,14 @@ impl Follower {
             .filter(nameable)
             .map(|device| {
                 let nodes = device.topology.into_iter().flat_map(|it| it.nodes);
-                let told = PluginDevice {
+                let reported = PluginDevice {
                     healthy: device.health == "Healthy",
                     nodes: nodes
                         .filter_map(|node| u32::try_from(node.id).ok())
                         .collect(),
                     link: None,
                 };
-                (device.id, told)
+                (device.id, reported)
             })
             .collect()
     }
@@ -194,7 +194,7 @@ impl Follower {
         connection: &mut PluginConnection,
         devices: &mut BTreeMap<String, PluginDevice>,
     ) {
-        let healthy = devices.iter().filter(|(_, told)| told.healthy);
+        let healthy = devices.iter().filter(|(_, reported)| reported.healthy);
         let mut left: Vec<String> = healthy.map(|(id, _)| id.clone()).collect();
         if left.len() > MAX_LINKED {
             return;
@@ -208,8 +208,8 @@ impl Follower {
                     allocation_size: 2,
                 }],
             };
-            let asked = connection.client.get_preferred_allocation(request);
-            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT_TIMEOUT, asked).await else {
+            let call = connection.client.get_preferred_allocation(request);
+            let Ok(Ok(answer)) = tokio::time::timeout(CONNECT_TIMEOUT, call).await else {
                 tracing::debug!(
                     resource = self.resource,
                     "GetPreferredAllocation failed; devices have no link groups"
@@ -219,8 +219,8 @@ impl Follower {
             let pair = answer.into_inner().container_responses.into_iter().next();
             let pair = pair.map(|pair| pair.device_i_ds).unwrap_or_default();
             for id in pair.iter().filter(|id| left.contains(id)) {
-                if let Some(told) = devices.get_mut(id) {
-                    told.link = Some(first.clone());
+                if let Some(reported) = devices.get_mut(id) {
+                    reported.link = Some(first.clone());
                 }
             }
             left.retain(|id| *id != first && !pair.contains(id));

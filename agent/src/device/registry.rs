@@ -32,21 +32,21 @@ pub(super) struct PluginDevice {
 pub(super) enum Availability<L> {
     /// It is healthy; this is its plugin's connection.
     Usable(L),
-    /// Its plugin says that it is not healthy.
+    /// Its plugin reports it as unhealthy.
     Failed,
     /// Its plugin does not know it any more, or there is none.
     Gone,
     /// Its plugin is not connected.
-    Away,
+    Disconnected,
 }
 
 #[derive(Debug)]
 struct Plugin<L> {
     /// Of several connections for one resource the last counts.
     session: u64,
-    /// `None` = away.
+    /// `None` while disconnected.
     connection: Option<L>,
-    away_since: Instant,
+    disconnected_at: Instant,
     devices: BTreeMap<String, PluginDevice>,
 }
 
@@ -80,12 +80,12 @@ impl<L: Clone> Registry<L> {
     pub(super) fn remember(&mut self, known: &[KnownDevice], now: Instant) {
         for device in known {
             let plugin = self.plugin(&device.resource, now);
-            let told = PluginDevice {
+            let reported = PluginDevice {
                 healthy: true,
                 nodes: device.nodes.clone(),
                 link: None,
             };
-            plugin.devices.insert(device.id.clone(), told);
+            plugin.devices.insert(device.id.clone(), reported);
         }
     }
 
@@ -93,7 +93,7 @@ impl<L: Clone> Registry<L> {
         let absent = || Plugin {
             session: 0,
             connection: None,
-            away_since: now,
+            disconnected_at: now,
             devices: BTreeMap::new(),
         };
         let plugins = &mut self.plugins;
@@ -109,10 +109,10 @@ impl<L: Clone> Registry<L> {
     pub(super) fn register(&mut self, resource: &str, now: Instant) -> u64 {
         self.sessions = self.sessions.saturating_add(1);
         let session = self.sessions;
-        self.leave_any(resource, now);
+        self.disconnect_any(resource, now);
         let plugin = self.plugin(resource, now);
         // It gets the whole grace period to list its devices.
-        (plugin.session, plugin.away_since) = (session, now);
+        (plugin.session, plugin.disconnected_at) = (session, now);
         session
     }
 
@@ -136,26 +136,26 @@ impl<L: Clone> Registry<L> {
         true
     }
 
-    pub(super) fn leave(&mut self, resource: &str, session: u64, now: Instant) {
+    pub(super) fn disconnect(&mut self, resource: &str, session: u64, now: Instant) {
         let present = self.plugins.get(resource);
         if present.is_some_and(|plugin| plugin.session == session) {
-            self.leave_any(resource, now);
+            self.disconnect_any(resource, now);
         }
     }
 
-    pub(super) fn leave_all(&mut self, now: Instant) {
+    pub(super) fn disconnect_all(&mut self, now: Instant) {
         let resources: Vec<String> = self.plugins.keys().cloned().collect();
         for resource in resources {
-            self.leave_any(&resource, now);
+            self.disconnect_any(&resource, now);
         }
     }
 
-    fn leave_any(&mut self, resource: &str, now: Instant) {
+    fn disconnect_any(&mut self, resource: &str, now: Instant) {
         let Some(plugin) = self.plugins.get_mut(resource) else {
             return;
         };
         if plugin.connection.take().is_some() {
-            plugin.away_since = now;
+            plugin.disconnected_at = now;
             self.revision = self.revision.saturating_add(1);
         }
     }
@@ -164,30 +164,33 @@ impl<L: Clone> Registry<L> {
     pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
         let grace = self.grace;
         let before = self.plugins.len();
-        self.plugins
-            .retain(|_, plugin| plugin.connection.is_some() || plugin.away_since + grace > now);
+        self.plugins.retain(|_, plugin| {
+            plugin.connection.is_some() || plugin.disconnected_at + grace > now
+        });
         if self.plugins.len() != before {
             self.revision = self.revision.saturating_add(1);
         }
-        let away = self
+        let disconnected = self
             .plugins
             .values()
             .filter(|plugin| plugin.connection.is_none());
-        away.map(|plugin| plugin.away_since + grace).min()
+        disconnected
+            .map(|plugin| plugin.disconnected_at + grace)
+            .min()
     }
 
     /// All devices as reported to the masters, grouped by plugin.
     pub(super) fn list(&self) -> Vec<Vec<Listed>> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let class = self.classes.of(resource).ok()?;
-            let away = plugin.connection.is_none();
-            let listed = plugin.devices.iter().filter_map(move |(id, told)| {
-                let fault = match (away, told.healthy) {
+            let disconnected = plugin.connection.is_none();
+            let listed = plugin.devices.iter().filter_map(move |(id, reported)| {
+                let fault = match (disconnected, reported.healthy) {
                     (true, _) => Some("its plugin is disconnected"),
                     (false, false) => Some("its plugin reports it unhealthy"),
                     (false, true) => None,
                 };
-                let link = told.link.clone().map(|link| (LINK, link));
+                let link = reported.link.clone().map(|link| (LINK, link));
                 let fault = fault.map(|fault| (FAULT, fault.to_owned()));
                 let own = [(RESOURCE, resource.clone())];
                 let attributes = own.into_iter().chain(link).chain(fault);
@@ -196,9 +199,9 @@ impl<L: Clone> Registry<L> {
                         id: device_id(resource, id).ok()?,
                         class: class.clone(),
                         attributes: attributes.map(|(k, v)| (k.to_owned(), v)).collect(),
-                        healthy: told.healthy && !away,
+                        healthy: reported.healthy && !disconnected,
                     },
-                    nodes: told.nodes.clone(),
+                    nodes: reported.nodes.clone(),
                 })
             });
             Some(listed.collect::<Vec<_>>())
@@ -209,11 +212,14 @@ impl<L: Clone> Registry<L> {
     pub(super) fn known(&self) -> Vec<KnownDevice> {
         let of_one = |(resource, plugin): (&String, &Plugin<L>)| {
             let resource = resource.clone();
-            let known = plugin.devices.iter().map(move |(id, told)| KnownDevice {
-                resource: resource.clone(),
-                id: id.clone(),
-                nodes: told.nodes.clone(),
-            });
+            let known = plugin
+                .devices
+                .iter()
+                .map(move |(id, reported)| KnownDevice {
+                    resource: resource.clone(),
+                    id: id.clone(),
+                    nodes: reported.nodes.clone(),
+                });
             known.collect::<Vec<_>>()
         };
         self.plugins.iter().flat_map(of_one).collect()
@@ -224,12 +230,12 @@ impl<L: Clone> Registry<L> {
             return Availability::Gone;
         };
         let Some(plugin) = self.plugins.get(resource) else {
-            return Availability::Away;
+            return Availability::Disconnected;
         };
         match (&plugin.connection, plugin.devices.get(id)) {
-            (None, _) => Availability::Away,
+            (None, _) => Availability::Disconnected,
             (Some(_), None) => Availability::Gone,
-            (Some(_), Some(told)) if !told.healthy => Availability::Failed,
+            (Some(_), Some(reported)) if !reported.healthy => Availability::Failed,
             (Some(connection), Some(_)) => Availability::Usable(connection.clone()),
         }
     }

@@ -137,10 +137,10 @@ impl Settings {
     pub(super) fn describe(&self, device: &mut Device) {
         let resource = of_plugin(&device.id).map(|(resource, _)| resource);
         for of in resource.into_iter().chain([device.id.as_str()]) {
-            let said = self.attributes.iter().filter(|it| it.of.as_str() == of);
+            let configured = self.attributes.iter().filter(|it| it.of.as_str() == of);
             device
                 .attributes
-                .extend(said.map(|it| (it.name.clone(), it.value.clone())));
+                .extend(configured.map(|it| (it.name.clone(), it.value.clone())));
         }
         let passes = |rule: &&ClassRule| {
             device.class.is_within(&rule.above)
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_loses_no_clean_up_and_compares_only_numbers() {
+    fn validates_clean_up_and_comparisons() {
         let class = |text| ClassPath::new(text).expect("a class");
         let mut settings = Settings {
             rules: vec!["gpu/large:gib>=40".parse().expect("a rule")],

@@ -26,7 +26,7 @@ const QUICK_ATTEMPTS: u32 = 10;
 /// Distinguishes sockets at the same path by inode and modification time, since inodes are reused.
 type Identity = (u64, Option<SystemTime>);
 
-/// Looks for plugins in `directory` forever, whether it is there yet or not.
+/// Polls `directory` for plugins forever, even before it exists.
 pub(super) async fn watch(devices: &Devices, directory: Option<PathBuf>) {
     let Some(directory) = directory else { return };
     let mut served = devices.0.is_served.subscribe();
@@ -116,8 +116,10 @@ async fn handshake(devices: &Devices, socket: &Path) -> Result<(), String> {
         plugin_registered: taken.is_ok(),
         error: taken.err().unwrap_or_default(),
     };
-    let told = client.notify_registration_status(status).await;
-    told.map(drop).map_err(|status| status.message().to_owned())
+    let notified = client.notify_registration_status(status).await;
+    notified
+        .map(drop)
+        .map_err(|status| status.message().to_owned())
 }
 
 fn register_plugin(devices: &Devices, socket: &Path, info: &PluginInfo) -> Result<(), String> {
@@ -129,9 +131,9 @@ fn register_plugin(devices: &Devices, socket: &Path, info: &PluginInfo) -> Resul
         .iter()
         .any(|version| version == VERSION)
     {
-        let spoken = info.supported_versions.join(", ");
+        let versions = info.supported_versions.join(", ");
         return Err(format!(
-            "the plugin supports only {spoken}, but the agent needs {VERSION}"
+            "the plugin supports only {versions}, but the agent needs {VERSION}"
         ));
     }
     let own = if info.endpoint.is_empty() {

@@ -13,7 +13,7 @@ use super::{Core, DiscoverError};
 use crate::cgroup::{Controller, Hierarchies, own_threads};
 use crate::cpu_list::{format_list, parse_list, parse_mask};
 
-const FOLDER: &str = "sys/devices/system/cpu";
+const DIRECTORY: &str = "sys/devices/system/cpu";
 
 const ONLINE: &str = "sys/devices/system/cpu/online";
 
@@ -51,10 +51,10 @@ pub struct Cpus {
 pub fn read(files: &Files, allowed: Option<&BTreeSet<u32>>) -> Result<Cpus, DiscoverError> {
     let online = online(files)?;
     // Some machines lack this file; online CPUs are always present.
-    let mut present = optional_list(files, &format!("{FOLDER}/present"));
+    let mut present = optional_list(files, &format!("{DIRECTORY}/present"));
     present.extend(&online);
     let known = Known {
-        isolated: optional_list(files, &format!("{FOLDER}/isolated")),
+        isolated: optional_list(files, &format!("{DIRECTORY}/isolated")),
         nodes: numa_nodes(files),
         kinds: kind::read(files, &online),
         online,
@@ -85,9 +85,9 @@ struct Known {
 }
 
 fn core(files: &Files, cpu: u32, known: &Known) -> Core {
-    let folder = format!("{FOLDER}/cpu{cpu}");
-    let number = |file: &str| files.number(&format!("{folder}/topology/{file}"));
-    let set = |names| cpu_set(files, &format!("{folder}/topology"), names);
+    let directory = format!("{DIRECTORY}/cpu{cpu}");
+    let number = |file: &str| files.number(&format!("{directory}/topology/{file}"));
+    let set = |names| cpu_set(files, &format!("{directory}/topology"), names);
     // Some architectures have no package ids, and only list the CPUs of each package.
     let package = number("physical_package_id").or_else(|| set(PACKAGE_CPUS).first().copied());
     let mut siblings = set(CORE_CPUS);
@@ -101,25 +101,25 @@ fn core(files: &Files, cpu: u32, known: &Known) -> Core {
         // Without a core id each CPU is a core of its own.
         core: number("core_id").unwrap_or(cpu),
         siblings: siblings.into_iter().collect(),
-        cache: last_cache(files, &folder),
+        cache: last_cache(files, &directory),
         kind: known.kinds.get(&cpu).copied().unwrap_or_default(),
         isolated: known.isolated.contains(&cpu),
     }
 }
 
 /// The lowest CPU that shares the last-level cache.
-fn last_cache(files: &Files, folder: &str) -> Option<u32> {
-    let caches = files.names(&format!("{folder}/cache")).into_iter();
+fn last_cache(files: &Files, directory: &str) -> Option<u32> {
+    let caches = files.names(&format!("{directory}/cache")).into_iter();
     let caches = caches.filter(|name| name.starts_with("index"));
     let level = |name: &String| {
-        let level: u32 = files.number(&format!("{folder}/cache/{name}/level"))?;
-        let kind = files.read(&format!("{folder}/cache/{name}/type")).ok()?;
+        let level: u32 = files.number(&format!("{directory}/cache/{name}/level"))?;
+        let kind = files.read(&format!("{directory}/cache/{name}/type")).ok()?;
         (kind.trim() != "Instruction").then_some(level)
     };
     let last = caches
         .filter_map(|name| Some((level(&name)?, name)))
         .max()?;
-    let shared = cpu_set(files, &format!("{folder}/cache/{}", last.1), CACHE_CPUS);
+    let shared = cpu_set(files, &format!("{directory}/cache/{}", last.1), CACHE_CPUS);
     shared.first().copied()
 }
 
@@ -165,10 +165,12 @@ pub(super) fn node_cpus(files: &Files, node: u32) -> BTreeSet<u32> {
 pub(super) fn online(files: &Files) -> Result<BTreeSet<u32>, DiscoverError> {
     let expected = "a list of CPUs such as 0-3,8";
     match files.read(ONLINE) {
-        Ok(text) => parse_list(&text).map_err(|piece| files.strange(ONLINE, &piece, expected)),
+        Ok(text) => {
+            parse_list(&text).map_err(|piece| files.invalid_content(ONLINE, &piece, expected))
+        }
         Err(source) => {
-            let mut cpus = files.numbered(FOLDER, "cpu");
-            cpus.retain(|cpu| files.number(&format!("{FOLDER}/cpu{cpu}/online")) != Some(0_u8));
+            let mut cpus = files.numbered(DIRECTORY, "cpu");
+            cpus.retain(|cpu| files.number(&format!("{DIRECTORY}/cpu{cpu}/online")) != Some(0_u8));
             if cpus.is_empty() {
                 return Err(files.unreadable(ONLINE, source));
             }
@@ -178,11 +180,11 @@ pub(super) fn online(files: &Files) -> Result<BTreeSet<u32>, DiscoverError> {
 }
 
 /// Reads a set of CPUs from the first of these files that names any.
-fn cpu_set(files: &Files, folder: &str, names: SetFiles) -> BTreeSet<u32> {
+fn cpu_set(files: &Files, directory: &str, names: SetFiles) -> BTreeSet<u32> {
     let mut sets = names.iter().filter_map(|(list, mask)| {
-        let listed = optional_list(files, &format!("{folder}/{list}"));
+        let listed = optional_list(files, &format!("{directory}/{list}"));
         if listed.is_empty() {
-            parse_mask(&files.read(&format!("{folder}/{mask}")).ok()?)
+            parse_mask(&files.read(&format!("{directory}/{mask}")).ok()?)
         } else {
             Some(listed)
         }
@@ -204,7 +206,7 @@ pub fn allowed(files: &Files) -> Option<BTreeSet<u32>> {
     // The kernel keeps init, and so all its descendants, off isolated CPUs. Root may still use
     // those within its cpuset.
     if rustix::process::geteuid().is_root() {
-        let isolated = optional_list(files, &format!("{FOLDER}/isolated"));
+        let isolated = optional_list(files, &format!("{DIRECTORY}/isolated"));
         let cpuset = own_cpuset().filter(|_| !isolated.is_empty());
         allowed.extend(isolated.intersection(&cpuset.unwrap_or_default()));
     }

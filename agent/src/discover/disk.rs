@@ -36,7 +36,7 @@ pub(super) fn all(files: &Files) -> Vec<BlockDevice> {
 /// Size and free space of the file system that holds `directory`.
 ///
 /// # Errors
-/// The directory is not there or cannot be asked.
+/// The directory is missing or inaccessible.
 pub fn read(directory: &Path) -> Result<Disk, DiscoverError> {
     let found = rustix::fs::statvfs(directory).map_err(|errno| DiscoverError::Read {
         path: directory.to_owned(),

@@ -92,16 +92,18 @@ impl Files {
         Ok(text)
     }
 
-    /// What is in a folder, in order; nothing if it is not there.
-    pub(super) fn names(&self, folder: &str) -> Vec<String> {
+    /// A directory's sorted entries; empty if it is missing.
+    pub(super) fn names(&self, directory: &str) -> Vec<String> {
         let mut names: Vec<String> = match &self.source {
             Source::Roots(_) => {
-                let entries = std::fs::read_dir(self.path(folder)).into_iter().flatten();
+                let entries = std::fs::read_dir(self.path(directory))
+                    .into_iter()
+                    .flatten();
                 let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
                 names.collect()
             }
             Source::Captured(files) => {
-                let inner = format!("{folder}/");
+                let inner = format!("{directory}/");
                 let below = files.range(inner.clone()..);
                 let below = below.map_while(|(name, _)| name.strip_prefix(&inner));
                 below
@@ -115,8 +117,8 @@ impl Files {
     }
 
     /// The numbers of a folder's entries such as `cpu0` and `cpu1`.
-    pub(super) fn numbered(&self, folder: &str, prefix: &str) -> BTreeSet<u32> {
-        let names = self.names(folder).into_iter();
+    pub(super) fn numbered(&self, directory: &str, prefix: &str) -> BTreeSet<u32> {
+        let names = self.names(directory).into_iter();
         names
             .filter_map(|name| name.strip_prefix(prefix)?.parse().ok())
             .collect()
@@ -137,7 +139,12 @@ impl Files {
         }
     }
 
-    pub(super) fn strange(&self, name: &str, found: &str, expected: &'static str) -> DiscoverError {
+    pub(super) fn invalid_content(
+        &self,
+        name: &str,
+        found: &str,
+        expected: &'static str,
+    ) -> DiscoverError {
         DiscoverError::Content {
             path: self.path(name),
             found: found.chars().take(40).collect(),

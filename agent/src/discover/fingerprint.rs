@@ -77,20 +77,20 @@ impl Inventory {
 
 impl Memory {
     /// Takes the amounts of `before` wherever they differ by a drift only.
-    pub fn settle(&mut self, before: &Self) {
-        let settle = |now: &mut u64, before: u64| {
+    pub fn ignore_drift(&mut self, before: &Self) {
+        let ignore_drift = |now: &mut u64, before: u64| {
             if is_like(before, *now) {
                 *now = before;
             }
         };
-        settle(&mut self.machine_bytes, before.machine_bytes);
+        ignore_drift(&mut self.machine_bytes, before.machine_bytes);
         if let (Some(now), Some(before)) = (&mut self.limit_bytes, before.limit_bytes) {
-            settle(now, before);
+            ignore_drift(now, before);
         }
         for node in &mut self.nodes {
             let mut known = before.nodes.iter();
             if let Some(before) = known.find(|before| before.node == node.node) {
-                settle(&mut node.total_bytes, before.total_bytes);
+                ignore_drift(&mut node.total_bytes, before.total_bytes);
             }
         }
     }

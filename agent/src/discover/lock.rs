@@ -48,11 +48,11 @@ pub enum LockError {
 }
 
 impl DirectoryLock {
-    /// Locks `directory`, which must exist. `who` names the holder in other processes' errors.
+    /// Locks `directory`, which must exist. `owner` names the holder in other processes' errors.
     ///
     /// # Errors
     /// Another process holds it, or the lock file cannot be made.
-    pub fn take(directory: &Path, who: &str) -> Result<Self, LockError> {
+    pub fn take(directory: &Path, owner: &str) -> Result<Self, LockError> {
         let path = directory.join("lock");
         let failed = |source| LockError::Io {
             path: path.clone(),
@@ -79,11 +79,11 @@ impl DirectoryLock {
             std::thread::sleep(RETRY_INTERVAL);
         }
         // Only for the message above: a full disk must not keep an agent from starting.
-        let told = file
+        let written = file
             .set_len(0)
             .and_then(|()| file.rewind())
-            .and_then(|()| writeln!(file, "{who} (process {})", std::process::id()));
-        if let Err(error) = told {
+            .and_then(|()| writeln!(file, "{owner} (process {})", std::process::id()));
+        if let Err(error) = written {
             tracing::warn!(
                 path = %path.display(),
                 %error,
@@ -99,12 +99,12 @@ impl DirectoryLock {
     /// Another process holds it, or the lock file cannot be read.
     pub fn probe(directory: &Path) -> Result<(), LockError> {
         let path = directory.join("lock");
-        let looked = match File::open(&path) {
+        let probed = match File::open(&path) {
             Ok(file) => is_held(&file).map(|is_held| is_held.then_some(file)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         };
-        match looked {
+        match probed {
             Ok(None) => Ok(()),
             Ok(Some(file)) => Err(held(directory, &file)),
             Err(source) => Err(LockError::Io { path, source }),
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_agent_on_a_state_directory_is_told_who_has_it() {
+    fn conflict_names_holder() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let first = DirectoryLock::take(directory.path(), "mete agent").expect("nobody has it");
 
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn who_only_looks_is_told_the_same_and_keeps_no_agent_from_starting() {
+    fn probe_does_not_block_lock() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         DirectoryLock::probe(directory.path()).expect("nobody has it");
         assert!(
@@ -172,9 +172,9 @@ mod tests {
             "a look makes nothing"
         );
         let first = DirectoryLock::take(directory.path(), "mete agent").expect("nobody has it");
-        let looked = DirectoryLock::probe(directory.path()).expect_err("held by the first");
+        let probed = DirectoryLock::probe(directory.path()).expect_err("held by the first");
         let taken = DirectoryLock::take(directory.path(), "mete agent").expect_err("held");
-        assert_eq!(looked.to_string(), taken.to_string());
+        assert_eq!(probed.to_string(), taken.to_string());
         drop(first);
 
         let over = AtomicBool::new(false);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_an_error_with_its_path() {
+    fn missing_directory_is_named() {
         let error = DirectoryLock::take(Path::new("/nonexistent/mete"), "mete agent");
 
         let text = error.expect_err("no such directory").to_string();

@@ -31,7 +31,7 @@ pub(super) fn machine_bytes(files: &Files) -> Result<u64, DiscoverError> {
     let text = text.map_err(|source| files.unreadable(MEMINFO, source))?;
     total(&text).ok_or_else(|| {
         let expected = "a line such as \"MemTotal: 16384 kB\"";
-        files.strange(MEMINFO, text.lines().next().unwrap_or_default(), expected)
+        files.invalid_content(MEMINFO, text.lines().next().unwrap_or_default(), expected)
     })
 }
 
@@ -50,9 +50,10 @@ impl Memory {
         let pooled = self.pages.iter().map(PagePool::bytes);
         let devices = self.nodes.iter().filter(|node| !self.is_ordinary(node));
         // Pages on devices are part of the device's memory.
-        let elsewhere = devices.map(|node| node.total_bytes.saturating_sub(self.pooled(node.node)));
-        let elsewhere = pooled.chain(elsewhere).fold(0, u64::saturating_add);
-        self.machine_bytes.saturating_sub(elsewhere)
+        let on_devices =
+            devices.map(|node| node.total_bytes.saturating_sub(self.pooled(node.node)));
+        let on_devices = pooled.chain(on_devices).fold(0, u64::saturating_add);
+        self.machine_bytes.saturating_sub(on_devices)
     }
 
     /// The ordinary memory of one NUMA node.
@@ -94,19 +95,24 @@ fn total(meminfo: &str) -> Option<u64> {
 fn nodes(files: &Files) -> Vec<NumaNode> {
     let ids = node_ids(files).into_iter();
     ids.map(|node| {
-        let folder = folder(node);
-        let read = |file: &str| files.read(&format!("{folder}/{file}")).unwrap_or_default();
+        let directory = node_directory(node);
+        let read = |file: &str| {
+            files
+                .read(&format!("{directory}/{file}"))
+                .unwrap_or_default()
+        };
         let distances = read("distance");
         let distances = distances.split_whitespace().map(str::parse);
         // A socket whose CPUs are all offline still has them, and its memory is like any other.
         let is_offline_cpu = |name: &String| {
             let number = name.strip_prefix("cpu").map(str::parse::<u32>);
-            matches!(number, Some(Ok(_))) && files.read(&format!("{folder}/{name}/online")).is_ok()
+            matches!(number, Some(Ok(_)))
+                && files.read(&format!("{directory}/{name}/online")).is_ok()
         };
         NumaNode {
             node,
             has_cpus: !node_cpus(files, node).is_empty()
-                || files.names(&folder).iter().any(is_offline_cpu),
+                || files.names(&directory).iter().any(is_offline_cpu),
             total_bytes: total(&read("meminfo")).unwrap_or(0),
             distances: distances.collect::<Result<_, _>>().unwrap_or_default(),
         }
@@ -114,27 +120,27 @@ fn nodes(files: &Files) -> Vec<NumaNode> {
     .collect()
 }
 
-fn folder(node: u32) -> String {
+fn node_directory(node: u32) -> String {
     format!("sys/devices/system/node/node{node}")
 }
 
 /// Pools of huge pages: by NUMA node, or all on node 0 where the kernel names none.
 pub(super) fn pools(files: &Files) -> Vec<PagePool> {
     let nodes = node_ids(files);
-    let folders: Vec<(u32, String)> = if nodes.is_empty() {
+    let directories: Vec<(u32, String)> = if nodes.is_empty() {
         vec![(0, "sys/kernel/mm/hugepages".to_owned())]
     } else {
         let nodes = nodes.into_iter();
         nodes
-            .map(|node| (node, format!("{}/hugepages", folder(node))))
+            .map(|node| (node, format!("{}/hugepages", node_directory(node))))
             .collect()
     };
-    let pools = folders.into_iter().flat_map(|(node, folder)| {
-        let sizes = files.names(&folder).into_iter();
+    let pools = directories.into_iter().flat_map(|(node, directory)| {
+        let sizes = files.names(&directory).into_iter();
         sizes.filter_map(move |name| {
             let size = name.strip_prefix("hugepages-")?.strip_suffix("kB")?;
             let size: u64 = size.parse().ok()?;
-            let number = |file: &str| files.number(&format!("{folder}/{name}/{file}"));
+            let number = |file: &str| files.number(&format!("{directory}/{name}/{file}"));
             let total: u64 = number("nr_hugepages")?;
             Some(PagePool {
                 node,
@@ -145,23 +151,23 @@ pub(super) fn pools(files: &Files) -> Vec<PagePool> {
         })
     });
     let mut pools: Vec<PagePool> = pools.collect();
-    promised(files, &mut pools);
+    subtract_reserved(files, &mut pools);
     pools.sort_by_key(|pool| (pool.node, pool.size_bytes));
     pools
 }
 
 /// Subtracts reserved huge pages from the free ones. The kernel counts them as free until they are
 /// touched, and does not say which node they come from.
-fn promised(files: &Files, pools: &mut [PagePool]) {
+fn subtract_reserved(files: &Files, pools: &mut [PagePool]) {
     pools.sort_by_key(|pool| (pool.size_bytes, std::cmp::Reverse(pool.free)));
     for of_size in pools.chunk_by_mut(|one, next| one.size_bytes == next.size_bytes) {
         let size = of_size.first().map_or(0, |pool| pool.size_bytes / 1024);
         let file = format!("sys/kernel/mm/hugepages/hugepages-{size}kB/resv_hugepages");
-        let mut promised: u64 = files.number(&file).unwrap_or(0);
+        let mut reserved: u64 = files.number(&file).unwrap_or(0);
         for pool in of_size {
-            let part = promised.min(pool.free);
+            let part = reserved.min(pool.free);
             pool.free = pool.free.saturating_sub(part);
-            promised = promised.saturating_sub(part);
+            reserved = reserved.saturating_sub(part);
         }
     }
 }
@@ -188,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_meminfo_give_bytes() {
+    fn parses_both_meminfo_formats() {
         assert_eq!(
             total("MemTotal:       16 kB\nMemFree: 1 kB\n"),
             Some(16 * 1024)

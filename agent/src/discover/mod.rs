@@ -242,7 +242,7 @@ fn text(files: &Files, name: &str) -> Result<String, DiscoverError> {
     let content = content.map_err(|source| files.unreadable(name, source))?;
     let content = content.trim();
     if content.is_empty() || content.len() > 255 {
-        return Err(files.strange(name, content, "one short line"));
+        return Err(files.invalid_content(name, content, "one short line"));
     }
     Ok(content.to_owned())
 }

@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 use super::Inventory;
 use super::lock::is_held;
 use crate::cpu_list::{format_list, parse_list};
-use crate::private_dir::{could_be_private, private_directory};
+use crate::private_dir::{check_private, private_directory};
 
 /// The smallest part of a machine: milli-CPUs.
 pub const MIN_CPU_MILLI: u64 = 10;
@@ -30,7 +30,7 @@ const LOCK_FILE: &str = "parts.lock";
 pub enum Part {
     /// The whole machine except what is reserved. No other agent may run.
     Whole,
-    /// So much of the shared CPUs and memory (`--share 500m,1GiB`).
+    /// This amount of the shared CPUs and memory (`--share 500m,1GiB`).
     Share {
         /// Milli-CPUs.
         cpu_milli: u64,
@@ -145,19 +145,19 @@ pub enum PartError {
     },
     /// The sum is above the machine.
     #[error(
-        "the agents on this machine would have {asked} {kind}, but it has only {machine} and \
+        "the agents on this machine would have {requested} {kind}, but it has only {machine} and \
          other agents use {others}; ask for at most {left}"
     )]
     Above {
         /// "milli-CPUs" or "bytes of memory".
         kind: &'static str,
         /// All parts together.
-        asked: u64,
+        requested: u64,
         /// The machine's total.
         machine: u64,
         /// Given to others.
         others: u64,
-        /// What could be asked for.
+        /// The amount that is still available.
         left: u64,
     },
     /// The share is too small or names CPUs that are not online.
@@ -219,18 +219,18 @@ pub fn run_directory(runtime_directory: &Path, agent: &str) -> PathBuf {
 /// rest of a start. A directory that an earlier agent process has used is always kept.
 #[must_use]
 pub fn run_directory_in_memory(runtime_directory: &Path, agent: &str) -> PathBuf {
-    let usual = run_directory(runtime_directory, agent);
-    let used = std::fs::read_dir(&usual).is_ok_and(|mut entries| entries.next().is_some());
+    let default = run_directory(runtime_directory, agent);
+    let used = std::fs::read_dir(&default).is_ok_and(|mut entries| entries.next().is_some());
     if used || is_in_memory(runtime_directory) {
-        return usual;
+        return default;
     }
-    private_memory().map_or(usual, |private| run_directory(&private, agent))
+    private_memory().map_or(default, |private| run_directory(&private, agent))
 }
 
 /// The run directories, as of [`run_directory`], that are below a runtime directory.
 ///
 /// # Errors
-/// The directory is there and cannot be read.
+/// The directory exists but cannot be read.
 pub fn run_directories(runtime_directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(runtime_directory.join("agents")) {
         Ok(entries) => entries,
@@ -249,7 +249,7 @@ pub fn run_directories(runtime_directory: &Path) -> std::io::Result<Vec<PathBuf>
 
 const SHARED_MEMORY: &str = "/dev/shm";
 
-/// A directory in memory that is private to this user, if this host has such a place.
+/// A tmpfs directory that is private to this user, if the host has one.
 pub(super) fn private_memory() -> Option<PathBuf> {
     let shared = Path::new(SHARED_MEMORY);
     let uid = rustix::process::geteuid().as_raw();
@@ -257,13 +257,13 @@ pub(super) fn private_memory() -> Option<PathBuf> {
     (is_in_memory(shared) && private_directory(&private).is_ok()).then_some(private)
 }
 
-/// Whether `path`, or the nearest directory above it that is there, is on a tmpfs.
+/// Whether `path`, or the nearest directory above it that exists, is on a tmpfs.
 #[must_use]
 pub fn is_in_memory(path: &Path) -> bool {
     /// As in statfs(2).
     const TMPFS: u64 = 0x0102_1994;
-    let there = path.ancestors().find(|above| above.is_dir());
-    there
+    let existing = path.ancestors().find(|above| above.is_dir());
+    existing
         .and_then(|above| rustix::fs::statfs(above).ok())
         .is_some_and(|found| u64::try_from(found.f_type) == Ok(TMPFS))
 }
@@ -320,11 +320,11 @@ pub fn check_claim(
     has_tasks: HasTasks<'_>,
 ) -> Result<(), PartError> {
     check(agent, part, machine)?;
-    could_be_private(directory).map_err(io("use", directory))?;
+    check_private(directory).map_err(io("use", directory))?;
     let order = directory.join(LOCK_FILE);
     match File::open(&order) {
         Ok(gate) => fits(&gate, directory, (agent, part), machine, has_tasks).map(drop),
-        // No agent was ever here.
+        // No agent has run on this machine.
         Err(error) if error.kind() == ErrorKind::NotFound => compare(part, &[], machine),
         Err(error) => Err(io("open", &order)(error)),
     }
@@ -346,8 +346,8 @@ fn fits(
         let entry = entry.map_err(io("read", &parts))?;
         let (path, name) = (entry.path(), entry.file_name());
         let name = name.to_string_lossy().into_owned();
-        let is_away = name != agent && has_tasks(&name);
-        match living(&path, is_away).map_err(io("read", &path))? {
+        let has_live_tasks = name != agent && has_tasks(&name);
+        match live_part(&path, has_live_tasks).map_err(io("read", &path))? {
             None => left_over.push(path),
             Some(_) if name == agent => return Err(PartError::SameName { agent: name }),
             Some(other) => others.push((name, other)),
@@ -368,9 +368,9 @@ fn open(path: &Path) -> std::io::Result<File> {
 }
 
 /// The share in a file, or `None` if the file is unlocked and its agent has no tasks left.
-fn living(path: &Path, is_away: bool) -> std::io::Result<Option<Part>> {
+fn live_part(path: &Path, has_live_tasks: bool) -> std::io::Result<Option<Part>> {
     let file = File::open(path)?;
-    if !is_held(&file)? && !is_away {
+    if !is_held(&file)? && !has_live_tasks {
         return Ok(None);
     }
     let mut text = String::new();
@@ -399,11 +399,11 @@ fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError>
             }
         }
         Part::Set { cpus, .. } => {
-            let strange: BTreeSet<u32> = cpus.difference(&online).copied().collect();
-            if !strange.is_empty() {
+            let offline: BTreeSet<u32> = cpus.difference(&online).copied().collect();
+            if !offline.is_empty() {
                 return Err(invalid(format!(
                     "cpus {} are not online",
-                    format_list(&strange)
+                    format_list(&offline)
                 )));
             }
             if cpus.is_empty() {
@@ -421,9 +421,9 @@ fn check(agent: &str, part: &Part, machine: &Inventory) -> Result<(), PartError>
 }
 
 fn compare(part: &Part, others: &[(String, Part)], machine: &Inventory) -> Result<(), PartError> {
-    for (other, theirs) in others {
-        if *theirs == Part::Whole || *part == Part::Whole {
-            let reason = if *theirs == Part::Whole {
+    for (other, other_part) in others {
+        if *other_part == Part::Whole || *part == Part::Whole {
+            let reason = if *other_part == Part::Whole {
                 "it offers the whole machine"
             } else {
                 "this agent would offer the whole machine"
@@ -433,8 +433,14 @@ fn compare(part: &Part, others: &[(String, Part)], machine: &Inventory) -> Resul
                 reason,
             });
         }
-        if let (Part::Set { cpus, .. }, Part::Set { cpus: theirs, .. }) = (part, theirs) {
-            let both: BTreeSet<u32> = cpus.intersection(theirs).copied().collect();
+        if let (
+            Part::Set { cpus, .. },
+            Part::Set {
+                cpus: other_part, ..
+            },
+        ) = (part, other_part)
+        {
+            let both: BTreeSet<u32> = cpus.intersection(other_part).copied().collect();
             if !both.is_empty() {
                 let cpus = format_list(&both);
                 return Err(PartError::Overlap {
@@ -448,7 +454,7 @@ fn compare(part: &Part, others: &[(String, Part)], machine: &Inventory) -> Resul
         .unwrap_or(u64::MAX)
         .saturating_mul(1000);
     let memory = machine.memory.usable_bytes();
-    let given = |of: &dyn Fn(&Part) -> u64| {
+    let sum_of_others = |of: &dyn Fn(&Part) -> u64| {
         others
             .iter()
             .fold(0_u64, |sum, (_, part)| sum.saturating_add(of(part)))
@@ -458,21 +464,21 @@ fn compare(part: &Part, others: &[(String, Part)], machine: &Inventory) -> Resul
             "milli-CPUs",
             cpus,
             part.cpu_milli(cpus),
-            given(&|part| part.cpu_milli(cpus)),
+            sum_of_others(&|part| part.cpu_milli(cpus)),
         ),
         (
             "bytes of memory",
             memory,
             part.memory_bytes(memory),
-            given(&|part| part.memory_bytes(memory)),
+            sum_of_others(&|part| part.memory_bytes(memory)),
         ),
     ] {
-        let asked = own.saturating_add(others);
-        if asked > machine {
+        let requested = own.saturating_add(others);
+        if requested > machine {
             let left = machine.saturating_sub(others);
             return Err(PartError::Above {
                 kind,
-                asked,
+                requested,
                 machine,
                 others,
                 left,

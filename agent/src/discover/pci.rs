@@ -2,7 +2,7 @@
 
 use super::files::Files;
 
-const FOLDER: &str = "sys/bus/pci/devices";
+const DIRECTORY: &str = "sys/bus/pci/devices";
 
 /// Vendors of management (BMC) display controllers, which are not accelerators.
 const BOARD_DISPLAYS: [&str; 2] = ["1a03", "102b"];
@@ -29,10 +29,10 @@ pub struct PciDevice {
 
 /// Reads what is on the bus; nothing where there is none.
 pub(super) fn read(files: &Files) -> Vec<PciDevice> {
-    let addresses = files.names(FOLDER).into_iter();
+    let addresses = files.names(DIRECTORY).into_iter();
     let device = |address: String| {
         let hex = |file: &str| {
-            let text = files.read(&format!("{FOLDER}/{address}/{file}")).ok()?;
+            let text = files.read(&format!("{DIRECTORY}/{address}/{file}")).ok()?;
             Some(text.trim().trim_start_matches("0x").to_owned())
         };
         let class = hex("class")?;
@@ -43,7 +43,7 @@ pub(super) fn read(files: &Files) -> Vec<PciDevice> {
             }
             _ => return None,
         };
-        let node = files.number(&format!("{FOLDER}/{address}/numa_node"));
+        let node = files.number(&format!("{DIRECTORY}/{address}/numa_node"));
         Some(PciDevice {
             address,
             kind,

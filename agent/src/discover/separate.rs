@@ -23,51 +23,50 @@ const NAME: &str = "separate-";
 /// # Errors
 /// It cannot be made or is not this user's alone.
 pub fn runtime_directory_of(home: &Path) -> io::Result<PathBuf> {
-    let usual = home.join("run");
-    match std::fs::symlink_metadata(&usual) {
+    let default = home.join("run");
+    match std::fs::symlink_metadata(&default) {
         Ok(found) if found.is_symlink() => {
-            let place = linked(&usual).ok_or_else(|| {
+            let target = linked(&default).ok_or_else(|| {
                 let text =
                     "links to a directory that is not one of this user's runtime directories";
                 io::Error::new(ErrorKind::PermissionDenied, text)
             })?;
             // Empty after a boot.
-            private_directory(&place)?;
-            return Ok(place);
+            private_directory(&target)?;
+            return Ok(target);
         }
         // Keep using the directory of an earlier process.
-        Ok(_) => return Ok(usual),
+        Ok(_) => return Ok(default),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
     let Some(memory) = private_memory().filter(|_| !is_in_memory(home)) else {
-        return Ok(usual);
+        return Ok(default);
     };
-    let place = memory.join(format!("{NAME}{}", Uuid::new_v4().simple()));
-    if symlink(&place, &usual).is_err() {
+    let target = memory.join(format!("{NAME}{}", Uuid::new_v4().simple()));
+    if symlink(&target, &default).is_err() {
         // Not every file system has links.
-        return Ok(usual);
+        return Ok(default);
     }
-    private_directory(&place)?;
-    Ok(place)
+    private_directory(&target)?;
+    Ok(target)
 }
 
-/// Removes the place in memory that belongs to `home`, if there is one. What is in `home` itself
-/// stays.
+/// Removes the tmpfs directory of `home`, if there is one, but nothing in `home` itself.
 ///
 /// # Errors
 /// Something in it cannot be removed.
 pub fn remove_runtime_directory_of(home: &Path) -> io::Result<()> {
-    let Some(place) = linked(&home.join("run")) else {
+    let Some(target) = linked(&home.join("run")) else {
         return Ok(());
     };
-    if_found(removal::remove_all(&place)).map(drop)
+    if_found(removal::remove_all(&target)).map(drop)
 }
 
 /// The link's target, if it is a directory that this module creates.
 fn linked(link: &Path) -> Option<PathBuf> {
-    let place = std::fs::read_link(link).ok()?;
-    let named = place.file_name()?.to_str()?.starts_with(NAME);
-    let ours = place.parent() == Some(private_memory()?.as_path());
-    (named && ours).then_some(place)
+    let target = std::fs::read_link(link).ok()?;
+    let named = target.file_name()?.to_str()?.starts_with(NAME);
+    let ours = target.parent() == Some(private_memory()?.as_path());
+    (named && ours).then_some(target)
 }

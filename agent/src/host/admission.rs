@@ -29,7 +29,7 @@ pub(super) struct Policy {
     pub(super) socket: PathBuf,
 }
 
-/// Whom a run executes as.
+/// The user that a run executes as.
 #[derive(Debug, Default)]
 pub(super) struct RunAs {
     /// `None` is the agent's own user.
@@ -51,23 +51,23 @@ impl Policy {
     /// Admits a run, or says why not. It may block on the name service.
     pub(super) fn admit(&self, start: &StartTask) -> Result<RunAs, String> {
         let trust = start.labels.get(TRUST_LABEL).map_or("", String::as_str);
-        let asked = start.spec.user.as_str();
+        let requested = start.spec.user.as_str();
         // Nothing is executed for a kubelet's pod, but its run decides the pod's CPUs.
         if mete_proto::kubelet::is_pod(&start.spec) {
             let refusal =
                 "a kubelet's pod needs a framework that is enrolled as privileged, and no user";
-            return (trust == TRUST_PRIVILEGED && asked.is_empty())
+            return (trust == TRUST_PRIVILEGED && requested.is_empty())
                 .then(RunAs::default)
                 .ok_or_else(|| refusal.to_owned());
         }
         let is_shared = self.shared && self.agent_uid != 0;
         let own = || user::by_uid(self.agent_uid).map_err(|error| error.to_string());
-        let found = match (!asked.is_empty()).then(|| user::account(asked)) {
+        let found = match (!requested.is_empty()).then(|| user::account(requested)) {
             Some(Ok(found)) => Some(found),
             Some(Err(error)) if !is_shared => return Err(error.to_string()),
             Some(Err(_)) | None => None,
         };
-        self.check(asked, found.as_ref().map(|it| it.1.uid), trust)?;
+        self.check(requested, found.as_ref().map(|it| it.1.uid), trust)?;
         let (name, account) = found.filter(|_| !is_shared).map_or_else(own, Ok)?;
         let is_confined = start.spec.containers.is_some() && !self.is_privileged(trust);
         Ok(RunAs {
@@ -162,7 +162,7 @@ impl Admitted {
                         container.environment.remove(*name);
                     }
                 }
-                // Not its directory, whose other sockets vouch for people.
+                // Not its directory, whose other sockets issue users' certificates.
                 let socket = MountEdit {
                     host: self.socket.clone(),
                     task: SOCKET_IN_CONTAINER.into(),
@@ -186,7 +186,7 @@ mod tests {
     use crate::task_dir::{run_name, test_key};
 
     #[test]
-    fn root_and_system_accounts_need_trust() {
+    fn system_accounts_need_trust() {
         let users = [
             ("", None),
             ("toor", Some(0)),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_agent_takes_other_users_only_if_shared() {
+    fn other_users_need_shared_agent() {
         for shared in [false, true] {
             let policy = Policy {
                 agent_uid: 50_000,
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_launch_label_counts_and_pods_get_no_credentials() {
+    fn launch_label_decides_trust() {
         let policy = Policy {
             allow_privileged: true,
             ..Policy::default()

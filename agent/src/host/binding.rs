@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_image_is_refused_on_another_machine() {
+    fn cloned_disk_is_refused() {
         let directory = bound();
         for (other, is_same) in [
             (host("p", "m", "h"), true),
@@ -152,22 +152,22 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_refused_and_a_renamed_directory_is_not() {
+    fn copy_is_refused_but_rename_allowed() {
         let (original, other) = (bound(), tempfile::tempdir().expect("a directory"));
-        let here = host("p", "m", "h");
+        let this_host = host("p", "m", "h");
         std::fs::copy(original.path().join(FILE), other.path().join(FILE)).expect("a copy");
-        assert!(here.check(other.path()).is_err());
+        assert!(this_host.check(other.path()).is_err());
         let renamed = other.path().join("renamed");
         std::fs::rename(original.path(), &renamed).expect("the same file system");
-        here.check(&renamed).expect("it is the same directory");
+        this_host.check(&renamed).expect("it is the same directory");
     }
 
     #[test]
-    fn a_marked_duplicate_is_refused_until_the_file_is_deleted() {
-        let (directory, here) = (bound(), host("p", "m", "h"));
+    fn marked_duplicate_is_refused() {
+        let (directory, this_host) = (bound(), host("p", "m", "h"));
         mark_duplicate(directory.path()).expect("it is writable");
-        assert!(here.check(directory.path()).is_err());
+        assert!(this_host.check(directory.path()).is_err());
         std::fs::remove_file(directory.path().join(FILE)).expect("it exists");
-        here.check(directory.path()).expect("it is unbound");
+        this_host.check(directory.path()).expect("it is unbound");
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn name(node: &str, agent: Uuid) -> String {
 }
 
 /// Removes the agent's cgroups if they are empty, waiting briefly for exiting shims.
-pub(super) async fn leave(isolation: &Isolation) {
+pub(super) async fn remove_if_empty(isolation: &Isolation) {
     let until = Instant::now() + REMOVE_TIMEOUT;
     while !isolation.remove_top() && Instant::now() < until {
         sleep(RETRY_INTERVAL).await;
@@ -44,7 +44,7 @@ pub async fn remove_groups(procfs: &Path, state_directory: &Path, node: &str) {
         return;
     };
     let name = name(node, agent);
-    leave(&Isolation::probe(
+    remove_if_empty(&Isolation::probe(
         procfs,
         None,
         &name,
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agents_of_one_name_have_groups_of_their_own_and_any_name_fits() {
+    fn names_are_unique_and_bounded() {
         let (one, other) = (Uuid::from_u128(1 << 100), Uuid::from_u128(2 << 100));
         assert_eq!(name("n1", one), "n1-00000010");
         assert_ne!(name("n1", one), name("n1", other));

@@ -21,7 +21,7 @@ use crate::cri;
 use crate::discover::lock::{DirectoryLock, LockError};
 use crate::discover::part::{self, is_in_memory};
 use crate::discover::{Inventory, discover};
-use crate::private_dir::could_be_private;
+use crate::private_dir::check_private;
 use crate::runtime::{spawn, view};
 
 /// The result of one check.
@@ -88,8 +88,8 @@ pub fn run(config: &Config) -> Checked {
     };
     checked.is_running = matches!(held, Some(LockError::Held { .. }));
     // Use the nearest existing directory; the agent creates the rest.
-    let there = home.ancestors().find(|path| path.is_dir());
-    match discover(&config.roots, there.unwrap_or(Path::new("/"))) {
+    let ancestor = home.ancestors().find(|path| path.is_dir());
+    match discover(&config.roots, ancestor.unwrap_or(Path::new("/"))) {
         Ok(machine) => {
             checked.rows.extend(described(&machine));
             let reserved = inventory::check_reserved(config, &machine);
@@ -175,8 +175,8 @@ fn disk_space(config: &Config) -> Row {
 
 /// Warnings about configured devices and ulimits that tasks will not get.
 pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
-    let lacking = crate::device::lacking(&config.device_settings.parts).into_iter();
-    let devices = lacking.map(|(id, path)| {
+    let missing = crate::device::missing_paths(&config.device_settings.parts).into_iter();
+    let devices = missing.map(|(id, path)| {
         let fact = format!("{id} is not offered while {} is missing", path.display());
         Row::new(
             "device",
@@ -204,10 +204,10 @@ fn containers(config: &Config) -> Row {
         let fact = "no container runtime: container tasks run on other nodes";
         return Row::new(name, Outcome::Ok, fact, "");
     };
-    match cri::look(&socket) {
+    match cri::probe_health(&socket) {
         Ok(found) => {
             let fact = format!("{} {} is reachable", found.name, found.version);
-            match found.unfit {
+            match found.problem {
                 None => Row::new(name, Outcome::Ok, fact, ""),
                 Some(why) => {
                     let (why, fix) = why.split_once("; ").unwrap_or((&why, "see its log"));
@@ -322,11 +322,11 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
         Some(error) => return refused(name, &error.into()),
         None => String::new(),
     };
-    let there = path
+    let ancestor = path
         .ancestors()
         .find(|path| path.is_dir())
         .unwrap_or(Path::new("/"));
-    let trial = there.join(format!(".mete-check-{}", std::process::id()));
+    let trial = ancestor.join(format!(".mete-check-{}", std::process::id()));
     let tried = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -334,16 +334,16 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
         .and_then(|mut file| {
             file.write_all(b"check")?;
             file.sync_all()?;
-            File::open(there)?.sync_all()
+            File::open(ancestor)?.sync_all()
         });
-    let _gone = std::fs::remove_file(&trial);
+    let _best_effort = std::fs::remove_file(&trial);
     match tried {
         Ok(()) => {
-            let fact = format!("{} can be written and synced{in_use}", there.display());
+            let fact = format!("{} can be written and synced{in_use}", ancestor.display());
             Row::new(name, Outcome::Ok, fact, "")
         }
         Err(error) => {
-            let fact = format!("{}: {error}", there.display());
+            let fact = format!("{}: {error}", ancestor.display());
             Row::new(
                 name,
                 Outcome::Fail,
@@ -356,7 +356,7 @@ fn state_directory(path: &Path, held: Option<LockError>) -> Row {
 
 fn run_directory(config: &Config, agent: &str) -> Row {
     let (name, shared) = ("run directory", instance::shared_directory(config));
-    if let Err(error) = could_be_private(&shared) {
+    if let Err(error) = check_private(&shared) {
         let fact = format!("{}: {error}", shared.display());
         let fix = "give a directory that only this user may write with --run-dir";
         return Row::new(name, Outcome::Fail, fact, fix);
@@ -422,7 +422,7 @@ fn cgroups(config: &Config) -> Vec<Row> {
     rows.extend(process_start(isolation.shims().as_deref()));
     rows.extend(kubelet::rows(config, &isolation));
     // Leftover empty cgroups are harmless.
-    let _gone = isolation.remove_top();
+    let _best_effort = isolation.remove_top();
     rows
 }
 
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_that_is_not_fine_says_what_to_do() {
+    fn every_problem_has_a_fix() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut config = config(directory.path());
         config.state_directory.push("not/there/yet");
@@ -508,12 +508,12 @@ mod tests {
         for row in rows {
             assert!(row.outcome == Outcome::Ok || !row.fix.is_empty(), "{row:?}");
         }
-        let made = std::fs::read_dir(directory.path()).expect("there").count();
-        assert_eq!(made, 0, "a check makes nothing");
+        let entries = std::fs::read_dir(directory.path()).expect("there").count();
+        assert_eq!(entries, 0, "a check makes nothing");
     }
 
     #[test]
-    fn a_state_directory_that_cannot_be_written_fails_with_the_flag_to_use() {
+    fn unwritable_state_directory_fails() {
         let row = state_directory(Path::new("/proc/nothing/here"), None);
 
         assert_eq!(row.outcome, Outcome::Fail);
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_agents_state_fails_as_a_start_does() {
+    fn foreign_state_directory_fails() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         assert_eq!(state_directory(directory.path(), None).outcome, Outcome::Ok);
         let file = directory.path().join("CURRENT");
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn another_agents_part_fails_and_the_own_running_agent_passes() {
+    fn only_other_agents_parts_conflict() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut config = config(directory.path());
         config.node_name = Some("second".to_owned());
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_reserved_fails_with_the_arithmetic() {
+    fn excessive_reservation_fails() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut config = config(directory.path());
         config.reserved_memory = Some(8 << 40);

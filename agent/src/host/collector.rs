@@ -92,13 +92,14 @@ impl Collector {
                 .await
                 .ok()
                 .flatten();
-            let (home, thresholds, began) = (self.home.clone(), self.thresholds, Instant::now());
+            let (home, thresholds, started_at) =
+                (self.home.clone(), self.thresholds, Instant::now());
             match spawn_blocking(move || sweep::collect(&home, thresholds, known.as_ref())).await {
                 Ok(tasks @ 1..) => {
                     tracing::info!(target: "mete::event", kind = "tasks_collected", tasks, "disk pressure: collected the data of finished tasks")
                 }
                 // Limits the cost of scanning while other data causes the pressure.
-                _ => sleep(began.elapsed() * 10).await,
+                _ => sleep(started_at.elapsed() * 10).await,
             }
         }
     }

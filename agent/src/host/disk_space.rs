@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_suit_small_disks_and_large_ones_that_are_mostly_full() {
+    fn default_thresholds_scale_with_disk() {
         for (size_mib, free_mib, expected) in [
             (600, 400, (false, false)),
             (600, 250, (true, false)),

@@ -27,7 +27,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
     // A task that lost any process to the kernel has failed, whatever its main process returns.
     let killed = match ended.ending {
         Ending::Code(_) | Ending::Signal(_) => true,
-        // Before it was the command, its own process is the only one there is.
+        // Before exec, the run has only one process.
         Ending::PrepareFailed { .. } => true,
         Ending::ExecFailed { .. }
         | Ending::MemoryTooSmall { .. }
@@ -38,20 +38,20 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         | Ending::Unknown
         | Ending::Rebooted => false,
     } && !ended.stop_asked;
-    let out_of_memory = ended.facts.out_of_memory().filter(|_| killed);
+    let out_of_memory = ended.stats.out_of_memory().filter(|_| killed);
     core::RunEnd {
         ending,
         at: known(ended.ended_ms),
         usage: known(ended.started_ms).map(|started| Usage {
-            cpu_ms: ended.facts.cpu_ns / 1_000_000,
-            memory_peak: Bytes(ended.facts.memory_peak_bytes),
+            cpu_ms: ended.stats.cpu_ns / 1_000_000,
+            memory_peak: Bytes(ended.stats.memory_peak_bytes),
             wall_ms: Timestamp(ended.ended_ms).since(started).0,
         }),
         stop_asked: ended.stop_asked,
         time_limit: ended.time_limit,
         last_time_limit: (ended.time_limit_ms > 0).then_some(Span(ended.time_limit_ms)),
         out_of_contact: ended.out_of_contact,
-        out_of_memory: out_of_memory.map(|whose| !matches!(whose, OutOfMemory::Node)),
+        out_of_memory: out_of_memory.map(|cause| !matches!(cause, OutOfMemory::Node)),
         out_of_pages: is_out_of_pages(ended),
         note: note(ended),
     }
@@ -61,22 +61,22 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
 /// limit.
 fn is_out_of_pages(ended: &Ended) -> bool {
     let bus = u32::try_from(libc::SIGBUS).unwrap_or(0);
-    ended.ending == Ending::Signal(bus) && ended.facts.pages_limit_hits > 0
+    ended.ending == Ending::Signal(bus) && ended.stats.pages_limit_hits > 0
 }
 
 fn note(ended: &Ended) -> String {
     let mut notes = Vec::new();
-    let facts = &ended.facts;
-    if facts.oom_kills > 0 && (ended.stop_asked || ended.ending != Ending::Signal(9)) {
-        let kills = facts.oom_kills;
+    let stats = &ended.stats;
+    if stats.oom_kills > 0 && (ended.stop_asked || ended.ending != Ending::Signal(9)) {
+        let kills = stats.oom_kills;
         notes.push(format!(
             "the kernel killed {kills} of its processes for lack of memory"
         ));
     }
-    if facts.pids_limit_hits > 0 {
+    if stats.pids_limit_hits > 0 {
         notes.push("a fork failed because the task reached its process limit".to_owned());
     }
-    if facts.pages_limit_hits > 0 && !is_out_of_pages(ended) {
+    if stats.pages_limit_hits > 0 && !is_out_of_pages(ended) {
         notes.push("the task requested more huge pages than it was granted".to_owned());
     }
     if ended.log_bytes_dropped > 0 {

@@ -36,7 +36,7 @@ impl ForeignPages {
     }
 
     /// Updates the estimate and returns the pages available to tasks, including the `granted` ones.
-    pub(super) fn leave(
+    pub(super) fn available(
         &mut self,
         machine: &discover::Memory,
         reserved: &Pages,
@@ -46,17 +46,17 @@ impl ForeignPages {
         for pool in &machine.pages {
             let of = NodeMemory::pages(pool.node, Bytes(pool.size_bytes));
             let used = pool.total.saturating_sub(pool.free);
-            let least = used.saturating_sub(granted.get(&of));
-            let strange = self.pages.entry(of).or_default();
-            let now = (*strange).clamp(least, used);
-            if now > *strange {
+            let min_foreign = used.saturating_sub(granted.get(&of));
+            let foreign = self.pages.entry(of).or_default();
+            let now = (*foreign).clamp(min_foreign, used);
+            if now > *foreign {
                 let (size, node) = (Bytes(pool.size_bytes), pool.node);
                 tracing::warn!(
                     node,
                     "{now} huge pages of {size} are used by other programs; they are not offered"
                 );
             }
-            *strange = now;
+            *foreign = now;
             left.push((of, pool.total.saturating_sub(now)));
         }
         if let Some(saved) = &mut self.saved {
@@ -64,23 +64,23 @@ impl ForeignPages {
             saved.set(pools.map(|(of, count)| format!("{of} {count}")).collect());
         }
         for (size, reserved) in reserved.iter() {
-            let strange = machine
+            let foreign = machine
                 .pages
                 .iter()
                 .filter(|pool| pool.size_bytes == size.0);
-            let strange = strange.map(|pool: &PagePool| {
+            let foreign = foreign.map(|pool: &PagePool| {
                 let of = NodeMemory::pages(pool.node, *size);
                 self.pages.get(&of).copied().unwrap_or(0)
             });
             // Pages that other programs use count towards the reservation.
-            keep_back(reserved.saturating_sub(strange.sum()), *size, &mut left);
+            reserve(reserved.saturating_sub(foreign.sum()), *size, &mut left);
         }
         left.into_iter().collect()
     }
 }
 
-/// Takes pages away where most are left.
-fn keep_back(mut count: u64, size: Bytes, left: &mut [(NodeMemory, u64)]) {
+/// Reserves pages on the nodes that have the most.
+fn reserve(mut count: u64, size: Bytes, left: &mut [(NodeMemory, u64)]) {
     let mut pools: Vec<&mut (NodeMemory, u64)> = left
         .iter_mut()
         .filter(|(of, _)| of.page == Some(size))

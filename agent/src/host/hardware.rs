@@ -34,7 +34,7 @@ pub(super) struct Hardware {
     reported: Inventory,
     /// Machine or devices have changed since.
     is_stale: bool,
-    looks: mpsc::Receiver<discover::Inventory>,
+    polls: mpsc::Receiver<discover::Inventory>,
 }
 
 impl Hardware {
@@ -48,11 +48,11 @@ impl Hardware {
         devices: Vec<Listed>,
         epoch: u64,
     ) -> Self {
-        let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, granted);
+        let pages = foreign_pages.available(&machine.memory, &config.reserved_pages, granted);
         let has = (pages, devices.as_slice());
         let reported = inventory::describe(config, machine, &enforcement, has, epoch);
         warn_of_kubelet(machine, &BTreeSet::new());
-        let (found, looks) = mpsc::channel(1);
+        let (found, polls) = mpsc::channel(1);
         let home = config.state_directory.clone();
         tokio::spawn(watch(
             config.roots.clone(),
@@ -69,7 +69,7 @@ impl Hardware {
             ports: Ports::default(),
             reported,
             is_stale: false,
-            looks,
+            polls,
         }
     }
 
@@ -105,15 +105,15 @@ impl Hardware {
 
     /// Waits for a hardware change. Cancel-safe.
     pub(super) async fn changed(&mut self) -> discover::Inventory {
-        match self.looks.recv().await {
+        match self.polls.recv().await {
             Some(machine) => machine,
-            // The looks end with the agent only.
+            // The sender lives as long as the agent.
             None => std::future::pending().await,
         }
     }
 
-    pub(super) fn see(&mut self, mut machine: discover::Inventory) {
-        machine.memory.settle(&self.machine.memory);
+    pub(super) fn update_machine(&mut self, mut machine: discover::Inventory) {
+        machine.memory.ignore_drift(&self.machine.memory);
         // Keep the disk size from startup, because what tasks have written is part of their grants.
         machine.disk = self.machine.disk;
         warn_of_kubelet(&machine, &self.machine.kubelets_cpus);
@@ -138,7 +138,7 @@ impl Hardware {
         self.devices = devices;
     }
 
-    /// Gives the node a label, whatever its configuration says of that name.
+    /// Sets a node label, overriding the configuration.
     pub(super) fn label(&mut self, name: &str, value: String) {
         let before = self.config.labels.insert(name.to_owned(), value.clone());
         self.is_stale |= before != Some(value);
@@ -169,7 +169,9 @@ impl Hardware {
         self.is_stale = false;
         let machine = &self.machine;
         let reserved = &self.config.reserved_pages;
-        let pages = self.foreign_pages.leave(&machine.memory, reserved, granted);
+        let pages = self
+            .foreign_pages
+            .available(&machine.memory, reserved, granted);
         let epoch = self.reported.topology_epoch;
         let enforcement = &self.enforcement;
         let has = (pages, self.devices.as_slice());
@@ -210,20 +212,20 @@ async fn watch(
     mut known: Fingerprint,
     found: mpsc::Sender<discover::Inventory>,
 ) {
-    let mut looks = tokio::time::interval(POLL_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut is_unreadable = false;
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            _ = polls.tick() => {}
             () = found.closed() => return,
         }
         let (roots, home, before) = (roots.clone(), home.clone(), known.clone());
-        let look = move || {
+        let poll = move || {
             let is_same = Fingerprint::read(&roots).is_like(&before);
             (!is_same).then(|| discover::discover(&roots, &home))
         };
-        match tokio::task::spawn_blocking(look).await {
+        match tokio::task::spawn_blocking(poll).await {
             Ok(Some(Ok(machine))) => {
                 (known, is_unreadable) = (machine.fingerprint(), false);
                 if found.send(machine).await.is_err() {
@@ -270,21 +272,21 @@ mod tests {
 
         fn put(&self, file: &str, content: &str) {
             let below: &Path = self.0.path();
-            // At once, as the kernel does it: no look sees half of it.
+            // Atomically, like the kernel, so that no poll reads a partial file.
             std::fs::write(below.join("new"), content).expect("writable");
             let file = below.join("sys/devices/system").join(file);
             std::fs::rename(below.join("new"), file).expect("there");
         }
 
-        /// What is told after the next look that sees something.
+        /// The inventory after the next poll that finds a change.
         async fn reported(&mut self, granted: u64) -> Option<Inventory> {
             let machine = tokio::time::timeout(TIMEOUT, self.1.changed()).await;
-            self.1.see(machine.expect("seen in time"));
+            self.1.update_machine(machine.expect("seen in time"));
             self.1.next_inventory(&pages(granted))
         }
     }
 
-    /// An agent that starts, when tasks hold so many pages already.
+    /// Starts an agent whose tasks already hold this number of pages.
     fn begin(config: &Config, granted: u64) -> Hardware {
         let home = &config.state_directory;
         let machine = discover::discover(&config.roots, home).expect("a machine");
@@ -305,7 +307,7 @@ mod tests {
     const FREE: &str = "node/node0/hugepages/hugepages-2048kB/free_hugepages";
 
     #[tokio::test]
-    async fn cpus_and_pages_that_come_and_go_are_told_at_the_next_epoch() {
+    async fn hardware_changes_advance_epoch() {
         let mut host = Host::new(0);
         host.put("cpu/online", "0-2\n");
         let reported = host.reported(0).await.expect("a CPU has gone");
@@ -325,7 +327,7 @@ mod tests {
         host.put(FREE, "30");
         let mut reported = host.reported(0).await.expect("there are more pages");
         if reported.total.local.get(&of_first()) < 30 {
-            // The look fell between the two.
+            // The poll ran between the two writes.
             reported = host.reported(0).await.expect("all are free");
         }
         assert_eq!(reported.total.local.get(&of_first()), 30);
@@ -333,31 +335,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cpus_that_a_kubelet_gives_to_its_own_containers_are_not_offered() {
+    async fn kubelet_exclusive_cpus_are_not_offered() {
         let mut host = Host::new(0);
-        let say = |host: &Host, entries: &str| {
+        let write_state = |host: &Host, entries: &str| {
             let at = host.0.path().join("proc/1/root/var/lib/kubelet");
             std::fs::create_dir_all(&at).expect("writable");
             let text = format!(r#"{{"policyName":"static","entries":{{{entries}}}}}"#);
             std::fs::write(at.join("new"), text).expect("writable");
             std::fs::rename(at.join("new"), at.join("cpu_manager_state")).expect("there");
         };
-        say(&host, r#""pod-a":{"main":"1","beside":"3"},"pod-b":{}"#);
+        write_state(&host, r#""pod-a":{"main":"1","beside":"3"},"pod-b":{}"#);
         let reported = host.reported(0).await.expect("they are another's");
         assert_eq!(reported.total.cores.to_string(), "0,2");
         assert_eq!(host.1.shared_cpus(), [0, 2].into());
-        // An agent that begins beside it knows as well.
+        // An agent that starts later also excludes them.
         assert_eq!(
             begin(&host.1.config, 0).reported().total.cores.to_string(),
             "0,2"
         );
-        say(&host, "");
+        write_state(&host, "");
         let reported = host.reported(0).await.expect("its pods have ended");
         assert_eq!(reported.total.cores.to_string(), "0-3");
     }
 
     #[tokio::test]
-    async fn pages_that_the_agent_s_own_tasks_touch_change_nothing_and_others_do() {
+    async fn only_foreign_pages_change_inventory() {
         // Of ten pages tasks hold four.
         let mut host = Host::new(4);
         assert_eq!(host.1.reported().total.local.get(&of_first()), 10);
@@ -378,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_that_comes_back_knows_which_pages_are_others() {
+    async fn foreign_pages_survive_restart() {
         let host = Host::new(0);
         let offers = |hardware: &Hardware| hardware.reported().total.local.get(&of_first());
         host.put(FREE, "6");
@@ -393,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_that_drifts_is_the_same_and_half_of_it_gone_is_told() {
+    async fn memory_drift_is_ignored() {
         let host = Host::new(0);
         let Host(at, mut hardware) = host;
         let put = |mib: u64| {
@@ -404,7 +406,7 @@ mod tests {
         let (less, more, half) = (put(8192 - 60), put(8192 + 60), put(4096));
         let before = hardware.reported().clone();
         let mut reported = |machine| {
-            hardware.see(machine);
+            hardware.update_machine(machine);
             hardware.next_inventory(&Local::NONE)
         };
         assert_eq!(reported(less), None);

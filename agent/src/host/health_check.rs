@@ -11,8 +11,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::Command;
 
-/// So many bytes are kept of each end of the output.
-const KEPT_OUTPUT: usize = 4096;
+/// The bytes retained from each end of the output.
+const RETAINED_BYTES: usize = 4096;
 const MAX_LINE_CHARS: usize = 160;
 
 /// How long to wait for the end of the output, which a detached process may hold open.
@@ -122,8 +122,8 @@ fn summarize(output: &str) -> String {
 
 async fn read_ends(reader: &mut pipe::Receiver, output: &mut Vec<u8>) {
     while let Ok(1..) = reader.read_buf(output).await {
-        if output.len() > 2 * KEPT_OUTPUT {
-            output.drain(KEPT_OUTPUT..output.len() - KEPT_OUTPUT);
+        if output.len() > 2 * RETAINED_BYTES {
+            output.drain(RETAINED_BYTES..output.len() - RETAINED_BYTES);
         }
     }
 }

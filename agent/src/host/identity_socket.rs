@@ -37,10 +37,10 @@ pub(super) async fn serve(
         return std::future::pending().await;
     };
     let is_login = Arc::new(AtomicBool::new(false));
-    let (home, runs, serves_people) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
+    let (home, runs, serves_users) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
     let vouch: Vouch = Arc::new(move |uid: u32, run: &str| {
         if run.is_empty() {
-            return if serves_people.load(Ordering::Relaxed) {
+            return if serves_users.load(Ordering::Relaxed) {
                 local::person(uid)
             } else {
                 Err("this node is not a login host, or has not reached a master yet".to_owned())
@@ -101,7 +101,7 @@ mod tests {
     use crate::task_dir::{run_name, test_key};
 
     #[test]
-    fn vouches_only_for_the_uid_of_a_live_run() -> io::Result<()> {
+    fn requires_uid_of_live_run() -> io::Result<()> {
         let (home, runs) = (tempfile::tempdir()?, tempfile::tempdir()?);
         let (home, runs) = (home.path(), runs.path());
         let mut start = StartTask::bare(test_key());

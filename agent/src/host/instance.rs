@@ -83,11 +83,11 @@ impl Instance {
         // The node's identity is created at the first start and never changes. It has its own file
         // too, so that losing the checkpoint does not lose the node and its tasks.
         let boot = Uuid::try_parse(&self.machine.boot_id).unwrap_or_default();
-        let noted = state_dir::identity(&self.home);
-        let identity = noted.unwrap_or_else(Uuid::new_v4);
+        let stored = state_dir::identity(&self.home);
+        let identity = stored.unwrap_or_else(Uuid::new_v4);
         let (checkpoint, recovered) = Checkpoint::open(&self.home, boot, identity)
             .map_err(state("open the checkpoint in", &self.home))?;
-        if noted != Some(recovered.agent_id) {
+        if stored != Some(recovered.agent_id) {
             state_dir::note_identity(&self.home, recovered.agent_id)
                 .map_err(state("write the agent's identity in", &self.home))?;
         }
@@ -132,8 +132,8 @@ pub(crate) fn has_tasks(config: &Config, agent: &str) -> bool {
     let runs = run_directory(config, agent);
     // The directory of container runs has no shim lock, so it is checked separately.
     let mut entries = std::fs::read_dir(&runs).into_iter().flatten().flatten();
-    let lives = |run: PathBuf| RunDirectory::at(run).shim_lives().unwrap_or(true);
-    entries.any(|run| lives(run.path())) || watchdog::has_containers(&runs.join(CONTAINER_RUNS))
+    let is_alive = |run: PathBuf| RunDirectory::at(run).is_shim_alive().unwrap_or(true);
+    entries.any(|run| is_alive(run.path())) || watchdog::has_containers(&runs.join(CONTAINER_RUNS))
 }
 
 /// The directory of run records. A configured location is used even if it is on a disk.

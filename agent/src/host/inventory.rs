@@ -24,12 +24,12 @@ const RESERVED_MEMORY: u64 = 1 << 30;
 pub enum ReserveError {
     /// CPUs that this machine does not have.
     #[error(
-        "reserved_cpus names the CPUs {strange}, but this machine has {present}; reserve only \
+        "reserved_cpus names the CPUs {unknown}, but this machine has {present}; reserve only \
          CPUs that exist"
     )]
     NoSuchCpu {
         /// The reserved CPUs that do not exist.
-        strange: String,
+        unknown: String,
         /// The CPUs that exist.
         present: String,
     },
@@ -47,7 +47,7 @@ pub enum ReserveError {
     /// Too little memory would be offered.
     #[error(
         "reserved_memory reserves {reserved} of {usable}: {left} would be left to offer, but the \
-         minimum is {least}; reserve at most {most}"
+         minimum is {min}; reserve at most {max}"
     )]
     NoMemory {
         /// The reserved memory.
@@ -57,9 +57,9 @@ pub enum ReserveError {
         /// What would be offered.
         left: Bytes,
         /// The minimum to offer.
-        least: Bytes,
+        min: Bytes,
         /// The maximum that may be reserved.
-        most: Bytes,
+        max: Bytes,
     },
 }
 
@@ -73,13 +73,13 @@ pub(crate) fn check_reserved(
         return Ok(());
     }
     if let Some(reserved) = &config.reserved_cpus {
-        let strange: BTreeSet<u32> = reserved
+        let unknown: BTreeSet<u32> = reserved
             .difference(&machine.present_cpus)
             .copied()
             .collect();
-        if !strange.is_empty() {
+        if !unknown.is_empty() {
             return Err(ReserveError::NoSuchCpu {
-                strange: format_list(&strange),
+                unknown: format_list(&unknown),
                 present: format_list(&machine.present_cpus),
             });
         }
@@ -98,8 +98,8 @@ pub(crate) fn check_reserved(
                 reserved: Bytes(reserved),
                 usable: Bytes(usable),
                 left: Bytes(left),
-                least: Bytes(MIN_MEMORY_BYTES),
-                most: Bytes(usable.saturating_sub(MIN_MEMORY_BYTES)),
+                min: Bytes(MIN_MEMORY_BYTES),
+                max: Bytes(usable.saturating_sub(MIN_MEMORY_BYTES)),
             })
         }
         Some(_) | None => Ok(()),
@@ -113,9 +113,9 @@ pub(crate) fn check_reserved(
 pub fn offered(config: &Config, machine: &discover::Inventory) -> Result<Inventory, ReserveError> {
     check_reserved(config, machine)?;
     let mut foreign_pages = ForeignPages::default();
-    let pages = foreign_pages.leave(&machine.memory, &config.reserved_pages, &Local::NONE);
+    let pages = foreign_pages.available(&machine.memory, &config.reserved_pages, &Local::NONE);
     let parts = &config.device_settings.parts;
-    let devices = device::placed(&config.devices, parts, &config.roots.sysfs);
+    let devices = device::with_numa_nodes(&config.devices, parts, &config.roots.sysfs);
     Ok(describe(config, machine, &[], (pages, &devices), 1))
 }
 
@@ -129,7 +129,7 @@ pub(super) fn describe(
 ) -> Inventory {
     let (cpu, cores) = cpus(config, machine);
     let memory = memory(config, machine);
-    // A tenth stays free, so that the state of the agent itself always has room.
+    // A tenth stays free for the agent's own state.
     let disk = machine.disk.available_bytes / 10 * 9;
     let all = listed.iter().map(|listed| &listed.device);
     let mut devices: Vec<DeviceShare> = all
@@ -203,7 +203,7 @@ fn cpus(config: &Config, machine: &discover::Inventory) -> (u64, CpuSet) {
         Part::Share { cpu_milli, .. } => (*cpu_milli, CpuSet::new()),
         Part::Set { cpus, .. } => {
             let cpus: BTreeSet<u32> = cpus.difference(kubelets).copied().collect();
-            // Only cores that are given whole, all their threads, may be named.
+            // Only cores whose threads are all offered can be exclusive.
             let whole = |core: &&Core| core.siblings.iter().all(|cpu| cpus.contains(cpu));
             let named: CpuSet = all
                 .iter()
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_back_is_refused_with_the_arithmetic() {
+    fn excessive_reservation_is_explained() {
         let machine = machine();
         let refused = |cpus: Option<std::ops::Range<u32>>, memory| {
             let mut config = config();
@@ -301,9 +301,9 @@ mod tests {
             checked.err().map(|error| error.to_string())
         };
         assert_eq!(refused(None, None), None);
-        // Others may keep to CPUs that this agent does not use, and one that is offline comes back.
+        // Reserved CPUs may be offline or outside this agent's affinity.
         assert_eq!(refused(Some(0..5), Some((1 << 30) - (64 << 20))), None);
-        for (cpus, memory, said) in [
+        for (cpus, memory, expected) in [
             (
                 Some(6..10),
                 None,
@@ -322,13 +322,13 @@ mod tests {
             ),
             (None, Some(1 << 30), "; reserve at most 960 MiB"),
         ] {
-            let text = refused(cpus, memory).expect(said);
-            assert!(text.contains(said), "{text}");
+            let text = refused(cpus, memory).expect(expected);
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn cpus_that_are_reserved_are_not_offered() {
+    fn reserved_cpus_are_not_offered() {
         let mut machine = machine();
         machine.cores = cores(0..4);
         let mut config = config();

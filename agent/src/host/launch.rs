@@ -86,7 +86,7 @@ pub(super) fn launch(
         log_files: spec.log_files.unwrap_or(defaults.log_files).max(1),
         limits: limits(start, defaults, &own),
         cores,
-        // Below a directory that nobody else may enter.
+        // Below a private directory.
         tmp: Some(own.join("private/tmp")),
         volumes: own.join("private/volumes"),
         grant: Some(grant(start, &own)),
@@ -106,7 +106,7 @@ pub(super) fn launch(
     }
 }
 
-/// What the kernel is to hold; `own` is the task's directory.
+/// The limits that the kernel enforces; `own` is the task's directory.
 fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
     let (spec, memory) = (&start.spec, start.resources.memory);
     let cores: Vec<u32> = start.resources.cores.iter().collect();
@@ -182,7 +182,7 @@ fn pages(resources: &Resources) -> BTreeMap<u64, u64> {
     pages
 }
 
-/// The spec's variables, the task's own over them, and what every task may know of itself.
+/// The spec's variables, the task's overrides, and the variables that describe the task.
 fn environment(
     start: &StartTask,
     variables: &BTreeMap<String, String>,

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scan_ignores_new_sockets_in_the_ephemeral_range() {
+    fn scan_ignores_ephemeral_range() {
         let procfs = tempfile::tempdir().expect("valid");
         let write = |name: &str, text: &str| {
             let path = procfs.path().join(name);

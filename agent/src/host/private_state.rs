@@ -120,7 +120,7 @@ mod tests {
     use crate::task_dir::test_key;
 
     #[test]
-    fn old_files_become_private_and_no_new_run_inherits_them() -> io::Result<()> {
+    fn old_files_become_private() -> io::Result<()> {
         let home = tempfile::tempdir()?;
         let (home, start) = (home.path(), StartTask::bare(test_key()));
         let task = task_directory(home, &run_name(&start.key));

@@ -20,7 +20,7 @@ use super::instance;
 use super::store::SharedStore;
 use crate::api::{podlogs, podresources};
 use crate::checkpoint::Entry;
-use crate::checkpoint::records::{Folded, given_devices};
+use crate::checkpoint::records::{Folded, allocations_entry};
 use crate::config::Config;
 use crate::core::{Ending, Event, Found, KillTask, RunEnd, RunKey, StartTask};
 use crate::cri::CriRuntime;
@@ -40,7 +40,7 @@ const UPDATE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Durat
 #[derive(Debug)]
 pub(super) enum DeviceEvent {
     /// An event for the core.
-    Happened(Event),
+    Core(Event),
     /// Allocation has finished, with the run's user and edits or the reason why it cannot start.
     Allocated(Box<StartTask>, Result<(RunAs, Edits), Ending>),
     /// The current device list.
@@ -56,11 +56,11 @@ pub(super) struct RunDevices {
     /// The devices of live runs.
     held: BTreeMap<RunKey, Arc<Hold>>,
     /// The runs that end when any of their devices fails.
-    fragile: BTreeSet<RunKey>,
+    end_with_device: BTreeSet<RunKey>,
     /// The failed devices that were reported to the core.
     failed: BTreeMap<RunKey, Vec<DeviceId>>,
     /// Runs whose allocation is in progress. The grant tells a run from an earlier one of its name.
-    under_way: BTreeMap<RunKey, (GrantId, AbortHandle)>,
+    allocating: BTreeMap<RunKey, (GrantId, AbortHandle)>,
     /// Devices whose clean-up is in progress. No run starts with them until it is done.
     cleaned: watch::Sender<BTreeSet<DeviceId>>,
     /// Events that [`RunDevices::next`] returns before anything else.
@@ -83,9 +83,9 @@ impl RunDevices {
             store,
             policy: policy.map(Arc::new),
             held: BTreeMap::new(),
-            fragile: BTreeSet::new(),
+            end_with_device: BTreeSet::new(),
             failed: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            allocating: BTreeMap::new(),
             cleaned: watch::Sender::default(),
             pending: VecDeque::new(),
             to_loop,
@@ -120,41 +120,44 @@ impl RunDevices {
         &self,
         directory: Option<PathBuf>,
         home: &Path,
-        asker: mpsc::Sender<Query>,
+        query_sender: mpsc::Sender<Query>,
         containers: CriRuntime,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let (devices, store) = (self.devices.clone(), self.store.clone());
         let home = home.to_owned();
-        let telling = tell(devices.clone(), store, self.to_loop.clone());
+        let reporting = report_changes(devices.clone(), store, self.to_loop.clone());
         Box::pin(async move {
             // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
             let always = async {
                 tokio::join!(
-                    telling,
+                    reporting,
                     drivers,
                     devices.watch_parts(),
                     devices.watch_gpus()
                 )
             };
-            let alone = async {
+            let standalone = async {
                 let directory = directory?;
-                let logs = if directory == Path::new(device::USUAL_DIRECTORY) {
+                let logs = if directory == Path::new(device::DEFAULT_DIRECTORY) {
                     "/var/log".into()
                 } else {
                     directory.with_file_name("log")
                 };
-                let logs = podlogs::keep(logs, home, containers.board());
+                let logs = podlogs::keep(logs, home, containers.status_cache());
                 let socket = directory.with_file_name("pod-resources");
-                let resources =
-                    podresources::serve_or_log(socket.join("kubelet.sock"), asker, containers);
+                let resources = podresources::serve_or_log(
+                    socket.join("kubelet.sock"),
+                    query_sender,
+                    containers,
+                );
                 Some(tokio::join!(devices.serve(directory), resources, logs))
             };
             let plugins = async {
                 tokio::select! {
                     biased;
                     sharing = devices.paired() => Box::pin(sharing.serve()).await,
-                    Some(_) = Box::pin(alone) => {}
+                    Some(_) = Box::pin(standalone) => {}
                 }
             };
             tokio::join!(always, plugins);
@@ -174,7 +177,7 @@ impl RunDevices {
             return None;
         }
         if start.spec.end_with_device {
-            self.fragile.insert(start.key.clone());
+            self.end_with_device.insert(start.key.clone());
         }
         let hold = self.devices.new_hold(&start.key, shares.clone());
         if let Some(pod) = PodRun::of(start) {
@@ -212,26 +215,27 @@ impl RunDevices {
             let until = Instant::now() + Duration::from(limit);
             let allocated = match find_user(start.clone(), policy, until).await {
                 Ok(user) => {
-                    let edits = ask(&devices, hold, cleaned, &store, &start, until).await;
+                    let edits =
+                        allocate_devices(&devices, hold, cleaned, &store, &start, until).await;
                     edits.map(|edits| (user, edits))
                 }
                 Err(ending) => Err(ending),
             };
             let update = DeviceEvent::Allocated(Box::new(start), allocated);
-            // The loop is over, and with it the agent.
+            // The agent is shutting down.
             let _gone = to_loop.send(update).await;
         });
-        self.under_way.insert(key, (grant, task.abort_handle()));
+        self.allocating.insert(key, (grant, task.abort_handle()));
         None
     }
 
     pub(super) fn is_allocating(&self, key: &RunKey) -> bool {
-        self.under_way.contains_key(key)
+        self.allocating.contains_key(key)
     }
 
     /// Cancels a run's allocation. Returns `false` if none is in progress.
-    pub(super) fn give_up(&mut self, key: &RunKey) -> bool {
-        let Some((_, task)) = self.under_way.remove(key) else {
+    pub(super) fn cancel(&mut self, key: &RunKey) -> bool {
+        let Some((_, task)) = self.allocating.remove(key) else {
             return false;
         };
         task.abort();
@@ -242,20 +246,20 @@ impl RunDevices {
     /// Waits for the next event. Cancel-safe.
     pub(super) async fn next(&mut self) -> DeviceEvent {
         if let Some(event) = self.pending.pop_front() {
-            return DeviceEvent::Happened(event);
+            return DeviceEvent::Core(event);
         }
         loop {
             let Some(update) = self.updates.recv().await else {
-                // One sender is this value's own.
+                // `self` owns a sender, so this cannot happen.
                 return std::future::pending().await;
             };
             // Ignore the result of a cancelled allocation.
             if let DeviceEvent::Allocated(start, _) = &update {
-                let awaited = self.under_way.get(&start.key);
+                let awaited = self.allocating.get(&start.key);
                 if awaited.is_none_or(|(grant, _)| *grant != start.grant) {
                     continue;
                 }
-                self.under_way.remove(&start.key);
+                self.allocating.remove(&start.key);
             }
             return update;
         }
@@ -282,7 +286,7 @@ impl RunDevices {
                 sharing.released(&uid).await;
                 drop(hold);
                 let _gone = to_loop
-                    .send(DeviceEvent::Happened(Event::Ended { key, end }))
+                    .send(DeviceEvent::Core(Event::Ended { key, end }))
                     .await;
             });
             return None;
@@ -308,13 +312,13 @@ impl RunDevices {
             devices.released(&shares).await;
             drop(hold);
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
-            let _gone = to_loop.send(DeviceEvent::Happened(ended)).await;
+            let _gone = to_loop.send(DeviceEvent::Core(ended)).await;
         });
         None
     }
 
     pub(super) fn forget(&mut self, key: &RunKey) {
-        self.fragile.remove(key);
+        self.end_with_device.remove(key);
         self.held.remove(key);
     }
 
@@ -328,7 +332,7 @@ impl RunDevices {
             let failed = self.devices.failed(shares.iter().map(|share| &share.id));
             let key = key.clone();
             let ends = |it: &&DeviceShare| {
-                self.fragile.contains(&key) || self.devices.ends_task(&it.class)
+                self.end_with_device.contains(&key) || self.devices.ends_task(&it.class)
             };
             if let Some(share) = shares
                 .iter()
@@ -383,7 +387,7 @@ async fn find_user(
 }
 
 /// Allocates a run's devices. Plugin replies are checkpointed before they are used.
-async fn ask(
+async fn allocate_devices(
     devices: &Devices,
     hold: Option<Arc<Hold>>,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
@@ -421,7 +425,7 @@ async fn ask(
     Ok(edits)
 }
 
-/// What a process or one container gets with these of its run's devices.
+/// The edits of a process or container with these of its run's devices.
 async fn edits_of(
     devices: &Devices,
     store: &SharedStore,
@@ -436,22 +440,22 @@ async fn edits_of(
         NotReady::Refused(text) => Ending::PrepareFailed(text),
     };
     let key = run.clone();
-    let kept = store.with(move |store| store.allocations(&key)).await;
-    let kept = kept.map_err(lost)?;
-    let given = devices.allocate(shares, kept.clone(), until).await;
-    let given = given.map_err(not_ready)?;
-    let new: Vec<_> = given
+    let stored = store.with(move |store| store.allocations(&key)).await;
+    let stored = stored.map_err(lost)?;
+    let allocations = devices.allocate(shares, stored.clone(), until).await;
+    let allocations = allocations.map_err(not_ready)?;
+    let new: Vec<_> = allocations
         .iter()
-        .filter(|it| !kept.contains(it))
+        .filter(|it| !stored.contains(it))
         .cloned()
         .collect();
     if !new.is_empty() {
-        let record = given_devices(run, [kept, new].concat()).to_record();
+        let record = allocations_entry(run, [stored, new].concat()).to_record();
         let written = store.with(move |store| store.keep(&[record])).await;
         written.and_then(|written| written).map_err(lost)?;
     }
     devices
-        .edits(shares, &given, until)
+        .edits(shares, &allocations, until)
         .await
         .map_err(not_ready)
 }
@@ -459,7 +463,7 @@ async fn edits_of(
 /// The devices of this node, as its configuration and its checkpoint have them.
 pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Devices {
     let settings = config.device_settings.clone();
-    let fixed = device::placed(&config.devices, &settings.parts, &config.roots.sysfs);
+    let fixed = device::with_numa_nodes(&config.devices, &settings.parts, &config.roots.sysfs);
     // Without plugins nothing is waited for.
     let is_shared = pairing.borrow().is_some() && settings.plugins != Plugins::Off;
     let known = (is_shared || directory(config).is_some()).then(|| folded.devices().devices);
@@ -499,23 +503,23 @@ pub(super) fn directory(config: &Config) -> Option<PathBuf> {
         Plugins::Off => None,
         Plugins::At(directory) => Some(directory.clone()),
         Plugins::Usual => {
-            let usual = Path::new(device::USUAL_DIRECTORY);
+            let default = Path::new(device::DEFAULT_DIRECTORY);
             let is_ours = rustix::process::geteuid().is_root() && config.part == Part::Whole;
             // Where a kubelet has given out devices its pods may have them still.
-            let is_a_kubelets = usual.join("kubelet_internal_checkpoint").exists();
-            (is_ours && usual.is_dir() && !is_a_kubelets).then(|| usual.to_owned())
+            let is_a_kubelets = default.join("kubelet_internal_checkpoint").exists();
+            (is_ours && default.is_dir() && !is_a_kubelets).then(|| default.to_owned())
         }
     }
 }
 
 /// Checkpoints each change of the device list and reports it to the loop.
-async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<DeviceEvent>) {
+async fn report_changes(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<DeviceEvent>) {
     let mut changes = devices.changes();
-    let mut kept = Vec::new();
+    let mut stored = Vec::new();
     let (mut pause, mut last) = (UPDATE_INTERVAL.0, Instant::now());
     loop {
         let known = devices.known();
-        if known != kept {
+        if known != stored {
             let record = Entry::Devices(CheckpointDevices {
                 devices: known.clone(),
             });
@@ -524,12 +528,12 @@ async fn tell(devices: Devices, store: SharedStore, to_loop: mpsc::Sender<Device
             if let Err(error) = written.and_then(|written| written) {
                 tracing::warn!(%error, "cannot checkpoint the device list");
             }
-            kept = known;
+            stored = known;
         }
-        // The loop is over, and with it the agent.
+        // The agent is shutting down.
         let _gone = to_loop.send(DeviceEvent::Listed(devices.list())).await;
-        let is_calm = last.elapsed() > UPDATE_INTERVAL.1 * 2;
-        pause = if is_calm {
+        let is_stable = last.elapsed() > UPDATE_INTERVAL.1 * 2;
+        pause = if is_stable {
             UPDATE_INTERVAL.0
         } else {
             (pause * 2).min(UPDATE_INTERVAL.1)
@@ -559,7 +563,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// An agent that knows a device whose plugin is away.
+    /// An agent with a known device whose plugin is disconnected.
     fn run_devices(home: &TempDir, settings: Settings) -> RunDevices {
         let id = Uuid::from_u128(1);
         let (checkpoint, found) = Checkpoint::open(home.path(), id, id).expect("always opens");
@@ -597,14 +601,14 @@ mod tests {
 
     async fn end(run_devices: &mut RunDevices) -> RunEnd {
         let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
-        let Ok(DeviceEvent::Happened(Event::Ended { end, .. })) = update else {
+        let Ok(DeviceEvent::Core(Event::Ended { end, .. })) = update else {
             panic!("no end: {update:?}");
         };
         end
     }
 
     #[tokio::test]
-    async fn a_launch_that_waits_too_long_for_a_plugin_ends_with_the_name_of_the_device() {
+    async fn plugin_timeout_names_device() {
         let home = tempfile::tempdir().expect("a directory");
         let mut run_devices = run_devices(&home, Settings::default());
         assert_eq!(run_devices.allocate(start(Span(20))), None, "it waits");
@@ -619,7 +623,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_launch_as_an_unknown_user_fails_with_the_name() {
+    async fn unknown_user_fails_launch() {
         let home = tempfile::tempdir().expect("a directory");
         let mut run_devices = run_devices(&home, Settings::default());
         let mut launch = start(Span::minutes(1));
@@ -638,7 +642,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_ends_with_a_device_that_failed_before_its_launch_arrived() {
+    async fn earlier_device_failure_ends_task() {
         let home = tempfile::tempdir().expect("a directory");
         let mut late = start(Span::minutes(1));
         Arc::make_mut(&mut late.spec).end_with_device = true;
@@ -651,36 +655,36 @@ mod tests {
         let mut run_devices = run_devices(&home, settings);
         run_devices.allocate(late);
         let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
-        let Ok(DeviceEvent::Happened(Event::Kill(kill))) = update else {
+        let Ok(DeviceEvent::Core(Event::Kill(kill))) = update else {
             panic!("it is not killed: {update:?}");
         };
         assert_eq!(kill.reason, Code::DeviceGone);
     }
 
     #[tokio::test]
-    async fn of_a_run_that_is_given_up_while_it_waits_nothing_more_is_heard() {
+    async fn cancelled_allocation_sends_no_event() {
         let home = tempfile::tempdir().expect("a directory");
         let mut run_devices = run_devices(&home, Settings::default());
         let late = start(Span(1));
         let key = late.key.clone();
         run_devices.allocate(late);
-        // Its word is on its way, or will never be.
+        // Its result may already be queued.
         let some = Duration::from_millis(50);
         while !run_devices
-            .under_way
+            .allocating
             .values()
             .all(|(_, task)| task.is_finished())
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert!(run_devices.give_up(&key), "it was not launched");
-        assert!(!run_devices.give_up(&key), "once");
-        let heard = tokio::time::timeout(some, run_devices.next()).await;
-        assert!(heard.is_err(), "{heard:?}");
+        assert!(run_devices.cancel(&key), "it was not launched");
+        assert!(!run_devices.cancel(&key), "once");
+        let received = tokio::time::timeout(some, run_devices.next()).await;
+        assert!(received.is_err(), "{received:?}");
     }
 
     #[tokio::test]
-    async fn an_end_is_told_when_the_devices_are_ready_for_others() {
+    async fn end_waits_for_clean_up() {
         let home = tempfile::tempdir().expect("a directory");
         let program = home.path().join("reset");
         let script = format!(
@@ -699,8 +703,8 @@ mod tests {
         let run = start(Span::minutes(1));
         let hold = run_devices.holds(&run).expect("it has a device");
         run_devices.devices.adopt(&hold);
-        let told = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
-        assert!(told.is_none(), "not yet: {told:?}");
+        let event = run_devices.ended(run.key, RunEnd::bare(Ending::Code(0)));
+        assert!(event.is_none(), "not yet: {event:?}");
         end(&mut run_devices).await;
         let cleaned = std::fs::read_to_string(home.path().join("reset.log"));
         assert_eq!(cleaned.expect("it has run"), "a.com/gpu/0\n");

@@ -48,10 +48,10 @@ impl Runtimes {
 
     /// At shutdown, releases the container runtime's resources if no run is left. Returns whether
     /// none is.
-    pub(super) fn leave(&self) -> bool {
+    pub(super) fn shut_down(&self) -> bool {
         let is_idle = self.processes.watched() == 0 && self.containers.watched() == 0;
         if is_idle {
-            self.containers.leave();
+            self.containers.shut_down();
         }
         is_idle
     }

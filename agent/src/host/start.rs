@@ -57,7 +57,7 @@ use crate::runtime::contact::ContactFile;
 use crate::runtime::process::{ProcessConfig, ProcessRuntime};
 use crate::runtime::{self, Runtime, RuntimeError, view};
 
-/// How long a stopping agent tries to tell the leader.
+/// How long a stopping agent tries to notify the leader.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The directory of pod run records inside the run directory. No run can have this name.
@@ -80,7 +80,7 @@ pub enum StartError {
     /// The machine's other agents have what this one was given.
     #[error(transparent)]
     Part(#[from] PartError),
-    /// Nothing would be left to offer, or what is reserved is not there.
+    /// Nothing would be left to offer, or what is reserved is missing.
     #[error(transparent)]
     Reserved(#[from] ReserveError),
     /// The machine cannot be described.
@@ -137,14 +137,14 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Runs that were prepared but never started are removed first, so that preparing one again does
 /// not collide with its old directory.
-async fn found_here(
+async fn find_runs(
     runtime: Arc<dyn Runtime>,
     isolation: &Isolation,
     home: &Path,
 ) -> Result<Vec<Found>, StartError> {
     let mut found = list(&runtime, home).await?;
-    // What they hold is known by now.
-    isolation.settle();
+    // All their resources are registered now.
+    isolation.apply_shared_cpus();
     for run in found.iter().filter(|run| never_started(run)) {
         runtime.forget(&run.run);
     }
@@ -195,7 +195,7 @@ async fn serve(
             server.serve(incoming).await
         }
         None => {
-            // Kept, so that the loop's queue of questions stays open.
+            // Keeps the loop's query channel open.
             let _api = api;
             std::future::pending().await
         }
@@ -252,9 +252,15 @@ async fn run_until(
     let (listed, epoch) = (devices.list(), recovered.topology_epoch);
     let mut hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
     hardware.configure(&isolation);
-    let who = (recovered.agent_id, own_view);
-    let (runtimes, events) = runtimes(&config, &instance, &isolation, devices.drivers(), who)?;
-    let found = found_here(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
+    let agent_and_view = (recovered.agent_id, own_view);
+    let (runtimes, events) = runtimes(
+        &config,
+        &instance,
+        &isolation,
+        devices.drivers(),
+        agent_and_view,
+    )?;
+    let found = find_runs(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
     let (nri, sender) = (
         config.kubelet.nri_socket.clone(),
         runtimes.processes.sender(),
@@ -271,13 +277,13 @@ async fn run_until(
 
     let mut core = AgentCore::new(hardware.reported().clone());
     let (recorded, rebooted) = (folded.runs(), recovered.rebooted);
-    let whose = identity(recovered.agent_id, &instance, !recorded.is_empty());
+    let link_identity = identity(recovered.agent_id, &instance, !recorded.is_empty());
     let (node, runs, found_runs) = (&instance.name, recorded.len(), found.len());
     tracing::info!(%node, recorded_runs = runs, found_runs, rebooted, "agent starting");
     let home = instance.home.clone();
     let (policy, socket) = secure(&config, &home, &recorded)?.unzip();
     let socket = socket.zip(config.credentials.clone());
-    let vouching = Box::pin(identity_socket::serve(
+    let identity_server = Box::pin(identity_socket::serve(
         socket,
         &home,
         &instance.runs,
@@ -290,9 +296,9 @@ async fn run_until(
         devices.clone(),
     );
     let run_devices = RunDevices::new(devices, store, &found, policy);
-    let (asker, queries) = mpsc::channel(QUEUE);
+    let (query_sender, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
-    let devices = run_devices.serve(plugins, &home, asker.clone(), containers.clone());
+    let devices = run_devices.serve(plugins, &home, query_sender.clone(), containers.clone());
     let health = Arc::new(Health::new(
         &instance.name,
         &home,
@@ -309,11 +315,11 @@ async fn run_until(
         Arc::clone(&health),
         kubelet,
     );
-    let upkeep = Box::pin(upkeep(
+    let maintenance = Box::pin(maintenance(
         &config,
         &instance.name,
         &host,
-        asker.clone(),
+        query_sender.clone(),
         changes.subscribe(),
     ));
     let first = core.restore(recorded, found, rebooted, host.now());
@@ -331,9 +337,15 @@ async fn run_until(
         .with_problems(health.subscribe());
     let mut linking = Box::pin(async {
         health.first_result().await;
-        link(whose, masters, to_driver, from_driver).await
+        link(link_identity, masters, to_driver, from_driver).await
     });
-    let api = NodeApi::new(home.clone(), name, asker, Arc::new(runtimes.clone()), load);
+    let api = NodeApi::new(
+        home.clone(),
+        name,
+        query_sender,
+        Arc::new(runtimes.clone()),
+        load,
+    );
     let api = api.with_disk_problem(health.disk_problem());
     let serving = serve(listener, api, containers, config.credentials.clone());
     let result = tokio::select! {
@@ -343,12 +355,12 @@ async fn run_until(
             }
             result.map_err(state("write the checkpoint in", &home))
         }
-        never = vouching => match never {},
+        never = identity_server => match never {},
         result = serving => result.map_err(StartError::from),
         linked = &mut linking => linked.map_err(StartError::from),
         () = devices => Ok(()),
         () = state_dir::note_registered(home.clone(), registered) => Ok(()),
-        () = upkeep => Ok(()),
+        () = maintenance => Ok(()),
     };
     drop(linking);
     if result
@@ -358,9 +370,9 @@ async fn run_until(
     {
         tracing::warn!(%error, "cannot mark the state directory as a copy");
     }
-    // Tasks are left alone, and with them the groups that they are in.
-    if runtimes.leave() {
-        cgroups::leave(&isolation).await;
+    // Running tasks and their cgroups stay.
+    if runtimes.shut_down() {
+        cgroups::remove_if_empty(&isolation).await;
     }
     result
 }
@@ -429,21 +441,21 @@ fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
     let chosen = config.cgroup_root.as_deref();
     let (procfs, name) = (&config.roots.procfs, cgroups::name(&instance.name, agent));
     let isolation = Isolation::probe(procfs, chosen, &name, limits(&config.part));
-    isolation.place_interrupts(interrupts(config, instance));
+    isolation.manage_interrupts(interrupts(config, instance));
     isolation.place_own_threads();
-    keep_caches(config);
+    reserve_caches(config);
     isolation
 }
 
 /// Removes the configured cache slices from the default resctrl group.
-fn keep_caches(config: &Config) {
+fn reserve_caches(config: &Config) {
     let parts = config.device_settings.parts.values().flatten();
     let slices: Vec<Slice> = parts.filter_map(device::Part::slice).cloned().collect();
     let root = cache_slice::root(&config.roots.sysfs);
     if slices.is_empty() || !cache_slice::can_divide(&root) {
         return;
     }
-    if let Err(error) = resctrl::keep_back(&root, &slices) {
+    if let Err(error) = resctrl::reserve(&root, &slices) {
         tracing::warn!(
             %error,
             "cannot reserve the configured cache slices; all processes can still use them"
@@ -571,7 +583,7 @@ fn read_found(found: runtime::FoundRun) -> Option<Found> {
 }
 
 /// Runs health checks and garbage collection, and provides the metrics. Never completes.
-fn upkeep<'a>(
+fn maintenance<'a>(
     config: &'a Config,
     node: &'a str,
     host: &NodeHost,

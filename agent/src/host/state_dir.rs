@@ -39,7 +39,7 @@ const DISK: &str = "disk";
 /// The container images that this agent has pulled.
 pub(super) const IMAGES: &str = "images";
 
-/// Who may use each private image.
+/// The access list of private images.
 pub(super) const IMAGE_ACCESS: &str = "image-access";
 
 /// Exists while the agent restricts the CPUs of a kubelet's pods.
@@ -54,9 +54,9 @@ const CHECKPOINT: &str = "checkpoint";
 /// agent would not have made.
 ///
 /// # Errors
-/// The directory cannot be read, or the first thing found in it that is somebody else's.
+/// The directory cannot be read, or has a foreign entry.
 pub(crate) fn check(directory: &Path) -> io::Result<()> {
-    let mut strange = None;
+    let mut foreign = None;
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
@@ -64,10 +64,10 @@ pub(crate) fn check(directory: &Path) -> io::Result<()> {
             return Ok(());
         }
         if !KNOWN_ENTRIES.contains(&name.as_ref()) {
-            strange = Some(name.into_owned());
+            foreign = Some(name.into_owned());
         }
     }
-    match strange {
+    match foreign {
         None => Ok(()),
         Some(name) => Err(io::Error::other(format!(
             "it contains '{name}' and no checkpoint, so it is not an agent's state directory"
@@ -90,9 +90,9 @@ pub(super) fn note_identity(directory: &Path, identity: Uuid) -> io::Result<()> 
 pub(super) fn disk(directory: &Path, mut disk: Disk, has_tasks: bool) -> Disk {
     let file = directory.join(DISK);
     if has_tasks {
-        let noted = std::fs::read_to_string(file).unwrap_or_default();
-        let noted = noted.parse().unwrap_or(0).min(disk.total_bytes);
-        disk.available_bytes = disk.available_bytes.max(noted);
+        let stored = std::fs::read_to_string(file).unwrap_or_default();
+        let stored = stored.parse().unwrap_or(0).min(disk.total_bytes);
+        disk.available_bytes = disk.available_bytes.max(stored);
     } else {
         let _less_is_offered = std::fs::write(file, disk.available_bytes.to_string());
     }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_of_somebody_else_is_refused_by_what_is_in_it() {
+    fn foreign_directory_is_refused() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let make = |name: &str| std::fs::write(directory.path().join(name), "").expect("a file");
         assert!(check(directory.path()).is_ok(), "empty");

@@ -75,7 +75,7 @@ impl Store {
                 if self.checkpoint.wants_compaction()
                     && let Err(error) = self.compact()
                 {
-                    // Nothing is lost by it: the old file is whole, and goes on.
+                    // The old file is intact and stays in use.
                     tracing::warn!(%error, "cannot compact the checkpoint");
                 }
                 Ok(())
@@ -110,19 +110,19 @@ mod tests {
     }
 
     /// Records that leave nothing live.
-    fn of_runs_gone(turn: u64) -> Vec<Record> {
-        let gone = |attempt: u32| {
+    fn forget_records(round: u64) -> Vec<Record> {
+        let forget = |attempt: u32| {
             let key = RunKey {
                 framework: FrameworkId(Uuid::from_u128(3)),
-                run: RunId::new(TaskId::new(&format!("t{turn}")).expect("a name"), attempt),
+                run: RunId::new(TaskId::new(&format!("t{round}")).expect("a name"), attempt),
             };
             to_entry(&Decided::Forget(key)).to_record()
         };
-        (1..=100).map(gone).collect()
+        (1..=100).map(forget).collect()
     }
 
     #[test]
-    fn on_a_full_disk_what_is_live_is_written_anew_and_the_agent_goes_on() {
+    fn full_disk_triggers_compaction() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let Some(disk) = mete_test_support::SmallDisk::mount(directory.path(), 4 << 10) else {
             return;
@@ -130,8 +130,8 @@ mod tests {
         let mut store = open(directory.path());
         disk.take_all_but(0, "filler");
         let mut written = 0;
-        for turn in 0..600 {
-            let records = of_runs_gone(turn);
+        for round in 0..600 {
+            let records = forget_records(round);
             written += records
                 .iter()
                 .map(|record| record.payload.len())

@@ -101,10 +101,10 @@ pub(super) fn collect(
     collected
 }
 
-/// Keeps only who owned the task and how it ended. Returns whether there was anything else.
+/// Keeps only the task's owner and end files. Returns whether there was anything else.
 fn remove_data(task: &Path) -> io::Result<bool> {
     let (log, marker) = (task.join("log"), task.join(COLLECTED_FILE));
-    let kept = [
+    let retained = [
         &log,
         &marker,
         &task.join(END_FILE),
@@ -118,7 +118,7 @@ fn remove_data(task: &Path) -> io::Result<bool> {
     let data: Vec<_> = entries
         .flatten()
         .map(|it| it.path())
-        .filter(|it| !kept.contains(&it))
+        .filter(|it| !retained.contains(&it))
         .collect();
     if data.is_empty() {
         return Ok(false);
@@ -131,7 +131,7 @@ fn remove_data(task: &Path) -> io::Result<bool> {
         .map(|()| true)
 }
 
-/// Removes what is old, except the runs that are still known. Returns how many are gone.
+/// Removes expired directories, except those of known runs. Returns their number.
 pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
     let ended = finished(state_directory, Some(known));
     let now = SystemTime::now();
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pressure_spares_live_known_and_recent_tasks() -> io::Result<()> {
+    fn pressure_spares_live_and_recent_tasks() -> io::Result<()> {
         let state = tempfile::tempdir()?;
         let task = |name: &str| state.path().join("tasks").join(name);
         let names = ["old", "rebooted", "known", "recent", "live"];
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ended_unknown_and_old_directories_go() {
+    fn removes_only_expired_directories() {
         let state = tempfile::tempdir().expect("a directory");
         for (name, over) in [("old", true), ("known", true), ("live", false)] {
             let task = state.path().join("tasks").join(name);

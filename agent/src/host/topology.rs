@@ -13,7 +13,7 @@ use crate::device::{LINK, Listed, RESOURCE};
 use crate::discover::part::Part;
 use crate::discover::{Inventory, NumaNode};
 
-/// The attribute of a device that says to which NUMA nodes it is close, such as `0` or `0-1`.
+/// The attribute with a device's NUMA nodes, such as `0` or `0-1`.
 const NODE_ATTRIBUTE: &str = "numa_node";
 
 /// The topology, where `named` is the CPUs that can be granted exclusively. The tasks of a
@@ -31,12 +31,12 @@ pub(super) fn topology(
         Part::Share { .. } => return (machine.memory.nodes.len() > 1).then(Topology::default),
     };
     let is_whole = *part == Part::Whole;
-    let here: BTreeSet<u32> = cores.iter().filter_map(|core| core.node).collect();
-    let is_here = |node: &NumaNode| is_whole || here.contains(&node.node);
+    let own_nodes: BTreeSet<u32> = cores.iter().filter_map(|core| core.node).collect();
+    let is_own = |node: &NumaNode| is_whole || own_nodes.contains(&node.node);
     let described: CpuSet = cores.iter().flat_map(|core| core.threads.iter()).collect();
     Some(Topology {
-        nodes: nodes(machine, is_here),
-        devices: places(machine, devices),
+        nodes: nodes(machine, is_own),
+        devices: device_nodes(machine, devices),
         links: links(devices),
         disks: machine.disks.clone(),
         reserved: if is_whole {
@@ -76,7 +76,7 @@ fn cores(machine: &Inventory, is_ours: impl Fn(u32) -> bool) -> Vec<Core> {
     cores.into_values().collect()
 }
 
-fn nodes(machine: &Inventory, is_here: impl Fn(&NumaNode) -> bool) -> Vec<Node> {
+fn nodes(machine: &Inventory, is_own: impl Fn(&NumaNode) -> bool) -> Vec<Node> {
     let all = &machine.memory.nodes;
     let node = |node: &NumaNode| {
         let to = node.distances.iter().zip(all);
@@ -84,23 +84,23 @@ fn nodes(machine: &Inventory, is_here: impl Fn(&NumaNode) -> bool) -> Vec<Node> 
             id: node.node,
             memory: Bytes(node.total_bytes),
             distances: to
-                .filter(|(_, to)| is_here(to))
+                .filter(|(_, to)| is_own(to))
                 .map(|(distance, _)| *distance)
                 .collect(),
         }
     };
-    all.iter().filter(|node| is_here(node)).map(node).collect()
+    all.iter().filter(|node| is_own(node)).map(node).collect()
 }
 
 /// The NUMA nodes of each device, from its plugin, its `numa_node` attribute or its PCI address.
-fn places(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32>> {
-    let place = |Listed { device, nodes }: &Listed| {
+fn device_nodes(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32>> {
+    let locate = |Listed { device, nodes }: &Listed| {
         if !nodes.is_empty() {
             return Some((device.id.clone(), nodes.clone()));
         }
-        let said = device.attributes.get(NODE_ATTRIBUTE);
-        let said = said.and_then(|text| parse_list(text).ok());
-        let nodes: Vec<u32> = match said {
+        let attribute = device.attributes.get(NODE_ATTRIBUTE);
+        let attribute = attribute.and_then(|text| parse_list(text).ok());
+        let nodes: Vec<u32> = match attribute {
             Some(nodes) => nodes.into_iter().collect(),
             None => {
                 let address = device.id.as_str().to_ascii_lowercase();
@@ -110,7 +110,7 @@ fn places(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, Vec<u32
         };
         (!nodes.is_empty()).then(|| (device.id.clone(), nodes))
     };
-    devices.iter().filter_map(place).collect()
+    devices.iter().filter_map(locate).collect()
 }
 
 /// Pairs up devices with the same top-level class, resource and link group.
@@ -138,7 +138,7 @@ fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
 /// Divides `memory` bytes among this agent's NUMA nodes in proportion to their sizes. Empty if
 /// there is only one node.
 pub(super) fn memory(part: &Part, machine: &Inventory, memory: u64) -> Local {
-    let is_here = |node: &&NumaNode| match part {
+    let is_own = |node: &&NumaNode| match part {
         Part::Whole => true,
         Part::Share { .. } => false,
         Part::Set { cpus, .. } => {
@@ -146,7 +146,7 @@ pub(super) fn memory(part: &Part, machine: &Inventory, memory: u64) -> Local {
             cores.any(|core| core.numa_node == Some(node.node))
         }
     };
-    let nodes = machine.memory.nodes.iter().filter(is_here);
+    let nodes = machine.memory.nodes.iter().filter(is_own);
     let sizes: Vec<(u32, u64)> = nodes
         .map(|node| (node.node, machine.memory.ordinary_bytes_of(node)))
         .collect();

@@ -57,7 +57,7 @@ pub struct AuthorityRewriter<S> {
 }
 
 impl<S> AuthorityRewriter<S> {
-    /// Around a stream that a client has just opened.
+    /// Wraps a newly accepted stream.
     pub fn new(stream: S) -> Self {
         Self {
             stream,
@@ -91,8 +91,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
             if piece.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let mended = this.rewriter.take(piece.filled(), &mut this.ready);
-            mended.map_err(|Malformed(why)| {
+            let rewritten = this.rewriter.take(piece.filled(), &mut this.ready);
+            rewritten.map_err(|Malformed(why)| {
                 tracing::debug!(why, "closing a local connection that sent invalid HTTP/2");
                 io::Error::new(io::ErrorKind::InvalidData, why)
             })?;
@@ -267,7 +267,7 @@ fn rewrite(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
     let mut rest = fields;
     while let Some(first) = rest.first() {
         let whole = rest;
-        let (bits, is_kept) = match first {
+        let (bits, is_indexed) = match first {
             0x80.. => {
                 number(&mut rest, 7)?;
                 copy(&mut out, whole, rest);
@@ -291,7 +291,7 @@ fn rewrite(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
             copy(&mut out, whole, rest);
             continue;
         }
-        if is_kept && !fits_alike(length, *table) {
+        if is_indexed && !same_table_effect(length, *table) {
             return Err(Malformed("the HPACK table is too small"));
         }
         copy(&mut out, whole, value);
@@ -302,11 +302,11 @@ fn rewrite(fields: &[u8], table: &mut u64) -> Result<Vec<u8>, Malformed> {
 
 /// Whether the original and the shortened field are either both added to the table or both too
 /// large. An oversized field empties the table.
-fn fits_alike(length: usize, table: u64) -> bool {
+fn same_table_effect(length: usize, table: u64) -> bool {
     // A letter of the shortest code has five bits.
     let longest = u64::try_from(length).unwrap_or(u64::MAX).saturating_mul(8) / 5;
-    let around = 32 + 10;
-    table <= around || longest.saturating_add(around) <= table
+    let overhead = 32 + 10;
+    table <= overhead || longest.saturating_add(overhead) <= table
 }
 
 fn copy(out: &mut Vec<u8>, from: &[u8], to: &[u8]) {
@@ -318,9 +318,9 @@ fn copy(out: &mut Vec<u8>, from: &[u8], to: &[u8]) {
 fn number(rest: &mut &[u8], bits: u32) -> Result<u64, Malformed> {
     const BAD: Malformed = Malformed("invalid HPACK integer");
     let (first, mut tail) = rest.split_first().ok_or(BAD)?;
-    let most = (1_u64 << bits) - 1;
-    let mut value = u64::from(*first) & most;
-    if value == most {
+    let max = (1_u64 << bits) - 1;
+    let mut value = u64::from(*first) & max;
+    if value == max {
         for shift in [0, 7, 14, 21] {
             let (byte, after) = tail.split_first().ok_or(BAD)?;
             tail = after;
@@ -349,12 +349,12 @@ fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
 mod tests {
     use super::*;
 
-    fn mended(fields: &[u8]) -> Result<Vec<u8>, Malformed> {
+    fn rewritten(fields: &[u8]) -> Result<Vec<u8>, Malformed> {
         rewrite(fields, &mut DEFAULT_TABLE_SIZE.clone())
     }
 
     #[test]
-    fn only_the_value_of_an_authority_is_changed_however_it_is_named() {
+    fn rewrites_only_the_authority() {
         let huffman = NAMES[1];
         for name in [
             vec![0x41],
@@ -364,28 +364,28 @@ mod tests {
         ] {
             let fields = [&[0x83], &name[..], &[4], b"/a/b", &[0x44, 2, b'/', b'x']].concat();
             let wanted = [&[0x83], &name[..], &[1, AUTHORITY, 0x44, 2, b'/', b'x']].concat();
-            assert_eq!(mended(&fields), Ok(wanted), "{name:?}");
+            assert_eq!(rewritten(&fields), Ok(wanted), "{name:?}");
         }
         let without = [0x82, 0x44, 2, b'/', b'x', 0x41, 0];
-        assert_eq!(mended(&without).as_deref(), Ok(&without[..]));
+        assert_eq!(rewritten(&without).as_deref(), Ok(&without[..]));
     }
 
     #[test]
-    fn a_table_in_which_only_the_shorter_value_has_room_ends_the_connection() {
+    fn diverging_table_closes_connection() {
         let value = [&[0x41, 20], [b'/'; 20].as_slice()].concat();
-        for (size, is_fine) in [(0, true), (30, true), (31, false)] {
+        for (size, is_accepted) in [(0, true), (30, true), (31, false)] {
             // Sizes of the table from 31 on need a second byte.
             let sized = match size {
                 31 => [&[0x3f, 19], &value[..]].concat(),
                 _ => [&[0x20 | size], &value[..]].concat(),
             };
-            assert_eq!(mended(&sized).is_ok(), is_fine, "{size}");
+            assert_eq!(rewritten(&sized).is_ok(), is_accepted, "{size}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn whatever_comes_in_whatever_pieces_is_mended_alike_or_refused(
+        fn chunking_does_not_change_result(
             bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..600),
             piece in 1_usize..50,
         ) {

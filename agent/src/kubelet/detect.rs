@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_override_drop_ins_which_override_the_configuration_file() {
+    fn flags_override_drop_ins_and_file() {
         let at = tempfile::tempdir().expect("a directory");
         let line =
             "kubelet --config /k.yaml --config-dir=d --hostname-override=N7 --cgroup-root=/flag";
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_agents_own_socket_is_not_a_kubelet() {
+    async fn own_socket_is_not_a_kubelet() {
         let at = tempfile::tempdir().expect("a directory");
         put(at.path(), "pods/left-over", "");
         put(at.path(), "pod-resources/left-over", "");

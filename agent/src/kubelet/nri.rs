@@ -160,7 +160,7 @@ async fn handle(pods: &PodRuntime, event: StateChangeEvent) -> Result<(), String
         if let Some(container) = container {
             isolation.name_kubelet_container(&pod.uid, &container.id, &container.name);
         }
-        isolation.place_kubelet_pod(&pod.uid)
+        isolation.confine_kubelet_pod(&pod.uid)
     });
     let error = match timeout(REPLY_TIMEOUT, work).await {
         Ok(Ok(Ok(()))) => return Ok(()),

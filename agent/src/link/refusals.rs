@@ -60,7 +60,7 @@ impl RejectionPolicy {
     /// Logs a rejection and returns whether the agent must exit. A clone always exits. So does an
     /// agent that never registered, since it has no tasks. A registered one keeps retrying, because
     /// its tasks are running and an operator may fix the cause. So does any that is denied.
-    pub(super) fn heard(&mut self, refused: &Rejection, now: Instant) -> bool {
+    pub(super) fn must_exit(&mut self, refused: &Rejection, now: Instant) -> bool {
         let code = refused.code;
         if code == Code::DuplicateAgent {
             return true;
@@ -94,10 +94,12 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
     let code: Code = code.parse().ok()?;
     let (detail, advice) = if code == Code::InUse {
         // The master's own advice is part of the one here.
-        let facts = detail.split_once("; ").map_or(detail, |(facts, _)| facts);
+        let problem = detail
+            .split_once("; ")
+            .map_or(detail, |(problem, _)| problem);
         let advice = "give this node another name with --name, or stop the other agent and start \
                       this one again";
-        (facts, advice)
+        (problem, advice)
     } else if code == Code::DuplicateAgent {
         let advice = "its state directory is a copy: empty it to add this host as a new node";
         (detail, advice)
@@ -133,47 +135,52 @@ mod tests {
     }
 
     #[test]
-    fn a_denied_agent_never_exits() {
+    fn denied_agent_never_exits() {
         for registered in [false, true] {
-            assert!(!RejectionPolicy::new(registered).heard(&refused("DENIED"), Instant::now()));
+            assert!(
+                !RejectionPolicy::new(registered).must_exit(&refused("DENIED"), Instant::now())
+            );
         }
     }
 
     #[test]
-    fn a_name_that_is_taken_ends_an_agent_that_was_never_registered_after_some_patience() {
+    fn taken_name_ends_unregistered_agent() {
         let begin = Instant::now();
         let mut refusals = RejectionPolicy::new(false);
-        assert!(!refusals.heard(&refused("IN_USE"), begin));
-        assert!(!refusals.heard(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT / 2));
-        assert!(refusals.heard(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT));
+        assert!(!refusals.must_exit(&refused("IN_USE"), begin));
+        assert!(!refusals.must_exit(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT / 2));
+        assert!(refusals.must_exit(&refused("IN_USE"), begin + NAME_IN_USE_TIMEOUT));
 
         let mut refusals = RejectionPolicy::new(false);
         assert!(
-            refusals.heard(&refused("INVALID"), begin),
+            refusals.must_exit(&refused("INVALID"), begin),
             "nothing to wait for"
         );
     }
 
     #[test]
-    fn an_agent_that_was_ever_registered_keeps_on() {
+    fn registered_agent_keeps_retrying() {
         let begin = Instant::now();
         let mut refusals = RejectionPolicy::new(true);
         let mut welcomed = RejectionPolicy::new(false);
         welcomed.welcomed();
         for refusals in [&mut refusals, &mut welcomed] {
             for code in ["IN_USE", "INVALID"] {
-                assert!(!refusals.heard(&refused(code), begin));
-                assert!(!refusals.heard(&refused(code), begin + NAME_IN_USE_TIMEOUT * 9));
+                assert!(!refusals.must_exit(&refused(code), begin));
+                assert!(!refusals.must_exit(&refused(code), begin + NAME_IN_USE_TIMEOUT * 9));
             }
         }
     }
 
     #[test]
-    fn only_final_words_are_refusals_and_they_say_what_to_do() {
+    fn only_permanent_errors_reject() {
         for passing in ["NO_LEADER", "BUSY", "OF_TOMORROW", ""] {
             assert_eq!(read("n1", "m1:7443", passing, "later"), None);
         }
-        let said = refused("IN_USE").to_string();
-        assert!(said.contains("'n1'") && said.contains("--name"), "{said}");
+        let message = refused("IN_USE").to_string();
+        assert!(
+            message.contains("'n1'") && message.contains("--name"),
+            "{message}"
+        );
     }
 }

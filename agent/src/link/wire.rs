@@ -274,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn held_runs_go_in_pages_and_the_hello_comes_last_with_the_rest() {
+    fn held_runs_are_paged() {
         for (count, messages) in [(0, 1), (1, 1), (5_000, 1), (5_001, 2), (12_345, 3)] {
             let opened = opened_with(count);
             assert_eq!(opened.len(), messages, "{count} runs");
             let mut runs = Vec::new();
             for (at, message) in opened.into_iter().enumerate() {
-                // Half of what a message may be, with names as long as they may be.
+                // At most half of the size limit, even with the longest names.
                 assert!(message.encoded_len() < 2 << 20);
                 match message.message {
                     Some(agent_message::Message::HeldRuns(page)) => runs.extend(page.runs),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_discard_is_understood_in_its_own_message_and_as_older_masters_say_it() {
+    fn reads_both_discard_forms() {
         let run = write_run_ref(
             FrameworkId(Uuid::nil()),
             &RunId::new(TaskId::new("t").expect("an id"), 1),

@@ -64,9 +64,9 @@ impl ContactFile {
     #[must_use]
     pub fn read(&self) -> Option<BootTime> {
         let record: ContactRecord = self.directory.read(NAME).ok()?;
-        let heard = BootTime(record.heard_ms);
+        let last_contact = BootTime(record.heard_ms);
         // Ignore a record from another boot or from the future.
-        (record.boot_id == self.boot_id && heard <= now()).then_some(heard)
+        (record.boot_id == self.boot_id && last_contact <= now()).then_some(last_contact)
     }
 }
 
@@ -84,15 +84,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_in_this_boot_is_read_and_nothing_else() {
+    fn reads_only_this_boot() {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b1".to_owned());
         assert_eq!(file.read(), None, "nothing was written");
 
         let at = now();
         file.write(at).expect("room");
-        let told = ContactFile::at(&file.path(), "b1".to_owned()).expect("its own path");
-        assert_eq!(told.read(), Some(at));
+        let from_spec = ContactFile::at(&file.path(), "b1".to_owned()).expect("its own path");
+        assert_eq!(from_spec.read(), Some(at));
         let booted = ContactFile::below(home.path(), "b2".to_owned());
         assert_eq!(booted.read(), None, "of an earlier boot");
 

@@ -45,9 +45,11 @@ pub(crate) fn divide(
     let mut left = all.clone();
     let mut divided = Cores::new();
     for container in group.lasting() {
-        let had = before.get(&container.name).into_iter().flatten().copied();
-        let kept = had.filter(|core| left.remove(core)).take(wanted(container));
-        divided.insert(container.name.clone(), kept.collect());
+        let previous = before.get(&container.name).into_iter().flatten().copied();
+        let retained = previous
+            .filter(|core| left.remove(core))
+            .take(wanted(container));
+        divided.insert(container.name.clone(), retained.collect());
     }
     for container in group.lasting() {
         let own = divided.entry(container.name.clone()).or_default();
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
     use crate::cpu_list::format_list;
 
-    /// Containers `a`, `b` … that want so many.
+    /// Containers `a`, `b` … that request these numbers of cores.
     fn group(wants: &[u32]) -> ContainerGroup {
         let one = |(name, cores): (char, &u32)| Container {
             name: name.into(),
@@ -89,42 +91,42 @@ mod tests {
         }
     }
 
-    fn shown(divided: Result<Cores, String>) -> Vec<String> {
+    fn formatted(divided: Result<Cores, String>) -> Vec<String> {
         divided.expect("enough").values().map(format_list).collect()
     }
 
     #[test]
-    fn who_names_no_cores_has_those_that_are_left_or_the_shared_ones() {
+    fn unpinned_containers_get_the_rest() {
         let first =
             |cores: &[u32], cpu, wants: &[u32]| divide(cores, cpu, &group(wants), &Cores::new());
-        assert_eq!(shown(first(&[], 500, &[0, 0])), ["", ""]);
-        assert_eq!(shown(first(&[2, 3], 2000, &[0, 0])), ["2-3", "2-3"]);
+        assert_eq!(formatted(first(&[], 500, &[0, 0])), ["", ""]);
+        assert_eq!(formatted(first(&[2, 3], 2000, &[0, 0])), ["2-3", "2-3"]);
         assert_eq!(
-            shown(first(&[2, 3, 4, 5], 4000, &[2, 0, 1])),
+            formatted(first(&[2, 3, 4, 5], 4000, &[2, 0, 1])),
             ["2-3", "5", "4"]
         );
-        assert_eq!(shown(first(&[2, 3], 2100, &[2, 0])), ["2-3", ""]);
+        assert_eq!(formatted(first(&[2, 3], 2100, &[2, 0])), ["2-3", ""]);
         assert!(first(&[2, 3], 2000, &[2, 0]).is_err());
         assert!(first(&[2], 1000, &[2]).is_err());
         assert!(first(&[], 1000, &[1]).is_err());
     }
 
     #[test]
-    fn a_step_has_all_cores_and_one_that_stays_keeps_off_those_of_others() {
+    fn init_gets_all_cores_unlike_sidecar() {
         let mut group = group(&[1, 0, 0]);
         group.init = group.containers.split_off(1);
         group.init[1].restart = Restart::Always;
         assert_eq!(
-            shown(divide(&[2, 3], 2100, &group, &Cores::new())),
+            formatted(divide(&[2, 3], 2100, &group, &Cores::new())),
             ["2", "2-3", ""]
         );
     }
 
     #[test]
-    fn containers_keep_their_cores_when_another_one_grows() {
+    fn resize_preserves_cores() {
         let before = divide(&[4, 5], 2000, &group(&[1, 1]), &Cores::new()).expect("enough");
         assert_eq!(
-            shown(divide(&[1, 4, 5], 3000, &group(&[1, 2]), &before)),
+            formatted(divide(&[1, 4, 5], 3000, &group(&[1, 2]), &before)),
             ["4", "1,5"]
         );
     }

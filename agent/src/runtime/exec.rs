@@ -12,7 +12,7 @@ use mete_proto::exec::{
 use super::Launch;
 use crate::cgroup::{Controller, TaskCgroup};
 
-/// Where a task's command is looked up unless it says otherwise.
+/// The default `PATH` of a task.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_interpreter_from_the_first_line() {
+    fn parses_shebang() {
         for (script, words) in [
             ("#! /bin/bash -l -e\nx", "/bin/bash|-l|-e"),
             ("#!/usr/bin/awk -f\n", "/usr/bin/awk|-f"),

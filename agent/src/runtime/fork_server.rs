@@ -54,13 +54,13 @@ impl ForkServer {
 
     /// Forks an idle shim, and returns its handle and its channel.
     pub(crate) fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<(ProcessHandle, OwnedFd)> {
-        let (channel, theirs) = packet_pair().ok()?;
+        let (channel, peer_end) = packet_pair().ok()?;
         // One that has failed is replaced by the next start.
         let mut running = self.running.lock();
         if running.is_none() {
             *running = Running::start(&self.program, &self.arguments).ok();
         }
-        let handle = running.as_ref()?.copy(theirs.as_fd(), cgroup).ok();
+        let handle = running.as_ref()?.copy(peer_end.as_fd(), cgroup).ok();
         if handle.is_none() {
             *running = None;
         }
@@ -113,17 +113,17 @@ struct Running {
 
 impl Running {
     fn start(program: &Path, own: &[OsString]) -> io::Result<Self> {
-        let (connection, theirs) = packet_pair()?;
+        let (connection, peer_end) = packet_pair()?;
         set_socket_timeout(&connection, Timeout::Recv, Some(FORK_TIMEOUT))?;
         set_socket_timeout(&connection, Timeout::Send, Some(FORK_TIMEOUT))?;
-        let nowhere = File::options().read(true).write(true).open("/dev/null")?;
-        let word = format!("{SERVER_FLAG}{}", " ".repeat(ARGV_PADDING));
+        let dev_null = File::options().read(true).write(true).open("/dev/null")?;
+        let flag = format!("{SERVER_FLAG}{}", " ".repeat(ARGV_PADDING));
         let start = Detached {
             program,
-            arguments: &arguments(own, word.as_bytes())?,
-            errors: &nowhere,
-            connection: theirs.as_fd(),
-            lock: nowhere.as_fd(),
+            arguments: &arguments(own, flag.as_bytes())?,
+            errors: &dev_null,
+            connection: peer_end.as_fd(),
+            lock: dev_null.as_fd(),
             cgroup: None,
         };
         let handle = spawn::detached(&start)?;

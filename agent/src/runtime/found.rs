@@ -11,7 +11,7 @@ use super::{Ending, FoundRun, FoundState, RunName, RuntimeError};
 /// Every run below `directory`.
 ///
 /// # Errors
-/// The directory is there and cannot be read.
+/// The directory exists but cannot be read.
 pub(crate) fn list(directory: &Path, boot_id: &str) -> Result<Vec<FoundRun>, RuntimeError> {
     let failed = |source| RuntimeError::new("read the run directory", directory, source);
     let entries = match std::fs::read_dir(directory) {
@@ -55,7 +55,7 @@ fn state(
     written_in: Option<String>,
     boot_id: &str,
 ) -> std::io::Result<FoundState> {
-    if directory.shim_lives()? {
+    if directory.is_shim_alive()? {
         return Ok(FoundState::Alive);
     }
     // Read after the lock: a shim that was just leaving has written it by now.

@@ -13,16 +13,16 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// No message between the two is larger.
+/// The maximum message size.
 pub const MAX_BYTES: usize = 64 << 10;
 
-/// No frame has more descriptors.
+/// The maximum descriptors per frame.
 pub const MAX_DESCRIPTORS: usize = 4;
 
-/// One message with its length before it.
+/// Encodes a length-prefixed message.
 ///
 /// # Errors
-/// It is larger than any may be.
+/// The message is too large.
 pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
     let size = message.encoded_len();
     if size > MAX_BYTES {
@@ -40,14 +40,14 @@ pub fn encode<M: Message>(message: &M) -> io::Result<Vec<u8>> {
 /// Sends as much of `bytes` as fits, with the descriptors, and returns the number of bytes sent.
 ///
 /// # Errors
-/// As write(2): `WouldBlock` when there is no room now.
+/// As write(2): `WouldBlock` if the buffer is full.
 pub fn send_with(
     socket: impl AsFd,
     bytes: &[u8],
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-    let mut control = SendAncillaryBuffer::new(&mut room);
+    let mut buffer = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+    let mut control = SendAncillaryBuffer::new(&mut buffer);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         let text = format!(
             "cannot send {} descriptors; the maximum is {MAX_DESCRIPTORS}",
@@ -73,8 +73,8 @@ pub fn receive(
     bytes: &mut [u8],
     descriptors: &mut VecDeque<OwnedFd>,
 ) -> io::Result<usize> {
-    let mut room = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
-    let mut control = RecvAncillaryBuffer::new(&mut room);
+    let mut buffer = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+    let mut control = RecvAncillaryBuffer::new(&mut buffer);
     let received = recvmsg(
         socket,
         &mut [IoSliceMut::new(bytes)],
@@ -82,8 +82,8 @@ pub fn receive(
         RecvFlags::CMSG_CLOEXEC,
     )?;
     for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(came) = message {
-            descriptors.extend(came);
+        if let RecvAncillaryMessage::ScmRights(passed) = message {
+            descriptors.extend(passed);
         }
     }
     Ok(received.bytes)
@@ -136,7 +136,7 @@ mod tests {
     use mete_proto::internal::v1::{ShimSignal, ShimStop};
 
     #[test]
-    fn messages_come_out_whole_however_they_are_cut() {
+    fn reassembles_split_messages() {
         let first = ShimStop {
             grace_ms: 70_000,
             signal: 2,
@@ -148,12 +148,12 @@ mod tests {
         for cut in 0..bytes.len() {
             let mut incoming = Incoming::default();
             incoming.push(&bytes[..cut]);
-            let mut got: Option<ShimStop> = incoming.take().expect("well formed");
+            let mut message: Option<ShimStop> = incoming.take().expect("well formed");
             incoming.push(&bytes[cut..]);
-            if got.is_none() {
-                got = incoming.take().expect("well formed");
+            if message.is_none() {
+                message = incoming.take().expect("well formed");
             }
-            assert_eq!(got, Some(first), "cut at {cut}");
+            assert_eq!(message, Some(first), "cut at {cut}");
             assert_eq!(
                 incoming.take().expect("well formed"),
                 Some(second),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_reason_is_refused_before_anything_is_kept() {
+    fn oversized_length_is_refused() {
         let mut incoming = Incoming::default();
         incoming.push(&[0x7f, 0xff, 0xff, 0xff]);
 

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amd_gpus_are_renumbered_when_isolated_and_never_hidden_by_cudas_variable() {
+    fn isolated_amd_gpus_are_renumbered() {
         let gpu = |index: &str| GrantedGpu {
             vendor: Vendor::Amd,
             host_name: Some(index.to_owned()),

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::handle::ProcessHandle;
 
-/// What `/proc/<pid>/stat` says of one process.
+/// Fields of `/proc/<pid>/stat`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessStat {
     /// Its short name.
@@ -50,7 +50,7 @@ impl ProcessStat {
 
 /// A handle on process `pid` if it is still the one that started at `start_ticks`.
 ///
-/// The handle is taken first and compared afterwards, so the number cannot change hands in between.
+/// The handle is opened before the comparison, so the pid cannot be reused in between.
 ///
 /// # Errors
 /// The kernel refuses the handle for another reason than that there is no such process.
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_names_itself_like_a_stat_line_is_read_right() {
+    fn parses_misleading_command_name() {
         let text = "7 (a) b (c) R 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 0 0";
 
         let stat = ProcessStat::parse(text).expect("a stat line");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_process_is_known_by_its_start_and_a_stranger_is_not() {
+    fn start_time_identifies_process() {
         let procfs = Path::new("/proc");
         let own = std::process::id();
         let stat = ProcessStat::read(procfs, own).expect("we are alive");

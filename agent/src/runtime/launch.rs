@@ -51,7 +51,7 @@ pub(crate) struct StartedShim {
 
 #[derive(Debug)]
 pub(crate) enum LaunchError {
-    /// Stopped or given up before.
+    /// The launch was stopped or timed out.
     Stopped,
     /// A fault of this node: the stage and its error.
     Failed(&'static str, String),
@@ -160,7 +160,7 @@ fn in_directory(
     if isolation.is_some() {
         let name = CgroupName {
             group: launch.run.as_str(),
-            run: CgroupName::ALONE,
+            run: CgroupName::SINGLE_RUN,
         };
         if launch.limits.devices.is_empty() && launch.edits.nodes.is_empty() {
             isolation.share_devices(&held.devices);
@@ -172,7 +172,7 @@ fn in_directory(
     if let Some(disk) = &launch.limits.disk {
         limit_disk(disk).map_err(at("set the disk quota"))?;
     }
-    make_work(launch).map_err(at("make the working directory"))?;
+    create_working_directory(launch).map_err(at("make the working directory"))?;
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
@@ -207,14 +207,14 @@ fn in_directory(
     let errors = directory
         .errors_file()
         .map_err(at("open the shim's error file"))?;
-    let (connection, theirs) = UnixStream::pair().map_err(at("create a socket"))?;
+    let (connection, peer_end) = UnixStream::pair().map_err(at("create a socket"))?;
     connection
         .set_nonblocking(true)
         .map_err(at("create a socket"))?;
     let run = Assignment {
         directory: directory.path(),
         errors: &errors,
-        connection: theirs.as_fd(),
+        connection: peer_end.as_fd(),
         lock: lock.as_fd(),
     };
     if !mailbox.may_spawn() {
@@ -256,11 +256,10 @@ pub(crate) fn write_grant(grant: &GrantFile) -> io::Result<()> {
     std::fs::write(&grant.path, &grant.text)
 }
 
-/// A directory that is not there is made for the task; one that is there stays as it is.
-fn make_work(launch: &Launch) -> io::Result<()> {
+/// Creates the working directory if it is missing.
+fn create_working_directory(launch: &Launch) -> io::Result<()> {
     let path: &Path = &launch.working_directory;
-    // One that the user named and that is not there is the user's mistake; the child says so
-    // when it cannot enter it.
+    // A missing directory that the user named is the user's mistake, which the child reports.
     if !launch.make_working_directory || path.is_dir() {
         return Ok(());
     }

@@ -54,7 +54,7 @@ impl Search<'_> {
         all
     }
 
-    /// Sends SIGKILL to everything of the run and says what was still there.
+    /// Sends SIGKILL to all of the run's processes and returns those that remain.
     pub(crate) fn kill(&self) -> Left {
         if self.cgroup.tracks() {
             // A failure shows as remaining processes, and the next pass retries.
@@ -73,7 +73,7 @@ impl Search<'_> {
         pids.dedup();
         let alive: Vec<StuckProcess> = pids
             .into_iter()
-            .filter_map(|pid| self.living(pid))
+            .filter_map(|pid| self.describe_live(pid))
             .collect();
         let total = u32::try_from(alive.len()).unwrap_or(u32::MAX);
         Left {
@@ -96,7 +96,7 @@ impl Search<'_> {
             let Ok(Some(handle)) = ProcessHandle::open(pid) else {
                 continue;
             };
-            if self.is_of_run(pid) && self.living(pid).is_some() {
+            if self.is_of_run(pid) && self.describe_live(pid).is_some() {
                 handle.signal(Signal::KILL);
                 found.push(pid);
             }
@@ -104,8 +104,8 @@ impl Search<'_> {
         found
     }
 
-    /// A process that has ended and waits for its parent holds nothing any more.
-    fn living(&self, pid: u32) -> Option<StuckProcess> {
+    /// Skips zombies, which hold no resources.
+    fn describe_live(&self, pid: u32) -> Option<StuckProcess> {
         describe(self.procfs, pid).filter(|found| found.state != "Z" && found.state != "X")
     }
 

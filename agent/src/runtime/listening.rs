@@ -41,7 +41,7 @@ pub(crate) fn addresses(
         .collect()
 }
 
-/// One line of a table: where it listens, and the number of the socket.
+/// Parses a table line into the listening address and the socket's inode.
 fn listening(line: &str) -> Option<(SocketAddr, u64)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     if *fields.get(3)? != LISTENS {
@@ -83,7 +83,7 @@ fn dialled(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(host, address.port())
 }
 
-/// The numbers of all sockets that these processes hold.
+/// The inodes of these processes' sockets.
 fn sockets(procfs: &Path, pids: &[u32]) -> BTreeSet<u64> {
     let descriptors = pids
         .iter()
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_process_listens_at_is_found_as_it_is_dialled_and_nobody_elses() {
+    fn finds_only_own_listeners() {
         let own = [std::process::id()];
         let find = |pids: &[u32], port| addresses("/proc".as_ref(), &own, pids, port);
         for (bound, dialled) in [
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_none_of_a_listener_are_passed_over() {
+    fn skips_non_listeners() {
         for line in [
             "",
             "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt",

@@ -62,7 +62,7 @@ pub fn size(directory: &Path) -> u64 {
     files.map_while(Result::ok).map(|file| file.len()).sum()
 }
 
-/// A place in a log that survives rotation.
+/// A position in a log that survives rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     /// Of the file.
@@ -88,7 +88,7 @@ pub struct LogReader {
     directory: PathBuf,
     at: Option<Open>,
     since_ns: Option<u64>,
-    /// Lines to pass over before the first one is given.
+    /// Lines to skip before the first one is returned.
     skip: usize,
 }
 
@@ -121,7 +121,7 @@ impl LogReader {
     /// Begins in `directory`, which may still be empty.
     ///
     /// # Errors
-    /// A file is there and cannot be read.
+    /// A file exists but cannot be read.
     pub fn open(directory: &Path, begin: Begin) -> io::Result<Self> {
         let mut reader = Self {
             directory: directory.to_owned(),
@@ -130,7 +130,7 @@ impl LogReader {
             skip: 0,
         };
         if let Some(wanted) = begin.tail {
-            // Counted first, then passed over: the files are bounded and this needs no memory.
+            // Count the lines, then skip them: the files are bounded and this needs no memory.
             let mut lines = 0_usize;
             loop {
                 let batch = reader.read()?;
@@ -149,10 +149,10 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Goes on where another reader was; from the oldest kept file if that place is gone.
+    /// Resumes at a position, or at the oldest file if that position was rotated out.
     ///
     /// # Errors
-    /// A file is there and cannot be read.
+    /// A file exists but cannot be read.
     pub fn resume(directory: &Path, from: Position) -> io::Result<Self> {
         let mut reader = Self {
             directory: directory.to_owned(),
@@ -165,7 +165,7 @@ impl LogReader {
             match Open::new(&path, from.offset) {
                 Ok(mut open) if open.device == from.device && open.inode == from.inode => {
                     if open.file.metadata()?.len() < from.offset {
-                        // Another file that got the number of one that is gone.
+                        // Another file has reused the inode.
                         open.offset = 0;
                     }
                     reader.at = Some(open);
@@ -223,9 +223,9 @@ impl LogReader {
         if self.at.is_none() {
             self.at = self.oldest()?;
         }
-        // Bounded: each turn either reads or moves one file on.
+        // Bounded: each iteration either reads or advances by one file.
         for _ in 0..=MAX_FILES {
-            // Asked before reading: what is written between the two is then read, not skipped.
+            // Check before reading, so that output written in between is not skipped.
             let newer = self.newer()?;
             let Some(at) = &mut self.at else {
                 return Ok(None);
@@ -239,7 +239,7 @@ impl LogReader {
                 return Ok(Some(lines));
             }
             if bytes.len() >= MAX_LINE_LEN {
-                // Not a log line of ours: pass over what can never become one.
+                // Skip data that is too long to become a log line.
                 at.offset += u64::try_from(bytes.len()).map_err(io::Error::other)?;
                 return Ok(Some(Vec::new()));
             }
@@ -274,7 +274,7 @@ impl LogReader {
             match std::fs::metadata(file_path(&self.directory, number)) {
                 Ok(found) if at.is(&found) => {
                     return match before {
-                        Some(newer) => self.open_if_there(newer),
+                        Some(newer) => self.open_if_exists(newer),
                         None => Ok(None),
                     };
                 }
@@ -284,11 +284,11 @@ impl LogReader {
                 Err(error) => return Err(error),
             }
         }
-        // Rotated out of existence: what follows is the oldest that is left.
+        // The file was rotated out, so continue with the oldest one.
         self.oldest()
     }
 
-    fn open_if_there(&self, number: u32) -> io::Result<Option<Open>> {
+    fn open_if_exists(&self, number: u32) -> io::Result<Option<Open>> {
         if_found(Open::new(&file_path(&self.directory, number), 0))
     }
 }

@@ -26,12 +26,12 @@ struct Wanted {
     signals: VecDeque<u32>,
     sessions: VecDeque<Request>,
     /// A process may exist.
-    born: bool,
+    may_have_spawned: bool,
     /// No process may be created any more.
     closed: bool,
     forget: bool,
     /// The mailbox is a placeholder while an earlier run's records are being removed.
-    tidying: bool,
+    cleaning_up: bool,
     /// To be launched after that.
     next: Option<Box<Launch>>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Mailbox {
     ended: SetOnce<()>,
 }
 
-/// What is to be sent to the shim now.
+/// The pending requests for the shim.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pub(crate) go: Option<BTreeMap<String, String>>,
@@ -55,27 +55,27 @@ pub(crate) struct Requests {
 
 impl Mailbox {
     /// A placeholder for a run whose records are being removed.
-    pub(crate) fn for_tidying() -> Self {
+    pub(crate) fn for_cleanup() -> Self {
         let mailbox = Self::default();
-        mailbox.wanted.lock().tidying = true;
+        mailbox.wanted.lock().cleaning_up = true;
         mailbox.end();
         mailbox
     }
 
-    pub(crate) fn is_tidying(&self) -> bool {
-        self.wanted.lock().tidying
+    pub(crate) fn is_cleaning_up(&self) -> bool {
+        self.wanted.lock().cleaning_up
     }
 
     /// Queues a launch until the clean-up is done, if this is a placeholder.
-    pub(crate) fn launch_when_tidy(&self, launch: Launch) {
+    pub(crate) fn queue_launch(&self, launch: Launch) {
         let mut wanted = self.wanted.lock();
-        if wanted.tidying {
+        if wanted.cleaning_up {
             wanted.next.get_or_insert_with(|| Box::new(launch));
         }
     }
 
     /// Returns the queued launch, and a fresh mailbox with any stop requested meanwhile.
-    pub(crate) fn after_tidying(&self) -> Option<(Launch, Self)> {
+    pub(crate) fn take_queued_launch(&self) -> Option<(Launch, Self)> {
         let mut wanted = self.wanted.lock();
         let launch = wanted.next.take()?;
         let mailbox = Self::default();
@@ -115,8 +115,8 @@ impl Mailbox {
         self.changed.notify_one();
     }
 
-    /// Asks the shim for a session. Gives the request back when too many wait.
-    pub(crate) fn ask(&self, request: Request) -> Result<(), Request> {
+    /// Queues a session request for the shim. Returns it if the queue is full.
+    pub(crate) fn request_session(&self, request: Request) -> Result<(), Request> {
         {
             let mut wanted = self.wanted.lock();
             if wanted.sessions.len() >= MAX_SESSIONS {
@@ -155,15 +155,15 @@ impl Mailbox {
     /// that.
     pub(crate) fn may_spawn(&self) -> bool {
         let mut wanted = self.wanted.lock();
-        wanted.born = !wanted.closed && wanted.stop.is_none();
-        wanted.born
+        wanted.may_have_spawned = !wanted.closed && wanted.stop.is_none();
+        wanted.may_have_spawned
     }
 
     /// Forbids creating a process, and returns whether one may already exist.
     pub(crate) fn close(&self) -> bool {
         let mut wanted = self.wanted.lock();
         wanted.closed = true;
-        wanted.born
+        wanted.may_have_spawned
     }
 
     /// Waits for a request. An earlier notification is not lost.
@@ -233,7 +233,7 @@ impl Mailboxes {
 
     /// Removes an ended run's mailbox. Call it before reporting the end, because the receiver may
     /// adopt, forget or launch the run at once.
-    pub(crate) fn leave(&self, run: &RunName) {
+    pub(crate) fn remove(&self, run: &RunName) {
         self.0.lock().remove(run);
     }
 
@@ -243,7 +243,7 @@ impl Mailboxes {
 
     /// Inserts a placeholder for a run whose records are being removed.
     pub(crate) fn begin_cleanup(&self, run: &RunName) {
-        let mailbox = Arc::new(Mailbox::for_tidying());
+        let mailbox = Arc::new(Mailbox::for_cleanup());
         self.0.lock().entry(run.clone()).or_insert(mailbox);
     }
 
@@ -252,7 +252,7 @@ impl Mailboxes {
     pub(crate) fn enter_launch(&self, launch: Launch) -> Option<(Arc<Mailbox>, Launch)> {
         let mut mailboxes = self.0.lock();
         if let Some(known) = mailboxes.get(&launch.run) {
-            known.launch_when_tidy(launch);
+            known.queue_launch(launch);
             return None;
         }
         let mailbox = Arc::new(Mailbox::default());
@@ -261,12 +261,12 @@ impl Mailboxes {
     }
 
     /// Ends a clean-up, and returns the launch that was waiting for it.
-    pub(crate) fn tidied(&self, run: &RunName) -> Option<(Arc<Mailbox>, Launch)> {
+    pub(crate) fn end_cleanup(&self, run: &RunName) -> Option<(Arc<Mailbox>, Launch)> {
         let mut mailboxes = self.0.lock();
-        if !mailboxes.get(run)?.is_tidying() {
+        if !mailboxes.get(run)?.is_cleaning_up() {
             return None;
         }
-        let (launch, mailbox) = mailboxes.remove(run)?.after_tidying()?;
+        let (launch, mailbox) = mailboxes.remove(run)?.take_queued_launch()?;
         let mailbox = Arc::new(mailbox);
         mailboxes.insert(run.clone(), Arc::clone(&mailbox));
         Some((mailbox, launch))

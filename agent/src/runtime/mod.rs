@@ -90,9 +90,9 @@ pub struct TaskUser {
 pub struct ResourceLimit {
     /// As in getrlimit(2) without `RLIMIT_`.
     pub name: String,
-    /// What the task starts with.
+    /// The soft limit.
     pub soft: u64,
-    /// How far it may raise it.
+    /// The hard limit.
     pub hard: u64,
 }
 
@@ -116,9 +116,9 @@ pub struct Launch {
     pub command: Vec<String>,
     /// The task's own variables; `PATH`, `HOME` and `METE_RUN` are added where absent.
     pub environment: BTreeMap<String, String>,
-    /// Where the command begins.
+    /// The command's working directory.
     pub working_directory: PathBuf,
-    /// Make it (mode 0755, the task's user) when it is not there; otherwise the run ends in
+    /// Creates a missing working directory (mode 0755, the task's user); otherwise the run ends in
     /// [`Ending::ExecFailed`].
     pub make_working_directory: bool,
     /// None: the agent's own user.
@@ -129,7 +129,7 @@ pub struct Launch {
     pub log_file_bytes: u64,
     /// How many log files are kept, the current one included; at least 1.
     pub log_files: u32,
-    /// What the kernel is to enforce.
+    /// The limits that the kernel enforces.
     pub limits: Limits,
     /// Named logical CPUs; empty: the shared set.
     pub cores: Vec<u32>,
@@ -217,15 +217,15 @@ pub struct Stop {
 /// How a run ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ending {
-    /// The main process left with this code, 0 to 255.
+    /// The main process exited with this code.
     Code(u8),
     /// The main process died of this signal.
     Signal(u32),
-    /// The command cannot be run as it was asked for; code `EXEC_FAILED`.
+    /// The command cannot be executed as specified; code `EXEC_FAILED`.
     ExecFailed {
         /// What was tried: "check the command", "change directory", "execve".
         stage: Stage,
-        /// The kernel's number, 0 where there is none.
+        /// The errno, or 0.
         errno: i32,
         /// The error message.
         text: String,
@@ -244,7 +244,7 @@ pub enum Ending {
     },
     /// Not ready within [`Launch::prepare_timeout_ms`]; code `LAUNCH_TIMEOUT`.
     PrepareTimeout {
-        /// What was under way.
+        /// The step that was in progress.
         stage: Stage,
     },
     /// Stopped at or before the gate: no user instruction ran.
@@ -270,7 +270,7 @@ pub struct Ended {
     /// Unix milliseconds; 0 if unknown.
     pub ended_ms: u64,
     /// What it used.
-    pub facts: CgroupStats,
+    pub stats: CgroupStats,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
     /// The run's time limit caused the stop.
@@ -296,7 +296,7 @@ impl Ended {
             ending,
             started_ms: 0,
             ended_ms: 0,
-            facts: CgroupStats::default(),
+            stats: CgroupStats::default(),
             stop_asked: false,
             time_limit: false,
             time_limit_ms: 0,
@@ -388,7 +388,7 @@ pub struct Resize {
 /// The state of a run that an earlier agent process left behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FoundState {
-    /// Its shim lives; after [`Runtime::adopt`] its events come, beginning with the present state.
+    /// Its shim is alive. [`Runtime::adopt`] sends its events, starting with the current state.
     Alive,
     /// It has ended. [`Runtime::adopt`] reports that as an event.
     Ended(Ended),

@@ -92,8 +92,8 @@ pub struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    /// Ready to work; runs of earlier agent processes are found by [`Runtime::list`]. Its tasks run
-    /// on `handle`.
+    /// Creates the runtime, which spawns tasks on `handle`. [`Runtime::list`] finds the runs of
+    /// earlier agent processes.
     ///
     /// # Errors
     /// The directory of records cannot be made, or others may write it.
@@ -125,7 +125,7 @@ impl ProcessRuntime {
             blocking: Semaphore::new(MAX_BLOCKED),
             mailboxes: Mailboxes::default(),
         });
-        handle.spawn(reconcile::for_ever(
+        handle.spawn(reconcile::run_periodically(
             Arc::downgrade(&shared),
             config.reconcile,
         ));
@@ -179,11 +179,11 @@ impl Runtime for ProcessRuntime {
             &self.shared.context.run_directory,
             &self.shared.context.boot_id,
         )?;
-        // All of them before the first launch: what they hold is not given out again.
+        // Register all runs before the first launch, so that their resources are not reassigned.
         let is_over =
             |run: &&FoundRun| matches!(run.state, FoundState::Ended(_) | FoundState::NeverStarted);
         for run in found.iter().filter(|run| !is_over(run)) {
-            reconcile::know(&self.shared, &run.run);
+            reconcile::register(&self.shared, &run.run);
         }
         self.shared.isolation.remove_orphans();
         Ok(found)
@@ -208,7 +208,7 @@ impl Runtime for ProcessRuntime {
                 let run = run.clone();
                 self.handle.spawn(async move {
                     supervise::forgotten(Arc::clone(&shared), run.clone()).await;
-                    if let Some((mailbox, launch)) = shared.mailboxes.tidied(&run) {
+                    if let Some((mailbox, launch)) = shared.mailboxes.end_cleanup(&run) {
                         supervise::launched(shared, mailbox, launch).await;
                     }
                 });

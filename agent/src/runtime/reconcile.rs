@@ -15,7 +15,7 @@ use crate::cgroup::Reconciled;
 const MAX_LINES: usize = 16;
 
 /// Registers the cgroup and limits of an earlier agent process's run, from its spec.
-pub(crate) fn know(shared: &Shared, run: &RunName) {
+pub(crate) fn register(shared: &Shared, run: &RunName) {
     let Ok(spec) = shared.directory(run).spec() else {
         return;
     };
@@ -24,14 +24,14 @@ pub(crate) fn know(shared: &Shared, run: &RunName) {
         return;
     };
     match &spec.held {
-        Some(held) => shared.isolation.know(&cgroup, &limits_from_wire(held)),
-        None => shared.isolation.know_cores(&cgroup, &spec.cores),
+        Some(held) => shared.isolation.register(&cgroup, &limits_from_wire(held)),
+        None => shared.isolation.register_cores(&cgroup, &spec.cores),
     }
 }
 
-/// Compares and repairs for as long as the runtime is there.
-pub(crate) async fn for_ever(shared: Weak<Shared>, every: Duration) {
-    let mut told = BTreeSet::new();
+/// Reconciles the cgroups until the runtime is dropped.
+pub(crate) async fn run_periodically(shared: Weak<Shared>, every: Duration) {
+    let mut logged = BTreeSet::new();
     loop {
         tokio::time::sleep(every).await;
         let Some(shared) = shared.upgrade() else {
@@ -45,21 +45,21 @@ pub(crate) async fn for_ever(shared: Weak<Shared>, every: Duration) {
         let Ok(done) = tokio::task::spawn_blocking(move || isolation.reconcile()).await else {
             return;
         };
-        tell(&done, &mut told);
+        log_result(&done, &mut logged);
     }
 }
 
-fn tell(done: &Reconciled, told: &mut BTreeSet<PathBuf>) {
+fn log_result(done: &Reconciled, logged: &mut BTreeSet<PathBuf>) {
     for difference in done.repaired.iter().take(MAX_LINES) {
         tracing::warn!("repaired a cgroup setting that was changed externally: {difference}");
     }
     for error in done.refused.iter().take(MAX_LINES) {
         tracing::warn!(%error, "cannot repair a task's cgroup limit");
     }
-    let new = done.orphans.iter().filter(|path| !told.contains(*path));
+    let new = done.orphans.iter().filter(|path| !logged.contains(*path));
     for path in new.take(MAX_LINES) {
         let path = path.display();
         tracing::warn!(%path, "ignoring a cgroup that belongs to no known task");
     }
-    *told = done.orphans.iter().cloned().collect();
+    *logged = done.orphans.iter().cloned().collect();
 }

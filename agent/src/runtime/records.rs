@@ -41,7 +41,7 @@ pub struct RunDirectory {
 }
 
 impl RunDirectory {
-    /// The directory at `path`, whether it is there or not.
+    /// The directory at `path`, whether it exists or not.
     #[must_use]
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
@@ -53,7 +53,7 @@ impl RunDirectory {
         Self::at(below.join(run.as_str()))
     }
 
-    /// Makes it. This is what keeps a run from being started twice.
+    /// Creates the directory. Its existence keeps a run from starting twice.
     ///
     /// # Errors
     /// `AlreadyExists`: the run was prepared before.
@@ -67,7 +67,7 @@ impl RunDirectory {
         &self.path
     }
 
-    /// What the shim is to do.
+    /// Reads the shim's spec.
     ///
     /// # Errors
     /// Unreadable or damaged; `NotFound` when it was never written.
@@ -75,7 +75,7 @@ impl RunDirectory {
         self.read("spec")
     }
 
-    /// The run record, if the shim came so far.
+    /// The run record, if the shim has written it.
     ///
     /// # Errors
     /// Unreadable or damaged.
@@ -100,10 +100,10 @@ impl RunDirectory {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Writes one record so that a reader sees it whole or not at all.
+    /// Writes a record atomically.
     ///
     /// # Errors
-    /// No room, most likely; or more than a reader takes.
+    /// The disk is full, or the record is too large.
     pub fn write<M: Message>(&self, name: &str, record: &M) -> io::Result<()> {
         let size = u64::try_from(record.encoded_len()).unwrap_or(u64::MAX);
         if size > MAX_BYTES {
@@ -119,7 +119,7 @@ impl RunDirectory {
         )
     }
 
-    /// Takes the lock that says "a shim lives"; the shim inherits the descriptor.
+    /// Takes the shim's liveness lock; the shim inherits the descriptor.
     ///
     /// # Errors
     /// `WouldBlock` when a shim lives.
@@ -138,8 +138,8 @@ impl RunDirectory {
     /// Whether a shim lives: it holds the lock from before its first instruction to its last.
     ///
     /// # Errors
-    /// The lock file is there and cannot be opened.
-    pub fn shim_lives(&self) -> io::Result<bool> {
+    /// The lock file exists but cannot be opened.
+    pub fn is_shim_alive(&self) -> io::Result<bool> {
         let file = match File::open(self.path.join("alive")) {
             // The agent keeps plain files beside its runs' directories.
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => None,
@@ -241,8 +241,8 @@ pub fn cgroup_from_wire(wire: &ShimCgroups) -> TaskCgroup {
 pub fn limits_to_wire(limits: &Limits) -> ShimHeld {
     let access = |rule: &DeviceRule| {
         let letters = [(rule.read, 'r'), (rule.write, 'w'), (rule.make, 'm')];
-        let given = letters.into_iter().filter(|(given, _)| *given);
-        given.map(|(_, letter)| letter).collect()
+        let allowed = letters.into_iter().filter(|(allowed, _)| *allowed);
+        allowed.map(|(_, letter)| letter).collect()
     };
     ShimHeld {
         cpu_milli: limits.cpu_milli,
@@ -299,16 +299,16 @@ pub fn limits_from_wire(wire: &ShimHeld) -> Limits {
 
 /// Encodes cgroup counters for an exit record.
 #[must_use]
-pub fn stats_to_wire(facts: &CgroupStats) -> LeafFacts {
+pub fn stats_to_wire(stats: &CgroupStats) -> LeafFacts {
     LeafFacts {
-        cpu_ns: facts.cpu_ns,
-        memory_peak_bytes: facts.memory_peak_bytes,
-        throttled_ns: facts.throttled_ns,
-        oom_kills: facts.oom_kills,
-        memory_limit_hits: facts.memory_limit_hits,
-        group_limit_hits: facts.group_limit_hits,
-        pids_limit_hits: facts.pids_limit_hits,
-        pages_limit_hits: facts.pages_limit_hits,
+        cpu_ns: stats.cpu_ns,
+        memory_peak_bytes: stats.memory_peak_bytes,
+        throttled_ns: stats.throttled_ns,
+        oom_kills: stats.oom_kills,
+        memory_limit_hits: stats.memory_limit_hits,
+        group_limit_hits: stats.group_limit_hits,
+        pids_limit_hits: stats.pids_limit_hits,
+        pages_limit_hits: stats.pages_limit_hits,
     }
 }
 
@@ -354,7 +354,7 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
     Ended {
         started_ms: record.started_ms,
         ended_ms: record.ended_ms,
-        facts: record
+        stats: record
             .facts
             .as_ref()
             .map(stats_from_wire)
@@ -383,9 +383,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_file_is_not_a_live_run() -> io::Result<()> {
+    fn plain_file_is_not_a_run() -> io::Result<()> {
         let file = tempfile::NamedTempFile::new()?;
-        assert!(!RunDirectory::at(file.path().to_owned()).shim_lives()?);
+        assert!(!RunDirectory::at(file.path().to_owned()).is_shim_alive()?);
         Ok(())
     }
 }

@@ -48,7 +48,7 @@ pub(crate) fn main(directory: OsString) -> i32 {
     };
     match outcome {
         // Everything is written. Running destructors would only trigger copy-on-write faults.
-        Ok(()) => super::spawn::leave(0),
+        Ok(()) => super::spawn::exit_now(0),
         Err(error) => {
             log_error(&error.to_string());
             1
@@ -96,17 +96,17 @@ fn run(path: PathBuf, agent: Option<UnixStream>) -> io::Result<()> {
 
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.
 pub(crate) fn log_error(text: &str) {
-    let _nobody_listens = writeln!(io::stderr(), "{text}");
+    let _best_effort = writeln!(io::stderr(), "{text}");
 }
 
 /// A log writer for the tests of the reader: takes pieces, and `None` at the end.
 #[cfg(test)]
 pub(crate) fn log_for_tests(
     directory: &std::path::Path,
-    most_bytes: u64,
+    max_bytes: u64,
     files: u32,
 ) -> impl FnMut(Option<(super::logs::Stream, &[u8], u64)>) + use<> {
-    let mut log = log::LogWriter::open(directory, most_bytes, files).expect("a writable directory");
+    let mut log = log::LogWriter::open(directory, max_bytes, files).expect("a writable directory");
     move |piece| match piece {
         Some((stream, bytes, at_ns)) => log.write(stream, bytes, at_ns),
         None => log.finish(2),

@@ -157,7 +157,7 @@ pub struct Detached<'a> {
     pub program: &'a Path,
     /// argv, the program's name first.
     pub arguments: &'a [CString],
-    /// Descriptor 2: where it may complain. 0 and 1 are `/dev/null`.
+    /// Stderr. Stdin and stdout are `/dev/null`.
     pub errors: &'a File,
     /// Descriptor 3.
     pub connection: BorrowedFd<'a>,
@@ -347,7 +347,7 @@ pub(crate) unsafe fn clone_sharing_memory<T>(
     let (number, [first, second, third]) = clone_call(&arguments);
     let result: libc::c_long;
     // SAFETY: the kernel keeps the child's registers but for the result and the stack pointer,
-    // which then points to the end of a stack that nobody else uses; the child calls a function
+    // which then points to the end of a stack that nothing else uses; the child calls a function
     // that never returns. Here the call is an ordinary one that clobbers what is named.
     unsafe {
         std::arch::asm!(
@@ -412,11 +412,11 @@ unsafe fn become_program(exec: &ExecArgs<'_>) -> ! {
         libc::chdir(c"/".as_ptr());
         libc::execve(program.as_ptr(), argv.as_ptr(), environment.as_ptr());
         let errno = *libc::__errno_location();
-        let mut told = [0_u8; 8];
-        let (length, number) = told.split_at_mut(4);
+        let mut report = [0_u8; 8];
+        let (length, number) = report.split_at_mut(4);
         length.copy_from_slice(&EXEC_FAILED.to_be_bytes());
         number.copy_from_slice(&errno.to_be_bytes());
-        libc::write(3, told.as_ptr().cast(), told.len());
+        libc::write(3, report.as_ptr().cast(), report.len());
         libc::_exit(127)
     }
 }
@@ -471,7 +471,7 @@ pub(crate) struct Features {
 #[expect(unsafe_code, reason = "tries the very call that starts use")]
 pub(crate) fn probe(cgroup: Option<&Path>) -> io::Result<Features> {
     extern "C" fn child(code: &i32) -> ! {
-        leave(*code)
+        exit_now(*code)
     }
 
     let cgroup = cgroup.and_then(|path| File::open(path).ok());
@@ -496,7 +496,9 @@ pub(crate) fn can_create_namespaces() -> io::Result<()> {
     // SAFETY: the child makes system calls with constant strings and leaves.
     match unsafe { fork(NAMESPACES, None)? } {
         // Nothing is allocated for constant strings; the mounts are the child's own.
-        Forked::Child { .. } => leave(try_view().err().map_or(0, rustix::io::Errno::raw_os_error)),
+        Forked::Child { .. } => {
+            exit_now(try_view().err().map_or(0, rustix::io::Errno::raw_os_error))
+        }
         Forked::Parent { pid } => {
             let pid = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::InvalidData)?;
             let ended = retry_on_intr(|| waitid(WaitId::Pid(pid), WaitIdOptions::EXITED))?;
@@ -550,9 +552,9 @@ pub(crate) fn close_on_exec_from(first: libc::c_uint) {
     }
 }
 
-/// Ends this process at once, without running anything of the parent's that was copied into it.
+/// Calls `_exit`, which skips the parent's destructors and exit handlers.
 #[expect(unsafe_code, reason = "std has no _exit")]
-pub(crate) fn leave(code: i32) -> ! {
+pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: ends the process; nothing of it is used afterwards.
     unsafe { libc::_exit(code) }
 }

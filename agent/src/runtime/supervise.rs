@@ -45,8 +45,8 @@ struct Run {
     kill_shim_at: Option<Instant>,
     timed_out: bool,
     /// Whether `Prepared`, `Started` and `Stopping` were sent; the shim replays them on reconnect.
-    told: [bool; 3],
-    /// Why the shim could not even begin.
+    reported: [bool; 3],
+    /// Why the shim could not start.
     broken: Option<String>,
     /// Whether directory and cgroup are this run's: not after a launch that was refused.
     own: bool,
@@ -64,10 +64,10 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
     run.ready_by = Some(Instant::now() + timeout);
     let ended = match run.begin(launch).await {
-        Ok(born) => {
-            run.shim = Some(born.shim);
-            run.cgroup = Some(born.cgroup);
-            match UnixStream::from_std(born.connection) {
+        Ok(started) => {
+            run.shim = Some(started.shim);
+            run.cgroup = Some(started.cgroup);
+            match UnixStream::from_std(started.connection) {
                 Ok(stream) => run.follow(Some(stream)).await,
                 Err(_) => run.follow(None).await,
             }
@@ -91,7 +91,7 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
     let shared = Arc::clone(&run.shared);
     let state = run
         .blocking(move || {
-            reconcile::know(&shared, &name);
+            reconcile::register(&shared, &name);
             found::inspect(&directory, name, &shared.context.boot_id).state
         })
         .await;
@@ -115,7 +115,7 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
 /// Removes what is left on disk of a run that is over.
 pub(crate) async fn forgotten(shared: Arc<Shared>, name: RunName) {
     let mut run = Run::new(shared, Arc::new(Mailbox::default()), name);
-    run.tidy().await;
+    run.clean_up().await;
 }
 
 pub(crate) fn cgroup(directory: &RunDirectory) -> TaskCgroup {
@@ -137,20 +137,19 @@ impl Run {
             ready_by: None,
             kill_shim_at: None,
             timed_out: false,
-            told: [false; 3],
+            reported: [false; 3],
             broken: None,
             own: true,
             adopted: false,
         }
     }
 
-    /// Carries something out that may wait for the file system. `None` only when the async runtime
-    /// is going down.
+    /// Runs blocking file I/O. Returns `None` only if the async runtime is shutting down.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let _turn = self.shared.blocking.acquire().await.ok()?;
+        let _permit = self.shared.blocking.acquire().await.ok()?;
         tokio::task::spawn_blocking(work).await.ok()
     }
 
@@ -164,32 +163,32 @@ impl Run {
         .await?
     }
 
-    async fn tell(&self, event: RuntimeEvent) {
-        // Nobody listens any more: the agent is going down, and the shim is not.
-        let _going_down = self.shared.events.send(event).await;
+    async fn emit(&self, event: RuntimeEvent) {
+        // The agent is shutting down; the shim keeps running.
+        let _stopping = self.shared.events.send(event).await;
     }
 
     /// Runs the blocking part of the launch. If a stop or the deadline comes before the shim
     /// starts, waits for the clean-up, because the grant is not free until then.
     async fn begin(&mut self, launch: Launch) -> Result<StartedShim, Ended> {
         let shared = Arc::clone(&self.shared);
-        let turn = self.unless_given_up(shared.blocking.acquire()).await?;
+        let permit = self.unless_cancelled(shared.blocking.acquire()).await?;
         let (inside, mailbox) = (Arc::clone(&self.shared), Arc::clone(&self.mailbox));
         let mut work = tokio::task::spawn_blocking(move || {
             launch::begin(&inside.context, &inside.isolation, &launch, &mailbox)
         });
-        let outcome = match self.unless_given_up(&mut work).await {
+        let outcome = match self.unless_cancelled(&mut work).await {
             Ok(outcome) => outcome.ok(),
-            Err(given_up) => {
+            Err(cancelled) => {
                 self.until_removed(work).await;
-                return Err(given_up);
+                return Err(cancelled);
             }
         };
-        drop(turn);
+        drop(permit);
         // The wait may have consumed the notification of a request, so raise it again.
         self.mailbox.repeat();
         match outcome {
-            Some(Ok(born)) => Ok(born),
+            Some(Ok(started)) => Ok(started),
             Some(Err(LaunchError::Stopped)) | None => Err(Ended::bare(Ending::NeverStarted)),
             Some(Err(LaunchError::Failed(stage, text))) => {
                 Err(Ended::bare(Ending::PrepareFailed {
@@ -209,7 +208,7 @@ impl Run {
     }
 
     /// Waits for `work`, unless the run is stopped or times out before its shim starts.
-    async fn unless_given_up<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
+    async fn unless_cancelled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
         tokio::pin!(work);
         let ready_by = self.ready_by.unwrap_or_else(|| Instant::now() + MAX_DELAY);
         loop {
@@ -235,7 +234,7 @@ impl Run {
         if tokio::time::timeout(STUCK_AFTER, &mut work).await.is_err() {
             let (run, processes) = (self.name.clone(), Vec::new());
             let total = 0;
-            self.tell(RuntimeEvent::Stuck {
+            self.emit(RuntimeEvent::Stuck {
                 run,
                 processes,
                 total,
@@ -256,29 +255,29 @@ impl Run {
         let mut pause = Duration::from_millis(1);
         loop {
             if let Some(stream) = stream.take()
-                && let ConnectionEnd::Ended(ended) = self.talk(stream).await
+                && let ConnectionEnd::Ended(ended) = self.serve_connection(stream).await
             {
-                return self.judged(ended);
+                return self.apply_timeout(ended);
             }
             let directory = self.directory.clone();
-            // The lock before the record: a shim that is leaving has written it by then.
-            let looked = self
+            // Check the lock first: an exiting shim writes its record before releasing it.
+            let inspected = self
                 .blocking(move || {
-                    let lives = directory.shim_lives();
-                    let connected = match lives {
+                    let is_alive = directory.is_shim_alive();
+                    let connected = match is_alive {
                         Ok(true) => directory.connect().ok(),
                         Ok(false) | Err(_) => None,
                     };
-                    (lives, connected, directory.exit_record())
+                    (is_alive, connected, directory.exit_record())
                 })
                 .await;
-            let Some((lives, connected, record)) = looked else {
+            let Some((is_alive, connected, record)) = inspected else {
                 return Ended::bare(Ending::Unknown);
             };
             if let Ok(Some(record)) = record {
-                return self.judged(ended_from_wire(&record));
+                return self.apply_timeout(ended_from_wire(&record));
             }
-            if matches!(lives, Ok(false)) {
+            if matches!(is_alive, Ok(false)) {
                 return self.lost().await;
             }
             stream = connected.and_then(|stream| {
@@ -286,7 +285,8 @@ impl Run {
                 UnixStream::from_std(stream).ok()
             });
             if stream.is_none() {
-                // It lives and does not listen yet, or its lock cannot be read: again, more slowly.
+                // It is alive but not listening yet, or its lock is unreadable. Retry with a
+                // backoff.
                 self.deadlines().await;
                 sleep(pause).await;
                 // Back off gently: most shims listen within tens of milliseconds, and any overshoot
@@ -297,15 +297,15 @@ impl Run {
         }
     }
 
-    /// A run that was stopped because it was not ready in time did not end, it timed out.
-    fn judged(&self, ended: Ended) -> Ended {
+    /// Reports a stop that the launch timeout caused as that timeout.
+    fn apply_timeout(&self, ended: Ended) -> Ended {
         if self.timed_out && ended.started_ms == 0 && ended.ending == Ending::NeverStarted {
             return self.timeout("set up the process");
         }
         ended
     }
 
-    async fn talk(&mut self, mut stream: UnixStream) -> ConnectionEnd {
+    async fn serve_connection(&mut self, mut stream: UnixStream) -> ConnectionEnd {
         let mut incoming = Incoming::default();
         let mut bytes = vec![0_u8; 4096];
         loop {
@@ -317,7 +317,7 @@ impl Run {
                     loop {
                         match incoming.take::<ShimEvent>() {
                             Ok(Some(event)) => {
-                                if let Some(ended) = self.heard(event).await {
+                                if let Some(ended) = self.handle_event(event).await {
                                     return ConnectionEnd::Ended(ended);
                                 }
                             }
@@ -331,7 +331,7 @@ impl Run {
                     }
                 }
                 () = self.mailbox.changed() => {
-                    if self.pass_on(&mut stream).await.is_err() {
+                    if self.forward_requests(&mut stream).await.is_err() {
                         return ConnectionEnd::Closed;
                     }
                 }
@@ -341,19 +341,21 @@ impl Run {
     }
 
     fn next_deadline(&self) -> Instant {
-        let far = Instant::now() + MAX_DELAY;
-        let ready_by = self.ready_by.filter(|_| !self.told[0] && !self.timed_out);
+        let latest = Instant::now() + MAX_DELAY;
+        let ready_by = self
+            .ready_by
+            .filter(|_| !self.reported[0] && !self.timed_out);
         [ready_by, self.kill_shim_at]
             .into_iter()
             .flatten()
             .min()
-            .unwrap_or(far)
+            .unwrap_or(latest)
     }
 
     /// Handles the launch timeout and the deadline for an unresponsive shim.
     async fn deadlines(&mut self) {
         let now = Instant::now();
-        let late = !self.told[0] && self.ready_by.is_some_and(|at| at <= now);
+        let late = !self.reported[0] && self.ready_by.is_some_and(|at| at <= now);
         if late && !self.timed_out {
             self.timed_out = true;
             self.kill_shim_at = Some(now + STOP_TIMEOUT);
@@ -371,7 +373,7 @@ impl Run {
         }
     }
 
-    async fn pass_on(&mut self, stream: &mut UnixStream) -> io::Result<()> {
+    async fn forward_requests(&mut self, stream: &mut UnixStream) -> io::Result<()> {
         let orders = self.mailbox.take();
         let mut requests = Vec::new();
         if let Some(environment) = orders.go {
@@ -382,15 +384,15 @@ impl Run {
             requests.push(shim_request::What::Signal(ShimSignal { signal }));
         }
         if let Some(Stop { grace_ms, signal }) = orders.stop {
-            let deaf = Duration::from_millis(grace_ms).min(MAX_DELAY) + STOP_TIMEOUT;
-            self.kill_shim_at = Some(Instant::now() + deaf);
+            let kill_after = Duration::from_millis(grace_ms).min(MAX_DELAY) + STOP_TIMEOUT;
+            self.kill_shim_at = Some(Instant::now() + kill_after);
             requests.push(shim_request::What::Stop(ShimStop { grace_ms, signal }));
         }
         for what in requests {
             match frame::encode(&ShimRequest { what: Some(what) }) {
                 Ok(bytes) => stream.write_all(&bytes).await?,
                 Err(error) => {
-                    // Too large an environment came with the start: it cannot start as asked.
+                    // The start's environment is too large for a frame.
                     self.broken = Some(error.to_string());
                     self.mailbox.stop(Stop {
                         grace_ms: 0,
@@ -405,13 +407,13 @@ impl Run {
         Ok(())
     }
 
-    /// Passes an event on; the end is reserved until cgroup and directories are in order.
-    async fn heard(&mut self, event: ShimEvent) -> Option<Ended> {
+    /// Forwards an event. The end is returned instead, to be reported after the clean-up.
+    async fn handle_event(&mut self, event: ShimEvent) -> Option<Ended> {
         let run = self.name.clone();
         match event.what? {
             shim_event::What::Prepared(record) => {
-                if !std::mem::replace(&mut self.told[0], true) {
-                    self.tell(RuntimeEvent::Prepared {
+                if !std::mem::replace(&mut self.reported[0], true) {
+                    self.emit(RuntimeEvent::Prepared {
                         run,
                         pid: record.pid,
                     })
@@ -419,8 +421,8 @@ impl Run {
                 }
             }
             shim_event::What::Started(started) => {
-                if !std::mem::replace(&mut self.told[1], true) {
-                    self.tell(RuntimeEvent::Started {
+                if !std::mem::replace(&mut self.reported[1], true) {
+                    self.emit(RuntimeEvent::Started {
                         run,
                         at_ms: started.at_ms,
                     })
@@ -428,15 +430,15 @@ impl Run {
                 }
             }
             shim_event::What::Stopping(stopping) => {
-                if !std::mem::replace(&mut self.told[2], true) {
+                if !std::mem::replace(&mut self.reported[2], true) {
                     let force_at_ms = stopping.force_at_ms;
-                    self.tell(RuntimeEvent::Stopping { run, force_at_ms }).await;
+                    self.emit(RuntimeEvent::Stopping { run, force_at_ms }).await;
                 }
             }
             shim_event::What::Stuck(stuck) => {
                 // The shim is responsive; it is the kernel that cannot end the processes.
                 self.kill_shim_at = None;
-                self.tell(RuntimeEvent::Stuck {
+                self.emit(RuntimeEvent::Stuck {
                     run,
                     processes: stuck.processes,
                     total: stuck.total,
@@ -451,10 +453,10 @@ impl Run {
     /// The shim is gone and left no exit record.
     async fn lost(&mut self) -> Ended {
         let directory = self.directory.clone();
-        let looked = self
+        let inspected = self
             .blocking(move || (directory.run_record(), directory.errors()))
             .await;
-        match looked {
+        match inspected {
             Some((Ok(None), errors)) => {
                 if self.timed_out {
                     return self.timeout("start the shim");
@@ -490,8 +492,8 @@ impl Run {
 
     /// Ends what a lost shim left running: until nothing is left, however long it takes.
     async fn end_leftovers(&mut self, ending: Ending) -> Ended {
-        let begun = Instant::now();
-        let mut shown: Option<Left> = None;
+        let since = Instant::now();
+        let mut last_report: Option<Left> = None;
         loop {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
             let name = self.name.clone();
@@ -515,16 +517,16 @@ impl Run {
                 ended.stop_asked = self.mailbox.is_stopped();
                 return ended;
             }
-            let stuck = begun.elapsed() >= STUCK_AFTER;
-            if stuck && shown.as_ref() != Some(&left) {
+            let stuck = since.elapsed() >= STUCK_AFTER;
+            if stuck && last_report.as_ref() != Some(&left) {
                 let (run, processes) = (self.name.clone(), left.processes.clone());
-                self.tell(RuntimeEvent::Stuck {
+                self.emit(RuntimeEvent::Stuck {
                     run,
                     processes,
                     total: left.total,
                 })
                 .await;
-                shown = Some(left);
+                last_report = Some(left);
             }
             sleep(Duration::from_millis(if stuck { 1000 } else { 20 })).await;
         }
@@ -536,14 +538,14 @@ impl Run {
         if self.own {
             ended.cgroup_left = self.remove_cgroup().await;
         }
-        self.shared.mailboxes.leave(&self.name);
+        self.shared.mailboxes.remove(&self.name);
         let run = self.name.clone();
-        self.tell(RuntimeEvent::Ended { run, ended }).await;
+        self.emit(RuntimeEvent::Ended { run, ended }).await;
         if let Some(shim) = self.shim.take() {
             self.shared.context.shims.release(shim).await;
         }
         if self.own && self.mailbox.is_forgotten() {
-            self.tidy().await;
+            self.clean_up().await;
         }
     }
 
@@ -563,12 +565,14 @@ impl Run {
                 .await;
             match removed {
                 Some(Ok(())) | None => return None,
-                // Just emptied: the kernel may still be at it.
+                // The kernel may still be releasing the just-emptied cgroup.
                 Some(Err(error)) if error.is_busy() && Instant::now() < until => {
                     sleep(backoff.next_delay()).await;
                 }
                 Some(Err(error)) => {
-                    self.shared.isolation.give_up(&cgroup(&self.directory));
+                    self.shared
+                        .isolation
+                        .release_cores(&cgroup(&self.directory));
                     return Some(error.to_string());
                 }
             }
@@ -576,12 +580,12 @@ impl Run {
     }
 
     /// Removes the records, once the shim is gone.
-    async fn tidy(&mut self) {
+    async fn clean_up(&mut self) {
         for _ in 0..200 {
             let (directory, shared) = (self.directory.clone(), Arc::clone(&self.shared));
             let done = self
                 .blocking(move || {
-                    let over = !directory.shim_lives().unwrap_or(true);
+                    let over = !directory.is_shim_alive().unwrap_or(true);
                     if over {
                         let spec = directory.spec().ok();
                         if let Some(wire) = spec.as_ref().and_then(|spec| spec.cgroups.as_ref()) {
@@ -594,7 +598,7 @@ impl Run {
                             tracing::warn!(%path, %error, "cannot remove a run's records");
                         }
                     }
-                    // While it lives without an exit record, this is not ours to forget.
+                    // A live shim without an exit record must keep its directory.
                     over || !matches!(directory.exit_record(), Ok(Some(_)))
                 })
                 .await;

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_is_found_by_name_and_by_number_with_all_its_groups() {
+    fn finds_user_by_name_and_id() {
         let run = |program: &str, arguments: &[&str]| {
             let output = std::process::Command::new(program).args(arguments).output();
             String::from_utf8(output.expect("it runs").stdout).expect("text")
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_user_is_refused_by_name() {
+    fn unknown_user_is_refused() {
         let error = lookup("mete-no-such-user").expect_err("there is none");
 
         assert!(

@@ -87,16 +87,18 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
         read_only: mount.read_only,
         no_follow: false,
     });
-    let kept = kept_of_tmp(launch).into_iter().map(|path| ShimMount {
-        host: text(&path),
-        task: text(&path),
-        read_only: false,
-        no_follow: launch.secure,
-    });
+    let visible = visible_tmp_entries(launch)
+        .into_iter()
+        .map(|path| ShimMount {
+            host: text(&path),
+            task: text(&path),
+            read_only: false,
+            no_follow: launch.secure,
+        });
     Ok(ShimView {
         tmp: launch.tmp.as_deref().map(text).unwrap_or_default(),
         nodes: nodes.collect(),
-        mounts: kept.chain(common).chain(named).collect(),
+        mounts: visible.chain(common).chain(named).collect(),
         uid: launch.user.as_ref().map_or(0, |user| user.uid),
         gid: launch.user.as_ref().map_or(0, |user| user.gid),
         pages: launch.limits.pages.clone(),
@@ -138,13 +140,13 @@ fn make_tmp(path: &Path) -> io::Result<()> {
         .create(path)
         .map_err(named)?;
     // Set separately, because the umask applies at creation.
-    let everybodys = std::fs::Permissions::from_mode(0o1777);
-    std::fs::set_permissions(path, everybodys).map_err(named)
+    let world_writable = std::fs::Permissions::from_mode(0o1777);
+    std::fs::set_permissions(path, world_writable).map_err(named)
 }
 
 /// The entries of the host's `/tmp` that contain the launch's working directory, program, grant
 /// file or credentials socket. They stay visible in its private `/tmp`.
-fn kept_of_tmp(launch: &Launch) -> BTreeSet<PathBuf> {
+fn visible_tmp_entries(launch: &Launch) -> BTreeSet<PathBuf> {
     if launch.tmp.is_none() {
         return BTreeSet::new();
     }

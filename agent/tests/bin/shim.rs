@@ -17,7 +17,7 @@ use mete_model::container::Mount;
 use mete_model::{Container, ContainerGroup};
 use mete_proto::dial::TcpDial;
 
-/// The one that the tests' own container runtimes have.
+/// The image in the tests' container runtimes.
 const IMAGE: &str = "mete.test/busybox:1";
 
 fn main() {
@@ -85,8 +85,8 @@ fn node(texts: &[String]) {
     }
 }
 
-/// Goes on with the containers that are there and begins some more, each under its number; writes
-/// down how each ended, then forgets it.
+/// Adopts the existing containers and starts more, numbered ones. Records how each ended, then
+/// forgets it.
 fn containers(texts: &[String]) {
     let [directory, socket, agent, first, count] = texts else {
         std::process::exit(2)
@@ -155,12 +155,12 @@ fn containers(texts: &[String]) {
     });
 }
 
-/// Says at which port it listens, answers one caller when that has said all, and stays without it.
+/// Prints its port, answers one client after that has finished sending, and keeps running.
 fn answer() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("it listens").port();
-    let told = std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{port}\n"));
-    told.expect("a log");
+    let printed = std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{port}\n"));
+    printed.expect("a log");
     let (mut caller, _) = listener.accept().expect("a caller");
     drop(listener);
     let text = std::io::read_to_string(&mut caller).expect("text");
@@ -170,7 +170,7 @@ fn answer() {
     std::thread::sleep(std::time::Duration::from_secs(4711));
 }
 
-/// Maps so many huge pages of 2 MiB without a promise of them, and touches each.
+/// Maps huge pages of 2 MiB without reserving them, and touches each.
 #[expect(unsafe_code, reason = "no safe way to map huge pages")]
 fn touch_pages(count: usize) {
     const SIZE: usize = 2 << 20;

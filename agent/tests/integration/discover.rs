@@ -34,20 +34,20 @@ impl Tree {
     }
 
     fn cpu(&self, cpu: u32, package: u32, core: u32, siblings: &str) {
-        let folder = format!("sys/devices/system/cpu/cpu{cpu}/topology");
+        let directory = format!("sys/devices/system/cpu/cpu{cpu}/topology");
         self.put(
-            &format!("{folder}/physical_package_id"),
+            &format!("{directory}/physical_package_id"),
             &package.to_string(),
         );
-        self.put(&format!("{folder}/core_id"), &core.to_string());
-        self.put(&format!("{folder}/thread_siblings_list"), siblings);
+        self.put(&format!("{directory}/core_id"), &core.to_string());
+        self.put(&format!("{directory}/thread_siblings_list"), siblings);
     }
 
     fn node(&self, node: u32, cpus: &str, kilobytes: u64) {
-        let folder = format!("sys/devices/system/node/node{node}");
-        self.put(&format!("{folder}/cpulist"), cpus);
+        let directory = format!("sys/devices/system/node/node{node}");
+        self.put(&format!("{directory}/cpulist"), cpus);
         self.put(
-            &format!("{folder}/meminfo"),
+            &format!("{directory}/meminfo"),
             &format!("Node {node} MemTotal: {kilobytes} kB\n"),
         );
     }
@@ -65,7 +65,7 @@ impl Tree {
 }
 
 #[test]
-fn core_ids_that_repeat_in_each_socket_and_siblings_apart_are_told_right() {
+fn reads_repeated_core_ids_and_siblings() {
     let tree = Tree::new("0-7\n");
     // Two sockets, two cores each, two threads a core: thread n and n + 4.
     for cpu in 0..8 {
@@ -116,7 +116,7 @@ fn core_ids_that_repeat_in_each_socket_and_siblings_apart_are_told_right() {
 }
 
 #[test]
-fn four_threads_a_core_and_offline_threads_are_read_and_never_assumed() {
+fn reads_smt4_and_offline_threads() {
     let tree = Tree::new("0-2,4-7\n");
     for cpu in 0..8 {
         tree.cpu(cpu, 0, cpu / 4, if cpu < 4 { "0-3" } else { "4-7" });
@@ -138,7 +138,7 @@ fn four_threads_a_core_and_offline_threads_are_read_and_never_assumed() {
 }
 
 #[test]
-fn a_machine_that_names_no_topology_still_has_its_cpus_and_memory() {
+fn topology_is_optional() {
     let found = Tree::new("0-1\n").read();
 
     assert_eq!(found.cores.len(), 2);
@@ -157,7 +157,7 @@ fn a_machine_that_names_no_topology_still_has_its_cpus_and_memory() {
 }
 
 #[test]
-fn nodes_with_only_memory_or_only_cpus_crash_nothing() {
+fn accepts_cpuless_and_memoryless_nodes() {
     let tree = Tree::new("0\n");
     tree.put("sys/devices/system/node/online", "0-2\n");
     tree.node(0, "0", 0);
@@ -171,7 +171,7 @@ fn nodes_with_only_memory_or_only_cpus_crash_nothing() {
 }
 
 #[test]
-fn what_is_missing_or_damaged_is_told_by_its_path() {
+fn errors_name_the_file() {
     let tree = Tree::new("0-1,junk\n");
     let error = discover(&tree.roots(), tree.0.path()).expect_err("junk");
     assert!(
@@ -191,7 +191,7 @@ fn what_is_missing_or_damaged_is_told_by_its_path() {
 }
 
 #[test]
-fn this_machine_is_described_as_its_own_tools_do() {
+fn matches_host_tools() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let found = discover(&Roots::default(), directory.path()).expect("a Linux machine");
 
@@ -221,7 +221,7 @@ fn set(cpus: &[u32]) -> Part {
     }
 }
 
-/// For an agent beside which no tasks have outlived theirs.
+/// Claims a part on a machine where no task has outlived its agent.
 fn claim(
     directory: &Path,
     agent: &str,
@@ -238,7 +238,7 @@ fn text(directory: &Path, agent: &str, part: &Part, machine: &Inventory) -> Stri
 }
 
 #[test]
-fn agents_of_one_machine_get_parts_that_never_meet_and_hear_why_not() {
+fn parts_never_overlap() {
     let machine = Tree::new("0-3\n").read();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let at = directory.path().join("run");
@@ -263,7 +263,7 @@ fn agents_of_one_machine_get_parts_that_never_meet_and_hear_why_not() {
 }
 
 #[test]
-fn a_part_that_no_machine_could_give_is_refused_with_the_least() {
+fn invalid_part_cites_minimum() {
     let machine = Tree::new("0-3\n").read();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let at = directory.path().join("run");
@@ -285,7 +285,7 @@ fn a_part_that_no_machine_could_give_is_refused_with_the_least() {
 }
 
 #[test]
-fn the_part_of_an_agent_is_free_when_neither_it_nor_its_tasks_run() {
+fn part_is_freed_after_last_task() {
     let machine = Tree::new("0-3\n").read();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let at = directory.path().join("run");
@@ -302,30 +302,33 @@ const TWO_KINDS: &str =
     "records in memory: needs a tmpfs in /dev/shm and temporary files on a disk";
 
 #[test]
-fn records_of_runs_are_kept_in_memory_where_there_is_some_and_stay_where_they_are() {
+fn run_records_prefer_tmpfs() {
     let shared = Path::new("/dev/shm");
     let on_disk = tempfile::tempdir().expect("a temporary directory");
     if !is_in_memory(shared) || is_in_memory(on_disk.path()) {
         return skip(TWO_KINDS);
     }
     let in_memory = tempfile::tempdir_in(shared).expect("a temporary directory");
-    let usual = run_directory(in_memory.path(), "a");
-    assert_eq!(run_directory_in_memory(in_memory.path(), "a"), usual);
-    assert!(is_in_memory(&usual), "though it is not made yet");
+    let default = run_directory(in_memory.path(), "a");
+    assert_eq!(run_directory_in_memory(in_memory.path(), "a"), default);
+    assert!(is_in_memory(&default), "though it is not made yet");
 
-    let usual = run_directory(on_disk.path(), "a");
+    let default = run_directory(on_disk.path(), "a");
     let chosen = run_directory_in_memory(on_disk.path(), "a");
     assert!(
         chosen.starts_with(shared) && chosen.ends_with("agents/a"),
         "{chosen:?}"
     );
-    std::fs::create_dir_all(usual.join("a-run")).expect("writable");
-    let kept = run_directory_in_memory(on_disk.path(), "a");
-    assert_eq!(kept, usual, "what an earlier agent left is found again");
+    std::fs::create_dir_all(default.join("a-run")).expect("writable");
+    let existing = run_directory_in_memory(on_disk.path(), "a");
+    assert_eq!(
+        existing, default,
+        "what an earlier agent left is found again"
+    );
 }
 
 #[test]
-fn a_runtime_directory_of_its_own_is_found_again_from_its_home_and_goes_with_it() {
+fn runtime_directory_follows_its_home() {
     let (one, other) = (home(), home());
     let first = runtime_directory_of(one.path()).expect("can be made");
     let second = runtime_directory_of(other.path()).expect("can be made");
@@ -356,22 +359,22 @@ fn a_runtime_directory_of_its_own_is_found_again_from_its_home_and_goes_with_it(
 }
 
 #[test]
-fn a_runtime_directory_stays_where_an_earlier_agent_kept_it_and_no_link_leads_elsewhere() {
-    let kept = home();
-    std::fs::create_dir_all(kept.path().join("run/agents/n1/a-run")).expect("writable");
-    let found = runtime_directory_of(kept.path()).expect("there");
-    assert_eq!(found, kept.path().join("run"));
+fn existing_directory_is_reused_safely() {
+    let existing = home();
+    std::fs::create_dir_all(existing.path().join("run/agents/n1/a-run")).expect("writable");
+    let found = runtime_directory_of(existing.path()).expect("there");
+    assert_eq!(found, existing.path().join("run"));
 
-    let (strange, victim) = (home(), home());
+    let (foreign, victim) = (home(), home());
     let file = victim.path().join("file");
     std::fs::write(&file, "precious").expect("writable");
-    std::os::unix::fs::symlink(victim.path(), strange.path().join("run")).expect("a link");
-    let error = runtime_directory_of(strange.path()).expect_err("somebody else's");
+    std::os::unix::fs::symlink(victim.path(), foreign.path().join("run")).expect("a link");
+    let error = runtime_directory_of(foreign.path()).expect_err("somebody else's");
     assert!(
         error.to_string().contains("not one of this user's"),
         "{error}"
     );
-    remove_runtime_directory_of(strange.path()).expect("nothing of ours");
+    remove_runtime_directory_of(foreign.path()).expect("nothing of ours");
     assert!(
         file.exists(),
         "what a strange link leads to is not ours to remove"

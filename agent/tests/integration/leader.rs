@@ -25,23 +25,23 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-/// What a run is to do, and what it is granted.
+/// A run's command and grant.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
     pub(crate) script: String,
     pub(crate) core: Option<u32>,
     pub(crate) device: Option<DeviceShare>,
-    /// What it is a container of; without one it is a command of the node.
+    /// The container image; `None` for a process.
     pub(crate) image: Option<&'static str>,
-    /// A directory of the node that a container finds at the same place.
-    pub(crate) sees: Option<String>,
+    /// A host directory that is mounted at the same path in the container.
+    pub(crate) mount: Option<String>,
 }
 
 /// One run as the leader has it.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) wanted: Wanted,
-    /// Its end was asked for.
+    /// A kill was requested.
     pub(crate) is_killed: bool,
     pub(crate) phase: TaskPhase,
     pub(crate) sequence: u64,
@@ -51,21 +51,21 @@ pub(crate) struct Run {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct LeaderState {
     pub(crate) runs: BTreeMap<String, Run>,
-    /// Where the agent's own service listens, told with each hello.
+    /// The address of the node API, from the last hello.
     pub(crate) node_address: String,
     /// How often an agent was welcomed.
     pub(crate) welcomed: u32,
     /// Devices that the agent offers.
     pub(crate) devices: Vec<DeviceShare>,
-    /// What must never happen and did.
+    /// Invariant violations.
     pub(crate) wrong: Vec<String>,
     stream: Option<mpsc::Sender<Result<MasterMessage, Status>>>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Leader(Arc<Mutex<Truth>>);
+pub(crate) struct Leader(Arc<Mutex<LeaderState>>);
 
 pub(crate) fn reference(task: &str) -> mete_proto::types::v1::RunRef {
     let run = RunId::new(TaskId::new(task).expect("a name"), 1);
@@ -79,7 +79,7 @@ fn message(message: master_message::Message) -> MasterMessage {
 }
 
 impl Leader {
-    /// Listens; gives where.
+    /// Starts listening, and returns the address.
     pub(crate) async fn listen(&self) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.expect("a free port");
@@ -93,13 +93,13 @@ impl Leader {
         address
     }
 
-    pub(crate) fn truth(&self) -> MutexGuard<'_, Truth> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, LeaderState> {
         self.0.lock()
     }
 
     /// The free and the total resources in the agent's own ledger.
     pub(crate) async fn free_and_total(&self) -> (Resources, Resources) {
-        let address = format!("http://{}", self.truth().node_address);
+        let address = format!("http://{}", self.state().node_address);
         let node = NodeServiceClient::connect(address).await;
         let ledger = node.expect("it listens").ledger(LedgerRequest {}).await;
         let ledger = ledger.expect("an answer").into_inner();
@@ -111,7 +111,7 @@ impl Leader {
         (read(ledger.free), read(total))
     }
 
-    /// Commits a run: it is owed to the agent from now on.
+    /// Commits a run, whose start is resent after each hello.
     pub(crate) fn start(&self, task: &str, wanted: Wanted) {
         let start = start(task, &wanted);
         let run = Run {
@@ -123,9 +123,9 @@ impl Leader {
             reason: None,
             message: String::new(),
         };
-        let mut truth = self.truth();
-        truth.runs.insert(task.to_owned(), run);
-        truth.say(start);
+        let mut state = self.state();
+        state.runs.insert(task.to_owned(), run);
+        state.send(start);
     }
 }
 
@@ -154,7 +154,7 @@ fn start(task: &str, wanted: &Wanted) -> MasterMessage {
                 name: "main".to_owned(),
                 image: image.to_owned(),
                 command,
-                mounts: wanted.sees.iter().map(mount).collect(),
+                mounts: wanted.mount.iter().map(mount).collect(),
                 ..Container::default()
             };
             TaskSpec {
@@ -188,31 +188,31 @@ pub(crate) fn end(task: &str) -> MasterMessage {
     }))
 }
 
-impl Truth {
-    pub(crate) fn say(&self, message: MasterMessage) {
+impl LeaderState {
+    pub(crate) fn send(&self, message: MasterMessage) {
         if let Some(stream) = &self.stream {
-            // A stream that is gone or full: it is owed again at the next hello.
-            let _owed = stream.try_send(Ok(message));
+            // If the stream is closed or full, the message is resent after the next hello.
+            let _resent_later = stream.try_send(Ok(message));
         }
     }
 
-    fn hear(&mut self, said: AgentMessage) {
-        match said.message {
+    fn receive(&mut self, incoming: AgentMessage) {
+        match incoming.message {
             Some(agent_message::Message::Hello(hello)) => self.welcome(hello),
             Some(agent_message::Message::Statuses(list)) => {
                 for status in list.statuses {
-                    self.hear_status(status);
+                    self.receive_status(status);
                 }
             }
             Some(agent_message::Message::Beacon(beacon)) => {
-                self.say(message(master_message::Message::Beacon(
+                self.send(message(master_message::Message::Beacon(
                     wire::MasterBeacon {
                         term: 1,
                         heard: Some(beacon.progress),
                     },
                 )));
             }
-            Some(agent_message::Message::Inventory(inventory)) => self.look_at(&inventory),
+            Some(agent_message::Message::Inventory(inventory)) => self.update_inventory(&inventory),
             Some(
                 agent_message::Message::HeldRuns(_)
                 | agent_message::Message::Health(_)
@@ -222,7 +222,7 @@ impl Truth {
         }
     }
 
-    fn look_at(&mut self, inventory: &Inventory) {
+    fn update_inventory(&mut self, inventory: &Inventory) {
         let (at, mut faults) = (At::root("inventory"), Faults::default());
         let total = read_resources(inventory.total.clone(), at, &mut faults);
         self.devices = total.expect("readable").devices;
@@ -231,46 +231,46 @@ impl Truth {
 
     fn welcome(&mut self, hello: wire::Hello) {
         self.welcomed += 1;
-        self.look_at(&hello.inventory.unwrap_or_default());
+        self.update_inventory(&hello.inventory.unwrap_or_default());
         let held: Vec<String> = hello
             .runs
             .into_iter()
             .filter_map(|held| Some(held.run?.run?.task))
             .collect();
-        // What is over here is of no use there: an agent may have been killed while it forgot it.
+        // Discard ended runs: an agent may have been killed while forgetting one.
         let is_over = |task: &&String| {
             let run = self.runs.get(*task);
             run.is_none_or(|run| run.phase.is_terminal())
         };
         let discard = held.iter().filter(is_over).map(|task| reference(task));
-        self.say(message(master_message::Message::Welcome(wire::Welcome {
+        self.send(message(master_message::Message::Welcome(wire::Welcome {
             agent_id: uuid::Uuid::from_u128(9).to_string(),
             term: 1,
             beacon_ms: 200,
             discard: discard.collect(),
             ..wire::Welcome::default()
         })));
-        let owed = self.runs.iter().filter(|(_, run)| !run.phase.is_terminal());
-        for (task, run) in owed {
+        let pending = self.runs.iter().filter(|(_, run)| !run.phase.is_terminal());
+        for (task, run) in pending {
             if !held.contains(task) {
                 if run.phase >= TaskPhase::Running {
                     let text = format!("{task} ran, and its agent came back without it");
                     self.wrong.push(text);
                 }
-                self.say(start(task, &run.wanted));
+                self.send(start(task, &run.wanted));
             }
             if run.is_killed {
-                self.say(end(task));
+                self.send(end(task));
             }
         }
     }
 
-    fn hear_status(&mut self, said: mete_proto::types::v1::Status) {
+    fn receive_status(&mut self, incoming: mete_proto::types::v1::Status) {
         let mut faults = Faults::default();
         let at = At::root("status");
-        let key = read_run_ref(said.run.clone(), at, &mut faults).expect("a run");
+        let key = read_run_ref(incoming.run.clone(), at, &mut faults).expect("a run");
         let task = key.1.task.to_string();
-        let (_, status) = read_status(said.clone(), at, &mut faults).expect("a status");
+        let (_, status) = read_status(incoming.clone(), at, &mut faults).expect("a status");
         let Some(run) = self.runs.get_mut(&task) else {
             return self.wrong.push(format!("{task} was never started"));
         };
@@ -287,10 +287,10 @@ impl Truth {
             run.message = status.message;
         }
         let item = wire::ForgetStatus {
-            run: said.run,
+            run: incoming.run,
             sequence: run.sequence,
         };
-        self.say(message(master_message::Message::ForgetStatuses(
+        self.send(message(master_message::Message::ForgetStatuses(
             wire::ForgetStatuses { items: vec![item] },
         )));
     }
@@ -305,27 +305,27 @@ impl AgentService for Leader {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
         let (sender, receiver) = mpsc::channel(1024);
-        self.truth().stream = Some(sender);
-        let (leader, mut said) = (self.clone(), request.into_inner());
+        self.state().stream = Some(sender);
+        let (leader, mut incoming) = (self.clone(), request.into_inner());
         tokio::spawn(async move {
             // Until the agent is killed.
-            while let Some(Ok(message)) = said.next().await {
-                leader.truth().hear(message);
+            while let Some(Ok(message)) = incoming.next().await {
+                leader.state().receive(message);
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 
-/// Waits until `condition` holds; returns how things stand when it does not.
-pub(crate) async fn until(leader: &Leader, what: &str, condition: impl Fn(&Truth) -> bool) {
-    let begun = std::time::Instant::now();
-    while !condition(&leader.truth()) {
-        let patience = Duration::from_secs(60);
+/// Waits until `condition` holds, and reports the state on a timeout.
+pub(crate) async fn until(leader: &Leader, what: &str, condition: impl Fn(&LeaderState) -> bool) {
+    let started_at = std::time::Instant::now();
+    while !condition(&leader.state()) {
+        let timeout = Duration::from_secs(60);
         assert!(
-            begun.elapsed() < patience,
+            started_at.elapsed() < timeout,
             "in vain: {what}: {:#?}",
-            leader.truth()
+            leader.state()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

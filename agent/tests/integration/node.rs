@@ -21,20 +21,20 @@ pub(crate) struct TestNode<R> {
     pub(crate) directory: PathBuf,
     pub(crate) isolation: Arc<Isolation>,
     pub(crate) runtime: R,
-    pub(crate) told: EventLog,
+    pub(crate) event_log: EventLog,
 }
 
 impl<R> Deref for TestNode<R> {
     type Target = EventLog;
 
     fn deref(&self) -> &EventLog {
-        &self.told
+        &self.event_log
     }
 }
 
 impl<R> DerefMut for TestNode<R> {
     fn deref_mut(&mut self) -> &mut EventLog {
-        &mut self.told
+        &mut self.event_log
     }
 }
 

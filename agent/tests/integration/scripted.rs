@@ -27,7 +27,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status};
 
-/// What a plugin does when it is asked to allocate.
+/// How a plugin responds to `Allocate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Allocates {
     Well,
@@ -40,7 +40,7 @@ pub(crate) enum Allocates {
 struct Script {
     devices: watch::Sender<Vec<Device>>,
     allocates: Mutex<Allocates>,
-    asked: Mutex<Vec<String>>,
+    calls: Mutex<Vec<String>>,
     options: DevicePluginOptions,
 }
 
@@ -49,7 +49,7 @@ struct Script {
 pub(crate) struct Plugin {
     pub(crate) socket: PathBuf,
     script: Arc<Script>,
-    /// Of its own, as a process has it: with it every connection ends.
+    /// Its own async runtime, so that dropping it closes every connection.
     runtime: Option<Runtime>,
 }
 
@@ -73,7 +73,7 @@ impl Plugin {
         let script = Arc::new(Script {
             devices: watch::Sender::new(devices),
             allocates: Mutex::new(Allocates::Well),
-            asked: Mutex::default(),
+            calls: Mutex::default(),
             options,
         });
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -98,7 +98,7 @@ impl Plugin {
         }
     }
 
-    /// Registers with whoever serves `kubelet.sock` beside its own socket.
+    /// Registers at the `kubelet.sock` in its directory.
     pub(crate) async fn register(&self, resource: &str) -> Result<(), Status> {
         let endpoint = self.socket.file_name().expect("a name").to_string_lossy();
         let request = RegisterRequest {
@@ -114,13 +114,13 @@ impl Plugin {
         self.script.devices.send_replace(devices);
     }
 
-    pub(crate) fn allocates(&self, how: Allocates) {
-        *self.script.allocates.lock() = how;
+    pub(crate) fn allocates(&self, behaviour: Allocates) {
+        *self.script.allocates.lock() = behaviour;
     }
 
     /// Every call for devices that it got: `allocate a b`, `start a b`.
     pub(crate) fn asked(&self) -> Vec<String> {
-        self.script.asked.lock().clone()
+        self.script.calls.lock().clone()
     }
 
     /// Dies, with its connections.
@@ -141,8 +141,8 @@ pub(crate) async fn register(directory: &Path, request: RegisterRequest) -> Resu
     let socket = directory.join("kubelet.sock");
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
     let channel = endpoint.expect("a path").connect().await;
-    let nobody = |error| Status::unavailable(format!("nobody serves: {error}"));
-    let mut client = RegistrationClient::new(channel.map_err(nobody)?);
+    let unavailable = |error| Status::unavailable(format!("nobody serves: {error}"));
+    let mut client = RegistrationClient::new(channel.map_err(unavailable)?);
     client.register(request).await.map(drop)
 }
 
@@ -151,7 +151,7 @@ struct Served(Arc<Script>);
 impl Served {
     fn note(&self, what: &str, ids: &[String]) {
         let line = format!("{what} {}", ids.join(" "));
-        self.0.asked.lock().push(line);
+        self.0.calls.lock().push(line);
     }
 }
 
@@ -174,7 +174,7 @@ impl DevicePlugin for Served {
         Ok(Response::new(Box::pin(lists)))
     }
 
-    /// Those with the last letter in common lie together.
+    /// Devices whose ids end in the same letter are adjacent.
     async fn get_preferred_allocation(
         &self,
         request: Request<PreferredAllocationRequest>,
@@ -208,8 +208,8 @@ impl DevicePlugin for Served {
             .expect("one")
             .devices_ids;
         self.note("allocate", &ids);
-        let how = *self.0.allocates.lock();
-        match how {
+        let behaviour = *self.0.allocates.lock();
+        match behaviour {
             Allocates::Well => {}
             Allocates::Hangs => std::future::pending().await,
             Allocates::Refuses => return Err(Status::internal("the card is on fire")),
@@ -239,7 +239,7 @@ pub(crate) struct Found(Arc<Waiting>);
 #[derive(Debug)]
 struct Waiting {
     info: PluginInfo,
-    told: Mutex<Option<String>>,
+    registration_error: Mutex<Option<String>>,
 }
 
 impl Found {
@@ -256,25 +256,25 @@ impl Found {
     pub(crate) fn with_info(socket: &Path, info: PluginInfo) -> Self {
         let waiting = Arc::new(Waiting {
             info,
-            told: Mutex::default(),
+            registration_error: Mutex::default(),
         });
         let listener = UnixListener::bind(socket).expect("a socket");
-        let service = RegistrationServer::new(Asked(Arc::clone(&waiting)));
+        let service = RegistrationServer::new(RegistrationService(Arc::clone(&waiting)));
         let server = tonic::transport::Server::builder().add_service(service);
         tokio::spawn(server.serve_with_incoming(UnixListenerStream::new(listener)));
         Self(waiting)
     }
 
     /// Why it was refused; empty: it was not.
-    pub(crate) fn told(&self) -> Option<String> {
-        self.0.told.lock().clone()
+    pub(crate) fn registration_error(&self) -> Option<String> {
+        self.0.registration_error.lock().clone()
     }
 }
 
-struct Asked(Arc<Waiting>);
+struct RegistrationService(Arc<Waiting>);
 
 #[tonic::async_trait]
-impl Registration for Asked {
+impl Registration for RegistrationService {
     async fn get_info(
         &self,
         _request: Request<InfoRequest>,
@@ -286,7 +286,7 @@ impl Registration for Asked {
         &self,
         request: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
-        *self.0.told.lock() = Some(request.into_inner().error);
+        *self.0.registration_error.lock() = Some(request.into_inner().error);
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

@@ -105,16 +105,16 @@ impl Machine {
         }
     }
 
-    fn look(&self) -> mete_agent::discover::Inventory {
+    fn discover(&self) -> mete_agent::discover::Inventory {
         look_at(&Files::below(&self.roots())).expect("a machine")
     }
 
     fn offered(&self) -> Inventory {
-        offered(&config(), &self.look()).expect("an offer")
+        offered(&config(), &self.discover()).expect("an offer")
     }
 }
 
-/// One that reserves nothing, so that numbers are easily seen.
+/// A configuration without reservations, for round numbers.
 fn config() -> Config {
     let mut config = Config::new(Vec::new(), Arc::new(TcpDial::default()), "/".into());
     (config.reserved_cpus, config.reserved_memory) = (Some(BTreeSet::new()), Some(0));
@@ -130,13 +130,13 @@ fn topology(inventory: &Inventory) -> &mete_model::Topology {
 }
 
 #[test]
-fn what_an_agent_tells_of_a_machine_adds_up_to_it() {
+fn inventory_adds_up() {
     for (name, description) in MACHINES {
         let machine = Machine::new(description);
-        let (seen, told) = (machine.look(), machine.offered());
-        let lies = topology(&told);
-        let mut all = lies.offline.clone();
-        for core in &lies.cores {
+        let (seen, inventory) = (machine.discover(), machine.offered());
+        let layout = topology(&inventory);
+        let mut all = layout.offline.clone();
+        for core in &layout.cores {
             assert!(
                 all.intersection(&core.threads).is_empty(),
                 "{name}: {core:?} comes twice"
@@ -145,31 +145,36 @@ fn what_an_agent_tells_of_a_machine_adds_up_to_it() {
         }
         assert_eq!(all, seen.present_cpus.iter().copied().collect(), "{name}");
         assert!(
-            all.difference(&lies.offline).includes(&told.total.cores),
+            all.difference(&layout.offline)
+                .includes(&inventory.total.cores),
             "{name}"
         );
-        assert!(lies.reserved.is_empty(), "{name}: {}", lies.reserved);
-        for (from, node) in lies.nodes.iter().enumerate() {
-            assert_eq!(node.distances.len(), lies.nodes.len(), "{name}");
-            let back = lies.nodes.iter().map(|other| other.distances[from]);
+        assert!(layout.reserved.is_empty(), "{name}: {}", layout.reserved);
+        for (from, node) in layout.nodes.iter().enumerate() {
+            assert_eq!(node.distances.len(), layout.nodes.len(), "{name}");
+            let back = layout.nodes.iter().map(|other| other.distances[from]);
             assert_eq!(
                 back.collect::<Vec<_>>(),
                 node.distances,
                 "{name}: both ways"
             );
         }
-        let local = told.total.local.iter().filter(|(of, _)| of.page.is_none());
+        let local = inventory
+            .total
+            .local
+            .iter()
+            .filter(|(of, _)| of.page.is_none());
         let local: u64 = local.map(|(_, bytes)| bytes).sum();
         // Each node may lose a byte to rounding.
         assert!(
-            local == 0 || told.total.memory.0 - local < 64,
+            local == 0 || inventory.total.memory.0 - local < 64,
             "{name}: {local}"
         );
     }
 }
 
 #[test]
-fn lscpu_sees_the_same_machines() {
+fn matches_lscpu() {
     let columns = "-p=CPU,CORE,SOCKET,NODE,CACHE";
     for (name, description) in MACHINES {
         let machine = Machine::new(description);
@@ -186,9 +191,9 @@ fn lscpu_sees_the_same_machines() {
         let rows: Vec<Vec<String>> = rows
             .map(|row| row.split(',').map(str::to_owned).collect())
             .collect();
-        let told = machine.offered();
-        let cores = &topology(&told).cores;
-        let theirs = |at: usize| {
+        let inventory = machine.offered();
+        let cores = &topology(&inventory).cores;
+        let from_lscpu = |at: usize| {
             groups(
                 rows.iter()
                     .map(|row| (row[at].clone(), row[0].parse().expect("a CPU"))),
@@ -201,15 +206,15 @@ fn lscpu_sees_the_same_machines() {
             groups(threads.map(|(core, cpu)| (of(core), cpu)))
         };
         let lowest = |core: &Core| core.threads.iter().next().expect("a thread");
-        assert_eq!(ours(&lowest), theirs(1), "{name}: cores\n{text}");
+        assert_eq!(ours(&lowest), from_lscpu(1), "{name}: cores\n{text}");
         assert_eq!(
             ours(&|core| core.socket),
-            theirs(2),
+            from_lscpu(2),
             "{name}: sockets\n{text}"
         );
         assert_eq!(
             ours(&|core| core.node.unwrap_or(0)),
-            theirs(3),
+            from_lscpu(3),
             "{name}: nodes\n{text}"
         );
         // lscpu puts a thread that is missing in its neighbours' list into a cache of its own.
@@ -217,24 +222,24 @@ fn lscpu_sees_the_same_machines() {
             let last = rows[0].len() - 1;
             assert_eq!(
                 ours(&|core| core.cache),
-                theirs(last),
+                from_lscpu(last),
                 "{name}: caches\n{text}"
             );
         }
     }
 }
 
-/// Which CPUs are together, whatever the places are called.
+/// Groups CPUs by domain, ignoring the domains' ids.
 fn groups<K: Ord>(cpus: impl Iterator<Item = (K, u32)>) -> BTreeSet<BTreeSet<u32>> {
     let mut groups: BTreeMap<K, BTreeSet<u32>> = BTreeMap::new();
-    for (place, cpu) in cpus {
-        groups.entry(place).or_default().insert(cpu);
+    for (domain, cpu) in cpus {
+        groups.entry(domain).or_default().insert(cpu);
     }
     groups.into_values().collect()
 }
 
 #[test]
-fn cores_are_told_by_what_the_kernel_says_and_never_by_counting() {
+fn cores_follow_kernel_ids() {
     let of = |name: &str| {
         let (_, description) = MACHINES
             .iter()
@@ -275,7 +280,7 @@ fn cores_are_told_by_what_the_kernel_says_and_never_by_counting() {
 }
 
 #[test]
-fn offline_cpus_are_never_offered_and_may_be_reserved() {
+fn offline_cpus_are_not_offered() {
     let machine = Machine::new("cores 8x1\noffline 1,3,5,7");
     assert_eq!(machine.offered().total.cores, cpus("0,2,4,6"));
     assert_eq!(topology(&machine.offered()).offline, cpus("1,3,5,7"));
@@ -283,18 +288,19 @@ fn offline_cpus_are_never_offered_and_may_be_reserved() {
     let machine = Machine::new("sockets 2\ncores 12x2\noffline 12-23,36-47");
     let mut config = config();
     config.reserved_cpus = Some((28..=37).collect());
-    let told = offered(&config, &machine.look()).expect("accepted, though some are offline");
-    assert_eq!(told.total.cores, cpus("0-11,24-27"));
-    assert_eq!(topology(&told).reserved, cpus("28-35"));
+    let inventory =
+        offered(&config, &machine.discover()).expect("accepted, though some are offline");
+    assert_eq!(inventory.total.cores, cpus("0-11,24-27"));
+    assert_eq!(topology(&inventory).reserved, cpus("28-35"));
     assert_eq!(
-        told.total.local.get(&NodeMemory::ordinary(1)),
+        inventory.total.local.get(&NodeMemory::ordinary(1)),
         4 << 30,
         "its memory is still there"
     );
 }
 
 #[test]
-fn ordinary_memory_is_neither_a_device_s_nor_in_a_pool() {
+fn memory_excludes_devices_and_pools() {
     let gpus = Machine::new(GPU_MACHINE).offered();
     let pools = 2 * (1024 * (2 << 20) + (8 << 30));
     assert_eq!(gpus.total.memory, Bytes(2 * (480 << 30) - pools));
@@ -322,13 +328,13 @@ fn ordinary_memory_is_neither_a_device_s_nor_in_a_pool() {
 }
 
 #[test]
-fn pages_that_other_programs_use_or_shall_have_are_not_offered() {
+fn foreign_and_reserved_pages_are_withheld() {
     let machine =
         Machine::new("sockets 2\ncores 2x1\npages 2MiB 100 free 70 on 0\npages 2MiB 50 on 1");
     let mut config = config();
     let size = Bytes(2 << 20);
     let left = |config: &Config| {
-        let local = offered(config, &machine.look())
+        let local = offered(config, &machine.discover())
             .expect("an offer")
             .total
             .local;
@@ -346,7 +352,7 @@ fn pages_that_other_programs_use_or_shall_have_are_not_offered() {
 }
 
 #[test]
-fn an_agent_that_was_given_a_part_describes_that_part() {
+fn part_limits_topology() {
     let machine = Machine::new("sockets 2\ncores 4x2\nmemory 8GiB\npages 2MiB 16");
     let mut config = config();
     let memory_bytes = 2 << 30;
@@ -355,43 +361,45 @@ fn an_agent_that_was_given_a_part_describes_that_part() {
         memory_bytes,
     };
     config.part = part("4-6,12-13");
-    let told = offered(&config, &machine.look()).expect("an offer");
-    let lies = topology(&told);
-    let threads: Vec<String> = lies
+    let inventory = offered(&config, &machine.discover()).expect("an offer");
+    let layout = topology(&inventory);
+    let threads: Vec<String> = layout
         .cores
         .iter()
         .map(|core| core.threads.to_string())
         .collect();
     assert_eq!(threads, ["4,12", "5,13", "6"]);
     assert_eq!(
-        told.total.cores,
+        inventory.total.cores,
         cpus("4-5,12-13"),
         "only whole cores by name"
     );
-    let nodes: Vec<(u32, &[u32])> = lies
+    let nodes: Vec<(u32, &[u32])> = layout
         .nodes
         .iter()
         .map(|node| (node.id, node.distances.as_slice()))
         .collect();
     assert_eq!(nodes, [(1, &[10][..])]);
-    assert!(told.total.local.is_empty() && lies.offline.is_empty() && lies.reserved.is_empty());
+    assert!(
+        inventory.total.local.is_empty() && layout.offline.is_empty() && layout.reserved.is_empty()
+    );
 
     config.part = part("3-4,11-12");
-    let told = offered(&config, &machine.look()).expect("an offer");
-    let local = [0, 1].map(|node| told.total.local.get(&NodeMemory::ordinary(node)));
+    let inventory = offered(&config, &machine.discover()).expect("an offer");
+    let local = [0, 1].map(|node| inventory.total.local.get(&NodeMemory::ordinary(node)));
     assert_eq!(local, [1 << 30, 1 << 30]);
 
     config.part = Part::Share {
         cpu_milli: 500,
         memory_bytes,
     };
-    let told = offered(&config, &machine.look()).expect("an offer");
-    assert!(topology(&told).cores.is_empty() && told.total.local.is_empty());
-    assert_eq!(sysfs::refused_levels(&told), "core cache numa socket");
+    let inventory = offered(&config, &machine.discover()).expect("an offer");
+    assert!(topology(&inventory).cores.is_empty() && inventory.total.local.is_empty());
+    assert_eq!(sysfs::refused_levels(&inventory), "core cache numa socket");
 }
 
 #[test]
-fn a_capture_holds_what_is_read_and_gives_the_same_machine() {
+fn capture_round_trips() {
     for (name, description) in MACHINES {
         let machine = Machine::new(description);
         let files = Files::below(&machine.roots()).remembering();
@@ -407,18 +415,18 @@ fn a_capture_holds_what_is_read_and_gives_the_same_machine() {
     }
 }
 
-/// GPUs as an agent is told of them, by their address.
+/// Adds GPUs that are configured by PCI address.
 fn with_gpus(machine: &Machine) -> Inventory {
     let mut config = config();
     let class = ClassPath::new("gpu/h100").expect("a class");
-    let gpus = machine.look().pci.into_iter().map(|found| Device {
+    let gpus = machine.discover().pci.into_iter().map(|found| Device {
         id: DeviceId::new(&found.address).expect("an id"),
         class: class.clone(),
         attributes: BTreeMap::new(),
         healthy: true,
     });
     config.devices = gpus.collect();
-    offered(&config, &machine.look()).expect("an offer")
+    offered(&config, &machine.discover()).expect("an offer")
 }
 
 /// CPUs, memory, two sizes of pages and a GPU.
@@ -442,12 +450,12 @@ fn all_kinds(cores: u32, align: &str) -> Shape {
 }
 
 #[test]
-fn many_kinds_on_many_nodes_are_answered_at_once() {
+fn alignment_is_fast_on_many_nodes() {
     for (name, description, cores) in [("8 nodes", EIGHT_NODES, 8), ("34 nodes", GPU_MACHINE, 32)] {
-        let told = with_gpus(&Machine::new(description));
-        let lies = topology(&told);
-        assert_eq!(lies.devices.len(), 4);
-        // From what is free everywhere to what is nowhere.
+        let inventory = with_gpus(&Machine::new(description));
+        let layout = topology(&inventory);
+        assert_eq!(layout.devices.len(), 4);
+        // From requests that fit on every node to those that fit on none.
         for (align, cores, fits) in [
             ("numa", cores, true),
             ("numa?", cores * 3, true),
@@ -458,9 +466,9 @@ fn many_kinds_on_many_nodes_are_answered_at_once() {
             let shape = all_kinds(cores, align);
             let mut fastest = Duration::MAX;
             for _ in 0..20 {
-                let began = Instant::now();
-                let found = fit_on(&shape, &told.total, Some(lies));
-                fastest = fastest.min(began.elapsed());
+                let started_at = Instant::now();
+                let found = fit_on(&shape, &inventory.total, Some(layout));
+                fastest = fastest.min(started_at.elapsed());
                 assert!(found.is_ok() || !fits, "{name}, {align}: {found:?}");
             }
             assert!(
@@ -472,20 +480,20 @@ fn many_kinds_on_many_nodes_are_answered_at_once() {
 }
 
 #[test]
-fn a_task_of_many_kinds_lies_on_the_node_that_has_them_all() {
-    let told = with_gpus(&Machine::new(EIGHT_NODES));
-    let lies = topology(&told);
-    let mut free = told.total.clone();
-    let mut given = Resources::default();
+fn task_aligns_all_resource_kinds() {
+    let inventory = with_gpus(&Machine::new(EIGHT_NODES));
+    let layout = topology(&inventory);
+    let mut free = inventory.total.clone();
+    let mut granted = Resources::default();
     // Only nodes 3 and 5 have a GPU and large pages.
     for node in [3, 5] {
-        let task = fit_on(&all_kinds(8, "numa"), &free, Some(lies)).expect("room");
+        let task = fit_on(&all_kinds(8, "numa"), &free, Some(layout)).expect("room");
         assert!(task.local.iter().all(|(of, _)| of.node == node), "{task:?}");
         free.subtract(&task).expect("it was free");
-        given.add(&task);
+        granted.add(&task);
     }
-    assert_eq!((given.cores.len(), given.devices.len()), (16, 2));
-    let miss = fit_on(&all_kinds(8, "numa"), &free, Some(lies)).expect_err("no third one");
+    assert_eq!((granted.cores.len(), granted.devices.len()), (16, 2));
+    let miss = fit_on(&all_kinds(8, "numa"), &free, Some(layout)).expect_err("no third one");
     assert!(miss.to_string().starts_with("not in one numa: "), "{miss}");
-    fit_on(&all_kinds(8, "numa?"), &free, Some(lies)).expect("apart, if it must be");
+    fit_on(&all_kinds(8, "numa?"), &free, Some(layout)).expect("apart, if it must be");
 }

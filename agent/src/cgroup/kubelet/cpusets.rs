@@ -21,7 +21,7 @@ pub(super) struct Pass<'a> {
     /// The cpusets of [`PodTree::classes`].
     pub(super) classes: [PathBuf; 3],
     pub(super) online: Cpus,
-    /// The CPUs that are nobody's exclusive cores.
+    /// The CPUs that are not exclusive.
     pub(super) pool: Cpus,
     /// The pinned pods, by cpuset.
     pub(super) pinned: BTreeMap<PathBuf, &'a PodGrant>,
@@ -38,8 +38,9 @@ impl Pass<'_> {
         let cpus = self.cpus(at, &before);
         let is_class = self.classes.iter().any(|it| it == at);
         let is_container = !is_class && !self.classes.iter().any(|it| it == parent);
-        let is_vital = is_class || self.pinned.contains_key(at) || self.pinned.contains_key(parent);
-        let may_inherit = !is_vital && parent != self.classes[0];
+        let is_required =
+            is_class || self.pinned.contains_key(at) || self.pinned.contains_key(parent);
+        let may_inherit = !is_required && parent != self.classes[0];
         if may_inherit && before.is_empty() && cpuset::read(files, parent, CPUS) == cpus {
             return Ok(());
         }
@@ -48,9 +49,9 @@ impl Pass<'_> {
             let _best_effort = files.write(&at.join("cgroup.clone_children"), "1");
         }
         // A container's own cgroups matter only where they would block the write.
-        let is_leaf = is_container && (self.tree.is_v2() || before == cpus);
+        let skips_children = is_container && (self.tree.is_v2() || before == cpus);
         let written = cpuset::write_parent(files, at, CPUS, &cpus, || {
-            let children = if is_leaf {
+            let children = if skips_children {
                 Vec::new()
             } else {
                 cpuset::children(files, at)
@@ -68,7 +69,8 @@ impl Pass<'_> {
         }
         let known = self.properties.get(at);
         let is_stale = before != cpus || known != Some(&cpus);
-        if is_stale && (is_vital || known.is_some()) && self.tree.is_systemd && self.tree.is_v2() {
+        if is_stale && (is_required || known.is_some()) && self.tree.is_systemd && self.tree.is_v2()
+        {
             slices::keep_setting(at, CPUS, &format_list(&cpus));
             self.properties.insert(at.to_owned(), cpus);
         }

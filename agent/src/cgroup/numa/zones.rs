@@ -61,13 +61,13 @@ impl Zone {
         }
     }
 
-    fn has_room(&self, memory: &Memory) -> bool {
+    fn can_fit(&self, memory: &Memory) -> bool {
         self.free.shortage(memory).is_none()
     }
 
     /// Whether tasks that can also allocate elsewhere may take this much here.
     fn can_spare(&self, memory: &Memory) -> bool {
-        self.confined == 0 || self.has_room(memory)
+        self.confined == 0 || self.can_fit(memory)
     }
 }
 
@@ -144,8 +144,8 @@ fn confine_unbound(zones: &[Zone], demands: &[Demand]) -> Option<BTreeMap<usize,
     })
 }
 
-/// Puts each task into the best-rated zone with room. Then, last task first, lifts the confinement
-/// of those that all other zones can spare room for.
+/// Puts each task into the best-rated zone in which it fits. Then, last task first, unconfines
+/// those for which all other zones have spare capacity.
 fn pack<R: Ord>(
     mut zones: Vec<Zone>,
     unbound: &[(usize, &Demand)],
@@ -153,7 +153,7 @@ fn pack<R: Ord>(
 ) -> Option<BTreeMap<usize, Nodes>> {
     let mut confined = BTreeMap::new();
     for (index, demand) in unbound {
-        let fitting = zones.iter_mut().filter(|it| it.has_room(&demand.memory));
+        let fitting = zones.iter_mut().filter(|it| it.can_fit(&demand.memory));
         let zone = fitting.max_by_key(|zone| rate(zone, demand))?;
         zone.free.subtract(&demand.memory);
         zone.confined = zone.confined.saturating_add(1);
@@ -216,24 +216,24 @@ mod tests {
     }
 
     #[test]
-    fn unbound_tasks_use_all_nodes_while_that_endangers_no_grant() {
+    fn unbound_tasks_use_all_safe_nodes() {
         assert_eq!(
             assigned(2, &[task(&[], 150, 0), task(&[], 50, 0)]),
             ["", ""]
         );
-        let beside = [task(&[0], 60, 0), task(&[], 30, 0), task(&[], 10, 0)];
-        assert_eq!(assigned(2, &beside), ["0", "", ""]);
+        let coexisting = [task(&[0], 60, 0), task(&[], 30, 0), task(&[], 10, 0)];
+        assert_eq!(assigned(2, &coexisting), ["0", "", ""]);
     }
 
     #[test]
-    fn an_unbound_task_leaves_a_node_that_it_could_overcommit() {
+    fn unbound_task_avoids_overcommit() {
         let demands = [resident_on(0, 80), task(&[0], 60, 0), task(&[], 5, 0)];
         assert_eq!(assigned(2, &demands), ["1", "0", ""]);
         assert_eq!(assigned(3, &demands), ["1-2", "0", ""]);
     }
 
     #[test]
-    fn confined_tasks_stay_with_their_memory_or_cores_unless_another_needs_the_room() {
+    fn confinement_prefers_locality() {
         let bound = [task(&[0], 10, 0), task(&[1], 20, 0)];
         let with = |unbound: &[Demand]| assigned(2, &[&bound, unbound].concat()).split_off(2);
         assert_eq!(with(&[resident_on(0, 60), task(&[], 70, 0)]), ["0", "1"]);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_widen_only_when_nothing_else_is_safe() {
+    fn bindings_widen_as_last_resort() {
         let split = [task(&[0], 60, 0), task(&[1], 60, 0), task(&[], 70, 0)];
         assert_eq!(assigned(2, &split), ["0-1", "0-1", ""]);
         assert_eq!(assigned(3, &split), ["0", "1", "2"]);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn no_set_short_of_the_whole_machine_is_ever_overcommitted() {
+    fn node_subsets_are_never_overcommitted() {
         let kinds = [
             task(&[], 15, 0),
             task(&[], 45, 0),
@@ -269,7 +269,7 @@ mod tests {
             task(&[1, 2], 10, 12),
         ];
         for case in 0..kinds.len().pow(4) {
-            let kind = |place| kinds[case / kinds.len().pow(place) % kinds.len()].clone();
+            let kind = |digit| kinds[case / kinds.len().pow(digit) % kinds.len()].clone();
             let demands: Vec<Demand> = (0..4).map(kind).collect();
             let sets = assign(&machine(3), &demands);
             for (set, demand) in sets.iter().zip(&demands) {
@@ -278,8 +278,8 @@ mod tests {
                     continue;
                 }
                 let reaches = |other: &Nodes| other.is_empty() || !other.is_disjoint(set);
-                let rivals = sets.iter().zip(&demands).filter(|(it, _)| reaches(it));
-                let worst = sum(rivals.map(|(_, demand)| demand));
+                let competing = sets.iter().zip(&demands).filter(|(it, _)| reaches(it));
+                let worst = sum(competing.map(|(_, demand)| demand));
                 let nodes = set.len() as u64;
                 assert!(
                     worst.get(&None) <= 100 * nodes && worst.get(&Some(PAGE)) <= 10 * nodes,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// An agent on one kind of host, and where its files with CPUs are.
+/// An agent on one kind of host, and the location of its cpusets.
 fn with_cpusets(version: u32) -> (Arc<Fake>, Isolation, String) {
     let (fake, isolation) = match version {
         1 => open(&["cpu", "cpuset", "memory"], Some("")),
@@ -23,7 +23,7 @@ fn pinned(cores: &[u32]) -> Limits {
 }
 
 #[test]
-fn the_shared_set_follows_every_grant_and_every_end_on_both_versions() {
+fn shared_set_follows_grants() {
     for version in [1, 2] {
         let (fake, isolation, top) = with_cpusets(version);
         let cpus = |at: &str| fake.content(&format!("{top}/{at}/cpuset.cpus"));
@@ -61,7 +61,7 @@ fn the_shared_set_follows_every_grant_and_every_end_on_both_versions() {
 
 // The kernel refuses CPUs that a v1 cpuset's parent lacks.
 #[test]
-fn a_parent_that_a_killed_agent_left_empty_gets_cpus_before_its_child() {
+fn empty_parent_cpuset_is_filled() {
     let (fake, isolation, top) = with_cpusets(1);
     let parent = Path::new(&top).join(NAME.group);
     fake.make_directory(&parent).expect("room");
@@ -74,7 +74,7 @@ fn a_parent_that_a_killed_agent_left_empty_gets_cpus_before_its_child() {
 }
 
 #[test]
-fn a_v2_parent_that_a_killed_agent_left_without_controllers_gets_them() {
+fn v2_parent_gets_missing_controllers() {
     let (fake, isolation, top) = with_cpusets(2);
     let parent = Path::new(&top).join(NAME.group);
     fake.make_directory(&parent).expect("room");
@@ -85,7 +85,7 @@ fn a_v2_parent_that_a_killed_agent_left_without_controllers_gets_them() {
 }
 
 #[test]
-fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() {
+fn repairs_drift_and_reports_orphans() {
     for version in [1, 2] {
         let (fake, isolation, top) = with_cpusets(version);
         let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
@@ -96,21 +96,21 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
         ] {
             fake.write(Path::new(&file), value).expect("there");
         }
-        let stranger = format!("{top}/other");
-        fake.make_directory(Path::new(&stranger)).expect("room");
-        let control = Path::new(&stranger).join("cgroup.subtree_control");
+        let orphan = format!("{top}/other");
+        fake.make_directory(Path::new(&orphan)).expect("room");
+        let control = Path::new(&orphan).join("cgroup.subtree_control");
         let _only_v2 = fake.write(&control, "+cpuset");
-        let inside = PathBuf::from(format!("{stranger}/run"));
+        let inside = PathBuf::from(format!("{orphan}/run"));
         fake.make_directory(&inside).expect("room");
 
-        let looked = isolation.reconcile();
+        let reconciled = isolation.reconcile();
 
-        assert_eq!(looked.repaired.len(), 2, "{looked:?}");
-        assert_eq!(looked.orphans, std::slice::from_ref(&inside));
-        assert!(fake.exists(&stranger), "it is not ours to remove");
+        assert_eq!(reconciled.repaired.len(), 2, "{reconciled:?}");
+        assert_eq!(reconciled.orphans, std::slice::from_ref(&inside));
+        assert!(fake.exists(&orphan), "it is not ours to remove");
         assert_eq!(fake.content(&format!("{top}/g/r/cpuset.cpus")), "1");
         assert_eq!(fake.content(&format!("{top}/shared/cpuset.cpus")), "0,2-3");
-        // One with a core of its own keeps it for as long as it is there.
+        // An orphan keeps its exclusive core while it exists.
         let file = inside.join("cpuset.cpus");
         fake.write(&file, "3").expect("there");
         isolation.reconcile();
@@ -118,21 +118,21 @@ fn what_somebody_else_writes_is_written_back_and_strangers_are_named_and_left() 
             .create(OTHER, &pinned(&[3]))
             .expect_err("a stranger's");
         assert!(taken.to_string().contains("cores 3"), "{taken}");
-        // An agent that comes back and is told of its runs finds the same, and writes nothing.
-        let again = with_the_same(&fake, version);
-        again.know(&cgroup, &pinned(&[1]));
+        // A restarted agent that registers its runs finds no difference and writes nothing.
+        let again = restarted(&fake, version);
+        again.register(&cgroup, &pinned(&[1]));
         again.remove_orphans();
-        assert!(!fake.exists(&stranger), "it was empty");
+        assert!(!fake.exists(&orphan), "it was empty");
         again.reconcile();
         let before = fake.written().len();
-        let looked = again.reconcile();
-        assert!(looked.repaired.is_empty(), "{looked:?}");
+        let reconciled = again.reconcile();
+        assert!(reconciled.repaired.is_empty(), "{reconciled:?}");
         assert_eq!(fake.written().len(), before);
     }
 }
 
 /// Another agent process on the same cgroups.
-fn with_the_same(fake: &Arc<Fake>, version: u32) -> Isolation {
+fn restarted(fake: &Arc<Fake>, version: u32) -> Isolation {
     let home = |mount: &str| Home {
         mount: mount.into(),
         base: mount.into(),
@@ -154,7 +154,7 @@ fn with_the_same(fake: &Arc<Fake>, version: u32) -> Isolation {
 }
 
 #[test]
-fn huge_pages_are_limited_for_every_size_and_are_none_where_none_were_granted() {
+fn every_page_size_is_limited() {
     let (fake, isolation) = open(&["hugetlb"], None);
     isolation.create(NAME, &limits()).expect("room");
     let file = "/cg/hugetlb/mete/a/g/r/hugetlb.64KB.limit_in_bytes";
@@ -174,12 +174,12 @@ fn huge_pages_are_limited_for_every_size_and_are_none_where_none_were_granted() 
         assert_eq!(fake.content(&path), value, "{file}");
     }
     limits.pages.insert(64 << 10, 1);
-    let strange = isolation.create(OTHER, &limits).expect_err("no such size");
-    assert!(strange.to_string().contains("65536"), "{strange}");
+    let error = isolation.create(OTHER, &limits).expect_err("no such size");
+    assert!(error.to_string().contains("65536"), "{error}");
 }
 
 #[test]
-fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
+fn device_changes_write_only_differences() {
     let (fake, isolation) = open(&["devices", "cpuset"], None);
     let plain = isolation.create(NAME, &limits()).expect("room");
     assert!(
@@ -224,7 +224,7 @@ fn device_rules_are_exact_and_later_changes_write_only_what_differs() {
 }
 
 #[test]
-fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
+fn devices_fall_back_to_bpf() {
     let (fake, isolation) = open(&["memory"], Some("pids"));
     let cgroup = isolation.create(NAME, &limits()).expect("room");
     let program = |path: &Path| fake.device_program(path).expect("readable");
@@ -243,7 +243,7 @@ fn without_a_controller_for_devices_each_run_has_a_program_or_it_is_said() {
 }
 
 #[test]
-fn a_task_whose_only_core_was_offline_gets_it_back() {
+fn offline_core_is_restored() {
     let (fake, isolation, top) = with_cpusets(1);
     let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");
     isolation.create(OTHER, &pinned(&[3])).expect("free");
@@ -254,7 +254,8 @@ fn a_task_whose_only_core_was_offline_gets_it_back() {
     put(&containers("g/r"), "17");
     assert!(isolation.reconcile().repaired.is_empty());
 
-    // As the kernel does it: the CPU leaves every set, and who has none left goes one up.
+    // Like the kernel, remove the CPU from every set and move processes of empty sets to the
+    // parent.
     put("/cg/cpuset/cpuset.cpus", "0,2-3");
     put(&format!("{top}/g/r/cpuset.cpus"), "");
     put(&containers("g/r"), "");
@@ -279,7 +280,7 @@ fn a_task_whose_only_core_was_offline_gets_it_back() {
 }
 
 #[test]
-fn the_parent_of_a_pinned_cpuset_never_has_the_cores_of_another_task() {
+fn pinned_parent_excludes_other_cores() {
     for (version, reserved, parent) in [
         (1, vec![0], "0-1"),
         (2, vec![0], "0-1"),
@@ -289,7 +290,7 @@ fn the_parent_of_a_pinned_cpuset_never_has_the_cores_of_another_task() {
         let (fake, isolation, top) = with_cpusets(version);
         isolation.set_reserved_cpus(reserved.into_iter().collect());
         for (group, core) in [("first", 1), ("second", 3)] {
-            let run = CgroupName::ALONE;
+            let run = CgroupName::SINGLE_RUN;
             let created = isolation.create(CgroupName { group, run }, &pinned(&[core]));
             created.expect("free");
         }
@@ -299,7 +300,7 @@ fn the_parent_of_a_pinned_cpuset_never_has_the_cores_of_another_task() {
 }
 
 #[test]
-fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
+fn reserved_cpus_replace_offline_shared_ones() {
     let (fake, isolation, top) = with_cpusets(2);
     isolation.set_reserved_cpus([0].into());
     isolation.share_only([1, 2, 3].into());
@@ -313,7 +314,7 @@ fn tasks_get_the_reserved_cpus_when_the_last_shared_one_goes_offline() {
 }
 
 #[test]
-fn what_somebody_removes_by_hand_gives_its_cores_back() {
+fn external_removal_frees_cores() {
     for version in [1, 2] {
         let (fake, isolation, top) = with_cpusets(version);
         let cgroup = isolation.create(NAME, &pinned(&[1])).expect("free");

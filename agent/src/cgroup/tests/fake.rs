@@ -22,7 +22,7 @@ pub(super) struct State {
     pub(super) writes: Vec<(PathBuf, String)>,
     pub(super) refused: BTreeSet<&'static str>,
     pub(super) lost: BTreeSet<&'static str>,
-    /// Directories that somebody else removes once, as soon as they are made.
+    /// Directories that are removed once, right after their creation.
     pub(super) vanish: BTreeSet<PathBuf>,
     /// Programs by group.
     pub(super) bpf: BTreeMap<PathBuf, String>,

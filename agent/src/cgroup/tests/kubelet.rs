@@ -52,7 +52,7 @@ fn grant(isolation: &Isolation, uid: &str, limits: Limits) -> Result<(), Isolate
 }
 
 #[test]
-fn pods_and_tasks_keep_off_each_others_cores_through_a_resize() {
+fn cores_stay_exclusive_through_resize() {
     let (fake, isolation) = paired(true);
     grant(&isolation, "b-2", Limits::default()).expect("shared");
     isolation.reconcile();
@@ -62,7 +62,7 @@ fn pods_and_tasks_keep_off_each_others_cores_through_a_resize() {
     grant(&isolation, "a-1", pinned(&[3])).expect_err("the task's core");
     grant(&isolation, "a-1", pinned(&[2])).expect("free");
     isolation.name_kubelet_container("a-1", "11", "main");
-    isolation.place_kubelet_pod("a-1").expect("writable");
+    isolation.confine_kubelet_pod("a-1").expect("writable");
     assert_eq!(cpus(&fake), ["0-2", "0-1", "0-2", "2", "0-1", "0-1"]);
     assert_eq!(fake.content("/cg/unified/mete/a/shared/cpuset.cpus"), "0-1");
 
@@ -81,7 +81,7 @@ fn pods_and_tasks_keep_off_each_others_cores_through_a_resize() {
 }
 
 #[test]
-fn pods_keep_their_cpus_while_none_has_a_grant() {
+fn pods_without_grants_are_unrestricted() {
     let (fake, isolation) = paired(true);
     isolation.spare_unaccounted_pods();
     isolation.create(NAME, &pinned(&[3])).expect("free");
@@ -96,7 +96,7 @@ fn pods_keep_their_cpus_while_none_has_a_grant() {
 }
 
 #[test]
-fn a_new_process_lifts_its_own_restriction_and_keeps_an_operators() {
+fn restart_lifts_only_own_restriction() {
     let home = tempfile::tempdir().expect("a directory");
     let marker = home.path().join("marker");
     let cpus_after_restart = || {
@@ -114,7 +114,7 @@ fn a_new_process_lifts_its_own_restriction_and_keeps_an_operators() {
 }
 
 #[test]
-fn pods_take_part_in_numa_zones() {
+fn pods_join_numa_zones() {
     let (fake, isolation) = paired(true);
     let mems = || [PINNED, PLAIN].map(|it| fake.content(&format!("{V2}/{it}/cpuset.mems")));
     grant(&isolation, "b-2", memory(50, &[])).expect("room");
@@ -126,7 +126,7 @@ fn pods_take_part_in_numa_zones() {
 }
 
 #[test]
-fn a_kubelet_with_a_static_policy_keeps_its_cpusets() {
+fn static_policy_keeps_its_cpusets() {
     let (fake, isolation) = paired(false);
     isolation.create(NAME, &pinned(&[3])).expect("free");
     isolation.reconcile();

@@ -22,8 +22,8 @@ pub(super) fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
     (fake, isolation)
 }
 
-fn alone(group: &str) -> CgroupName<'_> {
-    let run = CgroupName::ALONE;
+fn single_run(group: &str) -> CgroupName<'_> {
+    let run = CgroupName::SINGLE_RUN;
     CgroupName { group, run }
 }
 
@@ -41,10 +41,10 @@ fn mems(fake: &Fake, cgroup: &TaskCgroup) -> String {
 }
 
 #[test]
-fn other_tasks_leave_a_granted_node_before_the_launch_returns_and_come_back_later() {
+fn other_tasks_vacate_granted_node() {
     for version in [1, 2] {
         let (fake, isolation) = two_nodes(version);
-        let create = |name, limits| isolation.create(alone(name), &limits).expect("room");
+        let create = |name, limits| isolation.create(single_run(name), &limits).expect("room");
         let before = create("before", memory(50, &[]));
         let aligned = create("aligned", memory(60, &[0]));
         assert_eq!([&before, &aligned].map(|it| mems(&fake, it)), ["1", "0"]);
@@ -61,10 +61,10 @@ fn other_tasks_leave_a_granted_node_before_the_launch_returns_and_come_back_late
 }
 
 #[test]
-fn a_task_without_a_limit_counts_with_the_memory_that_it_uses() {
+fn unlimited_task_counts_by_usage() {
     for version in [1, 2] {
         let (fake, isolation) = two_nodes(version);
-        let create = |name, limits| isolation.create(alone(name), &limits).expect("room");
+        let create = |name, limits| isolation.create(single_run(name), &limits).expect("room");
         create("aligned", memory(60, &[0]));
         let unlimited = create("unlimited", memory(0, &[]));
         assert_eq!(mems(&fake, &unlimited), "0-1");
@@ -87,10 +87,10 @@ fn a_task_without_a_limit_counts_with_the_memory_that_it_uses() {
 }
 
 #[test]
-fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
+fn pod_resize_can_widen_binding() {
     for version in [1, 2] {
         let (fake, isolation) = two_nodes(version);
-        let aligned = isolation.create(alone("aligned"), &memory(60, &[0]));
+        let aligned = isolation.create(single_run("aligned"), &memory(60, &[0]));
         let aligned = aligned.expect("room");
         let granted = |mib| Limits {
             memory_request: Some(mib * MIB),
@@ -111,11 +111,11 @@ fn a_container_group_counts_with_its_grant_and_a_resize_can_widen_a_binding() {
 }
 
 #[test]
-fn nothing_is_bound_where_the_inventory_has_one_node() {
+fn single_node_needs_no_binding() {
     for version in [1, 2] {
         let (fake, isolation) = two_nodes(version);
         isolation.set_numa_nodes(&Inventory::default());
-        let cgroup = isolation.create(alone("pages"), &memory(60, &[0]));
+        let cgroup = isolation.create(single_run("pages"), &memory(60, &[0]));
         isolation.reconcile();
         assert_ne!(mems(&fake, &cgroup.expect("room")), "0");
     }

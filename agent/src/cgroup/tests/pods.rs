@@ -12,7 +12,7 @@ fn shared_by(version: u32) -> (Arc<Fake>, Isolation) {
         .chain(found.v2.iter().map(|home| home.mount.clone()))
         .collect();
     if let Some(memory) = found.v1.get_mut(&Controller::Memory) {
-        // Started somewhere else in this hierarchy alone.
+        // The agent started in another cgroup, in this hierarchy only.
         memory.base = memory.mount.join("elsewhere");
     }
     let part = PartLimits {
@@ -24,7 +24,7 @@ fn shared_by(version: u32) -> (Arc<Fake>, Isolation) {
 }
 
 #[test]
-fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
+fn pod_has_one_path_with_limits() {
     let (fake, isolation) = shared_by(1);
     let pod = isolation.create_pod(NAME, &limits()).expect("room");
     assert_eq!(pod.parent, "/mete/a/g/r");
@@ -41,13 +41,13 @@ fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
         fake.content("/cg/devices/mete/a/g/r/devices.list"),
         "a *:* rwm"
     );
-    let looked = isolation.reconcile();
+    let reconciled = isolation.reconcile();
     assert!(
-        looked.repaired.is_empty() && looked.refused.is_empty(),
-        "{looked:?}"
+        reconciled.repaired.is_empty() && reconciled.refused.is_empty(),
+        "{reconciled:?}"
     );
 
-    // What the runtime has made and left goes too.
+    // The runtime's leftover cgroups are removed too.
     let left = Path::new("/cg/cpu/mete/a/g/r/container");
     fake.make_directory(left).expect("room");
     isolation.remove_pod(&pod).expect("empty");
@@ -68,7 +68,7 @@ fn a_nest_has_one_path_in_all_hierarchies_and_its_limits_there() {
 }
 
 #[test]
-fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
+fn containers_follow_shared_set() {
     let (fake, isolation) = shared_by(1);
     let pod = isolation.create_pod(NAME, &limits()).expect("room");
     let at = "/cg/cpuset/mete/a/g/r";
@@ -87,7 +87,7 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
         (cpus(at), cpus(&container)),
         ("0,2-3".into(), "0,2-3".into())
     );
-    // First the container is narrowed, then what is around it.
+    // The container is narrowed before its parents.
     let written = fake.written();
     let last = |path: &str| {
         let path = PathBuf::from(format!("{path}/cpuset.cpus"));
@@ -108,13 +108,16 @@ fn containers_follow_the_shared_set_and_are_never_wider_than_their_nest() {
     fake.make_directory(Path::new(&container)).expect("room");
     let containers = format!("{container}/cgroup.procs");
     fake.write(Path::new(&containers), "7").expect("there");
-    let looked = isolation.reconcile();
-    assert!(looked.repaired.is_empty(), "it stays there: {looked:?}");
+    let reconciled = isolation.reconcile();
+    assert!(
+        reconciled.repaired.is_empty(),
+        "it stays there: {reconciled:?}"
+    );
     assert_eq!(fake.content(&containers), "7");
 }
 
 #[test]
-fn beside_a_pinned_container_one_that_shares_follows_the_shared_set() {
+fn pod_mixes_pinned_and_shared_containers() {
     for (version, at) in [(1, "/cg/cpuset/mete/a/g/r"), (2, "/cg/unified/mete/a/g/r")] {
         let (fake, isolation) = shared_by(version);
         let container = |name: &str, cores: &[u32]| ContainerCpus {

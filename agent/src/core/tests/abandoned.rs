@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// An agent that has come back to the run `t`.
+/// A restarted agent that has adopted the run `t`.
 fn adopted(recorded: Vec<RecordedRun>) -> AgentCore {
     let mut core = AgentCore::new(Inventory::default());
     let found = adoptable("t", Some(start_on("t", "")));
@@ -12,17 +12,20 @@ fn adopted(recorded: Vec<RecordedRun>) -> AgentCore {
 }
 
 #[test]
-fn an_abandoned_run_is_removed_and_prepared_again_and_nobody_is_told() {
+fn is_silently_prepared_again() {
     let mut core = adopted(vec![recorded(TaskPhase::Staging, None)]);
     let actions = core.step(ended("t", Ending::Abandoned, false), NOW);
     let prepare = Action::Prepare(Box::new(start_on("t", "")));
     assert_eq!(actions, [Action::Release(key("t")), prepare]);
-    let told = sent(&core.step(started("t"), NOW));
-    assert_eq!((told[0].sequence, told[0].phase), (1, TaskPhase::Running));
+    let statuses = sent(&core.step(started("t"), NOW));
+    assert_eq!(
+        (statuses[0].sequence, statuses[0].phase),
+        (1, TaskPhase::Running)
+    );
 }
 
 #[test]
-fn an_abandoned_run_that_nobody_wants_or_that_was_told_as_running_is_not_prepared_again() {
+fn unwanted_or_started_is_not_repeated() {
     let staged = || vec![recorded(TaskPhase::Staging, None)];
     let running = vec![recorded(TaskPhase::Running, None)];
     let cases = [
@@ -31,9 +34,9 @@ fn an_abandoned_run_that_nobody_wants_or_that_was_told_as_running_is_not_prepare
         (running, None, Some(TaskPhase::Failed)),
         (Vec::new(), None, Some(TaskPhase::Failed)),
     ];
-    for (recorded, meanwhile, end) in cases {
+    for (recorded, intervening, end) in cases {
         let mut core = adopted(recorded);
-        if let Some(event) = meanwhile {
+        if let Some(event) = intervening {
             core.step(event, NOW);
         }
         let actions = core.step(ended("t", Ending::Abandoned, false), NOW);

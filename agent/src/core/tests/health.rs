@@ -28,7 +28,7 @@ fn status_after(core: &mut AgentCore, event: Event) -> Status {
 }
 
 #[test]
-fn only_the_owner_of_an_offline_core_is_told_once_and_again_when_it_returns() {
+fn offline_core_notifies_only_owner() {
     let mut core = running(&[("owner", "1-2"), ("other", "3"), ("shared", "")]);
 
     let lost = status_after(&mut core, online("0-1,3"));
@@ -46,7 +46,7 @@ fn only_the_owner_of_an_offline_core_is_told_once_and_again_when_it_returns() {
 }
 
 #[test]
-fn a_widened_binding_is_reported_until_it_is_narrowed() {
+fn widened_binding_is_reported() {
     let mut core = running(&[("aligned", ""), ("other", "")]);
     let widened = [(key("aligned"), "0-1".to_owned())].into();
 

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_pods_run_waits_after_a_kill_but_not_after_a_teardown_or_discard() {
+fn only_kill_waits_for_pod() {
     let teardown = Event::Kill(KillTask {
         key: key("pod"),
         grace: None,

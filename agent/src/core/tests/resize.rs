@@ -15,7 +15,7 @@ fn resize(number: u64, cores: &str) -> Event {
 }
 
 #[test]
-fn a_core_that_a_run_leaves_is_the_next_ones_only_when_the_last_size_is_in_force() {
+fn core_is_freed_after_last_resize() {
     let mut core = running(&[("t", "0")]);
     core.step(resize(5, "1"), NOW);
     core.step(resize(6, "2"), NOW);
@@ -30,7 +30,8 @@ fn a_core_that_a_run_leaves_is_the_next_ones_only_when_the_last_size_is_in_force
     assert_eq!(core.step(resized(5), NOW), []);
     let actions = core.step(resized(6), NOW);
     assert!(prepares(&actions));
-    let tells = |action: &Action| matches!(action, Action::Send(all) if all[0].1.resized == 6);
-    assert!(actions.iter().any(tells), "{actions:?}");
+    let sends_status =
+        |action: &Action| matches!(action, Action::Send(all) if all[0].1.resized == 6);
+    assert!(actions.iter().any(sends_status), "{actions:?}");
     assert_eq!(core.free().cores.to_string(), "1,3");
 }

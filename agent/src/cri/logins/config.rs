@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_every_form_of_an_entry() {
+    fn reads_all_entry_forms() {
         for (entry, expected) in [
             (r#"{"auth":"YTpiOmM="}"#, ["a", "b:c", ""]),
             (r#"{"auth":"YTpiCg"}"#, ["a", "b", ""]),

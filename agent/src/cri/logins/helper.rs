@@ -44,7 +44,7 @@ pub(super) async fn get(
     } else {
         host
     };
-    match tokio::time::timeout(TIMEOUT, ask(program, server, user)).await {
+    match tokio::time::timeout(TIMEOUT, run_helper(program, server, user)).await {
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             Err("it is not in the agent's PATH".to_owned())
         }
@@ -53,7 +53,11 @@ pub(super) async fn get(
     }
 }
 
-async fn ask(program: &str, server: &str, user: Option<&TaskUser>) -> io::Result<AuthConfig> {
+async fn run_helper(
+    program: &str,
+    server: &str,
+    user: Option<&TaskUser>,
+) -> io::Result<AuthConfig> {
     let mut command = Command::new(program);
     command
         .arg("get")

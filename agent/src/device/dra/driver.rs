@@ -52,18 +52,18 @@ pub(super) struct Driver {
 impl Driver {
     /// Picks an API version and starts watching device health. Fails if no version is supported.
     pub(super) fn follow(socket: &Path, info: &PluginInfo) -> Result<Self, String> {
-        let spoken = &info.supported_versions;
-        let speaks = |service: &&str| spoken.iter().any(|it| it == service);
-        let service = CLAIM_SERVICES.into_iter().find(speaks).ok_or_else(|| {
-            let (theirs, ours) = (spoken.join(", "), CLAIM_SERVICES.join(" and "));
-            format!("the driver supports only {theirs}, but the agent needs one of {ours}")
+        let versions = &info.supported_versions;
+        let supports = |service: &&str| versions.iter().any(|it| it == service);
+        let service = CLAIM_SERVICES.into_iter().find(supports).ok_or_else(|| {
+            let (offered, ours) = (versions.join(", "), CLAIM_SERVICES.join(" and "));
+            format!("the driver supports only {offered}, but the agent needs one of {ours}")
         })?;
         let endpoint = match info.endpoint.as_str() {
             "" => socket.to_owned(),
             endpoint => endpoint.into(),
         };
         let reports = Arc::default();
-        let watching = HEALTH_SERVICES.into_iter().find(speaks).map(|service| {
+        let watching = HEALTH_SERVICES.into_iter().find(supports).map(|service| {
             tokio::spawn(watch(endpoint.clone(), service, Arc::clone(&reports))).abort_handle()
         });
         Ok(Self {
@@ -129,7 +129,7 @@ impl DriverConnection {
             name: key.name.clone(),
         }];
         let service = format!("k8s.io.kubelet.pkg.apis.dra.{}", self.service);
-        let asked = async {
+        let response = async {
             let (request, path) = (
                 Request::new(ClaimsRequest { claims }),
                 path(&service, method)?,
@@ -138,7 +138,7 @@ impl DriverConnection {
                 .unary(request, path, ProstCodec::default())
                 .await
         };
-        match timeout(CALL_TIMEOUT, asked).await {
+        match timeout(CALL_TIMEOUT, response).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(format!(
                 "the driver returned an error: {}",
@@ -167,14 +167,14 @@ fn path(service: &str, method: &str) -> Result<PathAndQuery, Status> {
 }
 
 async fn connect(endpoint: &Path) -> Result<Grpc<Channel>, Status> {
-    let away = |_| {
+    let not_connected = |_| {
         Status::unavailable(format!(
             "the driver does not listen at {}",
             endpoint.display()
         ))
     };
-    let mut client = Grpc::new(plugin::dial(endpoint).await.map_err(away)?);
-    client.ready().await.map_err(away)?;
+    let mut client = Grpc::new(plugin::dial(endpoint).await.map_err(not_connected)?);
+    client.ready().await.map_err(not_connected)?;
     Ok(client)
 }
 
@@ -232,23 +232,23 @@ mod tests {
     use super::*;
     use crate::kubelet::dra::{self, DeviceName};
 
-    fn driver(speaks: &str) -> Result<Driver, String> {
+    fn driver(version: &str) -> Result<Driver, String> {
         let info = PluginInfo {
-            supported_versions: vec![speaks.to_owned()],
+            supported_versions: vec![version.to_owned()],
             ..PluginInfo::default()
         };
         Driver::follow(Path::new("nowhere"), &info)
     }
 
     #[test]
-    fn a_driver_of_another_version_is_told_which_are_spoken() {
+    fn version_mismatch_lists_supported_ones() {
         let why = driver("v9.DRAPlugin").expect_err("it is refused");
         let expected = "v9.DRAPlugin, but the agent needs one of v1.DRAPlugin";
         assert!(why.contains(expected), "{why}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_report_holds_for_its_time_whatever_is_in_it() {
+    async fn health_reports_expire() {
         let driver = driver("v1beta1.DRAPlugin").expect("it is taken in");
         let report = |(name, seconds): (&str, i64)| dra::DeviceHealth {
             device: Some(DeviceName {

@@ -72,7 +72,7 @@ enum Stage {
 #[derive(Debug, Default)]
 struct Entry {
     stage: Stage,
-    /// Those that the driver was asked for.
+    /// The devices that the driver was called for.
     devices: Vec<String>,
     /// The devices of each run that holds it.
     runs: BTreeMap<String, Vec<String>>,
@@ -95,23 +95,23 @@ pub(super) struct Ledger(BTreeMap<Key, Entry>);
 impl Ledger {
     /// Decodes a stored ledger. No run holds a claim in it yet.
     pub(super) fn read(bytes: &[u8]) -> io::Result<Self> {
-        let mut kept = IssuedClaims::decode(bytes)?;
-        if kept
+        let mut stored = IssuedClaims::decode(bytes)?;
+        if stored
             .checksum
             .take()
-            .is_some_and(|sum| sum != crc32c::crc32c(&kept.encode_to_vec()))
+            .is_some_and(|sum| sum != crc32c::crc32c(&stored.encode_to_vec()))
         {
             return Err(io::Error::other("checksum mismatch"));
         }
-        Ok(Self::of(kept))
+        Ok(Self::of(stored))
     }
 
     pub(super) fn has_claims_of(&self, driver: &str) -> bool {
         self.0.keys().any(|key| key.driver == driver)
     }
 
-    fn of(kept: IssuedClaims) -> Self {
-        let entries = kept.claims.into_iter().map(|claim| {
+    fn of(stored: IssuedClaims) -> Self {
+        let entries = stored.claims.into_iter().map(|claim| {
             let stage = match claim.reply.map(Prepared::decode) {
                 _ if claim.left => Stage::Left,
                 Some(Ok(prepared)) => Stage::Prepared(prepared),
@@ -186,7 +186,7 @@ impl Ledger {
         self.0.retain(|_, entry| match entry.stage {
             Stage::New => entry.is_busy || !entry.runs.is_empty(),
             Stage::Left => true,
-            // A run for which the claim was given other devices waits for its turn.
+            // A run that has the claim with other devices waits until it is unprepared.
             _ if entry.runs.values().any(|it| *it == entry.devices) => true,
             Stage::Issued | Stage::Prepared(_) => {
                 (entry.stage, entry.failed) = (Stage::Left, None);
@@ -230,7 +230,7 @@ impl Ledger {
             return Ok(false);
         };
         // A pod that was deleted by force has lost its claim while its containers still run.
-        let is_in_the_way = |it: &Entry| match it.stage {
+        let conflicts = |it: &Entry| match it.stage {
             Stage::New => false,
             Stage::Issued | Stage::Prepared(_) => !own.shares && !it.shares,
             Stage::Left => true,
@@ -238,7 +238,7 @@ impl Ledger {
         let all = self.0.iter();
         let others = all.filter(|(other, _)| other.driver == key.driver && *other != key);
         let mut count = 0;
-        for (other, entry) in others.filter(|(_, it)| is_in_the_way(it)) {
+        for (other, entry) in others.filter(|(_, it)| conflicts(it)) {
             count += usize::from(entry.stage == Stage::Left);
             if let Some(device) = entry.devices.iter().find(|it| devices.contains(it)) {
                 let uid = &other.uid;
@@ -293,7 +293,7 @@ impl Ledger {
     }
 
     /// It is being unprepared, and that has not failed so far.
-    pub(super) fn is_leaving(&self, key: &Key) -> bool {
+    pub(super) fn is_unpreparing(&self, key: &Key) -> bool {
         let entry = self.0.get(key);
         entry.is_some_and(|entry| entry.stage == Stage::Left && entry.failed.is_none())
     }
@@ -364,9 +364,9 @@ mod tests {
         }
     }
 
-    /// Makes the calls that are due, after any pause; gives those that reach a driver.
-    fn turn(ledger: &mut Ledger) -> Vec<String> {
-        let (now, mut heard) = (Instant::now(), Vec::new());
+    /// Makes the due calls, skipping any backoff, and returns those that reach a driver.
+    fn run_due_calls(ledger: &mut Ledger) -> Vec<String> {
+        let (now, mut calls) = (Instant::now(), Vec::new());
         for (key, call) in ledger.take_due(now + BACKOFF.1).0 {
             let reached = match call {
                 _ if key.driver == "away" => Err("away".to_owned()),
@@ -375,7 +375,7 @@ mod tests {
             };
             let mut fault = reached.clone().err();
             if reached == Ok(true) {
-                heard.push(format!("{call:?} {} {}", key.driver, key.uid));
+                calls.push(format!("{call:?} {} {}", key.driver, key.uid));
                 match call {
                     Call::Prepare if key.driver == "broken" => fault = Some("no".to_owned()),
                     Call::Prepare => ledger.prepared(&key, Prepared::default()),
@@ -384,79 +384,85 @@ mod tests {
             }
             ledger.tried(&key, fault, now);
         }
-        heard
+        calls
     }
 
     #[test]
-    fn only_drivers_that_were_asked_to_prepare_are_asked_to_unprepare() {
+    fn only_issued_claims_are_unprepared() {
         let mut ledger = Ledger::default();
         ledger.hold(
             "r",
             &["away", "broken", "good"].map(|it| claim(it, "c", "0")),
         );
-        assert_eq!(turn(&mut ledger), ["Prepare broken c", "Prepare good c"]);
+        assert_eq!(
+            run_due_calls(&mut ledger),
+            ["Prepare broken c", "Prepare good c"]
+        );
         assert!(matches!(ledger.outcome("r"), Some(Err(_))));
         ledger.release("r");
         assert_eq!(
-            turn(&mut ledger),
+            run_due_calls(&mut ledger),
             ["Unprepare broken c", "Unprepare good c"]
         );
         assert!(ledger.0.is_empty(), "{ledger:?}");
     }
 
     #[test]
-    fn damage_is_noticed_and_unprepares_nothing_under_a_run() {
+    fn corruption_spares_live_runs() {
         let mut ledger = Ledger::default();
         ledger.hold("r", &[claim("d", "c", "0")]);
-        turn(&mut ledger);
+        run_due_calls(&mut ledger);
         let mut bytes = ledger.to_wire().encode_to_vec();
         let mut later = Ledger::read(&bytes).expect("whole");
         later.hold_all("r");
         later.sweep();
-        assert_eq!(turn(&mut later), [""; 0]);
+        assert_eq!(run_due_calls(&mut later), [""; 0]);
         later.release("r");
-        assert_eq!(turn(&mut later), ["Unprepare d c"]);
+        assert_eq!(run_due_calls(&mut later), ["Unprepare d c"]);
         // The name of the driver.
         bytes[4] ^= 1;
         assert!(Ledger::read(&bytes).is_err());
     }
 
     #[test]
-    fn a_later_agent_unprepares_what_no_run_holds_and_repeats_nothing() {
+    fn restart_unprepares_only_unheld_claims() {
         let mut ledger = Ledger::default();
         let shared = [claim("d", "shared", "0")];
         ledger.hold("stays", &shared);
         ledger.hold("goes", &shared);
         ledger.hold("goes", &[claim("d", "own", "1")]);
-        assert_eq!(turn(&mut ledger), ["Prepare d own", "Prepare d shared"]);
+        assert_eq!(
+            run_due_calls(&mut ledger),
+            ["Prepare d own", "Prepare d shared"]
+        );
         let mut later = Ledger::of(ledger.to_wire());
         later.hold("stays", &shared);
         later.sweep();
         assert_eq!(later.outcome("stays"), Some(Ok(())));
-        assert_eq!(turn(&mut later), ["Unprepare d own"]);
+        assert_eq!(run_due_calls(&mut later), ["Unprepare d own"]);
     }
 
     #[test]
-    fn a_device_is_unprepared_before_the_next_claim_has_it() {
+    fn device_is_unprepared_before_reuse() {
         for next in ["another", "first"] {
             let mut ledger = Ledger::default();
             ledger.hold("r1", &[claim("d", "first", "0")]);
-            turn(&mut ledger);
+            run_due_calls(&mut ledger);
             ledger.release("r1");
             let mut ledger = Ledger::of(ledger.to_wire());
             ledger.hold("r2", &[claim("d", next, "0")]);
             assert_eq!(ledger.outcome("r2"), None);
-            assert_eq!(turn(&mut ledger), ["Unprepare d first"]);
-            assert_eq!(turn(&mut ledger), [format!("Prepare d {next}")]);
+            assert_eq!(run_due_calls(&mut ledger), ["Unprepare d first"]);
+            assert_eq!(run_due_calls(&mut ledger), [format!("Prepare d {next}")]);
         }
     }
 
     #[test]
-    fn what_was_given_away_under_a_run_waits_for_its_end_unless_it_is_shared() {
+    fn reassigned_device_waits_unless_shared() {
         for (next, device) in [("another", "0"), ("first", "1")] {
             let mut ledger = Ledger::default();
             ledger.hold("r1", &[claim("d", "first", "0")]);
-            turn(&mut ledger);
+            run_due_calls(&mut ledger);
             ledger.hold("r2", &[claim("d", next, device)]);
             ledger.hold(
                 "r3",
@@ -465,25 +471,25 @@ mod tests {
                     ..claim("d", "watcher", "0")
                 }],
             );
-            assert_eq!(turn(&mut ledger), ["Prepare d watcher"]);
+            assert_eq!(run_due_calls(&mut ledger), ["Prepare d watcher"]);
             assert!(matches!(ledger.outcome("r2"), Some(Err(_))));
             ledger.release("r1");
-            assert_eq!(turn(&mut ledger), ["Unprepare d first"]);
-            assert_eq!(turn(&mut ledger), [format!("Prepare d {next}")]);
+            assert_eq!(run_due_calls(&mut ledger), ["Unprepare d first"]);
+            assert_eq!(run_due_calls(&mut ledger), [format!("Prepare d {next}")]);
             assert_eq!(ledger.outcome("r2"), Some(Ok(())));
         }
     }
 
     #[test]
-    fn a_run_that_ends_during_the_call_is_unprepared_after_it() {
+    fn unprepare_follows_pending_prepare() {
         let (mut ledger, claims) = (Ledger::default(), [claim("d", "c", "0")]);
         ledger.hold("r", &claims);
         let (key, _) = ledger.take_due(Instant::now()).0.remove(0);
         assert_eq!(ledger.issue(&key), Ok(true));
         ledger.release("r");
-        assert!(turn(&mut ledger).is_empty(), "one call at a time");
+        assert!(run_due_calls(&mut ledger).is_empty(), "one call at a time");
         ledger.prepared(&key, Prepared::default());
         ledger.tried(&key, None, Instant::now());
-        assert_eq!(turn(&mut ledger), ["Unprepare d c"]);
+        assert_eq!(run_due_calls(&mut ledger), ["Unprepare d c"]);
     }
 }

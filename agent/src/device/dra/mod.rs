@@ -45,7 +45,7 @@ struct Shared {
     ledger: watch::Sender<Ledger>,
     /// Where the ledger is kept; locked while it is written.
     file: Mutex<Option<PathBuf>>,
-    /// The newest last. During an update a driver is there twice.
+    /// The newest last. During an update a driver is listed twice.
     registered: Mutex<Vec<Arc<Driver>>>,
 }
 
@@ -63,7 +63,7 @@ impl Drivers {
         let path = home.join(FILE);
         let read = std::fs::read(&path).and_then(|bytes| Ledger::read(&bytes));
         match read {
-            Ok(kept) => drop(self.0.ledger.send_replace(kept)),
+            Ok(stored) => drop(self.0.ledger.send_replace(stored)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 path = %path.display(), %error,
@@ -97,12 +97,12 @@ impl Drivers {
                 Some(outcome) => return outcome,
                 None => {}
             }
-            // The sender is this value's own.
+            // `self` owns the sender, so this cannot fail.
             let _never = ledger.changed().await;
         }
     }
 
-    /// What a container gets with the claims of its run. It reads files.
+    /// A container's edits from the claims of its run. Blocks on the file system.
     pub(crate) fn edits(&self, claims: &[DriverClaim], container: &str) -> Result<Edits, String> {
         let mut edits = Edits::default();
         for claim in claims {
@@ -123,7 +123,7 @@ impl Drivers {
             !left.is_empty()
         });
         let mut ledger = self.0.ledger.subscribe();
-        let tried = ledger.wait_for(|ledger| !left.iter().any(|key| ledger.is_leaving(key)));
+        let tried = ledger.wait_for(|ledger| !left.iter().any(|key| ledger.is_unpreparing(key)));
         let _later = timeout(UNPREPARE_TIMEOUT, tried).await.is_err();
     }
 
@@ -154,11 +154,11 @@ impl Drivers {
     }
 
     /// Forgets drivers whose sockets are gone.
-    pub(super) fn keep_only(&self, is_there: impl Fn(&Path) -> bool) {
+    pub(super) fn keep_only(&self, exists: impl Fn(&Path) -> bool) {
         self.0
             .registered
             .lock()
-            .retain(|driver| is_there(&driver.found_at));
+            .retain(|driver| exists(&driver.found_at));
     }
 
     /// Whether a driver is registered or still has claims.
@@ -185,7 +185,7 @@ impl Drivers {
                 false
             });
             for (key, call) in due {
-                calls.spawn(self.clone().carry_out(key, call));
+                calls.spawn(self.clone().execute(key, call));
             }
             while calls.try_join_next().is_some() {}
             match next {
@@ -195,7 +195,7 @@ impl Drivers {
         }
     }
 
-    async fn carry_out(self, key: Key, call: Call) {
+    async fn execute(self, key: Key, call: Call) {
         let fault = self.call(&key, call).await.err();
         if let Some(why) = &fault
             && self.0.ledger.borrow().fault(&key) != Some(why)
@@ -273,7 +273,7 @@ impl Drivers {
                 fs::replace(path, &bytes, mode, fs::Sync::FileAndDirectory)
             })
         });
-        let written = written.await.unwrap_or_else(|gone| Err(gone.into()));
+        let written = written.await.unwrap_or_else(|panic| Err(panic.into()));
         written
             .map_err(|error| format!("cannot write {FILE} in the agent's state directory: {error}"))
     }

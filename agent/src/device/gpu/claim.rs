@@ -8,7 +8,7 @@ use mete_model::{ClassPath, DeviceId};
 use super::{Gpu, Vendor, without_replica};
 use crate::device::{Devices, Part, of_plugin};
 
-/// Who reports a device, in ascending order of precedence.
+/// The source of a device, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Discovered,

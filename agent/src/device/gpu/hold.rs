@@ -163,7 +163,7 @@ impl Devices {
             .filter_map(|it| self.claim(&it.id, &it.class, &all))
         {
             let shares = live.iter().flat_map(|it| &it.shares).chain(&of_pods);
-            let rival = shares
+            let conflicting = shares
                 .filter_map(|it| self.claim(&it.id, &it.class, &all))
                 .find(|it| it.conflicts_with(&claim));
             let fault = match (claim.source, claim.gpus.first()) {
@@ -171,10 +171,10 @@ impl Devices {
                 (Source::Discovered, Some(gpu)) => gpu.fault.clone(),
                 _ => None,
             };
-            let rival = rival.map(|it| format!("another task holds it as {}", it.id));
+            let conflicting = conflicting.map(|it| format!("another task holds it as {}", it.id));
             if let Some(reason) = hang
                 .clone()
-                .or(rival)
+                .or(conflicting)
                 .or(fault)
                 .or_else(|| self.withheld(&claim, &all))
             {
@@ -256,7 +256,7 @@ mod tests {
     use crate::device::Settings;
 
     #[tokio::test(start_paused = true)]
-    async fn a_launch_is_refused_while_its_gpu_is_held_under_another_id() {
+    async fn gpu_held_under_alias_is_refused() {
         let uuid = "GPU-003a5c1e-9b2d-4f60-8a17-c4e0d2b6f839";
         let mut settings = Settings::default();
         settings.gpus.offer = crate::device::gpu::Selector::All;

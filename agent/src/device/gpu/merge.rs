@@ -12,7 +12,7 @@ use super::claim::{Claim, Source};
 use super::monitor::POLL_INTERVAL;
 use super::{Gpu, GpuName, Selector};
 use crate::device::registry::FAULT;
-use crate::device::{Devices, Listed, USUAL_DIRECTORY};
+use crate::device::{DEFAULT_DIRECTORY, Devices, Listed};
 
 /// The result of a merge.
 #[derive(Debug, Default, PartialEq)]
@@ -81,13 +81,13 @@ impl Devices {
                 .iter()
                 .flatten()
                 .filter(|it| it.source > claim.source);
-            let rival = held
+            let conflicting = held
                 .iter()
                 .chain(stronger)
                 .find(|it| !is_held && it.conflicts_with(claim));
-            let reason = match rival {
-                Some(rival) if rival.is_guess => {
-                    Some(format!("the device {} may be the same GPU", rival.id))
+            let reason = match conflicting {
+                Some(conflicting) if conflicting.is_guess => {
+                    Some(format!("the device {} may be the same GPU", conflicting.id))
                 }
                 Some(_) => continue,
                 None => self.withheld(claim, &all),
@@ -137,7 +137,7 @@ impl Devices {
     }
 
     fn unselected(&self, gpu: &Gpu, all: &[Gpu]) -> Option<&'static str> {
-        let kubelet = Path::new(USUAL_DIRECTORY).join("kubelet_internal_checkpoint");
+        let kubelet = Path::new(DEFAULT_DIRECTORY).join("kubelet_internal_checkpoint");
         match &self.0.settings.gpus.offer {
             Selector::Auto if !self.0.discovery.has_whole_machine => {
                 Some("the agent has only part of the machine, and devices.gpus is not set")
@@ -152,7 +152,7 @@ impl Devices {
         }
     }
 
-    /// Adds what the driver knows about a device. A plugin remains the judge of its devices' health.
+    /// Adds the driver's attributes to a device. A plugin still decides its devices' health.
     fn annotate(&self, mut listed: Listed, claim: &Claim<'_>) -> Listed {
         let device = &mut listed.device;
         if let [gpu] = claim.gpus[..] {

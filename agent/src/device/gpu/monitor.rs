@@ -74,7 +74,7 @@ impl Monitor {
         self.0.lock().problems.iter().cloned().chain(hang).collect()
     }
 
-    /// Says so if the results are missing or stale.
+    /// Describes the problem if the results are missing or stale.
     pub(super) fn hang(&self) -> Option<String> {
         let results = self.0.lock();
         let is_stale = results
@@ -169,8 +169,8 @@ impl Poller {
 
     /// Samples loads until the next scan is due or a GPU fails.
     fn poll(&self, mut session: Option<&mut Session<'_>>) -> Option<()> {
-        let began = Instant::now();
-        while began.elapsed() < SCAN_INTERVAL
+        let started_at = Instant::now();
+        while started_at.elapsed() < SCAN_INTERVAL
             && !session.as_mut().is_some_and(|it| it.read_events())
         {
             std::thread::sleep(POLL_INTERVAL);
@@ -198,7 +198,7 @@ mod tests {
     use crate::device::{Devices, Settings};
 
     #[tokio::test]
-    async fn a_sample_is_accumulated_once_and_reported_until_stale() {
+    async fn sample_counts_once_and_expires() {
         let uuid = "GPU-003a5c1e-9b2d-4f60-8a17-c4e0d2b6f839";
         let id = uuid.parse().expect("an id");
         let devices = Devices::new(Settings::default(), Vec::new(), &[]);

@@ -27,7 +27,7 @@ use crate::kubelet::deviceplugin::{
 
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the kubelet is told about one resource.
+/// One resource as advertised to the kubelet.
 #[derive(Clone, Debug, PartialEq)]
 struct Advertised {
     options: DevicePluginOptions,
@@ -74,7 +74,7 @@ fn advertised(sharing: &Sharing, resource: &str, devices: &[Listed]) -> Option<A
             .is_some_and(|it| it == resource)
         {
             match sharing.devices.0.registry.lock().availability(&device.id) {
-                Availability::Away => return None,
+                Availability::Disconnected => return None,
                 Availability::Usable(it) => pre_start_required = it.options.pre_start_required,
                 Availability::Failed | Availability::Gone => {}
             }
@@ -82,7 +82,7 @@ fn advertised(sharing: &Sharing, resource: &str, devices: &[Listed]) -> Option<A
     }
     let devices = sharing.with_usage(|usage| {
         let describe = |Listed { device, nodes }: &Listed| {
-            let is_usable = device.healthy && usage.obstacle(resource, &device.id).is_none();
+            let is_usable = device.healthy && usage.conflict(resource, &device.id).is_none();
             let nodes: Vec<_> = nodes
                 .iter()
                 .map(|id| NumaNode { id: (*id).into() })

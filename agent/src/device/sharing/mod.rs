@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use self::records::Records;
 pub(crate) use self::steer::PodRun;
 use super::gpu::Vendor;
-use super::{Devices, Plugins, USUAL_DIRECTORY};
+use super::{DEFAULT_DIRECTORY, Devices, Plugins};
 use crate::kubelet::{Kubelet, Pairing};
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -149,7 +149,7 @@ impl Sharing {
         if below_root.is_dir() {
             below_root
         } else {
-            USUAL_DIRECTORY.into()
+            DEFAULT_DIRECTORY.into()
         }
     }
 
@@ -160,7 +160,7 @@ impl Sharing {
     /// Where the vendors' plugins register with the agent.
     fn vendor_directory(&self) -> Option<PathBuf> {
         let is_kubelets = |path: &Path| {
-            path == Path::new(USUAL_DIRECTORY) || path.parent() == Some(&self.kubelet.root_dir)
+            path == Path::new(DEFAULT_DIRECTORY) || path.parent() == Some(&self.kubelet.root_dir)
         };
         match &self.devices.0.settings.plugins {
             Plugins::Off => None,

@@ -107,7 +107,7 @@ impl Proxy {
         self.sharing.with_usage(|usage| {
             let before = usage.records.0.len();
             for share in shares {
-                if let Some(reason) = usage.obstacle(&self.resource, &share.id) {
+                if let Some(reason) = usage.conflict(&self.resource, &share.id) {
                     usage.records.0.truncate(before);
                     return Err(reason);
                 }

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_assignment_confirms_an_allocation() {
+    fn new_assignment_confirms_allocation() {
         let mut records = Records(vec![record(Some("p")), record(None)]);
         records.apply(&[record(Some("p"))]);
         assert_eq!(records.0.len(), 2, "the checkpoint is stale");
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_held_until_it_is_released_and_its_pod_is_gone() {
+    fn held_until_pod_is_removed() {
         let mut records = Records::default();
         records.apply(&[record(Some("p"))]);
         assert_eq!(records.collect(|_| true, |_| true), []);

@@ -181,7 +181,7 @@ impl Sharing {
                     .any(|it| it.has(id) && unadmitted(it).is_some());
                 if is_in(&request.must_include_device_i_ds, id) {
                     Some(Rank::Required)
-                } else if usage.obstacle(resource, id).is_some() {
+                } else if usage.conflict(resource, id).is_some() {
                     None
                 } else if let Some(own) = own.as_ref().filter(|it| it.has(id)) {
                     let classes = own.pod.get()?.classes.iter();

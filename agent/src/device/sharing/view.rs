@@ -76,7 +76,7 @@ impl Usage<'_> {
 
     /// Why the kubelet must not use a device for an extended resource. The kubelet itself keeps
     /// apart the pods that use the same resource.
-    pub(super) fn obstacle(&self, resource: &str, id: &DeviceId) -> Option<String> {
+    pub(super) fn conflict(&self, resource: &str, id: &DeviceId) -> Option<String> {
         let other = self
             .records
             .of_device(id)
@@ -142,7 +142,7 @@ impl Devices {
     ) -> Option<String> {
         let records = self.0.sharing.records.lock();
         let is_own = |it: &Record| hold.pod.get().is_some_and(|pod| it.is_of(&pod.uid));
-        let rival = |id: &DeviceId| {
+        let conflicting = |id: &DeviceId| {
             records
                 .of_device(id)
                 .find(|it| !is_own(it))
@@ -151,9 +151,10 @@ impl Devices {
         let is_granted = |id: &DeviceId| hold.has(id) || live.iter().any(|it| it.has(id));
         let counters = &self.0.settings.counters;
         hold.shares.iter().find_map(|DeviceShare { id, .. }| {
-            let overlaps = is_excluded(counters, id, |it| is_granted(it) || rival(it).is_some())
-                && !is_excluded(counters, id, is_granted);
-            rival(id).or_else(|| overlaps.then(|| format!("{id} overlaps a device of a pod")))
+            let overlaps = is_excluded(counters, id, |it| {
+                is_granted(it) || conflicting(it).is_some()
+            }) && !is_excluded(counters, id, is_granted);
+            conflicting(id).or_else(|| overlaps.then(|| format!("{id} overlaps a device of a pod")))
         })
     }
 
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_plugins_device_has_a_vendors_name() {
+    fn vendor_name_requires_plugin() {
         let mut device = Device {
             id: DeviceId::new("0").expect("an id"),
             class: "gpu/nvidia.com".parse().expect("a class"),

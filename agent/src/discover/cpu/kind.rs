@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::topology::CoreKind;
 
-use super::{FOLDER, Files, optional_list};
+use super::{DIRECTORY, Files, optional_list};
 
 const INTEL_PMUS: [(&str, CoreKind); 3] = [
     ("cpu_core", CoreKind::Performance),
@@ -40,7 +40,7 @@ pub(super) fn read(files: &Files, online: &BTreeSet<u32>) -> BTreeMap<u32, CoreK
     }
     let designs: Option<Vec<u64>> = online.iter().map(|cpu| arm_design(files, *cpu)).collect();
     let by_speed = SPEEDS.iter().find_map(|file| {
-        let speed = |cpu| files.number(&format!("{FOLDER}/cpu{cpu}/{file}"));
+        let speed = |cpu| files.number(&format!("{DIRECTORY}/cpu{cpu}/{file}"));
         let speeds: Vec<u64> = online.iter().map(speed).collect::<Option<_>>()?;
         match &designs {
             Some(designs) => split(&slowest_of_design(designs, &speeds), 0),
@@ -56,7 +56,9 @@ pub(super) fn read(files: &Files, online: &BTreeSet<u32>) -> BTreeMap<u32, CoreK
 
 fn arm_design(files: &Files, cpu: u32) -> Option<u64> {
     let text = files
-        .read(&format!("{FOLDER}/cpu{cpu}/regs/identification/midr_el1"))
+        .read(&format!(
+            "{DIRECTORY}/cpu{cpu}/regs/identification/midr_el1"
+        ))
         .ok()?;
     let midr = u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok()?;
     Some(midr & MIDR_DESIGN)
@@ -65,11 +67,11 @@ fn arm_design(files: &Files, cpu: u32) -> Option<u64> {
 /// Gives all CPUs of one design the same speed, so that they are of one kind.
 fn slowest_of_design(designs: &[u64], speeds: &[u64]) -> Vec<u64> {
     let slowest = |design| {
-        let alike = designs
+        let same_design = designs
             .iter()
             .zip(speeds)
             .filter(|(other, _)| *other == design);
-        alike.map(|(_, speed)| *speed).min()
+        same_design.map(|(_, speed)| *speed).min()
     };
     designs.iter().filter_map(slowest).collect()
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::{Outcome, Row};
 use crate::config::Config;
-use crate::device::{Devices, placed};
+use crate::device::{Devices, with_numa_nodes};
 
 const NAME: &str = "gpus";
 
 pub(super) fn rows(config: &Config) -> Vec<Row> {
     let settings = &config.device_settings;
-    let fixed = placed(&config.devices, &settings.parts, &config.roots.sysfs);
+    let fixed = with_numa_nodes(&config.devices, &settings.parts, &config.roots.sysfs);
     let devices = Devices::with_gpus(settings.clone(), fixed, &[], config.discover_gpus(None));
     let mut counts = BTreeMap::<String, usize>::new();
     for gpu in devices.gpus().iter().filter(|it| !it.is_split) {

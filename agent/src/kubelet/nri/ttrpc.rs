@@ -104,17 +104,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn reassembles_a_call_from_interleaved_chunks_and_rejects_a_huge_one() {
-        let (ours, mut theirs) = UnixStream::pair().expect("sockets");
+    async fn reassembles_and_bounds_calls() {
+        let (ours, mut peer_end) = UnixStream::pair().expect("sockets");
         for byte in [0, 0, 0, 3, 0, 0, 0, 7, REQUEST, 0, 0x12, 1, b'M'] {
             for channel in [1, 2] {
-                theirs
+                peer_end
                     .write_all(&[0, 0, 0, channel, 0, 0, 0, 1, byte])
                     .await
                     .expect("open");
             }
         }
-        theirs.write_all(&[0xff; 8]).await.expect("open");
+        peer_end.write_all(&[0xff; 8]).await.expect("open");
         let mut connection = Connection::new(ours);
         let (stream, request) = connection.next().await.expect("a call");
         assert_eq!((stream, request.method.as_str()), (7, "M"));

@@ -46,7 +46,7 @@ struct Run {
 
 impl Run {
     fn sample(&mut self, isolation: &Isolation, cgroup: &TaskCgroup) {
-        let mut stats = isolation.facts(cgroup);
+        let mut stats = isolation.stats(cgroup);
         self.peak.sample(isolation, cgroup);
         self.peak.apply(&mut stats);
         let record = &mut self.record;
@@ -61,7 +61,7 @@ impl Run {
         Ended {
             started_ms: record.started_ms,
             ended_ms: now_ms(),
-            facts: CgroupStats {
+            stats: CgroupStats {
                 cpu_ns: record.cpu_ns.saturating_sub(record.earlier_cpu_ns),
                 memory_peak_bytes: record.memory_peak_bytes,
                 ..CgroupStats::default()
@@ -110,7 +110,7 @@ impl Runs {
         let mut found = Vec::new();
         for (run, record) in self.records.read_all().map_err(failed)? {
             self.isolation
-                .know_kubelet_pod(run.as_str(), record.grant());
+                .register_kubelet_pod(run.as_str(), record.grant());
             let (reference, pinned) = (
                 record.reference.clone(),
                 record.is_pinned().then(|| record.uid.clone()),
@@ -223,7 +223,7 @@ impl Runs {
             sharing.pinning_problem,
         ) {
             // A pod that already runs must be accounted for in any case.
-            (Some(cgroup), _) => record.earlier_cpu_ns = self.isolation.facts(&cgroup).cpu_ns,
+            (Some(cgroup), _) => record.earlier_cpu_ns = self.isolation.stats(&cgroup).cpu_ns,
             (None, Some(problem)) if record.is_pinned() => return Err(problem),
             (None, _) => {}
         }

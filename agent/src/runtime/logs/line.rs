@@ -222,7 +222,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn times_are_written_as_everybody_writes_them() {
+    fn times_are_rfc_3339() {
         let text = |at| String::from_utf8(head(at, Stream::Stdout, true)).expect("ASCII");
 
         assert_eq!(text(0), "1970-01-01T00:00:00.000000000Z stdout F ");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_without_meaning_are_passed_over_and_a_cut_one_waits() {
+    fn skips_invalid_and_defers_partial_lines() {
         let text = b"nonsense\n2026-01-01T00:00:00Z stderr P half\n2026-01-01T00:00:00Z std";
 
         let (lines, used) = parse_lines(text);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_any_zone_is_the_same_moment() {
+    fn parses_time_zone_offsets() {
         let utc = parse_time("2026-07-01T22:30:00.5Z").expect("a time");
         assert_eq!(parse_time("2026-07-02T00:30:00.5+02:00"), Some(utc));
         assert_eq!(parse_time("2026-07-01T13:00:00.5-09:30"), Some(utc));
@@ -266,7 +266,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_line_comes_back_as_it_was_written(
+        fn lines_round_trip(
             at_ns in 0_u64..16_000_000_000_000_000_000,
             content in prop::collection::vec(
                 any::<u8>().prop_map(|byte| if byte == b'\n' { 0 } else { byte }),

@@ -32,7 +32,7 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn output_comes_back_byte_for_byte_also_binary_and_without_a_last_line_end() {
+fn binary_output_round_trips() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut log = writer(directory.path(), 10 << 20, 5);
     let mut wrote: Vec<u8> = (0..=255).cycle().take(100_000).collect();
@@ -54,7 +54,7 @@ fn output_comes_back_byte_for_byte_also_binary_and_without_a_last_line_end() {
 }
 
 #[test]
-fn a_reader_that_follows_loses_and_repeats_nothing_across_rotations() {
+fn follows_across_rotations() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut log = writer(directory.path(), 300, 4);
     let mut reader = LogReader::open(directory.path(), Begin::default()).expect("readable");
@@ -68,9 +68,9 @@ fn a_reader_that_follows_loses_and_repeats_nothing_across_rotations() {
             read.extend(all(&mut reader));
         }
         if number % 35 == 0 {
-            // As another process that was only told the place.
-            let place = reader.position().expect("has read");
-            reader = LogReader::resume(directory.path(), place).expect("readable");
+            // Like another process that has only the position.
+            let position = reader.position().expect("has read");
+            reader = LogReader::resume(directory.path(), position).expect("readable");
         }
     }
     read.extend(all(&mut reader));
@@ -83,7 +83,7 @@ fn a_reader_that_follows_loses_and_repeats_nothing_across_rotations() {
 }
 
 #[test]
-fn a_reader_left_behind_goes_on_with_the_oldest_that_is_kept() {
+fn slow_reader_skips_to_oldest_file() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut log = writer(directory.path(), 200, 2);
     log(Some((Stream::Stdout, b"first\n", 1)));
@@ -113,7 +113,7 @@ fn a_reader_left_behind_goes_on_with_the_oldest_that_is_kept() {
 }
 
 #[test]
-fn tail_and_since_cut_where_they_should() {
+fn tail_and_since_filter_lines() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut log = writer(directory.path(), 400, 5);
     for number in 1..=20_u64 {
@@ -158,7 +158,7 @@ fn tail_and_since_cut_where_they_should() {
 }
 
 #[test]
-fn a_log_that_is_not_there_yet_is_empty_and_then_is_followed() {
+fn follows_log_created_later() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut reader = LogReader::open(directory.path(), Begin::default()).expect("not there yet");
     assert_eq!(all(&mut reader), b"");

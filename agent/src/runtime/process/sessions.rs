@@ -56,7 +56,7 @@ impl Request {
     /// Sends it on the agent's connection to the shim.
     pub(crate) async fn send(self, stream: &UnixStream) -> io::Result<()> {
         send(stream, &self.frame, &self.descriptors).await?;
-        // Whoever waited for it may have left.
+        // The receiver may be gone.
         let _left = self.sent.send(());
         Ok(())
     }
@@ -81,7 +81,7 @@ impl Sessions for ProcessRuntime {
         let mailbox = self.shared.mailboxes.get(run);
         Box::pin(async move {
             no_containers(&exec.container)?;
-            let mailbox = mailbox.ok_or_else(not_here)?;
+            let mailbox = mailbox.ok_or_else(not_found)?;
             timeout(OPEN_TIMEOUT, begin_exec(&mailbox, exec))
                 .await
                 .unwrap_or_else(|_| Err(late()))
@@ -93,7 +93,7 @@ impl Sessions for ProcessRuntime {
         let container = container.to_owned();
         Box::pin(async move {
             no_containers(&container)?;
-            let mailbox = mailbox.ok_or_else(not_here)?;
+            let mailbox = mailbox.ok_or_else(not_found)?;
             timeout(OPEN_TIMEOUT, begin_attach(&mailbox))
                 .await
                 .unwrap_or_else(|_| Err(late()))
@@ -105,7 +105,7 @@ impl Sessions for ProcessRuntime {
         Box::pin(async move {
             let mailbox = mailbox.ok_or_else(over)?;
             let what = shim_session::What::TimeLimitMs(limit_ms);
-            let answer = timeout(OPEN_TIMEOUT, ask(&mailbox, what, Vec::new())).await;
+            let answer = timeout(OPEN_TIMEOUT, request_session(&mailbox, what, Vec::new())).await;
             answer.map_err(|_late| late())?.map(drop)
         })
     }
@@ -124,7 +124,7 @@ fn no_containers(container: &str) -> Result<(), SessionError> {
     Err(SessionError::new(Code::NotFound, text))
 }
 
-fn not_here() -> SessionError {
+fn not_found() -> SessionError {
     SessionError::new(Code::NotFound, "the task does not run on this node")
 }
 
@@ -142,16 +142,16 @@ fn broken(error: io::Error) -> SessionError {
     SessionError::new(Code::Busy, text)
 }
 
-/// Processes share the network of their node: only what the task itself listens at is reached.
+/// Processes share the node's network, so this connects only to the task's own listeners.
 async fn connect(
     shared: &Arc<Shared>,
     run: &RunName,
     port: u16,
 ) -> Result<Box<dyn Pipe>, SessionError> {
-    shared.mailboxes.get(run).ok_or_else(not_here)?;
+    shared.mailboxes.get(run).ok_or_else(not_found)?;
     let (inside, run) = (Arc::clone(shared), run.clone());
-    let look = move || listening_at(&inside, &run, port);
-    let found = tokio::task::spawn_blocking(look).await;
+    let find_addresses = move || listening_at(&inside, &run, port);
+    let found = tokio::task::spawn_blocking(find_addresses).await;
     let mut refused = None;
     for address in found.unwrap_or_default() {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
@@ -197,10 +197,10 @@ fn pipe_pair() -> Result<(OwnedFd, OwnedFd), SessionError> {
 }
 
 async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionError> {
-    let (mut ends, mut theirs) = (Ends::default(), Vec::new());
+    let (mut ends, mut peer_end) = (Ends::default(), Vec::new());
     if exec.terminal.is_none() {
         let (reading, writing) = pipe_pair()?;
-        // One that nobody writes to is empty.
+        // Without a writer, stdin is empty.
         let writing = Some(writing).filter(|_| exec.stdin);
         ends.input = writing.map(sender).transpose()?;
         ends.takes_input = true;
@@ -208,7 +208,7 @@ async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionErr
         let (stderr, to_stderr) = pipe_pair()?;
         ends.stdout = Some(receiver(stdout)?);
         ends.stderr = Some(receiver(stderr)?);
-        theirs.extend([reading, to_stdout, to_stderr]);
+        peer_end.extend([reading, to_stdout, to_stderr]);
     }
     let mut environment = exec.environment;
     // By this mark the shim and later agents know what belongs to the run.
@@ -218,7 +218,7 @@ async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionErr
         environment,
         terminal: exec.terminal.map(window),
     });
-    let (control, terminal) = ask(mailbox, what, theirs).await?;
+    let (control, terminal) = request_session(mailbox, what, peer_end).await?;
     if let Some(terminal) = terminal {
         let output = terminal.try_clone().map_err(broken)?;
         ends.stdout = Some(receiver(output)?);
@@ -239,7 +239,7 @@ async fn begin_attach(mailbox: &Mailbox) -> Result<Session, SessionError> {
             .map_err(broken)?;
     }
     let what = shim_session::What::Attach(ShimAttach {});
-    let (control, input) = ask(mailbox, what, vec![to_stdout, to_stderr]).await?;
+    let (control, input) = request_session(mailbox, what, vec![to_stdout, to_stderr]).await?;
     let ends = Ends {
         input: input.map(sender).transpose()?,
         stdout: Some(receiver(stdout)?),
@@ -274,14 +274,14 @@ fn receiver(end: OwnedFd) -> Result<pipe::Receiver, SessionError> {
 
 /// Asks the shim to open a session. Returns its control socket and any descriptor that the shim
 /// sent.
-async fn ask(
+async fn request_session(
     mailbox: &Mailbox,
     what: shim_session::What,
     streams: Vec<OwnedFd>,
 ) -> Result<(ControlSocket, Option<OwnedFd>), SessionError> {
-    let (own, theirs) = UnixStream::pair().map_err(broken)?;
-    let theirs = theirs.into_std().map_err(broken)?;
-    let mut descriptors = vec![OwnedFd::from(theirs)];
+    let (own, peer_end) = UnixStream::pair().map_err(broken)?;
+    let peer_end = peer_end.into_std().map_err(broken)?;
+    let mut descriptors = vec![OwnedFd::from(peer_end)];
     descriptors.extend(streams);
     let request = ShimRequest {
         what: Some(shim_request::What::Session(ShimSession {
@@ -303,7 +303,7 @@ async fn ask(
         let text = "the task's shim is temporarily unreachable; try again in a moment";
         SessionError::new(Code::Busy, text)
     };
-    mailbox.ask(request).map_err(|_full| busy())?;
+    mailbox.request_session(request).map_err(|_full| busy())?;
     let reply = async {
         was_sent.await.map_err(|_lost| busy())?;
         answer(own).await
@@ -320,24 +320,24 @@ async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), 
     let mut control = ControlSocket {
         stream: Arc::new(stream),
         incoming: Incoming::default(),
-        came: VecDeque::new(),
+        descriptors: VecDeque::new(),
     };
-    let mut heard = false;
+    let mut has_replied = false;
     loop {
         match control.next().await {
             Ok(Some(event)) => match event.what {
                 Some(shim_session_event::What::Started(_)) => {
-                    let came = control.came.pop_front();
-                    return Ok((control, came));
+                    let descriptors = control.descriptors.pop_front();
+                    return Ok((control, descriptors));
                 }
                 Some(shim_session_event::What::Refused(refusal)) => {
                     let code = refusal.code.parse().unwrap_or(Code::Internal);
                     return Err(SessionError::new(code, refusal.text));
                 }
                 Some(shim_session_event::What::Ended(_)) => return Err(over()),
-                Some(shim_session_event::What::Input(_)) | None => heard = true,
+                Some(shim_session_event::What::Input(_)) | None => has_replied = true,
             },
-            Ok(None) if heard => return Err(over()),
+            Ok(None) if has_replied => return Err(over()),
             Ok(None) => {
                 sleep(END_TIMEOUT).await;
                 let text = "the task is ending, or was started by a release without sessions; \
@@ -360,7 +360,7 @@ fn over() -> SessionError {
 struct ControlSocket {
     stream: Arc<UnixStream>,
     incoming: Incoming,
-    came: VecDeque<OwnedFd>,
+    descriptors: VecDeque<OwnedFd>,
 }
 
 impl ControlSocket {
@@ -370,10 +370,10 @@ impl ControlSocket {
             if let Some(event) = self.incoming.take()? {
                 return Ok(Some(event));
             }
-            let (mut bytes, came) = ([0_u8; 1024], &mut self.came);
+            let (mut bytes, descriptors) = ([0_u8; 1024], &mut self.descriptors);
             let stream = &self.stream;
             let read = stream.async_io(Interest::READABLE, || {
-                frame::receive(stream, &mut bytes, came)
+                frame::receive(stream, &mut bytes, descriptors)
             });
             let read = read.await?;
             if read == 0 {
@@ -445,14 +445,14 @@ impl InputRelay {
                 SessionInput::EndOfStdin => self.end_input().await,
                 SessionInput::Resize(size) => {
                     if let Some(terminal) = &self.input {
-                        // What is no terminal has no size.
+                        // This fails if it is not a terminal.
                         let _no_terminal = rustix::termios::tcsetwinsize(terminal, winsize(size));
                     }
                     Ok(())
                 }
                 SessionInput::Signal(number) => {
                     let what = shim_session_request::What::Signal(number.into());
-                    self.ask(what).await
+                    self.send_request(what).await
                 }
             };
             if passed_on.is_err() {
@@ -469,7 +469,7 @@ impl InputRelay {
         if self.is_the_tasks {
             // The shim holds the last write end.
             let what = shim_session_request::What::EndOfInput(true);
-            return self.ask(what).await;
+            return self.send_request(what).await;
         }
         match &mut self.input {
             Some(terminal) if std::mem::take(&mut self.takes_input) => {
@@ -479,7 +479,7 @@ impl InputRelay {
         }
     }
 
-    async fn ask(&self, what: shim_session_request::What) -> io::Result<()> {
+    async fn send_request(&self, what: shim_session_request::What) -> io::Result<()> {
         let bytes = frame::encode(&ShimSessionRequest { what: Some(what) })?;
         send(&self.control, &bytes, &[]).await
     }
@@ -528,7 +528,7 @@ impl OutputRelay {
                 size = read(stderr, second) => (1, size),
                 () = self.output.closed() => return,
             };
-            if !self.show(at, size).await {
+            if !self.forward(at, size).await {
                 return;
             }
         };
@@ -544,7 +544,7 @@ impl OutputRelay {
             });
             let Ok((at, size)) = next.await else { break };
             left = left.saturating_sub(size);
-            if !self.show(at, size).await {
+            if !self.forward(at, size).await {
                 return;
             }
         }
@@ -552,7 +552,7 @@ impl OutputRelay {
     }
 
     /// Forwards what was read from a stream, or closes it. Returns false if the client is gone.
-    async fn show(&mut self, at: usize, size: usize) -> bool {
+    async fn forward(&mut self, at: usize, size: usize) -> bool {
         let read = self.buffers.get(at).and_then(|buffer| buffer.get(..size));
         let bytes = Bytes::copy_from_slice(read.unwrap_or_default());
         if bytes.is_empty() {
@@ -583,15 +583,15 @@ mod tests {
 
     use super::*;
 
-    /// What a shim of a release before sessions does with a request: it reads the bytes, which
-    /// closes the descriptors, and passes over what it does not know.
+    /// A shim that predates sessions reads the bytes, which closes the descriptors, and ignores the
+    /// unknown request.
     #[tokio::test]
-    async fn a_shim_that_knows_no_sessions_is_an_answer_and_no_wait() {
+    async fn old_shim_fails_session_promptly() {
         let mailbox = Arc::new(Mailbox::default());
         let (agent, shim) = UnixStream::pair().expect("sockets");
         let mut shim = shim.into_std().expect("a socket");
         shim.set_nonblocking(false).expect("a socket");
-        let asked = {
+        let opening = {
             let mailbox = Arc::clone(&mailbox);
             let exec = Exec {
                 command: vec!["true".to_owned()],
@@ -606,7 +606,7 @@ mod tests {
         let reading = tokio::task::spawn_blocking(move || shim.read(&mut [0; 4096]).map(|_| shim));
         let _shim = reading.await.expect("no panic").expect("it lives on");
 
-        let refused = timeout(OPEN_TIMEOUT, asked)
+        let refused = timeout(OPEN_TIMEOUT, opening)
             .await
             .expect("no wait")
             .expect("no panic");

@@ -34,14 +34,14 @@ pub(super) const FAILED: u8 = b'F';
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Streams<Fd = OwnedFd> {
-    /// Pipes; an input that is not there is empty.
+    /// Pipes. Without one for stdin, that is empty.
     Pipes {
         stdin: Option<Fd>,
         stdout: Fd,
         stderr: Fd,
     },
-    /// A terminal that the child makes: where it sees the machine as the command does, and as the
-    /// command's user. Its other end goes to `to`.
+    /// A terminal that the child creates, in the command's namespaces and as its user. The master
+    /// side is sent over `to`.
     Terminal { size: ShimWindow, to: Fd },
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Streams<Fd = OwnedFd> {
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) streams: Streams,
-    /// None: it begins at once.
+    /// With `None`, it starts at once.
     pub(super) gate: Option<OwnedFd>,
     pub(super) report: OwnedFd,
 }
@@ -158,7 +158,7 @@ impl Child {
             message.as_bytes(),
         ];
         let _shim_gone = rustix::io::writev(borrow(self.report), &parts.map(IoSlice::new));
-        spawn::leave(127)
+        spawn::exit_now(127)
     }
 
     fn prepare(&self, in_cgroup: bool) -> Result<(), Failed<'_>> {
@@ -215,7 +215,7 @@ impl Child {
         if self.namespaces.is_none() && std::os::unix::process::parent_id() != plan.shim_pid {
             // The shim died before the signal was set. Inside a PID namespace the shim has no pid,
             // and its death closes the gate instead.
-            spawn::leave(127);
+            spawn::exit_now(127);
         }
         spawn::close_on_exec_from(3);
         rustix::io::write(borrow(self.report), &[READY])
@@ -234,7 +234,7 @@ impl Child {
         // SAFETY: this process does not use its copy.
         unsafe { rustix::io::close(shims_end) };
         if rustix::io::read(borrow(gate), &mut [0]).map_err(at(STAGE))? == 0 {
-            spawn::leave(0);
+            spawn::exit_now(0);
         }
         if spec.go_at_once {
             return Ok(None);
@@ -352,7 +352,7 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed<'_>> {
     for limit in &spec.limits {
         let Some(resource) = resource(&limit.name) else {
             // The plan accepts only one other name, that of the disk quota.
-            heed_disk_limit().map_err(at("drop CAP_SYS_RESOURCE"))?;
+            drop_quota_override().map_err(at("drop CAP_SYS_RESOURCE"))?;
             continue;
         };
         let unlimited = |value: u64| (value != u64::MAX).then_some(value);
@@ -363,12 +363,12 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed<'_>> {
         if rustix::process::setrlimit(resource, wanted).is_err() {
             // Only root can raise a hard limit, so clamp to the current one.
             let own = rustix::process::getrlimit(resource);
-            let least = |one: Option<u64>, other: Option<u64>| match (one, other) {
+            let lower = |one: Option<u64>, other: Option<u64>| match (one, other) {
                 (Some(one), Some(other)) => Some(one.min(other)),
                 (one, other) => one.or(other),
             };
-            wanted.maximum = least(wanted.maximum, own.maximum);
-            wanted.current = least(wanted.current, wanted.maximum);
+            wanted.maximum = lower(wanted.maximum, own.maximum);
+            wanted.current = lower(wanted.current, wanted.maximum);
             rustix::process::setrlimit(resource, wanted)
                 .map_err(io::Error::from)
                 .map_err(|error| Failed {
@@ -382,7 +382,7 @@ fn limits(spec: &ShimSpec) -> Result<(), Failed<'_>> {
 }
 
 /// Drops `CAP_SYS_RESOURCE`, with which even a root task could exceed its disk quota.
-fn heed_disk_limit() -> io::Result<()> {
+fn drop_quota_override() -> io::Result<()> {
     let all_limits = CapabilitySet::SYS_RESOURCE;
     match remove_capability_from_bounding_set(all_limits) {
         // A process that may not drop the capability does not have it.

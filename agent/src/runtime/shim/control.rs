@@ -33,7 +33,7 @@ pub(super) struct Connection {
 }
 
 /// A request with the descriptors that came with it.
-pub(super) type Asked = (ShimRequest, Vec<OwnedFd>);
+pub(super) type ReceivedRequest = (ShimRequest, Vec<OwnedFd>);
 
 impl Connection {
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
@@ -123,7 +123,7 @@ impl Connection {
     }
 
     /// The descriptors of a request: they came in the order of the frames.
-    fn with_descriptors(&mut self, request: ShimRequest) -> Asked {
+    fn with_descriptors(&mut self, request: ShimRequest) -> ReceivedRequest {
         let count = match &request.what {
             Some(shim_request::What::Session(session)) => session.descriptors,
             Some(_) | None => 0,
@@ -156,7 +156,7 @@ impl Control {
     }
 
     /// Accepts pending connections and replays the run's events to each.
-    pub(super) fn accept(&mut self, so_far: &[ShimEvent]) {
+    pub(super) fn accept(&mut self, history: &[ShimEvent]) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() >= MAX_CONNECTIONS {
                 // The oldest belongs to an agent that is most likely gone.
@@ -165,26 +165,26 @@ impl Control {
             let Ok(mut connection) = Connection::new(stream) else {
                 continue;
             };
-            so_far.iter().for_each(|event| connection.send(event));
+            history.iter().for_each(|event| connection.send(event));
             self.connections.push(connection);
         }
     }
 
     /// Reads requests, flushes events and drops closed connections.
-    pub(super) fn turn(&mut self) -> Vec<Asked> {
-        let mut asked = Vec::new();
+    pub(super) fn poll(&mut self) -> Vec<ReceivedRequest> {
+        let mut collected = Vec::new();
         for connection in &mut self.connections {
             let mut requests = Vec::new();
             connection.read(&mut requests);
             let requests = requests.into_iter();
-            asked.extend(requests.map(|request| connection.with_descriptors(request)));
+            collected.extend(requests.map(|request| connection.with_descriptors(request)));
             connection.write();
         }
         self.connections.retain(|connection| !connection.closed);
-        asked
+        collected
     }
 
-    pub(super) fn tell(&mut self, event: &ShimEvent) {
+    pub(super) fn broadcast(&mut self, event: &ShimEvent) {
         self.connections
             .iter_mut()
             .for_each(|connection| connection.send(event));

@@ -16,7 +16,7 @@ pub(super) enum MainEnd {
 }
 
 impl MainEnd {
-    /// What the kernel says of a process that was waited for.
+    /// Converts a wait status.
     pub(super) fn of(status: ExitStatus) -> Option<Self> {
         let number = |number: Option<i32>| number.and_then(|number| u32::try_from(number).ok());
         match (number(status.code()), number(status.signal())) {
@@ -54,7 +54,7 @@ impl Ending {
     pub(super) fn record(
         self,
         spec: &ShimSpec,
-        mut facts: CgroupStats,
+        mut stats: CgroupStats,
         dropped: u64,
     ) -> ExitRecord {
         // Without cgroup counters, fall back to the rusage of the reaped children.
@@ -62,11 +62,11 @@ impl Ending {
             cpu_ns,
             memory_bytes,
         } = self.usage;
-        if facts.cpu_ns == 0 {
-            facts.cpu_ns = cpu_ns;
+        if stats.cpu_ns == 0 {
+            stats.cpu_ns = cpu_ns;
         }
-        if facts.memory_peak_bytes == 0 {
-            facts.memory_peak_bytes = memory_bytes;
+        if stats.memory_peak_bytes == 0 {
+            stats.memory_peak_bytes = memory_bytes;
         }
         let how = match (self.failure, self.main, self.started_ms) {
             (Some(failure), _, _) => Some(exit_record::How::Failure(failure)),
@@ -86,7 +86,7 @@ impl Ending {
             } else {
                 self.ended_ms
             },
-            facts: Some(stats_to_wire(&facts)),
+            facts: Some(stats_to_wire(&stats)),
             stop_asked: self.stop_asked,
             time_limit: self.time_limit,
             time_limit_ms: spec.time_limit_ms,

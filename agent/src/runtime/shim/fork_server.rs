@@ -16,7 +16,7 @@ pub(super) fn is_requested(argument: &OsStr) -> bool {
     let bytes = argument.as_bytes();
     bytes
         .strip_prefix(SERVER_FLAG.as_bytes())
-        .is_some_and(|room| room.len() == ARGV_PADDING)
+        .is_some_and(|padding| padding.len() == ARGV_PADDING)
 }
 
 /// Serves until the agent disconnects. Also returns in each child, with that shim's channel.
@@ -67,7 +67,7 @@ impl ProcessTitle {
 
     pub(super) fn find() -> Option<Self> {
         let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-        // Behind the name, which may have blanks, comes the third field; this is the 49th.
+        // The third field follows the name, which may contain spaces; `arg_end` is the 49th.
         let (_, behind) = stat.rsplit_once(')')?;
         let end: usize = behind.split_whitespace().nth(46)?.parse().ok()?;
         (end > Self::LENGTH).then_some(Self { end })
@@ -84,7 +84,7 @@ impl ProcessTitle {
         let first = self.end - 1 - Self::LENGTH;
         let at: *mut u8 = std::ptr::with_exposed_provenance_mut(first);
         // SAFETY: this process was started with a last argument of this length, and the kernel has
-        // put it here, on the stack; nobody else reads or writes it any more.
+        // put it here, on the stack; nothing else reads or writes it any more.
         unsafe { std::ptr::copy_nonoverlapping(line.as_ptr(), at, line.len()) };
     }
 }

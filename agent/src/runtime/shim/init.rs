@@ -32,7 +32,7 @@ use crate::runtime::handle::ProcessHandle;
 use crate::runtime::spawn::{self, NAMESPACES, Stack, clone_sharing_memory};
 
 /// The byte that reports success. Any other report is an error message.
-const MADE: u8 = b'V';
+const READY: u8 = b'V';
 
 #[derive(Debug)]
 pub(super) struct NamespaceInit {
@@ -81,13 +81,13 @@ impl NamespaceInit {
     pub(super) fn start(view: &ShimView) -> io::Result<Self> {
         static STACK: LazyLock<Option<Stack>> = LazyLock::new(|| Stack::new().ok());
         let stack = STACK.ok_or(io::ErrorKind::OutOfMemory)?;
-        let (report, theirs) = super::supervisor::pipe()?;
-        let (pid, arguments) = (AtomicU32::new(0), (view, theirs.as_raw_fd()));
+        let (report, peer_end) = super::supervisor::pipe()?;
+        let (pid, arguments) = (AtomicU32::new(0), (view, peer_end.as_raw_fd()));
         // SAFETY: until the child closes the pipe, this thread uses neither the heap nor its
         // thread-local storage, and the arguments live. A shim has one init process at a time.
         unsafe { clone_sharing_memory(NAMESPACES, None, stack, &pid, main, &arguments)? };
         // SAFETY: it is owned here. Dropping it would call libc, which the child is using.
-        unsafe { rustix::io::close(theirs.into_raw_fd()) };
+        unsafe { rustix::io::close(peer_end.into_raw_fd()) };
         let mut closed = [PollFd::new(&report, PollFlags::empty())];
         while poll(&mut closed, None) != Ok(1) {}
 
@@ -98,10 +98,10 @@ impl NamespaceInit {
         ) else {
             // It may have been killed in the middle of an allocation.
             super::log_error("the init process exited without reporting an error");
-            spawn::leave(1);
+            spawn::exit_now(1);
         };
         let namespaces = match text.get(..length).unwrap_or_default() {
-            [MADE] => Namespaces::open(pid),
+            [READY] => Namespaces::open(pid),
             text => Err(io::Error::other(String::from_utf8_lossy(text))),
         };
         let namespaces = namespaces.inspect_err(|_| process.kill_and_reap())?;
@@ -125,7 +125,7 @@ extern "C" fn main(&(view, report): &(&ShimView, RawFd)) -> ! {
         .and_then(|()| rustix::stdio::dup2_stdin(borrow(report)))
         .is_err()
     {
-        spawn::leave(1);
+        spawn::exit_now(1);
     }
     // Holding the shim's pipes, sockets or lock would keep others waiting.
     spawn::close_from(1);
@@ -133,13 +133,13 @@ extern "C" fn main(&(view, report): &(&ShimView, RawFd)) -> ! {
     let mut text = [0_u8; libc::PIPE_BUF];
     let mut rest = text.as_mut_slice();
     let _truncated = match make(view) {
-        Ok(()) => rest.write_all(&[MADE]),
+        Ok(()) => rest.write_all(&[READY]),
         Err((what, error)) => write!(rest, "{what}: {error}"),
     };
     let length = libc::PIPE_BUF - rest.len();
     // This fails if the shim died before the parent-death signal was set.
     if rustix::io::write(borrow(0), text.get(..length).unwrap_or_default()).is_err() {
-        spawn::leave(1);
+        spawn::exit_now(1);
     }
     // SAFETY: it is not used again. The shim resumes now, so libc must not be called any more.
     unsafe { rustix::io::close(0) };
@@ -151,13 +151,13 @@ extern "C" fn main(&(view, report): &(&ShimView, RawFd)) -> ! {
 /// Sets up all mounts. Sources are cloned before anything is mounted over them.
 fn make(view: &ShimView) -> Result<(), Failed> {
     rustix::process::umask(Mode::empty());
-    // What the host mounts later is seen; what is mounted here stays here.
+    // The host's later mounts propagate in, but none propagate out.
     let quiet = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     mount_change("/", quiet).map_err(at("set the mount propagation"))?;
     let mounts: Vec<(&ShimMount, OwnedFd)> = view
         .mounts
         .iter()
-        .map(|mount| Ok((mount, taken(&mount.host, mount.no_follow)?)))
+        .map(|mount| Ok((mount, clone_mount(&mount.host, mount.no_follow)?)))
         .collect::<Result<_, Failed>>()?;
     let numbers: Vec<(&ShimMount, FileType, u64)> = view
         .nodes
@@ -174,7 +174,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
         })
         .collect::<Result<_, Failed>>()?;
     if !view.tmp.is_empty() {
-        put(&taken(&view.tmp, false)?, "/tmp")?;
+        put(&clone_mount(&view.tmp, false)?, "/tmp")?;
     }
     make_dev(view)?;
     for (node, kind, number) in numbers {
@@ -200,7 +200,7 @@ fn make(view: &ShimView) -> Result<(), Failed> {
 }
 
 /// Clones the mount tree at `path`, so that it survives being mounted over.
-fn taken(path: &str, no_follow: bool) -> Result<OwnedFd, Failed> {
+fn clone_mount(path: &str, no_follow: bool) -> Result<OwnedFd, Failed> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_RECURSIVE;
@@ -213,7 +213,7 @@ fn put(tree: &OwnedFd, path: &str) -> Result<(), Failed> {
     move_mount(tree, "", CWD, path, flags).map_err(at(path))
 }
 
-/// The nodes that every program may expect, and where it makes terminals and shared memory.
+/// Creates the standard device nodes, `/dev/pts` and `/dev/shm`.
 fn make_dev(view: &ShimView) -> Result<(), Failed> {
     const NODES: [(&str, u32, u32); 6] = [
         ("/dev/null", 1, 3),
@@ -255,7 +255,7 @@ fn make_dev(view: &ShimView) -> Result<(), Failed> {
 
 /// Mounts a hugetlbfs for each granted page size, and links the smallest at `/dev/hugepages`.
 fn make_pages(view: &ShimView) -> Result<(), Failed> {
-    for (turn, (size, count)) in view.pages.iter().enumerate() {
+    for (index, (size, count)) in view.pages.iter().enumerate() {
         let name = format!("hugepages-{}kB", size / 1024);
         let path = format!("/dev/{name}");
         std::fs::create_dir(&path).map_err(at(&path))?;
@@ -265,7 +265,7 @@ fn make_pages(view: &ShimView) -> Result<(), Failed> {
         let options = std::ffi::CString::new(options).map_err(at(&path))?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         mount("hugetlbfs", &*path, "hugetlbfs", flags, &*options).map_err(at(&path))?;
-        if turn == 0 {
+        if index == 0 {
             symlink(&name, "/dev/hugepages").map_err(at("/dev/hugepages"))?;
         }
     }
@@ -273,9 +273,9 @@ fn make_pages(view: &ShimView) -> Result<(), Failed> {
 }
 
 fn node(path: &str, kind: FileType, number: u64) -> Result<(), Failed> {
-    // Only this run sees it, and its rules say what it may do with it.
-    let everybody = Mode::from_raw_mode(0o666);
-    rustix::fs::mknodat(CWD, path, kind, everybody, number).map_err(at(path))
+    // Only this run sees the node, and its device rules restrict access.
+    let mode = Mode::from_raw_mode(0o666);
+    rustix::fs::mknodat(CWD, path, kind, mode, number).map_err(at(path))
 }
 
 /// Creates a granted device node in the task's own `/dev`.

@@ -24,7 +24,7 @@ pub(super) struct LeaseTimer {
     limit: u64,
     file: Option<ContactFile>,
     /// The last known contact: from the file, or else the shim's start time.
-    heard: BootTime,
+    last_contact: BootTime,
 }
 
 impl LeaseTimer {
@@ -39,11 +39,11 @@ impl LeaseTimer {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer: OwnedFd = timerfd_create(TimerfdClockId::Boottime, flags)?;
         let file = ContactFile::at(Path::new(&spec.contact_file), spec.boot_id.clone());
-        let heard = file.as_ref().and_then(ContactFile::read);
+        let last_contact = file.as_ref().and_then(ContactFile::read);
         let lease = Self {
             timer: File::from(timer),
             limit: spec.stop_if_silent_ms,
-            heard: heard.unwrap_or_else(now),
+            last_contact: last_contact.unwrap_or_else(now),
             file,
         };
         lease.arm()?;
@@ -57,14 +57,16 @@ impl LeaseTimer {
         }
         let mut expired = [0_u8; 8];
         let _not_yet = self.timer.read(&mut expired);
-        let heard = self.file.as_ref().and_then(ContactFile::read);
-        self.heard = heard.map_or(self.heard, |heard| heard.max(self.heard));
+        let last_contact = self.file.as_ref().and_then(ContactFile::read);
+        self.last_contact = last_contact.map_or(self.last_contact, |last_contact| {
+            last_contact.max(self.last_contact)
+        });
         // A timer that cannot be rearmed would never fire. Stopping is safer than running twice.
         now() >= self.end() || self.arm().is_err()
     }
 
     fn end(&self) -> BootTime {
-        BootTime(self.heard.0.saturating_add(self.limit))
+        BootTime(self.last_contact.0.saturating_add(self.limit))
     }
 
     fn arm(&self) -> io::Result<()> {
@@ -101,37 +103,37 @@ mod tests {
         }
     }
 
-    fn until_it_rings(lease: &LeaseTimer) {
+    fn wait_for_timer(lease: &LeaseTimer) {
         let mut ready = [PollFd::new(&lease.timer, PollFlags::IN)];
-        let patience = Timespec {
+        let timeout = Timespec {
             tv_sec: 20,
             tv_nsec: 0,
         };
-        assert_eq!(poll(&mut ready, Some(&patience)), Ok(1), "it rings in time");
+        assert_eq!(poll(&mut ready, Some(&timeout)), Ok(1), "it rings in time");
     }
 
     #[test]
-    fn a_word_moves_the_end_and_silence_does_not() {
+    fn contact_extends_lease() {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b".to_owned());
-        let began = now();
-        file.write(began).expect("room");
+        let started_at = now();
+        file.write(started_at).expect("room");
         let mut lease = LeaseTimer::of(&spec(&file, 200))
             .expect("a timer")
             .expect("asked");
         assert!(!lease.is_over(), "not yet");
 
-        let word = BootTime(began.0 + 150);
-        until_it_rings(&lease);
-        file.write(word).expect("room");
+        let contact_at = BootTime(started_at.0 + 150);
+        wait_for_timer(&lease);
+        file.write(contact_at).expect("room");
         assert!(!lease.is_over(), "a leader was heard meanwhile");
-        until_it_rings(&lease);
+        wait_for_timer(&lease);
         assert!(lease.is_over());
-        assert!(now().0 >= word.0 + 200);
+        assert!(now().0 >= contact_at.0 + 200);
     }
 
     #[test]
-    fn an_end_that_has_passed_before_the_run_began_is_over_at_once() {
+    fn expired_lease_ends_at_once() {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b".to_owned());
         file.write(BootTime(now().0.saturating_sub(5000)))
@@ -139,21 +141,21 @@ mod tests {
         let mut lease = LeaseTimer::of(&spec(&file, 1000))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&lease);
+        wait_for_timer(&lease);
         assert!(lease.is_over());
     }
 
     #[test]
-    fn without_a_file_the_time_counts_from_the_beginning() {
+    fn missing_file_counts_from_start() {
         let home = tempfile::tempdir().expect("a directory");
         let file = ContactFile::below(home.path(), "b".to_owned());
-        let began = now();
+        let started_at = now();
         let mut lease = LeaseTimer::of(&spec(&file, 100))
             .expect("a timer")
             .expect("asked");
-        until_it_rings(&lease);
+        wait_for_timer(&lease);
         assert!(lease.is_over());
-        assert!(now().0 >= began.0 + 100);
+        assert!(now().0 >= started_at.0 + 100);
         assert!(
             LeaseTimer::of(&spec(&file, 0))
                 .expect("nothing to do")

@@ -18,7 +18,7 @@ pub(super) struct LogWriter {
     file: File,
     /// Bytes in the present file, up to the end of its last line.
     size: u64,
-    most_bytes: u64,
+    max_bytes: u64,
     files: u32,
     stdout: Vec<u8>,
     stderr: Vec<u8>,
@@ -33,8 +33,8 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the log in `directory`, which is made if it is not there.
-    pub(super) fn open(directory: &Path, most_bytes: u64, files: u32) -> io::Result<Self> {
+    /// Opens the log in `directory`, which is made if it is missing.
+    pub(super) fn open(directory: &Path, max_bytes: u64, files: u32) -> io::Result<Self> {
         DirBuilder::new()
             .recursive(true)
             .mode(inherited_mode(directory, 0o755))
@@ -45,7 +45,7 @@ impl LogWriter {
             directory: directory.to_owned(),
             file,
             size,
-            most_bytes: most_bytes.max(1),
+            max_bytes: max_bytes.max(1),
             files: files.clamp(1, MAX_FILES),
             stdout: Vec::new(),
             stderr: Vec::new(),
@@ -56,7 +56,7 @@ impl LogWriter {
         })
     }
 
-    /// Takes what the task wrote. Lines that have ended are in the file afterwards.
+    /// Appends task output. Complete lines are written immediately.
     pub(super) fn write(&mut self, stream: Stream, bytes: &[u8], at_ns: u64) {
         let mut rest = std::mem::take(self.partial(stream));
         rest.extend_from_slice(bytes);
@@ -85,7 +85,7 @@ impl LogWriter {
         self.flush();
     }
 
-    /// Takes the last line of each stream, though it has not ended.
+    /// Writes the unterminated last line of each stream.
     pub(super) fn finish(&mut self, at_ns: u64) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             let rest = std::mem::take(self.partial(stream));
@@ -96,7 +96,7 @@ impl LogWriter {
         self.flush();
     }
 
-    /// How much of the task's output could not be kept, bytes.
+    /// The bytes of output that were dropped.
     pub(super) fn dropped_total(&self) -> u64 {
         self.dropped_total
     }
@@ -112,7 +112,7 @@ impl LogWriter {
         let head = head(at_ns, stream, whole);
         let length = size(&head) + size(content) + 1;
         let after = self.size + size(&self.lines) + length;
-        if after > self.most_bytes && self.size + size(&self.lines) > 0 {
+        if after > self.max_bytes && self.size + size(&self.lines) > 0 {
             self.flush();
             self.rotate();
         }
@@ -145,7 +145,7 @@ impl LogWriter {
                 self.dropped = 0;
             }
             Err(_full) => {
-                // Half a line would glue itself to the next one.
+                // A partial line would merge with the next one.
                 let _best_effort = self.file.set_len(self.size);
                 self.dropped += self.content;
                 self.dropped_total += self.content;

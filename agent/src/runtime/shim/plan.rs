@@ -180,13 +180,18 @@ impl Program {
     }
 }
 
-/// Where a command may be: itself if it names a place, else in each directory of the path.
+/// The paths to try: the name itself if it has a slash, else one per directory of `PATH`.
 fn candidates(name: &str, path: &str) -> Vec<String> {
     if name.contains('/') {
         return vec![name.to_owned()];
     }
     path.split(':')
-        .filter(|folder| !folder.is_empty() && !name.is_empty())
-        .map(|folder| Path::new(folder).join(name).to_string_lossy().into_owned())
+        .filter(|directory| !directory.is_empty() && !name.is_empty())
+        .map(|directory| {
+            Path::new(directory)
+                .join(name)
+                .to_string_lossy()
+                .into_owned()
+        })
         .collect()
 }

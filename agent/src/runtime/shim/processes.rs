@@ -25,7 +25,7 @@ pub(super) struct Processes {
     /// The namespace's init process, which does not count as part of the run.
     init: Option<u32>,
     /// No process was left at an earlier check, so none can appear.
-    all_gone: Cell<bool>,
+    all_exited: Cell<bool>,
 }
 
 impl Processes {
@@ -35,12 +35,12 @@ impl Processes {
             cgroup,
             peak: MemoryPeak::default(),
             init: None,
-            all_gone: Cell::new(false),
+            all_exited: Cell::new(false),
         }
     }
 
     /// Excludes the init process from searches and signals.
-    pub(super) fn leave_out(&mut self, init: u32) {
+    pub(super) fn exclude(&mut self, init: u32) {
         self.init = Some(init);
     }
 
@@ -48,25 +48,26 @@ impl Processes {
         self.peak.sample(&self.isolation, &self.cgroup);
     }
 
-    pub(super) fn facts(&mut self) -> crate::cgroup::CgroupStats {
-        let mut facts = self.isolation.facts(&self.cgroup);
+    pub(super) fn stats(&mut self) -> crate::cgroup::CgroupStats {
+        let mut stats = self.isolation.stats(&self.cgroup);
         self.sample_memory();
-        self.peak.apply(&mut facts);
-        facts
+        self.peak.apply(&mut stats);
+        stats
     }
 
     /// Whether anything is left, once the main process has been waited for.
     pub(super) fn any_left(&self) -> bool {
-        if self.all_gone.get() {
+        if self.all_exited.get() {
             return false;
         }
-        // What is orphaned in a view is its namespace init's child, which is this process's own.
+        // In a PID namespace, orphans become children of its init, which is a child of this
+        // process.
         let has_children = match self.init {
             Some(init) => !is_alone(init) && !self.descendants().is_empty(),
             None => has_children(),
         };
-        self.all_gone.set(!has_children && !self.populated());
-        !self.all_gone.get()
+        self.all_exited.set(!has_children && !self.populated());
+        !self.all_exited.get()
     }
 
     fn descendants(&self) -> BTreeMap<u32, u32> {
@@ -107,7 +108,7 @@ impl Processes {
 
     pub(super) fn kill(&self) {
         if self.cgroup.tracks() {
-            // What it could not reach is still there at the next pass, and named when it stays.
+            // The next pass retries survivors, and reports those that persist.
             let _next_pass = self.isolation.kill(&self.cgroup);
         }
         signal_each(self.descendants(), Signal::KILL);
@@ -120,7 +121,7 @@ fn is_alone(init: u32) -> bool {
     identity::all_pids(Path::new(&format!("/proc/{init}/root/proc"))) == [1]
 }
 
-/// Whether this process has children, ended or not. Takes none: that is done where SIGCHLD is read.
+/// Whether this process has children, including zombies. Does not reap them.
 fn has_children() -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     !matches!(waitid(WaitId::All, options), Err(rustix::io::Errno::CHILD))
@@ -133,7 +134,7 @@ fn signal_each(processes: BTreeMap<u32, u32>, signal: Signal) {
         let Ok(Some(handle)) = ProcessHandle::open(pid) else {
             continue;
         };
-        // Compared with the handle in hand: a reused number has another parent.
+        // Compare after opening the handle: a reused pid has another parent.
         if ProcessStat::read(procfs, pid).is_some_and(|stat| stat.parent == parent) {
             handle.signal(signal);
         }
@@ -185,7 +186,7 @@ fn descendants_by_scan(own: u32) -> BTreeMap<u32, u32> {
         .filter_map(|pid| Some((pid, ProcessStat::read(procfs, pid)?.parent)))
         .collect();
     let mut found: BTreeMap<u32, u32> = BTreeMap::new();
-    // A pass for each generation; every pass but the last finds somebody.
+    // One pass per generation, until a pass finds no process.
     loop {
         let before = found.len();
         for (pid, parent) in &parents {

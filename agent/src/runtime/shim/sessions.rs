@@ -52,7 +52,7 @@ struct AttachedClient {
     stderr: File,
     /// Bytes dropped since the last notice to the client.
     missed: u64,
-    gone: bool,
+    is_disconnected: bool,
 }
 
 #[derive(Debug, Default)]
@@ -94,22 +94,22 @@ fn started() -> ShimSessionEvent {
 }
 
 impl Command {
-    /// To the command and whatever it started that did not leave its group.
+    /// Signals the command's process group.
     fn signal(&self, signal: Signal) {
-        // Not waited for yet, so the number is still its own.
+        // It has not been reaped, so its pid cannot have been reused.
         if kill_process_group(self.pid, signal).is_err() {
             // It was just forked and has no process group yet.
             let _gone = kill_process(self.pid, signal);
         }
     }
 
-    fn say(&mut self, event: &ShimSessionEvent) {
+    fn send_event(&mut self, event: &ShimSessionEvent) {
         if let Some(line) = &mut self.line {
             line.send(event);
         }
     }
 
-    /// Whether it has become the command, or why not.
+    /// Reads whether `execve` succeeded.
     fn read_report(&mut self) {
         let Some(report) = &mut self.report else {
             return;
@@ -131,8 +131,8 @@ impl Command {
         let rest = self.reported.get(usize::from(is_ready)..);
         match child::failure(rest.unwrap_or_default(), &self.arguments) {
             Some(failure) => {
-                let is_its_own = matches!(failure.stage.as_str(), stage::EXECVE | stage::CHDIR);
-                let code = if is_its_own {
+                let is_task_error = matches!(failure.stage.as_str(), stage::EXECVE | stage::CHDIR);
+                let code = if is_task_error {
                     Code::ExecFailed
                 } else {
                     Code::PrepareFailed
@@ -140,14 +140,14 @@ impl Command {
                 let text = format!("{} failed: {}", failure.stage, failure.text);
                 self.refuse(refusal(code, text));
             }
-            None if is_ready => self.say(&started()),
-            // How it ended comes a moment later.
+            None if is_ready => self.send_event(&started()),
+            // Its exit status follows shortly.
             None => {}
         }
     }
 
     fn refuse(&mut self, refusal: ShimRefusal) {
-        self.say(&event(shim_session_event::What::Refused(refusal)));
+        self.send_event(&event(shim_session_event::What::Refused(refusal)));
         self.line = None;
     }
 
@@ -179,7 +179,7 @@ fn named(number: u32) -> Option<Signal> {
 
 impl AttachedClient {
     /// Writes as much as fits without blocking.
-    fn show(&mut self, stream: Stream, bytes: &[u8]) {
+    fn forward_output(&mut self, stream: Stream, bytes: &[u8]) {
         let mut file = match stream {
             Stream::Stdout => &self.stdout,
             Stream::Stderr => &self.stderr,
@@ -203,7 +203,7 @@ impl AttachedClient {
                     return;
                 }
                 Err(_) => {
-                    self.gone = true;
+                    self.is_disconnected = true;
                     return;
                 }
             }
@@ -237,22 +237,22 @@ impl Sessions {
             stdout: File::from(stdout),
             stderr: File::from(stderr),
             missed: 0,
-            gone: false,
+            is_disconnected: false,
         };
         let recent = self.recent.make_contiguous();
-        client.show(Stream::Stdout, recent);
+        client.forward_output(Stream::Stdout, recent);
         self.clients.push(client);
     }
 
-    /// Passes on what the task wrote.
-    pub(super) fn show(&mut self, stream: Stream, bytes: &[u8], is_terminal: bool) {
+    /// Forwards task output to the attached clients.
+    pub(super) fn forward_output(&mut self, stream: Stream, bytes: &[u8], is_terminal: bool) {
         for client in &mut self.clients {
-            client.show(stream, bytes);
+            client.forward_output(stream, bytes);
         }
         if is_terminal {
             self.recent.extend(bytes);
-            let much = self.recent.len().saturating_sub(SCROLLBACK_BYTES);
-            self.recent.drain(..much);
+            let excess = self.recent.len().saturating_sub(SCROLLBACK_BYTES);
+            self.recent.drain(..excess);
         }
     }
 
@@ -267,7 +267,7 @@ impl Sessions {
                 command.signal(Signal::KILL);
             }
         }
-        let mut asked = ClientRequests::default();
+        let mut collected = ClientRequests::default();
         for client in &mut self.clients {
             let mut requests: Vec<ShimSessionRequest> = Vec::new();
             client.line.read(&mut requests);
@@ -275,16 +275,18 @@ impl Sessions {
             for request in requests {
                 match request.what {
                     Some(shim_session_request::What::Signal(number)) => {
-                        asked.signals.push(number);
+                        collected.signals.push(number);
                     }
-                    Some(shim_session_request::What::EndOfInput(_)) => asked.end_of_input = true,
+                    Some(shim_session_request::What::EndOfInput(_)) => {
+                        collected.end_of_input = true
+                    }
                     None => {}
                 }
             }
         }
         self.clients
-            .retain(|client| !client.gone && !client.line.is_closed());
-        asked
+            .retain(|client| !client.is_disconnected && !client.line.is_closed());
+        collected
     }
 
     /// Handles the exit of a child other than the run's main process.
@@ -301,7 +303,7 @@ impl Sessions {
             command.refuse(refusal(Code::PrepareFailed, text));
         }
         let how = how.filter(|_| !command.with_run);
-        command.say(&end(how));
+        command.send_event(&end(how));
     }
 
     /// The run is being stopped, and its commands with it.

@@ -41,7 +41,7 @@ use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};
 const REST_GRACE: u64 = 2000;
 /// After this long under SIGKILL a process counts as stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// How often a kill is repeated and the rest looked at.
+/// The interval between kills and checks of the remaining processes.
 const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ pub(super) struct Supervisor {
     stdout: Option<File>,
     stderr: Option<File>,
     /// The socket on which the child sends its terminal.
-    hand: Option<OwnedFd>,
+    terminal_socket: Option<OwnedFd>,
     gate: Option<File>,
     report: Option<File>,
     reported: Vec<u8>,
@@ -101,7 +101,7 @@ pub(super) struct Supervisor {
     stuck: Vec<u32>,
     sessions: Sessions,
     /// The events to replay to an agent that connects.
-    so_far: Vec<ShimEvent>,
+    history: Vec<ShimEvent>,
 }
 
 fn event(what: shim_event::What) -> ShimEvent {
@@ -109,14 +109,14 @@ fn event(what: shim_event::What) -> ShimEvent {
 }
 
 /// Protects this process from the OOM killer and keeps it off exclusive cores.
-fn place_shim(spec: &ShimSpec) {
-    // The shim should be the last to go. Refused without root, and then it shares the risk.
+fn configure_shim(spec: &ShimSpec) {
+    // The OOM killer should pick the shim last. This needs root.
     let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
-    let place = cgroup_from_wire(&ShimCgroups {
+    let shim_cgroup = cgroup_from_wire(&ShimCgroups {
         v2_directory: String::new(),
         v1: spec.shim_cgroups.clone(),
     });
-    if let Err(error) = Isolation::detached().enter_v1(&place) {
+    if let Err(error) = Isolation::detached().enter_v1(&shim_cgroup) {
         // It then runs where the agent does, maybe on a task's own core.
         super::log_error(&format!("cannot enter the shims' cpuset: {error}"));
     }
@@ -129,12 +129,12 @@ impl Supervisor {
         spec: ShimSpec,
         agent: Option<UnixStream>,
     ) -> io::Result<Self> {
-        static PLACED: Once = Once::new();
+        static CONFIGURED: Once = Once::new();
         let control = Control::open(&directory, agent)?;
         let lease = LeaseTimer::of(&spec)?;
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let signals = Signals::open()?;
-        PLACED.call_once(|| place_shim(&spec));
+        CONFIGURED.call_once(|| configure_shim(&spec));
         let cgroup = spec
             .cgroups
             .as_ref()
@@ -151,7 +151,7 @@ impl Supervisor {
             stdin: None,
             stdout: None,
             stderr: None,
-            hand: None,
+            terminal_socket: None,
             gate: None,
             report: None,
             reported: Vec::new(),
@@ -168,11 +168,11 @@ impl Supervisor {
             sample_at: Instant::now() + MEMORY_SAMPLE_INTERVAL,
             stuck: Vec::new(),
             sessions: Sessions::default(),
-            so_far: Vec::new(),
+            history: Vec::new(),
         })
     }
 
-    /// From the making of the child to the end of the run.
+    /// Starts the child and supervises it until the run ends.
     pub(super) fn run(mut self) -> io::Result<()> {
         if self.spec.go_at_once {
             self.go = Some(ShimGo::default());
@@ -201,18 +201,18 @@ impl Supervisor {
         self.ending.failure.get_or_insert(failure);
     }
 
-    fn tell(&mut self, what: shim_event::What) {
+    fn broadcast(&mut self, what: shim_event::What) {
         let event = event(what);
-        self.control.tell(&event);
-        self.so_far.push(event);
+        self.control.broadcast(&event);
+        self.history.push(event);
     }
 
     /// Polls everything once. Only writing the log or a stop notice can block.
     fn step(&mut self) {
-        self.control.accept(&self.so_far);
-        let requests = self.control.turn();
+        self.control.accept(&self.history);
+        let requests = self.control.poll();
         for (request, descriptors) in requests {
-            self.obey(request, descriptors);
+            self.handle_request(request, descriptors);
         }
         if self.signals.take() {
             let grace_ms = self.spec.kill_grace_ms;
@@ -221,7 +221,7 @@ impl Supervisor {
                 signal: 0,
             });
         }
-        // Before the gate: what is too late never begins.
+        // Before the gate, so that an expired run never starts.
         self.check_lease();
         self.read_report();
         self.open_gate();
@@ -231,7 +231,7 @@ impl Supervisor {
         self.timers();
     }
 
-    fn obey(&mut self, request: ShimRequest, descriptors: Vec<OwnedFd>) {
+    fn handle_request(&mut self, request: ShimRequest, descriptors: Vec<OwnedFd>) {
         let gated = matches!(self.stage, Stage::Setup | Stage::Gated) && !self.ending.stop_asked;
         match request.what {
             Some(shim_request::What::Go(go)) if gated => {
@@ -251,7 +251,7 @@ impl Supervisor {
         let running = matches!(self.stage, Stage::Opening | Stage::Running);
         let signal = i32::try_from(number).ok().and_then(Signal::from_named_raw);
         if let (true, Some(main), Some(signal)) = (running, self.main, signal) {
-            // Not waited for yet, so the number is still its own.
+            // It has not been reaped, so its pid cannot have been reused.
             let _gone = kill_process(main, signal);
         }
     }
@@ -293,7 +293,7 @@ impl Supervisor {
         }
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let force_at_ms = now_ms().saturating_add(grace_ms);
-        self.tell(shim_event::What::Stopping(ShimStopping { force_at_ms }));
+        self.broadcast(shim_event::What::Stopping(ShimStopping { force_at_ms }));
     }
 
     /// Reads the child's report. End of file without a failure means that `execve` succeeded.
@@ -335,7 +335,7 @@ impl Supervisor {
         self.ending.started_ms = now_ms();
         self.started_at = Some(Instant::now());
         self.set_time_limit(self.spec.time_limit_ms);
-        self.tell(shim_event::What::Started(ShimStarted {
+        self.broadcast(shim_event::What::Started(ShimStarted {
             at_ms: self.ending.started_ms,
         }));
     }
@@ -370,12 +370,12 @@ impl Supervisor {
         };
         match self.directory.write("run", &record) {
             // Without the reference, which the agent gave and which may be larger than a frame.
-            Ok(()) => self.tell(shim_event::What::Prepared(RunRecord {
+            Ok(()) => self.broadcast(shim_event::What::Prepared(RunRecord {
                 reference: prost::bytes::Bytes::new(),
                 ..record
             })),
             Err(error) => {
-                // Without the record a command could run that nobody would find.
+                // Without the record, no agent could find the running command.
                 self.fail("write the run record", &error);
                 self.gate = None;
                 self.go = None;
@@ -404,8 +404,8 @@ impl Supervisor {
         }
     }
 
-    /// So many pieces of each stream: a flood in one must not keep the other waiting.
-    fn read_output(&mut self, turns: u32) {
+    /// Reads each stream at most `max_reads` times, so that a flood in one cannot starve the other.
+    fn read_output(&mut self, max_reads: u32) {
         let Some(log) = &mut self.log else { return };
         let streams = [
             (&mut self.stdout, Stream::Stdout),
@@ -413,7 +413,7 @@ impl Supervisor {
         ];
         for (pipe, stream) in streams {
             let mut bytes = [0_u8; 16 << 10];
-            let mut left = turns;
+            let mut left = max_reads;
             while let (Some(file), true) = (pipe.as_mut(), left > 0) {
                 left -= 1;
                 match file.read(&mut bytes) {
@@ -421,10 +421,11 @@ impl Supervisor {
                     Ok(read) => {
                         let read = bytes.get(..read).unwrap_or_default();
                         log.write(stream, read, now_ns());
-                        self.sessions.show(stream, read, self.spec.terminal);
+                        self.sessions
+                            .forward_output(stream, read, self.spec.terminal);
                     }
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    // A terminal that nobody has open any more.
+                    // The terminal's other side is closed.
                     Err(error) if error.raw_os_error() == Some(libc::EIO) => *pipe = None,
                     Err(_would_block) => break,
                 }
@@ -445,7 +446,7 @@ impl Supervisor {
             self.ending.ended_ms = now_ms();
             self.ending.main = end;
             if self.stage == Stage::Opening && self.ending.failure.is_none() {
-                // Killed between the gate and the report: whether it executed cannot be told apart.
+                // Killed between the gate and the report: whether it executed is unknown.
                 self.started();
             }
             let before = matches!(self.stage, Stage::Setup | Stage::Gated);
@@ -463,11 +464,11 @@ impl Supervisor {
         }
     }
 
-    /// How long what is left may take to end by itself.
+    /// The grace period of leftover processes.
     fn rest_grace(&self) -> Duration {
         let grace = match self.spec.rest_grace_ms {
             0 => REST_GRACE,
-            said => said,
+            configured => configured,
         };
         Duration::from_millis(grace).min(MAX_DELAY)
     }
@@ -533,7 +534,7 @@ impl Supervisor {
 
     /// Sends one round of SIGKILL, and reports processes that survive ten seconds of them.
     fn force(&mut self, now: Instant) {
-        // Also what is over needs no force: the last child may just have been waited for.
+        // The last child may just have been reaped.
         if self.main.is_none() && !self.processes.any_left() {
             return;
         }
@@ -559,9 +560,9 @@ impl Supervisor {
             .collect();
         let total = u32::try_from(left.len()).unwrap_or(u32::MAX);
         self.stuck = left;
-        self.so_far
+        self.history
             .retain(|event| !matches!(event.what, Some(shim_event::What::Stuck(_))));
-        self.tell(shim_event::What::Stuck(ShimStuck { processes, total }));
+        self.broadcast(shim_event::What::Stuck(ShimStuck { processes, total }));
     }
 
     fn is_over(&self) -> bool {
@@ -603,9 +604,9 @@ impl Supervisor {
         }
     }
 
-    /// Nothing is left: the record, then the event, then the end of this process.
+    /// Writes the exit record and sends the final event, once no process is left.
     fn finish(mut self) -> io::Result<()> {
-        // Nobody holds the pipes any more, so this ends; a bound all the same.
+        // The pipes have no writers left, so the bound is only a safeguard.
         self.read_output(1 << 20);
         let mut dropped = 0;
         if let Some(log) = &mut self.log {
@@ -613,14 +614,14 @@ impl Supervisor {
             dropped = log.dropped_total();
         }
         self.sessions.end(self.ending.main);
-        let facts = self.processes.facts();
-        let record = std::mem::take(&mut self.ending).record(&self.spec, facts, dropped);
+        let stats = self.processes.stats();
+        let record = std::mem::take(&mut self.ending).record(&self.spec, stats, dropped);
         if let Some(init) = self.init.take() {
             init.end();
         }
         let mut written = self.directory.write("exit", &record);
         // As with the run record: the reference is in the file only.
-        self.tell(shim_event::What::Ended(ExitRecord {
+        self.broadcast(shim_event::What::Ended(ExitRecord {
             reference: prost::bytes::Bytes::new(),
             ..record.clone()
         }));
@@ -629,10 +630,10 @@ impl Supervisor {
         (self.time_limit_at, self.lease) = (None, None);
         while let Err(error) = written {
             if error.kind() == io::ErrorKind::NotFound {
-                // Its socket has gone with its directory: nobody can come any more.
+                // The socket was removed with the directory, so no agent can connect.
                 return Err(error);
             }
-            // Leaving now would lose the end of the run; an agent that comes can still be told.
+            // Exiting now would lose the run's end, which an agent that connects can still receive.
             super::log_error(&format!("cannot write the exit record: {error}"));
             written = self.try_again(&record)?;
         }
@@ -642,10 +643,10 @@ impl Supervisor {
     fn try_again(&mut self, record: &ExitRecord) -> io::Result<io::Result<()>> {
         self.tick_at = Some(Instant::now() + SLOW_TICK);
         self.wait()?;
-        let _is_over_anyway = self.signals.take();
-        self.control.accept(&self.so_far);
-        // Whatever is asked of a run that is over is done.
-        drop(self.control.turn());
+        let _already_ended = self.signals.take();
+        self.control.accept(&self.history);
+        // Requests for an ended run need no action.
+        drop(self.control.poll());
         Ok(self.directory.write("exit", record))
     }
 
@@ -654,7 +655,7 @@ impl Supervisor {
         {
             self.tick_at = Some(Instant::now() + TICK);
             self.wait()?;
-            drop(self.control.turn());
+            drop(self.control.poll());
         }
         Ok(())
     }

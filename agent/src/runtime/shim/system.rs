@@ -9,7 +9,7 @@ use std::process::ExitStatus;
 use rustix::process::Pid;
 
 /// Signals that the shim takes from a descriptor instead of a handler.
-const TAKEN: [libc::c_int; 4] = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
+const HANDLED: [libc::c_int; 4] = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
 
 /// The descriptor through which signals come; reading it never blocks.
 #[derive(Debug)]
@@ -23,11 +23,11 @@ impl Signals {
     #[expect(unsafe_code, reason = "no safe wrapper of signalfd exists")]
     pub(super) fn open() -> io::Result<Self> {
         // SAFETY: the set is initialised before use and lives across the calls; the descriptor is
-        // new and owned by nobody else.
+        // new and owned by nothing else.
         unsafe {
             let mut set: libc::sigset_t = std::mem::zeroed();
             libc::sigemptyset(&raw mut set);
-            for signal in TAKEN {
+            for signal in HANDLED {
                 libc::sigaddset(&raw mut set, signal);
             }
             if libc::sigprocmask(libc::SIG_SETMASK, &raw const set, std::ptr::null_mut()) != 0 {
@@ -43,7 +43,7 @@ impl Signals {
         }
     }
 
-    /// Whether a signal asks the shim to stop its run. Takes all that are there.
+    /// Drains the pending signals, and returns whether one requests a stop.
     pub(super) fn take(&mut self) -> bool {
         let mut stop = false;
         let mut bytes = [0_u8; size_of::<libc::signalfd_siginfo>()];
@@ -56,7 +56,7 @@ impl Signals {
             let number = bytes
                 .first_chunk::<4>()
                 .map(|bytes| u32::from_ne_bytes(*bytes));
-            // A terminal that closes says nothing about the run; a hang-up is passed over.
+            // SIGHUP is ignored, because a closing terminal does not concern the run.
             stop |= [libc::SIGTERM, libc::SIGINT]
                 .iter()
                 .any(|signal| u32::try_from(*signal).ok() == number);
@@ -75,8 +75,8 @@ pub(super) fn ignore_children() {
 /// In the child: every signal as a fresh program expects it.
 #[expect(unsafe_code, reason = "no safe wrapper of signal dispositions exists")]
 pub(crate) fn reset_signals() -> io::Result<()> {
-    // What the kernel reads: handler, flags, restorer and mask, all of them zero; no machine's is
-    // larger.
+    // A zeroed kernel `sigaction` (handler, flags, restorer and mask), large enough for every
+    // architecture.
     let default = [0_u64; 8];
     for signal in 1..=64 {
         // SAFETY: the default disposition takes no pointer of ours. Not through the C library,
@@ -182,7 +182,7 @@ pub(crate) fn inherited_connection() -> Option<std::os::unix::net::UnixStream> {
 
 /// Descriptor 4, which the agent passed to this process to keep open.
 #[expect(unsafe_code, reason = "an inherited descriptor is only a number")]
-pub(crate) fn kept() -> Option<std::os::fd::BorrowedFd<'static>> {
+pub(crate) fn inherited_descriptor() -> Option<std::os::fd::BorrowedFd<'static>> {
     const INHERITED: libc::c_int = 4;
     // SAFETY: a number that is not open is refused, and nothing in this process closes that one.
     unsafe {

@@ -6,7 +6,7 @@ use super::log::LogWriter;
 use crate::runtime::logs::{Begin, LogLine, LogReader, Stream};
 
 #[test]
-fn a_full_disk_drops_output_counts_it_and_says_so_when_there_is_room_again() {
+fn full_disk_reports_dropped_output() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(directory.path(), 64) else {
         return;

@@ -52,14 +52,14 @@ async fn log(address: &str, run: RunRef, container: &str) -> String {
 }
 
 #[test]
-fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
+fn containers_survive_agent_kill() {
     both(async |containerd, directory| {
         let home = directory.join("agent");
         let leader = Leader::default();
         let address = leader.listen().await;
         let agent = Agent::whole(&home, &address, Some(&containerd.socket()));
-        until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
-        let node = leader.truth().node_address.clone();
+        until(&leader, "it is welcomed", |state| state.welcomed > 0).await;
+        let node = leader.state().node_address.clone();
         assert_eq!(label(&node).await, "containerd");
 
         for (task, script) in [("short", "echo said; exit 7"), ("long", "sleep 4; exit 8")] {
@@ -71,7 +71,7 @@ fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
             leader.start(task, wanted);
         }
         let is_at = |task: &'static str, phase| {
-            move |truth: &crate::leader::Truth| truth.runs[task].phase >= phase
+            move |state: &crate::leader::LeaderState| state.runs[task].phase >= phase
         };
         until(&leader, "one ends", is_at("short", TaskPhase::Finished)).await;
         let run = crate::leader::reference("short");
@@ -84,9 +84,9 @@ fn a_leader_starts_containers_and_an_agent_that_is_killed_goes_on_with_them() {
 
         drop(agent);
         remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
-        let truth = leader.truth();
-        assert!(truth.wrong.is_empty(), "{:?}", truth.wrong);
-        let exits = ["short", "long"].map(|task| truth.runs[task].exit);
+        let state = leader.state();
+        assert!(state.wrong.is_empty(), "{:?}", state.wrong);
+        let exits = ["short", "long"].map(|task| state.runs[task].exit);
         assert_eq!(exits, [7, 8].map(|code| Some(Exit::Code(code))));
     });
 }

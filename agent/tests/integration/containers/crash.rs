@@ -21,15 +21,15 @@ use crate::leader::{Leader, Run, Wanted, end, until};
 use crate::node::{Agent, short_or_long};
 use crate::scripted::{Plugin, device};
 
-/// Runs at one time.
-const AT_ONCE: usize = 8;
-/// Those of them that are containers, which take longer to begin than many an agent lives.
+/// The number of concurrent runs.
+const CONCURRENT_RUNS: usize = 8;
+/// How many of them are containers, whose start often outlasts an agent.
 const CONTAINERS: usize = 4;
-/// What the plugin has.
+/// The plugin's devices.
 const DEVICES: usize = 2;
 
-/// A plugin's life: it begins anew whenever somebody begins to serve plugins, as those of
-/// Kubernetes do. Aborted, it is dead.
+/// Runs a plugin that re-registers with each new agent, as Kubernetes plugins do. Aborting the task
+/// kills it.
 fn plugin(directory: PathBuf) -> JoinHandle<()> {
     let served = directory.join("kubelet.sock");
     let served = move || {
@@ -43,8 +43,8 @@ fn plugin(directory: PathBuf) -> JoinHandle<()> {
         loop {
             let now = served();
             if now.is_some() && now != known {
-                // Of the one before.
-                let _not_there = std::fs::remove_file(&socket);
+                // The previous plugin's socket.
+                let _missing = std::fs::remove_file(&socket);
                 let devices = (0..DEVICES).map(|id| device(&id.to_string(), true, &[]));
                 let options = DevicePluginOptions::default();
                 let plugin = Plugin::begin(socket.clone(), devices.collect(), options);
@@ -58,7 +58,7 @@ fn plugin(directory: PathBuf) -> JoinHandle<()> {
     })
 }
 
-/// What happens to one agent.
+/// The state of the crash test.
 struct Fixture<'a> {
     leader: Leader,
     address: String,
@@ -66,9 +66,9 @@ struct Fixture<'a> {
     work: String,
     containerd: &'a mut Containerd,
     plugin: JoinHandle<()>,
-    /// That tasks may have for themselves.
+    /// The core that can be granted exclusively.
     core: Option<u32>,
-    begun: u32,
+    started: u32,
     rng: Pcg64,
 }
 
@@ -83,34 +83,34 @@ impl Fixture<'_> {
     }
 
     async fn welcomed(&self) {
-        until(&self.leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+        until(&self.leader, "it is welcomed", |state| state.welcomed > 0).await;
     }
 
-    /// Starts runs until there are enough; each takes the core and a device if they are nobody's.
+    /// Starts runs up to the limit. Each takes the core and a device if they are free.
     fn top_up(&mut self) {
         loop {
-            let truth = self.leader.truth();
-            let live = truth.runs.values().filter(|run| !run.phase.is_terminal());
+            let state = self.leader.state();
+            let live = state.runs.values().filter(|run| !run.phase.is_terminal());
             let live: Vec<&Wanted> = live.map(|run| &run.wanted).collect();
-            if live.len() >= AT_ONCE {
+            if live.len() >= CONCURRENT_RUNS {
                 return;
             }
             let is_free = |core: &u32| live.iter().all(|wanted| wanted.core != Some(*core));
             let core = self.core.filter(is_free);
-            let mut devices = truth.devices.iter().filter(|device| {
+            let mut devices = state.devices.iter().filter(|device| {
                 let has = |wanted: &&Wanted| wanted.device.as_ref() == Some(*device);
                 !live.iter().any(has)
             });
             let device = devices.next().cloned();
             let containers = live.iter().filter(|wanted| wanted.image.is_some()).count();
-            drop(truth);
-            self.begun += 1;
-            let task = format!("t{}", self.begun);
+            drop(state);
+            self.started += 1;
+            let task = format!("t{}", self.started);
             let wanted = Wanted {
                 core,
                 device,
                 image: (containers < CONTAINERS).then_some(IMAGE),
-                sees: Some(self.work.clone()),
+                mount: Some(self.work.clone()),
                 script: String::new(),
             };
             let script = self.script(&task, &wanted);
@@ -118,44 +118,44 @@ impl Fixture<'_> {
         }
     }
 
-    /// Leaves a trace, checks what it was granted, and says when it has and leaves it.
+    /// A script that leaves a trace, checks its grant, and logs when it acquires and releases it.
     fn script(&mut self, task: &str, wanted: &Wanted) -> String {
         let work = &self.work;
-        let (mut begin, mut leave) = (String::new(), String::new());
+        let (mut begin, mut release) = (String::new(), String::new());
         if let Some(core) = wanted.core {
             begin += &format!(
                 "echo + {task} >> {work}/core; \
                  grep -q 'Cpus_allowed_list:.{core}$' /proc/self/status || exit 251; "
             );
-            leave += &format!("echo - {task} >> {work}/core; ");
+            release += &format!("echo - {task} >> {work}/core; ");
         }
         if let Some(device) = &wanted.device {
             let id = device.id.as_str().rsplit('/').next().expect("a name");
             begin += &format!("echo + {task} >> {work}/gpu-{id}; test $CARDS = {id} || exit 252; ");
-            leave += &format!("echo - {task} >> {work}/gpu-{id}; ");
+            release += &format!("echo - {task} >> {work}/gpu-{id}; ");
         }
         let (pause, code) = (self.rng.random_range(0..300_u64), code(task));
-        format!("echo ran >> {work}/{task}; {begin}sleep 0.{pause:03}; {leave}exit {code}")
+        format!("echo ran >> {work}/{task}; {begin}sleep 0.{pause:03}; {release}exit {code}")
     }
 
-    /// Asks for the end of some run.
+    /// Kills one of the runs.
     fn end_one(&mut self) {
-        let mut truth = self.leader.truth();
-        let live = truth.runs.iter_mut();
+        let mut state = self.leader.state();
+        let live = state.runs.iter_mut();
         let mut live: Vec<_> = live.filter(|(_, run)| !run.phase.is_terminal()).collect();
-        let which = self.rng.random_range(0..AT_ONCE);
+        let which = self.rng.random_range(0..CONCURRENT_RUNS);
         if let Some((task, run)) = live.get_mut(which) {
             run.is_killed = true;
             let end = end(task);
-            truth.say(end);
+            state.send(end);
         }
     }
 
-    /// One agent from its start to its death, and whatever else dies meanwhile.
-    async fn turn(&mut self, turn: u32) {
+    /// Runs one agent until it is killed, along with other random kills.
+    async fn round(&mut self, round: u32) {
         let agent = self.agent();
         // Some die before they are ready, most in the middle of things.
-        if !turn.is_multiple_of(5) {
+        if !round.is_multiple_of(5) {
             self.welcomed().await;
         }
         for _ in 0..self.rng.random_range(0..6_u64) {
@@ -191,7 +191,7 @@ impl Fixture<'_> {
             4 | 5 => self.end_one(),
             _ => {}
         }
-        self.leader.truth().welcomed = 0;
+        self.leader.state().welcomed = 0;
     }
 }
 
@@ -201,9 +201,9 @@ fn code(task: &str) -> u8 {
 }
 
 #[test]
-fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_device_is_leaked() {
+fn crashes_lose_and_leak_nothing() {
     // With each of two container runtimes.
-    let turns = short_or_long(8, 250);
+    let rounds = short_or_long(8, 250);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     // One is left for those that share.
     let core = (online.trim() != "0").then_some(1);
@@ -217,7 +217,7 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
         std::fs::create_dir_all(&work).expect("writable");
         std::fs::create_dir_all(home.join("device-plugins")).expect("writable");
         let leader = Leader::default();
-        let mut story = Fixture {
+        let mut fixture = Fixture {
             address: leader.listen().await,
             leader,
             work: work.display().to_string(),
@@ -225,54 +225,54 @@ fn whatever_is_killed_at_any_moment_no_task_is_lost_or_doubled_and_no_core_or_de
             home,
             containerd,
             core,
-            begun: 0,
+            started: 0,
             rng: Pcg64::seed_from_u64(seed),
         };
-        for turn in 0..turns {
-            story.turn(turn).await;
+        for round in 0..rounds {
+            fixture.round(round).await;
         }
-        // What it has forgotten of calls that nobody waited for it finds at its next start.
-        story.containerd.kill();
-        story.containerd.begin();
-        finish(&story).await;
+        // At its next start, containerd finds what cancelled calls left behind.
+        fixture.containerd.kill();
+        fixture.containerd.begin();
+        finish(&fixture).await;
     });
 }
 
-/// With an agent that lives, everything ends and is as it was.
-async fn finish(story: &Fixture<'_>) {
-    let (leader, home) = (&story.leader, &story.home);
-    let agent = story.agent();
-    story.welcomed().await;
-    until(leader, "every run ends", |truth| {
-        truth.runs.values().all(|run| run.phase.is_terminal())
+/// With a live agent, all runs end and all resources are freed.
+async fn finish(fixture: &Fixture<'_>) {
+    let (leader, home) = (&fixture.leader, &fixture.home);
+    let agent = fixture.agent();
+    fixture.welcomed().await;
+    until(leader, "every run ends", |state| {
+        state.runs.values().all(|run| run.phase.is_terminal())
     })
     .await;
-    until(leader, "its devices are back", |truth| {
-        truth.devices.len() == DEVICES
+    until(leader, "its devices are back", |state| {
+        state.devices.len() == DEVICES
     })
     .await;
-    check(leader, &story.work, story.containerd);
+    check(leader, &fixture.work, fixture.containerd);
     let (free, total) = leader.free_and_total().await;
     assert_eq!(free, total, "nothing is leaked");
     assert_eq!(free.devices.len(), DEVICES);
-    let containerd = &story.containerd;
+    let containerd = &fixture.containerd;
     wait_for("no container is left", || {
         containerd.containers().is_empty()
     })
     .await;
-    wait_for("no process is left", || !is_running(&story.work)).await;
+    wait_for("no process is left", || !is_running(&fixture.work)).await;
     drop(agent);
-    story.plugin.abort();
+    fixture.plugin.abort();
     assert!(Checkpoint::identity(&home.join("state")).is_some());
     remove_groups("/proc".as_ref(), &home.join("state"), "killed").await;
 }
 
-/// Each run ran once and ended as it did, whoever was there to see it.
+/// Checks that each run ran once and that its true end was reported.
 fn check(leader: &Leader, work: &str, containerd: &Containerd) {
-    let truth = leader.truth();
-    assert!(truth.wrong.is_empty(), "{:#?}", truth.wrong);
+    let state = leader.state();
+    assert!(state.wrong.is_empty(), "{:#?}", state.wrong);
     let (mut exact, mut killed, mut unknown) = (0, 0, 0);
-    for (task, run) in &truth.runs {
+    for (task, run) in &state.runs {
         let traces = std::fs::read_to_string(Path::new(work).join(task));
         let traces = traces.unwrap_or_default().lines().count();
         if traces == 1 && run.exit == Some(Exit::Code(code(task))) {
@@ -284,26 +284,27 @@ fn check(leader: &Leader, work: &str, containerd: &Containerd) {
             );
             killed += 1;
         } else {
-            // Its runtime was killed while it began, and nobody can say whether it ran.
-            let nobody_knows = run.reason == Some(Code::ExitUnknown);
+            // Its runtime was killed during the start, so it may or may not have run.
+            let is_unknown = run.reason == Some(Code::ExitUnknown);
             let is_container = run.wanted.image.is_some();
             assert!(
-                traces <= 1 && nobody_knows && is_container,
+                traces <= 1 && is_unknown && is_container,
                 "{task} ran {traces} times: {run:?}"
             );
             unknown += 1;
         }
     }
     for what in ["core", "gpu-0", "gpu-1"] {
-        had_by_one(&Path::new(work).join(what), &truth.runs);
+        check_exclusive(&Path::new(work).join(what), &state.runs);
     }
     let release = containerd.release();
     eprintln!("{release:?}: {exact} ended by themselves, {killed} as asked, {unknown} unseen");
     assert!(exact > killed + unknown);
 }
 
-/// What tasks have for themselves one takes when the one before has left it, or is over.
-fn had_by_one(notes: &Path, runs: &BTreeMap<String, Run>) {
+/// Checks that an exclusive resource is acquired only after its previous holder released it or
+/// ended.
+fn check_exclusive(notes: &Path, runs: &BTreeMap<String, Run>) {
     let notes = std::fs::read_to_string(notes).unwrap_or_default();
     let mut has: Option<&str> = None;
     for line in notes.lines() {

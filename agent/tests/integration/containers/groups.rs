@@ -10,7 +10,7 @@ use mete_model::container::{Mount, PullImage, Restart};
 use crate::containers::node::{Node, both, container, single, wait_for};
 
 #[test]
-fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_run() {
+fn init_containers_run_in_order() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let shared = directory.join("shared");
@@ -54,7 +54,7 @@ fn steps_run_one_after_another_before_the_containers_and_a_failed_one_ends_the_r
 }
 
 #[test]
-fn containers_that_see_the_process_of_their_sandbox_find_it_behind_a_filter() {
+fn shared_sandbox_process_has_seccomp() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let script = "awk '/Seccomp_filters/ { print $2 }' /proc/1/status /proc/self/status";
@@ -67,21 +67,21 @@ fn containers_that_see_the_process_of_their_sandbox_find_it_behind_a_filter() {
         assert_eq!(node.run("sees", group).await.ending, Ending::Code(0));
 
         // The machine may have filters of its own, which both inherit.
-        let said = node.output("sees", "main");
-        let filters: Vec<u32> = said.lines().flat_map(str::parse).collect();
+        let output = node.output("sees", "main");
+        let filters: Vec<u32> = output.lines().flat_map(str::parse).collect();
         assert!(
-            matches!(filters[..], [its, own] if its == own + 1),
-            "{said}"
+            matches!(filters[..], [sandbox_filters, own] if sandbox_filters == own + 1),
+            "{output}"
         );
     });
 }
 
 #[test]
-fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
+fn group_ends_with_first_container() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         // The shell reports on stderr that its `sleep` got the signal too.
-        let beside = "exec 2>/dev/null
+        let sidecar = "exec 2>/dev/null
             trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
         let mut once = container("once", "echo ran; exit 3");
         once.restart = Restart::Never;
@@ -89,7 +89,7 @@ fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
             // Both see each other's ports: the network is the group's.
             containers: vec![
                 container("main", "sleep 1; exit 4"),
-                container("beside", beside),
+                container("beside", sidecar),
                 once,
             ],
             ..ContainerGroup::default()
@@ -109,7 +109,7 @@ fn with_the_first_container_the_group_ends_and_the_others_get_their_time() {
 }
 
 #[test]
-fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
+fn nothing_runs_before_gate() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let held = |node: &Node, task: &str| {
@@ -126,8 +126,8 @@ fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
             assert!(matches!(event, RuntimeEvent::Prepared { .. }), "{event:?}");
         }
 
-        let given = [("GIVEN".to_owned(), "with the start".to_owned())].into();
-        node.runtime.start(&one, given);
+        let variables = [("GIVEN".to_owned(), "with the start".to_owned())].into();
+        node.runtime.start(&one, variables);
         let ended = node.end(&other, 10_000).await;
         assert_eq!(ended.ending, Ending::NeverStarted, "{ended:?}");
         assert_eq!((ended.started_ms, ended.stop_asked), (0, true), "{ended:?}");
@@ -137,14 +137,14 @@ fn nothing_runs_before_the_gate_opens_and_a_stop_there_is_no_start() {
 }
 
 #[test]
-fn a_stop_is_a_request_first_and_force_in_time() {
+fn stop_escalates_to_kill() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        let polite = "trap 'exit 6' TERM; echo up; while true; do sleep 0.05; done";
-        let deaf = "trap '' TERM; echo up; while true; do sleep 0.05; done";
+        let graceful = "trap 'exit 6' TERM; echo up; while true; do sleep 0.05; done";
+        let ignores_term = "trap '' TERM; echo up; while true; do sleep 0.05; done";
         for (task, script, grace_ms, ending, forced) in [
-            ("polite", polite, 20_000, Ending::Code(6), false),
-            ("deaf", deaf, 500, Ending::Code(137), true),
+            ("polite", graceful, 20_000, Ending::Code(6), false),
+            ("deaf", ignores_term, 500, Ending::Code(137), true),
         ] {
             let run = node.start(node.launch(task, single(script))).await;
             wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
@@ -160,7 +160,7 @@ fn a_stop_is_a_request_first_and_force_in_time() {
 }
 
 #[test]
-fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
+fn task_and_node_faults_differ() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let with = |change: fn(&mut mete_model::Container)| {
@@ -168,7 +168,7 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
             change(&mut container);
             ContainerGroup::single(container)
         };
-        for (task, group, word) in [
+        for (task, group, expected) in [
             (
                 "program",
                 with(|it| it.command = vec!["/no/such".to_owned()]),
@@ -185,7 +185,7 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
             let Ending::ExecFailed { text, .. } = &ended.ending else {
                 panic!("{task}: {ended:?}")
             };
-            assert!(text.contains(word), "{task}: {text}");
+            assert!(text.contains(expected), "{task}: {text}");
             assert_eq!(ended.started_ms, 0);
         }
         let absent = with(|it| "mete.test/absent:1".clone_into(&mut it.image));
@@ -200,10 +200,10 @@ fn what_no_node_and_what_this_node_cannot_run_is_told_apart() {
 }
 
 #[test]
-fn an_image_that_never_comes_is_waited_for_no_longer_than_the_task_permits() {
+fn hanging_pull_times_out() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        // Connections are taken by the kernel; nobody ever answers.
+        // The kernel accepts connections, but nothing answers.
         let registry = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = registry.local_addr().expect("it listens").port();
         let mut absent = container("main", "true");
@@ -231,17 +231,17 @@ fn an_image_that_never_comes_is_waited_for_no_longer_than_the_task_permits() {
 }
 
 #[test]
-fn a_container_that_failed_begins_anew_after_a_pause_and_one_that_cannot_ends_nothing() {
+fn failed_container_restarts_with_backoff() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let mut flaky = container("flaky", "grep Cpus_allowed_list /proc/self/status; exit 1");
         flaky.restart = Restart::OnFailure;
-        let folder = directory.join("folder");
-        std::fs::create_dir_all(folder.join("inside")).expect("writable");
+        let source = directory.join("folder");
+        std::fs::create_dir_all(source.join("inside")).expect("writable");
         let mut broken = container("broken", "echo once; exit 1");
         broken.restart = Restart::Always;
         broken.mounts = vec![Mount {
-            source: folder.join("inside").to_string_lossy().into_owned(),
+            source: source.join("inside").to_string_lossy().into_owned(),
             target: "/inside".to_owned(),
             read_only: false,
             ..Mount::default()
@@ -263,16 +263,16 @@ fn a_container_that_failed_begins_anew_after_a_pause_and_one_that_cannot_ends_no
             node.output("anew", "broken").starts_with("once\n")
         })
         .await;
-        // What it is to see is no folder any more.
-        std::fs::remove_dir_all(&folder).expect("writable");
-        std::fs::write(&folder, "").expect("writable");
+        // Its mount source is no longer a directory.
+        std::fs::remove_dir_all(&source).expect("writable");
+        std::fs::write(&source, "").expect("writable");
         wait_for("it begins a second time", || {
             node.output("anew", "flaky").lines().count() == 2
         })
         .await;
         let output = node.output("anew", "flaky");
-        let is_its_own = |line: &str| line == "Cpus_allowed_list:\t1";
-        assert!(!has_own || output.lines().all(is_its_own), "{output}");
+        let is_pinned = |line: &str| line == "Cpus_allowed_list:\t1";
+        assert!(!has_own || output.lines().all(is_pinned), "{output}");
         let log = directory.join("containerd/containerd.log");
         wait_for("the other one cannot", || {
             let log = std::fs::read_to_string(&log).expect("readable");

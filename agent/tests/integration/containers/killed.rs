@@ -15,7 +15,7 @@ use rand_pcg::Pcg64;
 use crate::containers::node::{Node, both, is_running, single, wait_for};
 use crate::node::{Agent, BOOT, agent_name, shell, short_or_long};
 
-/// Containers that each agent begins.
+/// The containers that each agent starts.
 const EACH: usize = 3;
 
 /// Starts an agent that launches `count` containers, numbered from `first`.
@@ -31,43 +31,43 @@ fn start_agent(directory: &Path, containerd: &Containerd, first: usize, count: u
 }
 
 #[test]
-fn whoever_is_killed_at_any_moment_no_container_is_lost_doubled_or_left() {
+fn kills_lose_no_container() {
     let kills = short_or_long(8, 100);
     let seed = mete_test_support::seed();
     both(async |containerd, directory| {
-        let (mut rng, mut begun) = (Pcg64::seed_from_u64(seed), 0);
+        let (mut rng, mut started) = (Pcg64::seed_from_u64(seed), 0);
         std::fs::create_dir(directory.join("work")).expect("writable");
-        for turn in 0..kills {
-            let agent = start_agent(directory, containerd, begun, EACH);
-            begun += EACH;
+        for round in 0..kills {
+            let agent = start_agent(directory, containerd, started, EACH);
+            started += EACH;
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..900))).await;
-            if turn % 2 == 0 {
+            if round % 2 == 0 {
                 containerd.kill();
                 tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
                 containerd.begin();
             }
             drop(agent);
         }
-        // One that begins nothing and sees to all that is left.
-        let _agent = start_agent(directory, containerd, begun, 0);
+        // An agent that starts nothing and finishes the remaining runs.
+        let _agent = start_agent(directory, containerd, started, 0);
         let left = || {
             let runs = std::fs::read_dir(directory.join("runs")).expect("readable");
             let runs = runs.flatten().filter(|entry| entry.path().is_dir());
             runs.count()
         };
-        // However many there are: as long as it goes on.
+        // Wait as long as there is progress.
         let mut before = left();
         while before > 0 {
             wait_for("one more run is over and forgotten", || left() < before).await;
             before = left();
         }
         wait_for("nothing is left", || containerd.containers().is_empty()).await;
-        check(directory, begun);
+        check(directory, started);
     });
 }
 
-/// Each run ran once at the most, and each that ran ended as it did.
-fn check(directory: &Path, begun: usize) {
+/// Checks that each run ran at most once and that its true end was reported.
+fn check(directory: &Path, started: usize) {
     let text = std::fs::read_to_string(directory.join("ends")).expect("some ended");
     let mut ends: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for line in text.lines() {
@@ -75,29 +75,32 @@ fn check(directory: &Path, begun: usize) {
         ends.entry(run).or_default().push(how);
     }
     let (mut ran, mut seen) = (0, 0);
-    for number in 0..begun {
+    for number in 0..started {
         let name = format!("task-{number}");
         let run = RunName::for_run(&directory.to_string_lossy(), &name, 1);
         let traces = std::fs::read_to_string(directory.join("work").join(number.to_string()));
         let traces = traces.unwrap_or_default().lines().count();
-        let told = ends.get(run.as_str()).cloned().unwrap_or_default();
-        assert!(traces <= 1, "{name} ran {traces} times: {told:?}");
+        let reported = ends.get(run.as_str()).cloned().unwrap_or_default();
+        assert!(traces <= 1, "{name} ran {traces} times: {reported:?}");
         if traces == 1 {
             ran += 1;
-            assert!(!told.is_empty(), "{name} ran and nobody says how it ended");
+            assert!(
+                !reported.is_empty(),
+                "{name} ran and nobody says how it ended"
+            );
             let wanted = format!("Code({})", number % 100);
-            seen += usize::from(told.contains(&wanted.as_str()));
-            // Nobody sees an end while the container runtime is away.
+            seen += usize::from(reported.contains(&wanted.as_str()));
+            // An exit goes unobserved while the container runtime is down.
             let is_right = |how: &&str| **how == *wanted || **how == *"Unknown";
-            assert!(told.iter().all(is_right), "{name}: {told:?}");
+            assert!(reported.iter().all(is_right), "{name}: {reported:?}");
         }
     }
-    eprintln!("of {begun} containers {ran} ran, and the end of {seen} was seen");
-    assert!(seen > 0, "of {begun} {ran} ran");
+    eprintln!("of {started} containers {ran} ran, and the end of {seen} was seen");
+    assert!(seen > 0, "of {started} {ran} ran");
 }
 
 #[test]
-fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_without_it() {
+fn runs_survive_runtime_outage() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let script = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
@@ -107,19 +110,19 @@ fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_witho
             wait_for("its trap is set", || node.output(task, "main") == "up\n").await;
             runs.push(run);
         }
-        let [hangs, away, back] = runs.as_slice() else {
+        let [hangs, down, back] = runs.as_slice() else {
             panic!("three")
         };
         containerd.kill();
-        node.stop(away, 10_000);
+        node.stop(down, 10_000);
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(
             node.ended.is_empty(),
             "its end is told when nothing of it is left"
         );
         containerd.begin();
-        let ended = node.end_of(away).await;
-        // Its end was nobody's to see but the kernel's.
+        let ended = node.end_of(down).await;
+        // Only the kernel observed its exit.
         let may_miss = !has_kernel(6, 15) && ended.ending == Ending::Unknown;
         assert!(ended.ending == Ending::Code(0) || may_miss, "{ended:?}");
         assert!(ended.stop_asked && !ended.forced, "{ended:?}");
@@ -135,7 +138,7 @@ fn a_container_runtime_that_is_away_or_hangs_ends_nothing_and_a_stop_works_witho
     });
 }
 
-/// What runs when an agent is back.
+/// The runs that a restarted agent finds.
 fn find(node: &Node, run: &RunName) {
     let found = node.runtime.list().expect("readable");
     let states: Vec<_> = found
@@ -147,11 +150,11 @@ fn find(node: &Node, run: &RunName) {
 }
 
 #[test]
-fn does_not_report_the_exit_code_that_containerd_makes_up_for_a_lost_container() {
+fn placeholder_exit_code_is_ignored() {
     both(async |containerd, directory| {
-        let (mut node, life) = Node::mortal(directory, containerd);
+        let (mut node, background) = Node::killable(directory, containerd);
         let run = node.start(node.launch("lost", single("sleep 600"))).await;
-        drop((node, life));
+        drop((node, background));
 
         // containerd cannot load a paused container, so its state is unknown after the restart.
         let filter = r#"labels."io.cri-containerd.kind"==container"#;
@@ -170,24 +173,24 @@ fn does_not_report_the_exit_code_that_containerd_makes_up_for_a_lost_container()
 }
 
 #[test]
-fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_one_before() {
+fn restart_adopts_run_and_ends_execs() {
     both(async |containerd, directory| {
-        let (mut node, life) = Node::mortal(directory, containerd);
+        let (mut node, background) = Node::killable(directory, containerd);
         let script = "trap 'exit 5' TERM; echo up; while true; do sleep 0.05; done";
         let run = node.start(node.launch("back", single(script))).await;
         wait_for("its trap is set", || node.output("back", "main") == "up\n").await;
-        let beside = format!("sleep {}", 2_000_000 + std::process::id());
-        let exec = shell(&format!("{beside}; true"));
+        let exec_command = format!("sleep {}", 2_000_000 + std::process::id());
+        let exec = shell(&format!("{exec_command}; true"));
         let _wanted = node.runtime.exec(&run, exec).await.expect("it runs");
-        wait_for("the command is there", || is_running(&beside)).await;
+        wait_for("the command is there", || is_running(&exec_command)).await;
         containerd.ctr(&["images", "remove", "--sync", IMAGE]);
-        drop(life);
+        drop(background);
 
         // Its settings name another runtime by now.
         let mut node = Node::at(directory, directory.join("another.sock"));
         find(&node, &run);
         node.started(&run).await;
-        wait_for("the command has ended", || !is_running(&beside)).await;
+        wait_for("the command has ended", || !is_running(&exec_command)).await;
         let ended = node.end(&run, 10_000).await;
         assert_eq!(ended.ending, Ending::Code(5), "{ended:?}");
         assert!(ended.stop_asked && !ended.forced, "{ended:?}");
@@ -195,9 +198,9 @@ fn an_agent_that_is_back_goes_on_without_the_image_and_ends_the_commands_of_the_
 }
 
 #[test]
-fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
+fn deadlines_apply_without_agent() {
     both(async |containerd, directory| {
-        let (mut node, life) = Node::mortal(directory, containerd);
+        let (mut node, background) = Node::killable(directory, containerd);
         let contact = ContactFile::below(directory, BOOT.to_owned());
         contact.write(contact::now()).expect("room");
         let own = directory.to_string_lossy();
@@ -208,7 +211,7 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
             // It has to be ended by force.
             ("deaf", [6_000, 0], ""),
             ("endless", [0, 0], "exit 6"),
-            // As does this one, of which that was asked before.
+            // So does this one, whose stop was requested earlier.
             ("stopped", [0, 0], ""),
         ] {
             let script =
@@ -228,9 +231,9 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
         assert!(node.ended.is_empty(), "{:?}", node.ended);
         let stopped = runs.last().expect("one");
         node.stop(stopped, 3_000);
-        let is_told = |event: &RuntimeEvent| matches!(event, RuntimeEvent::Stopping { .. });
-        node.until(is_told).await;
-        drop((node, life));
+        let is_expected = |event: &RuntimeEvent| matches!(event, RuntimeEvent::Stopping { .. });
+        node.until(is_expected).await;
+        drop((node, background));
         for task in ["long", "silent", "deaf", "stopped"] {
             wait_for("it has ended", || !is_running(&format!("{own}/{task}"))).await;
         }
@@ -242,7 +245,7 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
         let mut node = Node::open(directory, containerd);
         node.runtime.list().expect("readable");
         runs.iter().for_each(|run| node.runtime.adopt(run));
-        let [long, silent, deaf, endless, stopped] = runs.as_slice() else {
+        let [long, silent, ignores_term, endless, stopped] = runs.as_slice() else {
             panic!("five")
         };
         let ended = node.end_of(long).await;
@@ -251,7 +254,7 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
         let ended = node.end_of(silent).await;
         assert_eq!(ended.ending, Ending::Code(5), "{ended:?}");
         assert!(ended.out_of_contact && !ended.time_limit, "{ended:?}");
-        let ended = node.end_of(deaf).await;
+        let ended = node.end_of(ignores_term).await;
         assert!(ended.time_limit && ended.stop_asked, "{ended:?}");
         let ended = node.end_of(stopped).await;
         assert!(ended.stop_asked && !ended.time_limit, "{ended:?}");
@@ -261,20 +264,20 @@ fn the_time_of_a_container_is_over_also_while_no_agent_is_there() {
 }
 
 #[test]
-fn an_agent_that_is_killed_while_it_clears_a_run_away_leaves_its_exact_end_to_the_next() {
+fn exit_survives_kill_during_cleanup() {
     both(async |containerd, directory| {
-        let (mut node, life) = Node::mortal(directory, containerd);
+        let (mut node, background) = Node::killable(directory, containerd);
         let mut launch = node.launch("cleared", single("exit 7"));
         launch.gate = Gate::Wait;
         let run = node.prepare(launch);
         node.until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
             .await;
-        // In the way of the last record, which is then never written.
+        // Blocks the write of the final record.
         let last = directory.join("runs").join(run.as_str()).join("end");
         std::fs::create_dir(&last).expect("writable");
         node.runtime.start(&run, [].into());
         assert_eq!(node.end_of(&run).await.ending, Ending::Code(7));
-        drop(life);
+        drop(background);
         std::fs::remove_dir(&last).expect("nothing is in it");
 
         let mut node = Node::open(directory, containerd);

@@ -24,7 +24,7 @@ fn cpus_of(output: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
+fn cores_are_exclusive_from_start() {
     if std::thread::available_parallelism().map_or(1, usize::from) < 2 {
         skip("cores of containers: there is one CPU");
         return;
@@ -74,7 +74,7 @@ fn the_first_instruction_sees_its_cores_and_nobody_else_ever_has_them() {
 }
 
 #[test]
-fn a_granted_device_opens_and_another_does_not() {
+fn only_granted_devices_open() {
     let device = Path::new("/dev/fuse");
     if !device.exists() {
         skip("devices of containers: there is no /dev/fuse");
@@ -82,7 +82,7 @@ fn a_granted_device_opens_and_another_does_not() {
     }
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
-        // Made by the container itself, which a group of its own does not open.
+        // The container creates the node itself, which must not give it access.
         let open = "head -c 0 /dev/fuse 2> /dev/null && echo opened || echo refused";
         let mut with = node.launch("with", single(open));
         with.edits.nodes.push(NodeEdit {
@@ -91,8 +91,8 @@ fn a_granted_device_opens_and_another_does_not() {
             access: "rw".to_owned(),
         });
         node.finish(with).await;
-        let made = format!("mknod /dev/fuse c 10 229; {open}");
-        node.script("without", &made).await;
+        let mknod = format!("mknod /dev/fuse c 10 229; {open}");
+        node.script("without", &mknod).await;
         let (with, without) = (node.output("with", "main"), node.output("without", "main"));
         assert!(
             with.ends_with("opened\n") && without.ends_with("refused\n"),
@@ -120,7 +120,7 @@ fn groups_of(run: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn an_agent_that_comes_back_changes_no_limit_of_containers() {
+fn restart_preserves_limits() {
     both(async |containerd, directory| {
         let mut first = Node::open(directory, containerd);
         let mut runs = Vec::new();
@@ -139,14 +139,14 @@ fn an_agent_that_comes_back_changes_no_limit_of_containers() {
             .collect();
         let settings = || settings_in(groups.iter().map(PathBuf::as_path));
         let before = settings();
-        let is_there = before.values().any(|text| text.trim() == "68157440");
-        assert!(is_there, "the limits are compared: {before:#?}");
+        let has_limit = before.values().any(|text| text.trim() == "68157440");
+        assert!(has_limit, "the limits are compared: {before:#?}");
         drop(first);
 
         let mut second = Node::open(directory, containerd);
         assert_eq!(second.runtime.list().expect("readable").len(), 2);
         runs.iter().for_each(|run| second.runtime.adopt(run));
-        // A third one beside them: whatever is written for it is its own.
+        // A third run must write only to its own cgroups.
         assert_eq!(second.script("new", "exit 3").await.ending, Ending::Code(3));
         assert_eq!(settings(), before);
         for run in &runs {
@@ -156,7 +156,7 @@ fn an_agent_that_comes_back_changes_no_limit_of_containers() {
 }
 
 #[test]
-fn who_passes_the_memory_of_the_group_or_its_own_is_told_so() {
+fn oom_kill_names_the_limit() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         // dd fills a buffer of the block size.
@@ -170,10 +170,10 @@ fn who_passes_the_memory_of_the_group_or_its_own_is_told_so() {
             let run = node.prepare(launch);
             let ended = node.end_of(&run).await;
             assert_eq!(ended.ending, Ending::Signal(9), "{run}: {ended:?}");
-            let whose = ended.facts.out_of_memory();
-            let whose = whose.expect("told as such");
+            let cause = ended.stats.out_of_memory();
+            let cause = cause.expect("told as such");
             assert_ne!(
-                whose,
+                cause,
                 mete_agent::runtime::OutOfMemory::Node,
                 "{run}: {ended:?}"
             );

@@ -19,7 +19,7 @@ use mete_test_support::containers::Release;
 use crate::containers::node::{Node, both, single};
 
 #[test]
-fn a_container_runs_and_its_end_and_output_are_exact() {
+fn exit_and_output_are_exact() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
 
@@ -33,12 +33,12 @@ fn a_container_runs_and_its_end_and_output_are_exact() {
             "{ended:?}"
         );
         assert!(!ended.stop_asked && !ended.forced, "{ended:?}");
-        // Two ways to one file: which line is first is not said.
+        // The two streams reach the file in either order.
         let output = node.output("seven", "main");
         let mut lines: Vec<&str> = output.lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, ["error", "out", "the spec"]);
-        // To the last byte, also over files that were put aside.
+        // Exact to the last byte, across rotations.
         let mut long = node.launch("long", single("seq 1 400000"));
         long.log_file_bytes = 4 << 20;
         long.log_files = 20;
@@ -47,7 +47,7 @@ fn a_container_runs_and_its_end_and_output_are_exact() {
         let (lines, is_whole) = (output.lines().count(), output.ends_with("\n400000\n"));
         match containerd.release() {
             Release::Built => assert_eq!((lines, is_whole), (400_000, true)),
-            // When it is behind, it gives up what the kernel still holds of a container that ends.
+            // If it lags, this release drops the buffered output of an exiting container.
             Release::Packaged => assert!(lines > 300_000, "{lines}"),
         }
     });

@@ -37,20 +37,20 @@ pub(crate) fn single(script: &str) -> ContainerGroup {
     ContainerGroup::single(container("main", script))
 }
 
-/// Says whether a process with these words in its command line is on this machine.
-pub(crate) fn is_running(words: &str) -> bool {
+/// Whether a process with this text in its command line is running.
+pub(crate) fn is_running(pattern: &str) -> bool {
     let all = std::fs::read_dir("/proc").expect("procfs").flatten();
     let mut lines = all.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
     lines.any(|line| {
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        line.contains(words)
+        line.contains(pattern)
     })
 }
 
-/// What an agent does by itself: dropped, it does nothing more, as if its process were killed.
-pub(crate) struct Life(Option<tokio::runtime::Runtime>);
+/// An agent's background tasks. Dropping this stops them, as if the process were killed.
+pub(crate) struct BackgroundTasks(Option<tokio::runtime::Runtime>);
 
-impl Drop for Life {
+impl Drop for BackgroundTasks {
     fn drop(&mut self) {
         if let Some(threads) = self.0.take() {
             threads.shutdown_background();
@@ -63,14 +63,14 @@ impl Node {
         Self::at(directory, containerd.socket())
     }
 
-    /// One that can be killed while the test goes on.
-    pub(crate) fn mortal(directory: &Path, containerd: &Containerd) -> (Self, Life) {
+    /// A node that can be killed during the test.
+    pub(crate) fn killable(directory: &Path, containerd: &Containerd) -> (Self, BackgroundTasks) {
         let threads = two_threads();
         let node = {
             let _inside = threads.enter();
             Self::open(directory, containerd)
         };
-        (node, Life(Some(threads)))
+        (node, BackgroundTasks(Some(threads)))
     }
 
     /// With the socket of a container runtime in its settings.
@@ -95,7 +95,7 @@ impl Node {
             directory: directory.to_owned(),
             isolation,
             runtime: runtime.expect("a directory"),
-            told: EventLog::new(events, TIMEOUT),
+            event_log: EventLog::new(events, TIMEOUT),
         }
     }
 
@@ -132,7 +132,7 @@ impl Node {
     }
 }
 
-/// Waits for a condition; never longer than the test's patience.
+/// Waits for a condition, up to the test's timeout.
 pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     wait_within(TIMEOUT, what, condition).await;
 }
@@ -146,8 +146,8 @@ impl Drop for CgroupGuard {
     }
 }
 
-/// Runs a story with each release of the container runtime. Afterwards nothing may be left of it.
-pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
+/// Runs a scenario with each release of the container runtime, and checks that nothing is left.
+pub(crate) fn both(scenario: impl AsyncFn(&mut Containerd, &Path)) {
     for release in Release::ALL {
         let home = tempfile::tempdir().expect("a temporary directory");
         let agent = agent_name(home.path());
@@ -161,13 +161,13 @@ pub(crate) fn both(story: impl AsyncFn(&mut Containerd, &Path)) {
         let Some(mut containerd) = Containerd::start(release, &at) else {
             continue;
         };
-        two_threads().block_on(story(&mut containerd, home.path()));
+        two_threads().block_on(scenario(&mut containerd, home.path()));
         assert_eq!(
             containerd.containers(),
             [""; 0],
             "{release:?}: none is left"
         );
-        // Whoever watched over them leaves with their agent, a moment later.
+        // The helper processes exit shortly after their agent.
         let until = Instant::now() + TIMEOUT;
         while !isolation().remove_top() {
             assert!(

@@ -16,13 +16,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::containers::node::{Node, both, container, single, wait_for};
 use crate::node::short_or_long;
 
-/// Says its CPUs if its device opens; ends well, a while after it was asked to.
-const TELLS: &str = "trap 'echo ending; sleep 2; exit 0' TERM; head -c 0 /dev/granted && \
+/// Prints its CPUs if its device opens, and exits with 0 some time after SIGTERM.
+const REPORT_CPUS: &str = "trap 'echo ending; sleep 2; exit 0' TERM; head -c 0 /dev/granted && \
                      awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000 & wait";
 
 /// A file of the control group of the container of this name, in whichever hierarchy has it.
 fn control_file(node: &Node, launch: &Launch, name: &str, file: &str) -> Option<PathBuf> {
-    let (groups, _) = node.runtime.board().since(0);
+    let (groups, _) = node.runtime.status_cache().since(0);
     let id = &groups
         .first()?
         .state
@@ -46,29 +46,29 @@ fn read(path: &Path) -> String {
 }
 
 /// Kills all processes in the control group of a file.
-fn kill_beside(file: &Path) {
+fn kill_cgroup_of(file: &Path) {
     let pids = read(&file.with_file_name("cgroup.procs"));
     for pid in pids
         .lines()
         .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
     {
-        let _went_with_the_first = kill_process(pid, Signal::KILL);
+        let _already_exited = kill_process(pid, Signal::KILL);
     }
 }
 
-/// Case A7, 200 times with `METE_LONG`. Only its first time does a container begin anew at once, so
-/// each kill has a run of its own.
+/// Repeated 200 times with `METE_LONG`. Only a container's first restart is immediate, so each kill
+/// gets its own run.
 #[test]
-fn a_container_that_is_killed_begins_anew_on_its_core() {
+fn killed_container_restarts_on_its_core() {
     let rounds = short_or_long(1, 100);
     both(async |containerd, directory| {
         for round in 0..rounds {
-            let (mut node, _life) = Node::mortal(directory, containerd);
+            let (mut node, _background) = Node::killable(directory, containerd);
             if node.isolation.serves(Controller::Cpuset).is_none() {
                 return skip("cores of containers: cpusets");
             }
-            let tells = "awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000";
-            let mut group = single(tells);
+            let report_cpus = "awk '/Cpus_allowed_list/ { print $2 }' /proc/1/status; sleep 1000";
+            let mut group = single(report_cpus);
             (group.end, group.containers[0].restart) = (GroupEnd::All, Restart::Always);
             let task = format!("t{round}");
             let mut launch = node.launch(&task, group);
@@ -79,7 +79,7 @@ fn a_container_that_is_killed_begins_anew_on_its_core() {
                 node.output(&task, "main") == "0\n" && file().is_some()
             })
             .await;
-            kill_beside(&file().expect("its cpuset"));
+            kill_cgroup_of(&file().expect("its cpuset"));
             wait_for("it runs again", || node.output(&task, "main") == "0\n0\n").await;
             node.end(&launch.run, 0).await;
         }
@@ -87,7 +87,7 @@ fn a_container_that_is_killed_begins_anew_on_its_core() {
 }
 
 #[test]
-fn hooks_of_a_device_are_run_by_a_runtime_with_cdi_and_no_other_takes_it() {
+fn device_hooks_need_cdi_runtime() {
     both(async |containerd, directory| {
         let (specs, mark) = (
             containerd.socket().with_file_name("cdi"),
@@ -112,11 +112,11 @@ fn hooks_of_a_device_are_run_by_a_runtime_with_cdi_and_no_other_takes_it() {
     });
 }
 
-/// Cases A7, A9 and C9.
+/// The container is killed, its cpuset is overwritten, and the agent dies during a resize.
 #[test]
-fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_during_a_resize() {
+fn core_and_device_survive_disruptions() {
     both(async |containerd, directory| {
-        let (node, life) = Node::mortal(directory, containerd);
+        let (node, background) = Node::killable(directory, containerd);
         let has_two = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() > 1);
         if !has_two
             || node.isolation.serves(Controller::Cpuset).is_none()
@@ -124,7 +124,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
         {
             return skip("parts of containers: two CPUs, cpusets and /dev/fuse");
         }
-        let mut group = single(TELLS);
+        let mut group = single(REPORT_CPUS);
         group.end = GroupEnd::All;
         (group.containers[0].cores, group.containers[0].restart) = (1, Restart::OnFailure);
         let mut launch = node.launch("t", group.clone());
@@ -146,7 +146,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
         std::fs::write(&cpus, "0").expect("root may");
         assert!(!node.isolation.reconcile().repaired.is_empty());
         assert_eq!(read(&cpus), "1");
-        kill_beside(&cpus);
+        kill_cgroup_of(&cpus);
         wait_for("it runs again", || node.output("t", "main") == "1\n1\n").await;
 
         group.containers[0].memory = Bytes(64 << 20);
@@ -162,7 +162,7 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
             node.output("t", "main").contains("ending")
         })
         .await;
-        drop((node, life));
+        drop((node, background));
         let mut node = Node::open(directory, containerd);
         node.runtime.list().expect("its records");
         node.runtime.adopt(&run);
@@ -178,9 +178,9 @@ fn a_container_has_its_core_and_device_whoever_kills_it_writes_there_or_dies_dur
     });
 }
 
-/// Cases D5 and D9.
+/// Huge pages are limited per container, and disk space for the whole group.
 #[test]
-fn each_container_has_its_own_huge_pages_and_all_of_them_the_disk_of_their_grant() {
+fn page_and_disk_limits_apply() {
     both(async |containerd, directory| {
         let Some(_disk) = QuotaDisk::mount(&directory.join("disk"), 64) else {
             return;

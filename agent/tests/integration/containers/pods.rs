@@ -19,9 +19,9 @@ use prost::Message;
 
 use crate::containers::node::{Node, both, container, wait_for};
 
-/// How the group of a task is, as whoever watches is told.
+/// The published state of a task's group.
 fn group(node: &Node, task: &str) -> GroupState {
-    let all = node.runtime.board().since(0).0.into_iter();
+    let all = node.runtime.status_cache().since(0).0.into_iter();
     let mut found = all.filter(|entry| *entry.reference == *task.as_bytes());
     found
         .next()
@@ -75,13 +75,13 @@ fn keys(secret: &str) -> SupplyRequest {
     }
 }
 
-/// Two steps, of which one stays, and a container that fails the first time.
+/// An init container, a sidecar, and a container that fails the first time.
 fn pod() -> ContainerGroup {
     let with = |container: Container, mounts: Vec<Mount>| Container {
         mounts,
         ..container
     };
-    let stays = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
+    let sidecar_script = "trap 'echo told; exit 0' TERM; echo up; while true; do sleep 0.05; done";
     let main = "echo $SECRET $(cat /scratch/seen) $(cat /one); cat /etc/hosts; echo why > /word; \
                 if test -f /scratch/again; then exit 0; fi; echo > /scratch/again; exit 3";
     let first = "if echo x 2>/dev/null > /keys/new; then exit 9; fi; \
@@ -90,7 +90,7 @@ fn pod() -> ContainerGroup {
         container("first", first),
         vec![seen("keys", "", "/keys"), seen("scratch", "", "/scratch")],
     );
-    let mut side = container("side", stays);
+    let mut side = container("side", sidecar_script);
     side.restart = Restart::Always;
     let mut main = with(
         container("main", main),
@@ -128,7 +128,7 @@ fn pod() -> ContainerGroup {
 }
 
 #[test]
-fn a_group_begins_with_what_it_is_sent_and_ends_with_its_last_container() {
+fn pod_lifecycle() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let launch = node.launch("pod", pod());
@@ -156,15 +156,15 @@ fn a_group_begins_with_what_it_is_sent_and_ends_with_its_last_container() {
 
         assert_eq!(ended.ending, Ending::Code(0), "{ended:?}");
         let group = group(&node, "pod");
-        let said = format!("s3cret s3cret s3cret\n{} web-0\n", group.addresses[0]);
-        assert_eq!(node.output("pod", "main"), said.repeat(2));
+        let expected = format!("s3cret s3cret s3cret\n{} web-0\n", group.addresses[0]);
+        assert_eq!(node.output("pod", "main"), expected.repeat(2));
         assert_eq!(node.output("pod", "side"), "up\ntold\n");
         let main = state(&group, "main");
         assert_eq!((main.restarts, main.exit_code), (1, 0), "{main:?}");
         let before = main.before.expect("it has failed");
         assert_eq!((before.exit_code, before.message.as_str()), (3, "why\n"));
         assert_eq!(state(&group, "first").reason, "Completed");
-        // Nothing of the secret is left, and how it ended is told by its logs.
+        // The secret is removed, and the final state is stored with the logs.
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("procfs");
         assert!(!mounts.contains(run.as_str()), "{mounts}");
         let last = std::fs::read(last_state(&logs)).expect("it is there");
@@ -172,10 +172,10 @@ fn a_group_begins_with_what_it_is_sent_and_ends_with_its_last_container() {
     });
 }
 
-/// A container whose probes look at files, and one beside it that makes it ready.
+/// A container whose probes check files, and a second one that makes it ready.
 fn probed() -> ContainerGroup {
     let action = |script: &str| Action::Exec(["sh", "-c", script].map(str::to_owned).to_vec());
-    let often = |script: &str| Probe {
+    let frequent_probe = |script: &str| Probe {
         period: Span(100),
         timeout: Span::seconds(5),
         failures: 1,
@@ -187,13 +187,13 @@ fn probed() -> ContainerGroup {
     web.mounts = vec![seen("scratch", "", "/scratch")];
     web.hooks.post_start = Some(action("echo > /scratch/up"));
     web.hooks.pre_stop = Some(action("echo stops >> /scratch/stops"));
-    web.probes.startup = Some(often("test -f /scratch/up"));
-    web.probes.readiness = Some(often("test -f /scratch/ready"));
-    web.probes.liveness = Some(often("! test -f /scratch/dead"));
-    let mut beside = container("beside", "echo > /scratch/ready; sleep 1000");
-    beside.mounts.clone_from(&web.mounts);
+    web.probes.startup = Some(frequent_probe("test -f /scratch/up"));
+    web.probes.readiness = Some(frequent_probe("test -f /scratch/ready"));
+    web.probes.liveness = Some(frequent_probe("! test -f /scratch/dead"));
+    let mut helper = container("beside", "echo > /scratch/ready; sleep 1000");
+    helper.mounts.clone_from(&web.mounts);
     ContainerGroup {
-        containers: vec![web, beside],
+        containers: vec![web, helper],
         end: GroupEnd::All,
         volumes: vec![volume("scratch", MEMORY)],
         ..ContainerGroup::default()
@@ -201,15 +201,15 @@ fn probed() -> ContainerGroup {
 }
 
 #[test]
-fn probes_say_what_is_ready_and_what_begins_anew_and_a_new_agent_changes_neither() {
+fn probe_results_survive_restart() {
     both(async |containerd, directory| {
-        let (node, life) = Node::mortal(directory, containerd);
+        let (node, background) = Node::killable(directory, containerd);
         let run = node.prepare(node.launch("probed", probed()));
         let web = |node: &Node| state(&group(node, "probed"), "web");
         wait_for("it is ready", || web(&node).ready).await;
         let first = web(&node);
         drop(node);
-        drop(life);
+        drop(background);
 
         let mut node = Node::open(directory, containerd);
         node.runtime.list().expect("readable");
@@ -246,7 +246,7 @@ fn probes_say_what_is_ready_and_what_begins_anew_and_a_new_agent_changes_neither
 }
 
 #[test]
-fn a_guest_whose_image_takes_its_time_holds_up_nobody() {
+fn slow_ephemeral_pull_blocks_nothing() {
     both(async |containerd, directory| {
         if containerd.release() != Release::Packaged {
             // Later ones ask a registry for a certificate, and this one has none.
@@ -264,17 +264,17 @@ fn a_guest_whose_image_takes_its_time_holds_up_nobody() {
         let now = |node: &Node, name: &str| state(&group(node, "visited"), name);
         let runs = ContainerPhase::Running;
         wait_for("it runs", || now(&node, "main").phase() == runs).await;
-        let mut look = container("look", "exit 4");
-        (look.image, look.pull) = (image, PullImage::Missing);
+        let mut ephemeral = container("look", "exit 4");
+        (ephemeral.image, ephemeral.pull) = (image, PullImage::Missing);
         let sent = SupplyRequest {
             guests: vec![Guest {
-                container: Some(write_container(&look)),
+                container: Some(write_container(&ephemeral)),
                 beside: String::new(),
             }],
             ..SupplyRequest::default()
         };
         node.runtime.supply(&run, sent).await.expect("it may join");
-        // It takes some seconds to come.
+        // The pull takes a few seconds.
         wait_for("it begins anew", || now(&node, "main").restarts > 0).await;
         assert_eq!(now(&node, "look").started_ms, 0, "its image is there");
         let over = ContainerPhase::Ended;
@@ -290,7 +290,7 @@ fn a_guest_whose_image_takes_its_time_holds_up_nobody() {
 }
 
 #[test]
-fn a_guest_sees_the_processes_of_another_and_its_end_ends_nothing() {
+fn ephemeral_container_shares_pid_namespace() {
     both(async |containerd, directory| {
         let node = Node::open(directory, containerd);
         let main = container(
@@ -321,11 +321,11 @@ fn a_guest_sees_the_processes_of_another_and_its_end_ends_nothing() {
         assert!(seen.contains("while true"), "{seen:?}");
         assert_eq!(phase(&node, "main"), runs);
 
-        // Somebody clears up, and another agent process comes: the rest goes on.
-        let look = state(&group(&node, "looked-at"), "look");
+        // The container is removed externally and the agent restarts; the others keep running.
+        let ephemeral = state(&group(&node, "looked-at"), "look");
         drop(node);
-        containerd.ctr(&["containers", "rm", &look.id]);
-        // What runs containers knows it only when it begins anew.
+        containerd.ctr(&["containers", "rm", &ephemeral.id]);
+        // containerd notices only after a restart.
         containerd.kill();
         containerd.begin();
         let mut node = Node::open(directory, containerd);

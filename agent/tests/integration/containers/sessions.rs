@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::containers::node::{Node, TIMEOUT, both, is_running, single, wait_for};
 use crate::node::shell;
 
-/// Everything until the end: standard output, standard error, how.
+/// Reads a session to its end: stdout, stderr and the exit status.
 async fn rest(session: &mut Session) -> (String, String, Option<Exit>) {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     loop {
@@ -44,7 +44,7 @@ async fn started(
 }
 
 #[test]
-fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
+fn exec_relays_streams_and_exit() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let run = started(&mut node, "beside", "sleep 1000", |_| {}).await;
@@ -89,13 +89,13 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
             .expect_err("there is none");
         assert_eq!(why.code, Code::ExecFailed);
         assert!(why.detail.contains("no-such-program"), "{why}");
-        let elsewhere = Exec {
+        let other_container = Exec {
             container: "other".to_owned(),
             ..shell("true")
         };
         let why = node
             .runtime
-            .exec(&run, elsewhere)
+            .exec(&run, other_container)
             .await
             .expect_err("there is none");
         assert!(
@@ -107,19 +107,19 @@ fn a_command_beside_a_container_has_input_output_variables_and_an_exact_end() {
 }
 
 #[test]
-fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
+fn exec_exit_is_exact_under_backpressure() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let run = started(&mut node, "much", "sleep 1000", |_| {}).await;
         let piece = vec![b'x'; 60_000];
         let pieces = 500;
-        // Else only the container runtime knows how a command ended, and does not always tell.
-        let is_told = has_kernel(6, 15);
+        // On older kernels only the container runtime knows the exit status, and may not report it.
+        let has_exit_info = has_kernel(6, 15);
         let mut commands = vec![
             ("cat; exit 8", pieces * piece.len()),
             ("head -c 10; exit 8", 10),
         ];
-        if is_told {
+        if has_exit_info {
             // What it leaves running holds its output open.
             commands.push(("sleep 4242 & sleep 1; exit 8", 0));
         } else {
@@ -138,11 +138,11 @@ fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
                 input.send(SessionInput::EndOfStdin).await
             };
             let sending = tokio::spawn(sending);
-            // Nobody reads yet, so that all that lies between is full.
+            // Delay reading, so that all buffers fill up.
             tokio::time::sleep(Duration::from_millis(500)).await;
             let (out, _, exit) = rest(&mut session).await;
             assert_eq!(out.len(), wanted, "{script}");
-            let may_miss = !is_told && wanted == 10 && exit.is_none();
+            let may_miss = !has_exit_info && wanted == 10 && exit.is_none();
             assert!(
                 exit == Some(Exit::Code(8)) || may_miss,
                 "{script}: {exit:?}"
@@ -154,7 +154,7 @@ fn a_command_that_answers_while_it_reads_or_reads_no_more_ends_exactly() {
 }
 
 #[test]
-fn the_end_of_what_is_sent_is_the_end_of_a_tasks_input_and_not_of_its_output() {
+fn closing_stdin_keeps_output_open() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let run = started(&mut node, "sorts", "cat; sleep 0.3; echo end", |_| {}).await;
@@ -172,7 +172,7 @@ fn the_end_of_what_is_sent_is_the_end_of_a_tasks_input_and_not_of_its_output() {
 }
 
 #[test]
-fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
+fn exec_handles_signals_terminal_and_disconnect() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let run = started(&mut node, "wanted", "sleep 1000", |_| {}).await;
@@ -196,11 +196,11 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
         let mut session = node.runtime.exec(&run, seen).await.expect("it runs");
         assert_eq!(rest(&mut session).await.0, "17 91\r\n");
 
-        // With what it has started: a signal, and whoever wanted it leaving.
+        // A signal and a disconnect also reach the command's children.
         let child = format!("sleep {}", 1_000_000 + std::process::id());
         let long = shell(&format!("{child}; true"));
-        let begun = node.runtime.exec(&run, long.clone()).await;
-        let mut session = begun.expect("it runs");
+        let opened = node.runtime.exec(&run, long.clone()).await;
+        let mut session = opened.expect("it runs");
         wait_for("it is there", || is_running(&child)).await;
         let interrupt = SessionInput::Signal(2);
         session.input.send(interrupt).await.expect("it is heard");
@@ -212,9 +212,9 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
         drop(session);
         wait_for("it is gone", || !is_running(&child)).await;
 
-        // Whoever leaves before it has begun.
-        let beginning = node.runtime.exec(&run, long);
-        let left = tokio::time::timeout(Duration::from_millis(30), beginning).await;
+        // The client disconnects before the command starts.
+        let opening = node.runtime.exec(&run, long);
+        let left = tokio::time::timeout(Duration::from_millis(30), opening).await;
         drop(left);
         let next = node.runtime.exec(&run, shell("true")).await;
         rest(&mut next.expect("it runs")).await;
@@ -224,7 +224,7 @@ fn a_command_gets_signals_and_a_terminal_and_ends_with_who_wanted_it() {
 }
 
 #[test]
-fn who_is_attached_speaks_with_the_task_and_a_slow_one_does_not_hold_it_up() {
+fn slow_attach_does_not_block_task() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         let script = "read word; echo heard $word; seq 1 300000; exit 2";
@@ -241,7 +241,7 @@ fn who_is_attached_speaks_with_the_task_and_a_slow_one_does_not_hold_it_up() {
             panic!("{first:?}")
         };
         assert!(first.starts_with(b"heard you\n"), "{first:?}");
-        // Nobody reads the rest.
+        // The rest is never read.
         let ended = node.end_of(&run).await;
         assert_eq!(ended.ending, mete_agent::runtime::Ending::Code(2));
         assert!(
@@ -259,7 +259,7 @@ fn who_is_attached_speaks_with_the_task_and_a_slow_one_does_not_hold_it_up() {
 }
 
 #[test]
-fn a_port_is_reached_from_beside_the_container_whatever_its_network_is() {
+fn connects_on_any_network() {
     both(async |containerd, directory| {
         let mut node = Node::open(directory, containerd);
         for (task, port, change) in [

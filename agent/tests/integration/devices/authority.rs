@@ -27,7 +27,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A field that both ends keep in their tables, with a name of its own.
+/// An indexed header field with a literal name.
 fn field(name: &str, value: &str) -> Vec<u8> {
     let text = |text: &str| {
         let length = u8::try_from(text.len()).expect("a short text");
@@ -37,8 +37,8 @@ fn field(name: &str, value: &str) -> Vec<u8> {
     [vec![0x40], text(name), text(value)].concat()
 }
 
-/// Calls twice on one connection; the second time by what the table holds. Gives the kind of frame
-/// that ends each of the two streams.
+/// Calls twice on one connection, the second time with indexed fields. Returns the type of each
+/// stream's last frame.
 async fn call_by_path(socket: &Path, request: &RegisterRequest) -> Vec<(u8, u8)> {
     let path = socket.to_string_lossy();
     let fields = [
@@ -66,7 +66,7 @@ async fn call_by_path(socket: &Path, request: &RegisterRequest) -> Vec<(u8, u8)>
         frame(DATA, 1, 3, &body),
     ];
     let mut stream = UnixStream::connect(socket).await.expect("somebody serves");
-    // In pieces that fit nothing.
+    // In chunks that ignore frame boundaries.
     for piece in all.concat().chunks(7) {
         if stream.write_all(piece).await.is_err() {
             break;
@@ -96,7 +96,7 @@ async fn call_by_path(socket: &Path, request: &RegisterRequest) -> Vec<(u8, u8)>
 }
 
 #[tokio::test]
-async fn a_client_that_sends_the_path_of_the_socket_is_served_and_only_by_the_front() {
+async fn path_authority_needs_rewriter() {
     let node = Node::begin(Settings::default(), &[]).await;
     let plugin = node.plugin("p", vec![device("a", true, &[])]);
     let request = RegisterRequest {
@@ -110,7 +110,7 @@ async fn a_client_that_sends_the_path_of_the_socket_is_served_and_only_by_the_fr
     node.lists("a.com/gpu/a").await;
     drop(plugin);
 
-    // Once this is served too, the front is not needed any more.
+    // If this is ever served too, the rewriter is obsolete.
     let socket = node.directory.join("plain");
     let listener = UnixListener::bind(&socket).expect("a socket");
     let server = Server::builder().add_routes(tonic::service::Routes::default());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_agent::checkpoint;
-use mete_agent::checkpoint::records::{Folded, given_devices, to_entry};
+use mete_agent::checkpoint::records::{Folded, allocations_entry, to_entry};
 use mete_agent::core::{
     Action, AgentCore, Ending, Event, Found, FoundState, KillTask, RunEnd, RunKey, StartTask,
 };
@@ -26,7 +26,7 @@ pub(crate) enum Step {
     Discard(u8),
     /// The n-th run that lives ends.
     End(usize),
-    /// Only these are offered now; the others' plugin is away, or they are gone.
+    /// Only these are offered now; the others are removed or their plugin is disconnected.
     Offer(Vec<usize>, bool),
     /// The agent dies and comes back.
     Restart,
@@ -39,18 +39,18 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0..12_u8).prop_map(Step::Kill),
         2 => (0..12_u8).prop_map(Step::Discard),
         4 => (0..6_usize).prop_map(Step::End),
-        1 => (some(), any::<bool>()).prop_map(|(devices, gone)| Step::Offer(devices, gone)),
+        1 => (some(), any::<bool>()).prop_map(|(devices, removed)| Step::Offer(devices, removed)),
         1 => Just(Step::Restart),
     ];
     proptest::collection::vec(step, 1..80)
 }
 
-fn inventory(offered: &[usize], others_gone: bool) -> Inventory {
+fn inventory(offered: &[usize], others_removed: bool) -> Inventory {
     let offered: Vec<&str> = offered
         .iter()
         .filter_map(|at| DEVICES.get(*at).copied())
         .collect();
-    let listed = if others_gone {
+    let listed = if others_removed {
         offered.clone()
     } else {
         DEVICES.to_vec()
@@ -97,11 +97,11 @@ fn start(run: u8, devices: &[usize]) -> StartTask {
     }
 }
 
-/// A machine that does what an agent says, and outlives it.
+/// A host that executes an agent's actions and outlives it.
 pub(crate) struct World {
     pub(crate) core: AgentCore,
     disk: Vec<checkpoint::Record>,
-    /// What lives, with its devices.
+    /// The live runs and their devices.
     live: BTreeMap<RunKey, StartTask>,
     now: u64,
 }
@@ -127,10 +127,10 @@ impl World {
     fn event(&mut self, event: Event) {
         self.now += 1;
         let actions = self.core.step(event, Timestamp(self.now));
-        self.carry_out(actions);
+        self.execute(actions);
     }
 
-    fn carry_out(&mut self, actions: Vec<Action>) {
+    fn execute(&mut self, actions: Vec<Action>) {
         for action in actions {
             match action {
                 Action::Record(record) => self.disk.push(to_entry(&record).to_record()),
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// What runs, what the ledger says has begun, and what would be remembered.
+    /// Compares the live runs with the ledger and the checkpoint.
     fn check(&self) {
         let mut used = BTreeSet::new();
         for share in self
@@ -161,11 +161,11 @@ impl World {
             assert!(used.insert(&share.id), "{} has two runs", share.id);
         }
         let rows = self.core.ledger();
-        let begun = rows
+        let started = rows
             .iter()
             .filter(|row| !row.waits && !row.phase.is_terminal());
         let mut granted = BTreeSet::new();
-        for share in begun.flat_map(|row| &row.resources.devices) {
+        for share in started.flat_map(|row| &row.resources.devices) {
             assert!(granted.insert(&share.id), "{} has two grants", share.id);
         }
     }
@@ -182,7 +182,7 @@ impl World {
         let actions = self
             .core
             .restore(recorded, found.collect(), false, Timestamp(self.now));
-        self.carry_out(actions);
+        self.execute(actions);
         self.welcome();
     }
 
@@ -203,8 +203,8 @@ impl World {
                 let end = RunEnd::bare(Ending::Code(0));
                 self.event(Event::Ended { key, end });
             }
-            Step::Offer(devices, gone) => {
-                self.event(Event::Inventory(Box::new(inventory(&devices, gone))));
+            Step::Offer(devices, removed) => {
+                self.event(Event::Inventory(Box::new(inventory(&devices, removed))));
             }
             Step::Restart => self.restart(),
         }
@@ -215,7 +215,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn each_device_is_in_one_live_grant_at_the_most(steps in steps()) {
+    fn device_has_at_most_one_holder(steps in steps()) {
         let mut world = World::begin();
         for step in steps {
             world.step(step);
@@ -224,19 +224,22 @@ proptest! {
 }
 
 #[test]
-fn what_plugins_gave_is_kept_as_long_as_the_run_and_over_compactions() {
-    let given = DeviceAllocation {
+fn allocations_survive_compaction() {
+    let allocation = DeviceAllocation {
         resource: "a.com/gpu".to_owned(),
         ids: vec!["0".to_owned()],
         reply: vec![1, 2, 3].into(),
     };
     let mut world = World::begin();
     world.step(Step::Start(1, vec![0]));
-    let keep = |key: &RunKey| given_devices(key, vec![given.clone()]).to_record();
+    let keep = |key: &RunKey| allocations_entry(key, vec![allocation.clone()]).to_record();
     world.disk.extend([keep(&key(1)), keep(&key(2))]);
     let folded = Folded::of(&world.disk);
     let folded = Folded::of(&folded.live_records());
-    assert_eq!(folded.allocations(&key(1)), std::slice::from_ref(&given));
+    assert_eq!(
+        folded.allocations(&key(1)),
+        std::slice::from_ref(&allocation)
+    );
     assert!(
         folded.allocations(&key(2)).is_empty(),
         "there is no such run"

@@ -7,7 +7,7 @@ mod resources;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mete_agent::device::{Classes, Devices, Listed, NotReady, Settings, placed};
+use mete_agent::device::{Classes, Devices, Listed, NotReady, Settings, with_numa_nodes};
 use mete_agent::kubelet::deviceplugin::{Device, DevicePluginOptions, RegisterRequest};
 use mete_model::{ClassPath, DeviceId, DeviceShare};
 use mete_proto::internal::v1::{DeviceAllocation, KnownDevice};
@@ -60,15 +60,15 @@ impl Node {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let list = self.devices.list();
-            let shown = list.iter().map(|Listed { device, .. }| {
+            let formatted = list.iter().map(|Listed { device, .. }| {
                 format!("{}{}", if device.healthy { "" } else { "!" }, device.id)
             });
-            let shown = shown.collect::<Vec<_>>().join(" ");
-            if shown == wanted {
+            let formatted = formatted.collect::<Vec<_>>().join(" ");
+            if formatted == wanted {
                 return list;
             }
             let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
-            assert!(changed.is_ok(), "wanted '{wanted}', there is '{shown}'");
+            assert!(changed.is_ok(), "wanted '{wanted}', there is '{formatted}'");
         }
     }
 }
@@ -79,8 +79,8 @@ impl Drop for Node {
     }
 }
 
-async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    mete_test_support::wait::eventually(TIMEOUT, what, || async { look() }).await
+async fn until<T>(what: &str, poll: impl Fn() -> Option<T>) -> T {
+    mete_test_support::wait::eventually(TIMEOUT, what, || async { poll() }).await
 }
 
 fn shares(ids: &[&str]) -> Vec<DeviceShare> {
@@ -101,7 +101,7 @@ fn soon() -> Instant {
 }
 
 #[tokio::test]
-async fn what_a_plugin_tells_is_listed_with_class_health_and_place() {
+async fn lists_class_health_and_numa_node() {
     let gpu = ClassPath::new("gpu/a100").expect("a class");
     let settings = Settings {
         classes: Classes::new([("a.com/gpu".to_owned(), gpu)].into()),
@@ -117,12 +117,12 @@ async fn what_a_plugin_tells_is_listed_with_class_health_and_place() {
     other.register("b.com/nic").await.expect("it is taken in");
 
     let list = node.lists("a.com/gpu/0 !a.com/gpu/1 b.com/nic/0").await;
-    let said: Vec<_> = list
+    let listed: Vec<_> = list
         .iter()
         .map(|it| (it.device.class.as_str(), &*it.nodes))
         .collect();
     assert_eq!(
-        said,
+        listed,
         [
             ("gpu/a100", &[1][..]),
             ("gpu/a100", &[]),
@@ -132,7 +132,7 @@ async fn what_a_plugin_tells_is_listed_with_class_health_and_place() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_flaps_drops_and_moves_devices_is_believed_each_time() {
+async fn list_follows_plugin_changes() {
     let node = Node::begin(Settings::default(), &[]).await;
     let plugin = node.plugin("p", vec![device("a", true, &[0]), device("b", true, &[0])]);
     plugin.register("a.com/gpu").await.expect("it is taken in");
@@ -148,7 +148,7 @@ async fn a_plugin_that_flaps_drops_and_moves_devices_is_believed_each_time() {
 }
 
 #[tokio::test]
-async fn a_plugin_is_asked_once_for_a_grant_and_told_of_each_start() {
+async fn allocates_once_and_announces_each_start() {
     let node = Node::begin(Settings::default(), &[]).await;
     let options = DevicePluginOptions {
         pre_start_required: true,
@@ -163,19 +163,22 @@ async fn a_plugin_is_asked_once_for_a_grant_and_told_of_each_start() {
     plugin.register("a.com/gpu").await.expect("it is taken in");
     let wanted = shares(&["a.com/gpu/a", "a.com/gpu/b"]);
 
-    let given = node
+    let allocations = node
         .devices
         .allocate(&wanted, Vec::new(), soon())
         .await
         .expect("it gives");
     let edits = node
         .devices
-        .edits(&wanted, &given, soon())
+        .edits(&wanted, &allocations, soon())
         .await
         .expect("it may start");
-    let again = node.devices.allocate(&wanted, given.clone(), soon()).await;
+    let again = node
+        .devices
+        .allocate(&wanted, allocations.clone(), soon())
+        .await;
     node.devices
-        .edits(&wanted, &given, soon())
+        .edits(&wanted, &allocations, soon())
         .await
         .expect("it may start again");
 
@@ -183,12 +186,12 @@ async fn a_plugin_is_asked_once_for_a_grant_and_told_of_each_start() {
         edits.environment.get("CARDS").map(String::as_str),
         Some("a,b")
     );
-    assert_eq!(again.as_ref(), Ok(&given));
+    assert_eq!(again.as_ref(), Ok(&allocations));
     assert_eq!(plugin.asked(), ["allocate a b", "start a b", "start a b"]);
 }
 
 #[tokio::test]
-async fn one_that_never_answers_keeps_nobody_else_waiting_and_is_given_up() {
+async fn hanging_plugin_blocks_no_other() {
     let settings = Settings {
         answer: Duration::from_millis(300),
         ..Settings::default()
@@ -206,8 +209,11 @@ async fn one_that_never_answers_keeps_nobody_else_waiting_and_is_given_up() {
     let devices = node.devices.clone();
     let waiting = tokio::spawn(async move { allocate(&devices, "a.com/stuck/0").await });
     until("it to be asked", || stuck.asked().first().cloned()).await;
-    let given = allocate(&node.devices, "a.com/good/0").await;
-    assert!(given.is_ok() && !waiting.is_finished(), "{given:?}");
+    let allocations = allocate(&node.devices, "a.com/good/0").await;
+    assert!(
+        allocations.is_ok() && !waiting.is_finished(),
+        "{allocations:?}"
+    );
     let why = waiting
         .await
         .expect("no panic")
@@ -223,7 +229,7 @@ async fn one_that_never_answers_keeps_nobody_else_waiting_and_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_launch_waits_for_a_plugin_that_died_and_fails_by_name_when_none_comes() {
+async fn launch_waits_for_dead_plugin() {
     let node = Node::begin(Settings::default(), &[]).await;
     let plugin = node.plugin("first", vec![device("a", true, &[])]);
     plugin.register("a.com/gpu").await.expect("it is taken in");
@@ -245,7 +251,7 @@ async fn a_launch_waits_for_a_plugin_that_died_and_fails_by_name_when_none_comes
 }
 
 #[tokio::test]
-async fn known_devices_are_waited_for_and_forgotten_after_the_grace() {
+async fn known_devices_expire_after_grace() {
     let settings = Settings {
         grace: Duration::from_millis(400),
         ..Settings::default()
@@ -266,7 +272,7 @@ async fn known_devices_are_waited_for_and_forgotten_after_the_grace() {
 }
 
 #[tokio::test]
-async fn a_task_ends_with_its_device_only_where_its_class_says_so_and_never_with_its_plugin() {
+async fn class_decides_if_failure_ends_task() {
     let settings = Settings {
         end_with: vec![ClassPath::new("gpu").expect("a class")],
         ..Settings::default()
@@ -296,12 +302,12 @@ async fn a_task_ends_with_its_device_only_where_its_class_says_so_and_never_with
     for plugin in plugins {
         plugin.die();
     }
-    let away = || node.devices.failed(ids.iter()).is_empty().then_some(());
-    until("it to be away", away).await;
+    let none_failed = || node.devices.failed(ids.iter()).is_empty().then_some(());
+    until("it to be away", none_failed).await;
 }
 
 #[tokio::test]
-async fn a_device_of_the_configuration_brings_its_node_and_files_and_lies_where_sysfs_says() {
+async fn static_device_has_edits_and_locality() {
     let home = tempfile::tempdir().expect("a directory");
     let sysfs = home.path().join("dev/char/1:3/device");
     std::fs::create_dir_all(&sysfs).expect("a tree");
@@ -320,13 +326,13 @@ async fn a_device_of_the_configuration_brings_its_node_and_files_and_lies_where_
             parts: [(share.id.clone(), parts.collect())].into(),
             ..Settings::default()
         };
-        let fixed = placed(std::slice::from_ref(&own), &settings.parts, home.path());
+        let fixed = with_numa_nodes(std::slice::from_ref(&own), &settings.parts, home.path());
         Devices::new(settings, fixed, &[])
     };
     let devices = with(&["/dev/null", "/etc:ro", "/tmp:rw"]);
     assert_eq!(devices.list().first().map(|it| &*it.nodes), Some(&[1][..]));
-    let given = devices.allocate(&shares, Vec::new(), soon()).await;
-    assert_eq!(given, Ok(Vec::new()), "nobody is asked");
+    let allocations = devices.allocate(&shares, Vec::new(), soon()).await;
+    assert_eq!(allocations, Ok(Vec::new()), "nobody is asked");
     let edits = devices
         .edits(&shares, &[], soon())
         .await
@@ -344,15 +350,15 @@ async fn a_device_of_the_configuration_brings_its_node_and_files_and_lies_where_
     assert_eq!(mounts.collect::<Vec<_>>(), wanted);
 
     assert!(devices.list().iter().all(|it| it.device.healthy));
-    let lacking = with(&["/dev/no-such"]);
-    assert!(!lacking.list().iter().all(|it| it.device.healthy));
-    let why = lacking.edits(&shares, &[], soon()).await;
+    let missing = with(&["/dev/no-such"]);
+    assert!(!missing.list().iter().all(|it| it.device.healthy));
+    let why = missing.edits(&shares, &[], soon()).await;
     let why = why.expect_err("it is not there").to_string();
     assert!(why.contains("/dev/no-such"), "{why}");
 }
 
 #[tokio::test]
-async fn devices_that_lie_together_bear_the_same_link_group() {
+async fn adjacent_devices_share_link_group() {
     let node = Node::begin(Settings::default(), &[]).await;
     let options = DevicePluginOptions {
         pre_start_required: false,
@@ -374,7 +380,7 @@ async fn devices_that_lie_together_bear_the_same_link_group() {
 }
 
 #[tokio::test]
-async fn a_registration_that_makes_no_sense_is_refused_with_the_reason() {
+async fn invalid_registration_is_refused() {
     let node = Node::begin(Settings::default(), &[]).await;
     let good = RegisterRequest {
         version: "v1beta1".to_owned(),
@@ -387,7 +393,7 @@ async fn a_registration_that_makes_no_sense_is_refused_with_the_reason() {
         change(&mut request);
         request
     };
-    for (request, said) in [
+    for (request, expected) in [
         (
             with(|it| it.version = "v1alpha".to_owned()),
             "register with v1beta1",
@@ -406,13 +412,13 @@ async fn a_registration_that_makes_no_sense_is_refused_with_the_reason() {
         ),
     ] {
         let refused = register(&node.directory, request).await;
-        let refused = refused.expect_err(said);
-        assert!(refused.message().contains(said), "{refused}");
+        let refused = refused.expect_err(expected);
+        assert!(refused.message().contains(expected), "{refused}");
     }
 }
 
 #[tokio::test]
-async fn plugins_that_wait_to_be_found_are_taken_in_and_others_are_left_alone() {
+async fn watcher_registers_only_known_plugin_types() {
     let node = Node::begin(Settings::default(), &[]).await;
     let registry = node.directory.with_file_name("plugins_registry");
     std::fs::create_dir(&registry).expect("a directory");
@@ -421,12 +427,12 @@ async fn plugins_that_wait_to_be_found_are_taken_in_and_others_are_left_alone() 
     let found = Found::begin(&registry.join("gpu"), "DevicePlugin", &endpoint);
     let other = Found::begin(&registry.join("net"), "CSIPlugin", "");
     node.lists("a.com/gpu/a").await;
-    assert_eq!(until("a word", || found.told()).await, "");
-    assert_eq!(other.told(), None, "a refusal would end it");
+    assert_eq!(until("a word", || found.registration_error()).await, "");
+    assert_eq!(other.registration_error(), None, "a refusal would end it");
 }
 
 #[tokio::test]
-async fn whoever_serves_plugins_already_is_left_alone() {
+async fn existing_server_is_not_displaced() {
     let first = Node::begin(Settings::default(), &[]).await;
     let plugin = first.plugin("p", vec![device("a", true, &[])]);
     plugin.register("a.com/gpu").await.expect("it is taken in");

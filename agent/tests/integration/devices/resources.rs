@@ -15,9 +15,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::churn::{Step, World};
 use super::until;
 
-/// A client of an agent whose loop answers as this world is.
+/// A client of an agent whose loop answers from this world.
 async fn client(socket: &Path, world: &World) -> PodResourcesListerClient<Channel> {
-    let (asker, mut queries) = mpsc::channel(4);
+    let (query_sender, mut queries) = mpsc::channel(4);
     let (rows, inventory) = (world.core.ledger(), world.core.inventory().clone());
     let free = world.core.free();
     tokio::spawn(async move {
@@ -33,7 +33,7 @@ async fn client(socket: &Path, world: &World) -> PodResourcesListerClient<Channe
         }
     });
     let own = socket.to_owned();
-    tokio::spawn(async move { podresources::serve(&own, asker, None).await });
+    tokio::spawn(async move { podresources::serve(&own, query_sender, None).await });
     until("the socket", || socket.exists().then_some(())).await;
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
     let endpoint = endpoint.expect("a path").timeout(Duration::from_secs(10));
@@ -49,7 +49,7 @@ fn ids(devices: &[ContainerDevices]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn only_runs_that_have_their_devices_and_only_healthy_devices_are_told() {
+async fn lists_started_runs_and_healthy_devices() {
     let home = tempfile::tempdir().expect("a directory");
     let mut world = World::begin();
     world.step(Step::Start(1, vec![0]));
@@ -64,14 +64,14 @@ async fn only_runs_that_have_their_devices_and_only_healthy_devices_are_told() {
         .await
         .expect("a list");
     let list = list.into_inner().pod_resources;
-    let said = list.iter().map(|pod| {
+    let listed = list.iter().map(|pod| {
         let devices = pod.containers.iter().flat_map(|it| ids(&it.devices));
         (pod.name.as_str(), devices.collect::<Vec<_>>())
     });
     let wanted = [("t1", "a.com/gpu 0"), ("t3", "a.com/gpu 1")];
     let wanted = wanted.map(|(pod, device)| (pod, vec![device.to_owned()]));
     assert_eq!(
-        said.collect::<Vec<_>>(),
+        listed.collect::<Vec<_>>(),
         wanted,
         "the second waits for the first"
     );

@@ -13,20 +13,20 @@ use mete_test_support::wait::eventually;
 pub(crate) struct EventLog {
     pub(crate) events: Events,
     pub(crate) ended: HashMap<RunName, Ended>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl EventLog {
-    pub(crate) fn new(events: Events, patience: Duration) -> Self {
+    pub(crate) fn new(events: Events, timeout: Duration) -> Self {
         Self {
             events,
             ended: HashMap::new(),
-            patience,
+            timeout,
         }
     }
 
     pub(crate) async fn event(&mut self) -> RuntimeEvent {
-        let event = tokio::time::timeout(self.patience, self.events.recv()).await;
+        let event = tokio::time::timeout(self.timeout, self.events.recv()).await;
         let event = event.expect("an event in time").expect("the runtime lives");
         if let RuntimeEvent::Ended { run, ended } = &event {
             let before = self.ended.insert(run.clone(), ended.clone());
@@ -66,8 +66,7 @@ impl EventLog {
     }
 }
 
-/// Everything that can be set in these cgroups, as it is. Counters that can be reset are no
-/// settings.
+/// The current values of these cgroups' writable files, except resettable counters.
 pub(crate) fn settings_in<'a>(groups: impl Iterator<Item = &'a Path>) -> BTreeMap<PathBuf, String> {
     let counts = [
         "usage", "failcnt", "peak", "pressure", "stat", "procs", "tasks", "threads",
@@ -91,7 +90,7 @@ pub(crate) fn settings_in<'a>(groups: impl Iterator<Item = &'a Path>) -> BTreeMa
     found
 }
 
-/// All that is in a log.
+/// The content of a log.
 pub(crate) fn written(log: &Path) -> String {
     let mut reader = LogReader::open(log, Begin::default()).expect("readable");
     let mut bytes = Vec::new();
@@ -104,7 +103,7 @@ pub(crate) fn written(log: &Path) -> String {
     }
 }
 
-/// Waits for a condition; never longer than `patience`.
-pub(crate) async fn wait_within(patience: Duration, what: &str, condition: impl Fn() -> bool) {
-    eventually(patience, what, || async { condition().then_some(()) }).await;
+/// Waits for a condition, up to `timeout`.
+pub(crate) async fn wait_within(timeout: Duration, what: &str, condition: impl Fn() -> bool) {
+    eventually(timeout, what, || async { condition().then_some(()) }).await;
 }

@@ -16,7 +16,7 @@ use crate::runtime::node::{
 };
 
 #[test]
-fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_twice() {
+fn restart_adopts_runs_exactly_once() {
     both(async |groups, directory| {
         let scripts = [
             "echo $$ >> runs-0; while [ ! -e finish ]; do sleep 0.02; done; exit 5",
@@ -26,15 +26,15 @@ fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_t
         let agent = start_agent(&directory, groups, &scripts);
         let work = directory.join("work");
         let run = |number: u32| named(&directory, &format!("task-{number}"));
-        // Ended for whoever looks: the record is there and the shim has left.
+        // A run has ended once its record exists and its shim has exited.
         let over = |number| {
             let records = records_of(&directory, &run(number));
             let recorded = matches!(records.exit_record(), Ok(Some(_)));
-            recorded && matches!(records.shim_lives(), Ok(false))
+            recorded && matches!(records.is_shim_alive(), Ok(false))
         };
-        // One that the agent has not begun before it is killed never ends.
-        let has_begun = |number: u32| work.join(format!("runs-{number}")).exists();
-        wait_for("all have begun", || (0..3).all(has_begun)).await;
+        // A run that the agent did not start before the kill never ends.
+        let has_started = |number: u32| work.join(format!("runs-{number}")).exists();
+        wait_for("all have begun", || (0..3).all(has_started)).await;
         drop(agent);
         wait_for("the others have ended", || over(1) && over(2)).await;
 
@@ -90,7 +90,7 @@ fn a_restarted_agent_finds_the_same_processes_and_every_end_and_starts_nothing_t
 }
 
 #[test]
-fn a_stop_reaches_a_run_of_an_earlier_agent() {
+fn stop_reaches_adopted_run() {
     both(async |groups, directory| {
         let mut first = Node::open(&directory, groups);
         let run = first.start(first.launch("old", "exec sleep 4711")).await;
@@ -102,7 +102,7 @@ fn a_stop_reaches_a_run_of_an_earlier_agent() {
 }
 
 #[test]
-fn a_shim_that_dies_alone_takes_everything_of_its_run_with_it() {
+fn dead_shim_ends_its_run() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let script = "(setsid sh -c 'while :; do sleep 0.1; done' &); echo ready; \
@@ -127,7 +127,7 @@ fn a_shim_that_dies_alone_takes_everything_of_its_run_with_it() {
 }
 
 #[test]
-fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
+fn reboot_ends_runs_without_signals() {
     both(async |groups, directory| {
         // What it leaves in another session has no parent that would end it.
         let script = "(setsid sleep 4712 &); echo ready; exec sleep 4711";
@@ -161,24 +161,24 @@ fn after_another_boot_every_run_is_over_and_no_process_id_is_looked_at() {
         left.into_iter().for_each(kill);
         let groups = isolation(groups, &agent_name(&directory));
         let until = Instant::now() + TIMEOUT;
-        while !remove_leaf(&directory, &groups, &run) && Instant::now() < until {
+        while !remove_cgroup(&directory, &groups, &run) && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
 }
 
-fn remove_leaf(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
-    groups.remove(&leaf_of(directory, run)).is_ok()
+fn remove_cgroup(directory: &Path, groups: &Isolation, run: &RunName) -> bool {
+    groups.remove(&cgroup_of(directory, run)).is_ok()
 }
 
 /// The cgroups of a run, as its record has them.
-fn leaf_of(directory: &Path, run: &RunName) -> TaskCgroup {
+fn cgroup_of(directory: &Path, run: &RunName) -> TaskCgroup {
     let spec = records_of(directory, run).spec();
     cgroup_from_wire(&spec.expect("written").cgroups.unwrap_or_default())
 }
 
 #[test]
-fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
+fn restart_preserves_limits() {
     both(async |groups, directory| {
         if groups == Groups::Without {
             return;
@@ -198,8 +198,8 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
             first.runtime.prepare(launch);
             first.started(&runs[number]).await;
         }
-        let leaves: Vec<TaskCgroup> = runs.iter().map(|run| leaf_of(&directory, run)).collect();
-        let before = control_files(&leaves);
+        let cgroups: Vec<TaskCgroup> = runs.iter().map(|run| cgroup_of(&directory, run)).collect();
+        let before = control_files(&cgroups);
         let holds = |value: &str| before.values().any(|text| text.trim() == value);
         let limited = first.isolation.serves(Controller::Memory).is_none()
             || (holds("67108864") && holds("68157440"));
@@ -214,9 +214,9 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
         for run in &runs {
             second.runtime.adopt(run);
         }
-        // A third one beside them: whatever is written for it is its own.
+        // A third run must write only to its own cgroups.
         assert_eq!(second.run("new", "exit 3").await.ending, Ending::Code(3));
-        let after = control_files(&leaves);
+        let after = control_files(&cgroups);
 
         for (path, text) in &before {
             assert_eq!(after.get(path), Some(text), "{}", path.display());
@@ -228,9 +228,9 @@ fn an_agent_that_comes_back_changes_no_limit_of_what_runs() {
     });
 }
 
-/// Everything that can be set in the groups of these runs and in those above them, as it is.
-fn control_files(leaves: &[TaskCgroup]) -> BTreeMap<PathBuf, String> {
-    let own = leaves.iter().flat_map(|cgroup| {
+/// The current settings of these runs' cgroups and of their ancestors.
+fn control_files(cgroups: &[TaskCgroup]) -> BTreeMap<PathBuf, String> {
+    let own = cgroups.iter().flat_map(|cgroup| {
         let v1 = cgroup.v1.values().filter(|cgroup| cgroup.owned);
         cgroup.v2.iter().chain(v1.map(|cgroup| &cgroup.directory))
     });

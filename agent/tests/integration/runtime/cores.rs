@@ -12,7 +12,7 @@ use mete_test_support::skip;
 use crate::node::prepare_failure;
 use crate::runtime::node::{Groups, Node, both, run_record, wait_for};
 
-/// The CPUs of this machine, if there are two and something keeps tasks on theirs.
+/// This machine's CPUs, if it has two and enforces cpusets.
 fn two_cpus(isolation: &Isolation) -> bool {
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     if isolation.serves(Controller::Cpuset).is_none() || online.trim() == "0" {
@@ -32,7 +32,7 @@ fn pinned(node: &Node, task: &str, core: u32, script: &str) -> Launch {
     launch
 }
 
-/// Where a process may run, as the kernel says.
+/// The CPU affinity of a process.
 fn allowed(pid: u32) -> String {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status
@@ -49,7 +49,7 @@ fn has(list: &str, cpu: u32) -> bool {
 }
 
 #[test]
-fn a_core_is_one_tasks_alone_from_its_first_instruction_to_its_end() {
+fn core_is_exclusive_throughout() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&node.isolation) {
@@ -72,23 +72,23 @@ fn a_core_is_one_tasks_alone_from_its_first_instruction_to_its_end() {
             "its first act"
         );
         let own = run_record(&directory, &run);
-        for (who, pid) in [
+        for (label, pid) in [
             ("the other task", shared.pid),
             ("its shim", shared.shim_pid),
             ("its own shim", own.shim_pid),
         ] {
             let where_to = allowed(pid);
-            assert!(!has(&where_to, 1), "{who} on {where_to}, {groups:?}");
+            assert!(!has(&where_to, 1), "{label} on {where_to}, {groups:?}");
         }
         let ended = node.end(&run, 0).await;
-        assert_eq!(ended.facts.throttled_ns, 0, "no quota on a core of its own");
+        assert_eq!(ended.stats.throttled_ns, 0, "no quota on a core of its own");
         assert_eq!(allowed(shared.pid), machine, "what it had is shared again");
         node.end(&shared_run, 0).await;
     });
 }
 
 #[test]
-fn a_core_stays_its_tasks_alone_when_its_agent_comes_back() {
+fn core_stays_exclusive_after_restart() {
     both(async |groups, directory| {
         let mut first = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&first.isolation) {
@@ -113,7 +113,7 @@ fn a_core_stays_its_tasks_alone_when_its_agent_comes_back() {
 }
 
 #[test]
-fn a_cpuset_that_somebody_else_writes_is_repaired_while_the_task_runs() {
+fn overwritten_cpuset_is_repaired() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&node.isolation) {
@@ -136,7 +136,7 @@ fn a_cpuset_that_somebody_else_writes_is_repaired_while_the_task_runs() {
 }
 
 #[test]
-fn what_is_kept_back_is_not_shared_and_the_last_shared_cpu_is_not_given_away() {
+fn protects_reserved_and_last_shared_cpus() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&node.isolation) {
@@ -164,16 +164,16 @@ fn what_is_kept_back_is_not_shared_and_the_last_shared_cpu_is_not_given_away() {
 
         node.end(&shared, 0).await;
         let launch = pinned(&node, "alone", 1, "exec sleep 4711");
-        let alone = node.start(launch).await;
+        let exclusive = node.start(launch).await;
         let text = prepare_failure(node.run("late", "exit 0").await);
         assert!(text.contains("no CPU is left"), "{text}");
-        node.end(&alone, 0).await;
+        node.end(&exclusive, 0).await;
         assert_eq!(node.run("again", "exit 0").await.ending, Ending::Code(0));
     });
 }
 
 #[test]
-fn memory_comes_from_the_granted_nodes_only() {
+fn memory_uses_granted_nodes() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&node.isolation) {
@@ -187,15 +187,15 @@ fn memory_comes_from_the_granted_nodes_only() {
 }
 
 #[test]
-fn a_core_is_free_when_the_end_of_a_launch_that_was_given_up_is_told() {
+fn cancelled_launch_frees_core() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         if groups == Groups::Without || !two_cpus(&node.isolation) {
             return;
         }
         for round in 0..50 {
-            let given_up = pinned(&node, &format!("given-up-{round}"), 1, "exec sleep 4711");
-            let run = node.prepare(given_up);
+            let cancelled = pinned(&node, &format!("given-up-{round}"), 1, "exec sleep 4711");
+            let run = node.prepare(cancelled);
             // At another stage of its launch each time.
             tokio::time::sleep(Duration::from_micros(round * 60)).await;
             node.end(&run, 0).await;

@@ -15,7 +15,7 @@ use mete_test_support::skip;
 use crate::node::{BOOT, SHIM, agent_name, prepare_failure};
 use crate::runtime::node::{Groups, Node, both, records_of, wait_for};
 
-/// A device that not every task may open, and that opening does nothing to.
+/// A device that needs a grant and is harmless to open.
 fn device() -> Option<PathBuf> {
     let candidates = [
         "/dev/fuse",
@@ -31,15 +31,15 @@ fn device() -> Option<PathBuf> {
     found
 }
 
-/// The host's cgroups as if it had no v1 controller for devices: then it is a program.
-fn by_program(directory: &Path) -> Isolation {
+/// The host's cgroups without the v1 devices controller, so that BPF is used.
+fn with_bpf(directory: &Path) -> Isolation {
     let mut found = Hierarchies::read("/proc".as_ref(), None).expect("procfs");
     found.v1.remove(&Controller::Devices);
     let (files, agent) = (Arc::new(KernelFiles), agent_name(directory));
     Isolation::open(files, found, &agent, PartLimits::default())
 }
 
-fn are_held(isolation: &Isolation, kind: &str) -> bool {
+fn are_enforced(isolation: &Isolation, kind: &str) -> bool {
     let rows = isolation.enforcement();
     let row = rows
         .into_iter()
@@ -52,21 +52,21 @@ fn are_held(isolation: &Isolation, kind: &str) -> bool {
 }
 
 #[test]
-fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() {
+fn only_grantee_opens_device() {
     both(async |groups, directory| {
         let Some(device) = device() else { return };
-        // Without groups nothing keeps tasks off devices; then the other way is tried.
+        // Without cgroups nothing is enforced, so test BPF instead.
         let mut node = match groups {
-            Groups::Without => Node::open_on(&directory, by_program(&directory), BOOT, false),
+            Groups::Without => Node::open_on(&directory, with_bpf(&directory), BOOT, false),
             Groups::With | Groups::OnlyV1 => Node::open(&directory, groups),
         };
-        if !are_held(&node.isolation, "devices") {
+        if !are_enforced(&node.isolation, "devices") {
             return;
         }
         let script = format!("( : < {} ) && echo open; : < /dev/zero", device.display());
         assert_eq!(node.run("plain", &script).await.ending, Ending::Code(0));
-        let said = node.output("plain");
-        assert!(!said.contains("open\n"), "{groups:?}: {said}");
+        let output = node.output("plain");
+        assert!(!output.contains("open\n"), "{groups:?}: {output}");
 
         let path = device.display();
         let script =
@@ -86,12 +86,12 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
         let cgroup = cgroup_from_wire(&spec.cgroups.unwrap_or_default());
         let mut held = limits_from_wire(&spec.held.expect("written"));
         let opened = || std::fs::metadata(work.join("opened")).map_or(0, |found| found.len());
-        for turn in 0..100 {
-            held.cores = if turn % 2 == 0 { vec![0] } else { Vec::new() };
-            held.pids = Some(1000 + turn);
+        for round in 0..100 {
+            held.cores = if round % 2 == 0 { vec![0] } else { Vec::new() };
+            held.pids = Some(1000 + round);
             let before = opened();
             node.isolation.change(&cgroup, &held).expect("changed");
-            if turn % 20 == 0 {
+            if round % 20 == 0 {
                 wait_for("it goes on opening", || opened() > before + 2).await;
             }
         }
@@ -108,13 +108,13 @@ fn a_granted_device_opens_whatever_else_changes_and_no_other_task_can_open_it() 
 }
 
 #[test]
-fn a_task_has_the_huge_pages_of_its_grant_and_ends_at_the_next_one() {
+fn huge_page_limit_is_enforced() {
     let Some(_pages) = Pages::more(8) else {
         return skip("huge pages of 2 MiB that can be set aside");
     };
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        if groups == Groups::Without || !are_held(&node.isolation, "pages") {
+        if groups == Groups::Without || !are_enforced(&node.isolation, "pages") {
             return;
         }
         for (task, granted, touched, ending) in [
@@ -133,14 +133,14 @@ fn a_task_has_the_huge_pages_of_its_grant_and_ends_at_the_next_one() {
             }
             let ended = node.finish(launch).await;
             assert_eq!(ended.ending, ending, "{task}: {ended:?}");
-            let is_refused = ended.facts.pages_limit_hits > 0;
+            let is_refused = ended.stats.pages_limit_hits > 0;
             assert_eq!(is_refused, ending != Ending::Code(0), "{task}: {ended:?}");
         }
     });
 }
 
 #[test]
-fn a_device_that_is_not_there_fails_the_launch_by_its_path() {
+fn missing_device_fails_launch() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("absent", "exit 0");

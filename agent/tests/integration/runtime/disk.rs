@@ -10,7 +10,7 @@ use crate::runtime::node::{Groups, Node, both, nobody};
 
 const MIB: u64 = 1 << 20;
 
-/// A task that writes 8 MiB into its directory, with so much room.
+/// A task with a disk quota that writes 8 MiB into its directory.
 fn writer(node: &Node, task: &str, mib: u64) -> Launch {
     let mut launch = node.launch(task, "dd if=/dev/zero of=big bs=64k count=128 2>&1");
     let own = node.directory.join("tasks").join(task);
@@ -24,10 +24,10 @@ fn writer(node: &Node, task: &str, mib: u64) -> Launch {
 }
 
 #[test]
-fn a_task_takes_no_more_of_the_disk_than_it_was_granted_whoever_it_runs_as() {
+fn quota_applies_to_any_user() {
     both(async |groups, directory| {
         let at = directory.join("disk");
-        // The same whatever the groups are.
+        // Quotas do not depend on cgroups.
         if groups != Groups::With {
             return;
         }
@@ -47,20 +47,20 @@ fn a_task_takes_no_more_of_the_disk_than_it_was_granted_whoever_it_runs_as() {
             let (run, big) = (launch.run.clone(), launch.working_directory.join("big"));
             node.runtime.prepare(launch);
             let ended = node.end_of(&run).await;
-            let said = node.output(task);
-            assert_eq!(ended.ending == Ending::Code(0), fits, "{task}: {said}");
+            let output = node.output(task);
+            assert_eq!(ended.ending == Ending::Code(0), fits, "{task}: {output}");
             let taken = std::fs::metadata(big).expect("it was begun").blocks() * 512;
             assert!(
                 taken <= mib * MIB && (taken == 8 * MIB) == fits,
                 "{task}: {taken}"
             );
-            assert!(fits || said.contains("quota"), "{task}: {said}");
+            assert!(fits || output.contains("quota"), "{task}: {output}");
         }
     });
 }
 
 #[test]
-fn what_is_deleted_and_still_open_counts() {
+fn deleted_open_files_count() {
     both(async |groups, directory| {
         let at = directory.join("disk");
         if groups != Groups::With {
@@ -79,7 +79,7 @@ fn what_is_deleted_and_still_open_counts() {
 }
 
 #[test]
-fn a_disk_without_quotas_is_said_to_be_accounted_with_the_way_out() {
+fn missing_quotas_are_reported() {
     let memory = std::path::Path::new("/dev/shm");
     if memory.is_dir() {
         let row = disk_enforcement(memory);

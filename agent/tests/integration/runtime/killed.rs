@@ -11,12 +11,12 @@ use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64;
 use rustix::process::Signal;
 
-use crate::leader::{Leader, Truth, Wanted, until};
+use crate::leader::{Leader, LeaderState, Wanted, until};
 use crate::node::{Agent, short_or_long};
 use crate::runtime::node::{processes_with, signal, wait_for};
 
-/// Runs at one time.
-const AT_ONCE: usize = 8;
+/// The number of concurrent runs.
+const CONCURRENT_RUNS: usize = 8;
 
 /// Finds an agent's fork server. No shim may be starting, because a new one looks the same.
 fn fork_server(agent: &Agent) -> u32 {
@@ -31,15 +31,15 @@ fn has_status(pid: u32, line: &str) -> bool {
     status.is_ok_and(|status| status.lines().any(|it| it == line))
 }
 
-/// Starts runs until there are enough: one on each named core that is nobody's, the rest shared.
+/// Starts runs up to the limit: one on each free exclusive core, the rest shared.
 fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, rng: &mut Pcg64) {
     loop {
         let live: Vec<Option<u32>> = {
-            let truth = leader.truth();
-            let live = truth.runs.values().filter(|run| !run.phase.is_terminal());
+            let state = leader.state();
+            let live = state.runs.values().filter(|run| !run.phase.is_terminal());
             live.map(|run| run.wanted.core).collect()
         };
-        if live.len() >= AT_ONCE {
+        if live.len() >= CONCURRENT_RUNS {
             return;
         }
         let core = cores
@@ -49,16 +49,16 @@ fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, rng: &m
         *number += 1;
         let (task, code) = (format!("t{number}"), *number % 200);
         let work = home.join("work").display().to_string();
-        let alone = core.map_or_else(String::new, |core| {
+        let acquire = core.map_or_else(String::new, |core| {
             format!(
                 "mkdir {work}/core-{core} || exit 250; \
                  grep -q 'Cpus_allowed_list:.{core}$' /proc/self/status || exit 251; "
             )
         });
-        let leave = core.map_or_else(String::new, |core| format!("rmdir {work}/core-{core}; "));
+        let release = core.map_or_else(String::new, |core| format!("rmdir {work}/core-{core}; "));
         let pause = rng.random_range(0..60_u64);
         let script =
-            format!("echo ran >> {work}/{task}; {alone}sleep 0.{pause:03}; {leave}exit {code}");
+            format!("echo ran >> {work}/{task}; {acquire}sleep 0.{pause:03}; {release}exit {code}");
         let wanted = Wanted {
             script,
             core,
@@ -69,7 +69,7 @@ fn top_up(leader: &Leader, home: &Path, cores: &[u32], number: &mut u32, rng: &m
 }
 
 #[test]
-fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() {
+fn kills_lose_and_leak_nothing() {
     let kills = short_or_long(30, 500);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     // One is left for those that share.
@@ -83,36 +83,41 @@ fn an_agent_killed_at_any_moment_loses_no_task_doubles_none_and_leaks_no_core() 
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("work")).expect("writable");
     let tokio = tokio::runtime::Runtime::new().expect("threads");
-    tokio.block_on(story(home.path(), cores, kills, Pcg64::seed_from_u64(seed)));
+    tokio.block_on(scenario(
+        home.path(),
+        cores,
+        kills,
+        Pcg64::seed_from_u64(seed),
+    ));
 }
 
-async fn story(home: &Path, cores: &[u32], kills: u32, mut rng: Pcg64) {
+async fn scenario(home: &Path, cores: &[u32], kills: u32, mut rng: Pcg64) {
     let (leader, mut number) = (Leader::default(), 0);
     let address = leader.listen().await;
-    for turn in 0..kills {
+    for round in 0..kills {
         let agent = Agent::whole(home, &address, None);
         // Some die before they are ready, most in the middle of things.
-        if turn % 5 != 0 {
-            until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+        if round % 5 != 0 {
+            until(&leader, "it is welcomed", |state| state.welcomed > 0).await;
         }
         for _ in 0..rng.random_range(0..8_u64) {
             top_up(&leader, home, cores, &mut number, &mut rng);
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..40_u64))).await;
         }
         drop(agent);
-        leader.truth().welcomed = 0;
+        leader.state().welcomed = 0;
     }
     let agent = Agent::whole(home, &address, None);
-    // What is known of the one before says nothing of this one.
-    until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+    // The previous agent's state does not apply to this one.
+    until(&leader, "it is welcomed", |state| state.welcomed > 0).await;
     let is_over = |phase: TaskPhase| phase.is_terminal();
-    until(&leader, "every run ends", |truth| {
-        truth.runs.values().all(|run| is_over(run.phase))
+    until(&leader, "every run ends", |state| {
+        state.runs.values().all(|run| is_over(run.phase))
     })
     .await;
     check(&leader, home);
-    until(&leader, "it can be asked", |truth| {
-        !truth.node_address.is_empty()
+    until(&leader, "it can be asked", |state| {
+        !state.node_address.is_empty()
     })
     .await;
     let (free, total) = leader.free_and_total().await;
@@ -126,7 +131,7 @@ async fn story(home: &Path, cores: &[u32], kills: u32, mut rng: Pcg64) {
 
 /// The shim that results from a queued fork request finds its agent gone and exits.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_next() {
+async fn queued_fork_request_runs_once() {
     let directory = tempfile::tempdir().expect("a directory");
     let home = directory.path();
     let work = home.join("work");
@@ -141,7 +146,7 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
         };
         leader.start(&format!("t{number}"), wanted);
     };
-    let all_ended = |truth: &Truth| truth.runs.values().all(|run| run.phase.is_terminal());
+    let all_ended = |state: &LeaderState| state.runs.values().all(|run| run.phase.is_terminal());
 
     let agent = Agent::whole(home, &address, None);
     start(1);
@@ -155,14 +160,14 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
             == 1
     })
     .await;
-    let held_up = HeldUp::new(fork_server(&agent)).await;
+    let held_up = StoppedServer::new(fork_server(&agent)).await;
     start(2);
-    wait_for("a shim is ordered", || held_up.has_order()).await;
+    wait_for("a shim is ordered", || held_up.has_request()).await;
     drop(agent);
-    leader.truth().welcomed = 0;
+    leader.state().welcomed = 0;
 
     let agent = Agent::whole(home, &address, None);
-    until(&leader, "it is welcomed", |truth| truth.welcomed > 0).await;
+    until(&leader, "it is welcomed", |state| state.welcomed > 0).await;
     drop(held_up);
     until(&leader, "the second run ends", all_ended).await;
     check(&leader, home);
@@ -171,9 +176,9 @@ async fn a_run_whose_shim_was_ordered_by_an_agent_that_died_is_run_once_by_the_n
 }
 
 /// A fork server that does not get to run until this is dropped.
-struct HeldUp(u32);
+struct StoppedServer(u32);
 
-impl HeldUp {
+impl StoppedServer {
     async fn new(pid: u32) -> Self {
         signal(pid, Signal::STOP);
         let held_up = Self(pid);
@@ -182,26 +187,28 @@ impl HeldUp {
     }
 
     /// The kernel counts the descriptors that wait in its connection.
-    fn has_order(&self) -> bool {
-        let facts = std::fs::read_to_string(format!("/proc/{}/fdinfo/3", self.0));
-        let facts = facts.expect("it lives");
-        let waiting = facts.lines().find_map(|line| line.strip_prefix("scm_fds:"));
+    fn has_request(&self) -> bool {
+        let fdinfo = std::fs::read_to_string(format!("/proc/{}/fdinfo/3", self.0));
+        let fdinfo = fdinfo.expect("it lives");
+        let waiting = fdinfo
+            .lines()
+            .find_map(|line| line.strip_prefix("scm_fds:"));
         waiting.expect("a kernel since 5.6").trim() != "0"
     }
 }
 
-impl Drop for HeldUp {
+impl Drop for StoppedServer {
     fn drop(&mut self) {
         signal(self.0, Signal::CONT);
     }
 }
 
-/// Each run ran once and ended as it did, whoever was there to see it.
+/// Checks that each run ran once and that its true end was reported.
 fn check(leader: &Leader, home: &Path) {
-    let truth = leader.truth();
-    assert!(truth.wrong.is_empty(), "{:#?}", truth.wrong);
-    assert!(!truth.runs.is_empty());
-    for (task, run) in &truth.runs {
+    let state = leader.state();
+    assert!(state.wrong.is_empty(), "{:#?}", state.wrong);
+    assert!(!state.runs.is_empty());
+    for (task, run) in &state.runs {
         let traces = std::fs::read_to_string(home.join("work").join(task));
         let traces = traces.unwrap_or_default().lines().count();
         let number: u32 = task.trim_start_matches('t').parse().expect("a number");

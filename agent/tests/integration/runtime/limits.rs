@@ -10,57 +10,56 @@ use crate::node::short_or_long;
 use crate::runtime::node::{Groups, Node, both, nobody};
 
 #[test]
-fn a_start_costs_little_over_a_bare_one() {
+fn start_overhead_is_small() {
     both(async |groups, directory| {
-        let mut node = Node::open_as_usual(&directory, groups);
-        let (mut bare, mut ours) = (Vec::new(), Vec::new());
+        let mut node = Node::open_with_defaults(&directory, groups);
+        let (mut direct, mut ours) = (Vec::new(), Vec::new());
         for number in 0..60 {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let status = std::process::Command::new("true").status();
             assert!(status.expect("true is there").success());
-            bare.push(begun.elapsed());
+            direct.push(started_at.elapsed());
 
             let mut launch = node.launch(&format!("s{number}"), "");
             launch.command = vec!["true".to_owned()];
-            // As much weight as whatever else runs here, which the bare start has as well.
+            // The same weight as the other processes here, like the direct start.
             launch.limits.cpu_milli = 10_000;
             let run = launch.run.clone();
-            let begun = Instant::now();
+            let started_at = Instant::now();
             node.runtime.prepare(launch);
             node.started(&run).await;
-            ours.push(begun.elapsed());
+            ours.push(started_at.elapsed());
             node.end_of(&run).await;
         }
-        bare.sort_unstable();
+        direct.sort_unstable();
         ours.sort_unstable();
         let at = |of: &[Duration], percent: usize| of[of.len() * percent / 100];
         eprintln!(
             "{groups:?}: bare p50 {:?}, start p50 {:?} p90 {:?}",
-            at(&bare, 50),
+            at(&direct, 50),
             at(&ours, 50),
             at(&ours, 90),
         );
-        // What the machine can do, not what else runs on it. On a loaded one each hand-over between
-        // agent, shim and child waits for its turn, so the bar itself is held in the long mode
-        // only.
-        let over = ours[0].saturating_sub(bare[0]);
+        // Measure the machine, not its load. Under load each hand-over between agent, shim and
+        // child waits to be scheduled, so only the long mode applies the strict bound.
+        let over = ours[0].saturating_sub(direct[0]);
         eprintln!("{groups:?}: at best {over:?} over a bare start");
-        let most = short_or_long(50, 5);
+        let max = short_or_long(50, 5);
         assert!(
-            over < Duration::from_millis(most),
+            over < Duration::from_millis(max),
             "{over:?} over a bare start, {groups:?}"
         );
     });
 }
 
 #[test]
-fn a_user_of_its_own_and_limits_of_its_own() {
+fn applies_user_and_rlimits() {
     if !rustix::process::geteuid().is_root() {
         return skip("changing the user needs root");
     }
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        // Others must be able to come here at all.
+        // Other users must be able to enter the directory.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(&directory, open).expect("ours");
         let mut launch = node.launch(
@@ -77,7 +76,7 @@ fn a_user_of_its_own_and_limits_of_its_own() {
 }
 
 #[test]
-fn named_cores_bind_the_task_with_and_without_a_cpuset() {
+fn cores_bind_with_or_without_cpuset() {
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").expect("sysfs");
     if online.trim() == "0" {
         return skip("named cores: this machine has one CPU");
@@ -97,7 +96,7 @@ fn named_cores_bind_the_task_with_and_without_a_cpuset() {
 }
 
 #[test]
-fn memory_and_process_limits_bite_and_are_named_at_the_end() {
+fn memory_and_pid_limits_are_reported() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let serves = |controller| node.isolation.serves(controller).is_some();
@@ -114,28 +113,28 @@ fn memory_and_process_limits_bite_and_are_named_at_the_end() {
             let ended = node.finish(launch).await;
             assert_eq!(ended.ending, Ending::Signal(9), "{ended:?}");
             assert_eq!(
-                ended.facts.out_of_memory(),
+                ended.stats.out_of_memory(),
                 Some(OutOfMemory::OwnLimit),
                 "{ended:?}"
             );
-            assert!(ended.facts.memory_peak_bytes >= 30 << 20, "{ended:?}");
+            assert!(ended.stats.memory_peak_bytes >= 30 << 20, "{ended:?}");
         }
         if pids {
             let script = "for i in 1 2 3 4 5 6 7 8; do sleep 1 & done; wait";
             let mut launch = node.launch("pids", script);
             launch.limits.pids = Some(4);
             let ended = node.finish(launch).await;
-            assert!(ended.facts.pids_limit_hits > 0, "{ended:?}");
+            assert!(ended.stats.pids_limit_hits > 0, "{ended:?}");
         }
         let ended = node
             .run("burn", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")
             .await;
-        assert!(ended.facts.cpu_ns > 1_000_000, "{ended:?}");
+        assert!(ended.stats.cpu_ns > 1_000_000, "{ended:?}");
     });
 }
 
 #[test]
-fn the_kernel_takes_every_amount_of_cpu() {
+fn kernel_accepts_any_cpu_amount() {
     let step = short_or_long(997, 1);
     both(async |groups, directory| {
         let node = Node::open(&directory, groups);
@@ -165,7 +164,7 @@ fn the_kernel_takes_every_amount_of_cpu() {
 }
 
 #[test]
-fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
+fn kill_during_oom_leaves_nothing_frozen() {
     let times = short_or_long(12, 500);
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
@@ -180,7 +179,8 @@ fn a_kill_while_memory_runs_out_leaves_nothing_frozen() {
             // At another moment each time.
             tokio::time::sleep(Duration::from_millis(time * 3 % 40)).await;
             node.stop(&run, 0);
-            // EventLog when no process is left; a group with a frozen one could not be removed.
+            // The end is reported once no process is left; a cgroup with a frozen one could not be
+            // removed.
             let ended = node.end_of(&run).await;
             assert_eq!(ended.cgroup_left, None, "{groups:?}: {ended:?}");
         }

@@ -31,19 +31,19 @@ use crate::runtime::node::{
 };
 
 #[test]
-fn every_exit_7_of_many_short_runs_is_a_7_and_no_descriptor_is_left_open() {
+fn short_runs_exit_exactly_without_leaks() {
     let runs = short_or_long(200, 10_000);
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let open = || std::fs::read_dir("/proc/self/fd").expect("procfs").count();
         node.run("warm", "exit 7").await;
         let before = open();
-        let (mut begun, mut done) = (0, 0);
+        let (mut started, mut done) = (0, 0);
         while done < runs {
-            while begun < runs && begun - done < 50 {
-                let launch = node.launch(&format!("t{begun}"), "exit 7");
+            while started < runs && started - done < 50 {
+                let launch = node.launch(&format!("t{started}"), "exit 7");
                 node.runtime.prepare(launch);
-                begun += 1;
+                started += 1;
             }
             if let RuntimeEvent::Ended { run, ended } = node.event().await {
                 assert_eq!(ended.ending, Ending::Code(7), "{run} {groups:?}: {ended:?}");
@@ -62,7 +62,7 @@ fn every_exit_7_of_many_short_runs_is_a_7_and_no_descriptor_is_left_open() {
 }
 
 #[test]
-fn signals_output_environment_and_directory_are_exact() {
+fn signals_output_and_environment_are_exact() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
 
@@ -103,7 +103,7 @@ fn signals_output_environment_and_directory_are_exact() {
 }
 
 #[test]
-fn what_cannot_be_executed_is_told_with_stage_and_reason() {
+fn exec_failure_names_stage() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let plain = directory.join("plain");
@@ -148,8 +148,8 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
                 | Ending::Rebooted) => panic!("{task}: {other:?}"),
             }
         }
-        // What no node could do is told as the command's fault, not as this node's.
-        for (task, command, variable, word) in [
+        // A command that is invalid on any node is not this node's fault.
+        for (task, command, variable, expected) in [
             ("empty", vec![], "A", "empty"),
             ("nul", vec!["true", "a\0b"], "A", "NUL"),
             ("name", vec!["true"], "A=B", "\"A=B\""),
@@ -162,13 +162,13 @@ fn what_cannot_be_executed_is_told_with_stage_and_reason() {
                 panic!("{task}: {ended:?}")
             };
             assert_eq!(stage.as_str(), "check the command");
-            assert!(text.contains(word), "{task}: {text}");
+            assert!(text.contains(expected), "{task}: {text}");
         }
     });
 }
 
 #[test]
-fn a_shim_that_cannot_be_executed_is_told_by_its_path() {
+fn missing_shim_is_named() {
     both(async |groups, directory| {
         let isolation = Arc::new(isolation(groups, &agent_name(&directory)));
         let mut config = ProcessConfig::new(directory.join("runs"), BOOT.to_owned());
@@ -184,7 +184,7 @@ fn a_shim_that_cannot_be_executed_is_told_by_its_path() {
 }
 
 #[test]
-fn nothing_runs_before_the_gate_opens_and_go_brings_its_own_environment() {
+fn gate_delays_start_and_adds_variables() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let trace = directory.join("trace");
@@ -207,7 +207,7 @@ fn nothing_runs_before_the_gate_opens_and_go_brings_its_own_environment() {
 }
 
 #[test]
-fn a_stop_at_any_stage_of_a_launch_ends_in_one_end_and_leaves_no_process() {
+fn stop_works_at_any_stage() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut runs = Vec::new();
@@ -237,7 +237,7 @@ fn a_stop_at_any_stage_of_a_launch_ends_in_one_end_and_leaves_no_process() {
 }
 
 #[test]
-fn a_task_that_ignores_the_signal_is_forced_and_a_later_stop_only_shortens_the_grace() {
+fn stop_escalates_and_grace_only_shrinks() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let launch = node.launch(
@@ -246,7 +246,7 @@ fn a_task_that_ignores_the_signal_is_forced_and_a_later_stop_only_shortens_the_g
         );
         let run = node.start(launch).await;
         wait_for("the trap is set", || node.output("deaf").contains("ready")).await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
 
         node.stop(&run, 600_000);
         node.stop(&run, 300);
@@ -256,14 +256,14 @@ fn a_task_that_ignores_the_signal_is_forced_and_a_later_stop_only_shortens_the_g
         assert_eq!(ended.ending, Ending::Signal(9));
         assert!(ended.forced && ended.stop_asked, "{ended:?}");
         assert!(
-            begun.elapsed() >= Duration::from_millis(250),
+            started_at.elapsed() >= Duration::from_millis(250),
             "the shorter grace was kept"
         );
     });
 }
 
 #[test]
-fn ended_means_gone_also_for_what_the_main_process_left_behind() {
+fn end_kills_leftovers() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         // One that ignores the signal, one that left the session and its parent.
@@ -282,25 +282,25 @@ fn ended_means_gone_also_for_what_the_main_process_left_behind() {
 }
 
 #[test]
-fn what_the_main_process_left_behind_has_the_time_that_the_launch_gives_it() {
+fn leftovers_get_configured_grace() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        // Longer than it would have if nothing were said.
-        let tidy = "trap 'sleep 2.3; echo tidy; exit 0' TERM; echo ready > ready; \
+        // Longer than the default grace period.
+        let cleanup = "trap 'sleep 2.3; echo tidy; exit 0' TERM; echo ready > ready; \
                     while :; do sleep 0.05; done";
-        let script = format!("({tidy}) & while [ ! -e ready ]; do sleep 0.01; done; exit 3");
+        let script = format!("({cleanup}) & while [ ! -e ready ]; do sleep 0.01; done; exit 3");
         let mut launch = node.launch("tidy", &script);
         launch.rest_grace_ms = 60_000;
         let ended = node.finish(launch).await;
 
         assert_eq!(ended.ending, Ending::Code(3), "{ended:?}");
-        let said = node.output("tidy");
-        assert!(said.ends_with("tidy\n"), "{said}");
+        let output = node.output("tidy");
+        assert!(output.ends_with("tidy\n"), "{output}");
     });
 }
 
 #[test]
-fn a_time_limit_ends_the_run_and_says_so() {
+fn time_limit_ends_run() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("limit", "exec sleep 4711");
@@ -313,19 +313,19 @@ fn a_time_limit_ends_the_run_and_says_so() {
 }
 
 #[test]
-fn a_silent_leader_ends_the_run_though_no_agent_is_there_and_a_word_keeps_it_alive() {
+fn silence_ends_run_without_agent() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let contact = ContactFile::below(&directory.join("runs"), BOOT.to_owned());
-        let began = contact::now();
-        contact.write(began).expect("room");
+        let started_at = contact::now();
+        contact.write(started_at).expect("room");
         let mut launch = node.launch("silent", "exec sleep 4711");
         launch.stop_if_silent_ms = 1500;
         // Longer than such a run gets.
         launch.kill_grace_ms = 3_600_000;
         let run = node.start(launch).await;
-        let word = contact::now();
-        contact.write(word).expect("room");
+        let contact_at = contact::now();
+        contact.write(contact_at).expect("room");
         drop(node);
         let records = records_of(&directory, &run);
 
@@ -333,7 +333,10 @@ fn a_silent_leader_ends_the_run_though_no_agent_is_there_and_a_word_keeps_it_ali
         wait_for("the run ends itself", || exit().is_some()).await;
         let record = exit().expect("it is there");
 
-        assert!(contact::now().0 >= word.0 + 1500, "not before its time");
+        assert!(
+            contact::now().0 >= contact_at.0 + 1500,
+            "not before its time"
+        );
         assert!(record.out_of_contact && record.stop_asked, "{record:?}");
         assert!(!record.time_limit && !record.forced, "{record:?}");
         let mut node = Node::open(&directory, groups);
@@ -346,7 +349,7 @@ fn a_silent_leader_ends_the_run_though_no_agent_is_there_and_a_word_keeps_it_ali
 }
 
 #[test]
-fn a_run_whose_time_is_over_before_it_begins_never_begins() {
+fn expired_run_never_starts() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let contact = ContactFile::below(&directory.join("runs"), BOOT.to_owned());
@@ -363,7 +366,7 @@ fn a_run_whose_time_is_over_before_it_begins_never_begins() {
 }
 
 #[test]
-fn every_child_has_exactly_the_three_descriptors_also_in_200_parallel_launches() {
+fn parallel_launches_leak_no_descriptors() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         for number in 0..200 {
@@ -382,7 +385,7 @@ fn every_child_has_exactly_the_three_descriptors_also_in_200_parallel_launches()
 }
 
 #[test]
-fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
+fn launch_timeout_names_stage() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         for number in 0..8_u64 {
@@ -417,7 +420,7 @@ fn a_run_that_is_not_ready_in_time_fails_with_the_stage_and_leaves_nothing() {
 }
 
 #[test]
-fn a_shim_whose_directory_is_gone_ends_with_its_run() {
+fn shim_exits_without_its_directory() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("homeless", "exec sleep 4719")).await;

@@ -21,7 +21,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Groups {
-    /// Whatever the host has.
+    /// The host's cgroups.
     With,
     /// As if the host had no v2 tree: freezer and `tasks` instead.
     OnlyV1,
@@ -43,12 +43,12 @@ pub(crate) fn isolation(groups: Groups, agent: &str) -> Isolation {
     }
 }
 
-/// Whether runs can have a view of their own here.
+/// Whether runs can have their own namespaces here.
 pub(crate) fn own_view() -> bool {
     view::enforcement(View::Own).level == EnforcementLevel::Enforced
 }
 
-/// Unlike any other test's, so that processes of the run can be told by its name.
+/// A name that is unique among the tests, and so identifies the run's processes.
 pub(crate) fn named(directory: &Path, task: &str) -> RunName {
     RunName::for_run(&directory.to_string_lossy(), task, 1)
 }
@@ -59,14 +59,14 @@ impl Node {
     }
 
     pub(crate) fn open_in_boot(directory: &Path, groups: Groups, boot: &str) -> Self {
-        // One kind of host where tasks see what their agent sees.
+        // On one kind of host, tasks share the agent's namespaces.
         let has_view = groups != Groups::OnlyV1 && own_view();
         let isolation = isolation(groups, &agent_name(directory));
         Self::open_on(directory, isolation, boot, has_view)
     }
 
-    /// As an agent has it, for what is measured.
-    pub(crate) fn open_as_usual(directory: &Path, groups: Groups) -> Self {
+    /// With an agent's default settings, for measurements.
+    pub(crate) fn open_with_defaults(directory: &Path, groups: Groups) -> Self {
         let has_view = groups != Groups::OnlyV1 && own_view();
         let mut config = ProcessConfig::new(directory.join("runs"), BOOT.to_owned());
         config.own_view = has_view;
@@ -80,7 +80,7 @@ impl Node {
         own_view: bool,
     ) -> Self {
         let mut config = ProcessConfig::new(directory.join("runs"), boot.to_owned());
-        // Often, so that whatever it would do wrong it does in every story.
+        // Reconcile often, so that every scenario exposes its mistakes.
         config.reconcile = Duration::from_millis(100);
         config.own_view = own_view;
         Self::open_with(directory, isolation, config)
@@ -97,7 +97,7 @@ impl Node {
             directory,
             isolation,
             runtime,
-            told: EventLog::new(events, TIMEOUT),
+            event_log: EventLog::new(events, TIMEOUT),
         }
     }
 
@@ -164,7 +164,7 @@ pub(crate) fn read_log(directory: &Path, task: &str) -> String {
     written(&directory.join("logs").join(task))
 }
 
-/// Waits for a condition; never longer than the test's patience.
+/// Waits for a condition, up to the test's timeout.
 pub(crate) async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     wait_within(TIMEOUT, what, condition).await;
 }
@@ -186,8 +186,7 @@ pub(crate) fn processes_with(text: &str) -> Vec<u32> {
 
 /// What an ended run has left running: a line for each process.
 ///
-/// Its shim is not of the run and may still be leaving: it tells the end first, and is waited for
-/// by the runtime afterwards.
+/// Excludes the shim, which reports the end before it exits and is reaped afterwards.
 pub(crate) fn left_of(directory: &Path, run: &RunName) -> Vec<String> {
     let record = run_record(directory, run);
     let command = |pid: u32| {
@@ -212,8 +211,8 @@ pub(crate) fn signal(pid: u32, signal: rustix::process::Signal) {
     let _gone = rustix::process::kill_process(pid.expect("a pid"), signal);
 }
 
-/// Runs a story with and without cgroups.
-pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
+/// Runs a scenario with and without cgroups.
+pub(crate) fn both(scenario: impl AsyncFn(Groups, PathBuf)) {
     for groups in [Groups::With, Groups::OnlyV1, Groups::Without] {
         // The virtual machine disables cgroup v1 on purpose.
         if groups == Groups::OnlyV1 && std::env::var_os("METE_CGROUP_V2_ONLY").is_some() {
@@ -227,18 +226,18 @@ pub(crate) fn both(story: impl AsyncFn(Groups, PathBuf)) {
             ));
             continue;
         }
-        let _removed = Leaving(directory.path().to_owned());
-        two_threads().block_on(story(groups, directory.path().to_owned()));
+        let _removed = CgroupGuard(directory.path().to_owned());
+        two_threads().block_on(scenario(groups, directory.path().to_owned()));
     }
 }
 
 /// Removes the cgroups of the agent in this directory when the test ends.
-struct Leaving(PathBuf);
+struct CgroupGuard(PathBuf);
 
-impl Drop for Leaving {
+impl Drop for CgroupGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Nobody else ends what a story has begun that did not come to its end.
+            // Kill what a failed scenario left running.
             let left = processes_with(&self.0.to_string_lossy());
             left.into_iter().for_each(kill);
         }

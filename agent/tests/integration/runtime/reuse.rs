@@ -6,7 +6,7 @@ use mete_agent::runtime::{Ending, Gate, Runtime};
 use crate::runtime::node::{Groups, Node, both, kill, named, own_view, run_record, wait_for};
 
 #[test]
-fn a_reused_shim_carries_nothing_over() {
+fn reused_shim_is_clean() {
     const DIRTY: &str = "ulimit -n 99; i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; \
         if [ $VIEW = true ]; then touch /tmp/left /dev/left /dev/shm/left && ipcmk -Q; fi";
     const CLEAN: &str = "set -ex; test -z \"$SECRET\"; test $(ulimit -n) = 1024; \
@@ -36,7 +36,7 @@ fn a_reused_shim_carries_nothing_over() {
             let clean = node.finish(clean).await;
             assert_eq!(clean.ending, Ending::Code(0), "{}", node.output(&second));
             assert!(
-                clean.facts.cpu_ns < dirty.facts.cpu_ns,
+                clean.stats.cpu_ns < dirty.stats.cpu_ns,
                 "{clean:?} {dirty:?}"
             );
             if shim_of(&first) == shim_of(&second) {

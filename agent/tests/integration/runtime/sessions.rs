@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use crate::node::{SHIM, shell};
 use crate::runtime::node::{Groups, Node, TIMEOUT, both, left_of, processes_with, wait_for};
 
-/// A task that does nothing until it is told to end.
+/// A task that idles until it is stopped.
 const IDLE: &str = "echo ready; exec sleep 4711";
 
 async fn begin(node: &Node, run: &RunName, exec: Exec) -> Session {
     node.runtime.exec(run, exec).await.expect("a session")
 }
 
-/// What came until the end, and how that was.
+/// A session's output and exit status.
 #[derive(Debug, Default)]
 struct Received {
     stdout: Vec<u8>,
@@ -35,23 +35,23 @@ async fn next(output: &mut mpsc::Receiver<SessionOutput>) -> SessionOutput {
     next.expect("in time").expect("an end before the silence")
 }
 
-async fn hear(mut output: mpsc::Receiver<SessionOutput>) -> Received {
-    let mut heard = Received::default();
+async fn receive_all(mut output: mpsc::Receiver<SessionOutput>) -> Received {
+    let mut received = Received::default();
     loop {
         match next(&mut output).await {
-            SessionOutput::Stdout(bytes) => heard.stdout.extend(bytes),
-            SessionOutput::Stderr(bytes) => heard.stderr.extend(bytes),
+            SessionOutput::Stdout(bytes) => received.stdout.extend(bytes),
+            SessionOutput::Stderr(bytes) => received.stderr.extend(bytes),
             SessionOutput::Ended(exit) => {
-                heard.exit = exit;
+                received.exit = exit;
                 assert_eq!(output.recv().await, None, "nothing after the end");
-                return heard;
+                return received;
             }
         }
     }
 }
 
 /// Reads a terminal until it shows a text.
-async fn shown(output: &mut mpsc::Receiver<SessionOutput>, text: &str) -> String {
+async fn read_until(output: &mut mpsc::Receiver<SessionOutput>, text: &str) -> String {
     let mut seen = String::new();
     while !seen.contains(text) {
         match next(output).await {
@@ -64,15 +64,15 @@ async fn shown(output: &mut mpsc::Receiver<SessionOutput>, text: &str) -> String
     seen
 }
 
-async fn ask(node: &Node, run: &RunName, script: &str) -> String {
+async fn exec_output(node: &Node, run: &RunName, script: &str) -> String {
     let session = begin(node, run, shell(script)).await;
-    let heard = hear(session.output).await;
-    assert_eq!(heard.exit, Some(Exit::Code(0)), "{script}: {heard:?}");
-    String::from_utf8(heard.stdout).expect("text")
+    let received = receive_all(session.output).await;
+    assert_eq!(received.exit, Some(Exit::Code(0)), "{script}: {received:?}");
+    String::from_utf8(received.stdout).expect("text")
 }
 
 #[test]
-fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart() {
+fn exec_relays_streams_and_exit() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("ends", IDLE)).await;
@@ -84,12 +84,12 @@ fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart
             ("kill -15 $$", Exit::Signal(15)),
         ] {
             let script = format!("echo out; echo err >&2; printf last; {script}");
-            let heard = hear(begin(&node, &run, shell(&script)).await.output).await;
-            assert_eq!(heard.exit, Some(exit), "{script}");
-            assert_eq!(heard.stdout, b"out\nlast", "{script}");
-            assert_eq!(heard.stderr, b"err\n", "{script}");
+            let received = receive_all(begin(&node, &run, shell(&script)).await.output).await;
+            assert_eq!(received.exit, Some(exit), "{script}");
+            assert_eq!(received.stdout, b"out\nlast", "{script}");
+            assert_eq!(received.stderr, b"err\n", "{script}");
         }
-        for (command, word) in [("no-such-program", "No such file"), ("/etc", "ermission")] {
+        for (command, expected) in [("no-such-program", "No such file"), ("/etc", "ermission")] {
             let exec = Exec {
                 command: vec![command.to_owned()],
                 ..Exec::default()
@@ -97,24 +97,24 @@ fn a_command_beside_a_task_ends_as_exactly_as_anywhere_and_its_streams_are_apart
             let refused = node.runtime.exec(&run, exec).await.expect_err("refused");
             assert_eq!(refused.code, Code::ExecFailed, "{refused}");
             assert!(refused.detail.contains(command), "{refused}");
-            assert!(refused.detail.contains(word), "{refused}");
+            assert!(refused.detail.contains(expected), "{refused}");
         }
-        let nobody = RunName::for_run("nobody", "nothing", 1);
-        let refused = node.runtime.exec(&nobody, shell("true")).await;
+        let unknown = RunName::for_run("nobody", "nothing", 1);
+        let refused = node.runtime.exec(&unknown, shell("true")).await;
         assert_eq!(refused.expect_err("refused").code, Code::NotFound);
         node.end(&run, 5_000).await;
     });
 }
 
 #[test]
-fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
+fn exec_shares_task_context() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let look = "cat /proc/self/cgroup; grep Cpus_allowed_list /proc/self/status; \
+        let inspect = "cat /proc/self/cgroup; grep Cpus_allowed_list /proc/self/status; \
                     readlink /proc/self/ns/mnt /proc/self/ns/pid /proc/self/ns/ipc; pwd; \
                     ulimit -n; umask; cat $FILE 2>/dev/null; echo $OWN $METE_RUN; \
                     grep NoNewPrivs /proc/self/status; id -u";
-        let script = format!("echo mine > $FILE; {look}; echo ready; exec sleep 4711");
+        let script = format!("echo mine > $FILE; {inspect}; echo ready; exec sleep 4711");
         let mut launch = node.launch("place", &script);
         launch.cores = vec![0];
         if groups != Groups::Without {
@@ -131,23 +131,23 @@ fn it_sees_the_groups_the_view_the_cores_and_the_variables_of_its_task() {
         })
         .await;
 
-        let beside = ask(&node, &run, look).await;
+        let from_exec = exec_output(&node, &run, inspect).await;
 
         let own = node.output("place");
-        assert_eq!(beside, own.trim_end_matches("ready\n"), "{groups:?}");
-        // What is said with the command goes before the task's own, but not the run's mark.
+        assert_eq!(from_exec, own.trim_end_matches("ready\n"), "{groups:?}");
+        // The command's variables override the task's, except the run marker.
         let mut exec = shell("echo $OWN $METE_RUN");
         let variables = [("OWN", "new"), ("METE_RUN", "another")];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         exec.environment.extend(variables);
-        let heard = hear(begin(&node, &run, exec).await.output).await;
-        assert_eq!(heard.stdout, format!("new {run}\n").into_bytes());
+        let received = receive_all(begin(&node, &run, exec).await.output).await;
+        assert_eq!(received.stdout, format!("new {run}\n").into_bytes());
         node.end(&run, 5_000).await;
     });
 }
 
 #[test]
-fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_input() {
+fn large_input_round_trips() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("cat", IDLE)).await;
@@ -171,21 +171,27 @@ fn a_mebibyte_comes_back_unchanged_and_the_output_goes_on_after_the_end_of_the_i
             input
         });
 
-        let mut heard = hear(session.output).await;
+        let mut received = receive_all(session.output).await;
 
         feeding.await.expect("all was sent");
-        assert_eq!(heard.exit, Some(Exit::Code(0)));
-        let tail = heard.stdout.split_off(bytes.len().min(heard.stdout.len()));
-        assert!(heard.stdout == bytes, "{} bytes came", heard.stdout.len());
+        assert_eq!(received.exit, Some(Exit::Code(0)));
+        let tail = received
+            .stdout
+            .split_off(bytes.len().min(received.stdout.len()));
+        assert!(
+            received.stdout == bytes,
+            "{} bytes came",
+            received.stdout.len()
+        );
         assert_eq!(tail, b"after\n");
-        // One that was promised no input has an empty one.
-        assert_eq!(ask(&node, &run, "cat; echo empty").await, "empty\n");
+        // Stdin is empty unless requested.
+        assert_eq!(exec_output(&node, &run, "cat; echo empty").await, "empty\n");
         node.end(&run, 5_000).await;
     });
 }
 
 #[test]
-fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
+fn many_sessions_leak_nothing() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("many", IDLE)).await;
@@ -198,7 +204,7 @@ fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
             });
             counts.max().unwrap_or(0)
         };
-        ask(&node, &run, "true").await;
+        exec_output(&node, &run, "true").await;
         let (before, shims) = (open(), shim());
         let mut held = Vec::new();
         for number in 0..50_u8 {
@@ -213,20 +219,20 @@ fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
             sessions.push(session.await.expect("no panic").expect("a session"));
         }
         for (number, session) in sessions.into_iter().enumerate() {
-            let word = format!("word-{number}\n");
-            let piece = SessionInput::Stdin(word.clone().into());
+            let line = format!("word-{number}\n");
+            let piece = SessionInput::Stdin(line.clone().into());
             session.input.send(piece).await.expect("it reads");
-            let heard = hear(session.output).await;
+            let received = receive_all(session.output).await;
             let code = u8::try_from(number).expect("small");
-            assert_eq!(heard.exit, Some(Exit::Code(code)));
-            assert_eq!(heard.stdout, word.into_bytes());
+            assert_eq!(received.exit, Some(Exit::Code(code)));
+            assert_eq!(received.stdout, line.into_bytes());
         }
         let all = if groups == Groups::With { 1_000 } else { 100 };
         for _ in 0..all / 20 {
             let many = (0..20).map(|_| tokio::spawn(node.runtime.exec(&run, shell("exit 3"))));
             for session in many.collect::<Vec<_>>() {
                 let session = session.await.expect("no panic").expect("a session");
-                assert_eq!(hear(session.output).await.exit, Some(Exit::Code(3)));
+                assert_eq!(receive_all(session.output).await.exit, Some(Exit::Code(3)));
             }
         }
         wait_for("descriptors are as before", || open() <= before + 1).await;
@@ -236,30 +242,30 @@ fn fifty_sessions_at_once_and_a_thousand_in_a_row_leave_nothing_open() {
 }
 
 #[test]
-fn a_run_does_not_wait_for_its_sessions_and_ends_them() {
+fn run_end_closes_sessions() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("leaves", "read word; exit 4");
         launch.stdin = true;
-        // Whatever is left behind would have this long.
+        // Leftover processes would get this long.
         launch.rest_grace_ms = 600_000;
         let run = node.start(launch).await;
-        let deaf = "trap '' TERM HUP INT; echo deaf; while :; do sleep 0.05; done";
-        let mut session = begin(&node, &run, shell(deaf)).await;
-        let SessionOutput::Stdout(said) = next(&mut session.output).await else {
+        let ignores_term = "trap '' TERM HUP INT; echo deaf; while :; do sleep 0.05; done";
+        let mut session = begin(&node, &run, shell(ignores_term)).await;
+        let SessionOutput::Stdout(chunk) = next(&mut session.output).await else {
             panic!("it says that it is deaf");
         };
-        assert_eq!(&said[..], b"deaf\n");
-        let begun = Instant::now();
+        assert_eq!(&chunk[..], b"deaf\n");
+        let started_at = Instant::now();
         let attached = node.runtime.attach(&run, "").await.expect("attached");
-        let word = SessionInput::Stdin("word\n".into());
-        attached.input.send(word).await.expect("it reads");
+        let line = SessionInput::Stdin("word\n".into());
+        attached.input.send(line).await.expect("it reads");
 
         assert_eq!(node.end_of(&run).await.ending, Ending::Code(4));
 
-        assert!(begun.elapsed() < Duration::from_secs(10), "it waited");
-        assert_eq!(hear(session.output).await.exit, None);
-        assert_eq!(hear(attached.output).await.exit, Some(Exit::Code(4)));
+        assert!(started_at.elapsed() < Duration::from_secs(10), "it waited");
+        assert_eq!(receive_all(session.output).await.exit, None);
+        assert_eq!(receive_all(attached.output).await.exit, Some(Exit::Code(4)));
         let left = left_of(&directory, &run);
         assert!(left.is_empty(), "{groups:?}: {left:?}");
         let refused = node.runtime.exec(&run, shell("true")).await;
@@ -287,7 +293,7 @@ fn attach_races_with_task_end() {
 }
 
 #[test]
-fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_purpose() {
+fn disconnect_ends_only_the_command() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("stays", "exec sleep 8484")).await;
@@ -299,11 +305,11 @@ fn who_leaves_ends_the_command_and_never_the_task_or_what_was_left_running_on_pu
         drop(session);
 
         wait_for("its processes are gone", || sleeps("8181") == 0).await;
-        // A command that ends by itself may leave something to the task; nobody waits for that.
-        let begun = Instant::now();
-        let heard = ask(&node, &run, "sleep 8282 & echo left").await;
-        assert_eq!(heard, "left\n");
-        assert!(begun.elapsed() < Duration::from_secs(10), "it waited");
+        // A command may leave processes behind, and the session does not wait for them.
+        let started_at = Instant::now();
+        let received = exec_output(&node, &run, "sleep 8282 & echo left").await;
+        assert_eq!(received, "left\n");
+        assert!(started_at.elapsed() < Duration::from_secs(10), "it waited");
         assert_eq!(sleeps("8282"), 1);
         assert_eq!(sleeps("8484"), 1, "the task sleeps on");
         node.end(&run, 5_000).await;
@@ -323,14 +329,14 @@ fn at_terminal(script: &str) -> Exec {
 }
 
 #[test]
-fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
+fn terminal_has_size_keys_and_name() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let run = node.start(node.launch("terminal", IDLE)).await;
         let script = "trap 'echo interrupted; stty size' INT; tty; stty size; echo $TERM; \
                       while :; do read word && echo \"<$word>\" || exit 6; done";
         let mut session = begin(&node, &run, at_terminal(script)).await;
-        let first = shown(&mut session.output, "xterm").await;
+        let first = read_until(&mut session.output, "xterm").await;
         assert!(first.contains("/dev/pts/"), "{first}");
         assert!(first.contains("17 91\r\n"), "{first}");
 
@@ -340,7 +346,7 @@ fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
             .send(typed("hello\n"))
             .await
             .expect("it reads");
-        shown(&mut session.output, "<hello>").await;
+        read_until(&mut session.output, "<hello>").await;
         let size = WindowSize {
             columns: 50,
             rows: 9,
@@ -351,21 +357,21 @@ fn a_terminal_is_one_with_its_size_its_keys_and_its_name() {
             .await
             .expect("open");
         session.input.send(typed("\u{3}")).await.expect("it reads");
-        shown(&mut session.output, "9 50").await;
+        read_until(&mut session.output, "9 50").await;
         // In some shells a signal ends the reading as well, and then the session is over already.
         let _over = session.input.send(SessionInput::EndOfStdin).await;
 
-        assert_eq!(hear(session.output).await.exit, Some(Exit::Code(6)));
-        let mut gone = begin(&node, &run, at_terminal("sleep 8383")).await;
+        assert_eq!(receive_all(session.output).await.exit, Some(Exit::Code(6)));
+        let mut dropped = begin(&node, &run, at_terminal("sleep 8383")).await;
         wait_for("it sleeps", || !processes_with("sleep\08383").is_empty()).await;
-        gone.output.close();
+        dropped.output.close();
         wait_for("it is gone", || processes_with("sleep\08383").is_empty()).await;
         node.end(&run, 5_000).await;
     });
 }
 
 #[test]
-fn a_task_with_a_terminal_is_looked_at_typed_to_and_logged() {
+fn task_terminal_is_attachable_and_logged() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch(
@@ -375,26 +381,26 @@ fn a_task_with_a_terminal_is_looked_at_typed_to_and_logged() {
         (launch.stdin, launch.terminal) = (true, true);
         let run = node.start(launch).await;
         let mut first = node.runtime.attach(&run, "").await.expect("attached");
-        // Also what was shown before somebody came.
-        shown(&mut first.output, "name? ").await;
+        // Includes the output from before the attach.
+        read_until(&mut first.output, "name? ").await;
         drop(first);
         let mut second = node.runtime.attach(&run, "").await.expect("again");
-        shown(&mut second.output, "name? ").await;
+        read_until(&mut second.output, "name? ").await;
 
         let typed = SessionInput::Stdin("you\n".into());
         second.input.send(typed).await.expect("it reads");
 
-        let heard = hear(second.output).await;
-        let text = String::from_utf8_lossy(&heard.stdout).into_owned();
+        let received = receive_all(second.output).await;
+        let text = String::from_utf8_lossy(&received.stdout).into_owned();
         assert!(text.contains("hi you\r\n"), "{text}");
-        assert_eq!(heard.exit, Some(Exit::Code(5)));
+        assert_eq!(received.exit, Some(Exit::Code(5)));
         assert_eq!(node.end_of(&run).await.ending, Ending::Code(5));
         assert_eq!(node.output("screen"), "name? you\r\nhi you\r\n");
     });
 }
 
 #[test]
-fn nobody_who_is_attached_and_does_not_read_holds_up_the_task() {
+fn slow_attach_does_not_block_task() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let script = "read word; head -c 8000000 /dev/zero | tr '\\0' 'a'; echo; echo end";
@@ -409,8 +415,12 @@ fn nobody_who_is_attached_and_does_not_read_holds_up_the_task() {
 
         assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
 
-        let heard = hear(lazy.output).await;
-        assert!(heard.stdout.len() < 8_000_000, "{}", heard.stdout.len());
+        let received = receive_all(lazy.output).await;
+        assert!(
+            received.stdout.len() < 8_000_000,
+            "{}",
+            received.stdout.len()
+        );
         assert!(
             node.output("flood").ends_with("a\nend\n"),
             "the log has it all"
@@ -419,18 +429,18 @@ fn nobody_who_is_attached_and_does_not_read_holds_up_the_task() {
 }
 
 #[test]
-fn a_port_of_a_task_is_reached_both_ways_and_nothing_else_of_its_node() {
+fn connects_only_to_task_ports() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let launch = node.launch("port", &format!("{SHIM} answer & wait"));
         let run = node.start(launch).await;
         wait_for("it listens", || node.output("port").ends_with('\n')).await;
         let port = node.output("port").trim().parse().expect("a port");
-        let mut here = node.runtime.connect(&run, port).await.expect("connected");
-        here.write_all(b"ping").await.expect("open");
-        here.shutdown().await.expect("open");
+        let mut stream = node.runtime.connect(&run, port).await.expect("connected");
+        stream.write_all(b"ping").await.expect("open");
+        stream.shutdown().await.expect("open");
         let mut text = String::new();
-        here.read_to_string(&mut text).await.expect("text");
+        stream.read_to_string(&mut text).await.expect("text");
         assert_eq!(text, "ping yourself");
 
         let orphans = tokio::net::TcpListener::bind("127.0.0.1:0").await;

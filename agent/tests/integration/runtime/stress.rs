@@ -15,7 +15,7 @@ use crate::runtime::node::{
 };
 
 #[test]
-fn a_run_with_a_description_larger_than_a_frame_is_told_and_stopped_like_any() {
+fn spec_may_exceed_frame_size() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("large", "echo ${#V0} ${#V9}; exec sleep 4711");
@@ -27,7 +27,7 @@ fn a_run_with_a_description_larger_than_a_frame_is_told_and_stopped_like_any() {
         launch.reference = vec![7; 1 << 20];
         let run = node.prepare(launch);
 
-        // A run that is never told as prepared is ended when its time for that is over.
+        // A run that is never reported as prepared would hit its launch timeout.
         node.until(|event| matches!(event, RuntimeEvent::Prepared { .. }))
             .await;
         node.started(&run).await;
@@ -46,7 +46,7 @@ fn a_run_with_a_description_larger_than_a_frame_is_told_and_stopped_like_any() {
 }
 
 #[test]
-fn a_description_that_no_reader_would_take_is_refused_before_anything_is_made() {
+fn oversized_spec_is_refused() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("huge", "exit 1");
@@ -62,7 +62,7 @@ fn a_description_that_no_reader_would_take_is_refused_before_anything_is_made() 
 }
 
 #[test]
-fn memory_that_no_process_fits_into_is_told_as_that_and_not_as_the_nodes_fault() {
+fn tiny_memory_limit_blames_task() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let enforced = node.isolation.serves(Controller::Memory).is_some();
@@ -70,7 +70,7 @@ fn memory_that_no_process_fits_into_is_told_as_that_and_not_as_the_nodes_fault()
             let mut launch = node.launch(&format!("least-{bytes}"), "exit 3");
             launch.limits.memory_bytes = Some(bytes);
             let ended = node.finish(launch).await;
-            // Where it is only counted it is no limit.
+            // The limit is only accounted here.
             if !enforced {
                 assert_eq!(ended.ending, Ending::Code(3), "{groups:?} {bytes}");
                 continue;
@@ -84,7 +84,7 @@ fn memory_that_no_process_fits_into_is_told_as_that_and_not_as_the_nodes_fault()
 }
 
 #[test]
-fn every_exit_code_and_every_deadly_signal_is_told_as_it_was() {
+fn all_exit_statuses_are_exact() {
     // Signals whose default is to end a process, without those of job control.
     let signals = (1..=31).filter(|signal| ![17, 18, 19, 20, 21, 22, 23, 28].contains(signal));
     let scripts: BTreeMap<String, (String, Ending)> = (0..=255_u8)
@@ -116,7 +116,7 @@ fn every_exit_code_and_every_deadly_signal_is_told_as_it_was() {
 }
 
 #[test]
-fn a_flood_in_one_stream_keeps_neither_the_other_nor_a_stop_waiting() {
+fn output_flood_starves_nothing() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         // The line is repeated, because the flood soon rotates it out of the log.
@@ -127,7 +127,7 @@ fn a_flood_in_one_stream_keeps_neither_the_other_nor_a_stop_waiting() {
         node.runtime.prepare(launch);
         node.started(&run).await;
         wait_for("the quiet stream is heard", || {
-            heard(&logs, b" stderr F heard\n")
+            log_contains(&logs, b" stderr F heard\n")
         })
         .await;
         assert!(!left_of(&directory, &run).is_empty(), "what runs is seen");
@@ -137,19 +137,19 @@ fn a_flood_in_one_stream_keeps_neither_the_other_nor_a_stop_waiting() {
             ended.stop_asked && ended.log_bytes_dropped == 0,
             "{ended:?}"
         );
-        let mut kept: Vec<_> = std::fs::read_dir(&logs)
+        let mut files: Vec<_> = std::fs::read_dir(&logs)
             .expect("logs")
             .map(|entry| entry.expect("readable").metadata().expect("there").len())
             .collect();
-        kept.sort_unstable();
-        assert!(kept.len() <= 5, "no more files than asked for: {kept:?}");
-        assert!(kept.iter().all(|bytes| *bytes <= 64 << 20), "{kept:?}");
+        files.sort_unstable();
+        assert!(files.len() <= 5, "no more files than asked for: {files:?}");
+        assert!(files.iter().all(|bytes| *bytes <= 64 << 20), "{files:?}");
         let left = left_of(&directory, &run);
         assert!(left.is_empty(), "{groups:?}: {left:?}");
     });
 }
 
-fn heard(logs: &std::path::Path, wanted: &[u8]) -> bool {
+fn log_contains(logs: &std::path::Path, wanted: &[u8]) -> bool {
     let Ok(files) = std::fs::read_dir(logs) else {
         return false;
     };
@@ -160,7 +160,7 @@ fn heard(logs: &std::path::Path, wanted: &[u8]) -> bool {
 }
 
 #[test]
-fn a_tree_that_detaches_and_ignores_every_signal_is_gone_with_its_run() {
+fn detached_tree_is_killed() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         // Each generation leaves its session and its parent, and cleans its environment.
@@ -183,7 +183,7 @@ fn a_tree_that_detaches_and_ignores_every_signal_is_gone_with_its_run() {
 }
 
 #[test]
-fn a_run_killed_from_outside_at_its_gate_is_no_run_that_was_stopped() {
+fn external_kill_is_not_a_stop() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let mut launch = node.launch("gated", "exit 1");
@@ -204,7 +204,7 @@ fn a_run_killed_from_outside_at_its_gate_is_no_run_that_was_stopped() {
 }
 
 #[test]
-fn an_agent_inherits_nothing_to_a_task_and_its_shims_leave_no_zombies() {
+fn no_inherited_state_or_zombies() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         for number in 0..20 {
@@ -237,18 +237,18 @@ fn an_agent_inherits_nothing_to_a_task_and_its_shims_leave_no_zombies() {
     });
 }
 
-/// Cases A1, 57, 61: an agent killed again and again while it starts runs.
+/// The agent is killed repeatedly while it starts runs.
 #[test]
-fn an_agent_killed_at_any_moment_of_many_starts_runs_each_of_them_once() {
+fn runs_start_once_despite_kills() {
     const RUNS: usize = 40;
     both(async |groups, directory| {
         let scripts: Vec<String> = (0..RUNS)
             .map(|number| format!("echo $$ >> ran-{number}; exit {number}"))
             .collect();
-        for life in 0..12_u64 {
+        for round in 0..12_u64 {
             let agent = start_agent(&directory, groups, &scripts);
-            // Somewhere in the middle, each time elsewhere: that is what is tried here.
-            tokio::time::sleep(Duration::from_millis(3 + life * 7)).await;
+            // Kill it at a different moment each time.
+            tokio::time::sleep(Duration::from_millis(3 + round * 7)).await;
             drop(agent);
         }
         let mut node = Node::open(&directory, groups);
@@ -267,10 +267,10 @@ fn an_agent_killed_at_any_moment_of_many_starts_runs_each_of_them_once() {
         let run = |number: usize| named(&directory, &format!("task-{number}"));
         let again: Vec<usize> = (0..RUNS).filter(|n| !known.contains(&run(*n))).collect();
         wait_for("what never started leaves no trace", || {
-            let here = node.runtime.list().expect("readable");
+            let listed = node.runtime.list().expect("readable");
             again
                 .iter()
-                .all(|n| here.iter().all(|found| found.run != run(*n)))
+                .all(|n| listed.iter().all(|found| found.run != run(*n)))
         })
         .await;
         for number in again {

@@ -11,38 +11,38 @@ use crate::runtime::node::{
     Groups, Node, both, isolation, kill, left_of, named, nobody, own_view, run_record, wait_for,
 };
 
-/// Stories of hosts where runs have a view of their own.
-fn in_own_view(story: impl AsyncFn(Groups, std::path::PathBuf)) {
+/// Runs a scenario on the hosts where runs have their own namespaces.
+fn in_own_view(scenario: impl AsyncFn(Groups, std::path::PathBuf)) {
     if !own_view() {
         return skip("a view of its own for each task needs root");
     }
     both(async |groups, directory| {
         if groups != Groups::OnlyV1 {
-            story(groups, directory).await;
+            scenario(groups, directory).await;
         }
     });
 }
 
 #[test]
-fn a_run_sees_its_own_processes_devices_and_tmp_and_the_hosts_files() {
+fn processes_dev_and_tmp_are_private() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let strange = directory
+        let foreign = directory
             .parent()
             .expect("/tmp")
             .join("seen-by-the-host-only");
-        std::fs::write(&strange, "").expect("writable");
+        std::fs::write(&foreign, "").expect("writable");
         let script = "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
                       $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A /tmp; \
                       echo mine > /tmp/mine && cat /tmp/mine; hostname";
 
         let ended = node.run("look", script).await;
 
-        std::fs::remove_file(&strange).expect("still there");
+        std::fs::remove_file(&foreign).expect("still there");
         assert_eq!(ended.ending, Ending::Code(0));
         let output = node.output("look");
         let lines: Vec<&str> = output.lines().collect();
-        let [processes, dev, tmp, mine, host] = lines.as_slice() else {
+        let [processes, dev, tmp, own_file, host] = lines.as_slice() else {
             panic!("{output}")
         };
         let counted = processes
@@ -59,7 +59,7 @@ fn a_run_sees_its_own_processes_devices_and_tmp_and_the_hosts_files() {
         assert_eq!(names.join(" "), expected);
         let own = directory.file_name().expect("a name").to_string_lossy();
         assert_eq!(*tmp, own, "where it works stays, and nothing else");
-        assert_eq!(*mine, "mine");
+        assert_eq!(*own_file, "mine");
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("procfs");
         assert_eq!(*host, name.trim());
         assert!(!Path::new("/tmp/mine").exists());
@@ -74,7 +74,7 @@ fn a_run_sees_its_own_processes_devices_and_tmp_and_the_hosts_files() {
 }
 
 #[test]
-fn ordinary_commands_work_also_for_another_user() {
+fn commands_work_for_other_users() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -99,7 +99,7 @@ fn ordinary_commands_work_also_for_another_user() {
 }
 
 #[test]
-fn what_comes_with_devices_is_where_the_task_expects_it() {
+fn device_edits_are_mounted() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let library = directory.join("library");
@@ -130,7 +130,7 @@ fn what_comes_with_devices_is_where_the_task_expects_it() {
         assert_eq!(node.output("edits"), "content closed\n7 task's\n{}\n");
         assert!(!library.join("new").exists());
 
-        // Where a task sees what its agent sees, that is said and not left out.
+        // Without namespaces the launch fails, rather than omitting the mounts.
         let groups = isolation(groups, &agent_name(&directory));
         let mut plain = Node::open_on(&directory, groups, BOOT, false);
         let mut launch = again;
@@ -141,7 +141,7 @@ fn what_comes_with_devices_is_where_the_task_expects_it() {
 }
 
 #[test]
-fn a_view_ends_with_its_run_whoever_is_left_in_it() {
+fn namespaces_end_with_run() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
         let launch = node.launch(
@@ -155,12 +155,12 @@ fn a_view_ends_with_its_run_whoever_is_left_in_it() {
         let record = run_record(&directory, &run);
         let children = format!("/proc/{0}/task/{0}/children", record.shim_pid);
         let children = std::fs::read_to_string(children).expect("procfs");
-        let keeper = children
+        let init = children
             .split_whitespace()
             .filter_map(|pid| pid.parse::<u32>().ok())
             .find(|pid| *pid != record.pid);
 
-        kill(keeper.expect("the first process of the view"));
+        kill(init.expect("the first process of the view"));
 
         assert_eq!(node.end_of(&run).await.ending, Ending::Signal(9));
         let left = left_of(&directory, &run);

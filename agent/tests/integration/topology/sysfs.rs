@@ -66,32 +66,36 @@ pub(super) fn refused_levels(inventory: &Inventory) -> String {
 }
 
 #[test]
-fn ignores_what_follows_a_nul_in_any_file() {
+fn ignores_text_after_nul() {
     let machine = Machine::new("sockets 2\ncores 2x2\npages 2MiB 8\nisolated 3");
-    let expected = machine.look();
+    let expected = machine.discover();
     for file in files_below(machine.0.path()) {
         let mut bytes = std::fs::read(&file).expect("readable");
         bytes.extend(b"\0\xff7\n");
         std::fs::write(file, bytes).expect("writable");
     }
-    assert_eq!(machine.look(), expected);
+    assert_eq!(machine.discover(), expected);
 }
 
 #[test]
-fn reads_masks_and_folders_where_lists_are_missing() {
+fn falls_back_to_masks_and_directories() {
     let machine = Machine::new("sockets 2\ncaches 2\ncores 5x2\nids 0,8\noffline 3\npages 2MiB 8");
-    let expected = machine.look();
+    let expected = machine.discover();
     let machine = machine.without(&["list", "cpu/online", "node/online"]);
-    assert_eq!(machine.look(), expected);
+    assert_eq!(machine.discover(), expected);
     let polled = mete_agent::discover::Fingerprint::read(&machine.roots());
     assert_eq!(polled, expected.fingerprint());
 }
 
 #[test]
-fn groups_sockets_without_ids_by_their_cpus() {
+fn groups_sockets_without_ids() {
     let machine = Machine::new("sockets 2\ncores 2x1");
     machine.set_per_cpu("topology/physical_package_id", "-1 -1 -1 -1");
-    let sockets = machine.look().cores.into_iter().map(|core| core.package);
+    let sockets = machine
+        .discover()
+        .cores
+        .into_iter()
+        .map(|core| core.package);
     assert_eq!(Vec::from_iter(sockets), [0, 0, 2, 2]);
 }
 
@@ -115,7 +119,7 @@ fn refuses_alignment_to_unknown_levels() {
 }
 
 #[test]
-fn tells_big_cores_from_little_ones() {
+fn distinguishes_big_and_little_cores() {
     let (capacity, midr) = ("cpu_capacity", "regs/identification/midr_el1");
     let (base, max) = ("cpufreq/base_frequency", "cpufreq/cpuinfo_max_freq");
     let one_design = (midr, "0x410fd0c0 0x410fd0c0 0x413fd0c1 0x413fd0c1");
@@ -141,7 +145,7 @@ fn tells_big_cores_from_little_ones() {
             machine.set_per_cpu(file, words);
         }
         let kinds = machine
-            .look()
+            .discover()
             .cores
             .into_iter()
             .map(|core| match core.kind {

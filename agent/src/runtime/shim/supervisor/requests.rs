@@ -40,7 +40,7 @@ impl Supervisor {
             Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
             Some(_) | None => self.closed_to_sessions().or_else(|| self.sessions.full()),
         };
-        let begun = match (refused, session.what) {
+        let opened = match (refused, session.what) {
             (Some(refusal), _) => Err(refusal),
             (None, Some(shim_session::What::Exec(exec))) => self.exec(exec, streams, &line),
             (None, Some(shim_session::What::Attach(_))) => {
@@ -65,7 +65,7 @@ impl Supervisor {
                 Err(refusal(Code::Unsupported, text))
             }
         };
-        match begun {
+        match opened {
             Ok(mut command) => {
                 command.line = Some(line);
                 self.sessions.add(command);
@@ -102,7 +102,7 @@ impl Supervisor {
             ..self.spec.clone()
         };
         spec.environment.extend(exec.environment);
-        // Processes of the run are known by it.
+        // This variable identifies the run's processes.
         let mark = (RUN_VARIABLE.to_owned(), self.spec.run.clone());
         spec.environment.extend([mark]);
         let streams = match (exec.terminal, streams) {
@@ -118,7 +118,7 @@ impl Supervisor {
             }
             (None, [Some(stdin), Some(stdout), Some(stderr)]) => {
                 let ends = [&stdin, &stdout, &stderr];
-                self.give_to_user(ends).map_err(failed("create a pipe"))?;
+                self.chown_to_user(ends).map_err(failed("create a pipe"))?;
                 let stdin = Some(stdin);
                 Streams::Pipes {
                     stdin,
@@ -133,14 +133,14 @@ impl Supervisor {
                 ));
             }
         };
-        let (report, theirs) = pipe().map_err(failed("create a pipe"))?;
+        let (report, peer_end) = pipe().map_err(failed("create a pipe"))?;
         rustix::io::ioctl_fionbio(&report, true)
             .map_err(io::Error::from)
             .map_err(failed("create a pipe"))?;
         let ends = Ends {
             streams,
             gate: None,
-            report: theirs,
+            report: peer_end,
         };
         let arguments = spec.command.clone();
         let pid = self
@@ -172,13 +172,13 @@ impl Supervisor {
 
     /// Polls the sessions and applies the attached clients' requests to the task.
     pub(super) fn poll_sessions(&mut self) {
-        let asked = self.sessions.step();
-        for signal in asked.signals {
+        let requests = self.sessions.step();
+        for signal in requests.signals {
             self.signal_main(signal);
         }
-        if asked.end_of_input && !self.spec.terminal {
+        if requests.end_of_input && !self.spec.terminal {
             self.stdin = None;
-        } else if asked.end_of_input
+        } else if requests.end_of_input
             && let Some(terminal) = &mut self.stdin
         {
             // If the terminal's buffer is full, the client can send end of input again.

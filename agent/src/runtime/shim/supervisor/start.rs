@@ -32,12 +32,12 @@ fn at(stage: &'static str) -> impl FnOnce(io::Error) -> Failed {
     move |error| (stage.to_owned(), error)
 }
 
-/// The shim's ends of what connects it with the child.
-struct Own {
+/// The shim's ends of the child's pipes and sockets.
+struct ShimEnds {
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
-    hand: Option<OwnedFd>,
+    terminal_socket: Option<OwnedFd>,
     gate: OwnedFd,
     report: OwnedFd,
 }
@@ -56,7 +56,7 @@ impl Supervisor {
         self.stdin = own.stdin.map(File::from);
         self.stdout = own.stdout.map(File::from);
         self.stderr = own.stderr.map(File::from);
-        self.hand = own.hand;
+        self.terminal_socket = own.terminal_socket;
         self.gate = Some(File::from(own.gate));
         self.report = Some(File::from(own.report));
         Ok(())
@@ -68,27 +68,27 @@ impl Supervisor {
             return Ok(());
         };
         let init = NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
-        self.processes.leave_out(init.process.pid());
+        self.processes.exclude(init.process.pid());
         self.init = Some(init);
         Ok(())
     }
 
-    fn ends(&self) -> io::Result<(Own, Ends)> {
+    fn ends(&self) -> io::Result<(ShimEnds, Ends)> {
         let (report, child_report) = pipe()?;
         let (child_gate, gate) = pipe()?;
         rustix::io::ioctl_fionbio(&report, true)?;
-        let mut own = Own {
+        let mut own = ShimEnds {
             stdin: None,
             stdout: None,
             stderr: None,
-            hand: None,
+            terminal_socket: None,
             gate,
             report,
         };
         let streams = if self.spec.terminal {
-            let (hand, to) = std::os::unix::net::UnixStream::pair()?;
-            hand.set_nonblocking(true)?;
-            own.hand = Some(hand.into());
+            let (terminal_socket, to) = std::os::unix::net::UnixStream::pair()?;
+            terminal_socket.set_nonblocking(true)?;
+            own.terminal_socket = Some(terminal_socket.into());
             let to = to.into();
             Streams::Terminal {
                 size: DEFAULT_WINDOW,
@@ -105,10 +105,10 @@ impl Supervisor {
         Ok((own, ends))
     }
 
-    fn pipes(&self, own: &mut Own) -> io::Result<Streams> {
+    fn pipes(&self, own: &mut ShimEnds) -> io::Result<Streams> {
         let (stdout, child_stdout) = pipe()?;
         let (stderr, child_stderr) = pipe()?;
-        self.give_to_user([&child_stdout, &child_stderr])?;
+        self.chown_to_user([&child_stdout, &child_stderr])?;
         for reading in [&stdout, &stderr] {
             rustix::io::ioctl_fionbio(reading, true)?;
             if rustix::process::geteuid().is_root() {
@@ -119,10 +119,10 @@ impl Supervisor {
         (own.stdout, own.stderr) = (Some(stdout), Some(stderr));
         let mut child_stdin = None;
         if self.spec.stdin {
-            let (theirs, stdin) = pipe()?;
-            self.give_to_user([&theirs])?;
+            let (peer_end, stdin) = pipe()?;
+            self.chown_to_user([&peer_end])?;
             rustix::io::ioctl_fionbio(&stdin, true)?;
-            (child_stdin, own.stdin) = (Some(theirs), Some(stdin));
+            (child_stdin, own.stdin) = (Some(peer_end), Some(stdin));
         }
         Ok(Streams::Pipes {
             stdin: child_stdin,
@@ -133,7 +133,7 @@ impl Supervisor {
 
     /// Gives the pipes to the task's user, so that it can reopen them as `/dev/stdout` and
     /// `/dev/stderr`.
-    pub(super) fn give_to_user<const N: usize>(&self, ends: [&OwnedFd; N]) -> io::Result<()> {
+    pub(super) fn chown_to_user<const N: usize>(&self, ends: [&OwnedFd; N]) -> io::Result<()> {
         let Some(user) = &self.spec.user else {
             return Ok(());
         };
@@ -145,10 +145,12 @@ impl Supervisor {
 
     /// Receives the master side of the child's terminal, if it has one.
     pub(super) fn take_terminal(&mut self) {
-        let Some(hand) = self.hand.take() else { return };
-        let (mut bytes, mut came) = ([0_u8; 64], VecDeque::new());
-        let received = frame::receive(&hand, &mut bytes, &mut came);
-        let terminal = came.pop_front().map(File::from);
+        let Some(terminal_socket) = self.terminal_socket.take() else {
+            return;
+        };
+        let (mut bytes, mut descriptors) = ([0_u8; 64], VecDeque::new());
+        let received = frame::receive(&terminal_socket, &mut bytes, &mut descriptors);
+        let terminal = descriptors.pop_front().map(File::from);
         let own = terminal.ok_or_else(|| {
             let nothing = || {
                 io::Error::other("the child process did not send its pseudo-terminal descriptor")
