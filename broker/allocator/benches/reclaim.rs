@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use mete_allocator::reclaim::{Planner, Problem, Rules, reference};
 
-/// Plans measured; the middle one counts.
+/// The number of plans measured. The median is reported.
 const TIMES: usize = 7;
 
 fn main() {
@@ -20,13 +20,13 @@ fn main() {
         .skip(1)
         .filter_map(|text| text.parse().ok());
     let numbers: Vec<u32> = numbers.collect();
-    let number = |at: usize, usual: u32| numbers.get(at).copied().unwrap_or(usual);
+    let number = |at: usize, default: u32| numbers.get(at).copied().unwrap_or(default);
     let (agents, gang) = (number(0, 1_000), number(1, 64));
     let (cluster, claim) = reference::scenario(agents, gang, 1);
 
-    let making = middle(|| drop(Planner::new(cluster.clone())));
+    let making = median(|| drop(Planner::new(cluster.clone())));
     let planner = Planner::new(cluster.clone()).expect("the scenario names what is there");
-    let plan = middle(|| {
+    let plan = median(|| {
         let plan = planner.plan(&claim, Rules::Guarantee);
         assert!(plan.is_ok(), "the gang has room: {plan:?}");
     });
@@ -34,7 +34,7 @@ fn main() {
         cluster: &cluster,
         claim: &claim,
     };
-    let naive = middle(|| {
+    let naive = median(|| {
         std::hint::black_box(reference::naive(problem));
     });
     println!(
@@ -43,7 +43,7 @@ fn main() {
     );
 }
 
-fn middle(mut run: impl FnMut()) -> f64 {
+fn median(mut run: impl FnMut()) -> f64 {
     let mut times: Vec<f64> = (0..TIMES)
         .map(|_| {
             let began = Instant::now();

@@ -17,7 +17,7 @@ const ALL: fn() -> Dirty = || Dirty {
     all: true,
     ..Dirty::default()
 };
-/// Rounds measured unless said otherwise; the middle one counts.
+/// The default number of rounds measured. The median is reported.
 const TIMES: u32 = 7;
 /// Tasks that the naive allocator places.
 const SAMPLE: usize = 20;
@@ -27,7 +27,7 @@ fn main() {
         .skip(1)
         .filter_map(|text| text.parse().ok())
         .collect();
-    let number = |at: usize, usual: u32| numbers.get(at).copied().unwrap_or(usual);
+    let number = |at: usize, default: u32| numbers.get(at).copied().unwrap_or(default);
     let (agents, roles) = (number(0, 50_000), number(1, 1_000));
     let (frameworks, seed) = (number(2, 1_000), number(3, 1));
     let runs = number(4, TIMES).max(1);
@@ -36,13 +36,13 @@ fn main() {
         reference::promise(&mut view);
     }
     let contested = reference::contested_kinds(roles, u64::from(seed));
-    let (of_targets, _) = middle(TIMES, || {
+    let (of_targets, _) = median(TIMES, || {
         let started = Instant::now();
         let targets = targets(&contested);
         (started.elapsed(), targets)
     });
 
-    let (full, round) = middle(TIMES, || timed(&view, &ALL()));
+    let (full, round) = median(TIMES, || timed(&view, &ALL()));
     let placements = round.placements.len();
     let slots: u32 = round
         .placements
@@ -66,7 +66,7 @@ fn main() {
     reference::book(&mut view, &settled);
     let mut seed = u64::from(seed);
     let mut found = 0;
-    let (incremental, _) = middle(runs, || {
+    let (incremental, _) = median(runs, || {
         seed += 1;
         let started = Instant::now();
         let dirty = reference::one_change(&mut view, seed);
@@ -91,9 +91,8 @@ fn main() {
     );
 }
 
-/// The middle and the best time of several runs (others may be busy on the machine), and the last
-/// result.
-fn middle<T>(runs: u32, mut run: impl FnMut() -> (Duration, T)) -> ([Duration; 2], T) {
+/// The median and best time of several runs, since the machine may be busy, and the last result.
+fn median<T>(runs: u32, mut run: impl FnMut() -> (Duration, T)) -> ([Duration; 2], T) {
     let mut times = Vec::new();
     let mut last = None;
     for _ in 0..runs {

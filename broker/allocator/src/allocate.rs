@@ -3,13 +3,13 @@
 
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
-use crate::fill::{Fill, Wanted};
+use crate::fill::{Fill, Scope};
 use crate::plain_offers::Takers;
 use crate::round::{Dirty, Limits, Placement, Round};
 use crate::view::{QueueKey, View};
 
-/// With more dirty agents than this, looking at all agents is quicker than at each of them.
-const FEW_AGENTS: usize = 64;
+/// With more dirty agents than this, a full search is faster than checking each one.
+const MAX_DIRTY_AGENTS: usize = 64;
 
 /// Computes one round of placements. The crate documentation lists its promises.
 ///
@@ -17,20 +17,20 @@ const FEW_AGENTS: usize = 64;
 /// round.
 #[must_use]
 pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
-    let wanted = wanted(view, dirty);
-    let mut fill = Fill::new(view, &wanted, limits);
+    let scope = scope(view, dirty);
+    let mut fill = Fill::new(view, &scope, limits);
     fill.run();
     let mut takers = Takers::default();
-    let base = fill.looked.len();
+    let base = fill.examined.len();
     if !fill.unfinished {
         takers = Takers::of(view, dirty);
-        fill.give_plain(&mut takers, dirty, base);
+        fill.make_plain_offers(&mut takers, dirty, base);
     }
     let waiting = fill.reasons();
-    let bundles = fill.looked.iter().filter(|looked| looked.bundle);
-    let bundles = bundles.map(|looked| (looked.framework, looked.id.clone()));
+    let bundles = fill.examined.iter().filter(|examined| examined.bundle);
+    let bundles = bundles.map(|examined| (examined.framework, examined.id.clone()));
     let bundles = bundles.collect();
-    let holes = fill.holes();
+    let holes = fill.backfill_windows();
     let placements = placements(&mut fill, &takers, base);
     Round {
         placements,
@@ -38,29 +38,29 @@ pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
         holes,
         waiting,
         unfinished: fill.unfinished,
-        agents_examined: fill.scratch.examined,
+        agents_examined: fill.scratch.agents_examined,
     }
 }
 
 /// The claims and agents that this round must examine.
-fn wanted(view: &View, dirty: &Dirty) -> Wanted {
-    let mut wanted = Wanted {
+fn scope(view: &View, dirty: &Dirty) -> Scope {
+    let mut scope = Scope {
         all: dirty.all,
-        ..Wanted::default()
+        ..Scope::default()
     };
     if dirty.all {
-        return wanted;
+        return scope;
     }
     for agent in &dirty.agents {
         if view.agent(*agent).is_some_and(|agent| agent.schedulable) {
-            wanted.agents.push(*agent);
+            scope.agents.push(*agent);
         }
     }
-    wanted.agents.sort_unstable();
-    wanted.agents.dedup();
-    if wanted.agents.len() > FEW_AGENTS {
-        wanted.all = true;
-        return wanted;
+    scope.agents.sort_unstable();
+    scope.agents.dedup();
+    if scope.agents.len() > MAX_DIRTY_AGENTS {
+        scope.all = true;
+        return scope;
     }
     let of_frameworks = dirty.frameworks.iter().filter_map(|framework| {
         let claims = view.claims.get(framework)?;
@@ -77,29 +77,29 @@ fn wanted(view: &View, dirty: &Dirty) -> Wanted {
         else {
             continue;
         };
-        wanted
+        scope
             .touched
             .entry((claim.role.clone(), framework))
             .or_default()
             .insert(QueueKey::of(id, claim));
     }
-    wanted
+    scope
 }
 
 fn placements(fill: &mut Fill<'_>, takers: &Takers<'_>, base: usize) -> Vec<Placement> {
     let drafts = std::mem::take(&mut fill.scratch.drafts);
     let mut placements = Vec::with_capacity(drafts.len());
     for draft in drafts {
-        if let Some(looked) = fill.looked.get(draft.to).filter(|_| draft.to < base) {
+        if let Some(examined) = fill.examined.get(draft.to).filter(|_| draft.to < base) {
             placements.push(Placement {
-                framework: looked.framework,
-                role: looked.claim.role.clone(),
-                claim: Some(looked.id.clone()),
+                framework: examined.framework,
+                role: examined.claim.role.clone(),
+                claim: Some(examined.id.clone()),
                 agent: draft.agent,
                 resources: draft
                     .resources
                     .map(|resources| *resources)
-                    .unwrap_or_else(|| times(&looked.claim.shape, draft.slots)),
+                    .unwrap_or_else(|| times(&examined.claim.shape, draft.slots)),
                 slots: draft.slots,
             });
         } else if let Some(taker) = draft
@@ -123,7 +123,7 @@ fn placements(fill: &mut Fill<'_>, takers: &Takers<'_>, base: usize) -> Vec<Plac
     placements
 }
 
-/// Several tasks of a shape without names.
+/// The resources of `slots` tasks of a shape that needs no named resources.
 fn times(shape: &Shape, slots: u32) -> Resources {
     let times = |amount: u64| amount.saturating_mul(u64::from(slots));
     Resources {

@@ -18,7 +18,7 @@ use crate::view::{ClaimView, Queue, QueueKey, RoleEntry};
 pub(crate) enum Domain {
     /// On every agent.
     All,
-    /// On the agents that changed: elsewhere it did not fit before either.
+    /// Only on the agents that changed, since it did not fit on the others before.
     Dirty,
 }
 
@@ -43,33 +43,33 @@ pub(crate) struct Outstanding<'a> {
 /// A cursor over claims in order, all with one domain.
 struct Source<'a> {
     domain: Domain,
-    /// Their shape, if they all have the same.
+    /// Their shape, if they share one.
     shape: Option<usize>,
-    places: btree_set::Iter<'a, QueueKey>,
+    keys: btree_set::Iter<'a, QueueKey>,
 }
 
 pub(crate) struct Next<'a> {
-    pub(crate) place: &'a QueueKey,
+    pub(crate) key: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: Option<usize>,
-    /// Which source it is from.
+    /// The index of its source.
     pub(crate) source: usize,
 }
 
 /// The claim whose turn it is.
 #[derive(Clone, Copy)]
 pub(crate) struct Head<'a> {
-    pub(crate) place: &'a QueueKey,
+    pub(crate) key: &'a QueueKey,
     pub(crate) domain: Domain,
     pub(crate) shape: usize,
     /// Its index among the examined claims, once it has had a turn.
-    pub(crate) looked: Option<usize>,
+    pub(crate) examined: Option<usize>,
 }
 
-/// How far a contender's claims were taken.
+/// A contender's position in its claims.
 enum Cursor<'a> {
     None,
-    /// The first of all. Only with the next are all sources set up.
+    /// Only the first claim was taken. The sources are set up when the second is needed.
     First,
     More {
         sources: Vec<Source<'a>>,
@@ -82,24 +82,27 @@ enum Cursor<'a> {
 /// to one task is closed to all that stay longer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Occupancy {
-    lasts: u64,
-    stops: u64,
+    runtime: u64,
+    stop_time: u64,
 }
 
 impl Occupancy {
-    pub(crate) const NONE: Self = Self { lasts: 0, stops: 0 };
+    pub(crate) const NONE: Self = Self {
+        runtime: 0,
+        stop_time: 0,
+    };
 
     pub(crate) fn of(claim: &ClaimView) -> Self {
         let span = |span: Option<Span>| span.map_or(u64::MAX, |span| span.0);
-        let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
+        let stop_time = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
         Self {
-            lasts: span(claim.stays()),
-            stops: span(stops),
+            runtime: span(claim.min_runtime()),
+            stop_time: span(stop_time),
         }
     }
 
     pub(crate) fn is_as_long(self, other: Self) -> bool {
-        self.lasts >= other.lasts && self.stops >= other.stops
+        self.runtime >= other.runtime && self.stop_time >= other.stop_time
     }
 }
 
@@ -109,7 +112,7 @@ pub(crate) struct Contender<'a> {
     pub(crate) role: usize,
     pub(crate) framework: FrameworkId,
     /// The index of its outstanding offers.
-    pub(crate) out: usize,
+    pub(crate) outstanding: usize,
     pub(crate) queue: &'a Queue,
     /// Claims that may be placed everywhere, whatever changed.
     pub(crate) touched: Option<&'a BTreeSet<QueueKey>>,
@@ -119,90 +122,90 @@ pub(crate) struct Contender<'a> {
     pub(crate) head: Option<Head<'a>>,
     /// Its share including one task of the head, when it was queued.
     pub(crate) share: Share,
-    /// Claims that had a turn in an earlier pass, with their numbers.
-    pub(crate) known: BTreeMap<&'a QueueKey, usize>,
+    /// Claims that had a turn in an earlier pass, with their indexes among the examined claims.
+    pub(crate) examined_by_key: BTreeMap<&'a QueueKey, usize>,
     /// Shapes that fit nowhere for this contender, because of declines or reservations. This
     /// applies to claims that stay at least as long.
     pub(crate) failed: BTreeMap<usize, Occupancy>,
     /// Its first claim with a reservation, and the backfill window until that starts.
-    pub(crate) hole: Option<(QueueKey, Span)>,
+    pub(crate) reservation: Option<(QueueKey, Span)>,
     /// Claims behind that one, sorted for backfill, the next one last.
     pub(crate) window: Vec<Next<'a>>,
     /// The last fully served claim, once a claim with a reservation has been served.
     pub(crate) front: Option<&'a QueueKey>,
-    taken: Cursor<'a>,
+    cursor: Cursor<'a>,
 }
 
 impl<'a> Contender<'a> {
     pub(crate) fn new(
         (framework, queue): (FrameworkId, &'a Queue),
-        (role, out): (usize, usize),
+        (role, outstanding): (usize, usize),
         touched: Option<&'a BTreeSet<QueueKey>>,
         domain: Domain,
     ) -> Self {
         Self {
             role,
             framework,
-            out,
+            outstanding,
             queue,
             touched,
             domain,
             held: Cow::Borrowed(&queue.held),
             head: None,
             share: Share::ZERO,
-            known: BTreeMap::new(),
+            examined_by_key: BTreeMap::new(),
             failed: BTreeMap::new(),
-            hole: None,
+            reservation: None,
             window: Vec::new(),
             front: None,
-            taken: Cursor::None,
+            cursor: Cursor::None,
         }
     }
 
-    /// Begins again with its first claim, for the next pass.
+    /// Rewinds to the first claim for the next pass.
     pub(crate) fn restart(&mut self) {
         self.head = None;
-        self.taken = Cursor::None;
+        self.cursor = Cursor::None;
         self.window.clear();
-        // Who was in somebody's way in one pass may be the first in the next.
+        // A reservation that blocked it in one pass may not apply in the next.
         self.failed.clear();
     }
 
-    /// Its sources: `open` gives the number of each shape of the view that the round looks at.
+    /// `open` maps each shape of the view to its index in the round, if the round examines it.
     fn sources<'b>(&'b self, open: &'b [Option<usize>]) -> impl Iterator<Item = Source<'a>> + 'b {
-        let of_touched = self.touched.map(|places| Source {
+        let of_touched = self.touched.map(|keys| Source {
             domain: Domain::All,
             shape: None,
-            places: places.iter(),
+            keys: keys.iter(),
         });
         let of_shapes = self.queue.sources.iter().filter_map(|source| {
             let shape = (*open.get(source.shape)?)?;
             Some(Source {
                 domain: self.domain,
                 shape: Some(shape),
-                places: source.places.iter(),
+                keys: source.keys.iter(),
             })
         });
         of_touched.into_iter().chain(of_shapes)
     }
 
     pub(crate) fn take(&mut self, open: &[Option<usize>]) -> Option<Next<'a>> {
-        match self.taken {
+        match self.cursor {
             Cursor::None => {
                 let mut best: Option<Next<'a>> = None;
                 for (at, mut source) in self.sources(open).enumerate() {
-                    if let Some(place) = source.places.next()
-                        && best.as_ref().is_none_or(|best| place < best.place)
+                    if let Some(key) = source.keys.next()
+                        && best.as_ref().is_none_or(|best| key < best.key)
                     {
                         best = Some(Next {
-                            place,
+                            key,
                             domain: source.domain,
                             shape: source.shape,
                             source: at,
                         });
                     }
                 }
-                self.taken = Cursor::First;
+                self.cursor = Cursor::First;
                 best
             }
             Cursor::First => {
@@ -213,38 +216,38 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Sets up all sources behind the first claim.
+    /// Sets up all sources and skips the first claim.
     fn set_up(&mut self, open: &[Option<usize>]) {
         let mut sources: Vec<Source<'a>> = self.sources(open).collect();
         let mut heads = BTreeSet::new();
         for (at, source) in sources.iter_mut().enumerate() {
-            heads.extend(source.places.next().map(|place| (place, at)));
+            heads.extend(source.keys.next().map(|key| (key, at)));
         }
-        self.taken = Cursor::More { sources, heads };
+        self.cursor = Cursor::More { sources, heads };
         self.pop();
     }
 
     fn pop(&mut self) -> Option<Next<'a>> {
-        let Cursor::More { sources, heads } = &mut self.taken else {
+        let Cursor::More { sources, heads } = &mut self.cursor else {
             return None;
         };
-        let (place, at) = heads.pop_first()?;
+        let (key, at) = heads.pop_first()?;
         let source = sources.get_mut(at)?;
-        heads.extend(source.places.next().map(|place| (place, at)));
+        heads.extend(source.keys.next().map(|key| (key, at)));
         Some(Next {
-            place,
+            key,
             domain: source.domain,
             shape: source.shape,
             source: at,
         })
     }
 
-    /// Takes nothing more from a source.
+    /// Skips the rest of a source.
     pub(crate) fn close(&mut self, source: usize, open: &[Option<usize>]) {
-        if matches!(self.taken, Cursor::First) {
+        if matches!(self.cursor, Cursor::First) {
             self.set_up(open);
         }
-        if let Cursor::More { heads, .. } = &mut self.taken {
+        if let Cursor::More { heads, .. } = &mut self.cursor {
             heads.retain(|(_, at)| *at != source);
         }
     }
@@ -253,30 +256,30 @@ impl<'a> Contender<'a> {
 /// A contender's sort key within its role (share, then id), and its index.
 pub(crate) type ContenderKey = (Share, FrameworkId, usize);
 
-/// Contenders of a role by share. The first stands outside the heap: most roles have only one.
+/// A role's contenders by share. The first is outside the heap, since most roles have only one.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
+pub(crate) struct ContenderHeap {
     first: Option<ContenderKey>,
     rest: BinaryHeap<Reverse<ContenderKey>>,
 }
 
-impl Line {
+impl ContenderHeap {
     pub(crate) fn first(&self) -> Option<&ContenderKey> {
         self.first.as_ref()
     }
 
-    pub(crate) fn insert(&mut self, seat: ContenderKey) {
+    pub(crate) fn insert(&mut self, key: ContenderKey) {
         match &self.first {
-            None => self.first = Some(seat),
-            Some(first) if seat < *first => {
-                self.rest.extend(self.first.replace(seat).map(Reverse));
+            None => self.first = Some(key),
+            Some(first) if key < *first => {
+                self.rest.extend(self.first.replace(key).map(Reverse));
             }
-            Some(_) => self.rest.push(Reverse(seat)),
+            Some(_) => self.rest.push(Reverse(key)),
         }
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<ContenderKey> {
-        let next = self.rest.pop().map(|Reverse(seat)| seat);
+        let next = self.rest.pop().map(|Reverse(key)| key);
         std::mem::replace(&mut self.first, next)
     }
 }
@@ -290,8 +293,8 @@ pub(crate) struct RoleState<'a> {
     /// Several frameworks have claims in it.
     pub(crate) is_shared: bool,
     pub(crate) held: Held<'a>,
-    pub(crate) line: Line,
-    /// With one task of the first in line, when it was put in order.
+    pub(crate) contenders: ContenderHeap,
+    /// Its share including one task of its first contender, when it was last ranked.
     pub(crate) share: Share,
 }
 
@@ -306,18 +309,18 @@ impl<'a> RoleState<'a> {
             weight: entry.weight,
             is_shared: entry.queues > 1,
             held: Cow::Borrowed(&entry.held),
-            line: Line::default(),
+            contenders: ContenderHeap::default(),
             share: Share::ZERO,
         }
     }
 
-    /// Its place by the share alone, and those without weight last.
-    pub(crate) fn turn(&mut self, share: Share) -> PassKey {
+    /// Its sort key by share alone. Roles with weight zero go last.
+    pub(crate) fn pass_key(&mut self, share: Share) -> PassKey {
         self.share = share;
         (self.weight.milli == 0, share, 0)
     }
 
-    pub(crate) fn rank(&self, turn: PassKey, number: usize) -> Rank<'a> {
-        Reverse((turn, self.path, number))
+    pub(crate) fn rank(&self, pass_key: PassKey, number: usize) -> Rank<'a> {
+        Reverse((pass_key, self.path, number))
     }
 }

@@ -19,7 +19,7 @@ use crate::view::{Requester, View};
 pub struct Taking<'a> {
     /// The framework.
     pub framework: FrameworkId,
-    /// For which role.
+    /// The role to charge.
     pub role: &'a RolePath,
     /// Its claim with the claim's terms, if it has one.
     pub claim: Option<(&'a ClaimId, &'a ClaimTerms)>,
@@ -27,14 +27,14 @@ pub struct Taking<'a> {
     pub charge: &'a Charge,
     /// The agent.
     pub agent: AgentId,
-    /// What stays free there.
+    /// The resources that remain free on the agent.
     pub left: &'a Resources,
 }
 
-/// Why a task may not take what is idle.
+/// Why a task may not take idle resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Withheld {
-    /// It would pass a limit.
+    /// It would exceed a limit.
     Limit(Bound),
     /// Too little of a cluster-wide counted resource is free.
     Short(Short),
@@ -47,7 +47,7 @@ pub enum Withheld {
 /// Tracks the direct grants made since the view was last patched. Rebuild it after a patch.
 #[derive(Debug, Default)]
 pub struct Direct {
-    /// `None` where no role is guaranteed or limited: then nobody is due anything.
+    /// `None` if no role has a guarantee or limit.
     role_table: Option<RoleTable>,
     taken: Sums,
 }
@@ -56,10 +56,10 @@ impl Direct {
     /// Computes every role's entitlement.
     #[must_use]
     pub fn of(view: &View) -> Self {
-        let mut role_table = (view.promises > 0).then(|| RoleTable::of(view));
+        let mut role_table = (view.roles_with_quota > 0).then(|| RoleTable::of(view));
         if let Some(role_table) = &mut role_table {
             for pass in [Pass::Owned, Pass::Shared] {
-                keep_due(view, role_table, pass);
+                withhold_entitlement(view, role_table, pass);
             }
         }
         Self {
@@ -69,7 +69,7 @@ impl Direct {
     }
 
     /// The first counted resource of which a task needs more than is free.
-    fn short_of_pieces(&self, view: &View, task: &Charge) -> Option<Short> {
+    fn counted_shortage(&self, view: &View, task: &Charge) -> Option<Short> {
         task.counted().iter().find_map(|(name, want)| {
             let kind = Kind::Counted(name.clone());
             let number = view.number(&kind);
@@ -87,7 +87,7 @@ impl Direct {
     /// # Errors
     /// Why the resources are withheld.
     pub fn take(&mut self, view: &View, taking: Taking<'_>) -> Result<Pass, Withheld> {
-        if let Some(short) = self.short_of_pieces(view, taking.charge) {
+        if let Some(short) = self.counted_shortage(view, taking.charge) {
             return Err(Withheld::Short(short));
         }
         let task = task(view, taking.charge);
@@ -105,23 +105,23 @@ impl Direct {
             claim,
             pass,
         };
-        let mut first = view.in_the_way_of(&requester, taking.agent, taking.left);
+        let mut blocker = view.delayed_reservation(&requester, taking.agent, taking.left);
         if let Some((role_table, number)) = self.role_table.as_mut().zip(number) {
             if role_table.after_reservations(view, (&requester, &[]), (number, &task)) == 0 {
-                first = first.or_else(|| view.any_in_the_way_of(&requester));
+                blocker = blocker.or_else(|| view.any_delayed_reservation(&requester));
             }
-            if first.is_none() {
+            if blocker.is_none() {
                 role_table.hold(number, &task, 1);
             }
         }
-        if let Some((framework, claim)) = first {
+        if let Some((framework, claim)) = blocker {
             return Err(Withheld::For(*framework, claim.clone()));
         }
         self.taken.add(&task);
         Ok(pass)
     }
 
-    /// The first pass that has room for a task of a role; `terms` are those of its claim.
+    /// The first pass that would admit a task of a role. `terms` are those of its claim.
     fn pass(
         &self,
         view: &View,
@@ -135,30 +135,30 @@ impl Direct {
             Some(terms) => (&Pass::ALL[..], terms),
             None => (&[Pass::Spill][..], &ClaimTerms::default()),
         };
-        let mut tight = None;
+        let mut tightest = None;
         for pass in passes {
             if let Some(number) = number {
-                let room = role_table.room(number, task, *pass);
-                if room.tasks == 0 {
-                    tight = room.tight;
+                let allowance = role_table.allowance(number, task, *pass);
+                if allowance.tasks == 0 {
+                    tightest = allowance.tightest;
                     continue;
                 }
             } else if *pass != Pass::Spill {
-                // A role that nobody knows holds nothing and is due nothing.
+                // An unknown role has no usage and no entitlement.
                 continue;
             }
-            tight = None;
-            let ask = (number.unwrap_or(usize::MAX), task);
-            if role_table.spare((view, &self.taken), ask, terms, *pass) > 0 {
+            tightest = None;
+            let request = (number.unwrap_or(usize::MAX), task);
+            if role_table.spare((view, &self.taken), request, terms, *pass) > 0 {
                 return Ok(*pass);
             }
         }
-        let bound = tight.and_then(|tight| role_table.bound(view, tight));
+        let bound = tightest.and_then(|tightest| role_table.bound(view, tightest));
         Err(bound.map_or(Withheld::Due, Withheld::Limit))
     }
 }
 
-/// What a task counts, with the view's numbers of kinds.
+/// Converts a charge to the view's kind indexes.
 fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
     let known = |(kind, amount)| Some((view.number(kind)?, amount));
     charge.iter().filter_map(known).collect()
@@ -166,7 +166,7 @@ fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
 
 /// Withholds what is due in a pass to frameworks at their offer cap, until they answer. Nothing is
 /// withheld for a framework that lets offers expire.
-fn keep_due(view: &View, role_table: &mut RoleTable, pass: Pass) {
+fn withhold_entitlement(view: &View, role_table: &mut RoleTable, pass: Pass) {
     let scale = Scale {
         capacity: view.capacity.amounts(),
         grid: view.grid(),
@@ -180,14 +180,16 @@ fn keep_due(view: &View, role_table: &mut RoleTable, pass: Pass) {
         for queue in queues.filter(|queue| queue.served) {
             for source in &queue.sources {
                 let shape = view.shapes.at(source.shape);
-                let Some(shape) = shape.filter(|shape| scale.room(offered, shape, 0) == 0) else {
+                let Some(shape) =
+                    shape.filter(|shape| scale.tasks_under_cap(offered, shape, 0) == 0)
+                else {
                     continue;
                 };
-                let due = role_table.room(queue.role, &shape.charge, pass).tasks;
+                let due = role_table.allowance(queue.role, &shape.charge, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                role_table.keep(queue.role, &shape.charge, due.min(waiting));
+                role_table.withhold(queue.role, &shape.charge, due.min(waiting));
             }
         }
     }
-    role_table.keep_all(view);
+    role_table.commit_withheld(view);
 }

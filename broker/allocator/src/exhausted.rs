@@ -7,38 +7,42 @@ use crate::view::View;
 use crate::view::agent_tree::Entry;
 use crate::view::free::Free;
 
-/// Agents that are kept of those that are spent. More stay in the trees.
+/// The maximum number of exhausted agents to remember. Further ones stay in the trees.
 const MAX_REMEMBERED: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exhausted {
-    /// The least of each number that anything needs; `None`: all agents stay in the trees.
-    least: Option<Free>,
-    /// With their groups: of each group those that no other has at least as much as, of everything.
+    /// The smallest need for each resource among the waiting shapes. `None` keeps all agents in the
+    /// trees.
+    min_need: Option<Free>,
+    /// Exhausted agents, with their groups, that no other agent of the group dominates.
     pub(crate) closest: Vec<(usize, Entry)>,
 }
 
 impl Exhausted {
-    /// For a round over everything; a smaller one would not get back what this costs.
+    /// Only for full rounds: in an incremental one it costs more than it saves.
     pub(crate) fn of(view: &View) -> Self {
         // Plain offers take the leftovers last, which changes which agent comes closest.
         if !view.takers.is_empty() {
             return Self::default();
         }
         let needs = view.shapes.iter().map(|(_, _, entry)| entry.need);
-        let least = needs.reduce(|mut least, need| {
-            least.lower(&need);
-            least
+        let min_need = needs.reduce(|mut min_need, need| {
+            min_need.lower(&need);
+            min_need
         });
         Self {
-            least,
+            min_need,
             closest: Vec::new(),
         }
     }
 
-    /// Whether nothing can fit on an agent any more, and takes note of it then.
-    pub(crate) fn takes(&mut self, group: usize, agent: &Entry) -> bool {
-        if self.least.is_none_or(|least| agent.free.covers(&least)) {
+    /// Records an agent on which nothing fits any more. Returns whether it may leave its tree.
+    pub(crate) fn try_add(&mut self, group: usize, agent: &Entry) -> bool {
+        if self
+            .min_need
+            .is_none_or(|min_need| agent.free.covers(&min_need))
+        {
             return false;
         }
         let mut closest = self.closest.iter();

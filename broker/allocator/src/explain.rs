@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Miss, fit_on};
 
-use crate::place::{least, starts_when_empty};
+use crate::place::{min_tasks, starts_when_empty};
 use crate::reasons::{infeasible, short, short_of};
 use crate::round::Short;
 use crate::scratch::Scratch;
@@ -14,7 +14,7 @@ use crate::view::{AgentView, ClaimView, View};
 /// Agents named for each group.
 const SAMPLES: usize = 5;
 
-/// Why a claim waits, and what is the matter with each agent.
+/// Why a claim waits, and what each agent lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// A waiting reason. `NOT_DECIDED` means that an agent fits: then the last round's reason
@@ -27,14 +27,14 @@ pub struct Explanation {
     pub groups: Vec<NodeGroup>,
 }
 
-/// Agents with the same answer.
+/// Agents with the same verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeGroup {
-    /// A code of the part "node"; `None` for agents that fit.
+    /// A node reason code; `None` for agents that fit.
     pub code: Option<Code>,
     /// The constraint or taint that rules them out, as it is written.
     pub because: Option<String>,
-    /// Agents in it.
+    /// The number of agents.
     pub count: usize,
     /// The first few by id.
     pub samples: Vec<AgentId>,
@@ -57,17 +57,17 @@ pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<E
     }
     let mut groups: BTreeMap<(Option<Code>, Option<String>), NodeGroup> = BTreeMap::new();
     for (id, agent) in view.agents() {
-        let (code, short, because) = match ruled_out(view, claim, (id, agent)) {
-            Some((code, because)) => (Some(code), None, Some(because)),
+        let (code, short, constraint) = match ruled_out(view, claim, (id, agent)) {
+            Some((code, constraint)) => (Some(code), None, Some(constraint)),
             None => {
-                let (code, short) = judge(view, framework, claim, (id, agent));
+                let (code, short) = classify(view, framework, claim, (id, agent));
                 (code, short, None)
             }
         };
-        let key = (code, because.clone());
+        let key = (code, constraint.clone());
         let group = groups.entry(key).or_insert_with(|| NodeGroup {
             code,
-            because,
+            because: constraint,
             count: 0,
             samples: Vec::new(),
             nearest: None,
@@ -95,13 +95,13 @@ pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<E
     })
 }
 
-/// The larger part of what is wanted is nearer.
+/// Whether `left` has a larger fraction of its need than `right`.
 fn is_nearer(left: &Short, right: &Short) -> bool {
     let product = |a: u64, b: u64| u128::from(a).saturating_mul(u128::from(b));
     product(left.have, right.want) > product(right.have, left.want)
 }
 
-/// The constraint of the claim that rules out an agent which is ready.
+/// The claim's constraint that excludes a ready agent.
 fn ruled_out(
     view: &View,
     claim: &ClaimView,
@@ -110,29 +110,29 @@ fn ruled_out(
     if !agent.schedulable {
         return None;
     }
-    if let Some((because, is_taint)) = view.ruled_out_by(&claim.terms, id) {
+    if let Some((constraint, is_taint)) = view.ruled_out_by(&claim.terms, id) {
         let code = if is_taint {
             Code::Tainted
         } else {
             Code::Constrained
         };
-        return Some((code, because));
+        return Some((code, constraint));
     }
-    // Devices that it has, and that have not the attributes.
+    // The agent has the devices, but they lack the required attributes.
     let total = Cow::Borrowed(&agent.total);
     let suitable = view.suitable(&claim.terms, id, total);
     let topology = view.topology(id);
     let has = fit_on(&claim.shape, &agent.total, topology).is_ok();
     if has && fit_on(&claim.shape, &suitable, topology).is_err() {
         let devices = claim.terms.constraints.devices.iter();
-        let because: Vec<String> = devices.map(ToString::to_string).collect();
-        return Some((Code::Constrained, because.join(",")));
+        let constraint: Vec<String> = devices.map(ToString::to_string).collect();
+        return Some((Code::Constrained, constraint.join(",")));
     }
     None
 }
 
 /// The group of one agent, and what it lacks.
-fn judge(
+fn classify(
     view: &View,
     framework: FrameworkId,
     claim: &ClaimView,
@@ -181,12 +181,12 @@ fn reason(
     let Some((want, entry)) = view.want(claim) else {
         return (Code::NotDecided, None);
     };
-    let least = least(claim, members);
-    let pieces = view.short_of_pieces(entry, least, |kind| view.free.get(kind));
-    if has(None) && pieces.is_none() {
+    let min_tasks = min_tasks(claim, members);
+    let counted = view.counted_shortage(entry, min_tasks, |kind| view.free.get(kind));
+    if has(None) && counted.is_none() {
         return (Code::NotDecided, None);
     }
-    if has(Some(Code::NodeDeclined)) && pieces.is_none() {
+    if has(Some(Code::NodeDeclined)) && counted.is_none() {
         return (Code::Declined, None);
     }
     let scratch = Scratch::new(view);
@@ -194,10 +194,10 @@ fn reason(
     if let Some(short) = infeasible(view, &shape) {
         return (Code::Infeasible, Some(short));
     }
-    if let Err(apart) = starts_when_empty(view, &shape) {
-        return (Code::Infeasible, Some(apart.short()));
+    if let Err(shortfall) = starts_when_empty(view, &shape) {
+        return (Code::Infeasible, Some(shortfall.short()));
     }
-    if let Some((kind, want, have)) = pieces {
+    if let Some((kind, want, have)) = counted {
         return (Code::NoCapacity, Some(Short { kind, want, have }));
     }
     match short(view, &scratch, &shape) {

@@ -16,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use mete_model::{AgentId, ClaimId, FrameworkId, RolePath};
 
-use crate::contend::{Contender, Domain, Head, Line, Occupancy, Outstanding, Rank, RoleState};
+use crate::contend::{
+    Contender, ContenderHeap, Domain, Head, Occupancy, Outstanding, Rank, RoleState,
+};
 use crate::exhausted::Exhausted;
 use crate::order::Scale;
 use crate::place::GangShortfall;
@@ -38,28 +40,28 @@ pub(crate) struct ExaminedClaim<'a> {
     pub(crate) placed: u32,
     /// The framework's offer cap stopped it.
     pub(crate) capped: bool,
-    /// Its tasks have to start together, and there is no room for that.
-    pub(crate) apart: Option<GangShortfall>,
-    /// It would fit, but the room is reserved for others.
-    pub(crate) kept: bool,
-    /// It would fit, but for the quota of a device subclass.
+    /// Set if too few of the tasks that must start together fit.
+    pub(crate) shortfall: Option<GangShortfall>,
+    /// It would fit, but the capacity is reserved for other claims.
+    pub(crate) blocked_by_reservation: bool,
+    /// It would fit, but exceeds the quota of a device subclass.
     pub(crate) over_budget: bool,
-    /// What was placed for it starts together or not at all.
+    /// Its placements start together or not at all.
     pub(crate) bundle: bool,
     /// The framework is disconnected or suppressed.
-    pub(crate) away: bool,
+    pub(crate) inactive: bool,
     /// Nothing more can be done for it in this round.
     pub(crate) done: bool,
 }
 
-/// What a round wants to fill: touched claims everywhere, others on the dirty agents only.
+/// The scope of a round: touched claims on all agents, other claims on the dirty agents only.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct Scope {
     /// Every waiting claim on every agent.
     pub(crate) all: bool,
     /// By role and framework.
     pub(crate) touched: BTreeMap<(RolePath, FrameworkId), BTreeSet<QueueKey>>,
-    /// Schedulable ones.
+    /// The schedulable dirty agents.
     pub(crate) agents: Vec<AgentId>,
 }
 
@@ -71,43 +73,43 @@ pub(crate) struct Fill<'a> {
     search: Search,
     pub(crate) scale: Scale,
     pub(crate) shapes: Vec<ShapeState<'a>>,
-    /// By the view's number of a shape: its place in `shapes`.
+    /// Maps the view's shape indexes to indexes in `shapes`.
     shape_numbers: Vec<Option<usize>>,
-    /// The same, for shapes whose claims are all looked at.
+    /// Like `shape_numbers`, but only for shapes whose claims are all examined.
     open: Vec<Option<usize>>,
-    wanted: &'a Wanted,
-    /// The agents that are wanted, as they were before the round.
+    scope: &'a Scope,
+    /// The dirty agents as they were before the round.
     dirty: Vec<Found>,
     contenders: Vec<Contender<'a>>,
     roles: Vec<RoleState<'a>>,
-    /// By the view's number of a role: its place in `roles`.
+    /// Maps the view's role indexes to indexes in `roles`.
     role_numbers: Vec<Option<usize>>,
     order: BinaryHeap<Rank<'a>>,
-    /// In the order of frameworks.
-    pub(crate) out: Vec<Outstanding<'a>>,
-    /// The role tree, where anything but weights is set in it.
+    /// Sorted by framework.
+    pub(crate) outstanding: Vec<Outstanding<'a>>,
+    /// `None` if the roles set nothing but weights.
     pub(crate) role_table: Option<RoleTable>,
     pass: Pass,
-    pub(crate) looked: Vec<ExaminedClaim<'a>>,
+    pub(crate) examined: Vec<ExaminedClaim<'a>>,
     /// Claims with a reservation that were served in this round, so their reservation is stale.
     pub(crate) served: Vec<(FrameworkId, &'a ClaimId)>,
     limits: Limits,
-    /// Agents that were looked at to find out who contends.
+    /// Agents examined while collecting the contenders.
     gathered: usize,
     pub(crate) unfinished: bool,
 }
 
 impl<'a> Fill<'a> {
-    pub(crate) fn new(view: &'a View, wanted: &'a Wanted, limits: Limits) -> Self {
+    pub(crate) fn new(view: &'a View, scope: &'a Scope, limits: Limits) -> Self {
         let scale = Scale {
             capacity: view.capacity.amounts(),
             grid: view.grid(),
         };
         let mut scratch = Scratch::new(view);
-        if wanted.all {
+        if scope.all {
             scratch.exhausted = Exhausted::of(view);
         }
-        let dirty = wanted.agents.iter();
+        let dirty = scope.agents.iter();
         let dirty = dirty.filter_map(|agent| scratch.find(*agent)).collect();
         Self {
             view,
@@ -117,16 +119,16 @@ impl<'a> Fill<'a> {
             shapes: Vec::new(),
             shape_numbers: vec![None; view.shapes.end()],
             open: vec![None; view.shapes.end()],
-            wanted,
+            scope,
             dirty,
             contenders: Vec::new(),
             roles: Vec::new(),
             role_numbers: vec![None; view.role_entries.end()],
             order: BinaryHeap::new(),
-            out: Vec::new(),
-            role_table: (view.promises > 0).then(|| RoleTable::of(view)),
+            outstanding: Vec::new(),
+            role_table: (view.roles_with_quota > 0).then(|| RoleTable::of(view)),
             pass: Pass::Spill,
-            looked: Vec::new(),
+            examined: Vec::new(),
             served: Vec::new(),
             limits,
             gathered: 0,
@@ -134,14 +136,14 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Gives turns until nobody who contends can be served any more.
+    /// Serves competing roles until no claim fits.
     fn take_turns(&mut self) {
         let ranks: Vec<Rank<'a>> = (0..self.roles.len())
-            .filter_map(|number| self.rank(number))
+            .filter_map(|index| self.rank(index))
             .collect();
         self.order = ranks.into();
         while let Some(Reverse((_, _, role))) = self.order.pop() {
-            if self.is_over() {
+            if self.is_at_work_limit() {
                 self.unfinished = true;
                 return;
             }
@@ -152,7 +154,7 @@ impl<'a> Fill<'a> {
             let next = self
                 .roles
                 .get_mut(role)
-                .and_then(|role| role.line.pop_first());
+                .and_then(|role| role.contenders.pop_first());
             if let Some((_, _, contender)) = next {
                 self.turn(contender);
                 self.enter(contender);
@@ -164,22 +166,21 @@ impl<'a> Fill<'a> {
 
     /// Whether only dirty agents count in this round, and nothing fits on them any more.
     fn nothing_left(&self) -> bool {
-        !self.wanted.all
-            && self.wanted.touched.is_empty()
+        !self.scope.all
+            && self.scope.touched.is_empty()
             && self.shapes.iter().all(|shape| shape.dead_dirty)
     }
 
-    /// Claims that got something and still want more will get no further turn.
+    /// Marks partly served claims as done.
     fn finish_served(&mut self) {
-        for looked in &mut self.looked {
-            looked.done |= looked.placed > 0;
+        for examined in &mut self.examined {
+            examined.done |= examined.placed > 0;
         }
     }
 
-    /// Marks shapes that no dirty agent has the numbers for any more; where a role may take room
-    /// anywhere, those that fit nowhere.
+    /// Marks shapes that no longer fit any dirty agent or, with quotas, any agent at all.
     fn mark_dead(&mut self) {
-        if self.wanted.all {
+        if self.scope.all {
             return;
         }
         if self.role_table.is_some() {
@@ -197,78 +198,78 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// Whether the limits are reached.
-    pub(crate) fn is_over(&self) -> bool {
-        // What comes before the first turn has to be done in each round: it would never come.
-        let examined = self.scratch.examined.saturating_sub(self.gathered);
-        self.scratch.drafts.len() >= self.limits.placements || examined >= self.limits.agents
+    /// Whether the work limits are reached.
+    pub(crate) fn is_at_work_limit(&self) -> bool {
+        // Every round repeats the setup, so counting it could prevent all progress.
+        let agents_examined = self.scratch.agents_examined.saturating_sub(self.gathered);
+        self.scratch.drafts.len() >= self.limits.placements || agents_examined >= self.limits.agents
     }
 
-    /// Finds who contends, and for what.
+    /// Collects the contenders and their shapes.
     fn gather(&mut self) {
         let view = self.view;
-        let wanted = self.wanted;
-        if !wanted.all && wanted.agents.is_empty() {
-            let mut touched: Vec<_> = wanted.touched.iter().collect();
+        let scope = self.scope;
+        if !scope.all && scope.agents.is_empty() {
+            let mut touched: Vec<_> = scope.touched.iter().collect();
             touched.sort_unstable_by_key(|((role, framework), _)| (*framework, role));
-            for ((role, framework), places) in touched {
+            for ((role, framework), keys) in touched {
                 let queue = view.queue_of(*framework, role);
                 if let Some(queue) = queue {
-                    self.add_contender(*framework, queue, Some(places));
+                    self.add_contender(*framework, queue, Some(keys));
                 }
             }
             return;
         }
-        for (_, number, entry) in view.shapes.iter() {
-            if wanted.all || self.role_table.is_some() || self.fits_dirty(entry) {
-                let open = self.number(number);
+        for (_, index, entry) in view.shapes.iter() {
+            if scope.all || self.role_table.is_some() || self.fits_dirty(entry) {
+                let open = self.number(index);
                 let is_dead = |at: &usize| self.shapes.get(*at).is_none_or(|shape| shape.dead);
-                let open = open.filter(|at| wanted.all || !is_dead(at));
-                if let Some(place) = self.open.get_mut(number) {
-                    *place = open;
+                let open = open.filter(|at| scope.all || !is_dead(at));
+                if let Some(slot) = self.open.get_mut(index) {
+                    *slot = open;
                 }
             }
         }
         for (framework, queues) in &view.queues {
             for queue in queues {
-                let touched = if wanted.touched.is_empty() {
+                let touched = if scope.touched.is_empty() {
                     None
                 } else {
-                    wanted.touched.get(&(queue.path.clone(), *framework))
+                    scope.touched.get(&(queue.path.clone(), *framework))
                 };
                 self.add_contender(*framework, queue, touched);
             }
         }
     }
 
-    /// Whether some dirty agent has the numbers for the shape.
+    /// Whether the free amounts of some dirty agent cover the shape.
     fn fits_dirty(&self, entry: &ShapeEntry) -> bool {
         let covers = |found: &Found| found.entry.free.covers(&entry.need);
         self.dirty.iter().any(covers)
     }
 
-    /// The number of a shape in this round, a new one if it has none.
+    /// The index of a shape in this round, added on first use.
     fn number(&mut self, of_view: usize) -> Option<usize> {
-        if let Some(number) = *self.shape_numbers.get(of_view)? {
-            return Some(number);
+        if let Some(index) = *self.shape_numbers.get(of_view)? {
+            return Some(index);
         }
-        let number = self.shapes.len();
+        let index = self.shapes.len();
         let view = self.view;
         let (want, entry) = (view.shapes.key(of_view)?, view.shapes.at(of_view)?);
         let mut state = self.scratch.shape(want, entry);
-        // What fits nowhere from the start has no place in the order: its framework would wait
-        // for the turn of a claim that cannot be served.
+        // A shape that fits nowhere stays out of the order, or its framework would wait for the
+        // turn of a claim that cannot be served.
         state.dead = self.scratch.search(&state, Exclusions::NOTHING).is_none();
         state.dead_dirty = state.dead;
         self.shapes.push(state);
-        *self.shape_numbers.get_mut(of_view)? = Some(number);
-        Some(number)
+        *self.shape_numbers.get_mut(of_view)? = Some(index);
+        Some(index)
     }
 
-    /// The number of a claim's shape in this round.
+    /// The index of a claim's shape in this round.
     fn number_of(&mut self, claim: &ClaimView) -> Option<usize> {
-        let (_, number) = self.view.shapes.find(&Want::of(claim))?;
-        self.number(number)
+        let (_, index) = self.view.shapes.find(&Want::of(claim))?;
+        self.number(index)
     }
 
     fn add_contender(
@@ -277,7 +278,7 @@ impl<'a> Fill<'a> {
         queue: &'a Queue,
         touched: Option<&'a BTreeSet<QueueKey>>,
     ) {
-        let domain = if self.wanted.all {
+        let domain = if self.scope.all {
             Domain::All
         } else {
             Domain::Dirty
@@ -288,23 +289,25 @@ impl<'a> Fill<'a> {
             return;
         }
         if !queue.served {
-            let of_all = queue.sources.iter().filter(|_| self.wanted.all);
-            let places = of_all.flat_map(|source| source.places.iter());
-            let places = touched.into_iter().flatten().chain(places);
-            for place in places.collect::<Vec<_>>() {
-                self.note(framework, place, (Domain::All, None), true);
+            let of_all = queue.sources.iter().filter(|_| self.scope.all);
+            let keys = of_all.flat_map(|source| source.keys.iter());
+            let keys = touched.into_iter().flatten().chain(keys);
+            for key in keys.collect::<Vec<_>>() {
+                self.add_examined(framework, key, (Domain::All, None), true);
             }
             return;
         }
-        let (Some(role), Some(out)) = (self.role(queue), self.out_of(framework)) else {
+        let (Some(role), Some(outstanding)) = (self.role(queue), self.outstanding_of(framework))
+        else {
             return;
         };
-        let mut contender = Contender::new((framework, queue), (role, out), touched, domain);
-        contender.hole = backfill::hole(self.view, &contender);
+        let mut contender =
+            Contender::new((framework, queue), (role, outstanding), touched, domain);
+        contender.reservation = backfill::first_reservation(self.view, &contender);
         self.contenders.push(contender);
     }
 
-    /// The place of a queue's role in this round, a new one if it has none.
+    /// The index of a queue's role in this round, added on first use.
     fn role(&mut self, queue: &'a Queue) -> Option<usize> {
         let known = self.role_numbers.get_mut(queue.role)?;
         if known.is_none() {
@@ -317,94 +320,94 @@ impl<'a> Fill<'a> {
     }
 
     /// The index of a framework's outstanding offers. Frameworks must be requested in id order.
-    fn out_of(&mut self, framework: FrameworkId) -> Option<usize> {
-        let last = self.out.last();
+    fn outstanding_of(&mut self, framework: FrameworkId) -> Option<usize> {
+        let last = self.outstanding.last();
         if last.is_none_or(|last| last.framework != framework) {
-            self.out.push(out_of(self.view, framework)?);
+            self.outstanding.push(outstanding_of(self.view, framework)?);
         }
-        self.out.len().checked_sub(1)
+        self.outstanding.len().checked_sub(1)
     }
 
-    /// Notes a claim as looked at.
-    fn note(
+    /// Adds a claim to the examined ones and returns its index.
+    fn add_examined(
         &mut self,
         framework: FrameworkId,
-        place: &'a QueueKey,
+        key: &'a QueueKey,
         (domain, shape): (Domain, Option<usize>),
-        away: bool,
+        inactive: bool,
     ) -> Option<usize> {
         let view = self.view;
-        let claim = view.claim(framework, &place.claim)?;
+        let claim = view.claim(framework, &key.claim)?;
         let shape = shape.or_else(|| self.number_of(claim))?;
-        self.looked.push(ExaminedClaim {
+        self.examined.push(ExaminedClaim {
             framework,
-            id: &place.claim,
+            id: &key.claim,
             claim,
             shape,
             domain,
             placed: 0,
             capped: false,
-            apart: None,
-            kept: false,
+            shortfall: None,
+            blocked_by_reservation: false,
             over_budget: false,
             bundle: false,
-            away,
-            done: away,
+            inactive,
+            done: inactive,
         });
-        Some(self.looked.len().saturating_sub(1))
+        Some(self.examined.len().saturating_sub(1))
     }
 
     /// Sets the contender's head to its next claim that may still fit somewhere.
-    fn advance(&mut self, number: usize) {
-        while let Some((head, source)) = self.next(number) {
-            let dead = self.is_dead(number, &head);
-            let Some(contender) = self.contenders.get(number) else {
+    fn advance(&mut self, index: usize) {
+        while let Some((head, source)) = self.next(index) {
+            let dead = self.is_dead(index, &head);
+            let Some(contender) = self.contenders.get(index) else {
                 return;
             };
-            let room = if dead {
-                Allowance::WIDE
+            let allowance = if dead {
+                Allowance::UNLIMITED
             } else {
-                self.room(contender.queue.role, head.shape)
+                self.allowance(contender.queue.role, head.shape)
             };
             let is_last = self.pass == Pass::Spill;
             let is_touched = contender.touched.is_some() && head.domain == Domain::All;
-            if !dead && room.tasks > 0 {
-                if let Some(contender) = self.contenders.get_mut(number) {
+            if !dead && allowance.tasks > 0 {
+                if let Some(contender) = self.contenders.get_mut(index) {
                     contender.head = Some(head);
                 }
                 return;
             }
             if is_last && head.domain == Domain::All {
-                if let Some(looked) = self.look(number, head) {
-                    self.finish(looked);
+                if let Some(examined) = self.examine(index, head) {
+                    self.finish(examined);
                 }
-            } else if !is_touched && let Some(contender) = self.contenders.get_mut(number) {
-                // All that follows in this source has the same shape: what was said of it stands.
+            } else if !is_touched && let Some(contender) = self.contenders.get_mut(index) {
+                // The rest of this source has the same shape, so its earlier reasons still apply.
                 contender.close(source, &self.open);
             }
         }
     }
 
-    /// Takes the next claim of a contender, and says from which source.
-    fn next(&mut self, number: usize) -> Option<(Head<'a>, usize)> {
+    /// Takes a contender's next claim, with the index of its source.
+    fn next(&mut self, index: usize) -> Option<(Head<'a>, usize)> {
         loop {
-            let contender = self.contenders.get_mut(number)?;
+            let contender = self.contenders.get_mut(index)?;
             contender.head = None;
-            let next = contender.take_filling(self.view, &self.open)?;
-            let is_touched = |places: &BTreeSet<QueueKey>| places.contains(next.place);
+            let next = contender.take_for_backfill(self.view, &self.open)?;
+            let is_touched = |keys: &BTreeSet<QueueKey>| keys.contains(next.key);
             if next.domain == Domain::Dirty && contender.touched.is_some_and(is_touched) {
                 continue;
             }
             let framework = contender.framework;
             let shape = match next.shape {
                 Some(shape) => shape,
-                None => self.number_of(self.view.claim(framework, &next.place.claim)?)?,
+                None => self.number_of(self.view.claim(framework, &next.key.claim)?)?,
             };
             let head = Head {
-                place: next.place,
+                key: next.key,
                 domain: next.domain,
                 shape,
-                looked: None,
+                examined: None,
             };
             return Some((head, next.source));
         }
@@ -412,10 +415,10 @@ impl<'a> Fill<'a> {
 
     fn is_dead(&self, contender: usize, head: &Head<'_>) -> bool {
         let failed = self.contenders.get(contender).is_some_and(|contender| {
-            let stay = contender.failed.get(&head.shape);
-            stay.is_some_and(|stay| {
-                let claim = self.view.claim(contender.framework, &head.place.claim);
-                claim.is_none_or(|claim| Occupancy::of(claim).is_as_long(*stay))
+            let occupancy = contender.failed.get(&head.shape);
+            occupancy.is_some_and(|occupancy| {
+                let claim = self.view.claim(contender.framework, &head.key.claim);
+                claim.is_none_or(|claim| Occupancy::of(claim).is_as_long(*occupancy))
             })
         });
         let dead = |shape: &ShapeState<'_>| match head.domain {
@@ -425,15 +428,15 @@ impl<'a> Fill<'a> {
         failed || self.shapes.get(head.shape).is_none_or(dead)
     }
 
-    fn finish(&mut self, looked: usize) {
-        if let Some(looked) = self.looked.get_mut(looked) {
-            looked.done = true;
+    fn finish(&mut self, examined: usize) {
+        if let Some(examined) = self.examined.get_mut(examined) {
+            examined.done = true;
         }
     }
 
-    /// Puts a contender with a head into its role's line.
-    fn enter(&mut self, number: usize) {
-        let Some(contender) = self.contenders.get_mut(number) else {
+    /// Queues a contender in its role, if it has a head.
+    fn enter(&mut self, index: usize) {
+        let Some(contender) = self.contenders.get_mut(index) else {
             return;
         };
         let shape = contender.head.and_then(|head| self.shapes.get(head.shape));
@@ -443,142 +446,147 @@ impl<'a> Fill<'a> {
         let (held, task) = (&contender.held, &shape.entry.charge);
         contender.share = self.scale.share(held, task, Weight::ONE);
         if let Some(role) = self.roles.get_mut(contender.role) {
-            role.line
-                .insert((contender.share, contender.framework, number));
+            role.contenders
+                .insert((contender.share, contender.framework, index));
         }
     }
 
-    /// The place in the order of a role with contenders.
-    fn rank(&mut self, number: usize) -> Option<Rank<'a>> {
-        let role = self.roles.get_mut(number)?;
-        let (_, _, first) = role.line.first()?;
+    /// The sort key of a role that has contenders.
+    fn rank(&mut self, index: usize) -> Option<Rank<'a>> {
+        let role = self.roles.get_mut(index)?;
+        let (_, _, first) = role.contenders.first()?;
         let contender = self.contenders.get(*first)?;
         let head = contender.head?;
         let shape = self.shapes.get(head.shape)?;
         let task = &shape.entry.charge;
-        let submitted = head.place.submitted;
+        let submitted = head.key.submitted;
         let role_table = self.role_table.as_ref();
-        let turn = role_table.and_then(|it| it.turn(role.number, task, (self.pass, submitted)));
-        let turn = turn.unwrap_or_else(|| {
+        let pass_key =
+            role_table.and_then(|it| it.pass_key(role.number, task, (self.pass, submitted)));
+        let pass_key = pass_key.unwrap_or_else(|| {
             let share = self.scale.share(&role.held, task, role.weight);
-            role.turn(share)
+            role.pass_key(share)
         });
-        if self.pass != Pass::Owned && Self::is_repair(self.view, contender, head.place) {
-            return Some(role.rank((false, Share::ZERO, submitted), number));
+        if self.pass != Pass::Owned && Self::is_repair(self.view, contender, head.key) {
+            return Some(role.rank((false, Share::ZERO, submitted), index));
         }
-        Some(role.rank(turn, number))
+        Some(role.rank(pass_key, index))
     }
 
     /// One turn of a contender: tasks of its head up to the next step, the cap, or what fits.
-    fn turn(&mut self, number: usize) {
+    fn turn(&mut self, index: usize) {
         let head = self
             .contenders
-            .get(number)
+            .get(index)
             .and_then(|contender| contender.head);
         let Some(head) = head else {
             return;
         };
-        let dead = self.is_dead(number, &head);
-        if dead && head.domain == Domain::Dirty && head.looked.is_none() {
-            // Others of this shape took what had changed: what was said of this claim stands.
-            self.advance(number);
+        let dead = self.is_dead(index, &head);
+        if dead && head.domain == Domain::Dirty && head.examined.is_none() {
+            // Other claims of this shape took the freed capacity, so its earlier reason still
+            // applies.
+            self.advance(index);
             return;
         }
-        let Some(looked) = self.look(number, head) else {
-            self.advance(number);
+        let Some(examined) = self.examine(index, head) else {
+            self.advance(index);
             return;
         };
         let jumps = self
             .contenders
-            .get(number)
-            .is_some_and(|it| self.would_jump(it));
-        if let Some(looked) = self.looked.get_mut(looked).filter(|_| jumps && !dead) {
-            (looked.capped, looked.done) = (true, true);
-            self.advance(number);
+            .get(index)
+            .is_some_and(|it| self.would_overtake(it));
+        if let Some(examined) = self.examined.get_mut(examined).filter(|_| jumps && !dead) {
+            (examined.capped, examined.done) = (true, true);
+            self.advance(index);
             return;
         }
-        let minds_others = |looked: &ExaminedClaim<'_>| looked.claim.terms.mind_others();
-        if !dead && self.looked.get(looked).is_some_and(minds_others) {
+        let is_coupled = |examined: &ExaminedClaim<'_>| examined.claim.terms.mind_others();
+        if !dead && self.examined.get(examined).is_some_and(is_coupled) {
             let is_fresh =
-                |looked: &ExaminedClaim<'_>| looked.placed == 0 && looked.apart.is_none();
-            if self.looked.get(looked).is_some_and(is_fresh) {
-                self.place_sets(number, looked);
-                self.move_front(number, looked);
+                |examined: &ExaminedClaim<'_>| examined.placed == 0 && examined.shortfall.is_none();
+            if self.examined.get(examined).is_some_and(is_fresh) {
+                self.place_sets(index, examined);
+                self.move_front(index, examined);
                 self.mark_dead();
             }
             if self.pass == Pass::Spill {
-                self.finish(looked);
+                self.finish(examined);
             }
-            self.advance(number);
+            self.advance(index);
             return;
         }
-        let most = if dead {
+        let max_tasks = if dead {
             0
         } else {
-            self.most_of_turn(number, looked)
+            self.max_tasks_in_turn(index, examined)
         };
-        // Nothing for it in this pass: what it waits for is said in the last.
-        let (mut placed, mut over) = (0, most == 0);
-        if most > 0 {
-            (placed, over) = self.place_some(number, looked, most);
-            self.move_front(number, looked);
+        // It gets nothing in this pass. The last pass determines its waiting reason.
+        let (mut placed, mut is_full) = (0, max_tasks == 0);
+        if max_tasks > 0 {
+            (placed, is_full) = self.place_tasks(index, examined, max_tasks);
+            self.move_front(index, examined);
         }
-        let full =
-            |looked: &ExaminedClaim<'_>| looked.placed >= looked.claim.remaining || looked.capped;
+        let full = |examined: &ExaminedClaim<'_>| {
+            examined.placed >= examined.claim.remaining || examined.capped
+        };
         if head.domain == Domain::Dirty && (placed > 0 || self.role_table.is_none()) {
             self.mark_dead();
         }
-        if over || self.looked.get(looked).is_none_or(full) {
+        if is_full || self.examined.get(examined).is_none_or(full) {
             if self.pass == Pass::Spill {
-                self.finish(looked);
+                self.finish(examined);
             }
-            self.advance(number);
+            self.advance(index);
         }
     }
 
     /// The index of a contender's head among the examined claims, added on first use.
-    fn look(&mut self, number: usize, head: Head<'a>) -> Option<usize> {
-        if head.looked.is_some() {
-            return head.looked;
+    fn examine(&mut self, index: usize, head: Head<'a>) -> Option<usize> {
+        if head.examined.is_some() {
+            return head.examined;
         }
-        let contender = self.contenders.get(number)?;
-        let (framework, known) = (contender.framework, contender.known.get(head.place));
+        let contender = self.contenders.get(index)?;
+        let (framework, existing) = (contender.framework, contender.examined_by_key.get(head.key));
         let shape = (head.domain, Some(head.shape));
-        let looked = match known {
-            Some(looked) => *looked,
-            None => self.note(framework, head.place, shape, false)?,
+        let examined = match existing {
+            Some(examined) => *examined,
+            None => self.add_examined(framework, head.key, shape, false)?,
         };
-        let contender = self.contenders.get_mut(number)?;
-        if self.pass != Pass::Spill || self.looked.get(looked)?.claim.terms.sets.is_some() {
-            contender.known.insert(head.place, looked);
+        let contender = self.contenders.get_mut(index)?;
+        if self.pass != Pass::Spill || self.examined.get(examined)?.claim.terms.sets.is_some() {
+            contender.examined_by_key.insert(head.key, examined);
         }
         contender.head = Some(Head {
-            looked: Some(looked),
+            examined: Some(examined),
             ..head
         });
-        Some(looked)
+        Some(examined)
     }
 
     /// How many tasks a turn may give to a claim.
-    fn most_of_turn(&mut self, number: usize, looked: usize) -> u32 {
-        let due = self.due(number, looked);
-        let due = self.after_reservations(number, looked, due);
-        let (Some(contender), Some(looked)) =
-            (self.contenders.get(number), self.looked.get_mut(looked))
+    fn max_tasks_in_turn(&mut self, index: usize, examined: usize) -> u32 {
+        let permitted = self.permitted_tasks(index, examined);
+        let permitted = self.after_reservations(index, examined, permitted);
+        let (Some(contender), Some(examined)) =
+            (self.contenders.get(index), self.examined.get_mut(examined))
         else {
             return 0;
         };
-        let (Some(role), Some(shape), Some(out)) = (
+        let (Some(role), Some(shape), Some(outstanding)) = (
             self.roles.get(contender.role),
-            self.shapes.get(looked.shape),
-            self.out.get(contender.out),
+            self.shapes.get(examined.shape),
+            self.outstanding.get(contender.outstanding),
         ) else {
             return 0;
         };
         let task = &shape.entry.charge;
-        let room = self.scale.room(&out.amounts, shape.entry, out.halvings);
-        looked.capped = room == 0;
-        let remaining = looked.claim.remaining.saturating_sub(looked.placed);
+        let under_cap =
+            self.scale
+                .tasks_under_cap(&outstanding.amounts, shape.entry, outstanding.halvings);
+        examined.capped = under_cap == 0;
+        let remaining = examined.claim.remaining.saturating_sub(examined.placed);
         let of_role = match &self.role_table {
             Some(role_table) if self.pass != Pass::Spill => {
                 role_table.tasks_in_turn(role.number, task, self.pass)
@@ -588,7 +596,11 @@ impl<'a> Fill<'a> {
                 .tasks_in_step(role.share, &role.held, task, role.weight.milli),
         };
         let of_own = self.tasks_in_own_step(contender, role.is_shared, task);
-        remaining.min(room).min(due).min(of_role).min(of_own)
+        remaining
+            .min(under_cap)
+            .min(permitted)
+            .min(of_role)
+            .min(of_own)
     }
 
     /// Tasks up to the framework's own next step. If it is alone in its role, only the kinds that
@@ -605,8 +617,8 @@ impl<'a> Fill<'a> {
         }
         let role_table = self.role_table.as_ref();
         let role_table = role_table.filter(|_| self.pass != Pass::Spill);
-        let has_no_say = |kind| role_table.is_some_and(|it| !it.counts(kind, self.pass));
-        let others = task.iter().copied().filter(|(kind, _)| has_no_say(*kind));
+        let is_unbounded = |kind| role_table.is_some_and(|it| !it.counts(kind, self.pass));
+        let others = task.iter().copied().filter(|(kind, _)| is_unbounded(*kind));
         let others: Vec<(usize, u64)> = others.collect();
         if others.is_empty() {
             return u32::MAX;
@@ -614,55 +626,66 @@ impl<'a> Fill<'a> {
         self.scale.tasks_in_step(share, held, &others, 1000)
     }
 
-    /// Caps `due` so that the role's target and limits leave room for reservations that go first.
-    pub(crate) fn after_reservations(&mut self, number: usize, looked: usize, due: u32) -> u32 {
+    /// Caps `permitted` so that the role's target and limits leave room for reservations that go
+    /// first.
+    pub(crate) fn after_reservations(
+        &mut self,
+        index: usize,
+        examined: usize,
+        permitted: u32,
+    ) -> u32 {
         let (Some(role_table), Some(contender)) =
-            (&self.role_table, self.contenders.get_mut(number))
+            (&self.role_table, self.contenders.get_mut(index))
         else {
-            return due;
+            return permitted;
         };
-        let Some(looked) = self.looked.get_mut(looked) else {
-            return due;
+        let Some(examined) = self.examined.get_mut(examined) else {
+            return permitted;
         };
-        let requester = looked.hidden(self.view, self.pass).requester;
-        let shape = self.shapes.get(looked.shape);
-        let Some((requester, shape)) = requester.filter(|_| due > 0).zip(shape) else {
-            return due;
+        let requester = examined.exclusions(self.view, self.pass).requester;
+        let shape = self.shapes.get(examined.shape);
+        let Some((requester, shape)) = requester.filter(|_| permitted > 0).zip(shape) else {
+            return permitted;
         };
         let task = (contender.queue.role, shape.entry.charge.as_slice());
-        let beside = role_table.after_reservations(self.view, (&requester, &self.served), task);
-        if beside == 0 {
-            looked.kept = true;
-            let stay = Occupancy::of(looked.claim);
-            contender.failed.insert(looked.shape, stay);
+        let unreserved = role_table.after_reservations(self.view, (&requester, &self.served), task);
+        if unreserved == 0 {
+            examined.blocked_by_reservation = true;
+            let occupancy = Occupancy::of(examined.claim);
+            contender.failed.insert(examined.shape, occupancy);
         }
-        due.min(beside)
+        permitted.min(unreserved)
     }
 
     /// How many tasks of a claim the quota and the free counted resources permit in this pass.
-    fn due(&self, number: usize, looked: usize) -> u32 {
-        let (contender, looked) = (self.contenders.get(number), self.looked.get(looked));
-        let (Some(contender), Some(looked)) = (contender, looked) else {
+    fn permitted_tasks(&self, index: usize, examined: usize) -> u32 {
+        let (contender, examined) = (self.contenders.get(index), self.examined.get(examined));
+        let (Some(contender), Some(examined)) = (contender, examined) else {
             return u32::MAX;
         };
-        let Some(shape) = self.shapes.get(looked.shape) else {
+        let Some(shape) = self.shapes.get(examined.shape) else {
             return 0;
         };
         let taken = &self.scratch.taken;
-        let pieces = self.view.tasks_with_pieces(shape.entry, taken);
+        let by_counted = self.view.tasks_within_counted(shape.entry, taken);
         let Some(role_table) = &self.role_table else {
-            return pieces;
+            return by_counted;
         };
         let task = shape.entry.charge.as_slice();
-        let due = role_table.room(contender.queue.role, task, self.pass);
-        let ask = (contender.queue.role, task);
-        let spare = role_table.spare((self.view, taken), ask, &looked.claim.terms, self.pass);
-        due.tasks.min(spare).min(pieces)
+        let permitted = role_table.allowance(contender.queue.role, task, self.pass);
+        let request = (contender.queue.role, task);
+        let spare = role_table.spare(
+            (self.view, taken),
+            request,
+            &examined.claim.terms,
+            self.pass,
+        );
+        permitted.tasks.min(spare).min(by_counted)
     }
 }
 
 /// A framework's outstanding offers before the round.
-pub(crate) fn out_of(view: &View, framework: FrameworkId) -> Option<Outstanding<'_>> {
+pub(crate) fn outstanding_of(view: &View, framework: FrameworkId) -> Option<Outstanding<'_>> {
     let entry = view.frameworks.get(&framework)?;
     Some(Outstanding {
         framework,

@@ -1,6 +1,6 @@
 //! The arithmetic of DRF: dominant shares, grid steps and the cap on outstanding offers.
 
-use crate::share::{Share, Weight, most_within};
+use crate::share::{Share, Weight, max_within};
 use crate::view::ShapeEntry;
 use crate::view::kinds::{Amounts, amount};
 
@@ -14,25 +14,25 @@ pub(crate) struct Scale {
 impl Scale {
     /// `max_r (held_r + more_r) / C_r ÷ weight`.
     pub(crate) fn share(&self, held: &[u64], more: &[(usize, u64)], weight: Weight) -> Share {
-        let mut most = (0_u64, 1_u64);
+        let mut dominant = (0_u64, 1_u64);
         let kinds = held.len().max(self.capacity.len());
-        let mut consider = |number: usize, sum: u64| {
-            let capacity = amount(&self.capacity, number);
-            if sum > 0 && is_more((sum, capacity), most) {
-                most = (sum, capacity);
+        let mut consider = |kind: usize, sum: u64| {
+            let capacity = amount(&self.capacity, kind);
+            if sum > 0 && is_more((sum, capacity), dominant) {
+                dominant = (sum, capacity);
             }
         };
-        for number in 0..kinds {
-            consider(number, amount(held, number));
+        for kind in 0..kinds {
+            consider(kind, amount(held, kind));
         }
-        for (number, more) in more {
-            consider(*number, amount(held, *number).saturating_add(*more));
+        for (kind, more) in more {
+            consider(*kind, amount(held, *kind).saturating_add(*more));
         }
-        Share::weighted(most.0, most.1, weight)
+        Share::weighted(dominant.0, dominant.1, weight)
     }
 
-    /// Tasks until the share, which is that of what is held and one task, passes the next step of
-    /// the grid; at least one.
+    /// The number of tasks, at least one, until `share` passes the next grid step. `share` includes
+    /// `held` and one task.
     pub(crate) fn tasks_in_step(
         &self,
         share: Share,
@@ -43,10 +43,10 @@ impl Scale {
         let step = share.step(self.grid);
         let tasks = task
             .iter()
-            .map(|(number, want)| {
-                let capacity = amount(&self.capacity, *number);
-                most_within(step, self.grid, capacity, weight_milli)
-                    .saturating_sub(amount(held, *number))
+            .map(|(kind, want)| {
+                let capacity = amount(&self.capacity, *kind);
+                max_within(step, self.grid, capacity, weight_milli)
+                    .saturating_sub(amount(held, *kind))
                     .checked_div(*want)
                     .unwrap_or(u64::MAX)
             })
@@ -55,22 +55,27 @@ impl Scale {
         u32::try_from(tasks).unwrap_or(u32::MAX).max(1)
     }
 
-    /// A quarter of one kind, halved so many times.
-    pub(crate) fn cap(&self, number: usize, halvings: u32) -> u64 {
-        let quarter = amount(&self.capacity, number) >> 2;
+    /// The offer cap of one kind: a quarter of the capacity, halved `halvings` times.
+    pub(crate) fn cap(&self, kind: usize, halvings: u32) -> u64 {
+        let quarter = amount(&self.capacity, kind) >> 2;
         quarter.checked_shr(halvings).unwrap_or(0)
     }
 
     /// How many more tasks fit under a framework's offer cap: a quarter of the cluster, halved
     /// after expiries, but at least one task.
-    pub(crate) fn room(&self, offered: &[u64], entry: &ShapeEntry, halvings: u32) -> u32 {
+    pub(crate) fn tasks_under_cap(
+        &self,
+        offered: &[u64],
+        entry: &ShapeEntry,
+        halvings: u32,
+    ) -> u32 {
         let tasks = entry
             .charge
             .iter()
-            .map(|(number, want)| {
-                self.cap(*number, halvings)
+            .map(|(kind, want)| {
+                self.cap(*kind, halvings)
                     .max(*want)
-                    .saturating_sub(amount(offered, *number))
+                    .saturating_sub(amount(offered, *kind))
                     .checked_div(*want)
                     .unwrap_or(u64::MAX)
             })

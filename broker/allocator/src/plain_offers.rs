@@ -6,14 +6,14 @@ use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, Bytes, FrameworkId, MilliCpu, Resources, RolePath, Terms};
 
 use crate::contend::add_times;
-use crate::fill::{Fill, out_of};
+use crate::fill::{Fill, outstanding_of};
 use crate::order::Scale;
 use crate::round::{Dirty, Pass};
 use crate::share::{Share, Weight};
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{Requester, View};
 
-/// Less than this is nothing that a framework could start a task on.
+/// An offer below these amounts is too small to start a task.
 const MIN_CPU: MilliCpu = MilliCpu(100);
 const MIN_MEMORY: Bytes = Bytes(32 << 20);
 
@@ -26,8 +26,8 @@ pub(crate) struct Taker<'a> {
     entry: Option<usize>,
     held: Amounts,
     /// The index of its outstanding offers.
-    out: usize,
-    /// Every agent, not only the dirty ones.
+    outstanding: usize,
+    /// Whether it takes all agents, not only the dirty ones.
     everywhere: bool,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Taker<'a> {
 pub(crate) struct Takers<'a> {
     pub(crate) list: Vec<Taker<'a>>,
     roles: Vec<TakerRole<'a>>,
-    /// Roles with takers by weight zero, share, path.
+    /// Roles with takers, sorted by zero weight, share and path.
     order: BTreeSet<(bool, Share, usize)>,
 }
 
@@ -49,7 +49,7 @@ struct TakerRole<'a> {
 }
 
 impl<'a> Takers<'a> {
-    /// Who takes plain offers in this round.
+    /// Collects the frameworks that take plain offers in this round.
     pub(crate) fn of(view: &'a View, dirty: &Dirty) -> Self {
         let mut takers = Self::default();
         for (role, framework) in &view.takers {
@@ -81,16 +81,16 @@ impl<'a> Takers<'a> {
             framework,
             role,
             role_number: self.roles.len().saturating_sub(1),
-            entry: view.role_entries.find(role).map(|(_, number)| number),
+            entry: view.role_entries.find(role).map(|(_, index)| index),
             held,
-            out: 0,
+            outstanding: 0,
             everywhere: dirty.all || dirty.frameworks.contains(&framework),
         });
     }
 
-    /// Puts a taker, and its role anew, into the order.
-    fn enter(&mut self, scale: &Scale, number: usize) {
-        let Some(taker) = self.list.get(number) else {
+    /// Inserts a taker and its role into the order.
+    fn enter(&mut self, scale: &Scale, index: usize) {
+        let Some(taker) = self.list.get(index) else {
             return;
         };
         let at = taker.role_number;
@@ -98,14 +98,14 @@ impl<'a> Takers<'a> {
             return;
         };
         role.queue
-            .insert((scale.share(&taker.held, &[], Weight::ONE), number));
+            .insert((scale.share(&taker.held, &[], Weight::ONE), index));
         let share = scale.share(&role.held, &[], role.weight);
         self.order.insert((role.weight.milli == 0, share, at));
     }
 
-    /// Takes a taker, and its role with the share that it has now, out of the order.
-    fn leave(&mut self, scale: &Scale, number: usize) {
-        let Some(taker) = self.list.get(number) else {
+    /// Removes a taker from the order, and its role if no taker remains.
+    fn leave(&mut self, scale: &Scale, index: usize) {
+        let Some(taker) = self.list.get(index) else {
             return;
         };
         let at = taker.role_number;
@@ -113,7 +113,7 @@ impl<'a> Takers<'a> {
             return;
         };
         role.queue
-            .remove(&(scale.share(&taker.held, &[], Weight::ONE), number));
+            .remove(&(scale.share(&taker.held, &[], Weight::ONE), index));
         let share = scale.share(&role.held, &[], role.weight);
         self.order.remove(&(role.weight.milli == 0, share, at));
         if !role.queue.is_empty() {
@@ -126,18 +126,23 @@ impl<'a> Takers<'a> {
         self.order
             .iter()
             .filter_map(|(_, _, role)| self.roles.get(*role))
-            .flat_map(|role| role.queue.iter().map(|(_, number)| *number))
+            .flat_map(|role| role.queue.iter().map(|(_, index)| *index))
     }
 
-    /// Whether somebody takes agents that did not change.
+    /// Whether any taker considers agents that did not change.
     pub(crate) fn anywhere(&self) -> bool {
         self.list.iter().any(|taker| taker.everywhere)
     }
 }
 
 impl<'a> Fill<'a> {
-    /// Gives away what is left. Placements carry `base` + the taker's number.
-    pub(crate) fn give_plain(&mut self, takers: &mut Takers<'a>, dirty: &Dirty, base: usize) {
+    /// Offers the remaining capacity. Placements carry `base` plus the taker's index.
+    pub(crate) fn make_plain_offers(
+        &mut self,
+        takers: &mut Takers<'a>,
+        dirty: &Dirty,
+        base: usize,
+    ) {
         if takers.list.is_empty() {
             return;
         }
@@ -148,33 +153,35 @@ impl<'a> Fill<'a> {
         } else {
             changed.iter().copied().collect()
         };
-        let known = self.out.iter().enumerate();
-        let mut known: BTreeMap<FrameworkId, usize> =
-            known.map(|(at, out)| (out.framework, at)).collect();
-        for number in 0..takers.list.len() {
-            if let Some(taker) = takers.list.get_mut(number) {
+        let known = self.outstanding.iter().enumerate();
+        let mut known: BTreeMap<FrameworkId, usize> = known
+            .map(|(at, outstanding)| (outstanding.framework, at))
+            .collect();
+        for index in 0..takers.list.len() {
+            if let Some(taker) = takers.list.get_mut(index) {
                 let framework = taker.framework;
-                taker.out = *known.entry(framework).or_insert(self.out.len());
-                if taker.out == self.out.len() {
-                    self.out.extend(out_of(self.view, framework));
+                taker.outstanding = *known.entry(framework).or_insert(self.outstanding.len());
+                if taker.outstanding == self.outstanding.len() {
+                    self.outstanding
+                        .extend(outstanding_of(self.view, framework));
                 }
             }
-            takers.enter(&self.scale, number);
+            takers.enter(&self.scale, index);
         }
         for agent in agents {
-            if self.is_over() {
+            if self.is_at_work_limit() {
                 self.unfinished = true;
                 return;
             }
             if takers.order.is_empty() {
                 return;
             }
-            self.scratch.examined = self.scratch.examined.saturating_add(1);
-            self.give_agent(takers, agent, (&changed, base));
+            self.scratch.agents_examined = self.scratch.agents_examined.saturating_add(1);
+            self.offer_agent(takers, agent, (&changed, base));
         }
     }
 
-    fn give_agent(
+    fn offer_agent(
         &mut self,
         takers: &mut Takers<'a>,
         agent: AgentId,
@@ -186,58 +193,58 @@ impl<'a> Fill<'a> {
         if !self.view.admits(&Terms::default(), agent) {
             return;
         }
-        let Some(now) = self.scratch.resources(&found.entry) else {
+        let Some(free) = self.scratch.resources(&found.entry) else {
             return;
         };
-        if now.cpu < MIN_CPU || now.memory < MIN_MEMORY {
+        if free.cpu < MIN_CPU || free.memory < MIN_MEMORY {
             return;
         }
-        // Those whose cap is reached leave the order: what is out only grows within a round.
+        // Takers at their cap leave the order, since outstanding offers only grow within a round.
         let mut full = Vec::new();
-        let chosen = takers.in_order().find_map(|number| {
-            let taker = takers.list.get(number)?;
-            let may = taker.everywhere || changed.contains(&agent);
-            if !may
+        let chosen = takers.in_order().find_map(|index| {
+            let taker = takers.list.get(index)?;
+            let is_eligible = taker.everywhere || changed.contains(&agent);
+            if !is_eligible
                 || self
                     .view
-                    .is_refused((taker.framework, taker.role), agent, None, &now)
+                    .is_refused((taker.framework, taker.role), agent, None, &free)
             {
                 return None;
             }
-            let part = self.cut(taker, &now);
+            let part = self.offerable(taker, &free);
             if part.is_none() {
-                full.push(number);
+                full.push(index);
             }
-            part.map(|part| (number, part))
+            part.map(|part| (index, part))
         });
-        for number in full {
-            takers.leave(&self.scale, number);
+        for index in full {
+            takers.leave(&self.scale, index);
         }
-        let Some((number, part)) = chosen else {
+        let Some((index, part)) = chosen else {
             return;
         };
-        let mut left = now.into_owned();
-        if left.subtract(&part).is_err() || self.is_kept(takers, number, (agent, &left)) {
+        let mut left = free.into_owned();
+        if left.subtract(&part).is_err() || self.delays_reservation(takers, index, (agent, &left)) {
             return;
         }
-        takers.leave(&self.scale, number);
-        let to = base.saturating_add(number);
+        takers.leave(&self.scale, index);
+        let to = base.saturating_add(index);
         let charge = self.scratch.take_named(found, left, (to, 0, part));
         self.scratch.move_agents();
-        self.charge_taker(takers, number, &charge);
-        takers.enter(&self.scale, number);
+        self.charge_taker(takers, index, &charge);
+        takers.enter(&self.scale, index);
     }
 
-    /// Whether what would be left of an agent is too little for claims that wait for it.
-    fn is_kept(
+    /// Whether leaving only `left` free on an agent would delay a reservation.
+    fn delays_reservation(
         &self,
         takers: &Takers<'_>,
-        number: usize,
+        index: usize,
         (agent, left): (AgentId, &Resources),
     ) -> bool {
         let taker = takers
             .list
-            .get(number)
+            .get(index)
             .filter(|_| self.view.has_reservation_on(agent));
         taker.is_some_and(|taker| {
             let requester = Requester {
@@ -246,64 +253,66 @@ impl<'a> Fill<'a> {
                 claim: None,
                 pass: Pass::Spill,
             };
-            self.view.in_the_way_of(&requester, agent, left).is_some()
+            self.view
+                .delayed_reservation(&requester, agent, left)
+                .is_some()
         })
     }
 
-    fn charge_taker(&mut self, takers: &mut Takers<'a>, number: usize, charge: &[(usize, u64)]) {
-        let Some(taker) = takers.list.get_mut(number) else {
+    fn charge_taker(&mut self, takers: &mut Takers<'a>, index: usize, charge: &[(usize, u64)]) {
+        let Some(taker) = takers.list.get_mut(index) else {
             return;
         };
         let at = taker.role_number;
         let Some(role) = takers.roles.get_mut(at) else {
             return;
         };
-        let place = |role: &TakerRole<'_>, scale: &Scale| {
+        let sort_key = |role: &TakerRole<'_>, scale: &Scale| {
             let share = scale.share(&role.held, &[], role.weight);
             (role.weight.milli == 0, share, at)
         };
-        takers.order.remove(&place(role, &self.scale));
+        takers.order.remove(&sort_key(role, &self.scale));
         for sums in [&mut taker.held, &mut role.held] {
             for (kind, more) in charge {
                 add(sums, *kind, *more);
             }
         }
-        if let Some(out) = self.out.get_mut(taker.out) {
-            add_times(&mut out.amounts, charge, 1);
+        if let Some(outstanding) = self.outstanding.get_mut(taker.outstanding) {
+            add_times(&mut outstanding.amounts, charge, 1);
         }
         if let Some((role_table, role)) = self.role_table.as_mut().zip(taker.entry) {
             role_table.hold(role, charge, 1);
         }
         if !role.queue.is_empty() {
-            takers.order.insert(place(role, &self.scale));
+            takers.order.insert(sort_key(role, &self.scale));
         }
     }
 
-    /// As much of an agent as the framework's cap and its role's quota leave room for; `None` if
-    /// that is too little.
-    fn cut(&self, taker: &Taker<'_>, now: &Resources) -> Option<Resources> {
-        let out = self.out.get(taker.out)?;
+    /// The part of an agent that the framework's cap and its role's quota permit; `None` if it is
+    /// too small.
+    fn offerable(&self, taker: &Taker<'_>, free: &Resources) -> Option<Resources> {
+        let outstanding = self.outstanding.get(taker.outstanding)?;
         let quota = self.role_table.as_ref().zip(taker.entry);
-        let under = |number| {
+        let under_quota = |index| {
             quota.map_or(u64::MAX, |(role_table, role)| {
-                role_table.left(self.view, &self.scratch.taken, (role, number))
+                role_table.left(self.view, &self.scratch.taken, (role, index))
             })
         };
-        let room = |kind: &Kind| {
-            let number = self.view.number(kind)?;
-            let cap = self.scale.cap(number, out.halvings);
-            let room = cap.saturating_sub(amount(&out.amounts, number));
-            Some(room.min(under(number)))
+        let headroom = |kind: &Kind| {
+            let index = self.view.number(kind)?;
+            let cap = self.scale.cap(index, outstanding.halvings);
+            let headroom = cap.saturating_sub(amount(&outstanding.amounts, index));
+            Some(headroom.min(under_quota(index)))
         };
-        let cpu = now.cpu.min(MilliCpu(room(&Kind::Cpu)?));
-        let memory = now.memory.min(Bytes(room(&Kind::Memory)?));
+        let cpu = free.cpu.min(MilliCpu(headroom(&Kind::Cpu)?));
+        let memory = free.memory.min(Bytes(headroom(&Kind::Memory)?));
         if cpu < MIN_CPU || memory < MIN_MEMORY {
             return None;
         }
-        let disk = now.disk.min(Bytes(room(&Kind::Disk).unwrap_or(0)));
-        // Names lie within the cpu amount.
+        let disk = free.disk.min(Bytes(headroom(&Kind::Disk).unwrap_or(0)));
+        // Named cores count towards the CPU amount.
         let names = u32::try_from(cpu.0.checked_div(1000).unwrap_or(0)).unwrap_or(u32::MAX);
-        let cores = now.cores.lowest(names.min(now.cores.len()));
+        let cores = free.cores.lowest(names.min(free.cores.len()));
         let mut part = Resources {
             cpu,
             memory,
@@ -311,17 +320,17 @@ impl<'a> Fill<'a> {
             cores: cores.unwrap_or_default(),
             ..Resources::default()
         };
-        for device in now.devices_together().iter() {
+        for device in free.devices_together().iter() {
             part.devices.push(device.clone());
             let charge = Charge::of(&part);
             let over = charge
                 .iter()
-                .any(|(kind, sum)| room(kind).is_none_or(|room| sum > room));
+                .any(|(kind, sum)| headroom(kind).is_none_or(|headroom| sum > headroom));
             if over {
                 part.devices.pop();
             }
         }
-        part.counters = now.counters.of(&part.devices);
+        part.counters = free.counters.of(&part.devices);
         Some(part)
     }
 }

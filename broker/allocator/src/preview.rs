@@ -25,11 +25,10 @@ pub struct Preview {
     pub explanation: Option<Explanation>,
 }
 
-/// Adds claims of one framework to a copy of the view and serves them: a preview for each claim, in
-/// the order given. A claim of the same name takes the place of the present one.
+/// Adds one framework's claims to a copy of the view and serves them. Returns a preview for each,
+/// in the given order. A claim replaces an existing one with the same id.
 ///
-/// It is a forecast of the present, not a promise: claims that come meanwhile, and offers that are
-/// not accepted, change it.
+/// The result is only a forecast: later claims and declined offers change it.
 #[must_use]
 pub fn preview(
     mut view: View,

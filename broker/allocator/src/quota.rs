@@ -23,7 +23,7 @@ pub(crate) use role_table::RoleTable;
 
 use crate::view::View;
 
-/// What every role of the tree is entitled to, by path. Roles above one that exists are in it too.
+/// Every role's entitlement by path, including the ancestors of existing roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Targets {
     /// By role.
@@ -31,28 +31,28 @@ pub struct Targets {
     /// The work of roles that have children too. It counts as a child without a guarantee; its
     /// `guarantee` here is the part of the role's that no child owns.
     pub own_work: BTreeMap<RolePath, RoleTargets>,
-    /// Kinds of which some role is guaranteed something.
+    /// The kinds of which some role has a guarantee.
     pub guaranteed: Vec<Kind>,
-    /// What is divided among the roles.
+    /// The capacity that is divided among the roles.
     pub capacity: Charge,
 }
 
-/// One role. A kind that is absent counts zero; roles below are counted in.
+/// One role's figures, including its descendants. An absent kind counts as zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleTargets {
     /// Its fair share: what it gets when every role has its entitlement.
     pub target: Charge,
-    /// The effective guarantee: the guarantee as far as it is asked for, less in a shortage.
+    /// The effective guarantee: capped at the demand, and reduced in a shortage.
     pub owned: Charge,
     /// What it gets on top of `owned` when its ancestors' guarantees are divided by weight.
     pub inherited: Charge,
     /// The part of the guarantee that is never lent.
     pub reserve: Charge,
-    /// What is set, or what the roles below are guaranteed together.
+    /// The configured guarantee, or the sum of the children's.
     pub guarantee: Charge,
-    /// Held: granted, and out on offer.
+    /// Granted plus offered.
     pub held: Charge,
-    /// Held, and waited for by claims that could run; within the role's limit.
+    /// `held` plus the waiting claims that could run, capped at the role's limit.
     pub demand: Charge,
     /// The part of its reserve that is idle.
     pub kept: Charge,
@@ -65,8 +65,8 @@ impl Targets {
         self.own_work.get(role).or_else(|| self.roles.get(role))
     }
 
-    /// Whether the role or an ancestor stays within its effective guarantee with so much more, in
-    /// some kind that is guaranteed.
+    /// Whether the role or an ancestor stays within its effective guarantee of some kind after
+    /// adding `more`.
     #[must_use]
     pub fn owns(&self, role: &RolePath, more: &Charge) -> bool {
         let is_owned = |role: &RoleTargets, kind: &Kind, more: u64| {
@@ -77,8 +77,8 @@ impl Targets {
             .any(|role| more.iter().any(|(kind, more)| is_owned(role, kind, more)))
     }
 
-    /// Whether the role stays within its own target with so much more. What its ancestors hold does
-    /// not matter: a sibling may have what is missing.
+    /// Whether the role stays within its own target after adding `more`. Its ancestors are ignored,
+    /// since a sibling may hold the missing amount.
     #[must_use]
     pub fn is_due(&self, role: &RolePath, more: &Charge) -> bool {
         self.of_work(role).is_some_and(|role| {
@@ -88,7 +88,7 @@ impl Targets {
         })
     }
 
-    /// Whether the role stays within its target on the whole path with so much more.
+    /// Whether the role and all its ancestors stay within their targets after adding `more`.
     #[must_use]
     pub fn permits(&self, role: &RolePath, more: &Charge) -> bool {
         more.iter().all(|(kind, more)| {
@@ -97,7 +97,7 @@ impl Targets {
         })
     }
 
-    /// Whether the role has less than its target of something that a task wants.
+    /// Whether the role is below its target in some kind that a task needs.
     #[must_use]
     pub fn is_below(&self, role: &RolePath, task: &Charge) -> bool {
         self.of_work(role).is_some_and(|role| {
@@ -123,15 +123,15 @@ pub fn targets(view: &View) -> Targets {
         capacity: view.charge_of_amounts(&role_table.capacity),
         ..Targets::default()
     };
-    let mut roles = Vec::with_capacity(role_table.places().len());
-    for place in role_table.places() {
-        let number = role_table.number(place);
+    let mut roles = Vec::with_capacity(role_table.rows().len());
+    for row in role_table.rows() {
+        let number = role_table.number(row);
         let Some(path) = number.and_then(|number| view.role_entries.key(number)) else {
             continue;
         };
-        let of = |rows: &role_table::Rows| match rows.row(place) {
-            row if row.iter().all(|amount| *amount == 0) => Charge::default(),
-            row => view.charge_of_amounts(row),
+        let of = |rows: &role_table::Rows| match rows.row(row) {
+            amounts if amounts.iter().all(|amount| *amount == 0) => Charge::default(),
+            amounts => view.charge_of_amounts(amounts),
         };
         let mut role = RoleTargets {
             target: of(&role_table.target),
@@ -141,14 +141,14 @@ pub fn targets(view: &View) -> Targets {
             guarantee: of(&role_table.guarantee),
             held: of(&role_table.held),
             demand: of(&role_table.demand),
-            kept: of(&role_table.kept),
+            kept: of(&role_table.idle_reserve),
         };
-        if role_table.above(place).is_some() {
+        if role_table.parent(row).is_some() {
             role.inherited = of(&role_table.inherited);
             role.inherited.subtract(&role.owned);
         }
-        if role_table.is_own_work(place) {
-            role.guarantee = view.charge_of(|kind| role_table.firm(place, kind));
+        if role_table.is_own_work(row) {
+            role.guarantee = view.charge_of(|kind| role_table.protected(row, kind));
             targets.own_work.insert(path.clone(), role);
         } else {
             roles.push((path.clone(), role));

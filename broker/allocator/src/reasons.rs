@@ -14,16 +14,16 @@ use crate::round::{Pass, Short, Waiting};
 use crate::scratch::{Exclusions, Refused, Scratch, ShapeState};
 use crate::view::{View, fits, runs_when_empty};
 
-/// What holds for a shape whoever asks for it; worked out once.
+/// Findings about a shape that hold for all its claims. They are computed once.
 #[derive(Clone, Debug, Default)]
 struct Verdict {
     /// It still fits somewhere.
     fits: bool,
-    /// No agent has it even when empty.
+    /// Set if it fits no agent even when that is empty.
     infeasible: Option<Short>,
-    /// Claims that were booked where this shape fitted before the round, two at the most.
+    /// Up to two claims that were booked where this shape fitted before the round.
     bookers: Vec<usize>,
-    /// Too little free, or nowhere together.
+    /// Set if too little is free in total, or on any one agent.
     short: Option<(Code, Short)>,
 }
 
@@ -31,27 +31,32 @@ impl<'a> Fill<'a> {
     pub(crate) fn reasons(&mut self) -> Vec<Waiting> {
         let mut verdicts: Vec<Option<Verdict>> = vec![None; self.shapes.len()];
         let mut waiting = Vec::new();
-        for number in 0..self.looked.len() {
-            let Some(looked) = self.looked.get(number) else {
+        for index in 0..self.examined.len() {
+            let Some(examined) = self.examined.get(index) else {
                 continue;
             };
-            if !looked.done || looked.placed >= looked.claim.remaining {
+            if !examined.done || examined.placed >= examined.claim.remaining {
                 continue;
             }
-            let Some(shape) = self.shapes.get(looked.shape) else {
+            let Some(shape) = self.shapes.get(examined.shape) else {
                 continue;
             };
-            let Some(verdict) = verdicts.get_mut(looked.shape) else {
+            let Some(verdict) = verdicts.get_mut(examined.shape) else {
                 continue;
             };
             let verdict =
-                &*verdict.get_or_insert_with(|| judge(self.view, &mut self.scratch, shape));
-            let hidden = looked.hidden(self.view, Pass::Spill);
-            let kept_for = kept_for(&mut self.scratch, shape, (looked, verdict.fits), hidden);
+                &*verdict.get_or_insert_with(|| evaluate(self.view, &mut self.scratch, shape));
+            let exclusions = examined.exclusions(self.view, Pass::Spill);
+            let blocking_claim = blocking_claim(
+                &mut self.scratch,
+                shape,
+                (examined, verdict.fits),
+                exclusions,
+            );
             let mut entry = Waiting {
-                framework: looked.framework,
-                claim: looked.id.clone(),
-                remaining: looked.claim.remaining.saturating_sub(looked.placed),
+                framework: examined.framework,
+                claim: examined.id.clone(),
+                remaining: examined.claim.remaining.saturating_sub(examined.placed),
                 pass: Pass::Spill,
                 reason: Code::NotDecided,
                 short: None,
@@ -60,21 +65,21 @@ impl<'a> Fill<'a> {
             };
             let behind = decide(
                 &self.scratch,
-                looked,
-                (number, shape, verdict),
-                hidden.refused,
+                examined,
+                (index, shape, verdict),
+                exclusions.refused,
                 &mut entry,
             );
             entry.behind = behind
-                .and_then(|behind| self.looked.get(behind))
+                .and_then(|behind| self.examined.get(behind))
                 .map(|behind| (behind.framework, behind.id.clone()));
-            if let Some(first) = kept_for.filter(|_| lacks_room(entry.reason)) {
+            if let Some(first) = blocking_claim.filter(|_| may_be_reserved(entry.reason)) {
                 entry.reason = Code::Order;
                 (entry.short, entry.behind) = (None, Some(first));
             }
-            self.add_quota(looked, shape, verdict.fits, &mut entry);
-            if verdict.fits && (lacks_room(entry.reason) || entry.reason == Code::Order) {
-                self.add_budget(number, &mut entry);
+            self.add_quota(examined, shape, verdict.fits, &mut entry);
+            if verdict.fits && (may_be_reserved(entry.reason) || entry.reason == Code::Order) {
+                self.add_budget(index, &mut entry);
             }
             waiting.push(entry);
         }
@@ -83,94 +88,96 @@ impl<'a> Fill<'a> {
 }
 
 impl Fill<'_> {
-    /// Says in which pass the next task would come, and puts the reason of the quota in place of
-    /// another where it is the dominant one.
+    /// Sets the pass of the next task, and replaces the reason if quota is the dominant one.
     fn add_quota(
         &self,
-        looked: &ExaminedClaim<'_>,
+        examined: &ExaminedClaim<'_>,
         shape: &ShapeState<'_>,
         fits: bool,
         entry: &mut Waiting,
     ) {
         let (view, task) = (self.view, shape.entry.charge.as_slice());
-        let role = view.role_entries.find(&looked.claim.role);
+        let role = view.role_entries.find(&examined.claim.role);
         let (Some(role_table), Some((_, role))) = (&self.role_table, role) else {
             return;
         };
-        let least = least_of(view, looked);
-        let (terms, taken) = (&*looked.claim.terms, &self.scratch.taken);
-        entry.pass = role_table.pass((role, task), terms, least);
-        let firm = [Code::FrameworkAway, Code::NoAgents, Code::Infeasible];
-        if firm.contains(&entry.reason) {
+        let min_tasks = min_tasks_of(view, examined);
+        let (terms, taken) = (&*examined.claim.terms, &self.scratch.taken);
+        entry.pass = role_table.pass((role, task), terms, min_tasks);
+        let final_reasons = [Code::FrameworkAway, Code::NoAgents, Code::Infeasible];
+        if final_reasons.contains(&entry.reason) {
             return;
         }
-        let under_limit = role_table.room(role, task, Pass::Spill);
-        let (code, tight) = if under_limit.tasks < least {
-            (Code::QuotaLimit, under_limit.tight)
+        let under_limit = role_table.allowance(role, task, Pass::Spill);
+        let (code, tightest) = if under_limit.tasks < min_tasks {
+            (Code::QuotaLimit, under_limit.tightest)
         } else {
             let spare = role_table.spare((view, taken), (role, task), terms, entry.pass);
-            let mut is_kept_off = fits && spare < least;
+            let mut is_withheld = fits && spare < min_tasks;
             // Reserves are to blame only if the cluster has enough without them.
             let free = |kind| view.free.get(kind).saturating_sub(taken.get(kind));
-            if is_kept_off
+            if is_withheld
                 && entry.reason != Code::Offered
-                && let Some(short) = self.shortage((task, least), free)
+                && let Some(short) = self.shortage((task, min_tasks), free)
             {
                 (entry.reason, entry.short) = (Code::NoCapacity, Some(short));
-                is_kept_off = false;
+                is_withheld = false;
             }
             let is_managed = |kind| role_table.is_managed(kind);
-            let wants_room = entry.reason == Code::Order && !self.is_same_role(looked, entry)
+            let lacks_capacity = entry.reason == Code::Order && !self.is_same_role(examined, entry)
                 || entry.reason == Code::NoCapacity
                     && (self.is_short(task, is_managed)
-                        || self.is_short(&together(&shape.entry.counted, least), is_managed));
-            let has_say = role_table.is_shared(role, task);
-            if entry.reason == Code::Offered || !(is_kept_off || wants_room && has_say) {
+                        || self.is_short(&multiply(&shape.entry.counted, min_tasks), is_managed));
+            let is_contested = role_table.is_shared(role, task);
+            if entry.reason == Code::Offered || !(is_withheld || lacks_capacity && is_contested) {
                 return;
             }
             match entry.pass {
                 Pass::Owned => {
-                    if is_kept_off {
-                        // What is free is the reserve of another role.
+                    if is_withheld {
+                        // The free capacity is another role's reserve.
                         let left =
                             |kind| role_table.unreserved(view, taken, (role, kind), entry.pass);
                         entry.reason = Code::NoCapacity;
-                        entry.short = self.shortage((task, least), left);
+                        entry.short = self.shortage((task, min_tasks), left);
                     }
                     return;
                 }
-                Pass::Spill if !role_table.is_within_target((role, task), least) || is_kept_off => {
-                    let shared = role_table.room(role, task, Pass::Shared);
-                    (Code::QuotaBorrowExhausted, shared.tight)
+                Pass::Spill
+                    if !role_table.is_within_target((role, task), min_tasks) || is_withheld =>
+                {
+                    let shared = role_table.allowance(role, task, Pass::Shared);
+                    (Code::QuotaBorrowExhausted, shared.tightest)
                 }
                 Pass::Shared | Pass::Spill => {
-                    let owned = role_table.room(role, task, Pass::Owned);
-                    let tight = owned.tight;
-                    let tight = tight.or_else(|| role_table.owns_nothing(role, task));
-                    (Code::FairWait, tight)
+                    let owned = role_table.allowance(role, task, Pass::Owned);
+                    let tightest = owned.tightest;
+                    let tightest = tightest.or_else(|| role_table.owns_nothing(role, task));
+                    (Code::FairWait, tightest)
                 }
             }
         };
         entry.reason = code;
         (entry.short, entry.behind) = (None, None);
-        entry.bound = tight.and_then(|tight| role_table.bound(view, tight.times(least)));
+        entry.bound =
+            tightest.and_then(|tightest| role_table.bound(view, tightest.times(min_tasks)));
     }
 
     /// Names the limit or reserve of a device subclass, if it keeps the claim off idle devices.
-    fn add_budget(&mut self, number: usize, entry: &mut Waiting) -> Option<()> {
-        let (view, budget) = (self.view, self.budget(number)?);
-        let looked = self.looked.get(number)?;
-        let shape = self.shapes.get(looked.shape)?;
+    fn add_budget(&mut self, index: usize, entry: &mut Waiting) -> Option<()> {
+        let (view, budget) = (self.view, self.budget(index)?);
+        let examined = self.examined.get(index)?;
+        let shape = self.shapes.get(examined.shape)?;
         let within = Exclusions {
             budget: Some(&budget),
             ..Exclusions::NOTHING
         };
-        if !looked.over_budget && self.scratch.search(shape, within).is_some() {
+        if !examined.over_budget && self.scratch.search(shape, within).is_some() {
             return None;
         }
         let found = self.scratch.search(shape, Exclusions::NOTHING)?;
         let idle = self.scratch.suitable(shape, &found.entry)?;
-        let least = u64::from(least_of(view, looked));
+        let min_tasks = u64::from(min_tasks_of(view, examined));
         let exceeded = budget.0.iter().filter_map(|(class, left)| {
             let wants = shape
                 .shape
@@ -178,15 +185,15 @@ impl Fill<'_> {
                 .iter()
                 .filter(|it| class.is_within(&it.class));
             let each = wants.map(|it| u64::from(it.count).saturating_mul(it.milli.into()));
-            let want = each.sum::<u64>().saturating_mul(least);
+            let want = each.sum::<u64>().saturating_mul(min_tasks);
             (want > *left).then_some((class, want, *left))
         });
         let (class, want, left) = exceeded.max_by_key(|it| Budget::amount(&idle, it.0))?;
         let kind = Kind::Device(class.clone());
-        let (_, role) = view.role_entries.find(&looked.claim.role)?;
+        let (_, role) = view.role_entries.find(&examined.claim.role)?;
         let role_table = self.role_table.as_ref()?;
-        let room = role_table.room(role, &[(view.number(&kind)?, want)], Pass::Spill);
-        let limit = room.tight.filter(|_| room.tasks == 0);
+        let allowance = role_table.allowance(role, &[(view.number(&kind)?, want)], Pass::Spill);
+        let limit = allowance.tightest.filter(|_| allowance.tasks == 0);
         entry.bound = limit.and_then(|limit| role_table.bound(view, limit));
         entry.behind = None;
         (entry.reason, entry.short) = match limit {
@@ -196,25 +203,25 @@ impl Fill<'_> {
         Some(())
     }
 
-    /// The first kind of which `least` tasks need more than is left.
+    /// The first kind of which `min_tasks` tasks need more than is left.
     fn shortage(
         &self,
-        (task, least): (&[(usize, u64)], u32),
+        (task, min_tasks): (&[(usize, u64)], u32),
         left: impl Fn(usize) -> u64,
     ) -> Option<Short> {
-        let mut wanted = together(task, least).into_iter();
+        let mut wanted = multiply(task, min_tasks).into_iter();
         let (kind, want) = wanted.find(|(kind, want)| left(*kind) < *want)?;
         Some(Short::of(self.view.kind_name(kind)?, want, left(kind)))
     }
 
     /// Whether the claim that went first is of the same role.
-    fn is_same_role(&self, looked: &ExaminedClaim<'_>, entry: &Waiting) -> bool {
+    fn is_same_role(&self, examined: &ExaminedClaim<'_>, entry: &Waiting) -> bool {
         let first = entry.behind.as_ref();
         let first = first.and_then(|(framework, claim)| self.view.claim(*framework, claim));
-        first.is_some_and(|first| first.role == looked.claim.role)
+        first.is_some_and(|first| first.role == examined.claim.role)
     }
 
-    /// Whether less than one task is free of some kind for which this holds.
+    /// Whether less than one task is free of some kind that `of` selects.
     fn is_short(&self, task: &[(usize, u64)], of: impl Fn(usize) -> bool) -> bool {
         let taken = &self.scratch.taken;
         task.iter().any(|(kind, want)| {
@@ -223,68 +230,68 @@ impl Fill<'_> {
     }
 }
 
-fn together(task: &[(usize, u64)], tasks: u32) -> Vec<(usize, u64)> {
+fn multiply(task: &[(usize, u64)], tasks: u32) -> Vec<(usize, u64)> {
     let task = task.iter();
     task.map(|(kind, want)| (*kind, want.saturating_mul(u64::from(tasks))))
         .collect()
 }
 
-/// Whether room that is kept for another could be what is missing.
-fn lacks_room(reason: Code) -> bool {
+/// Whether another claim's reservation could be the real cause.
+fn may_be_reserved(reason: Code) -> bool {
     matches!(reason, Code::Declined | Code::NoShape)
 }
 
-/// The claim for which that is kept on which this one would fit.
-fn kept_for(
+/// The claim that has reserved the capacity on which this one would fit.
+fn blocking_claim(
     scratch: &mut Scratch<'_>,
     shape: &ShapeState<'_>,
-    (looked, fits): (&ExaminedClaim<'_>, bool),
-    mut hidden: Exclusions<'_>,
+    (examined, fits): (&ExaminedClaim<'_>, bool),
+    mut exclusions: Exclusions<'_>,
 ) -> Option<(FrameworkId, ClaimId)> {
-    let requester = hidden.requester.take()?;
+    let requester = exclusions.requester.take()?;
     let view = scratch.view;
-    if looked.kept {
-        return view.any_in_the_way_of(&requester).cloned();
+    if examined.blocked_by_reservation {
+        return view.any_delayed_reservation(&requester).cloned();
     }
-    let found = scratch.search(shape, hidden).filter(|_| fits)?;
-    let now = scratch.resources(&found.entry)?;
+    let found = scratch.search(shape, exclusions).filter(|_| fits)?;
+    let free = scratch.resources(&found.entry)?;
     let agent = found.entry.agent;
-    let suitable = view.suitable(&shape.want.terms, agent, Cow::Borrowed(&*now));
+    let suitable = view.suitable(&shape.want.terms, agent, Cow::Borrowed(&*free));
     let task = fit_on(shape.shape, &suitable, view.topology(agent)).ok()?;
-    let mut left = now.into_owned();
+    let mut left = free.into_owned();
     left.saturating_subtract(&task);
-    view.in_the_way_of(&requester, agent, &left).cloned()
+    view.delayed_reservation(&requester, agent, &left).cloned()
 }
 
-/// Sets reason and arithmetic; gives the number of the claim that went first, for `ORDER`.
+/// Sets the reason and shortage. For `ORDER`, returns the index of the claim that went first.
 fn decide(
     scratch: &Scratch<'_>,
-    looked: &ExaminedClaim<'_>,
-    (number, shape, verdict): (usize, &ShapeState<'_>, &Verdict),
-    hidden: Refused<'_>,
+    examined: &ExaminedClaim<'_>,
+    (index, shape, verdict): (usize, &ShapeState<'_>, &Verdict),
+    refusals: Refused<'_>,
     entry: &mut Waiting,
 ) -> Option<usize> {
     let view = scratch.view;
-    if looked.away {
+    if examined.inactive {
         entry.reason = Code::FrameworkAway;
     } else if view.schedulable == 0 {
         entry.reason = Code::NoAgents;
     } else if let Some(short) = &verdict.infeasible {
         entry.reason = Code::Infeasible;
         entry.short = Some(short.clone());
-    } else if looked.capped {
-        // Its framework has as much out as it may: it waits for the answer to an offer.
+    } else if examined.capped {
+        // Its framework is at the offer cap and must answer an offer first.
         entry.reason = Code::Offered;
-    } else if let Some(short) = short_of_pieces(scratch, looked, shape) {
+    } else if let Some(short) = counted_shortage(scratch, examined, shape) {
         entry.reason = Code::NoCapacity;
         entry.short = Some(short);
-    } else if let Some(apart) = looked.apart {
+    } else if let Some(shortfall) = examined.shortfall {
         entry.reason = Code::NoShape;
-        entry.short = Some(apart.short());
+        entry.short = Some(shortfall.short());
     } else if verdict.fits {
-        // It fits, but it was passed: every such agent is hidden from it.
+        // It fits, but its framework has declined every such agent.
         entry.reason = Code::Declined;
-    } else if let Some(behind) = behind(scratch, number, shape, verdict, hidden) {
+    } else if let Some(behind) = behind(scratch, index, shape, verdict, refusals) {
         entry.reason = Code::Order;
         return Some(behind);
     } else if let Some((code, short)) = &verdict.short {
@@ -295,9 +302,9 @@ fn decide(
 }
 
 /// The counted resource that the next task or gang lacks.
-fn short_of_pieces(
+fn counted_shortage(
     scratch: &Scratch<'_>,
-    looked: &ExaminedClaim<'_>,
+    examined: &ExaminedClaim<'_>,
     shape: &ShapeState<'_>,
 ) -> Option<Short> {
     let view = scratch.view;
@@ -305,37 +312,38 @@ fn short_of_pieces(
         let free = view.free.get(kind);
         free.saturating_sub(scratch.taken.get(kind))
     };
-    let (kind, want, have) = view.short_of_pieces(shape.entry, least_of(view, looked), free)?;
+    let (kind, want, have) =
+        view.counted_shortage(shape.entry, min_tasks_of(view, examined), free)?;
     Some(Short { kind, want, have })
 }
 
 /// How many tasks have to start together next.
-fn least_of(view: &View, looked: &ExaminedClaim<'_>) -> u32 {
-    if !looked.claim.terms.mind_others() || looked.placed > 0 {
+fn min_tasks_of(view: &View, examined: &ExaminedClaim<'_>) -> u32 {
+    if !examined.claim.terms.mind_others() || examined.placed > 0 {
         return 1;
     }
-    let members = view.members(looked.framework, looked.id);
-    place::least(looked.claim, members).max(1)
+    let members = view.members(examined.framework, examined.id);
+    place::min_tasks(examined.claim, members).max(1)
 }
 
 /// A claim, other than this one, that was booked where this one fitted before the round.
 fn behind(
     scratch: &Scratch<'_>,
-    number: usize,
+    index: usize,
     shape: &ShapeState<'_>,
     verdict: &Verdict,
-    hidden: Refused<'_>,
+    refusals: Refused<'_>,
 ) -> Option<usize> {
-    match hidden {
+    match refusals {
         None => verdict
             .bookers
             .iter()
             .copied()
-            .find(|booker| *booker != number),
+            .find(|booker| *booker != index),
         Some(_) => {
             let mut found = None;
-            each_fit_before(scratch, shape, hidden, |booker| {
-                if booker == number {
+            each_fit_before(scratch, shape, refusals, |booker| {
+                if booker == index {
                     return ControlFlow::Continue(());
                 }
                 found = Some(booker);
@@ -346,11 +354,11 @@ fn behind(
     }
 }
 
-/// Shows who was booked on the agents that fitted the shape before the round and were not hidden.
+/// Visits the claims booked on undeclined agents that fitted the shape before the round.
 fn each_fit_before(
     scratch: &Scratch<'_>,
     shape: &ShapeState<'_>,
-    hidden: Refused<'_>,
+    refusals: Refused<'_>,
     mut each: impl FnMut(usize) -> ControlFlow<()>,
 ) {
     if scratch.drafts.is_empty() {
@@ -361,7 +369,7 @@ fn each_fit_before(
         let Some(group) = view.groups.values().nth(*at) else {
             continue;
         };
-        let mut over = false;
+        let mut is_done = false;
         group.free.scan(&shape.entry.need, |entry| {
             let agent = entry.agent;
             let mut bookers = scratch.bookers(entry.slot).peekable();
@@ -374,7 +382,7 @@ fn each_fit_before(
             if !fits(view, shape.want, agent, free) {
                 return ControlFlow::Continue(());
             }
-            let refused = hidden.and_then(|refused| refused.get(&agent));
+            let refused = refusals.and_then(|refused| refused.get(&agent));
             if refused
                 .is_some_and(|refused| refused.hides(Some(shape.shape), free, view.topology(agent)))
             {
@@ -382,19 +390,19 @@ fn each_fit_before(
             }
             for booker in bookers {
                 if each(booker).is_break() {
-                    over = true;
+                    is_done = true;
                     return ControlFlow::Break(());
                 }
             }
             ControlFlow::Continue(())
         });
-        if over {
+        if is_done {
             return;
         }
     }
 }
 
-fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verdict {
+fn evaluate(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verdict {
     let fits = !shape.dead && scratch.search(shape, Exclusions::NOTHING).is_some();
     let mut bookers = Vec::new();
     each_fit_before(scratch, shape, None, |booker| {
@@ -409,7 +417,7 @@ fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verd
     });
     Verdict {
         fits,
-        infeasible: infeasible(view, shape).or_else(|| never_together(view, shape)),
+        infeasible: infeasible(view, shape).or_else(|| gang_infeasible(view, shape)),
         bookers,
         short: short(view, scratch, shape),
     }
@@ -417,9 +425,9 @@ fn judge(view: &View, scratch: &mut Scratch<'_>, shape: &ShapeState<'_>) -> Verd
 
 /// The shortage, if no empty agent could run the shape or a counted resource's total is too low.
 pub(crate) fn infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
-    let least = shape.want.terms.min;
-    let pieces = view.short_of_pieces(shape.entry, least, |kind| view.active.get(kind));
-    if let Some((kind, want, have)) = pieces {
+    let min_tasks = shape.want.terms.min;
+    let counted = view.counted_shortage(shape.entry, min_tasks, |kind| view.active.get(kind));
+    if let Some((kind, want, have)) = counted {
         return Some(Short { kind, want, have });
     }
     if runs_when_empty(view, shape.want, &shape.entry.need) {
@@ -431,20 +439,20 @@ pub(crate) fn infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
     let total = closest.map_or(&empty, |(_, agent)| &agent.total);
     let topology = closest.and_then(|(id, _)| view.topology(id));
     let miss = fit_on(shape.shape, total, topology).err();
-    Some(miss.map_or_else(no_place, |miss| short_of(&miss)))
+    Some(miss.map_or_else(no_eligible_node, |miss| short_of(&miss)))
 }
 
-/// The tasks that would start together if nothing else ran, where those are too few.
-fn never_together(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
+/// The shortage, if a gang's minimum would not fit even in an empty cluster.
+fn gang_infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
     if !shape.want.terms.mind_others() {
         return None;
     }
-    let apart = place::starts_when_empty(view, shape).err()?;
-    Some(apart.short())
+    let shortfall = place::starts_when_empty(view, shape).err()?;
+    Some(shortfall.short())
 }
 
 /// Every node that is large enough is ruled out by a constraint.
-fn no_place() -> Short {
+fn no_eligible_node() -> Short {
     Short {
         kind: "nodes".to_owned(),
         want: 1,
@@ -464,9 +472,9 @@ pub(crate) fn short(
         return Some((Code::NoCapacity, Short { kind, want, have }));
     }
     let closest = scratch.nearest(shape)?;
-    let now = scratch.resources(&closest)?;
-    let miss = fit_on(shape.shape, &now, view.topology(closest.agent)).err();
-    let short = miss.map_or_else(no_place, |miss| short_of(&miss));
+    let free = scratch.resources(&closest)?;
+    let miss = fit_on(shape.shape, &free, view.topology(closest.agent)).err();
+    let short = miss.map_or_else(no_eligible_node, |miss| short_of(&miss));
     Some((Code::NoShape, short))
 }
 

@@ -16,8 +16,8 @@ use crate::round::{Dirty, Limits, Placement, Round};
 use crate::share::Share;
 use crate::view::{AgentView, Change, ClaimView, FrameworkView, RoleView, View, urgency};
 
-/// A round by brute force over everything, one placement for each task; `limits.placements` is
-/// obeyed, the number of agents is not.
+/// Computes a full round by brute force, with one placement per task. It obeys `limits.placements`
+/// but not `limits.agents`.
 #[must_use]
 pub fn naive(view: &View, limits: Limits) -> Round {
     let capacity = view.capacity();
@@ -31,7 +31,7 @@ pub fn naive(view: &View, limits: Limits) -> Round {
         .filter(|(framework, _, claim)| {
             claim.remaining > 0 && view.is_served(*framework, &claim.role)
         })
-        // What fits nowhere from the start has no place in the order.
+        // A claim that fits nowhere stays out of the order.
         .filter(|(_, _, claim)| free.values().any(|free| fit(&claim.shape, free).is_ok()))
         .map(|(framework, id, claim)| Open::new(framework, id, claim))
         .collect();
@@ -47,7 +47,7 @@ pub fn naive(view: &View, limits: Limits) -> Round {
             offered.insert(claim.framework, framework.offered.clone());
         }
     }
-    let mut pieces = view.counted().free.clone();
+    let mut counted = view.counted().free.clone();
     let mut round = Round::default();
     while round.placements.len() < limits.placements {
         let Some(at) = first(view, &claims, (&roles, &held, &capacity)) else {
@@ -57,10 +57,10 @@ pub fn naive(view: &View, limits: Limits) -> Round {
             return round;
         };
         let key = (open.claim.role.clone(), open.framework);
-        let out = offered.entry(open.framework).or_default();
-        let has_pieces = pieces.shortage(&open.claim.shape.counted).is_none();
-        let chosen =
-            best(view, &free, open).filter(|_| has_pieces && has_room(view, &capacity, out, open));
+        let outstanding = offered.entry(open.framework).or_default();
+        let has_counted = counted.shortage(&open.claim.shape.counted).is_none();
+        let chosen = best(view, &free, open)
+            .filter(|_| has_counted && is_under_cap(view, &capacity, outstanding, open));
         round.agents_examined = round.agents_examined.saturating_add(free.len());
         let Some((agent, task)) = chosen else {
             open.remaining = 0;
@@ -69,9 +69,9 @@ pub fn naive(view: &View, limits: Limits) -> Round {
         if let Some(free) = free.get_mut(&agent) {
             free.saturating_subtract(&task);
         }
-        pieces.subtract(&task.counted);
+        counted.subtract(&task.counted);
         let charge = Charge::of(&task);
-        out.add(&charge);
+        outstanding.add(&charge);
         held.entry(key.clone()).or_default().add(&charge);
         roles.entry(key.0.clone()).or_default().add(&charge);
         open.remaining = open.remaining.saturating_sub(1);
@@ -114,8 +114,7 @@ type Held<'a> = (
     &'a Charge,
 );
 
-/// The claim that goes first: its framework's first claim, the framework its role's first, the
-/// role the first of all.
+/// The first claim of the first framework of the first role in the fair order.
 fn first(view: &View, claims: &[Open<'_>], (roles, held, capacity): Held<'_>) -> Option<usize> {
     let with = |held: Option<&Charge>, claim: &Open<'_>, weight: u32| {
         let mut sum = held.cloned().unwrap_or_default();
@@ -131,7 +130,7 @@ fn first(view: &View, claims: &[Open<'_>], (roles, held, capacity): Held<'_>) ->
         let head = heads
             .entry((&claim.claim.role, claim.framework))
             .or_insert(at);
-        let place = |claim: &Open<'_>| {
+        let sort_key = |claim: &Open<'_>| {
             (
                 urgency(claim.claim),
                 claim.claim.submitted,
@@ -140,7 +139,7 @@ fn first(view: &View, claims: &[Open<'_>], (roles, held, capacity): Held<'_>) ->
         };
         if claims
             .get(*head)
-            .is_some_and(|best| place(claim) < place(best))
+            .is_some_and(|best| sort_key(claim) < sort_key(best))
         {
             *head = at;
         }
@@ -194,17 +193,17 @@ fn best(
         .map(|(agent, _, task)| (agent, task))
 }
 
-fn has_room(view: &View, capacity: &Charge, out: &Charge, open: &Open<'_>) -> bool {
+fn is_under_cap(view: &View, capacity: &Charge, outstanding: &Charge, open: &Open<'_>) -> bool {
     let halvings = view
         .framework(open.framework)
         .map_or(0, |framework| framework.cap_halvings);
     open.charge.iter().all(|(kind, want)| {
         let quarter = (capacity.get(kind) >> 2).checked_shr(halvings).unwrap_or(0);
-        out.get(kind).saturating_add(want) <= quarter.max(want)
+        outstanding.get(kind).saturating_add(want) <= quarter.max(want)
     })
 }
 
-/// Patches the view with what a round placed, as offers that are out.
+/// Patches a round's placements into the view as outstanding offers.
 pub fn book(view: &mut View, round: &Round) {
     for placement in &round.placements {
         view.take_counted(&placement.resources.counted);
@@ -233,7 +232,7 @@ pub fn book(view: &mut View, round: &Round) {
     }
 }
 
-/// Patches the view as if everything that is out had been accepted: held, and no longer offered.
+/// Patches the view as if all outstanding offers had been accepted.
 pub fn accept_all(view: &mut View) {
     let frameworks: Vec<(FrameworkId, FrameworkView)> = view
         .frameworks()
@@ -278,9 +277,9 @@ pub fn framework_id(number: u32) -> FrameworkId {
     text.parse().expect("the text has the form of a uuid")
 }
 
-/// A made-up cluster in use, of the given sizes: machines of four kinds (one in sixteen with eight
-/// devices), partly taken; roles with weights of 1 to 4; frameworks, dealt to the roles, that all
-/// want more than is free, in a dozen shapes. At least one role is made.
+/// A synthetic, partly used cluster with at least one role. It has four machine sizes, and one
+/// machine in sixteen has eight devices. Roles have weights of 1 to 4. The frameworks are spread
+/// over the roles and want more than is free, in a dozen shapes.
 #[must_use]
 pub fn scenario(agents: u32, roles: u32, frameworks: u32, seed: u64) -> View {
     scenario_in_tree(agents, (roles, 1), frameworks, seed)
@@ -297,10 +296,10 @@ pub fn scenario_in_tree(
     frameworks: u32,
     seed: u64,
 ) -> View {
-    let mut numbers = XorShift::new(seed);
+    let mut rng = XorShift::new(seed);
     let mut view = View::new();
     for number in 0..agents {
-        let agent = machine(&mut numbers);
+        let agent = machine(&mut rng);
         view.patch(Change::Agent(agent_id(number), Some(agent)));
     }
     let role = |number: u32| {
@@ -317,7 +316,7 @@ pub fn scenario_in_tree(
         RolePath::new(&path).expect("a role path")
     };
     for number in 0..roles.max(1) {
-        let weight_milli = u32::try_from(numbers.below(4)).unwrap_or(0);
+        let weight_milli = u32::try_from(rng.below(4)).unwrap_or(0);
         let weight_milli = weight_milli.saturating_add(1).saturating_mul(1000);
         let weight = RoleView::weighing(weight_milli);
         view.patch(Change::Role(role(number), Some(weight)));
@@ -328,15 +327,15 @@ pub fn scenario_in_tree(
     for number in 0..frameworks {
         let id = framework_id(number);
         let role = role(number);
-        let framework = only_in(&role);
+        let framework = framework_in(&role);
         view.patch(Change::Framework(id, Some(framework)));
         for (name, part) in [("main", 2), ("side", 1)] {
             let claim = ClaimView {
                 role: role.clone(),
-                shape: a_shape(&mut numbers),
+                shape: random_shape(&mut rng),
                 remaining: each.saturating_mul(part),
-                priority: i32::try_from(numbers.below(3)).unwrap_or(0),
-                submitted: numbers.below(1_000_000),
+                priority: i32::try_from(rng.below(3)).unwrap_or(0),
+                submitted: rng.below(1_000_000),
                 lasts: None,
                 terms: mete_model::Terms::default(),
             };
@@ -366,15 +365,15 @@ pub fn promise(view: &mut View) {
             quota.limit.insert(kind, all >> 2);
         }
         let mut more = quota.guarantee.clone();
-        for above in path
+        for ancestor in path
             .with_ancestors()
-            .filter(|above| *above != path.as_str())
+            .filter(|ancestor| *ancestor != path.as_str())
             .collect::<BTreeSet<_>>()
             .into_iter()
             .rev()
         {
-            let above = RolePath::new(above).expect("a role path");
-            let mut parent = view.roles.get(&above).cloned().unwrap_or_default();
+            let ancestor = RolePath::new(ancestor).expect("a role path");
+            let mut parent = view.roles.get(&ancestor).cloned().unwrap_or_default();
             for (kind, more) in &mut more {
                 *more = more.saturating_add(*more >> 4);
                 let sum = parent.quota.guarantee.entry(kind.clone()).or_default();
@@ -384,16 +383,16 @@ pub fn promise(view: &mut View) {
                     .limit
                     .insert(kind.clone(), capacity.get(kind) >> 1);
             }
-            view.patch(Change::Role(above, Some(parent)));
+            view.patch(Change::Role(ancestor, Some(parent)));
         }
         view.patch(Change::Role(path, Some(RoleView { quota })));
     }
 }
 
-/// So many roles that are guaranteed something of ten kinds, and all want more than there is.
+/// A cluster whose roles have guarantees of ten kinds, and together want more than its capacity.
 #[must_use]
 pub fn contested_kinds(roles: u32, seed: u64) -> View {
-    let mut numbers = XorShift::new(seed);
+    let mut rng = XorShift::new(seed);
     let mut view = View::new();
     let mut total = Resources {
         cpu: MilliCpu(1_000_000),
@@ -433,20 +432,18 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
         let classes = (0..CLASSES).map(|number| Kind::Device(class(number)));
         let kinds = [Kind::Cpu, Kind::Memory].into_iter().chain(classes);
         let quota = RoleQuota {
-            guarantee: kinds
-                .map(|kind| (kind, numbers.below(part.max(1))))
-                .collect(),
+            guarantee: kinds.map(|kind| (kind, rng.below(part.max(1)))).collect(),
             ..RoleQuota::default()
         };
         view.patch(Change::Role(path.clone(), Some(RoleView { quota })));
-        let framework = only_in(&path);
+        let framework = framework_in(&path);
         let id = framework_id(number);
         view.patch(Change::Framework(id, Some(framework)));
-        let waits = numbers.below(part.saturating_mul(4).max(1));
+        let waiting = rng.below(part.saturating_mul(4).max(1));
         let claim = ClaimView {
             role: path,
             shape: shape.clone(),
-            remaining: u32::try_from(waits).unwrap_or(u32::MAX),
+            remaining: u32::try_from(waiting).unwrap_or(u32::MAX),
             priority: 0,
             submitted: 0,
             lasts: None,
@@ -458,7 +455,7 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
     view
 }
 
-fn only_in(role: &RolePath) -> FrameworkView {
+fn framework_in(role: &RolePath) -> FrameworkView {
     FrameworkView {
         connected: true,
         plain_offers: false,
@@ -470,18 +467,18 @@ fn only_in(role: &RolePath) -> FrameworkView {
     }
 }
 
-/// Classes of devices, beside CPU and memory.
+/// The number of device classes.
 const CLASSES: u32 = 8;
 
 fn class(number: u32) -> ClassPath {
     ClassPath::new(&format!("kind-{number}")).expect("a class")
 }
 
-fn machine(numbers: &mut XorShift) -> AgentView {
+fn machine(rng: &mut XorShift) -> AgentView {
     let sizes: [(u64, u64); 4] = [(16, 64), (32, 128), (64, 256), (96, 384)];
-    let pick = usize::try_from(numbers.below(4)).unwrap_or(0);
+    let pick = usize::try_from(rng.below(4)).unwrap_or(0);
     let (cores, memory) = sizes.get(pick).copied().unwrap_or((16, 64));
-    let devices = if numbers.below(16) == 0 { 8 } else { 0 };
+    let devices = if rng.below(16) == 0 { 8 } else { 0 };
     let total = Resources {
         cpu: MilliCpu(cores.saturating_mul(1000)),
         memory: Bytes(memory.saturating_mul(GIB)),
@@ -490,10 +487,10 @@ fn machine(numbers: &mut XorShift) -> AgentView {
         ..Resources::default()
     };
     let mut free = total.clone();
-    let part = numbers.below(8);
+    let part = rng.below(8);
     let share = |amount: u64| amount.saturating_mul(part) >> 3;
-    free.cpu.0 = share(total.cpu.0).saturating_add(numbers.below(8).saturating_mul(125));
-    free.memory.0 = share(total.memory.0).saturating_add(numbers.below(64) << 24);
+    free.cpu.0 = share(total.cpu.0).saturating_add(rng.below(8).saturating_mul(125));
+    free.memory.0 = share(total.memory.0).saturating_add(rng.below(64) << 24);
     AgentView {
         overhead: Default::default(),
         total,
@@ -511,18 +508,18 @@ fn device(number: u32) -> DeviceShare {
     }
 }
 
-fn a_shape(numbers: &mut XorShift) -> Shape {
+fn random_shape(rng: &mut XorShift) -> Shape {
     let cpu = [500, 1000, 2000, 4000, 8000];
-    let pick = usize::try_from(numbers.below(5)).unwrap_or(0);
+    let pick = usize::try_from(rng.below(5)).unwrap_or(0);
     let cpu = cpu.get(pick).copied().unwrap_or(500);
-    let memory = if numbers.below(2) == 0 { 2 } else { 4 };
+    let memory = if rng.below(2) == 0 { 2 } else { 4 };
     let mut shape = Shape {
         cpu: MilliCpu(cpu),
         memory: Bytes(GIB.saturating_mul(memory).saturating_mul(cpu) >> 10),
         ..Shape::default()
     };
-    if numbers.below(16) == 0 {
-        let milli = if numbers.below(2) == 0 { 1000 } else { 250 };
+    if rng.below(16) == 0 {
+        let milli = if rng.below(2) == 0 { 1000 } else { 250 };
         shape.devices.push(DeviceWant {
             class: ClassPath::new("gpu").expect("a class"),
             count: 1,
@@ -532,7 +529,7 @@ fn a_shape(numbers: &mut XorShift) -> Shape {
     shape
 }
 
-/// One change of a scenario: a task of half a machine ends on some agent. Patched, and said.
+/// Frees half of a random agent, and returns the dirty set.
 pub fn one_change(view: &mut View, seed: u64) -> Dirty {
     let agents = u64::try_from(view.agents.len()).unwrap_or(0);
     let number = u32::try_from(XorShift::new(seed).below(agents)).unwrap_or(0);

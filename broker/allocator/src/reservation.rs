@@ -22,16 +22,15 @@ use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{
-    Change, ClaimView, QuotaReservation, Reservation, ReservedSlots, RoleEntry, View, place_in_role,
+    Change, ClaimView, QuotaReservation, Reservation, ReservedSlots, RoleEntry, View, rank_in_role,
 };
 
-/// Claims of one queue and shape that are looked at, beyond those that may have room kept.
+/// Claims examined per queue and shape, beyond the role's `reserve_depth`.
 const EXTRA_CLAIMS_PER_QUEUE: usize = 3;
-/// Agents that are looked at roughly for one claim, and closely.
+/// Agents ranked for one claim. The best `CANDIDATE_AGENTS` are then examined in detail.
 const MAX_SCANNED_AGENTS: usize = 4096;
 const CANDIDATE_AGENTS: usize = 64;
-/// Claims for which places are looked for in one call; the others keep those that they have, and
-/// come next time.
+/// The maximum number of searches per call. Other claims keep their agents until the next call.
 const MAX_SEARCHES: usize = 64;
 /// The end time of a run that declares none.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
@@ -41,20 +40,20 @@ pub const NEVER: Timestamp = Timestamp(u64::MAX);
 pub struct End<'a> {
     /// When it will have ended; [`NEVER`] if that is unknown.
     pub at: Timestamp,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: &'a RolePath,
-    /// What is free then.
+    /// The resources that it frees.
     pub resources: &'a Resources,
 }
 
-/// The inputs besides the view.
+/// The inputs other than the view.
 #[derive(Clone, Copy)]
 pub struct ReservationInput<'a> {
-    /// What each role is due.
+    /// Each role's entitlement.
     pub targets: &'a Targets,
-    /// All that runs on an agent.
+    /// The runs on an agent.
     pub ends: &'a dyn Fn(AgentId) -> Vec<End<'a>>,
-    /// What a role and those below it run; `None` if that is too much to look at.
+    /// The runs of a role and its descendants; `None` if there are too many to examine.
     pub of_role: &'a dyn Fn(&RolePath) -> Option<Vec<End<'a>>>,
 }
 
@@ -68,26 +67,26 @@ type Key = (FrameworkId, ClaimId);
 
 /// Updates the view's reservations, for all roles or only those that changed since the last call.
 /// Returns the agents on which a reservation was released.
-pub fn compute(view: &mut View, all: bool, facts: ReservationInput<'_>) -> Vec<AgentId> {
-    let unsettled = view.take_unsettled();
-    if !all && unsettled.is_empty() {
+pub fn compute(view: &mut View, all: bool, input: ReservationInput<'_>) -> Vec<AgentId> {
+    let stale = view.take_stale_roles();
+    if !all && stale.is_empty() {
         return Vec::new();
     }
-    let heads = heads(view, (!all).then_some(&unsettled));
-    let mut over: BTreeSet<Key> = BTreeSet::new();
+    let heads = heads(view, (!all).then_some(&stale));
+    let mut obsolete: BTreeSet<Key> = BTreeSet::new();
     if all {
-        over.extend(
+        obsolete.extend(
             view.reservations()
                 .map(|(framework, id, _)| (framework, id.clone())),
         );
     } else {
-        for role in &unsettled {
-            over.extend(view.reservations_of(role).cloned());
+        for role in &stale {
+            obsolete.extend(view.reservations_of(role).cloned());
         }
     }
     let mut released = Vec::new();
     if !heads.is_empty() {
-        let mut reserver = Reserver::new(view, facts, all);
+        let mut reserver = Reserver::new(view, input, all);
         for (role, claims) in heads {
             let quota = view.roles.get(&role).map(|role| role.quota.clone());
             let quota = quota.unwrap_or_default();
@@ -97,15 +96,15 @@ pub fn compute(view: &mut View, all: bool, facts: ReservationInput<'_>) -> Vec<A
                 if left == 0 {
                     break;
                 }
-                let kept = reserver.keep(view, (key, &quota), &mut seen, &mut released);
-                left = left.saturating_sub(u32::from(!kept.is_empty()));
-                for key in &kept {
-                    over.remove(key);
+                let reserved = reserver.reserve(view, (key, &quota), &mut seen, &mut released);
+                left = left.saturating_sub(u32::from(!reserved.is_empty()));
+                for key in &reserved {
+                    obsolete.remove(key);
                 }
             }
         }
     }
-    for key in over {
+    for key in obsolete {
         put(view, key, None, &mut released);
     }
     released
@@ -117,9 +116,9 @@ pub fn compute(view: &mut View, all: bool, facts: ReservationInput<'_>) -> Vec<A
 pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> bool {
     let claim = view.claim(*framework, id).filter(|it| view.is_due(it));
     claim.is_some_and(|claim| {
-        let least = place::least(claim, view.members(*framework, id)).min(claim.remaining);
+        let min_tasks = place::min_tasks(claim, view.members(*framework, id)).min(claim.remaining);
         let role = targets.roles.get(&claim.role);
-        let wanted = times(&Charge::of_shape(&claim.shape), least);
+        let wanted = times(&Charge::of_shape(&claim.shape), min_tasks);
         wanted.iter().any(|(kind, wanted)| {
             role.is_none_or(|it| it.demand.get(kind) < it.held.get(kind).saturating_add(wanted))
         })
@@ -129,36 +128,40 @@ pub fn is_ahead_of(targets: &Targets, view: &View, (framework, id): &Key) -> boo
 fn put(view: &mut View, key: Key, reservation: Option<Reservation>, released: &mut Vec<AgentId>) {
     let before = view.reservation(key.0, &key.1);
     let left = before.into_iter().flat_map(|before| before.places.keys());
-    let stays = |agent: &AgentId| {
+    let remains = |agent: &AgentId| {
         let now = reservation.as_ref();
         now.is_some_and(|now| now.places.contains_key(agent))
     };
-    released.extend(left.filter(|agent| !stays(agent)));
+    released.extend(left.filter(|agent| !remains(agent)));
     view.patch(Change::Reservation(key.0, key.1, reservation));
 }
 
-/// By role, the claims that have waited long enough, in its order; the role whose first has waited
-/// longest comes first.
+/// Each role's claims that are due for a reservation, in order. The role whose first claim has
+/// waited longest comes first.
 fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<Key>)> {
     let mut heads: BTreeMap<&RolePath, Vec<(FrameworkId, &ClaimId, &ClaimView)>> = BTreeMap::new();
     for (framework, queues) in &view.queues {
         let known = view.framework(*framework);
-        // Who lets offers expire has nothing kept.
+        // A framework that lets offers expire gets no reservation.
         if known.is_none_or(|known| known.cap_halvings > 0) {
             continue;
         }
-        let is_meant = |path: &RolePath| roles.is_none_or(|roles| roles.contains(path));
-        for queue in queues.iter().filter(|it| it.served && is_meant(&it.path)) {
+        let is_selected = |path: &RolePath| roles.is_none_or(|roles| roles.contains(path));
+        for queue in queues
+            .iter()
+            .filter(|it| it.served && is_selected(&it.path))
+        {
             let depth = view
                 .roles
                 .get(&queue.path)
                 .map_or(1, |role| role.quota.reserve_depth);
-            let most = EXTRA_CLAIMS_PER_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
+            let max_claims =
+                EXTRA_CLAIMS_PER_QUEUE.saturating_add(usize::try_from(depth).unwrap_or(0));
             let firsts = queue.sources.iter();
-            let firsts = firsts.flat_map(|source| source.places.iter().take(most));
-            let due = firsts.filter_map(|place| {
-                let claim = view.claim(*framework, &place.claim)?;
-                let head = (*framework, &place.claim, claim);
+            let firsts = firsts.flat_map(|source| source.keys.iter().take(max_claims));
+            let due = firsts.filter_map(|key| {
+                let claim = view.claim(*framework, &key.claim)?;
+                let head = (*framework, &key.claim, claim);
                 view.is_due(claim).then_some(head)
             });
             let mut due = due.peekable();
@@ -168,92 +171,91 @@ fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<
         }
     }
     let in_order = heads.into_iter().map(|(role, mut claims)| {
-        claims.sort_by_key(|&(framework, id, claim)| place_in_role(framework, id, claim));
+        claims.sort_by_key(|&(framework, id, claim)| rank_in_role(framework, id, claim));
         let keys = claims.into_iter();
         let keys = keys.map(|(framework, id, _)| (framework, id.clone()));
         (role.clone(), keys.collect())
     });
     let mut in_order: Vec<(RolePath, Vec<Key>)> = in_order.collect();
-    let line = |(_, keys): &(RolePath, Vec<Key>)| {
-        let first = keys.first().and_then(|key| view.place_in_line(key));
+    let sort_key = |(_, keys): &(RolePath, Vec<Key>)| {
+        let first = keys.first().and_then(|key| view.reservation_rank(key));
         first.map(|(band, since, framework, _)| (band, since, framework))
     };
-    in_order.sort_by_key(line);
+    in_order.sort_by_key(sort_key);
     in_order
 }
 
-/// A claim for which places are looked for.
+/// A claim for which a reservation is being computed.
 struct Head<'a> {
     key: &'a Key,
     claim: &'a ClaimView,
     shape: &'a ShapeState<'a>,
     /// Tasks that have to start together.
-    least: u32,
+    min_tasks: u32,
     quota: &'a RoleQuota,
 }
 
 /// Where tasks could start together.
 struct Found {
-    places: BTreeMap<AgentId, u32>,
-    /// When there is room in all places.
+    placement: BTreeMap<AgentId, u32>,
+    /// When all tasks fit.
     at: Timestamp,
-    /// Tasks for which something is kept that is free already: it would serve others until then,
-    /// and those for longer who find nothing else.
+    /// Tasks reserved on capacity that is already free, and that other claims could use instead.
     idle: u32,
 }
 
-/// An agent, the tasks it has room for now, and at a later moment.
-type Room = (AgentId, u32, u32);
+/// An agent, and how many tasks fit on it now and at a later time.
+type Capacity = (AgentId, u32, u32);
 
 struct Reserver<'a> {
-    facts: ReservationInput<'a>,
-    /// By agent, the first end first.
+    input: ReservationInput<'a>,
+    /// Each agent's runs, sorted by end time.
     ends: BTreeMap<AgentId, Vec<End<'a>>>,
-    /// The same by role, where it was looked at and is not too much.
+    /// Cached results of `of_role`, sorted by end time.
     of_roles: BTreeMap<RolePath, Option<Vec<End<'a>>>>,
-    /// By the view's number of a role: what it holds, roles below included.
+    /// Each role's usage including its descendants, by the view's role index.
     held: Vec<Amounts>,
     /// By kind: whether some role has a guarantee or limit for it. If none has, all kinds count.
     managed: Vec<bool>,
     searches: usize,
-    /// Nothing that was found earlier counts.
-    anew: bool,
+    /// Ignore the results of earlier calls.
+    recompute: bool,
 }
 
 impl<'a> Reserver<'a> {
-    fn new(view: &View, facts: ReservationInput<'a>, anew: bool) -> Self {
+    fn new(view: &View, input: ReservationInput<'a>, recompute: bool) -> Self {
         let mut held: Vec<Amounts> = vec![Amounts::new(); view.role_entries.end()];
         let mut managed = vec![false; view.kind_count()];
-        // Those below come after those above them.
+        // Children sort after their parents.
         let entries: Vec<_> = view.role_entries.iter().collect();
         for (_, number, entry) in entries.into_iter().rev() {
             let mut sums = held.get_mut(number).map(std::mem::take).unwrap_or_default();
             for (kind, own) in entry.held.iter().enumerate() {
                 add(&mut sums, kind, *own);
             }
-            if let Some(above) = entry.above.and_then(|above| held.get_mut(above)) {
+            if let Some(parent) = entry.parent.and_then(|parent| held.get_mut(parent)) {
                 for (kind, sum) in sums.iter().enumerate() {
-                    add(above, kind, *sum);
+                    add(parent, kind, *sum);
                 }
             }
-            if let Some(place) = held.get_mut(number) {
-                *place = sums;
+            if let Some(slot) = held.get_mut(number) {
+                *slot = sums;
             }
-            let promise = entry.promise.iter();
-            for (kind, _) in promise.flat_map(|it| it.guarantee.iter().chain(&it.limit)) {
+            let settings = entry.settings.iter();
+            for (kind, _) in settings.flat_map(|it| it.guarantee.iter().chain(&it.limit)) {
                 if let Some(managed) = managed.get_mut(*kind) {
                     *managed = true;
                 }
             }
         }
         Self {
-            facts,
+            input,
             ends: BTreeMap::new(),
             of_roles: BTreeMap::new(),
             held,
             managed,
             searches: 0,
-            anew,
+            recompute,
         }
     }
 
@@ -266,11 +268,11 @@ impl<'a> Reserver<'a> {
             key,
             claim,
             shape: &shape,
-            least: place::least(claim, view.members(key.0, &key.1)).min(claim.remaining),
+            min_tasks: place::min_tasks(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
         };
-        // Nobody knows when counted resources become free, so the reserved agents would idle.
-        if view.tasks_with_pieces(entry, &scratch.taken) < head.least {
+        // It is unknown when counted resources become free, so the reserved agents would idle.
+        if view.tasks_within_counted(entry, &scratch.taken) < head.min_tasks {
             return None;
         }
         let before = view.reservation(key.0, &key.1);
@@ -284,24 +286,24 @@ impl<'a> Reserver<'a> {
             self.searches = self.searches.saturating_add(1);
             let closest = closest(view, &head, (&scratch, &before));
             let other = self.search(view, &head, &closest);
-            let keeps = match (&found, &other) {
+            let keeps_agents = match (&found, &other) {
                 (Some(found), Some(other)) => {
                     (found.at, found.idle) <= (other.at, other.idle) && found.at < NEVER
                 }
                 (found, None) => found.is_some(),
                 (None, Some(_)) => false,
             };
-            found = if keeps { found } else { other };
+            found = if keeps_agents { found } else { other };
         }
-        let Found { places, at, .. } = found?;
-        let charge = times(&Charge::of_shape(&claim.shape), head.least);
-        if !self.is_permitted(view, &head, (&places, at)) {
+        let Found { placement, at, .. } = found?;
+        let charge = times(&Charge::of_shape(&claim.shape), head.min_tasks);
+        if !self.is_permitted(view, &head, (&placement, at)) {
             return None;
         }
         // An early end moves the start forward, so backfilled tasks must not rely on the old time.
-        let due = known.filter(|_| !self.anew && claim.terms.reserve_after.is_none());
+        let due = known.filter(|_| !self.recompute && claim.terms.reserve_after.is_none());
         let due = due.unwrap_or_else(|| self.due_at(view, &head));
-        let in_role = self.in_role(view, &head, (&places, at.max(due)), soon);
+        let in_role = self.in_role(view, &head, (&placement, at.max(due)), soon);
         let start = Some(at.max(due)).filter(|start| *start < NEVER);
         // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
@@ -312,63 +314,63 @@ impl<'a> Reserver<'a> {
         };
         Some(Reservation {
             role: claim.role.clone(),
-            places: places.into_iter().map(reserved).collect(),
+            places: placement.into_iter().map(reserved).collect(),
             until,
             start,
             due,
             in_role,
-            back_within: self
-                .facts
+            owner_grace: self
+                .input
                 .targets
                 .owns(&claim.role, &charge)
                 .then_some(quota.grace),
         })
     }
 
-    /// The first moment at which the role holds so little that the tasks are within its due, and
-    /// all above it within their limits: something of their own may have to end first.
+    /// The earliest time at which the tasks fit within the role's target and the limits on its
+    /// path.
     fn due_at(&mut self, view: &View, head: &Head<'_>) -> Timestamp {
         let role = &head.claim.role;
         let mut due = view.now;
-        for (path, number, entry) in above(view, role) {
-            let target = (path == role).then(|| self.facts.targets.roles.get(role));
+        for (path, number, entry) in role_path(view, role) {
+            let target = (path == role).then(|| self.input.targets.roles.get(role));
             let target = target.flatten();
-            let too_much = head.shape.entry.charge.iter().filter_map(|(kind, task)| {
+            let excess = head.shape.entry.charge.iter().filter_map(|(kind, task)| {
                 let name = view.kind_name(*kind)?;
                 let is_managed = self.managed.get(*kind) == Some(&true);
                 let target = target.filter(|_| is_managed);
                 let target = target.map_or(u64::MAX, |target| target.target.get(name));
-                let most = target.min(entry.limit(*kind));
-                let wanted = task.saturating_mul(u64::from(head.least));
+                let max = target.min(entry.limit(*kind));
+                let wanted = task.saturating_mul(u64::from(head.min_tasks));
                 let then = self.held_by(number, *kind).saturating_add(wanted);
-                (then > most).then(|| (name, then.saturating_sub(most)))
+                (then > max).then(|| (name, then.saturating_sub(max)))
             });
-            let too_much: Vec<(&Kind, u64)> = too_much.collect();
-            if !too_much.is_empty() {
-                due = due.max(self.free_at(path, too_much));
+            let excess: Vec<(&Kind, u64)> = excess.collect();
+            if !excess.is_empty() {
+                due = due.max(self.free_at(path, excess));
             }
         }
         due
     }
 
-    /// When so much of what a role holds will have ended.
-    fn free_at(&mut self, role: &RolePath, mut too_much: Vec<(&Kind, u64)>) -> Timestamp {
+    /// When the role's ending runs will have freed `excess`.
+    fn free_at(&mut self, role: &RolePath, mut excess: Vec<(&Kind, u64)>) -> Timestamp {
         for end in self.ends_of(role).into_iter().flatten() {
             let freed = Charge::of(end.resources);
-            for (kind, amount) in &mut too_much {
+            for (kind, amount) in &mut excess {
                 *amount = amount.saturating_sub(freed.get(kind));
             }
-            if too_much.iter().all(|(_, amount)| *amount == 0) {
+            if excess.iter().all(|(_, amount)| *amount == 0) {
                 return end.at;
             }
         }
         NEVER
     }
 
-    /// What a role and those below it run, the first end first.
+    /// The runs of a role and its descendants, sorted by end time.
     fn ends_of(&mut self, role: &RolePath) -> Option<&Vec<End<'a>>> {
         if !self.of_roles.contains_key(role) {
-            let mut ends = (self.facts.of_role)(role);
+            let mut ends = (self.input.of_role)(role);
             if let Some(ends) = &mut ends {
                 ends.sort_by_key(|end| end.at);
             }
@@ -381,12 +383,12 @@ impl<'a> Reserver<'a> {
         self.held.get(role).map_or(0, |held| amount(held, kind))
     }
 
-    /// The first moment at which there is room on some agents, and where.
+    /// The earliest time and placement at which the tasks fit on these agents.
     fn search(&mut self, view: &View, head: &Head<'_>, agents: &[AgentId]) -> Option<Found> {
         let mut times = vec![view.now];
         for agent in agents {
             let ends = self.ends.entry(*agent).or_insert_with(|| {
-                let mut ends = (self.facts.ends)(*agent);
+                let mut ends = (self.input.ends)(*agent);
                 ends.sort_by_key(|end| end.at);
                 ends
             });
@@ -399,63 +401,67 @@ impl<'a> Reserver<'a> {
         times.sort_unstable();
         times.dedup();
         let last = *times.last()?;
-        let mut best = (self.places_at(view, head, agents, last)?, last);
-        // The later, the more room.
+        let mut best = (self.placement_at(view, head, agents, last)?, last);
+        // Binary search: free capacity only grows with time.
         let (mut low, mut high) = (0, times.len().saturating_sub(1));
         while low < high {
             let middle = low.midpoint(high);
             let at = *times.get(middle)?;
-            if let Some(places) = self.places_at(view, head, agents, at) {
-                best = (places, at);
+            if let Some(placement) = self.placement_at(view, head, agents, at) {
+                best = (placement, at);
                 high = middle;
             } else {
                 low = middle.saturating_add(1);
             }
         }
-        Some(self.sparing(view, head, agents, best))
+        Some(self.minimize_idle(view, head, agents, best))
     }
 
-    /// Places with room at the same moment that take as little as can be of what is free already.
-    fn sparing(
+    /// Finds a placement for the same time that reserves as little currently free capacity as
+    /// possible.
+    fn minimize_idle(
         &self,
         view: &View,
         head: &Head<'_>,
         agents: &[AgentId],
-        (places, at): (BTreeMap<AgentId, u32>, Timestamp),
+        (placement, at): (BTreeMap<AgentId, u32>, Timestamp),
     ) -> Found {
-        let room = |agent, at| self.room(view, head, agent, at).unwrap_or(0);
-        let rooms = agents.iter().map(|agent| {
-            let [now, then] = [view.now, at].map(|at| room(*agent, at));
+        let tasks_that_fit = |agent, at| self.tasks_that_fit(view, head, agent, at).unwrap_or(0);
+        let capacities = agents.iter().map(|agent| {
+            let [now, then] = [view.now, at].map(|at| tasks_that_fit(*agent, at));
             (*agent, now, then)
         });
-        let mut rooms: Vec<Room> = rooms.filter(|(_, _, then)| *then > 0).collect();
-        // A few agents that are free altogether are touched rather than many.
-        rooms.sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), *agent));
-        let mut best = places;
-        // Without declared ends, capacity accumulates where least is missing.
-        let steps = if at < NEVER { rooms.len() } else { 0 };
+        let mut capacities: Vec<Capacity> = capacities.filter(|(_, _, then)| *then > 0).collect();
+        // Prefer a few entirely free agents to many partly free ones.
+        capacities.sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), *agent));
+        let mut best = placement;
+        // Without declared ends, capacity accumulates on the agents that are closest to fitting.
+        let steps = if at < NEVER { capacities.len() } else { 0 };
         let (mut low, mut high) = (0, steps);
         while low < high {
             let middle = low.midpoint(high);
-            let spared = rooms.iter().enumerate().map(|(place, (agent, now, then))| {
-                let spared = if place < middle { 0 } else { *now };
-                (*agent, then.saturating_sub(spared))
-            });
+            let spared = capacities
+                .iter()
+                .enumerate()
+                .map(|(index, (agent, now, then))| {
+                    let spared = if index < middle { 0 } else { *now };
+                    (*agent, then.saturating_sub(spared))
+                });
             let spared: Vec<(AgentId, u32)> = spared.filter(|(_, tasks)| *tasks > 0).collect();
-            if let Some(places) = places_in(view, head, &spared) {
-                best = places;
+            if let Some(placement) = place_on(view, head, &spared) {
+                best = placement;
                 high = middle;
             } else {
                 low = middle.saturating_add(1);
             }
         }
-        let idle = rooms.iter().map(|(agent, now, then)| {
+        let idle = capacities.iter().map(|(agent, now, then)| {
             let tasks = best.get(agent).copied().unwrap_or(0);
             tasks.saturating_sub(then.saturating_sub(*now))
         });
         let idle = idle.sum();
         Found {
-            places: best,
+            placement: best,
             at,
             idle,
         }
@@ -473,26 +479,32 @@ impl<'a> Reserver<'a> {
         ends.take_while(move |end| end.at <= at)
     }
 
-    fn places_at(
+    fn placement_at(
         &self,
         view: &View,
         head: &Head<'_>,
         agents: &[AgentId],
         at: Timestamp,
     ) -> Option<BTreeMap<AgentId, u32>> {
-        let room = |agent: &AgentId| Some((*agent, self.room(view, head, *agent, at)?));
-        let rooms = agents.iter().filter_map(room);
+        let tasks_that_fit =
+            |agent: &AgentId| Some((*agent, self.tasks_that_fit(view, head, *agent, at)?));
+        let capacities = agents.iter().filter_map(tasks_that_fit);
         if !head.claim.terms.mind_others() {
-            let first: Vec<(AgentId, u32)> = rooms.take(1).collect();
-            return places_in(view, head, &first);
+            let first: Vec<(AgentId, u32)> = capacities.take(1).collect();
+            return place_on(view, head, &first);
         }
-        let rooms: Vec<(AgentId, u32)> = rooms.collect();
-        places_in(view, head, &rooms)
+        let capacities: Vec<(AgentId, u32)> = capacities.collect();
+        place_on(view, head, &capacities)
     }
 
-    /// Tasks that an agent has room for at a moment, beside what is kept for those that go before;
-    /// `None` for none.
-    fn room(&self, view: &View, head: &Head<'_>, agent: AgentId, at: Timestamp) -> Option<u32> {
+    /// How many tasks fit on an agent at a given time, after earlier reservations; `None` for zero.
+    fn tasks_that_fit(
+        &self,
+        view: &View,
+        head: &Head<'_>,
+        agent: AgentId,
+        at: Timestamp,
+    ) -> Option<u32> {
         let known = view.agent(agent).filter(|agent| agent.schedulable)?;
         let mut free = known.free.clone();
         for end in self.ends_by(agent, at) {
@@ -506,14 +518,14 @@ impl<'a> Reserver<'a> {
         for other in before.filter(|other| view.goes_before(other, head.key)) {
             let end = view.planned_end(other, &head.claim.role);
             if end.is_none_or(|end| at < end) {
-                view.takes_its_part(other, agent, &mut free);
+                view.subtract_reserved(other, agent, &mut free);
             }
         }
         let free = std::borrow::Cow::Owned(free);
         let free = view.suitable(&head.claim.terms, agent, free);
         let topology = view.topology_to_count(&head.claim.shape, agent);
         let mut budget = self.budget(view, head, agent, &free);
-        let (_, tasks) = budget.carve(&head.claim.shape, (&free, topology), head.least);
+        let (_, tasks) = budget.carve(&head.claim.shape, (&free, topology), head.min_tasks);
         (tasks > 0).then_some(tasks)
     }
 
@@ -524,8 +536,8 @@ impl<'a> Reserver<'a> {
         if head.claim.shape.devices.is_empty() {
             return budget;
         }
-        for (_, role, entry) in above(view, &head.claim.role) {
-            let limits = entry.promise.iter().flat_map(|promise| &promise.limit);
+        for (_, role, entry) in role_path(view, &head.claim.role) {
+            let limits = entry.settings.iter().flat_map(|settings| &settings.limit);
             budget.0.extend(limits.filter_map(|(kind, limit)| {
                 let class = subclass_of(&head.claim.shape, view.kind_name(*kind)?)?;
                 let idle = Budget::amount(&view.agent(agent)?.free, class);
@@ -537,39 +549,39 @@ impl<'a> Reserver<'a> {
         budget
     }
 
-    /// Whether the quota lets the tasks start: no limit is passed, and no role on the path has
-    /// more than its part already, or is asked for more than that at once. What ends in the grace,
-    /// or before there is room, does not count any more.
+    /// Whether the quota permits the tasks: they exceed no limit, and neither they nor the current
+    /// usage exceed a target on the role's path. Runs that end within the grace or before the start
+    /// do not count.
     ///
-    /// Its part is judged once: what was promised stands, though others of the role borrow
-    /// meanwhile.
+    /// Targets are checked only once, so a reservation survives if the role borrows meanwhile.
     fn is_permitted(
         &mut self,
         view: &View,
         head: &Head<'_>,
-        (places, at): (&BTreeMap<AgentId, u32>, Timestamp),
+        (placement, at): (&BTreeMap<AgentId, u32>, Timestamp),
     ) -> bool {
         let soon = view.now.after(head.quota.grace);
         let then = if at < NEVER { at.max(soon) } else { soon };
         let all_count = !self.managed.contains(&true);
-        let is_promised = view.reservation(head.key.0, &head.key.1).is_some();
-        above(view, &head.claim.role).all(|(path, number, entry)| {
-            let target = self.facts.targets.roles.get(path).map(|role| &role.target);
+        let has_reservation = view.reservation(head.key.0, &head.key.1).is_some();
+        role_path(view, &head.claim.role).all(|(path, number, entry)| {
+            let target = self.input.targets.roles.get(path).map(|role| &role.target);
             let mut ended: Option<Charge> = None;
             head.shape.entry.charge.iter().all(|(kind, task)| {
                 let Some(name) = view.kind_name(*kind) else {
                     return true;
                 };
-                let wanted = task.saturating_mul(u64::from(head.least));
-                let has_say = all_count || self.managed.get(*kind) == Some(&true);
-                let part = (has_say && !is_promised).then(|| target.map_or(0, |it| it.get(name)));
+                let wanted = task.saturating_mul(u64::from(head.min_tasks));
+                let is_bounded = all_count || self.managed.get(*kind) == Some(&true);
+                let part =
+                    (is_bounded && !has_reservation).then(|| target.map_or(0, |it| it.get(name)));
                 let fits = |held: u64| {
                     part.is_none_or(|part| held.max(wanted) <= part)
                         && held.saturating_add(wanted) <= entry.limit(*kind)
                 };
                 let held = self.held_by(number, *kind);
                 fits(held) || {
-                    let ended = ended.get_or_insert_with(|| self.ended_by((path, places), then));
+                    let ended = ended.get_or_insert_with(|| self.ended_by((path, placement), then));
                     fits(held.saturating_sub(ended.get(name)))
                 }
             })
@@ -582,28 +594,28 @@ impl<'a> Reserver<'a> {
         &mut self,
         view: &View,
         head: &Head<'_>,
-        (places, until): (&BTreeMap<AgentId, u32>, Timestamp),
+        (placement, until): (&BTreeMap<AgentId, u32>, Timestamp),
         soon: Timestamp,
     ) -> Vec<QuotaReservation> {
-        let is_wished = head.claim.terms.reserve_after.is_some();
-        if until == NEVER || !is_wished && until > soon {
+        let is_requested = head.claim.terms.reserve_after.is_some();
+        if until == NEVER || !is_requested && until > soon {
             return Vec::new();
         }
-        let ended = self.ended_by((&head.claim.role, places), until);
+        let ended = self.ended_by((&head.claim.role, placement), until);
         let charge = head.shape.entry.charge.iter();
-        let kept = charge.map(|(kind, task)| QuotaReservation {
+        let reserved = charge.map(|(kind, task)| QuotaReservation {
             kind: *kind,
-            wanted: task.saturating_mul(u64::from(head.least)),
+            wanted: task.saturating_mul(u64::from(head.min_tasks)),
             ended: view.kind_name(*kind).map_or(0, |name| ended.get(name)),
         });
-        kept.collect()
+        reserved.collect()
     }
 
-    /// What a role holds now and will have ended by then; on these agents alone, if it runs too
-    /// much.
+    /// The part of a role's usage that ends by `then`. If the role has too many runs, only those on
+    /// these agents count.
     fn ended_by(
         &mut self,
-        (role, places): (&RolePath, &BTreeMap<AgentId, u32>),
+        (role, placement): (&RolePath, &BTreeMap<AgentId, u32>),
         then: Timestamp,
     ) -> Charge {
         let mut ended = Charge::default();
@@ -613,7 +625,9 @@ impl<'a> Reserver<'a> {
             }
             return ended;
         }
-        let ends = places.keys().flat_map(|agent| self.ends_by(*agent, then));
+        let ends = placement
+            .keys()
+            .flat_map(|agent| self.ends_by(*agent, then));
         for end in ends.filter(|end| end.role.is_within(role)) {
             ended.add(&Charge::of(end.resources));
         }
@@ -621,29 +635,29 @@ impl<'a> Reserver<'a> {
     }
 }
 
-/// Where the tasks start, given the room of each agent: on the first one, or together.
-fn places_in(
+/// Places the tasks, given how many fit on each agent: a single task on the first, a gang together.
+fn place_on(
     view: &View,
     head: &Head<'_>,
-    rooms: &[(AgentId, u32)],
+    capacities: &[(AgentId, u32)],
 ) -> Option<BTreeMap<AgentId, u32>> {
     if !head.claim.terms.mind_others() {
-        return rooms
+        return capacities
             .first()
             .map(|(agent, _)| BTreeMap::from([(*agent, 1)]));
     }
-    let asked = PlacementRequest {
+    let request = PlacementRequest {
         shape: head.shape,
-        hidden: Exclusions::NOTHING,
+        exclusions: Exclusions::NOTHING,
         members: view.members(head.key.0, &head.key.1),
-        least: head.least,
-        most: head.least,
+        min_tasks: head.min_tasks,
+        max_tasks: head.min_tasks,
     };
-    place::of_rooms(view, &asked, rooms)
+    place::choose_by_capacity(view, &request, capacities)
 }
 
-/// A role and those above it, as the view numbers them.
-fn above<'a>(
+/// A role and its ancestors, with their indexes in the view.
+fn role_path<'a>(
     view: &'a View,
     role: &RolePath,
 ) -> impl Iterator<Item = (&'a RolePath, usize, &'a RoleEntry)> {
@@ -653,7 +667,7 @@ fn above<'a>(
     };
     let first = view.role_entries.find(role).map(|(_, number)| number);
     std::iter::successors(first.and_then(at), move |(_, _, entry)| {
-        entry.above.and_then(at)
+        entry.parent.and_then(at)
     })
 }
 
@@ -665,7 +679,7 @@ fn times(charge: &Charge, tasks: u32) -> Charge {
     all.collect()
 }
 
-/// The agents where least is missing, those that have the reservation now first among equals.
+/// The agents that are closest to fitting. Currently reserved ones win ties.
 fn closest(
     view: &View,
     head: &Head<'_>,
@@ -674,13 +688,13 @@ fn closest(
     let need = &head.shape.entry.need;
     let mut agents: Vec<AgentId> = before.to_vec();
     agents.extend(scratch.nearest(head.shape).map(|entry| entry.agent));
-    let mut looked: usize = 0;
+    let mut scanned: usize = 0;
     let groups = view.groups.values().enumerate();
     for (_, group) in groups.filter(|(at, _)| head.shape.groups.contains(at)) {
         group.total.scan(need, |entry| {
             agents.push(entry.agent);
-            looked = looked.saturating_add(1);
-            if looked < MAX_SCANNED_AGENTS {
+            scanned = scanned.saturating_add(1);
+            if scanned < MAX_SCANNED_AGENTS {
                 std::ops::ControlFlow::Continue(())
             } else {
                 std::ops::ControlFlow::Break(())
@@ -699,8 +713,8 @@ fn closest(
     let mut ranks: Vec<_> = agents.into_iter().filter_map(rank).collect();
     ranks.sort_unstable();
     ranks.dedup();
-    let least = usize::try_from(head.least).unwrap_or(usize::MAX);
-    let closely = CANDIDATE_AGENTS.max(least.saturating_mul(2));
-    let closest = ranks.into_iter().take(closely);
+    let min_tasks = usize::try_from(head.min_tasks).unwrap_or(usize::MAX);
+    let max_candidates = CANDIDATE_AGENTS.max(min_tasks.saturating_mul(2));
+    let closest = ranks.into_iter().take(max_candidates);
     closest.map(|(_, _, agent)| agent).collect()
 }

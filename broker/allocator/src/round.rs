@@ -23,17 +23,17 @@ impl Limits {
     };
 }
 
-/// What has changed since the last round: only this is looked at, unless `all`.
+/// The changes since the last round. Unless `all` is set, a round examines only these.
 #[derive(Clone, Debug, Default)]
 pub struct Dirty {
-    /// Look at everything.
+    /// Examine everything.
     pub all: bool,
     /// Claims that are new or changed.
     pub claims: Vec<(FrameworkId, ClaimId)>,
     /// Agents that have more free, or are schedulable again.
     pub agents: Vec<AgentId>,
-    /// Frameworks that came back, revived, want plain offers, or have less out than before (their
-    /// cap leaves more room).
+    /// Frameworks that reconnected, revived, opted in to plain offers, or have fewer outstanding
+    /// offers than before.
     pub frameworks: Vec<FrameworkId>,
 }
 
@@ -42,13 +42,13 @@ pub struct Dirty {
 pub struct Placement {
     /// The framework.
     pub framework: FrameworkId,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// `None` for a plain offer.
     pub claim: Option<ClaimId>,
     /// The agent.
     pub agent: AgentId,
-    /// By name.
+    /// The resources, with cores and devices by name.
     pub resources: Resources,
     /// Tasks of the claim's shape in it; 0 for a plain offer.
     pub slots: u32,
@@ -61,7 +61,8 @@ pub enum Pass {
     Owned,
     /// Within their targets.
     Shared,
-    /// Beyond, on what nobody else is due. All of it where no role is guaranteed or limited.
+    /// Beyond the targets, on capacity that no other role is entitled to. Without guarantees and
+    /// limits, that is all of it.
     #[default]
     Spill,
 }
@@ -80,13 +81,14 @@ pub struct Waiting {
     pub claim: ClaimId,
     /// Tasks that still wait.
     pub remaining: u32,
-    /// In which pass its next task would be served: `Owned` and no room is what reclaim is for.
+    /// The pass that would serve its next task. A claim that waits in `Owned` is a case for
+    /// preemption.
     pub pass: Pass,
-    /// The dominant reason, of the part "waiting".
+    /// The dominant waiting reason.
     pub reason: Code,
-    /// Want, have: of the kind that is short, where one is.
+    /// The kind that is short, if any.
     pub short: Option<Short>,
-    /// What the quota holds it back by, where it does.
+    /// The quota bound that holds it back, if any.
     pub bound: Option<Bound>,
     /// For `ORDER`: the claim that goes first.
     pub behind: Option<(FrameworkId, ClaimId)>,
@@ -97,9 +99,9 @@ pub struct Waiting {
 pub struct Short {
     /// "cpu", "mem", "disk", "cores", "dev/gpu/t4".
     pub kind: String,
-    /// Asked for by one task.
+    /// One task's need.
     pub want: u64,
-    /// The most that one agent has (`NO_SHAPE`, `INFEASIBLE`) or all together (`NO_CAPACITY`).
+    /// The maximum on one agent (`NO_SHAPE`, `INFEASIBLE`), or the total (`NO_CAPACITY`).
     pub have: u64,
 }
 
@@ -122,11 +124,11 @@ impl Short {
 /// A bound of the role tree that one more task would pass: `held + want > most`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bound {
-    /// Whose it is: the claim's role, or one above it.
+    /// The claim's role or one of its ancestors.
     pub role: RolePath,
     /// The kind that is short.
     pub kind: Kind,
-    /// Held by the role, roles below and what is out on offer included.
+    /// The role's usage, including descendants and outstanding offers.
     pub held: u64,
     /// Wanted by one task.
     pub want: u64,
@@ -134,7 +136,7 @@ pub struct Bound {
     pub most: u64,
 }
 
-/// The result of a round. It always exists; "nothing" is a result with reasons.
+/// The result of a round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Round {
     /// In the order they were decided.
@@ -147,6 +149,6 @@ pub struct Round {
     pub waiting: Vec<Waiting>,
     /// The limits ended it: call again with `Dirty::all`.
     pub unfinished: bool,
-    /// Agents looked at, for measurements.
+    /// The number of agents examined, for measurements.
     pub agents_examined: usize,
 }

@@ -20,7 +20,7 @@ use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want, ha
 /// Thousandths of a device in a tenth of one.
 const TENTH: i64 = 100;
 
-/// What a framework refused in a role.
+/// A framework's declines in one role.
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
 /// What excludes a claim from agents where it fits: declines, backfill reservations and the quota
@@ -28,7 +28,7 @@ pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
-    /// Who asks, where something is kept for others.
+    /// Set if the view has reservations.
     pub(crate) requester: Option<Requester<'a>>,
     pub(crate) budget: Option<&'a Budget>,
 }
@@ -48,7 +48,7 @@ impl Exclusions<'_> {
 #[derive(Clone, Debug)]
 pub(crate) struct ShapeState<'a> {
     pub(crate) shape: &'a Shape,
-    /// The shape with the constraints on its places.
+    /// The shape with its placement constraints.
     pub(crate) want: &'a Want,
     pub(crate) entry: &'a ShapeEntry,
     /// Groups with devices of every wanted class; all groups when none is wanted.
@@ -58,39 +58,38 @@ pub(crate) struct ShapeState<'a> {
     /// Fits on none of the dirty agents any more.
     pub(crate) dead_dirty: bool,
     /// The fit depends on the topology, on ports or on the counters of devices.
-    has_places: bool,
+    needs_exact_fit: bool,
 }
 
 impl ShapeState<'_> {
-    /// What its tasks take has names.
+    /// Whether its tasks take named resources, such as cores or devices.
     pub(crate) fn has_names(&self) -> bool {
         self.shape.cores > 0 || !self.is_numbers()
     }
 
-    /// Numbers alone say whether a task fits.
+    /// Whether amounts alone decide if a task fits.
     pub(crate) fn is_numbers(&self) -> bool {
-        self.shape.devices.is_empty() && !self.has_places
+        self.shape.devices.is_empty() && !self.needs_exact_fit
     }
 
-    /// Whether an agent with devices of these classes, one of which is wanted, fits as soon as
-    /// its numbers cover the need: there is only one want, of one device or of untouched ones, and
-    /// only one class that may serve it.
+    /// Whether amounts alone decide the fit on an agent with these device classes, one of which is
+    /// requested. That needs a single class, and a single request for one device or for whole ones.
     fn is_simple(&self, classes: &[ClassPath]) -> bool {
         match self.shape.devices.as_slice() {
             _ if !self.want.terms.constraints.devices.is_empty() => false,
-            _ if self.has_places => false,
+            _ if self.needs_exact_fit => false,
             [want] => classes.len() == 1 && (want.milli == WHOLE || want.count == 1),
             _ => false,
         }
     }
 }
 
-/// An agent that was booked on.
+/// An agent with bookings in this round.
 #[derive(Clone, Debug)]
 pub(crate) struct Touched {
     group: usize,
     free: Free,
-    /// All that is free, by name; `None` where nothing has a name.
+    /// Its free resources; `None` if it has no named ones.
     names: Option<Box<Resources>>,
     /// The last draft on it.
     last: Option<usize>,
@@ -103,24 +102,24 @@ pub(crate) struct Draft {
     pub(crate) agent: AgentId,
     /// 0 for a plain offer.
     pub(crate) slots: u32,
-    /// What was taken by name; shapes without names are multiplied at the end.
+    /// The named resources taken. For other shapes, the amounts are multiplied at the end.
     pub(crate) resources: Option<Box<Resources>>,
     /// The draft before it on the same agent.
     before: Option<usize>,
 }
 
-/// An agent, its group, and its numbers now.
+/// An agent with its group and current free amounts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Found {
     pub(crate) entry: Entry,
     pub(crate) group: usize,
 }
 
-/// Lower is better: tenths of devices that would lose the CPU they need (less than nothing, if some
-/// that have too little are taken), thousandths left unused, then CPU, memory and disk left over.
+/// Lower is better. In order: tenths of devices stranded without CPU (negative if stranded ones are
+/// taken), thousandths of devices left unused, and leftover CPU, memory and disk.
 pub(crate) type Score = (i64, u64, u64);
 
-/// An agent that was booked on and stands in its tree as it was before.
+/// A booking that is not yet applied to the agent's tree.
 #[derive(Clone, Debug)]
 struct Move {
     group: usize,
@@ -136,16 +135,16 @@ pub(crate) struct Scratch<'a> {
     /// Agents that are in no tree any more.
     pub(crate) exhausted: Exhausted,
     touched: Vec<Touched>,
-    /// What the trees do not know yet.
+    /// Pending updates of the trees.
     moves: Vec<Move>,
-    /// Of agents that move; kept for its room.
+    /// A buffer for the keys of moving agents, reused to avoid allocations.
     keys: Vec<Key>,
-    notes: SlotMap,
+    touched_by_slot: SlotMap,
     pub(crate) drafts: Vec<Draft>,
     pub(crate) taken: Sums,
     pub(crate) taken_cores: u64,
-    pub(crate) examined: usize,
-    /// Numbers from here on are plain contenders, not claims.
+    pub(crate) agents_examined: usize,
+    /// Indexes from this one on are takers of plain offers, not claims.
     pub(crate) plain_from: usize,
     /// 2^52 divided by what an agent has on average.
     scale_cpu: u64,
@@ -167,8 +166,8 @@ impl<'a> Scratch<'a> {
             let sum = view
                 .number(&kind)
                 .map_or(0, |number| view.capacity.get(number));
-            let usual = sum.checked_div(agents).unwrap_or(0).max(1);
-            (1_u64 << 52).checked_div(usual).unwrap_or(0)
+            let average = sum.checked_div(agents).unwrap_or(0).max(1);
+            (1_u64 << 52).checked_div(average).unwrap_or(0)
         };
         Self {
             view,
@@ -177,16 +176,16 @@ impl<'a> Scratch<'a> {
             touched: Vec::new(),
             moves: Vec::new(),
             keys: Vec::new(),
-            notes: SlotMap::new(view.slots_end()),
+            touched_by_slot: SlotMap::new(view.slots_end()),
             drafts: Vec::new(),
             taken: Sums::default(),
             taken_cores: 0,
-            examined: 0,
+            agents_examined: 0,
             plain_from: usize::MAX,
             scale_cpu: scale(mete_model::quota::Kind::Cpu),
             scale_memory: scale(mete_model::quota::Kind::Memory),
             scale_disk: scale(mete_model::quota::Kind::Disk),
-            cpu_of_device: view.beside_devices.cpu_of_device(),
+            cpu_of_device: view.cpu_per_device.cpu_of_device(),
         }
     }
 
@@ -206,27 +205,28 @@ impl<'a> Scratch<'a> {
             groups,
             dead: false,
             dead_dirty: false,
-            has_places: !shape.is_anywhere()
+            needs_exact_fit: !shape.is_anywhere()
                 || !shape.ports().is_empty()
                 || self.view.has_isolated()
-                || self.view.minds_counters(shape),
+                || self.view.depends_on_counters(shape),
         }
     }
 
-    /// How well an agent whose numbers cover the need fits; `None` if it does not, or is hidden.
+    /// Scores an agent whose amounts cover the need; `None` if the task does not fit or is
+    /// excluded.
     pub(crate) fn score(
         &self,
         (shape, classes): (&ShapeState<'_>, &[ClassPath]),
         entry: &Entry,
-        hidden: Exclusions<'_>,
+        exclusions: Exclusions<'_>,
     ) -> Option<Score> {
-        if self.is_closed(shape, entry, hidden)? {
+        if self.is_excluded(shape, entry, exclusions)? {
             return None;
         }
         self.rate((shape, classes), entry)
     }
 
-    /// The same for an agent that nothing is hidden from.
+    /// Like [`Self::score`], without checking exclusions.
     pub(crate) fn rate(
         &self,
         (shape, classes): (&ShapeState<'_>, &[ClassPath]),
@@ -234,7 +234,7 @@ impl<'a> Scratch<'a> {
     ) -> Option<Score> {
         let free = &entry.free;
         let need = &shape.entry.need;
-        // In parts of what an agent usually has, so that the kinds can be added.
+        // Normalize by the average agent, so that the kinds can be added.
         let part = |have: u64, want: u64, scale: u64| {
             let left = u128::from(have.saturating_sub(want));
             u64::try_from(left.saturating_mul(u128::from(scale)) >> 40).unwrap_or(u64::MAX)
@@ -254,19 +254,19 @@ impl<'a> Scratch<'a> {
         {
             let whole = u64::from(free.whole).saturating_mul(u64::from(WHOLE));
             if free.devices == whole {
-                // None is in use: one is as good as another.
+                // All devices are unused, so they are equivalent.
                 return Some((stranded, u64::from(WHOLE.saturating_sub(want.milli)), left));
             }
-            let now = self.resources(entry)?;
-            // As `fit` picks: the fullest device that still has room.
-            let has_room = now.devices.iter().map(|device| device.milli);
-            let fullest = has_room.filter(|milli| *milli >= want.milli).min()?;
+            let current = self.resources(entry)?;
+            // Like `fit`, pick the fullest device that fits.
+            let free_milli = current.devices.iter().map(|device| device.milli);
+            let fullest = free_milli.filter(|milli| *milli >= want.milli).min()?;
             let unused = u64::from(fullest.saturating_sub(want.milli));
             return Some((stranded, unused, left));
         }
-        let now = self.suitable(shape, entry)?;
+        let current = self.suitable(shape, entry)?;
         let topology = self.view.topology_to_count(shape.shape, entry.agent);
-        let task = fit_on(shape.shape, &now, topology).ok()?;
+        let task = fit_on(shape.shape, &current, topology).ok()?;
         if shape.shape.devices.is_empty() {
             return Some((stranded, free.devices, left));
         }
@@ -274,15 +274,15 @@ impl<'a> Scratch<'a> {
             return Some((stranded, free.devices.saturating_sub(need.devices), left));
         }
         let unused = task.devices.iter().fold(0_u64, |sum, share| {
-            let device = now.devices.iter().find(|device| device.id == share.id);
+            let device = current.devices.iter().find(|device| device.id == share.id);
             let have = device.map_or(0, |device| device.milli);
             sum.saturating_add(u64::from(have.saturating_sub(share.milli)))
         });
         Some((stranded, unused, left))
     }
 
-    /// Tenths of an agent's devices for which its CPU is too little with a task and would not be
-    /// without it: nobody can use them. Less than that is no reason to break up an empty agent.
+    /// The tenths of devices that a task would leave without enough CPU. Smaller amounts do not
+    /// justify breaking up an empty agent.
     fn stranded(&self, free: &Free, need: &Free) -> i64 {
         let Some(cpu_of_device) = self.cpu_of_device.filter(|_| free.devices > 0) else {
             return 0;
@@ -297,89 +297,93 @@ impl<'a> Scratch<'a> {
         after.saturating_sub(idle(free.devices, free.cpu)) / TENTH
     }
 
-    /// Whether refusals, constraints or what is kept for others keep the shape off an agent,
-    /// devices apart.
-    pub(crate) fn is_closed(
+    /// Whether declines, node constraints or reservations exclude the shape from an agent.
+    pub(crate) fn is_excluded(
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Exclusions<'_>,
+        exclusions: Exclusions<'_>,
     ) -> Option<bool> {
         if !self.view.admits(&shape.want.terms, entry.agent) {
             return Some(true);
         }
-        if self.beside(shape, entry, hidden, 1) == 0 {
+        if self.tasks_admitted(shape, entry, exclusions, 1) == 0 {
             return Some(true);
         }
-        let Some(refusal) = hidden.refused.and_then(|refused| refused.get(&entry.agent)) else {
+        let Some(refusal) = exclusions
+            .refused
+            .and_then(|refused| refused.get(&entry.agent))
+        else {
             return Some(false);
         };
-        let now = self.resources(entry)?;
+        let current = self.resources(entry)?;
         let topology = self.view.topology(entry.agent);
-        Some(refusal.hides(Some(shape.shape), now.as_ref(), topology))
+        Some(refusal.hides(Some(shape.shape), current.as_ref(), topology))
     }
 
-    /// How many tasks, up to `most`, fit on an agent within the budget and without delaying its
-    /// reservations. Returns `most` if there are neither.
-    pub(crate) fn beside(
+    /// How many tasks, up to `max_tasks`, fit on an agent within the budget and without delaying
+    /// its reservations. Returns `max_tasks` if there are neither.
+    pub(crate) fn tasks_admitted(
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
-        hidden: Exclusions<'_>,
-        most: u32,
+        exclusions: Exclusions<'_>,
+        max_tasks: u32,
     ) -> u32 {
         let has_reservation_on = |_: &Requester<'_>| self.view.has_reservation_on(entry.agent);
-        let requester = hidden.requester.filter(has_reservation_on);
-        if requester.is_none() && hidden.budget.is_none() {
-            return most;
+        let requester = exclusions.requester.filter(has_reservation_on);
+        if requester.is_none() && exclusions.budget.is_none() {
+            return max_tasks;
         }
-        let Some(now) = self.resources(entry) else {
+        let Some(current) = self.resources(entry) else {
             return 0;
         };
         let terms = &shape.want.terms;
-        let free = Cow::Borrowed(&*now);
+        let free = Cow::Borrowed(&*current);
         let free = self.view.suitable(terms, entry.agent, free);
         let topology = self.view.topology(entry.agent);
         let carve = |tasks| {
-            let mut budget = hidden.budget.cloned().unwrap_or_default();
+            let mut budget = exclusions.budget.cloned().unwrap_or_default();
             budget.carve(shape.shape, (&free, topology), tasks)
         };
-        let (_, all) = carve(most);
+        let (_, all) = carve(max_tasks);
         let Some(requester) = requester else {
             return all;
         };
-        let leaves_room = |tasks: u32| {
+        let delays_nothing = |tasks: u32| {
             let taken = carve(tasks).0;
-            let mut left = Resources::clone(&now);
+            let mut left = Resources::clone(&current);
             left.saturating_subtract(&taken);
-            let other = self.view.in_the_way_of(&requester, entry.agent, &left);
+            let other = self
+                .view
+                .delayed_reservation(&requester, entry.agent, &left);
             other.is_none()
         };
-        // The more it takes, the less is left.
-        let (mut some, mut too_many) = (0, all.saturating_add(1));
+        // Binary search for the largest number that delays no reservation.
+        let (mut admitted, mut too_many) = (0, all.saturating_add(1));
         let mut next = all;
-        while next > some {
-            if leaves_room(next) {
-                some = next;
+        while next > admitted {
+            if delays_nothing(next) {
+                admitted = next;
             } else {
                 too_many = next;
             }
-            next = some.saturating_add(too_many.saturating_sub(some) / 2);
+            next = admitted.saturating_add(too_many.saturating_sub(admitted) / 2);
         }
-        some
+        admitted
     }
 
-    /// What is free on an agent now and may be used for the shape, by name.
+    /// An agent's current free resources that the shape may use.
     pub(crate) fn suitable(
         &self,
         shape: &ShapeState<'_>,
         entry: &Entry,
     ) -> Option<Cow<'_, Resources>> {
-        let now = self.resources(entry)?;
-        Some(self.view.suitable(&shape.want.terms, entry.agent, now))
+        let current = self.resources(entry)?;
+        Some(self.view.suitable(&shape.want.terms, entry.agent, current))
     }
 
-    /// The trees of what is free in which a shape may fit, with the classes of their devices.
+    /// The free-resource trees in which a shape may fit, with their device classes.
     pub(crate) fn trees_of<'b>(
         &'b self,
         shape: &'b ShapeState<'_>,
@@ -392,19 +396,19 @@ impl<'a> Scratch<'a> {
     }
 
     fn touched(&self, slot: usize) -> Option<&Touched> {
-        self.touched.get(self.notes.get(slot)?)
+        self.touched.get(self.touched_by_slot.get(slot)?)
     }
 
-    /// An agent that was found before, with its numbers now.
+    /// Updates an earlier search result with the agent's current free amounts.
     pub(crate) fn now(&self, found: &Found) -> Found {
-        let mut now = *found;
+        let mut current = *found;
         if let Some(touched) = self.touched(found.entry.slot) {
-            now.entry.free = touched.free;
+            current.entry.free = touched.free;
         }
-        now
+        current
     }
 
-    /// What is free on an agent now, by name.
+    /// An agent's current free resources.
     pub(crate) fn resources(&self, entry: &Entry) -> Option<Cow<'_, Resources>> {
         let Some(touched) = self.touched(entry.slot) else {
             let base = &self.view.agents.get(&entry.agent)?.view.free;
@@ -414,12 +418,12 @@ impl<'a> Scratch<'a> {
             return Some(Cow::Borrowed(names));
         }
         // No names, but it may have memory by NUMA node.
-        let mut now = self.view.agents.get(&entry.agent)?.view.free.clone();
-        set_amounts(&mut now, &touched.free);
-        Some(Cow::Owned(now))
+        let mut current = self.view.agents.get(&entry.agent)?.view.free.clone();
+        set_amounts(&mut current, &touched.free);
+        Some(Cow::Owned(current))
     }
 
-    /// A schedulable agent with its group and its numbers now.
+    /// A schedulable agent with its group and current free amounts.
     pub(crate) fn find(&self, agent: AgentId) -> Option<Found> {
         let AgentEntry { slot, view } = self.view.agents.get(&agent)?;
         let slot = *slot;
@@ -444,36 +448,40 @@ impl<'a> Scratch<'a> {
         Some(Found { entry, group })
     }
 
-    /// Books up to `most` tasks for the claim with number `to`: how many, and what they count where
-    /// that is not so many times the shape; what is, the caller adds to what is taken. `classes`
-    /// says which of several are taken first. [`Self::move_agents`] has to follow.
+    /// Books up to `max_tasks` tasks for the claim with index `to`. Returns their number and, for
+    /// named resources, their charge. Otherwise the caller must add the charge to `taken`.
+    /// `classes` orders the device subclasses. [`Self::move_agents`] must follow.
     pub(crate) fn book(
         &mut self,
         found: Found,
         shape: &ShapeState<'_>,
-        (to, most): (usize, u32),
+        (to, max_tasks): (usize, u32),
         (classes, budget): (Option<Classes>, Option<Budget>),
     ) -> (u32, Option<Vec<(usize, u64)>>) {
         if !shape.has_names() {
             let mut after = found.entry.free;
-            let count = after.how_many(&shape.entry.need, most);
+            let count = after.how_many(&shape.entry.need, max_tasks);
             after.take(&shape.entry.need, count);
-            self.settle(found, after, None, (to, count, None));
+            self.record_booking(found, after, None, (to, count, None));
             return (count, None);
         }
-        let Some(now) = self.resources(&found.entry) else {
+        let Some(current) = self.resources(&found.entry) else {
             return (0, None);
         };
-        let suitable =
-            self.view
-                .suitable(&shape.want.terms, found.entry.agent, Cow::Borrowed(&*now));
+        let suitable = self.view.suitable(
+            &shape.want.terms,
+            found.entry.agent,
+            Cow::Borrowed(&*current),
+        );
         let topology = self.view.topology(found.entry.agent);
         let mut budget = budget.unwrap_or_default();
         let (sum, count) = match classes {
-            Some(classes) => classes.carve(shape.shape, (&suitable, topology), (most, &mut budget)),
-            None => budget.carve(shape.shape, (&suitable, topology), most),
+            Some(classes) => {
+                classes.carve(shape.shape, (&suitable, topology), (max_tasks, &mut budget))
+            }
+            None => budget.carve(shape.shape, (&suitable, topology), max_tasks),
         };
-        let mut left = now.into_owned();
+        let mut left = current.into_owned();
         if count == 0 || left.subtract(&sum).is_err() {
             return (0, None);
         }
@@ -493,12 +501,12 @@ impl<'a> Scratch<'a> {
         self.taken_cores = self.taken_cores.saturating_add(u64::from(sum.cores.len()));
         let after = Free::of(&left);
         let sum = Some(Box::new(sum));
-        self.settle(found, after, Some(Box::new(left)), (to, count, sum));
+        self.record_booking(found, after, Some(Box::new(left)), (to, count, sum));
         charge
     }
 
-    /// Brings the trees up to date with what was booked. Until then they are as they were, so that
-    /// a search can go on where it stopped.
+    /// Applies the bookings to the trees. They stay unchanged until then, so that a search can
+    /// resume.
     pub(crate) fn move_agents(&mut self) {
         let mut moves = std::mem::take(&mut self.moves);
         for of_group in moves.chunk_by(|one, next| one.group == next.group) {
@@ -517,7 +525,7 @@ impl<'a> Scratch<'a> {
                     free: *after,
                     ..*before
                 };
-                if !self.exhausted.takes(group, &left) {
+                if !self.exhausted.try_add(group, &left) {
                     tree.insert(left);
                 }
             }
@@ -531,8 +539,8 @@ impl<'a> Scratch<'a> {
         self.moves.is_empty()
     }
 
-    /// Notes what is left of an agent, and the draft.
-    fn settle(
+    /// Records an agent's remaining resources and the draft.
+    fn record_booking(
         &mut self,
         found: Found,
         after: Free,
@@ -577,11 +585,11 @@ impl<'a> Scratch<'a> {
         });
     }
 
-    /// The round's notes on an agent, new ones if it has none.
+    /// The round's record of an agent, created on first use.
     fn touch(&mut self, found: &Found) -> Option<&mut Touched> {
         let slot = found.entry.slot;
-        if let Some(place) = self.notes.get(slot) {
-            return self.touched.get_mut(place);
+        if let Some(index) = self.touched_by_slot.get(slot) {
+            return self.touched.get_mut(index);
         }
         let free = &found.entry.free;
         let group = self.groups.get(found.group);
@@ -592,7 +600,7 @@ impl<'a> Scratch<'a> {
         } else {
             None
         };
-        self.notes.set(slot, self.touched.len());
+        self.touched_by_slot.set(slot, self.touched.len());
         self.touched.push(Touched {
             group: found.group,
             free: found.entry.free,
@@ -614,7 +622,7 @@ impl<'a> Scratch<'a> {
         None
     }
 
-    /// Claims that were booked on an agent in this round, by their numbers, last first.
+    /// The indexes of the claims booked on an agent in this round, latest first.
     pub(crate) fn bookers(&self, slot: usize) -> impl Iterator<Item = usize> {
         let last = self.touched(slot).and_then(|touched| touched.last);
         let draft = |at: usize| self.drafts.get(at);

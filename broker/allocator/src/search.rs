@@ -19,21 +19,21 @@ const COMPARED_DEVICES: usize = 16;
 struct GroupScan {
     group: usize,
     walk: Walk,
-    /// There are no more.
-    is_over: bool,
+    /// The scan has reached the end of the tree.
+    is_finished: bool,
     fits: Vec<(Score, Entry)>,
     /// The last that was compared.
     last: Option<(Free, Score)>,
 }
 
-/// Finds agent after agent for tasks of one shape.
+/// Finds successive agents for tasks of one shape.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
-    /// By place in the shape's groups; kept for their room.
-    sides: Vec<GroupScan>,
-    /// So many of them are in use.
-    begun: usize,
-    /// Nothing keeps the tasks off agents with room for them.
+    /// One per group of the shape, reused to avoid allocations.
+    scans: Vec<GroupScan>,
+    /// How many of them are in use.
+    active: usize,
+    /// No constraint or exclusion applies.
     is_open: bool,
 }
 
@@ -41,21 +41,25 @@ impl Search {
     pub(crate) fn begin(
         &mut self,
         scratch: &Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
+        (shape, exclusions): (&ShapeState<'_>, Exclusions<'_>),
     ) {
-        self.begun = 0;
-        let is_usual = shape.want.terms.are_usual() && scratch.view.are_all_open();
-        self.is_open = is_usual && hidden.is_nothing();
+        self.active = 0;
+        let is_unconstrained = shape.want.terms.are_usual() && scratch.view.has_no_taints();
+        self.is_open = is_unconstrained && exclusions.is_nothing();
     }
 
-    /// The best agent for one task. It is not found again: whoever takes it books as many tasks on
-    /// it as fit, or ends the search.
+    /// The best agent for one task. It is not returned again, so the caller must fill it or end the
+    /// search.
     pub(crate) fn next(
         &mut self,
         scratch: &mut Scratch<'_>,
-        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
+        (shape, exclusions): (&ShapeState<'_>, Exclusions<'_>),
     ) -> Option<Found> {
-        if scratch.view.tasks_with_pieces(shape.entry, &scratch.taken) == 0 {
+        if scratch
+            .view
+            .tasks_within_counted(shape.entry, &scratch.taken)
+            == 0
+        {
             return None;
         }
         let without_devices = shape.shape.devices.is_empty();
@@ -64,15 +68,15 @@ impl Search {
             let Some((classes, tree)) = scratch.groups.get(*group) else {
                 continue;
             };
-            if self.begun <= at {
+            if self.active <= at {
                 self.open(*group, tree.start(&shape.entry.need));
             }
-            let looked = self.look_on(scratch, at, (shape, hidden));
-            scratch.examined = scratch.examined.saturating_add(looked);
-            let fits = self.sides.get(at).map(|side| side.fits.iter());
-            for (place, (score, _)) in fits.into_iter().flatten().enumerate() {
+            let scanned = self.refill(scratch, at, (shape, exclusions));
+            scratch.agents_examined = scratch.agents_examined.saturating_add(scanned);
+            let fits = self.scans.get(at).map(|scan| scan.fits.iter());
+            for (position, (score, _)) in fits.into_iter().flatten().enumerate() {
                 if best.is_none_or(|(before, _, _)| *score < before) {
-                    best = Some((*score, at, place));
+                    best = Some((*score, at, position));
                 }
             }
             // Agents without devices are the first group: work without devices goes to the others
@@ -81,79 +85,79 @@ impl Search {
                 break;
             }
         }
-        let (_, at, place) = best?;
-        let side = self.sides.get_mut(at)?;
-        let group = side.group;
-        let (_, entry) = side.fits.remove(place);
+        let (_, at, position) = best?;
+        let scan = self.scans.get_mut(at)?;
+        let group = scan.group;
+        let (_, entry) = scan.fits.remove(position);
         Some(Found { entry, group })
     }
 
     fn open(&mut self, group: usize, walk: Walk) {
-        if self.sides.len() <= self.begun {
-            self.sides.push(GroupScan::default());
+        if self.scans.len() <= self.active {
+            self.scans.push(GroupScan::default());
         }
-        if let Some(side) = self.sides.get_mut(self.begun) {
-            side.fits.clear();
-            (side.group, side.walk) = (group, walk);
-            (side.is_over, side.last) = (false, None);
+        if let Some(scan) = self.scans.get_mut(self.active) {
+            scan.fits.clear();
+            (scan.group, scan.walk) = (group, walk);
+            (scan.is_finished, scan.last) = (false, None);
         }
-        self.begun = self.begun.saturating_add(1);
+        self.active = self.active.saturating_add(1);
     }
 
-    /// Compares more agents of a group, as far as there are too few; gives how many it looked at.
-    fn look_on(
+    /// Scans a group until it has enough candidates. Returns the number of agents examined.
+    fn refill(
         &mut self,
         scratch: &Scratch<'_>,
         at: usize,
-        (shape, hidden): (&ShapeState<'_>, Exclusions<'_>),
+        (shape, exclusions): (&ShapeState<'_>, Exclusions<'_>),
     ) -> usize {
         let without_devices = shape.shape.devices.is_empty();
-        let (most, is_open) = (compared(without_devices), self.is_open);
+        let (max_candidates, is_open) = (compared(without_devices), self.is_open);
         let is_numbers = shape.is_numbers();
-        let Some(side) = self.sides.get_mut(at) else {
+        let Some(scan) = self.scans.get_mut(at) else {
             return 0;
         };
-        let Some((classes, tree)) = scratch.groups.get(side.group) else {
+        let Some((classes, tree)) = scratch.groups.get(scan.group) else {
             return 0;
         };
-        if side.is_over || side.fits.len() >= most {
+        if scan.is_finished || scan.fits.len() >= max_candidates {
             return 0;
         }
-        let (fits, last) = (&mut side.fits, &mut side.last);
-        let looked = tree.scan_on(&mut side.walk, &shape.entry.need, |entry| {
-            // Equal numbers are equally good, where they alone matter.
+        let (fits, last) = (&mut scan.fits, &mut scan.last);
+        let scanned = tree.resume_scan(&mut scan.walk, &shape.entry.need, |entry| {
+            // Where only amounts matter, equal amounts have equal scores.
             let same = last.filter(|(free, _)| is_open && is_numbers && *free == entry.free);
             let score = match same {
                 Some((_, score)) => Some(score),
                 None if is_open => scratch.rate((shape, classes), entry),
-                None => scratch.score((shape, classes), entry, hidden),
+                None => scratch.score((shape, classes), entry, exclusions),
             };
             if let Some(score) = score {
                 *last = Some((entry.free, score));
                 fits.push((score, *entry));
             }
-            if fits.len() >= most {
+            if fits.len() >= max_candidates {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
             }
         });
-        side.is_over = side.fits.len() < most;
-        looked
+        scan.is_finished = scan.fits.len() < max_candidates;
+        scanned
     }
 }
 
 impl Scratch<'_> {
-    /// The best agent for one task of the shape, out of all.
+    /// The best of all agents for one task of the shape.
     pub(crate) fn search(
         &mut self,
         shape: &ShapeState<'_>,
-        hidden: Exclusions<'_>,
+        exclusions: Exclusions<'_>,
     ) -> Option<Found> {
         debug_assert!(self.is_settled(), "the trees are out of date");
         let mut search = Search::default();
-        search.begin(self, (shape, hidden));
-        search.next(self, (shape, hidden))
+        search.begin(self, (shape, exclusions));
+        search.next(self, (shape, exclusions))
     }
 
     /// The best of a few agents: the one that [`Scratch::search`] would find if nothing else fits.
@@ -161,7 +165,7 @@ impl Scratch<'_> {
         &mut self,
         agents: &[Found],
         shape: &ShapeState<'_>,
-        hidden: Exclusions<'_>,
+        exclusions: Exclusions<'_>,
     ) -> Option<Found> {
         let without_devices = shape.shape.devices.is_empty();
         let mut fitting: Vec<Found> = agents
@@ -170,7 +174,7 @@ impl Scratch<'_> {
             .filter(|found| found.entry.free.covers(&shape.entry.need))
             .collect();
         fitting.sort_by_key(|found| (found.group, found.entry.key()));
-        self.examined = self.examined.saturating_add(agents.len());
+        self.agents_examined = self.agents_examined.saturating_add(agents.len());
         let mut best: Option<(Score, Found)> = None;
         for of_group in fitting.chunk_by(|left, right| left.group == right.group) {
             let group = of_group.first()?.group;
@@ -181,7 +185,7 @@ impl Scratch<'_> {
                 continue;
             }
             let scored = of_group.iter().filter_map(|found| {
-                let score = self.score((shape, classes), &found.entry, hidden)?;
+                let score = self.score((shape, classes), &found.entry, exclusions)?;
                 Some((score, *found))
             });
             for (score, found) in scored.take(compared(without_devices)) {
@@ -211,7 +215,7 @@ mod tests {
     use crate::reference::scenario;
 
     #[test]
-    fn a_resumed_search_matches_a_restarted_one() {
+    fn resumed_search_matches_restarted() {
         let view = scenario(300, 4, 40, 7);
         let (mut resumed, mut restarted) = (Scratch::new(&view), Scratch::new(&view));
         let mut search = Search::default();

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 /// Parts of a whole share in [`Share::rough`].
 const ROUGH_BITS: u32 = 48;
 
-/// A weight, in lowest terms of what it divides by.
+/// A weight as a fraction in lowest terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Weight {
     /// In thousandths.
@@ -22,7 +22,7 @@ impl Weight {
         parts: 1,
     };
 
-    /// A weight in thousandths; 0 counts as 1 (who has weight 0 is ordered last by the caller).
+    /// A weight in thousandths. 0 counts as 1; the caller orders such roles last.
     pub(crate) fn new(milli: u32) -> Self {
         let weight = milli.max(1);
         let common = gcd(weight, 1000);
@@ -41,12 +41,12 @@ impl Default for Weight {
     }
 }
 
-/// `amount / capacity ÷ weight`, compared exactly; no capacity with something above it is more
-/// than any number, nothing of nothing is nothing.
+/// `amount / capacity ÷ weight`, compared exactly. A positive amount of zero capacity is infinite,
+/// and 0/0 is zero.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Share {
-    /// The share in parts of 2^48, rounded down; the largest number when it is more. It decides
-    /// nearly every comparison, and never wrongly.
+    /// The share in units of 2^-48, rounded down and saturating. It decides nearly every
+    /// comparison, and never wrongly.
     rough: u64,
     amount: u64,
     capacity: u64,
@@ -81,8 +81,8 @@ impl Share {
             parts,
         };
         // Below 2^64 × 1000, so nothing is shifted out.
-        let above = share.num() << ROUGH_BITS;
-        if let Some(rough) = above.checked_div(share.den()) {
+        let numerator = share.num() << ROUGH_BITS;
+        if let Some(rough) = numerator.checked_div(share.den()) {
             share.rough = u64::try_from(rough).unwrap_or(u64::MAX);
         }
         share
@@ -121,14 +121,14 @@ impl Share {
 
 /// The largest amount of a kind with `capacity` whose weighted share is at most
 /// `(step + 1) / grid`.
-pub(crate) fn most_within(step: u128, grid: u64, capacity: u64, weight_milli: u32) -> u64 {
-    let below = u128::from(grid).saturating_mul(1000);
-    let above = u128::from(capacity).saturating_mul(u128::from(weight_milli.max(1)));
-    let most = above
+pub(crate) fn max_within(step: u128, grid: u64, capacity: u64, weight_milli: u32) -> u64 {
+    let denominator = u128::from(grid).saturating_mul(1000);
+    let numerator = u128::from(capacity).saturating_mul(u128::from(weight_milli.max(1)));
+    let max = numerator
         .saturating_mul(step.saturating_add(1))
-        .checked_div(below)
+        .checked_div(denominator)
         .unwrap_or(0);
-    u64::try_from(most).unwrap_or(u64::MAX)
+    u64::try_from(max).unwrap_or(u64::MAX)
 }
 
 fn gcd(mut a: u32, mut b: u32) -> u32 {
@@ -140,7 +140,7 @@ fn gcd(mut a: u32, mut b: u32) -> u32 {
 
 /// Compares two fractions whose cross products do not fit, by their continued fractions.
 fn compare_slowly(mut left: (u128, u128), mut right: (u128, u128)) -> Ordering {
-    let mut turned = false;
+    let mut inverted = false;
     loop {
         let whole = |(num, den): (u128, u128)| num.checked_div(den);
         let order = match (whole(left), whole(right)) {
@@ -150,11 +150,11 @@ fn compare_slowly(mut left: (u128, u128), mut right: (u128, u128)) -> Ordering {
             (Some(a), Some(b)) => a.cmp(&b),
         };
         if order != Ordering::Equal {
-            return if turned { order.reverse() } else { order };
+            return if inverted { order.reverse() } else { order };
         }
         let rest = |(num, den): (u128, u128)| (den, num.checked_rem(den).unwrap_or(0));
         (left, right) = (rest(left), rest(right));
-        turned = !turned;
+        inverted = !inverted;
     }
 }
 
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_weight_divides_the_share_exactly() {
+    fn weight_divides_share_exactly() {
         assert_eq!(Share::new(1, 3, 1000), Share::new(2, 6, 1000));
         assert_eq!(Share::new(3, 10, 3000), Share::new(1, 10, 1000));
         assert!(Share::new(3, 10, 2999) > Share::new(1, 10, 1000));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn products_beyond_128_bits_are_compared_all_the_same() {
+    fn compares_products_beyond_128_bits() {
         let huge = u64::MAX;
         assert!(Share::new(huge, huge, 4_000_000_007) < Share::new(huge, huge, 4_000_000_005));
         assert!(Share::new(huge, huge, 3) > Share::new(huge, huge, 4_000_000_007));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rough_comparison_never_contradicts_the_exact_one() {
+    fn rough_comparison_agrees_with_exact() {
         let amounts = [
             0,
             1,
@@ -231,10 +231,10 @@ mod tests {
     }
 
     #[test]
-    fn the_most_within_a_step_is_still_in_it() {
+    fn max_amount_stays_within_step() {
         let share = Share::new(250, 1000, 1000);
         assert_eq!(share.step(100), 25);
-        assert_eq!(most_within(25, 100, 1000, 1000), 260);
-        assert_eq!(most_within(25, 100, 1000, 2000), 520);
+        assert_eq!(max_within(25, 100, 1000, 1000), 260);
+        assert_eq!(max_within(25, 100, 1000, 2000), 520);
     }
 }

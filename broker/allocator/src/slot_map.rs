@@ -8,7 +8,7 @@ const PAGE: usize = 256;
 pub(crate) struct SlotMap(Vec<Option<Box<[u32; PAGE]>>>);
 
 impl SlotMap {
-    /// For numbers below `end`.
+    /// A map for slots below `end`.
     pub(crate) fn new(end: usize) -> Self {
         let mut pages = Vec::new();
         pages.resize_with(end.div_ceil(PAGE), || None);
@@ -17,16 +17,16 @@ impl SlotMap {
 
     pub(crate) fn get(&self, slot: usize) -> Option<usize> {
         let page = self.0.get(slot / PAGE)?.as_ref()?;
-        let note = *page.get(slot % PAGE)?;
-        // 0 says that there is no note.
-        usize::try_from(note.checked_sub(1)?).ok()
+        let entry = *page.get(slot % PAGE)?;
+        // 0 marks an empty entry.
+        usize::try_from(entry.checked_sub(1)?).ok()
     }
 
-    pub(crate) fn set(&mut self, slot: usize, place: usize) {
+    pub(crate) fn set(&mut self, slot: usize, index: usize) {
         if let Some(page) = self.0.get_mut(slot / PAGE) {
             let page = page.get_or_insert_with(|| Box::new([0; PAGE]));
-            if let Some(note) = page.get_mut(slot % PAGE) {
-                *note = u32::try_from(place.saturating_add(1)).unwrap_or(u32::MAX);
+            if let Some(entry) = page.get_mut(slot % PAGE) {
+                *entry = u32::try_from(index.saturating_add(1)).unwrap_or(u32::MAX);
             }
         }
     }

@@ -21,24 +21,25 @@ pub fn refine(view: &View, waiting: &mut [Waiting]) {
     refine_disconnected(view, waiting);
 }
 
-/// Replaces a lack of room with `NO_AGENTS` if even empty, the schedulable agents would not do.
+/// Replaces a capacity reason with `NO_AGENTS` if the claim fits no schedulable agent even when
+/// that is empty.
 fn refine_disconnected(view: &View, waiting: &mut [Waiting]) {
     if view.agents.len() == view.schedulable {
         return;
     }
-    let lacks_room = |it: &&mut Waiting| matches!(it.reason, Code::NoShape | Code::NoCapacity);
-    let mut short = waiting.iter_mut().filter(lacks_room).peekable();
+    let lacks_capacity = |it: &&mut Waiting| matches!(it.reason, Code::NoShape | Code::NoCapacity);
+    let mut short = waiting.iter_mut().filter(lacks_capacity).peekable();
     if short.peek().is_none() || !view.agents().any(|(_, it)| it.active && !it.schedulable) {
         return;
     }
-    let mut known = BTreeMap::new();
+    let mut cache = BTreeMap::new();
     let mut budget = MAX_EXAMINED;
     for entry in short {
         let Some(claim) = view.claim(entry.framework, &entry.claim) else {
             continue;
         };
         let (shape, terms) = (&claim.shape, &claim.terms);
-        let has_node = known.entry((shape, terms)).or_insert_with(|| {
+        let has_node = cache.entry((shape, terms)).or_insert_with(|| {
             view.agents().any(|(id, agent)| {
                 budget = budget.saturating_sub(1);
                 budget == 0 || agent.schedulable && room_when_empty(view, shape, terms, id) > 0
@@ -50,7 +51,7 @@ fn refine_disconnected(view: &View, waiting: &mut [Waiting]) {
     }
 }
 
-/// Replaces `INFEASIBLE` with `NO_AGENTS` where unschedulable agents have the missing room. It
+/// Replaces `INFEASIBLE` with `NO_AGENTS` if unschedulable agents have the missing capacity. It
 /// ignores a gang's topology constraints on those agents, and so errs towards `NO_AGENTS`.
 fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
     let mut infeasible = waiting
@@ -63,7 +64,7 @@ fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
     let agents: Vec<_> = view.agents().filter(|(_, it)| !it.schedulable).collect();
     let max_cpu = agents.iter().map(|(_, it)| it.total.cpu).max();
     let max_memory = agents.iter().map(|(_, it)| it.total.memory).max();
-    let mut known = BTreeMap::new();
+    let mut cache = BTreeMap::new();
     let mut budget = MAX_EXAMINED;
     for entry in infeasible {
         let Some(claim) = view.claim(entry.framework, &entry.claim) else {
@@ -78,7 +79,7 @@ fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
             Some(short) if short.kind == "tasks" => short.have,
             Some(_) | None => 0,
         };
-        let would_start = known.entry((shape, terms)).or_insert_with(|| {
+        let would_start = cache.entry((shape, terms)).or_insert_with(|| {
             agents.iter().any(|(id, _)| {
                 tasks = tasks.saturating_add(room_when_empty(view, shape, terms, *id).into());
                 budget = budget.saturating_sub(1);

@@ -24,7 +24,7 @@ pub use counted::CountedView;
 pub(crate) use feasible::{fits, has_classes, runs_when_empty};
 pub(crate) use patch::classes_of;
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
-pub(crate) use reservations::{QuotaReservation, Requester, ReservedQuota, place_in_role};
+pub(crate) use reservations::{QuotaReservation, Requester, ReservedQuota, rank_in_role};
 pub use reservations::{Reservation, ReservedSlots};
 pub(crate) use roles::RoleEntry;
 pub use site::Site;
@@ -43,15 +43,15 @@ use mete_model::{
 /// One agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentView {
-    /// The most that a claim can get there: all that it has except its overhead.
+    /// Its resources minus its overhead: the maximum that a claim can get there.
     pub total: Resources,
     /// What runs that are never preempted hold. Roles are charged for it, so it is capacity.
     pub overhead: mete_model::quota::Charge,
     /// total − granted − offered; never below zero.
     pub free: Resources,
-    /// Ready, and back since this leader took over.
+    /// Ready, and connected since this leader took over.
     pub schedulable: bool,
-    /// Ready or awaited, and not draining: what it has is divided among the roles.
+    /// Ready or expected to reconnect, and not draining. Its capacity is divided among the roles.
     pub active: bool,
 }
 
@@ -64,11 +64,11 @@ pub struct FrameworkView {
     pub plain_offers: bool,
     /// Its roles, and whether each is suppressed.
     pub roles: BTreeMap<RolePath, bool>,
-    /// By role: granted and offered together. What the fair order counts.
+    /// Granted plus offered, by role. It determines the fair order.
     pub held: BTreeMap<RolePath, mete_model::quota::Charge>,
-    /// Offered and not answered: what the cap counts.
+    /// Unanswered offers, which count against the cap.
     pub offered: mete_model::quota::Charge,
-    /// Halves the cap: 0 = whole, 1 = half … (offers that expired in a row).
+    /// How often the offer cap is halved, once per consecutive expiry.
     pub cap_halvings: u32,
     /// Penalties for unused earmarks. Each halves the waiting demand that counts towards targets.
     pub doubts: u32,
@@ -77,7 +77,7 @@ pub struct FrameworkView {
 /// One role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleView {
-    /// What it is promised.
+    /// Its quota.
     pub quota: RoleQuota,
 }
 
@@ -96,7 +96,7 @@ impl RoleView {
 /// One claim that may wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimView {
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// What one task needs.
     pub shape: Shape,
@@ -108,13 +108,13 @@ pub struct ClaimView {
     pub submitted: u64,
     /// How long one task is expected to run; `None` = unknown.
     pub lasts: Option<Span>,
-    /// Together or alone, where, how urgently.
+    /// Its gang size, constraints and band.
     pub terms: Terms,
 }
 
 impl ClaimView {
-    /// The least time for which a task takes its place; `None` = unknown.
-    pub(crate) fn stays(&self) -> Option<Span> {
+    /// The minimum time for which a task holds its resources; `None` if unknown.
+    pub(crate) fn min_runtime(&self) -> Option<Span> {
         self.terms.shortest.or(self.lasts)
     }
 }
@@ -123,9 +123,9 @@ impl ClaimView {
 /// the declined resources and nothing more has become free.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefusalView {
-    /// What was declined.
+    /// The declined resources.
     pub resources: Resources,
-    /// All that was free on the agent once the declined offer was back in it.
+    /// The agent's free resources just after the decline.
     pub free: Resources,
     /// Shapes of claims that were declared or changed since: nothing is hidden from them.
     pub except: Vec<Shape>,
@@ -134,8 +134,8 @@ pub struct RefusalView {
 }
 
 impl RefusalView {
-    /// Whether the agent, with so much free now, is hidden from a claim of this shape; `None`
-    /// for a plain offer, which is of all that is free.
+    /// Whether an agent with these free resources is hidden from a shape. `None` stands for a plain
+    /// offer, which covers all free resources.
     #[must_use]
     pub fn hides(
         &self,
@@ -143,9 +143,9 @@ impl RefusalView {
         free: &Resources,
         topology: Option<&Topology>,
     ) -> bool {
-        let would_do = |shape| fit_on(shape, &self.resources, topology).is_ok();
-        let is_meant = |shape| !self.except.contains(shape) && would_do(shape);
-        let by_itself = self.free.contains(free) && shape.is_none_or(is_meant);
+        let fits = |shape| fit_on(shape, &self.resources, topology).is_ok();
+        let applies = |shape| !self.except.contains(shape) && fits(shape);
+        let by_itself = self.free.contains(free) && shape.is_none_or(applies);
         by_itself
             || self
                 .others
@@ -154,10 +154,10 @@ impl RefusalView {
     }
 }
 
-/// What open tickets count on, besides the room that they keep on agents.
+/// The quota that open tickets rely on, in addition to their earmarks on agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Promised {
-    /// By role with a limit: room under it that their claims will need.
+    /// By role with a limit: the amount under it that their claims will need.
     pub under_limits: BTreeMap<RolePath, mete_model::quota::Charge>,
     /// By role with a reserve: what their victims hold of it. The reserve is idle once these leave.
     pub leaving: BTreeMap<RolePath, mete_model::quota::Charge>,
@@ -169,24 +169,24 @@ pub struct Promised {
 /// One patch of the view. `None` removes.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// An agent put or removed.
+    /// Sets or removes an agent.
     Agent(AgentId, Option<AgentView>),
-    /// A framework put or removed; removing takes its claims and refusals along.
+    /// Sets a framework, or removes it with its claims and refusals.
     Framework(FrameworkId, Option<FrameworkView>),
     /// The cluster-wide counted resources.
     Counted(CountedView),
-    /// A role put or removed.
+    /// Sets or removes a role.
     Role(RolePath, Option<RoleView>),
-    /// A claim put or removed.
+    /// Sets or removes a claim.
     Claim(FrameworkId, ClaimId, Option<ClaimView>),
-    /// A refusal put or lifted: by framework, role and agent.
+    /// Sets or removes a refusal, by framework, role and agent.
     Refusal(FrameworkId, RolePath, AgentId, Option<RefusalView>),
-    /// Labels and devices of an agent; it goes with its agent.
+    /// An agent's labels and devices. They are removed with the agent.
     Site(AgentId, Option<Site>),
     /// A claim's tasks per agent, including offered ones, for claims with gang, affinity or spread
     /// terms. An empty map removes the entry.
     Members(FrameworkId, ClaimId, BTreeMap<AgentId, u32>),
-    /// What open tickets count on.
+    /// The quota that open tickets rely on.
     Promised(Promised),
     /// The current time. Only backfill reservations use it, and a view without a time has none.
     Clock(Timestamp),

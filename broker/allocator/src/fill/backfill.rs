@@ -10,42 +10,52 @@ use super::Fill;
 use crate::contend::{Contender, Next};
 use crate::view::{ClaimView, QueueKey, Requester, View};
 
-/// Claims that are put in order at one time.
+/// The number of claims that are sorted at a time.
 const WINDOW: usize = 256;
 
 /// The contender's first claim with a requested reservation, and the time until that starts.
-pub(super) fn hole(view: &View, contender: &Contender<'_>) -> Option<(QueueKey, Span)> {
+pub(super) fn first_reservation(
+    view: &View,
+    contender: &Contender<'_>,
+) -> Option<(QueueKey, Span)> {
     let own = view.reservations_of(&contender.queue.path);
     let own = own.filter(|(framework, _)| *framework == contender.framework);
-    let holes = own.filter_map(|(framework, id)| {
+    let windows = own.filter_map(|(framework, id)| {
         let claim = view.claim(*framework, id)?;
         claim.terms.reserve_after?;
         let start = view.reservation(*framework, id)?.start?;
         Some((QueueKey::of(id, claim), start.since(view.now)))
     });
-    holes.min().filter(|(_, hole)| *hole > Span::ZERO)
+    windows.min().filter(|(_, window)| *window > Span::ZERO)
 }
 
 impl<'a> Contender<'a> {
-    /// Takes the next claim. Behind one for which room is kept, those that are over before it
-    /// starts go before others of their priority.
-    pub(super) fn take_filling(&mut self, view: &View, open: &[Option<usize>]) -> Option<Next<'a>> {
+    /// Takes the next claim. Behind a reservation, claims that end before it starts go before
+    /// others of their priority.
+    pub(super) fn take_for_backfill(
+        &mut self,
+        view: &View,
+        open: &[Option<usize>],
+    ) -> Option<Next<'a>> {
         if let Some(next) = self.window.pop() {
             return Some(next);
         }
         let next = self.take(open)?;
-        let hole = self.hole.as_ref().filter(|(first, _)| first < next.place);
-        let Some(hole) = hole.filter(|_| self.front.is_none()).map(|it| it.1) else {
+        let gap = self
+            .reservation
+            .as_ref()
+            .filter(|(first, _)| first < next.key);
+        let Some(gap) = gap.filter(|_| self.front.is_none()).map(|it| it.1) else {
             return Some(next);
         };
         let mut window = vec![next];
         window.extend(std::iter::from_fn(|| self.take(open)).take(WINDOW));
-        let claim = |next: &Next<'_>| view.claim(self.framework, &next.place.claim);
+        let claim = |next: &Next<'_>| view.claim(self.framework, &next.key.claim);
         let rank = |next: &Next<'_>| claim(next).map(|it| (it.terms.band, it.priority));
         for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
             equals.sort_by_cached_key(|next| {
-                let lasts = claim(next).and_then(ClaimView::stays);
-                lasts.is_none_or(|lasts| lasts > hole)
+                let runtime = claim(next).and_then(ClaimView::min_runtime);
+                runtime.is_none_or(|runtime| runtime > gap)
             });
         }
         window.reverse();
@@ -56,68 +66,76 @@ impl<'a> Contender<'a> {
 
 impl Fill<'_> {
     /// The backfill window of each claim that was placed on reserved capacity.
-    pub(crate) fn holes(&self) -> BTreeMap<(FrameworkId, ClaimId), Span> {
-        let mut holes = BTreeMap::new();
+    pub(crate) fn backfill_windows(&self) -> BTreeMap<(FrameworkId, ClaimId), Span> {
+        let mut backfill_windows = BTreeMap::new();
         let drafts = self
             .scratch
             .drafts
             .iter()
             .take_while(|_| self.view.has_reservations());
         let found = drafts.filter_map(|draft| {
-            let looked = self
-                .looked
+            let examined = self
+                .examined
                 .get(draft.to)
                 .filter(|it| it.claim.terms.shortest.is_some())?;
-            let requester = looked.hidden(self.view, self.pass).requester?;
+            let requester = examined.exclusions(self.view, self.pass).requester?;
             let left = self
                 .scratch
                 .resources(&self.scratch.find(draft.agent)?.entry)?;
             let (_, role) = self.view.role_entries.find(requester.role)?;
-            let task = (role, self.shapes.get(looked.shape)?.entry.charge.as_slice());
+            let task = (
+                role,
+                self.shapes.get(examined.shape)?.entry.charge.as_slice(),
+            );
             let lacks_quota = |whole: &Requester<'_>| {
                 self.role_table
                     .iter()
                     .any(|it| it.after_reservations(self.view, (whole, &self.served), task) == 0)
             };
             Some((
-                looked,
+                examined,
                 self.view
-                    .hole(&requester, (draft.agent, &left), lacks_quota)?,
+                    .backfill_window(&requester, (draft.agent, &left), lacks_quota)?,
             ))
         });
-        for (looked, hole) in found {
-            let least = holes
-                .entry((looked.framework, looked.id.clone()))
-                .or_insert(hole);
-            *least = hole.min(*least);
+        for (examined, window) in found {
+            let shortest = backfill_windows
+                .entry((examined.framework, examined.id.clone()))
+                .or_insert(window);
+            *shortest = window.min(*shortest);
         }
-        holes
+        backfill_windows
     }
 
-    /// Notes how far a contender's claims are served in their order, from one on that had room
-    /// kept.
-    pub(super) fn move_front(&mut self, number: usize, looked: usize) {
-        let both = self.contenders.get_mut(number).zip(self.looked.get(looked));
-        let Some((contender, looked)) = both else {
+    /// Tracks a contender's last fully served claim, starting from one that had a reservation.
+    pub(super) fn move_front(&mut self, index: usize, examined: usize) {
+        let both = self
+            .contenders
+            .get_mut(index)
+            .zip(self.examined.get(examined));
+        let Some((contender, examined)) = both else {
             return;
         };
-        let was_first = looked.claim.terms.reserve_after.is_some()
-            && self.view.reservation(looked.framework, looked.id).is_some();
-        if looked.placed >= looked.claim.remaining && (was_first || contender.front.is_some()) {
-            contender.front = contender.front.max(contender.head.map(|head| head.place));
+        let was_first = examined.claim.terms.reserve_after.is_some()
+            && self
+                .view
+                .reservation(examined.framework, examined.id)
+                .is_some();
+        if examined.placed >= examined.claim.remaining && (was_first || contender.front.is_some()) {
+            contender.front = contender.front.max(contender.head.map(|head| head.key));
         }
     }
 
     /// Whether a claim would overtake one that reached the front in this round and has no
     /// reservation yet. It is retried once this round's offers are answered.
-    pub(super) fn would_jump(&self, contender: &Contender<'_>) -> bool {
-        let between = contender.front.zip(contender.head.map(|head| head.place));
+    pub(super) fn would_overtake(&self, contender: &Contender<'_>) -> bool {
+        let between = contender.front.zip(contender.head.map(|head| head.key));
         let Some((front, own)) = between.filter(|(front, own)| front < own) else {
             return false;
         };
         contender.queue.sources.iter().any(|source| {
             let mut passed = source
-                .places
+                .keys
                 .range::<QueueKey, _>((Excluded(front), Excluded(own)));
             let passed = passed.next();
             let passed = passed.and_then(|it| self.view.claim(contender.framework, &it.claim));
@@ -125,13 +143,13 @@ impl Fill<'_> {
         })
     }
 
-    /// Whether a claim brings a gang that runs back to its minimum.
-    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, place: &QueueKey) -> bool {
-        let Some(members) = view.members(contender.framework, &place.claim) else {
+    /// Whether a claim restores a running gang to its minimum.
+    pub(super) fn is_repair(view: &View, contender: &Contender<'_>, key: &QueueKey) -> bool {
+        let Some(members) = view.members(contender.framework, &key.claim) else {
             return false;
         };
         let live = members.values().copied().fold(0, u32::saturating_add);
-        let claim = view.claim(contender.framework, &place.claim);
+        let claim = view.claim(contender.framework, &key.claim);
         claim.is_some_and(|claim| (1..claim.terms.min).contains(&live))
     }
 }

@@ -17,8 +17,8 @@ pub(super) enum Part {
 }
 
 impl<'a> ExaminedClaim<'a> {
-    /// What keeps the claim off agents in a pass.
-    pub(crate) fn hidden(&self, view: &'a View, pass: Pass) -> Exclusions<'a> {
+    /// The claim's exclusions in a pass.
+    pub(crate) fn exclusions(&self, view: &'a View, pass: Pass) -> Exclusions<'a> {
         let requester = Requester {
             framework: self.framework,
             role: &self.claim.role,
@@ -36,7 +36,7 @@ impl<'a> ExaminedClaim<'a> {
 impl Fill<'_> {
     /// What an examined claim may still take of each device subclass.
     pub(crate) fn budget(&self, head: usize) -> Option<Budget> {
-        let (role_table, claim) = (self.role_table.as_ref()?, self.looked.get(head)?.claim);
+        let (role_table, claim) = (self.role_table.as_ref()?, self.examined.get(head)?.claim);
         claim.shape.devices.first()?;
         let (_, role) = self.view.role_entries.find(&claim.role)?;
         role_table.budget(
@@ -46,168 +46,176 @@ impl Fill<'_> {
         )
     }
 
-    /// Books up to `most` tasks, agent after agent: how many, and whether there was no room for the
-    /// next.
-    pub(super) fn place_some(&mut self, number: usize, head: usize, most: u32) -> (u32, bool) {
-        let (Some(looked), mut placed) = (self.looked.get(head), 0) else {
+    /// Books up to `max_tasks` tasks, agent by agent. Returns their number, and whether the next
+    /// one did not fit.
+    pub(super) fn place_tasks(&mut self, index: usize, head: usize, max_tasks: u32) -> (u32, bool) {
+        let (Some(examined), mut placed) = (self.examined.get(head), 0) else {
             return (0, true);
         };
-        let Some(shape) = self.shapes.get(looked.shape).cloned() else {
+        let Some(shape) = self.shapes.get(examined.shape).cloned() else {
             return (0, true);
         };
-        let hidden = looked.hidden(self.view, self.pass);
-        // What a role may have now can lie elsewhere than what has changed.
-        let everywhere = looked.domain == Domain::All || self.role_table.is_some();
-        // What is kept for others is looked at task after task.
+        let exclusions = examined.exclusions(self.view, self.pass);
+        // A role whose quota has opened up may fit on agents that did not change.
+        let everywhere = examined.domain == Domain::All || self.role_table.is_some();
+        // Reservations and budgets are checked again for each task.
         let has_budget = self.budget(head).is_some();
-        let is_simple = everywhere && hidden.requester.is_none() && !has_budget;
+        let is_simple = everywhere && exclusions.requester.is_none() && !has_budget;
         let mut search = std::mem::take(&mut self.search);
-        search.begin(&self.scratch, (&shape, hidden));
+        search.begin(&self.scratch, (&shape, exclusions));
         let mut is_full = false;
-        while placed < most && !is_full && !self.is_over() {
+        while placed < max_tasks && !is_full && !self.is_at_work_limit() {
             let budget = has_budget.then(|| self.budget(head)).flatten();
-            let hidden = Exclusions {
+            let exclusions = Exclusions {
                 budget: budget.as_ref(),
-                ..hidden
+                ..exclusions
             };
             let found = if is_simple {
-                search.next(&mut self.scratch, (&shape, hidden))
+                search.next(&mut self.scratch, (&shape, exclusions))
             } else {
-                self.search_anew(&shape, (hidden, everywhere))
+                self.search_from_start(&shape, (exclusions, everywhere))
             };
-            let left = most.saturating_sub(placed);
-            let booked = found.map_or(0, |found| self.book((number, head), (found, hidden), left));
+            let left = max_tasks.saturating_sub(placed);
+            let booked = found.map_or(0, |found| {
+                self.book((index, head), (found, exclusions), left)
+            });
             placed = placed.saturating_add(booked);
             is_full = booked == 0;
             if !is_simple || is_full {
                 self.scratch.move_agents();
             }
             if found.is_none() {
-                self.note_full((number, head), (hidden, everywhere));
+                self.mark_full((index, head), (exclusions, everywhere));
             }
         }
         self.search = search;
         self.scratch.move_agents();
         if !shape.has_names() {
-            self.count_unnamed(number, &shape.entry.charge, placed);
+            self.count_unnamed(index, &shape.entry.charge, placed);
         }
         (placed, is_full)
     }
 
-    /// The best agent for one task, whatever was found before.
-    fn search_anew(
+    /// Finds the best agent for one task without resuming an earlier search.
+    fn search_from_start(
         &mut self,
         shape: &ShapeState<'_>,
-        (hidden, everywhere): (Exclusions<'_>, bool),
+        (exclusions, everywhere): (Exclusions<'_>, bool),
     ) -> Option<Found> {
         let (scratch, dirty) = (&mut self.scratch, &self.dirty);
-        let mut search = |hidden: Exclusions<'_>| {
+        let mut search = |exclusions: Exclusions<'_>| {
             if everywhere {
-                scratch.search(shape, hidden)
+                scratch.search(shape, exclusions)
             } else {
-                scratch.search_among(dirty, shape, hidden)
+                scratch.search_among(dirty, shape, exclusions)
             }
         };
         // Avoid reserved capacity if possible, even where the claim may use it.
-        let undue = hidden.requester.and_then(Requester::undue);
-        let around = undue.map(|requester| Exclusions {
+        let in_spill_pass = exclusions.requester.and_then(Requester::in_spill_pass);
+        let around = in_spill_pass.map(|requester| Exclusions {
             requester: Some(requester),
-            ..hidden
+            ..exclusions
         });
-        around.and_then(&mut search).or_else(|| search(hidden))
+        around.and_then(&mut search).or_else(|| search(exclusions))
     }
 
-    /// Notes that there is no room for one more task of a claim.
-    fn note_full(
+    /// Records that no further task of a claim fits.
+    fn mark_full(
         &mut self,
-        (number, head): (usize, usize),
-        (hidden, everywhere): (Exclusions<'_>, bool),
+        (index, head): (usize, usize),
+        (exclusions, everywhere): (Exclusions<'_>, bool),
     ) {
-        let (Some(contender), Some(looked)) =
-            (self.contenders.get_mut(number), self.looked.get(head))
+        let (Some(contender), Some(examined)) =
+            (self.contenders.get_mut(index), self.examined.get(head))
         else {
             return;
         };
-        let Some(shape) = self.shapes.get_mut(looked.shape) else {
+        let Some(shape) = self.shapes.get_mut(examined.shape) else {
             return;
         };
         let (scratch, dirty) = (&mut self.scratch, &self.dirty);
-        let is_kept = hidden.requester.is_some()
+        let is_reserved = exclusions.requester.is_some()
             && if everywhere {
                 scratch.search(shape, Exclusions::NOTHING).is_some()
             } else {
                 let found = scratch.search_among(dirty, shape, Exclusions::NOTHING);
                 found.is_some()
             };
-        if is_kept {
-            let stay = Occupancy::of(looked.claim);
-            contender.failed.insert(looked.shape, stay);
-        } else if hidden.refused.is_some() || hidden.budget.is_some() {
-            contender.failed.insert(looked.shape, Occupancy::NONE);
+        if is_reserved {
+            let occupancy = Occupancy::of(examined.claim);
+            contender.failed.insert(examined.shape, occupancy);
+        } else if exclusions.refused.is_some() || exclusions.budget.is_some() {
+            contender.failed.insert(examined.shape, Occupancy::NONE);
         } else {
             shape.dead_dirty = true;
             shape.dead |= everywhere;
         }
     }
 
-    /// Books up to `most` tasks on an agent. What tasks without names count is not added yet.
+    /// Books up to `max_tasks` tasks on an agent. The caller charges tasks without named resources.
     fn book(
         &mut self,
-        (number, head): (usize, usize),
-        (found, hidden): (Found, Exclusions<'_>),
-        most: u32,
+        (index, head): (usize, usize),
+        (found, exclusions): (Found, Exclusions<'_>),
+        max_tasks: u32,
     ) -> u32 {
-        let budget = hidden.budget.and_then(|_| self.budget(head));
-        let hidden = Exclusions {
+        let budget = exclusions.budget.and_then(|_| self.budget(head));
+        let exclusions = Exclusions {
             budget: budget.as_ref(),
-            ..hidden
+            ..exclusions
         };
-        let (Some(contender), Some(looked)) =
-            (self.contenders.get(number), self.looked.get_mut(head))
+        let (Some(contender), Some(examined)) =
+            (self.contenders.get(index), self.examined.get_mut(head))
         else {
             return 0;
         };
-        let Some(shape) = self.shapes.get(looked.shape) else {
+        let Some(shape) = self.shapes.get(examined.shape) else {
             return 0;
         };
-        let most = self.scratch.beside(shape, &found.entry, hidden, most);
+        let max_tasks = self
+            .scratch
+            .tasks_admitted(shape, &found.entry, exclusions, max_tasks);
         let role_table = self.role_table.as_ref();
         let role = contender.queue.role;
         let classes = role_table.and_then(|it| it.classes(self.view, role, shape.shape));
         // A bundle must get the devices with which it was found to be within the budget.
-        let classes = classes.filter(|_| budget.is_none() || !looked.bundle);
+        let classes = classes.filter(|_| budget.is_none() || !examined.bundle);
         let (count, named) = self
             .scratch
-            .book(found, shape, (head, most), (classes, budget));
-        looked.placed = looked.placed.saturating_add(count);
-        if self.view.reservation(looked.framework, looked.id).is_some() {
-            self.served.push((looked.framework, looked.id));
+            .book(found, shape, (head, max_tasks), (classes, budget));
+        examined.placed = examined.placed.saturating_add(count);
+        if self
+            .view
+            .reservation(examined.framework, examined.id)
+            .is_some()
+        {
+            self.served.push((examined.framework, examined.id));
         }
         if let Some(charge) = named {
-            self.count(number, &charge, 1);
+            self.count(index, &charge, 1);
         }
         count
     }
 
-    /// Counts tasks without names that a contender got, and that nothing was taken for yet.
-    fn count_unnamed(&mut self, number: usize, charge: &[(usize, u64)], times: u32) {
+    /// Charges tasks without named resources to the round and to a contender.
+    fn count_unnamed(&mut self, index: usize, charge: &[(usize, u64)], times: u32) {
         if times > 0 {
             self.scratch.taken.add_times(charge, times);
-            self.count(number, charge, times);
+            self.count(index, charge, times);
         }
     }
 
-    /// Counts what a contender got.
-    fn count(&mut self, number: usize, charge: &[(usize, u64)], times: u32) {
-        let Some(contender) = self.contenders.get_mut(number) else {
+    /// Charges tasks to a contender and its role.
+    fn count(&mut self, index: usize, charge: &[(usize, u64)], times: u32) {
+        let Some(contender) = self.contenders.get_mut(index) else {
             return;
         };
         add_times(&mut contender.held, charge, times);
         if let Some(role_table) = &mut self.role_table {
             role_table.hold(contender.queue.role, charge, times);
         }
-        if let Some(out) = self.out.get_mut(contender.out) {
-            add_times(&mut out.amounts, charge, times);
+        if let Some(outstanding) = self.outstanding.get_mut(contender.outstanding) {
+            add_times(&mut outstanding.amounts, charge, times);
         }
         if let Some(role) = self.roles.get_mut(contender.role) {
             add_times(&mut role.held, charge, times);
@@ -215,76 +223,81 @@ impl Fill<'_> {
     }
 
     /// Places a claim with gang, affinity or spread terms. It gets a single turn per round.
-    pub(super) fn place_together(&mut self, number: usize, head: usize, part: Part) {
-        let due = self.due(number, head);
-        let due = self.after_reservations(number, head, due);
+    pub(super) fn place_together(&mut self, index: usize, head: usize, part: Part) {
+        let permitted_tasks = self.permitted_tasks(index, head);
+        let permitted_tasks = self.after_reservations(index, head, permitted_tasks);
         let budget = self.budget(head);
-        let (Some(contender), Some(looked)) =
-            (self.contenders.get_mut(number), self.looked.get_mut(head))
+        let (Some(contender), Some(examined)) =
+            (self.contenders.get_mut(index), self.examined.get_mut(head))
         else {
             return;
         };
-        let (Some(shape), Some(out)) = (self.shapes.get(looked.shape), self.out.get(contender.out))
-        else {
+        let (Some(shape), Some(outstanding)) = (
+            self.shapes.get(examined.shape),
+            self.outstanding.get(contender.outstanding),
+        ) else {
             return;
         };
         let view = self.view;
-        let members = view.members(looked.framework, looked.id);
-        let least = place::least(looked.claim, members);
-        let mut room = self.scale.room(&out.amounts, shape.entry, out.halvings);
-        if part == Part::FurtherSet || out.amounts.iter().all(|amount| *amount == 0) {
-            // Its minimum may go out whatever the cap is, or it would never start.
-            room = room.max(least);
+        let members = view.members(examined.framework, examined.id);
+        let min_tasks = place::min_tasks(examined.claim, members);
+        let mut under_cap =
+            self.scale
+                .tasks_under_cap(&outstanding.amounts, shape.entry, outstanding.halvings);
+        if part == Part::FurtherSet || outstanding.amounts.iter().all(|amount| *amount == 0) {
+            // A gang's minimum may exceed the offer cap, or it would never start.
+            under_cap = under_cap.max(min_tasks);
         }
         if part != Part::All {
-            room = room.min(least);
+            under_cap = under_cap.min(min_tasks);
         }
-        looked.capped = room < least;
-        if looked.capped || due < least {
+        examined.capped = under_cap < min_tasks;
+        if examined.capped || permitted_tasks < min_tasks {
             return;
         }
-        let hidden = Exclusions {
+        let exclusions = Exclusions {
             budget: budget.as_ref(),
-            ..looked.hidden(view, self.pass)
+            ..examined.exclusions(view, self.pass)
         };
-        let mut asked = PlacementRequest {
+        let mut request = PlacementRequest {
             shape,
-            hidden,
+            exclusions,
             members,
-            least,
-            most: looked.claim.remaining.min(room).min(due),
+            min_tasks,
+            max_tasks: examined.claim.remaining.min(under_cap).min(permitted_tasks),
         };
-        let chosen = match place::choose(&mut self.scratch, &asked) {
+        let chosen = match place::choose(&mut self.scratch, &request) {
             Ok(chosen) => chosen,
-            Err(apart) => {
-                looked.apart = Some(apart);
-                if asked.hidden.requester.take().is_some() {
-                    looked.kept = place::choose(&mut self.scratch, &asked).is_ok();
+            Err(shortfall) => {
+                examined.shortfall = Some(shortfall);
+                if request.exclusions.requester.take().is_some() {
+                    examined.blocked_by_reservation =
+                        place::choose(&mut self.scratch, &request).is_ok();
                 }
-                if !looked.kept && asked.hidden.budget.take().is_some() {
-                    looked.over_budget = place::choose(&mut self.scratch, &asked).is_ok();
+                if !examined.blocked_by_reservation && request.exclusions.budget.take().is_some() {
+                    examined.over_budget = place::choose(&mut self.scratch, &request).is_ok();
                 }
                 return;
             }
         };
-        looked.bundle = least > 1 || part != Part::All;
+        examined.bundle = min_tasks > 1 || part != Part::All;
         let all = chosen.iter().map(|(_, tasks)| *tasks);
         let all = all.fold(0, u32::saturating_add);
-        if all < asked.most {
-            looked.apart = Some(GangShortfall::ONE);
+        if all < request.max_tasks {
+            examined.shortfall = Some(GangShortfall::ONE);
         } else {
-            // The rest waits until this is answered: one turn is all it has in a round.
-            looked.capped = all < looked.claim.remaining;
+            // The claim has one turn per round, so the rest waits for the answer to this offer.
+            examined.capped = all < examined.claim.remaining;
         }
         let (entry, has_names) = (shape.entry, shape.has_names());
         let mut placed: u32 = 0;
         for (found, tasks) in chosen {
-            let booked = self.book((number, head), (found, hidden), tasks);
+            let booked = self.book((index, head), (found, exclusions), tasks);
             placed = placed.saturating_add(booked);
         }
         self.scratch.move_agents();
         if !has_names {
-            self.count_unnamed(number, &entry.charge, placed);
+            self.count_unnamed(index, &entry.charge, placed);
         }
     }
 }

@@ -5,20 +5,20 @@
 
 use mete_model::FrameworkId;
 
-use super::{Contender, Fill, Line};
+use super::{Contender, ContenderHeap, Fill};
 use crate::quota::Allowance;
 use crate::round::Pass;
 use crate::view::Queue;
 
 impl<'a> Fill<'a> {
-    /// Places what is wanted, pass after pass. Where no role is promised anything there is one.
+    /// Runs the passes in order. Without guarantees or limits, only spill runs.
     pub(crate) fn run(&mut self) {
         self.gather();
-        self.gathered = self.scratch.examined;
+        self.gathered = self.scratch.agents_examined;
         if self.role_table.is_some() {
             for pass in [Pass::Owned, Pass::Shared] {
                 self.run_pass(pass);
-                self.keep_due(pass);
+                self.withhold_entitlement(pass);
             }
         }
         self.run_pass(Pass::Spill);
@@ -33,67 +33,67 @@ impl<'a> Fill<'a> {
         }
         self.pass = pass;
         for role in &mut self.roles {
-            role.line = Line::default();
+            role.contenders = ContenderHeap::default();
         }
         self.contenders.iter_mut().for_each(Contender::restart);
-        for number in 0..self.contenders.len() {
-            if pass == Pass::Spill || self.is_due_any(number) {
-                self.advance(number);
-                self.enter(number);
+        for index in 0..self.contenders.len() {
+            if pass == Pass::Spill || self.has_entitled_claim(index) {
+                self.advance(index);
+                self.enter(index);
             }
         }
         self.take_turns();
     }
 
-    /// Whether a contender wants something that is due to its role in this pass.
-    fn is_due_any(&self, number: usize) -> bool {
-        let Some(contender) = self.contenders.get(number) else {
+    /// Whether a contender waits for a task that its role is entitled to in this pass.
+    fn has_entitled_claim(&self, index: usize) -> bool {
+        let Some(contender) = self.contenders.get(index) else {
             return false;
         };
-        let is_due = |shape: usize| self.room(contender.queue.role, shape).tasks > 0;
+        let is_due = |shape: usize| self.allowance(contender.queue.role, shape).tasks > 0;
         let sources = contender.queue.sources.iter();
         let mut shapes = sources.filter_map(|source| *self.open.get(source.shape)?);
         contender.touched.is_some() || shapes.any(is_due)
     }
 
-    /// Tasks of a shape that the role with this number in the view may still get in this pass.
-    pub(super) fn room(&self, role: usize, shape: usize) -> Allowance {
+    /// How many tasks of a shape a role may still get in this pass. `role` is the view's index.
+    pub(super) fn allowance(&self, role: usize, shape: usize) -> Allowance {
         let known = self.role_table.as_ref().zip(self.shapes.get(shape));
-        known.map_or(Allowance::WIDE, |(role_table, shape)| {
-            role_table.room(role, &shape.entry.charge, self.pass)
+        known.map_or(Allowance::UNLIMITED, |(role_table, shape)| {
+            role_table.allowance(role, &shape.entry.charge, self.pass)
         })
     }
 
     /// Withholds from later passes what this one owes to frameworks at their offer cap. Nothing is
     /// withheld for a framework that lets offers expire.
-    fn keep_due(&mut self, pass: Pass) {
+    fn withhold_entitlement(&mut self, pass: Pass) {
         let view = self.view;
         for (id, framework) in &view.frameworks {
-            let out = self.amounts_out(*id, &framework.offered);
-            if framework.view.cap_halvings > 0 || out.iter().all(|amount| *amount == 0) {
+            let outstanding = self.outstanding_amounts(*id, &framework.offered);
+            if framework.view.cap_halvings > 0 || outstanding.iter().all(|amount| *amount == 0) {
                 continue;
             }
             for queue in view.queues.get(id).into_iter().flatten() {
                 if queue.served {
-                    self.keep_of_queue((*id, &framework.offered), queue, pass);
+                    self.withhold_for_queue((*id, &framework.offered), queue, pass);
                 }
             }
         }
         if let Some(role_table) = &mut self.role_table {
-            role_table.keep_all(view);
+            role_table.commit_withheld(view);
         }
     }
 
     /// A framework's outstanding offers now; `before` is their amount before the round.
-    fn amounts_out<'b>(&'b self, framework: FrameworkId, before: &'b [u64]) -> &'b [u64] {
+    fn outstanding_amounts<'b>(&'b self, framework: FrameworkId, before: &'b [u64]) -> &'b [u64] {
         let known = self
-            .out
-            .binary_search_by_key(&framework, |out| out.framework);
-        let out = known.ok().and_then(|at| self.out.get(at));
-        out.map_or(before, |out| &out.amounts)
+            .outstanding
+            .binary_search_by_key(&framework, |outstanding| outstanding.framework);
+        let outstanding = known.ok().and_then(|at| self.outstanding.get(at));
+        outstanding.map_or(before, |outstanding| &outstanding.amounts)
     }
 
-    fn keep_of_queue(
+    fn withhold_for_queue(
         &mut self,
         (framework, offered): (FrameworkId, &[u64]),
         queue: &Queue,
@@ -104,16 +104,16 @@ impl<'a> Fill<'a> {
             let Some(shape) = shape.and_then(|shape| self.shapes.get(shape)) else {
                 continue;
             };
-            let out = self.amounts_out(framework, offered);
-            let is_capped = self.scale.room(out, shape.entry, 0) == 0;
+            let outstanding = self.outstanding_amounts(framework, offered);
+            let is_capped = self.scale.tasks_under_cap(outstanding, shape.entry, 0) == 0;
             if shape.dead || !is_capped {
                 continue;
             }
             if let Some(role_table) = &mut self.role_table {
                 let task = &shape.entry.charge;
-                let due = role_table.room(queue.role, task, pass).tasks;
+                let due = role_table.allowance(queue.role, task, pass).tasks;
                 let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                role_table.keep(queue.role, task, due.min(waiting));
+                role_table.withhold(queue.role, task, due.min(waiting));
             }
         }
     }

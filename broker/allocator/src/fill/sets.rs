@@ -9,21 +9,21 @@ use crate::view::QueueKey;
 
 impl Fill<'_> {
     /// Places a gang together with the other sets that it needs to start.
-    pub(super) fn place_sets(&mut self, number: usize, head: usize) {
-        let looked = self.looked.get(head);
-        let missing = looked.map_or(0, |it| self.view.missing_sets(it.framework, it.id));
+    pub(super) fn place_sets(&mut self, index: usize, head: usize) {
+        let examined = self.examined.get(head);
+        let missing = examined.map_or(0, |it| self.view.missing_sets(it.framework, it.id));
         if missing > 1 {
-            self.try_sets(number, head, missing);
+            self.try_sets(index, head, missing);
         } else {
-            self.place_together(number, head, Part::All);
+            self.place_together(index, head, Part::All);
         }
     }
 
-    /// Each set is booked, so that the next sees what it leaves; too few are taken back.
-    fn try_sets(&mut self, number: usize, head: usize, missing: usize) -> Option<()> {
-        let sets = self.look_at_sets(number, head)?;
-        let contender = self.contenders.get(number)?;
-        let (role, out) = (contender.role, contender.out);
+    /// Books each set in turn, so that the next sees what remains. Rolls back if too few fit.
+    fn try_sets(&mut self, index: usize, head: usize, missing: usize) -> Option<()> {
+        let sets = self.examine_sets(index, head)?;
+        let contender = self.contenders.get(index)?;
+        let (role, outstanding) = (contender.role, contender.outstanding);
         let booked = (
             self.scratch.clone(),
             self.role_table.clone(),
@@ -32,57 +32,61 @@ impl Fill<'_> {
         let counted = (
             contender.held.clone(),
             self.roles.get(role)?.held.clone(),
-            self.out.get(out)?.amounts.clone(),
+            self.outstanding.get(outstanding)?.amounts.clone(),
         );
-        let looks = sets.iter().map(|at| self.looked.get(*at).cloned());
-        let looks: Vec<_> = looks.collect::<Option<_>>()?;
+        let saved_claims = sets.iter().map(|at| self.examined.get(*at).cloned());
+        let saved_claims: Vec<_> = saved_claims.collect::<Option<_>>()?;
 
-        self.place_together(number, head, Part::FirstSet);
-        if self.looked.get(head)?.placed == 0 {
+        self.place_together(index, head, Part::FirstSet);
+        if self.examined.get(head)?.placed == 0 {
             return None;
         }
         let mut have: usize = 0;
         for set in &sets {
-            if self.looked.get(*set)?.placed == 0 {
-                self.place_together(number, *set, Part::FurtherSet);
+            if self.examined.get(*set)?.placed == 0 {
+                self.place_together(index, *set, Part::FurtherSet);
             }
-            have = have.saturating_add(usize::from(self.looked.get(*set)?.placed > 0));
+            have = have.saturating_add(usize::from(self.examined.get(*set)?.placed > 0));
         }
         if have >= missing {
             return Some(());
         }
 
-        let examined = self.scratch.examined;
+        let agents_examined = self.scratch.agents_examined;
         (self.scratch, self.role_table, self.served) = booked;
-        // The copy is work too, and the round is bounded by that.
-        self.scratch.examined = examined.saturating_add(self.scratch.drafts.len());
+        // The copy counts against the round's work limit.
+        self.scratch.agents_examined = agents_examined.saturating_add(self.scratch.drafts.len());
         (
-            self.contenders.get_mut(number)?.held,
+            self.contenders.get_mut(index)?.held,
             self.roles.get_mut(role)?.held,
-            self.out.get_mut(out)?.amounts,
+            self.outstanding.get_mut(outstanding)?.amounts,
         ) = counted;
-        for (set, look) in sets.into_iter().zip(looks) {
-            *self.looked.get_mut(set)? = look;
+        for (set, saved) in sets.into_iter().zip(saved_claims) {
+            *self.examined.get_mut(set)? = saved;
         }
-        // In an earlier pass it may have been the quota, which is wider in the next.
+        // In an earlier pass the cause may be the quota, which the next pass relaxes.
         if self.pass == Pass::Spill {
-            self.looked.get_mut(head)?.apart = Some(GangShortfall::sets(missing, have));
+            self.examined.get_mut(head)?.shortfall = Some(GangShortfall::sets(missing, have));
         }
         None
     }
 
     /// The indexes among the examined claims of this set and all that wait with it.
-    fn look_at_sets(&mut self, number: usize, head: usize) -> Option<Vec<usize>> {
-        let (view, looked) = (self.view, self.looked.get(head)?);
-        let (framework, own) = (looked.framework, looked.id);
+    fn examine_sets(&mut self, index: usize, head: usize) -> Option<Vec<usize>> {
+        let (view, examined) = (self.view, self.examined.get(head)?);
+        let (framework, own) = (examined.framework, examined.id);
         let mut sets = vec![head];
         for (id, claim) in view.waiting_sets(framework, own).filter(|it| it.0 != own) {
-            let contender = self.contenders.get(number)?;
-            let (queue, place) = (contender.queue, QueueKey::of(id, claim));
-            let place = queue.sources.iter().find_map(|it| it.places.get(&place))?;
-            let known = contender.known.get(place).copied();
-            let set = known.or_else(|| self.note(framework, place, (Domain::All, None), false))?;
-            self.contenders.get_mut(number)?.known.insert(place, set);
+            let contender = self.contenders.get(index)?;
+            let (queue, key) = (contender.queue, QueueKey::of(id, claim));
+            let key = queue.sources.iter().find_map(|it| it.keys.get(&key))?;
+            let existing = contender.examined_by_key.get(key).copied();
+            let set = existing
+                .or_else(|| self.add_examined(framework, key, (Domain::All, None), false))?;
+            self.contenders
+                .get_mut(index)?
+                .examined_by_key
+                .insert(key, set);
             sets.push(set);
         }
         Some(sets)

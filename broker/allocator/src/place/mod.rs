@@ -20,9 +20,8 @@ use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
 use crate::view::{ClaimView, View};
 
-/// Where tasks that start together are placed if their claim does not say: as near one another as
-/// there is room.
-static NEAR: LazyLock<Vec<Together>> = LazyLock::new(|| {
+/// The default affinity of a gang: the narrowest domain in which it fits.
+static DEFAULT_LEVELS: LazyLock<Vec<Together>> = LazyLock::new(|| {
     let level = |label: &str| Together {
         label: label.to_owned(),
         required: false,
@@ -32,30 +31,30 @@ static NEAR: LazyLock<Vec<Together>> = LazyLock::new(|| {
 
 pub(crate) struct PlacementRequest<'a> {
     pub(crate) shape: &'a ShapeState<'a>,
-    pub(crate) hidden: Exclusions<'a>,
-    /// Where other tasks of the claim are.
+    pub(crate) exclusions: Exclusions<'a>,
+    /// The claim's existing tasks by agent.
     pub(crate) members: Option<&'a BTreeMap<AgentId, u32>>,
-    /// So many tasks, or none.
-    pub(crate) least: u32,
-    pub(crate) most: u32,
+    /// Nothing is placed unless this many tasks fit.
+    pub(crate) min_tasks: u32,
+    pub(crate) max_tasks: u32,
 }
 
 /// How many tasks or sets must start together, and how many fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GangShortfall {
-    /// What is counted: tasks, or sets of them.
-    of: &'static str,
+    /// The unit: "tasks" or "sets".
+    unit: &'static str,
     want: u32,
     have: u32,
 }
 
 impl GangShortfall {
-    /// There is no room for one more.
+    /// One more task does not fit.
     pub(crate) const ONE: Self = Self::tasks(1, 0);
 
     const fn tasks(want: u32, have: u32) -> Self {
         Self {
-            of: "tasks",
+            unit: "tasks",
             want,
             have,
         }
@@ -64,7 +63,7 @@ impl GangShortfall {
     pub(crate) fn sets(want: usize, have: usize) -> Self {
         let [want, have] = [want, have].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
         Self {
-            of: "sets",
+            unit: "sets",
             want,
             have,
         }
@@ -72,48 +71,48 @@ impl GangShortfall {
 
     pub(crate) fn short(self) -> Short {
         Short {
-            kind: self.of.to_owned(),
+            kind: self.unit.to_owned(),
             want: u64::from(self.want),
             have: u64::from(self.have),
         }
     }
 }
 
-/// An agent with room for so many tasks.
+/// An agent and the number of tasks that fit.
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct Candidate {
     found: Found,
     tasks: u32,
 }
 
-/// How many tasks of a claim have to start together now, with those that are there already.
-pub(crate) fn least(claim: &ClaimView, members: Option<&BTreeMap<AgentId, u32>>) -> u32 {
-    let there = members.into_iter().flatten();
-    let there = there.fold(0_u32, |sum, (_, tasks)| sum.saturating_add(*tasks));
-    claim.terms.min.saturating_sub(there).max(1)
+/// How many tasks of a claim must start together, given its existing members.
+pub(crate) fn min_tasks(claim: &ClaimView, members: Option<&BTreeMap<AgentId, u32>>) -> u32 {
+    let existing = members.into_iter().flatten();
+    let existing = existing.fold(0_u32, |sum, (_, tasks)| sum.saturating_add(*tasks));
+    claim.terms.min.saturating_sub(existing).max(1)
 }
 
 /// Chooses agents, and how many tasks go to each. Nothing is booked.
 pub(crate) fn choose(
     scratch: &mut Scratch<'_>,
-    asked: &PlacementRequest<'_>,
+    request: &PlacementRequest<'_>,
 ) -> Result<Vec<(Found, u32)>, GangShortfall> {
-    let mut apart = GangShortfall::tasks(asked.least, 0);
-    if asked.most < asked.least {
-        apart.have = asked.most;
-        return Err(apart);
+    let mut shortfall = GangShortfall::tasks(request.min_tasks, 0);
+    if request.max_tasks < request.min_tasks {
+        shortfall.have = request.max_tasks;
+        return Err(shortfall);
     }
-    let (shape, need) = (asked.shape, &asked.shape.entry.need);
-    // Work without devices goes where there are some only if it must.
-    let spared = shape.shape.devices.is_empty();
-    for spares in [true, false] {
-        if spares && !spared {
+    let (shape, need) = (request.shape, &request.shape.entry.need);
+    // Tasks without devices use agents with devices only as a last resort.
+    let needs_no_devices = shape.shape.devices.is_empty();
+    for avoids_devices in [true, false] {
+        if avoids_devices && !needs_no_devices {
             continue;
         }
         let trees = scratch.trees_of(shape);
-        let trees = trees.filter(|(_, classes, _)| !spares || classes.is_empty());
+        let trees = trees.filter(|(_, classes, _)| !avoids_devices || classes.is_empty());
         let tasks = |entry: &Entry| {
-            if scratch.is_closed(shape, entry, asked.hidden)? {
+            if scratch.is_excluded(shape, entry, request.exclusions)? {
                 return None;
             }
             let tasks = if shape.has_names() {
@@ -122,36 +121,37 @@ pub(crate) fn choose(
                     shape.shape,
                     &free,
                     scratch.view.topology_to_count(shape.shape, entry.agent),
-                    asked.most,
+                    request.max_tasks,
                 )
                 .1
             } else {
-                entry.free.how_many(need, asked.most)
+                entry.free.how_many(need, request.max_tasks)
             };
-            Some(scratch.beside(shape, entry, asked.hidden, tasks))
+            Some(scratch.tasks_admitted(shape, entry, request.exclusions, tasks))
         };
         let trees = trees.map(|(group, _, tree)| (group, tree));
-        let (rooms, examined) = rooms(trees, shape, tasks);
-        let chosen = match asked.hidden.budget {
-            Some(budget) => budgeted::choose(scratch, asked, &rooms, budget),
-            None => among(scratch.view, asked, &rooms).map(|it| in_order(scratch.view, it)),
+        let (candidates, agents_examined) = candidates(trees, shape, tasks);
+        let chosen = match request.exclusions.budget {
+            Some(budget) => budgeted::choose(scratch, request, &candidates, budget),
+            None => choose_among(scratch.view, request, &candidates)
+                .map(|it| sort_by_location(scratch.view, it)),
         };
-        scratch.examined = scratch.examined.saturating_add(examined);
+        scratch.agents_examined = scratch.agents_examined.saturating_add(agents_examined);
         match chosen {
             Ok(chosen) => return Ok(chosen),
-            Err(have) => apart.have = apart.have.max(have),
+            Err(have) => shortfall.have = shortfall.have.max(have),
         }
     }
-    Err(apart)
+    Err(shortfall)
 }
 
-/// Chooses among agents with room for so many tasks each.
-pub(crate) fn of_rooms(
+/// Chooses among agents, given the number of tasks that fit on each.
+pub(crate) fn choose_by_capacity(
     view: &View,
-    asked: &PlacementRequest<'_>,
-    rooms: &[(AgentId, u32)],
+    request: &PlacementRequest<'_>,
+    candidates: &[(AgentId, u32)],
 ) -> Option<BTreeMap<AgentId, u32>> {
-    let room = |(agent, tasks): &(AgentId, u32)| {
+    let candidate = |(agent, tasks): &(AgentId, u32)| {
         let (free, slot) = (Free::default(), view.agents.get(agent)?.slot);
         let entry = Entry {
             agent: *agent,
@@ -159,13 +159,13 @@ pub(crate) fn of_rooms(
             free,
         };
         let found = Found { entry, group: 0 };
-        Some(Room {
+        Some(Candidate {
             found,
             tasks: *tasks,
         })
     };
-    let rooms: Vec<Room> = rooms.iter().filter_map(room).collect();
-    let chosen = among(view, asked, &rooms).ok()?.into_iter();
+    let candidates: Vec<Candidate> = candidates.iter().filter_map(candidate).collect();
+    let chosen = choose_among(view, request, &candidates).ok()?.into_iter();
     Some(
         chosen
             .map(|(found, tasks)| (found.entry.agent, tasks))
@@ -175,13 +175,13 @@ pub(crate) fn of_rooms(
 
 /// Whether the minimum of a claim could start if nothing else ran.
 pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(), GangShortfall> {
-    let least = shape.want.terms.min;
-    let asked = PlacementRequest {
+    let min_tasks = shape.want.terms.min;
+    let request = PlacementRequest {
         shape,
-        hidden: Exclusions::NOTHING,
+        exclusions: Exclusions::NOTHING,
         members: None,
-        least,
-        most: least,
+        min_tasks,
+        max_tasks: min_tasks,
     };
     let tasks = |entry: &Entry| {
         let agent = view.agent(entry.agent)?;
@@ -191,24 +191,24 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
         let total = std::borrow::Cow::Borrowed(&agent.total);
         let total = view.suitable(&shape.want.terms, entry.agent, total);
         let topology = view.topology_to_count(shape.shape, entry.agent);
-        Some(fit::carve_on(shape.shape, &total, topology, least).1)
+        Some(fit::carve_on(shape.shape, &total, topology, min_tasks).1)
     };
     let trees = view.groups.values().enumerate();
     let trees = trees.filter(|(at, _)| shape.groups.contains(at));
     let trees = trees.map(|(at, group)| (at, &group.total));
-    let (rooms, _) = rooms(trees, shape, tasks);
-    let chosen = among(view, &asked, &rooms).map(|_| ());
-    chosen.map_err(|have| GangShortfall::tasks(least, have))
+    let (candidates, _) = candidates(trees, shape, tasks);
+    let chosen = choose_among(view, &request, &candidates).map(|_| ());
+    chosen.map_err(|have| GangShortfall::tasks(min_tasks, have))
 }
 
-/// All agents of some trees with room for a task, and how many were looked at.
-fn rooms<'a>(
+/// The agents in `trees` on which a task fits, and the number examined.
+fn candidates<'a>(
     trees: impl Iterator<Item = (usize, &'a Tree)>,
     shape: &ShapeState<'_>,
     tasks: impl Fn(&Entry) -> Option<u32>,
-) -> (Vec<Room>, usize) {
-    let mut rooms = Vec::new();
-    let mut examined: usize = 0;
+) -> (Vec<Candidate>, usize) {
+    let mut candidates = Vec::new();
+    let mut agents_examined: usize = 0;
     for (group, tree) in trees {
         let scanned = tree.scan(&shape.entry.need, |entry| {
             if let Some(tasks) = tasks(entry).filter(|tasks| *tasks > 0) {
@@ -216,78 +216,79 @@ fn rooms<'a>(
                     entry: *entry,
                     group,
                 };
-                rooms.push(Room { found, tasks });
+                candidates.push(Candidate { found, tasks });
             }
             ControlFlow::Continue(())
         });
-        examined = examined.saturating_add(scanned);
+        agents_examined = agents_examined.saturating_add(scanned);
     }
-    (rooms, examined)
+    (candidates, agents_examined)
 }
 
-/// Chooses among agents with room, level by level; else gives how many tasks find room together.
-fn among(
+/// Chooses among the candidates, level by level. The error is the number of tasks that fit
+/// together.
+fn choose_among(
     view: &View,
-    asked: &PlacementRequest<'_>,
-    rooms: &[Room],
+    request: &PlacementRequest<'_>,
+    candidates: &[Candidate],
 ) -> Result<Vec<(Found, u32)>, u32> {
-    let constraints = &asked.shape.want.terms.constraints;
-    let says_where = constraints.mind_others();
-    let levels = if says_where {
+    let constraints = &request.shape.want.terms.constraints;
+    let has_affinity = constraints.mind_others();
+    let levels = if has_affinity {
         &constraints.together
     } else {
-        &*NEAR
+        &*DEFAULT_LEVELS
     };
-    let mut most: u32 = 0;
+    let mut max_tasks: u32 = 0;
     for level in levels {
-        for domain in domains(view, asked, rooms, &level.label) {
-            match pack::pack(view, asked, &domain) {
+        for domain in domains(view, request, candidates, &level.label) {
+            match pack::pack(view, request, &domain) {
                 Ok(chosen) => return Ok(chosen),
-                Err(found) => most = most.max(found),
+                Err(found) => max_tasks = max_tasks.max(found),
             }
-            if sum_of(&domain) < u64::from(asked.least) {
-                // Those that follow hold less.
+            if sum_of(&domain) < u64::from(request.min_tasks) {
+                // The remaining domains are smaller.
                 break;
             }
         }
         if level.required {
-            return Err(most);
+            return Err(max_tasks);
         }
     }
-    let all: Vec<&Room> = rooms.iter().collect();
-    pack::pack(view, asked, &all).map_err(|found| most.max(found))
+    let all: Vec<&Candidate> = candidates.iter().collect();
+    pack::pack(view, request, &all).map_err(|found| max_tasks.max(found))
 }
 
-fn sum_of(domain: &[&Room]) -> u64 {
-    let tasks = domain.iter().map(|room| u64::from(room.tasks));
+fn sum_of(domain: &[&Candidate]) -> u64 {
+    let tasks = domain.iter().map(|candidate| u64::from(candidate.tasks));
     tasks.fold(0, u64::saturating_add)
 }
 
-/// The domains of one level, the best first: the tightest of those that hold all that is wanted,
-/// then the largest of the others. Where some tasks of the claim are already, only their domains.
+/// The domains of one level, best first: the tightest that holds all requested tasks, then the
+/// largest of the others. If the claim has members, only their domains count.
 fn domains<'a>(
     view: &View,
-    asked: &PlacementRequest<'_>,
-    rooms: &'a [Room],
+    request: &PlacementRequest<'_>,
+    candidates: &'a [Candidate],
     label: &str,
-) -> Vec<Vec<&'a Room>> {
-    let members = asked.members.into_iter().flatten();
+) -> Vec<Vec<&'a Candidate>> {
+    let members = request.members.into_iter().flatten();
     let taken: Vec<&str> = members
         .filter_map(|(agent, _)| view.label(*agent, label))
         .collect();
-    let mut domains: BTreeMap<&str, Vec<&Room>> = BTreeMap::new();
-    for room in rooms {
-        if let Some(value) = view.label(room.found.entry.agent, label)
+    let mut domains: BTreeMap<&str, Vec<&Candidate>> = BTreeMap::new();
+    for candidate in candidates {
+        if let Some(value) = view.label(candidate.found.entry.agent, label)
             && (taken.is_empty() || taken.contains(&value))
         {
-            domains.entry(value).or_default().push(room);
+            domains.entry(value).or_default().push(candidate);
         }
     }
-    let mut domains: Vec<(u64, Vec<&Room>)> = domains
+    let mut domains: Vec<(u64, Vec<&Candidate>)> = domains
         .into_values()
         .map(|domain| (sum_of(&domain), domain))
         .collect();
-    let wanted = u64::from(asked.most);
+    let wanted = u64::from(request.max_tasks);
     domains.sort_by_key(|(sum, _)| {
         let is_short = *sum < wanted;
         let rest = if is_short {
@@ -300,12 +301,12 @@ fn domains<'a>(
     domains.into_iter().map(|(_, domain)| domain).collect()
 }
 
-/// Neighbours behind one another.
-fn in_order(view: &View, mut chosen: Vec<(Found, u32)>) -> Vec<(Found, u32)> {
+/// Sorts agents by zone, rack and node.
+fn sort_by_location(view: &View, mut chosen: Vec<(Found, u32)>) -> Vec<(Found, u32)> {
     chosen.sort_by_cached_key(|(found, _)| {
         let agent = found.entry.agent;
-        let place = ["zone", "rack", NODE].map(|label| view.label(agent, label));
-        (place.map(|value| value.map(str::to_owned)), agent)
+        let location = ["zone", "rack", NODE].map(|label| view.label(agent, label));
+        (location.map(|value| value.map(str::to_owned)), agent)
     });
     chosen
 }

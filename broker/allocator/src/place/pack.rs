@@ -5,36 +5,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::AgentId;
 use mete_model::constraints::Spread;
 
-use super::{PlacementRequest, Room};
+use super::{Candidate, PlacementRequest};
 use crate::scratch::Found;
 use crate::view::View;
 
-/// Puts as many tasks as are wanted onto the agents; gives how many there is room for if those are
-/// fewer than must start together.
+/// Distributes the requested tasks over the agents. The error is the number that fit, if it is
+/// below the minimum.
 pub(super) fn pack(
     view: &View,
-    asked: &PlacementRequest<'_>,
-    domain: &[&Room],
+    request: &PlacementRequest<'_>,
+    domain: &[&Candidate],
 ) -> Result<Vec<(Found, u32)>, u32> {
-    let chosen = match &asked.shape.want.terms.constraints.spread {
-        Some(spread) => spread_out(view, asked, domain, spread),
-        None => onto_few(asked.most, domain),
+    let chosen = match &request.shape.want.terms.constraints.spread {
+        Some(spread) => spread_out(view, request, domain, spread),
+        None => onto_few(request.max_tasks, domain),
     };
     let tasks = chosen.iter().map(|(_, tasks)| *tasks);
     let tasks = tasks.fold(0, u32::saturating_add);
-    if tasks < asked.least {
+    if tasks < request.min_tasks {
         Err(tasks)
     } else {
         Ok(chosen)
     }
 }
 
-/// The largest agents first; the last is the smallest that has room for all that is left.
-fn onto_few(most: u32, domain: &[&Room]) -> Vec<(Found, u32)> {
+/// Fills the largest agents first, and ends with the smallest that holds the remainder.
+fn onto_few(max_tasks: u32, domain: &[&Candidate]) -> Vec<(Found, u32)> {
     let sizes = domain.iter().enumerate();
-    let mut sizes: BTreeSet<(u32, usize)> = sizes.map(|(at, room)| (room.tasks, at)).collect();
+    let mut sizes: BTreeSet<(u32, usize)> =
+        sizes.map(|(at, candidate)| (candidate.tasks, at)).collect();
     let mut chosen = Vec::new();
-    let mut left = most;
+    let mut left = max_tasks;
     while left > 0 {
         let holds_all = sizes.range((left, 0)..).next();
         let Some(next) = holds_all.or_else(|| sizes.last()).copied() else {
@@ -43,46 +44,46 @@ fn onto_few(most: u32, domain: &[&Room]) -> Vec<(Found, u32)> {
         sizes.remove(&next);
         let tasks = next.0.min(left);
         left = left.saturating_sub(tasks);
-        chosen.extend(domain.get(next.1).map(|room| (room.found, tasks)));
+        chosen.extend(domain.get(next.1).map(|candidate| (candidate.found, tasks)));
     }
     chosen
 }
 
-/// Agents where the label has one value.
+/// The agents that share one value of the label.
 #[derive(Default)]
 struct Part {
-    /// Tasks of the claim there.
+    /// The claim's tasks on them.
     tasks: u32,
-    /// The largest last.
-    rooms: Vec<Room>,
+    /// Sorted by size, ascending.
+    candidates: Vec<Candidate>,
 }
 
-/// Task after task where the fewest are, up to as many in one part as are permitted.
+/// Puts each task in the part with the fewest, up to the maximum per part.
 fn spread_out(
     view: &View,
-    asked: &PlacementRequest<'_>,
-    domain: &[&Room],
+    request: &PlacementRequest<'_>,
+    domain: &[&Candidate],
     spread: &Spread,
 ) -> Vec<(Found, u32)> {
     let mut parts: BTreeMap<&str, Part> = BTreeMap::new();
-    for room in domain {
-        if let Some(value) = view.label(room.found.entry.agent, &spread.label) {
-            parts.entry(value).or_default().rooms.push(**room);
+    for candidate in domain {
+        if let Some(value) = view.label(candidate.found.entry.agent, &spread.label) {
+            parts.entry(value).or_default().candidates.push(**candidate);
         }
     }
-    for (agent, tasks) in asked.members.into_iter().flatten() {
+    for (agent, tasks) in request.members.into_iter().flatten() {
         let value = view.label(*agent, &spread.label);
         if let Some(part) = value.and_then(|value| parts.get_mut(value)) {
             part.tasks = part.tasks.saturating_add(*tasks);
         }
     }
     for part in parts.values_mut() {
-        part.rooms.sort_by_key(|room| room.tasks);
+        part.candidates.sort_by_key(|candidate| candidate.tasks);
     }
     let order = parts.iter().map(|(value, part)| (part.tasks, *value));
     let mut order: BTreeSet<(u32, &str)> = order.collect();
     let mut chosen: BTreeMap<AgentId, (Found, u32)> = BTreeMap::new();
-    let mut left = asked.most;
+    let mut left = request.max_tasks;
     while left > 0 {
         let Some((tasks, value)) = order.pop_first() else {
             break;
@@ -93,15 +94,15 @@ fn spread_out(
         let Some(part) = parts.get_mut(value) else {
             continue;
         };
-        let Some(room) = part.rooms.last_mut() else {
+        let Some(candidate) = part.candidates.last_mut() else {
             continue;
         };
-        let place = chosen.entry(room.found.entry.agent);
-        let (_, on_agent) = place.or_insert((room.found, 0));
+        let entry = chosen.entry(candidate.found.entry.agent);
+        let (_, on_agent) = entry.or_insert((candidate.found, 0));
         *on_agent = on_agent.saturating_add(1);
-        room.tasks = room.tasks.saturating_sub(1);
-        if room.tasks == 0 {
-            part.rooms.pop();
+        candidate.tasks = candidate.tasks.saturating_sub(1);
+        if candidate.tasks == 0 {
+            part.candidates.pop();
         }
         left = left.saturating_sub(1);
         order.insert((tasks.saturating_add(1), value));

@@ -39,7 +39,7 @@ impl RoleTable {
         shape.devices.first()?;
         let bounds = view.numbered_kinds().filter_map(|(kind, number)| {
             let class = subclass_of(shape, kind)?;
-            let below_limits = self.room(role, &[(number, 1)], Pass::Spill).tasks;
+            let below_limits = self.allowance(role, &[(number, 1)], Pass::Spill).tasks;
             let left = self
                 .unreserved(view, taken, (role, number), pass)
                 .min(below_limits.into());
@@ -76,9 +76,9 @@ impl Budget {
                 if !device.class.is_within(class) || device.milli < each {
                     return true;
                 }
-                let is_kept = shares > 0;
+                let is_within_budget = shares > 0;
                 shares = shares.saturating_sub(1);
-                is_kept
+                is_within_budget
             });
         }
         free
@@ -112,23 +112,23 @@ impl Budget {
         &mut self,
         shape: &Shape,
         (free, topology): (&Resources, Option<&Topology>),
-        most: u32,
+        max_tasks: u32,
     ) -> (Resources, u32) {
         if self.0.is_empty() {
-            return mete_model::fit::carve_on(shape, free, topology, most);
+            return mete_model::fit::carve_on(shape, free, topology, max_tasks);
         }
-        carve_with(free, most, |left| self.fit(shape, left, topology))
+        carve_with(free, max_tasks, |left| self.fit(shape, left, topology))
     }
 }
 
-/// Takes up to `most` tasks that `fit` picks one by one. Returns their sum and number.
+/// Takes up to `max_tasks` tasks that `fit` picks one by one. Returns their sum and number.
 pub(super) fn carve_with(
     free: &Resources,
-    most: u32,
+    max_tasks: u32,
     mut fit: impl FnMut(&Resources) -> Option<Resources>,
 ) -> (Resources, u32) {
     let (mut left, mut sum, mut count) = (free.clone(), Resources::default(), 0_u32);
-    while count < most
+    while count < max_tasks
         && let Some(task) = fit(&left)
         && left.subtract(&task).is_ok()
     {

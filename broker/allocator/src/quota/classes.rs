@@ -12,27 +12,27 @@ use super::RoleTable;
 use super::budget::{Budget, carve_with};
 use crate::view::View;
 
-/// One narrower class, in thousandths of devices.
+/// One subclass, with amounts in thousandths of devices.
 #[derive(Clone, Debug)]
-struct Narrow {
+struct Subclass {
     class: ClassPath,
-    /// What there is, without what roles use or own, whichever is more; below zero where more is
-    /// promised than there is.
+    /// The capacity minus each role's usage or guarantee, whichever is larger. Negative if
+    /// overcommitted.
     headroom: i128,
-    /// What the role that is served may still take of its own before the headroom shrinks.
+    /// The served role's unused guarantee, which it can take without reducing the headroom.
     own: u64,
 }
 
-/// The narrower classes that may serve a wide want.
+/// The subclasses that can serve a request for a class.
 #[derive(Clone, Debug)]
 pub(crate) struct Classes {
     want: ClassPath,
-    narrow: Vec<Narrow>,
+    narrow: Vec<Subclass>,
 }
 
 impl RoleTable {
-    /// The choice that a role has for a shape; `None` where nobody owns anything narrower than what
-    /// is wanted: then any device is as good as another.
+    /// A role's choice of subclasses for a shape. `None` if no subclass is guaranteed to any role,
+    /// so that all devices are equivalent.
     pub(crate) fn classes(&self, view: &View, role: usize, shape: &Shape) -> Option<Classes> {
         let is_owned_below = |want: &ClassPath| {
             let mut kinds = view.numbered_kinds();
@@ -40,22 +40,19 @@ impl RoleTable {
         };
         let mut wants = shape.devices.iter().map(|want| &want.class);
         let want = wants.find(|want| is_owned_below(want))?.clone();
-        let served = self.place(role)?;
+        let served = self.row(role)?;
         let narrow = view.numbered_kinds().filter_map(|(kind, number)| {
             let class = narrower(kind, &want)?;
-            let taken = self.places().filter(|place| self.is_leaf(*place));
-            let taken = taken.map(|place| {
-                let (held, owns) = (
-                    self.held.get(place, number),
-                    self.guarantee.get(place, number),
-                );
+            let taken = self.rows().filter(|row| self.is_leaf(*row));
+            let taken = taken.map(|row| {
+                let (held, owns) = (self.held.get(row, number), self.guarantee.get(row, number));
                 i128::from(held.max(owns))
             });
             let (held, owns) = (
                 self.held.get(served, number),
                 self.guarantee.get(served, number),
             );
-            Some(Narrow {
+            Some(Subclass {
                 class: class.clone(),
                 headroom: i128::from(view.active.get(number)).saturating_sub(taken.sum()),
                 own: owns.saturating_sub(held),
@@ -78,14 +75,17 @@ fn narrower<'a>(kind: &'a Kind, than: &ClassPath) -> Option<&'a ClassPath> {
 }
 
 impl Classes {
-    /// As [`mete_model::fit::carve`], task after task from the class with most headroom.
+    /// Like [`mete_model::fit::carve`], but takes each task from the subclass with the most
+    /// headroom.
     pub(crate) fn carve(
         mut self,
         shape: &Shape,
         (free, topology): (&Resources, Option<&Topology>),
-        (most, budget): (u32, &mut Budget),
+        (max_tasks, budget): (u32, &mut Budget),
     ) -> (Resources, u32) {
-        carve_with(free, most, |left| self.fit(shape, left, topology, budget))
+        carve_with(free, max_tasks, |left| {
+            self.fit(shape, left, topology, budget)
+        })
     }
 
     fn fit(
@@ -95,7 +95,7 @@ impl Classes {
         topology: Option<&Topology>,
         budget: &mut Budget,
     ) -> Option<Resources> {
-        // Stable: equals stay in the order of their names.
+        // The sort is stable, so ties stay in name order.
         self.narrow.sort_by_key(|narrow| Reverse(narrow.headroom));
         let mut wants = shape.devices.iter();
         let needs_links = wants.any(|it| it.class == self.want && it.count > 1);

@@ -18,8 +18,8 @@ pub(crate) fn brings(lead: Option<u8>, other: Option<u8>) -> bool {
     lead.zip(other).is_some_and(|(lead, other)| lead > other)
 }
 
-/// Whether a task takes no larger a fraction of `other` than of `lead`. Each pair is what the task
-/// wants and what there is.
+/// Whether a task takes no larger a fraction of `other` than of `lead`. Each pair is the task's
+/// need and the capacity.
 pub(crate) fn is_in_proportion(lead: (u64, u64), other: (u64, u64)) -> bool {
     let product = |left: u64, right: u64| u128::from(left).saturating_mul(u128::from(right));
     product(other.0, lead.1) <= product(lead.0, other.1)

@@ -11,16 +11,16 @@ use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
 use crate::view::{Requester, ReservedQuota, View};
 
-/// One turn gives a role so small a part of what is due to it, if a task is not more.
+/// One turn gives a role this fraction of its entitlement, or one task if that is more.
 const TURNS_PER_PASS: u64 = 8;
 
 /// The bound that one more task of a claim would exceed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TightestBound {
-    place: usize,
+    row: usize,
     kind: usize,
     want: u64,
-    most: u64,
+    max: u64,
 }
 
 impl TightestBound {
@@ -32,17 +32,17 @@ impl TightestBound {
     }
 }
 
-/// Tasks that a role may still get, and where that is tightest.
+/// How many more tasks a role may get, and the bound that limits them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
     pub(crate) tasks: u32,
-    pub(crate) tight: Option<TightestBound>,
+    pub(crate) tightest: Option<TightestBound>,
 }
 
 impl Allowance {
-    pub(crate) const WIDE: Self = Self {
+    pub(crate) const UNLIMITED: Self = Self {
         tasks: u32::MAX,
-        tight: None,
+        tightest: None,
     };
 }
 
@@ -50,8 +50,8 @@ impl Allowance {
 /// age.
 pub(crate) type PassKey = (bool, Share, u64);
 
-/// The view's number of a role, and what one task takes by kind.
-pub(crate) type Ask<'a> = (usize, &'a [(usize, u64)]);
+/// A role's index in the view, and one task's charge by kind.
+pub(crate) type RoleTask<'a> = (usize, &'a [(usize, u64)]);
 
 impl RoleTable {
     /// Whether a pass bounds this kind.
@@ -63,85 +63,85 @@ impl RoleTable {
         }
     }
 
-    /// What is due to the role at a place in a pass, of one kind.
-    fn due(&self, place: usize, kind: usize, pass: Pass) -> u64 {
+    /// A row's entitlement to one kind in a pass.
+    fn entitlement(&self, row: usize, kind: usize, pass: Pass) -> u64 {
         match pass {
-            Pass::Owned => self.inherited.get(place, kind),
-            Pass::Shared => self.target.get(place, kind),
+            Pass::Owned => self.inherited.get(row, kind),
+            Pass::Shared => self.target.get(row, kind),
             Pass::Spill => u64::MAX,
         }
     }
 
     /// Tasks that a role may still get in a pass, within its limits and the pass's bounds.
-    pub(crate) fn room(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Allowance {
-        let has_say = |(kind, _): &(usize, u64)| self.counts(*kind, pass);
-        if pass != Pass::Spill && !task.iter().any(has_say) {
+    pub(crate) fn allowance(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> Allowance {
+        let is_bounded = |(kind, _): &(usize, u64)| self.counts(*kind, pass);
+        if pass != Pass::Spill && !task.iter().any(is_bounded) {
             return Allowance {
                 tasks: 0,
-                tight: None,
+                tightest: None,
             };
         }
-        let path = self.place(role).into_iter();
-        let owned = self.place(role).filter(|_| pass == Pass::Owned);
-        let mut least = owned.map_or((u64::MAX, None), |place| self.owned_room(place, task));
-        for place in path.flat_map(|place| self.path(place)) {
+        let path = self.row(role).into_iter();
+        let owned = self.row(role).filter(|_| pass == Pass::Owned);
+        let mut tightest = owned.map_or((u64::MAX, None), |row| self.owned_tasks(row, task));
+        for row in path.flat_map(|row| self.path(row)) {
             for (kind, want) in task {
                 let (kind, want) = (*kind, *want);
-                let mut most = self.limit(place, kind);
+                let mut max = self.limit(row, kind);
                 if pass == Pass::Shared && self.counts(kind, pass) {
-                    most = most.min(self.due(place, kind, pass));
+                    max = max.min(self.entitlement(row, kind, pass));
                 }
-                let left = most.saturating_sub(self.held.get(place, kind));
+                let left = max.saturating_sub(self.held.get(row, kind));
                 let tasks = left.checked_div(want).unwrap_or(u64::MAX);
-                if most < u64::MAX && tasks < least.0 {
-                    let tight = TightestBound {
-                        place,
+                if max < u64::MAX && tasks < tightest.0 {
+                    let bound = TightestBound {
+                        row,
                         kind,
                         want,
-                        most,
+                        max,
                     };
-                    least = (tasks, Some(tight));
+                    tightest = (tasks, Some(bound));
                 }
             }
         }
         Allowance {
-            tasks: u32::try_from(least.0).unwrap_or(u32::MAX),
-            tight: least.1,
+            tasks: u32::try_from(tightest.0).unwrap_or(u32::MAX),
+            tightest: tightest.1,
         }
     }
 
-    /// Tasks that a place owns, itself or through an ancestor, and the tightest kind.
-    fn owned_room(&self, place: usize, task: &[(usize, u64)]) -> (u64, Option<TightestBound>) {
+    /// Tasks within the guarantee of a row or its ancestors, and the tightest bound.
+    fn owned_tasks(&self, row: usize, task: &[(usize, u64)]) -> (u64, Option<TightestBound>) {
         let tasks = |(kind, want): (usize, u64)| {
-            let left = |place, most: u64| most.saturating_sub(self.held.get(place, kind));
-            let levels = self.path(place);
-            let owned = levels.map(|place| left(place, self.owned.get(place, kind)));
-            let part = left(place, self.inherited.get(place, kind));
+            let left = |row, max: u64| max.saturating_sub(self.held.get(row, kind));
+            let levels = self.path(row);
+            let owned = levels.map(|row| left(row, self.owned.get(row, kind)));
+            let part = left(row, self.inherited.get(row, kind));
             let left = owned.max().unwrap_or(0).min(part);
             left.checked_div(want).unwrap_or(u64::MAX)
         };
         let guaranteed = task.iter().copied();
         let guaranteed = guaranteed.filter(|(kind, _)| self.is_guaranteed(*kind));
-        let mut least = (u64::MAX, None);
+        let mut tightest = (u64::MAX, None);
         for (kind, want) in guaranteed.clone() {
             let leads = guaranteed.clone();
             let leads = leads.filter(|lead| self.covers(*lead, (kind, want)));
             let tasks = leads.map(tasks).fold(tasks((kind, want)), u64::max);
-            if tasks < least.0 {
-                let most = self.inherited.get(place, kind);
-                let tight = TightestBound {
-                    place,
+            if tasks < tightest.0 {
+                let max = self.inherited.get(row, kind);
+                let bound = TightestBound {
+                    row,
                     kind,
                     want,
-                    most,
+                    max,
                 };
-                least = (tasks, Some(tight));
+                tightest = (tasks, Some(bound));
             }
         }
-        least
+        tightest
     }
 
-    /// Whether one amount of a task comes with another. No node is chosen yet, so the ratio is the
+    /// Whether the guarantee of `lead` implies `other`. No node is chosen yet, so the ratio is the
     /// cluster's.
     fn covers(&self, lead: (usize, u64), other: (usize, u64)) -> bool {
         let rank = |(kind, _): (usize, u64)| *self.ranks.get(kind)?;
@@ -157,145 +157,159 @@ impl RoleTable {
         (requester, served): (&Requester<'_>, &[(FrameworkId, &ClaimId)]),
         (role, task): (usize, &[(usize, u64)]),
     ) -> u32 {
-        if !view.keeps_in_roles() {
+        if !view.has_reserved_quota() {
             return u32::MAX;
         }
-        let kept = |path: &RolePath| view.kept_in(requester, path, served);
-        let beside = self.beside(role, task, &kept(requester.role));
-        let all = |path: &RolePath| view.all_kept_in(path);
-        beside.min(self.under_limits(view, (role, task), (all, kept)))
+        let reserved = |path: &RolePath| view.reserved_quota(requester, path, served);
+        let under_target = self.under_target(role, task, &reserved(requester.role));
+        let all = |path: &RolePath| view.total_reserved_quota(path);
+        under_target.min(self.under_limits(view, (role, task), (all, reserved)))
     }
 
-    /// Tasks that a role may still get of what it is due, beside `kept` for claims that go first.
-    fn beside(&self, role: usize, task: &[(usize, u64)], kept: &ReservedQuota) -> u32 {
-        let Some(place) = self.place(role) else {
+    /// Tasks within a role's target, after the quota that earlier claims have reserved.
+    fn under_target(&self, role: usize, task: &[(usize, u64)], reserved: &ReservedQuota) -> u32 {
+        let Some(row) = self.row(role) else {
             return u32::MAX;
         };
-        let is_kept = |kind| self.is_managed(kind) && kept.has(kind);
-        let kinds = task.iter().filter(|(kind, _)| is_kept(*kind));
+        let is_reserved = |kind| self.is_managed(kind) && reserved.has(kind);
+        let kinds = task.iter().filter(|(kind, _)| is_reserved(*kind));
         let tasks = kinds.map(|(kind, want)| {
-            let (due, held) = (self.target.get(place, *kind), self.held.get(place, *kind));
-            let left = kept.left(*kind, due, held);
+            let (entitlement, held) = (self.target.get(row, *kind), self.held.get(row, *kind));
+            let left = reserved.left(*kind, entitlement, held);
             left.checked_div(*want).unwrap_or(u64::MAX)
         });
         u32::try_from(tasks.min().unwrap_or(u64::MAX)).unwrap_or(u32::MAX)
     }
 
-    /// Tasks that a role may still get under the limits on its path, beside what is kept under each
-    /// of them for claims that go first. `all` gives everything that is kept below a role, `kept`
-    /// what is kept from the one who asks, which takes longer to find out.
+    /// Tasks within the limits on a role's path, after the quota that earlier claims have reserved.
+    /// `all` returns all reserved quota in a subtree. `reserved` returns only the part that binds
+    /// the requester, and is slower.
     fn under_limits(
         &self,
         view: &View,
         (role, task): (usize, &[(usize, u64)]),
-        (all, kept): (
+        (all, reserved): (
             impl Fn(&RolePath) -> ReservedQuota,
             impl Fn(&RolePath) -> ReservedQuota,
         ),
     ) -> u32 {
-        let mut least = u64::MAX;
-        let places = self.place(role).into_iter();
-        for place in places.flat_map(|place| self.path(place)) {
-            let path = self.number(place).and_then(|it| view.role_entries.key(it));
+        let mut min_tasks = u64::MAX;
+        let rows = self.row(role).into_iter();
+        for row in rows.flat_map(|row| self.path(row)) {
+            let path = self.number(row).and_then(|it| view.role_entries.key(it));
             let Some(path) = path else { continue };
-            let tasks = |beside: &ReservedQuota| {
+            let tasks = |quota: &ReservedQuota| {
                 let kinds = task.iter().map(|(kind, want)| {
-                    let (limit, held) = (self.limit(place, *kind), self.held.get(place, *kind));
-                    let left = beside.left(*kind, limit, held);
+                    let (limit, held) = (self.limit(row, *kind), self.held.get(row, *kind));
+                    let left = quota.left(*kind, limit, held);
                     left.checked_div(*want).unwrap_or(u64::MAX)
                 });
                 kinds.min().unwrap_or(u64::MAX)
             };
-            // Most limits are far away.
-            let sure = tasks(&all(path));
-            let here = if sure > 0 { sure } else { tasks(&kept(path)) };
-            least = least.min(here);
+            // Try the cheap bound first: most limits are far from reached.
+            let lower_bound = tasks(&all(path));
+            let at_row = if lower_bound > 0 {
+                lower_bound
+            } else {
+                tasks(&reserved(path))
+            };
+            min_tasks = min_tasks.min(at_row);
         }
-        u32::try_from(least).unwrap_or(u32::MAX)
+        u32::try_from(min_tasks).unwrap_or(u32::MAX)
     }
 
-    /// The first pass in which so many more tasks fit under its bounds.
-    pub(crate) fn pass(&self, (role, task): Ask<'_>, terms: &ClaimTerms, least: u32) -> Pass {
-        let is_firm = !terms.no_reclaim || self.firm_tasks((role, task)) >= u64::from(least);
-        let fits = |pass: &Pass| self.room(role, task, *pass).tasks >= least;
-        let passes = [Pass::Owned].into_iter().filter(|_| is_firm);
+    /// The first pass whose bounds admit `min_tasks` more tasks.
+    pub(crate) fn pass(
+        &self,
+        (role, task): RoleTask<'_>,
+        terms: &ClaimTerms,
+        min_tasks: u32,
+    ) -> Pass {
+        let is_protected =
+            !terms.no_reclaim || self.protected_tasks((role, task)) >= u64::from(min_tasks);
+        let fits = |pass: &Pass| self.allowance(role, task, *pass).tasks >= min_tasks;
+        let passes = [Pass::Owned].into_iter().filter(|_| is_protected);
         let first = passes.chain([Pass::Shared]).find(fits);
         first.unwrap_or(Pass::Spill)
     }
 
-    /// Whether so many more tasks are within the role's own target, whatever its ancestors hold.
-    pub(crate) fn is_within_target(&self, (role, task): Ask<'_>, least: u32) -> bool {
+    /// Whether `min_tasks` more tasks are within the role's own target, whatever its ancestors
+    /// hold.
+    pub(crate) fn is_within_target(&self, (role, task): RoleTask<'_>, min_tasks: u32) -> bool {
         let mut kinds = task.iter().filter(|(kind, _)| self.is_managed(*kind));
-        self.place(role).is_some_and(|place| {
+        self.row(role).is_some_and(|row| {
             kinds.all(|(kind, want)| {
-                let left = self.target.get(place, *kind);
-                let left = left.saturating_sub(self.held.get(place, *kind));
-                want.saturating_mul(u64::from(least)) <= left
+                let left = self.target.get(row, *kind);
+                let left = left.saturating_sub(self.held.get(row, *kind));
+                want.saturating_mul(u64::from(min_tasks)) <= left
             })
         })
     }
 
     /// Tasks that no other role could reclaim.
-    fn firm_tasks(&self, (role, task): Ask<'_>) -> u64 {
+    fn protected_tasks(&self, (role, task): RoleTask<'_>) -> u64 {
         let kinds = task.iter().filter(|(kind, _)| self.is_guaranteed(*kind));
         let tasks = kinds.filter_map(|(kind, want)| {
-            let place = self.place(role)?;
-            let left = (self.firm(place, *kind)).saturating_sub(self.held.get(place, *kind));
+            let row = self.row(role)?;
+            let left = (self.protected(row, *kind)).saturating_sub(self.held.get(row, *kind));
             left.checked_div(*want)
         });
         tasks.min().unwrap_or(0)
     }
 
-    /// The bound of a role that is guaranteed nothing of what it asks for.
+    /// The bound of a role that has no guarantee of the kinds that it requests.
     pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<TightestBound> {
         let (kind, want) = *task.iter().find(|(kind, _)| self.is_managed(*kind))?;
-        let place = self.place(role)?;
+        let row = self.row(role)?;
         Some(TightestBound {
-            place,
+            row,
             kind,
             want,
-            most: self.owned.get(place, kind),
+            max: self.owned.get(row, kind),
         })
     }
 
-    /// Whether other roles have a share of what this one asks for. If not, the cluster is simply
-    /// too small.
+    /// Whether other roles have a share of the requested kinds. If not, the cluster is simply too
+    /// small.
     pub(crate) fn is_shared(&self, role: usize, task: &[(usize, u64)]) -> bool {
-        self.place(role).is_some_and(|place| {
+        self.row(role).is_some_and(|row| {
             let mut kinds = task.iter().map(|(kind, _)| *kind);
             kinds.any(|kind| {
-                self.is_managed(kind) && self.target.get(place, kind) < amount(&self.capacity, kind)
+                self.is_managed(kind) && self.target.get(row, kind) < amount(&self.capacity, kind)
             })
         })
     }
 
-    /// A bound with its names, and with what is held by now.
-    pub(crate) fn bound(&self, view: &View, tight: TightestBound) -> Option<Bound> {
+    /// Resolves a bound's role and kind, with the current usage.
+    pub(crate) fn bound(&self, view: &View, tightest: TightestBound) -> Option<Bound> {
         Some(Bound {
-            role: view.role_entries.key(self.number(tight.place)?)?.clone(),
-            kind: view.kinds_where(|number| number == tight.kind).pop()?,
-            held: self.held.get(tight.place, tight.kind),
-            want: tight.want,
-            most: tight.most,
+            role: view.role_entries.key(self.number(tightest.row)?)?.clone(),
+            kind: view.kinds_where(|number| number == tightest.kind).pop()?,
+            held: self.held.get(tightest.row, tightest.kind),
+            want: tightest.want,
+            most: tightest.max,
         })
     }
 
-    /// What a role may still take of one kind without claims: under the limits on its path, and
-    /// beside what lies idle as a reserve.
+    /// How much of one kind a role may take without claims, given the limits on its path and idle
+    /// reserves.
     pub(crate) fn left(&self, view: &View, taken: &Sums, (role, kind): (usize, usize)) -> u64 {
-        let path = self.place(role).into_iter();
-        let left = |place| {
-            let limit = self.limit(place, kind);
-            limit.saturating_sub(self.held.get(place, kind))
+        let path = self.row(role).into_iter();
+        let left = |row| {
+            let limit = self.limit(row, kind);
+            limit.saturating_sub(self.held.get(row, kind))
         };
-        let least = path.flat_map(|place| self.path(place)).map(left).min();
-        least
-            .unwrap_or(u64::MAX)
-            .min(self.unreserved(view, taken, (role, kind), Pass::Spill))
+        let under_limits = path.flat_map(|row| self.path(row)).map(left).min();
+        under_limits.unwrap_or(u64::MAX).min(self.unreserved(
+            view,
+            taken,
+            (role, kind),
+            Pass::Spill,
+        ))
     }
 
-    /// What a role may take of one kind in a pass, beside the reserves of others and what is
-    /// withheld for them; the largest number if nothing is.
+    /// How much of one kind a role may take in a pass, after other roles' reserves and withheld
+    /// amounts; `u64::MAX` if there are none.
     pub(crate) fn unreserved(
         &self,
         view: &View,
@@ -310,88 +324,84 @@ impl RoleTable {
         if withheld == 0 && self.reserves.is_empty() {
             return u64::MAX;
         }
-        let gone = [taken.get(kind), amount(&self.untolerated, kind), withheld];
-        let free = gone
+        let unavailable = [taken.get(kind), amount(&self.untolerated, kind), withheld];
+        let free = unavailable
             .into_iter()
             .fold(view.free.get(kind), u64::saturating_sub);
         let reserves = self.reserves.iter();
-        let room = reserves
-            .filter_map(|it| it.room(self, self.place(role), (kind, free)))
+        let available = reserves
+            .filter_map(|it| it.available(self, self.row(role), (kind, free)))
             .min();
-        room.unwrap_or(if withheld == 0 { u64::MAX } else { free })
+        available.unwrap_or(if withheld == 0 { u64::MAX } else { free })
     }
 
-    /// Counts what a round gives to a role.
+    /// Charges tasks to a role and its ancestors.
     pub(crate) fn hold(&mut self, role: usize, charge: &[(usize, u64)], times: u32) {
-        let mut next = self.place(role);
-        if let Some(place) = next.filter(|_| !self.reserves.is_empty()) {
+        let mut next = self.row(role);
+        if let Some(row) = next.filter(|_| !self.reserves.is_empty()) {
             let mut all = std::mem::take(&mut self.reserves);
             for reserves in &mut all {
                 for (kind, more) in charge {
-                    reserves.take(self, place, (*kind, more.saturating_mul(u64::from(times))));
+                    reserves.take(self, row, (*kind, more.saturating_mul(u64::from(times))));
                 }
             }
             self.reserves = all;
         }
-        while let Some(place) = next {
+        while let Some(row) = next {
             for (kind, more) in charge {
                 let more = more.saturating_mul(u64::from(times));
-                self.held.add(place, *kind, more);
+                self.held.add(row, *kind, more);
             }
-            next = self.above(place);
+            next = self.parent(row);
         }
     }
 
-    /// Withholds tasks that a role will get later. They count as held until [`Self::keep_all`], so
-    /// nothing is withheld twice.
-    pub(crate) fn keep(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
+    /// Withholds tasks that a role will get later. They count as held until
+    /// [`Self::commit_withheld`], so nothing is withheld twice.
+    pub(crate) fn withhold(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
         if times > 0 {
             self.hold(role, task, times);
-            self.waits.push((role, task.to_vec(), times));
+            self.withheld_tasks.push((role, task.to_vec(), times));
         }
     }
 
-    /// Keeps what was noted free from later passes.
-    pub(crate) fn keep_all(&mut self, view: &View) {
-        if self.waits.is_empty() {
+    /// Hides the withheld tasks' resources from later passes.
+    pub(crate) fn commit_withheld(&mut self, view: &View) {
+        if self.withheld_tasks.is_empty() {
             return;
         }
-        for (role, task, times) in std::mem::take(&mut self.waits) {
+        for (role, task, times) in std::mem::take(&mut self.withheld_tasks) {
             for (kind, amount) in task {
                 let amount = amount.saturating_mul(u64::from(times));
                 add(&mut self.withheld, kind, amount);
-                let mut next = self.place(role);
-                while let Some(place) = next {
-                    if let Some(held) = self.held.cell(place, kind) {
+                let mut next = self.row(role);
+                while let Some(row) = next {
+                    if let Some(held) = self.held.cell(row, kind) {
                         *held = held.saturating_sub(amount);
                     }
-                    next = self.above(place);
+                    next = self.parent(row);
                 }
             }
         }
         self.reserves = Reserves::of(self, view);
     }
 
-    /// The role's place in the order of a pass, for one more task of a claim of this age; `None` in
-    /// the last pass, whose order knows no dues.
-    pub(crate) fn turn(
+    /// A role's sort key in a pass, for one more task of a claim submitted at this time. `None` in
+    /// the spill pass, which ignores entitlements.
+    pub(crate) fn pass_key(
         &self,
         role: usize,
         task: &[(usize, u64)],
         (pass, submitted): (Pass, u64),
     ) -> Option<PassKey> {
-        let place = self.place(role)?;
+        let row = self.row(role)?;
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
-        let held = |kind| self.held.get(place, kind);
+        let held = |kind| self.held.get(row, kind);
         match pass {
             Pass::Owned => {
                 let share = |(kind, _): &(usize, u64)| {
-                    let owned = self.inherited.get(place, *kind);
-                    Share::new(
-                        held(*kind),
-                        owned.max(self.guarantee.get(place, *kind)),
-                        1000,
-                    )
+                    let owned = self.inherited.get(row, *kind);
+                    Share::new(held(*kind), owned.max(self.guarantee.get(row, *kind)), 1000)
                 };
                 let share = kinds.map(share).max().unwrap_or(Share::ZERO);
                 Some((false, share, submitted))
@@ -399,9 +409,9 @@ impl RoleTable {
             Pass::Shared => {
                 let share = |(kind, want): &(usize, u64)| {
                     let sum = held(*kind).saturating_add(*want);
-                    Share::new(sum, self.target.get(place, *kind), 1000)
+                    Share::new(sum, self.target.get(row, *kind), 1000)
                 };
-                // Who has nothing yet goes first.
+                // Roles that hold nothing go first.
                 let has_some = kinds.clone().any(|(kind, _)| held(*kind) > 0);
                 let share = kinds.map(share).max().unwrap_or(Share::ZERO);
                 Some((has_some, share, submitted))
@@ -412,12 +422,14 @@ impl RoleTable {
 
     /// Tasks that one turn gives to a role in a pass; at least one.
     pub(crate) fn tasks_in_turn(&self, role: usize, task: &[(usize, u64)], pass: Pass) -> u32 {
-        let Some(place) = self.place(role) else {
+        let Some(row) = self.row(role) else {
             return 1;
         };
         let kinds = task.iter().filter(|(kind, _)| self.counts(*kind, pass));
         let tasks = kinds.map(|(kind, want)| {
-            let part = self.due(place, *kind, pass).checked_div(TURNS_PER_PASS);
+            let part = self
+                .entitlement(row, *kind, pass)
+                .checked_div(TURNS_PER_PASS);
             part.and_then(|part| part.checked_div(*want)).unwrap_or(1)
         });
         u32::try_from(tasks.min().unwrap_or(1))
@@ -425,17 +437,17 @@ impl RoleTable {
             .max(1)
     }
 
-    /// Tasks that may start in a pass on what is free: beside the reserves of others, and as far as
-    /// the terms of the claim allow.
+    /// Tasks that may start on free capacity in a pass, given other roles' reserves and the claim's
+    /// terms.
     pub(crate) fn spare(
         &self,
         (view, taken): (&View, &Sums),
-        (role, task): Ask<'_>,
+        (role, task): RoleTask<'_>,
         terms: &ClaimTerms,
         pass: Pass,
     ) -> u32 {
         let permitted = match pass {
-            Pass::Owned if terms.no_reclaim => self.firm_tasks((role, task)),
+            Pass::Owned if terms.no_reclaim => self.protected_tasks((role, task)),
             Pass::Shared | Pass::Spill if terms.no_reclaim => return 0,
             Pass::Spill if !self.stops_in_time(terms, task) => return 0,
             Pass::Owned | Pass::Shared | Pass::Spill => u64::MAX,
@@ -447,8 +459,8 @@ impl RoleTable {
         u32::try_from(tasks.fold(permitted, u64::min)).unwrap_or(u32::MAX)
     }
 
-    /// Whether a task stops within the grace of every role that may have lent to it. A task that
-    /// names no time to stop is stopped at once.
+    /// Whether a task stops within the grace of every role that may have lent to it. A task without
+    /// a stop time is stopped at once.
     fn stops_in_time(&self, terms: &ClaimTerms, task: &[(usize, u64)]) -> bool {
         let graces = task.iter().filter_map(|(kind, _)| *self.graces.get(*kind)?);
         let stop = terms.stop_time.unwrap_or(Span::ZERO);
@@ -456,18 +468,18 @@ impl RoleTable {
     }
 
     /// Finds the shortest grace of the roles that have idle guarantees, by kind.
-    pub(super) fn note_lenders(&mut self, view: &View) {
+    pub(super) fn find_lender_graces(&mut self, view: &View) {
         self.graces = vec![None; self.kinds];
-        for place in self.places() {
-            let entry = self.entry(view, place);
-            let Some(promise) = entry.and_then(|entry| entry.promise.as_deref()) else {
+        for row in self.rows() {
+            let entry = self.entry(view, row);
+            let Some(settings) = entry.and_then(|entry| entry.settings.as_deref()) else {
                 continue;
             };
-            for (kind, guarantee) in &promise.guarantee {
-                let used = self.held.get(place, *kind);
-                let is_idle = *guarantee > used.max(self.reserve.get(place, *kind));
+            for (kind, guarantee) in &settings.guarantee {
+                let used = self.held.get(row, *kind);
+                let is_idle = *guarantee > used.max(self.reserve.get(row, *kind));
                 if let Some(grace) = self.graces.get_mut(*kind).filter(|_| is_idle) {
-                    let shortest = [*grace, Some(promise.grace)].into_iter().flatten();
+                    let shortest = [*grace, Some(settings.grace)].into_iter().flatten();
                     *grace = shortest.min();
                 }
             }

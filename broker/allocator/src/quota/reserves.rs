@@ -1,13 +1,13 @@
 //! Idle reserves, and how much they leave to each role.
 //!
-//! A reserve is an amount, not a place. A role may use the reserves on its own path. All others
+//! A reserve is an amount, not a location. A role may use the reserves on its own path. All others
 //! stay free, both in the cluster and under every limit above them.
 
 use super::role_table::{RoleTable, Rows};
 use crate::view::View;
 use crate::view::kinds::{Amounts, add, amount};
 
-/// The idle reserves of a role tree, by place and kind.
+/// The idle reserves of a role tree, by row and kind.
 #[derive(Clone, Debug)]
 pub(super) struct Reserves {
     /// The part of the role's own reserve that is neither used nor reserved further down.
@@ -19,7 +19,7 @@ pub(super) struct Reserves {
 }
 
 /// What a role may take of `available`, of which `idle` is reserved and `own` of that for the role.
-pub(crate) fn beside_reserves(available: u64, idle: u64, own: u64) -> u64 {
+pub(crate) fn after_reserves(available: u64, idle: u64, own: u64) -> u64 {
     let foreign = idle.saturating_sub(own);
     available.saturating_sub(foreign).max(available.min(own))
 }
@@ -32,73 +32,75 @@ impl Reserves {
             return Vec::new();
         }
         let mut held = tree.held.clone();
-        let mut all = vec![Self::beside(tree, &held)];
+        let mut all = vec![Self::with_usage(tree, &held)];
         let changes = [
             (&view.promised.leaving, u64::saturating_sub as fn(_, _) -> _),
             (&view.promised.arriving, u64::saturating_add),
         ];
         for (by_role, change) in changes.into_iter().filter(|it| !it.0.is_empty()) {
-            for (place, kind, amount) in tree.cells(view, by_role) {
-                held.set(place, kind, change(held.get(place, kind), amount));
+            for (row, kind, amount) in tree.cells(view, by_role) {
+                held.set(row, kind, change(held.get(row, kind), amount));
             }
-            all.push(Self::beside(tree, &held));
+            all.push(Self::with_usage(tree, &held));
         }
         all
     }
 
-    fn beside(tree: &RoleTable, held: &Rows) -> Self {
-        let rows = Rows::new(tree.places().len(), tree.kinds);
+    fn with_usage(tree: &RoleTable, held: &Rows) -> Self {
+        let rows = Rows::new(tree.rows().len(), tree.kinds);
         let mut reserves = Self {
             unused: rows.clone(),
             idle: rows,
             total: Amounts::new(),
         };
-        for place in tree.places().rev() {
+        for row in tree.rows().rev() {
             for kind in 0..tree.kinds {
-                let below = reserves.idle.get(place, kind);
-                let taken = held.get(place, kind).saturating_add(below);
-                let unused = tree.reserve.get(place, kind).saturating_sub(taken);
-                reserves.unused.set(place, kind, unused);
-                reserves.idle.add(place, kind, unused);
+                let below = reserves.idle.get(row, kind);
+                let taken = held.get(row, kind).saturating_add(below);
+                let unused = tree.reserve.get(row, kind).saturating_sub(taken);
+                reserves.unused.set(row, kind, unused);
+                reserves.idle.add(row, kind, unused);
                 add(&mut reserves.total, kind, unused);
-                if let Some(above) = tree.above(place) {
-                    reserves.idle.add(above, kind, below.saturating_add(unused));
+                if let Some(parent) = tree.parent(row) {
+                    reserves
+                        .idle
+                        .add(parent, kind, below.saturating_add(unused));
                 }
             }
         }
         reserves
     }
 
-    /// Books an amount for a place, which uses up the reserves on its path from the bottom.
-    pub(super) fn take(&mut self, tree: &RoleTable, place: usize, (kind, amount): (usize, u64)) {
+    /// Charges an amount to a row, which uses up the reserves on its path from the bottom.
+    pub(super) fn take(&mut self, tree: &RoleTable, row: usize, (kind, amount): (usize, u64)) {
         let mut used: u64 = 0;
-        for place in tree.path(place) {
-            let unused = self.unused.get(place, kind);
-            let here = unused.min(amount.saturating_sub(used));
-            used = used.saturating_add(here);
-            self.unused.set(place, kind, unused.saturating_sub(here));
-            let idle = self.idle.get(place, kind);
-            self.idle.set(place, kind, idle.saturating_sub(used));
+        for row in tree.path(row) {
+            let unused = self.unused.get(row, kind);
+            let consumed = unused.min(amount.saturating_sub(used));
+            used = used.saturating_add(consumed);
+            self.unused.set(row, kind, unused.saturating_sub(consumed));
+            let idle = self.idle.get(row, kind);
+            self.idle.set(row, kind, idle.saturating_sub(used));
         }
         if let Some(total) = self.total.get_mut(kind) {
             *total = total.saturating_sub(used);
         }
     }
 
-    /// What a place may take when `free` is free in the cluster; `None` if no reserve is idle.
-    pub(super) fn room(
+    /// How much a row may take when `free` is free in the cluster; `None` if no reserve is idle.
+    pub(super) fn available(
         &self,
         tree: &RoleTable,
-        place: Option<usize>,
+        row: Option<usize>,
         (kind, free): (usize, u64),
     ) -> Option<u64> {
         let total = Some(amount(&self.total, kind)).filter(|total| *total > 0)?;
-        let (mut own, mut room) = (0_u64, u64::MAX);
-        for place in place.into_iter().flat_map(|place| tree.path(place)) {
-            own = own.saturating_add(self.unused.get(place, kind));
-            let left = (tree.limit(place, kind)).saturating_sub(tree.held.get(place, kind));
-            room = room.min(beside_reserves(left, self.idle.get(place, kind), own));
+        let (mut own, mut available) = (0_u64, u64::MAX);
+        for row in row.into_iter().flat_map(|row| tree.path(row)) {
+            own = own.saturating_add(self.unused.get(row, kind));
+            let left = (tree.limit(row, kind)).saturating_sub(tree.held.get(row, kind));
+            available = available.min(after_reserves(left, self.idle.get(row, kind), own));
         }
-        Some(room.min(beside_reserves(free, total, own)))
+        Some(available.min(after_reserves(free, total, own)))
     }
 }

@@ -18,7 +18,7 @@ use super::subclasses::SubclassBound;
 use super::trial::Trial;
 use crate::quota::Budget;
 use crate::quota::companions::{brings, rank};
-use crate::quota::reserves::beside_reserves;
+use crate::quota::reserves::after_reserves;
 
 /// Amounts by role and kind; zero where there is no cell.
 #[derive(Debug, Default)]
@@ -351,7 +351,7 @@ impl<'a> Judge<'a> {
         }
         let (all, own) = self.reserves_below(level, kind);
         let left = limit.saturating_sub(self.used.at(role, kind));
-        self.tasks_in(kind, beside_reserves(left, all, own))
+        self.tasks_in(kind, after_reserves(left, all, own))
     }
 
     /// The same for the whole path.

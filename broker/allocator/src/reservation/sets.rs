@@ -6,24 +6,24 @@ use std::collections::BTreeSet;
 use mete_model::AgentId;
 use mete_model::quota::RoleQuota;
 
-use super::{Key, Reserver, above, put};
+use super::{Key, Reserver, put, role_path};
 use crate::place;
 use crate::view::kinds::add;
-use crate::view::{View, place_in_role};
+use crate::view::{View, rank_in_role};
 
 /// The claim, or its super-gang's sets in order, and how many of them need a reservation.
 fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
     let missing = view.missing_sets(framework, &id);
     if missing == 0 {
         // A set may have fewer members than it starts with.
-        let least = |claim| place::least(claim, view.members(framework, &id));
+        let min_tasks = |claim| place::min_tasks(claim, view.members(framework, &id));
         let is_short = view
             .claim(framework, &id)
-            .is_some_and(|it| it.terms.sets.is_some() && it.remaining < least(it));
+            .is_some_and(|it| it.terms.sets.is_some() && it.remaining < min_tasks(it));
         return (Vec::from_iter((!is_short).then_some((framework, id))), 1);
     }
     let mut sets: Vec<_> = view.waiting_sets(framework, &id).collect();
-    sets.sort_by_key(|&(id, claim)| place_in_role(framework, id, claim));
+    sets.sort_by_key(|&(id, claim)| rank_in_role(framework, id, claim));
     (
         sets.into_iter()
             .map(|(id, _)| (framework, id.clone()))
@@ -35,7 +35,7 @@ fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
 impl Reserver<'_> {
     /// Reserves for a claim and the sets that start with it, except those `seen`. Returns the
     /// claims that got a reservation.
-    pub(super) fn keep(
+    pub(super) fn reserve(
         &mut self,
         view: &mut View,
         (key, quota): (Key, &RoleQuota),
@@ -45,35 +45,35 @@ impl Reserver<'_> {
         let (mut sets, missing) = with_sets(view, key);
         sets.retain(|key| seen.insert(key.clone()));
         let held = (missing > 1 && !sets.is_empty()).then(|| self.held.clone());
-        let mut kept = Vec::new();
+        let mut reserved = Vec::new();
         for key in sets {
-            if kept.len() < missing
+            if reserved.len() < missing
                 && let Some(reservation) = self.compute(view, &key, quota)
             {
                 put(view, key.clone(), Some(reservation), released);
                 if held.is_some() {
                     self.hold(view, &key);
                 }
-                kept.push(key);
+                reserved.push(key);
             }
         }
-        if kept.len() < missing {
-            for key in kept.drain(..) {
+        if reserved.len() < missing {
+            for key in reserved.drain(..) {
                 put(view, key, None, released);
             }
         }
         if let Some(held) = held {
             self.held = held;
-            self.until_the_last(view, &kept, released);
+            self.align_starts(view, &reserved, released);
         }
-        kept
+        reserved
     }
 
-    /// Counts a set as held by its role: the next has to be within the quota beside it.
+    /// Charges a set to its role, so that the next set must fit in the remaining quota.
     fn hold(&mut self, view: &View, key: &Key) -> Option<()> {
         let claim = view.claim(key.0, &key.1)?;
         let (_, entry) = view.want(claim)?;
-        for (_, role, _) in above(view, &claim.role) {
+        for (_, role, _) in role_path(view, &claim.role) {
             for (kind, task) in &entry.charge {
                 add(
                     self.held.get_mut(role)?,
@@ -85,8 +85,9 @@ impl Reserver<'_> {
         Some(())
     }
 
-    /// Others may use the room of one set until there is room for all.
-    fn until_the_last(&self, view: &mut View, sets: &[Key], released: &mut Vec<AgentId>) {
+    /// Moves all sets' reservations to the latest start, so that other claims can backfill until
+    /// then.
+    fn align_starts(&self, view: &mut View, sets: &[Key], released: &mut Vec<AgentId>) {
         let reservations = sets
             .iter()
             .filter_map(|key| view.reservation(key.0, &key.1));

@@ -11,7 +11,7 @@ use mete_model::AgentId;
 
 use super::free::Free;
 
-/// Agents of one leaf, and leaves of one block, at the most.
+/// The maximum number of agents per leaf, and of leaves per block.
 const WIDTH: usize = 64;
 
 /// The order of best fit: the fullest devices first, then the least CPU, memory and disk.
@@ -58,7 +58,7 @@ impl Entry {
     }
 }
 
-/// Copied with room for one more than a leaf may hold, so that an insertion does not move it.
+/// Clones reserve one more entry than a leaf may hold, so that an insertion does not reallocate.
 #[derive(Debug)]
 struct Entries(Vec<Entry>);
 
@@ -72,10 +72,10 @@ impl Clone for Entries {
 
 #[derive(Clone, Debug)]
 struct Leaf {
-    /// Not above the first entry.
+    /// A lower bound of the entries' keys.
     low: Key,
-    most: Free,
-    /// By number of [`Free::numbers`]: how many entries have the most of it.
+    max: Free,
+    /// For each of [`Free::numbers`], how many entries have the maximum.
     holders: [u8; Free::NUMBERS],
     entries: Arc<Entries>,
 }
@@ -84,11 +84,11 @@ impl Leaf {
     fn new(low: Key, entries: Vec<Entry>) -> Self {
         let mut leaf = Self {
             low,
-            most: Free::default(),
+            max: Free::default(),
             holders: [0; Free::NUMBERS],
             entries: Arc::new(Entries(entries)),
         };
-        leaf.measure();
+        leaf.recompute_max();
         leaf
     }
 
@@ -96,23 +96,23 @@ impl Leaf {
         self.entries.0.len()
     }
 
-    fn measure(&mut self) {
-        let mut most = Free::default();
+    fn recompute_max(&mut self) {
+        let mut max = Free::default();
         for entry in &self.entries.0 {
-            most.raise(&entry.free);
+            max.raise(&entry.free);
         }
-        self.most = most;
+        self.max = max;
         self.holders = [0; Free::NUMBERS];
         for entry in &self.entries.0 {
-            for (holders, has) in self.holders.iter_mut().zip(entry.free.reaches(&most)) {
+            for (holders, has) in self.holders.iter_mut().zip(entry.free.reaches(&max)) {
                 *holders = holders.saturating_add(u8::from(has));
             }
         }
     }
 
     fn count(&mut self, free: &Free) {
-        let before = self.most.numbers();
-        self.most.raise(free);
+        let before = self.max.numbers();
+        self.max.raise(free);
         let numbers = before.into_iter().zip(free.numbers());
         for (holders, (before, now)) in self.holders.iter_mut().zip(numbers) {
             *holders = match now.cmp(&before) {
@@ -123,45 +123,45 @@ impl Leaf {
         }
     }
 
-    /// Measures one number of [`Free::numbers`].
-    fn measure_one(&mut self, number: usize) {
-        let (mut most, mut holders) = (0, 0_u8);
+    /// Recomputes the maximum of one of [`Free::numbers`].
+    fn recompute_one_max(&mut self, number: usize) {
+        let (mut max, mut holders) = (0, 0_u8);
         for entry in &self.entries.0 {
             let has = entry.free.number(number);
-            if has > most {
-                (most, holders) = (has, 0);
+            if has > max {
+                (max, holders) = (has, 0);
             }
-            holders = holders.saturating_add(u8::from(has == most));
+            holders = holders.saturating_add(u8::from(has == max));
         }
-        self.most.set_number(number, most);
-        if let Some(place) = self.holders.get_mut(number) {
-            *place = holders;
+        self.max.set_number(number, max);
+        if let Some(count) = self.holders.get_mut(number) {
+            *count = holders;
         }
     }
 
-    /// Takes out the first of some keys and all that follow it here: how many, and whether the most
-    /// has become less.
+    /// Removes the leading `keys` that are in this leaf. Returns their number, and whether a
+    /// maximum decreased.
     fn remove(&mut self, keys: &[Key]) -> (usize, bool) {
-        let (mut gone, mut lost) = (0_usize, [false; Free::NUMBERS]);
+        let (mut removed, mut lost) = (0_usize, [false; Free::NUMBERS]);
         let entries = &mut Arc::make_mut(&mut self.entries).0;
         for key in keys {
-            let Ok(place) = entries.binary_search_by(|entry| entry.key().cmp(key)) else {
+            let Ok(index) = entries.binary_search_by(|entry| entry.key().cmp(key)) else {
                 break;
             };
-            let free = entries.remove(place).free;
-            let numbers = free.numbers().into_iter().zip(free.reaches(&self.most));
+            let free = entries.remove(index).free;
+            let numbers = free.numbers().into_iter().zip(free.reaches(&self.max));
             let counts = self.holders.iter_mut().zip(&mut lost);
             for ((holders, lost), (number, has)) in counts.zip(numbers) {
                 *holders = holders.saturating_sub(u8::from(has));
                 *lost |= has && *holders == 0 && number > 0;
             }
-            gone = gone.saturating_add(1);
+            removed = removed.saturating_add(1);
         }
-        let less = lost.contains(&true);
+        let has_shrunk = lost.contains(&true);
         for (number, _) in lost.iter().enumerate().filter(|(_, lost)| **lost) {
-            self.measure_one(number);
+            self.recompute_one_max(number);
         }
-        (gone, less)
+        (removed, has_shrunk)
     }
 
     fn find(&self, key: &Key) -> Result<usize, usize> {
@@ -170,13 +170,13 @@ impl Leaf {
             .binary_search_by(|entry| entry.key().cmp(key))
     }
 
-    /// Puts an entry in; a leaf that has grown too large gives its upper half away.
+    /// Inserts an entry. If the leaf overflows, splits off and returns its upper half.
     fn insert(&mut self, entry: Entry) -> Option<Self> {
         let key = entry.key();
         self.low = self.low.min(key);
-        if let Err(place) = self.find(&key) {
+        if let Err(index) = self.find(&key) {
             let entries = Arc::make_mut(&mut self.entries);
-            entries.0.insert(place, entry);
+            entries.0.insert(index, entry);
             self.count(&entry.free);
         }
         if self.len() <= WIDTH {
@@ -184,7 +184,7 @@ impl Leaf {
         }
         let entries = Arc::make_mut(&mut self.entries);
         let upper = entries.0.split_off(WIDTH / 2);
-        self.measure();
+        self.recompute_max();
         let low = upper.first()?.key();
         Some(Self::new(low, upper))
     }
@@ -192,9 +192,9 @@ impl Leaf {
 
 #[derive(Clone, Debug)]
 struct Block {
-    /// Not above the first leaf.
+    /// A lower bound of the leaves' keys.
     low: Key,
-    most: Free,
+    max: Free,
     leaves: Arc<Vec<Leaf>>,
 }
 
@@ -202,26 +202,26 @@ impl Block {
     fn new(low: Key, leaves: Vec<Leaf>) -> Self {
         let mut block = Self {
             low,
-            most: Free::default(),
+            max: Free::default(),
             leaves: Arc::new(leaves),
         };
-        block.measure();
+        block.recompute_max();
         block
     }
 
-    fn measure(&mut self) {
-        let mut most = Free::default();
+    fn recompute_max(&mut self) {
+        let mut max = Free::default();
         for leaf in self.leaves.iter() {
-            most.raise(&leaf.most);
+            max.raise(&leaf.max);
         }
-        self.most = most;
+        self.max = max;
     }
 
-    /// Puts an entry in; a block that has grown too large gives its upper half away.
+    /// Inserts an entry. If the block overflows, splits off and returns its upper half.
     fn insert(&mut self, entry: Entry) -> Option<Self> {
         let key = entry.key();
         self.low = self.low.min(key);
-        self.most.raise(&entry.free);
+        self.max.raise(&entry.free);
         let at = last_not_above(&self.leaves, |leaf| leaf.low <= key);
         let leaves = Arc::make_mut(&mut self.leaves);
         let upper = leaves.get_mut(at)?.insert(entry)?;
@@ -230,12 +230,12 @@ impl Block {
             return None;
         }
         let upper = leaves.split_off(WIDTH / 2);
-        self.measure();
+        self.recompute_max();
         let low = upper.first()?.low;
         Some(Self::new(low, upper))
     }
 
-    /// Takes out the first of some keys and those that follow it in its leaf; says how many.
+    /// Removes the leading `keys` that share a leaf, and returns their number.
     fn remove(&mut self, keys: &[Key]) -> usize {
         let Some(key) = keys.first() else {
             return 0;
@@ -245,23 +245,23 @@ impl Block {
         let Some(leaf) = leaves.get_mut(at) else {
             return 0;
         };
-        let before = leaf.most;
-        let (gone, less) = leaf.remove(keys);
+        let before = leaf.max;
+        let (removed, has_shrunk) = leaf.remove(keys);
         let left = leaf.len();
         if left == 0 {
             leaves.remove(at);
         } else if left < WIDTH / 8 {
-            join(leaves, at);
+            merge(leaves, at);
         }
-        if (less || left == 0) && before.reaches(&self.most).contains(&true) {
-            self.measure();
+        if (has_shrunk || left == 0) && before.reaches(&self.max).contains(&true) {
+            self.recompute_max();
         }
-        gone
+        removed
     }
 }
 
-/// Appends a small leaf to the one before it, if both fit well.
-fn join(leaves: &mut Vec<Leaf>, at: usize) {
+/// Merges a small leaf into its predecessor, if both fit in half a leaf.
+fn merge(leaves: &mut Vec<Leaf>, at: usize) {
     let Some(before) = at.checked_sub(1) else {
         return;
     };
@@ -273,16 +273,16 @@ fn join(leaves: &mut Vec<Leaf>, at: usize) {
     if let Some(leaf) = leaves.get_mut(before) {
         let entries = Arc::make_mut(&mut leaf.entries);
         entries.0.extend_from_slice(&small.entries.0);
-        leaf.measure();
+        leaf.recompute_max();
     }
 }
 
-/// The last of some that begin not above something, the first if all begin above it.
+/// The index of the last element that satisfies `not_above`, or 0.
 fn last_not_above<T>(sorted: &[T], not_above: impl FnMut(&T) -> bool) -> usize {
     sorted.partition_point(not_above).saturating_sub(1)
 }
 
-/// How far a scan has come.
+/// The position of a scan.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Walk {
     block: usize,
@@ -300,7 +300,7 @@ impl Tree {
         self.blocks.is_empty()
     }
 
-    /// Puts an agent in, which must not be in.
+    /// Inserts an agent, which must not be present.
     pub(crate) fn insert(&mut self, entry: Entry) {
         let key = entry.key();
         let at = last_not_above(&self.blocks, |block| block.low <= key);
@@ -314,31 +314,31 @@ impl Tree {
         }
     }
 
-    /// Takes an agent out, as it was put in.
+    /// Removes an agent. `free` must be the value that it was inserted with.
     pub(crate) fn remove(&mut self, agent: AgentId, free: &Free) {
         self.remove_all(&[Key::of(agent, free)]);
     }
 
-    /// Takes agents out, by their places in order.
+    /// Removes agents by their sorted keys.
     pub(crate) fn remove_all(&mut self, mut keys: &[Key]) {
         while let Some(key) = keys.first() {
             let at = last_not_above(&self.blocks, |block| block.low <= *key);
             let Some(block) = self.blocks.get_mut(at) else {
                 return;
             };
-            // One that is not there is passed.
-            let gone = block.remove(keys).max(1);
+            // Skip a missing key.
+            let removed = block.remove(keys).max(1);
             if block.leaves.is_empty() {
                 self.blocks.remove(at);
             }
-            keys = keys.get(gone..).unwrap_or_default();
+            keys = keys.get(removed..).unwrap_or_default();
         }
     }
 
-    /// Shows each agent whose numbers cover `need`, best fit first, until told to stop; gives how
-    /// many agents were looked at.
+    /// Visits the agents whose amounts cover `need`, best fit first, until `each` breaks. Returns
+    /// the number examined.
     pub(crate) fn scan(&self, need: &Free, each: impl FnMut(&Entry) -> ControlFlow<()>) -> usize {
-        self.scan_on(&mut self.start(need), need, each)
+        self.resume_scan(&mut self.start(need), need, each)
     }
 
     /// Where a scan begins.
@@ -354,52 +354,51 @@ impl Tree {
         }
     }
 
-    /// The same as [`Self::scan`] from where an earlier one stopped, which must have been in this
-    /// tree as it is now.
-    pub(crate) fn scan_on(
+    /// Resumes a [`Self::scan`]. The tree must not have changed meanwhile.
+    pub(crate) fn resume_scan(
         &self,
         walk: &mut Walk,
         need: &Free,
         mut each: impl FnMut(&Entry) -> ControlFlow<()>,
     ) -> usize {
-        let mut looked: usize = 0;
+        let mut scanned: usize = 0;
         while let Some(block) = self.blocks.get(walk.block) {
             let leaves = block.leaves.get(walk.leaf..).unwrap_or_default();
-            let leaves = if block.most.covers(need) { leaves } else { &[] };
+            let leaves = if block.max.covers(need) { leaves } else { &[] };
             for leaf in leaves {
                 let entries = leaf.entries.0.get(walk.entry..).unwrap_or_default();
-                let entries = if leaf.most.covers(need) { entries } else { &[] };
+                let entries = if leaf.max.covers(need) { entries } else { &[] };
                 for (at, entry) in (1..).zip(entries) {
                     if entry.free.covers(need) && each(entry).is_break() {
                         walk.entry = walk.entry.saturating_add(at);
-                        return looked.saturating_add(at);
+                        return scanned.saturating_add(at);
                     }
                 }
-                looked = looked.saturating_add(entries.len());
+                scanned = scanned.saturating_add(entries.len());
                 walk.leaf = walk.leaf.saturating_add(1);
                 walk.entry = 0;
             }
             walk.block = walk.block.saturating_add(1);
             walk.leaf = 0;
         }
-        looked
+        scanned
     }
 
-    /// The agent that comes closest to covering `need`, by [`Free::progress`]. `no_devices` says
-    /// that the devices here are not of the wanted class.
+    /// The agent that comes closest to covering `need`, by [`Free::progress`]. `no_devices` means
+    /// that this tree's devices are of another class.
     pub(crate) fn nearest(&self, need: &Free, no_devices: bool) -> Option<((u8, u64), Entry)> {
         let progress = |free: &Free| free.progress_without(need, no_devices);
         let mut best: Option<((u8, u64), Entry)> = None;
-        let is_reached = |best: &Option<((u8, u64), Entry)>, most: &Free| {
-            let most = progress(most);
-            best.is_some_and(|(reached, _)| reached >= most)
+        let is_reached = |best: &Option<((u8, u64), Entry)>, max: &Free| {
+            let max = progress(max);
+            best.is_some_and(|(reached, _)| reached >= max)
         };
         for block in &self.blocks {
-            if is_reached(&best, &block.most) {
+            if is_reached(&best, &block.max) {
                 continue;
             }
             for leaf in block.leaves.iter() {
-                if is_reached(&best, &leaf.most) {
+                if is_reached(&best, &leaf.max) {
                     continue;
                 }
                 for entry in &leaf.entries.0 {
@@ -440,23 +439,23 @@ mod tests {
         }
     }
 
-    /// Whether what blocks and leaves say of themselves is so.
+    /// Checks the sizes and cached maxima of blocks and leaves.
     fn check(tree: &Tree) {
         for block in &tree.blocks {
             assert!(!block.leaves.is_empty() && block.leaves.len() <= WIDTH);
-            let again = Block::new(block.low, block.leaves.to_vec());
-            assert_eq!(block.most, again.most);
+            let rebuilt = Block::new(block.low, block.leaves.to_vec());
+            assert_eq!(block.max, rebuilt.max);
             for leaf in block.leaves.iter() {
                 let entries = &leaf.entries.0;
                 assert!(!entries.is_empty() && entries.len() <= WIDTH);
-                let again = Leaf::new(leaf.low, entries.clone());
-                assert_eq!((leaf.most, leaf.holders), (again.most, again.holders));
+                let rebuilt = Leaf::new(leaf.low, entries.clone());
+                assert_eq!((leaf.max, leaf.holders), (rebuilt.max, rebuilt.holders));
             }
         }
     }
 
     #[test]
-    fn a_tree_that_is_patched_for_long_gives_what_a_search_over_all_gives() {
+    fn matches_linear_search() {
         let mut rng = Rng::new(1);
         let mut all: BTreeMap<u32, Free> = BTreeMap::new();
         let mut tree = Tree::default();
@@ -495,35 +494,35 @@ mod tests {
         let fits = all.iter().filter(|(_, free)| free.covers(need));
         let mut fits: Vec<Key> = fits.map(|(at, free)| Key::of(id(*at), free)).collect();
         fits.sort_unstable();
-        let mut shown = Vec::new();
+        let mut visited = Vec::new();
         tree.scan(need, |entry| {
-            shown.push(entry.key());
+            visited.push(entry.key());
             ControlFlow::Continue(())
         });
-        assert_eq!(shown, fits);
+        assert_eq!(visited, fits);
 
         // The same with a pause after every third.
-        let (mut walk, mut shown) = (tree.start(need), Vec::new());
+        let (mut walk, mut visited) = (tree.start(need), Vec::new());
         let mut before = usize::MAX;
-        while before != shown.len() {
-            before = shown.len();
-            tree.scan_on(&mut walk, need, |entry| {
-                shown.push(entry.key());
-                if shown.len().is_multiple_of(3) {
+        while before != visited.len() {
+            before = visited.len();
+            tree.resume_scan(&mut walk, need, |entry| {
+                visited.push(entry.key());
+                if visited.len().is_multiple_of(3) {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
                 }
             });
         }
-        assert_eq!(shown, fits);
+        assert_eq!(visited, fits);
 
-        // Without some of them nothing but the others is left.
-        let (gone, left): (Vec<Key>, Vec<Key>) = sorted
+        // Bulk removal leaves exactly the others.
+        let (removed, left): (Vec<Key>, Vec<Key>) = sorted
             .iter()
             .partition(|key| key.agent.is_multiple_of(3) || key.cpu == 7);
         let mut smaller = tree.clone();
-        smaller.remove_all(&gone);
+        smaller.remove_all(&removed);
         check(&smaller);
         assert_eq!(smaller.iter().map(Entry::key).collect::<Vec<_>>(), left);
 

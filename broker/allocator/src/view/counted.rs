@@ -12,7 +12,7 @@ use super::store::View;
 pub struct CountedView {
     /// As set at the root of the role tree.
     pub total: Counts,
-    /// Neither granted, nor out on offer, nor kept for a ticket.
+    /// Not granted, offered or earmarked for a ticket.
     pub free: Counts,
 }
 
@@ -53,8 +53,8 @@ impl View {
             for source in queues.iter().flat_map(|queue| &queue.sources) {
                 let shape = self.shapes.at(source.shape);
                 if shape.is_some_and(|shape| !shape.counted.is_empty()) {
-                    let places = source.places.iter();
-                    claims.extend(places.map(|place| (*framework, place.claim.clone())));
+                    let keys = source.keys.iter();
+                    claims.extend(keys.map(|key| (*framework, key.claim.clone())));
                 }
             }
         }
@@ -70,7 +70,7 @@ impl View {
     }
 
     /// How many tasks the free counted resources allow; `u32::MAX` if the shape needs none.
-    pub(crate) fn tasks_with_pieces(&self, shape: &ShapeEntry, taken: &Sums) -> u32 {
+    pub(crate) fn tasks_within_counted(&self, shape: &ShapeEntry, taken: &Sums) -> u32 {
         let tasks = shape.counted.iter().map(|(kind, want)| {
             let free = self.free.get(*kind).saturating_sub(taken.get(*kind));
             free.checked_div(*want).unwrap_or(u64::MAX)
@@ -79,7 +79,7 @@ impl View {
     }
 
     /// The first counted resource that `tasks` tasks lack, with the need and the amount from `of`.
-    pub(crate) fn short_of_pieces(
+    pub(crate) fn counted_shortage(
         &self,
         shape: &ShapeEntry,
         tasks: u32,

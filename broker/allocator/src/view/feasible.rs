@@ -8,7 +8,8 @@ use mete_model::{AgentId, ClassPath, Resources, Shape, fit_on};
 use super::free::Free;
 use super::{View, Want};
 
-/// The numbers cover it already: only some shapes need names to be sure.
+/// Whether a task fits an agent whose amounts already cover it. Only some shapes need an exact
+/// check.
 pub(crate) fn fits(view: &View, want: &Want, agent: AgentId, free: &Resources) -> bool {
     let Want { shape, terms } = want;
     let named = || view.suitable(terms, agent, Cow::Borrowed(free));

@@ -6,10 +6,10 @@
 use mete_model::device::WHOLE;
 use mete_model::{Resources, Shape};
 
-/// Numbers of one agent (or the most of many), or the needs of one task.
+/// One agent's amounts, the maximum over several agents, or one task's needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Free {
-    /// Thousandths of devices in all.
+    /// Total thousandths of devices.
     pub(crate) devices: u64,
     /// Milli-CPU.
     pub(crate) cpu: u64,
@@ -19,7 +19,7 @@ pub(crate) struct Free {
     pub(crate) disk: u64,
     /// Named cores.
     pub(crate) cores: u32,
-    /// Untouched devices.
+    /// Entirely free devices.
     pub(crate) whole: u32,
     /// The largest thousandths of any one device.
     pub(crate) best: u32,
@@ -111,7 +111,7 @@ impl Free {
         }
     }
 
-    /// Sets one of them, to what it is of some agent.
+    /// Sets one of [`Self::numbers`].
     pub(crate) fn set_number(&mut self, number: usize, amount: u64) {
         let small = u32::try_from(amount).unwrap_or(u32::MAX);
         match number {
@@ -137,23 +137,23 @@ impl Free {
     }
 
     /// For each number, whether it is at least the other's.
-    pub(crate) fn reaches(&self, most: &Self) -> [bool; Self::NUMBERS] {
+    pub(crate) fn reaches(&self, other: &Self) -> [bool; Self::NUMBERS] {
         [
-            self.devices >= most.devices,
-            self.cpu >= most.cpu,
-            self.memory >= most.memory,
-            self.disk >= most.disk,
-            self.cores >= most.cores,
-            self.whole >= most.whole,
-            self.best >= most.best,
+            self.devices >= other.devices,
+            self.cpu >= other.cpu,
+            self.memory >= other.memory,
+            self.disk >= other.disk,
+            self.cores >= other.cores,
+            self.whole >= other.whole,
+            self.best >= other.best,
         ]
     }
 
-    /// The progress of a need of which all kinds are there.
+    /// The progress of a need that is fully covered.
     pub(crate) const ALL: (u8, u64) = (5, 0);
 
-    /// How far `need` gets, in the order in which [`mete_model::fit`] looks: the number of kinds
-    /// that are there, and how much there is of the first that is short.
+    /// How close this comes to `need`, in the order in which [`mete_model::fit`] checks: the number
+    /// of satisfied kinds, and the amount of the first unsatisfied one.
     pub(crate) fn progress(&self, need: &Self) -> (u8, u64) {
         let kinds = [
             (need.cpu, self.cpu),
@@ -177,7 +177,7 @@ impl Free {
         Self::ALL
     }
 
-    /// The same for an agent whose devices may not be of the wanted class.
+    /// Like [`Self::progress`], for an agent whose devices may be of another class.
     pub(crate) fn progress_without(&self, need: &Self, no_devices: bool) -> (u8, u64) {
         let (kinds, have) = self.progress(need);
         if no_devices && kinds >= 4 {
@@ -187,17 +187,17 @@ impl Free {
         }
     }
 
-    /// How many tasks of `need` fit, for shapes without names; `most` at the most.
-    pub(crate) fn how_many(&self, need: &Self, most: u32) -> u32 {
+    /// How many tasks of `need` fit, up to `max_tasks`. Only for shapes without named resources.
+    pub(crate) fn how_many(&self, need: &Self, max_tasks: u32) -> u32 {
         let by = |want: u64, have: u64| have.checked_div(want).unwrap_or(u64::MAX);
         let count = by(need.cpu, self.cpu)
             .min(by(need.memory, self.memory))
             .min(by(need.disk, self.disk))
-            .min(u64::from(most));
-        u32::try_from(count).unwrap_or(most)
+            .min(u64::from(max_tasks));
+        u32::try_from(count).unwrap_or(max_tasks)
     }
 
-    /// Takes `count` tasks of `need` away, for shapes without names.
+    /// Subtracts `count` tasks of `need`. Only for shapes without named resources.
     pub(crate) fn take(&mut self, need: &Self, count: u32) {
         let times = |amount: u64| amount.saturating_mul(u64::from(count));
         self.cpu = self.cpu.saturating_sub(times(need.cpu));

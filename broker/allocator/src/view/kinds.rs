@@ -7,18 +7,18 @@ use mete_model::quota::{Charge, Kind};
 
 use super::store::View;
 
-/// Every kind that the view has met. Numbers are never given again.
+/// Every kind that the view has seen. Indexes are never reused.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Kinds {
     numbers: BTreeMap<Kind, usize>,
     names: Vec<Kind>,
 }
 
-/// Amounts by the number of their kind; what is not there is zero.
+/// Amounts by kind index. A missing entry is zero.
 pub(crate) type Amounts = Vec<u64>;
 
 impl Kinds {
-    /// The number of a kind, a new one if it has none.
+    /// The index of a kind, assigned on first use.
     pub(crate) fn number(&mut self, kind: &Kind) -> usize {
         if let Some(number) = self.numbers.get(kind) {
             return *number;
@@ -63,7 +63,7 @@ impl Kinds {
 }
 
 impl View {
-    /// What named resources count, by the numbers of kinds.
+    /// The charge of named resources, by kind index.
     pub(crate) fn charge_of_named(&self, resources: &Resources) -> Vec<(usize, u64)> {
         let amounts = [
             (Kind::Cpu, resources.cpu.0),
@@ -122,8 +122,8 @@ pub(crate) fn set(amounts: &mut Amounts, number: usize, sum: u64) {
     }
 }
 
-/// Sums over many agents or frameworks: wide enough never to overflow, so that what was added can
-/// be taken away again exactly.
+/// Sums over many agents or frameworks. They are wide enough never to overflow, so subtraction is
+/// exact.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sums(Vec<u128>);
 
@@ -145,7 +145,7 @@ impl Sums {
         }
     }
 
-    /// Takes a charge away that was added before.
+    /// Subtracts a charge that was added earlier.
     pub(crate) fn subtract(&mut self, pairs: &[(usize, u64)]) {
         for (number, less) in pairs {
             if let Some(sum) = self.0.get_mut(*number) {
@@ -154,7 +154,7 @@ impl Sums {
         }
     }
 
-    /// The sum of one kind, the largest number if it is larger than that.
+    /// The sum of one kind, saturating at `u64::MAX`.
     pub(crate) fn get(&self, number: usize) -> u64 {
         let sum = self.0.get(number).copied().unwrap_or(0);
         u64::try_from(sum).unwrap_or(u64::MAX)

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// A map whose values can also be found by number. Numbers of removed ones are given again.
+/// A map whose values can also be found by index. The indexes of removed entries are reused.
 #[derive(Clone, Debug)]
 pub(crate) struct Numbered<K, V> {
     numbers: BTreeMap<K, usize>,
@@ -22,7 +22,7 @@ impl<K, V> Default for Numbered<K, V> {
 }
 
 impl<K: Ord + Clone, V> Numbered<K, V> {
-    /// The number of a key and the key as it is kept.
+    /// The stored key and its index.
     pub(crate) fn find(&self, key: &K) -> Option<(&K, usize)> {
         let (key, number) = self.numbers.get_key_value(key)?;
         Some((key, *number))
@@ -45,14 +45,14 @@ impl<K: Ord + Clone, V> Numbered<K, V> {
         value.map(|(_, value)| value)
     }
 
-    /// The number of a key, which gets a value and a number if it has none.
+    /// The index of a key, which is inserted if absent.
     pub(crate) fn number(&mut self, key: &K, value: impl FnOnce() -> V) -> usize {
         if let Some(number) = self.numbers.get(key) {
             return *number;
         }
         let number = self.spare.pop().unwrap_or(self.values.len());
-        if let Some(place) = self.values.get_mut(number) {
-            *place = Some((key.clone(), value()));
+        if let Some(slot) = self.values.get_mut(number) {
+            *slot = Some((key.clone(), value()));
         } else {
             self.values.push(Some((key.clone(), value())));
         }
@@ -62,21 +62,21 @@ impl<K: Ord + Clone, V> Numbered<K, V> {
 
     pub(crate) fn remove(&mut self, key: &K) {
         if let Some(number) = self.numbers.remove(key) {
-            if let Some(place) = self.values.get_mut(number) {
-                *place = None;
+            if let Some(slot) = self.values.get_mut(number) {
+                *slot = None;
             }
             self.spare.push(number);
         }
     }
 
-    /// All in the order of keys.
+    /// All entries in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, usize, &V)> {
         self.numbers
             .iter()
             .filter_map(|(key, number)| Some((key, *number, self.at(*number)?)))
     }
 
-    /// Above every number in use.
+    /// An exclusive upper bound of the indexes in use.
     pub(crate) fn end(&self) -> usize {
         self.values.len()
     }

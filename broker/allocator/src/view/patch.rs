@@ -13,7 +13,7 @@ use super::{AgentView, Change, ClaimView, FrameworkView, RefusalView, RoleView, 
 type Held = BTreeMap<RolePath, Vec<(usize, u64)>>;
 
 impl View {
-    /// Applies one change. Putting again replaces; removing what is not there does nothing.
+    /// Applies one change. It replaces an existing entry, and removing a missing one does nothing.
     pub fn patch(&mut self, change: Change) {
         match change {
             Change::Agent(id, agent) => self.patch_agent(id, agent),
@@ -41,14 +41,14 @@ impl View {
     }
 
     fn patch_agent(&mut self, id: AgentId, agent: Option<AgentView>) {
-        self.unsettle_agent(id);
+        self.invalidate_agent(id);
         let next = self.slots_end();
         let old = self.agents.remove(&id);
         if let Some(old) = &old {
             self.count_agent((id, old.slot), &old.view, false);
         }
         if let Some(mut view) = agent {
-            // What came back with tasks is no agent's.
+            // Counted resources that tasks have returned belong to the cluster, not the agent.
             view.free.counted.clear();
             view.total.counted.clear();
             let slot = old.map(|old| old.slot);
@@ -84,11 +84,11 @@ impl View {
             Some(role) => self.roles.insert(path.clone(), role),
             None => self.roles.remove(&path),
         };
-        self.settle_role(&path, quota.as_ref());
+        self.set_role_quota(&path, quota.as_ref());
     }
 
-    /// Counts an agent in or out of sums and orders.
-    fn count_agent(&mut self, (id, slot): (AgentId, usize), agent: &AgentView, comes: bool) {
+    /// Adds an agent to the sums and trees, or removes it.
+    fn count_agent(&mut self, (id, slot): (AgentId, usize), agent: &AgentView, is_added: bool) {
         let mut total = Charge::of(&agent.total);
         total.add(&agent.overhead);
         let total = self.kinds.pairs(&total);
@@ -101,14 +101,14 @@ impl View {
         };
         let numbers = Free::of(&agent.total);
         let with_counters = usize::from(!agent.total.counters.is_empty());
-        if comes {
+        if is_added {
             self.capacity.add(&total);
             self.with_counters = self.with_counters.saturating_add(with_counters);
         } else {
             self.capacity.subtract(&total);
             self.with_counters = self.with_counters.saturating_sub(with_counters);
         }
-        if agent.active && comes {
+        if agent.active && is_added {
             self.active.add(&total);
             group.total.insert(entry(numbers));
         } else if agent.active {
@@ -119,10 +119,10 @@ impl View {
             let free = self.kinds.pairs(&Charge::of(&agent.free));
             let all = numbers;
             let numbers = Free::of(&agent.free);
-            self.beside_devices.count(&all, &numbers, comes);
-            self.tainted.count(id, &free, comes);
+            self.cpu_per_device.count(&all, &numbers, is_added);
+            self.tainted.count(id, &free, is_added);
             let cores = u128::from(numbers.cores);
-            if comes {
+            if is_added {
                 self.free.add(&free);
                 self.free_cores = self.free_cores.saturating_add(cores);
                 self.schedulable = self.schedulable.saturating_add(1);
@@ -145,21 +145,21 @@ impl View {
             for (role, held) in &old.held {
                 self.count_held(role, held, false);
             }
-            for role in taken_in(&old.view) {
+            for role in plain_offer_roles(&old.view) {
                 self.takers.remove(&(role.clone(), id));
             }
         }
         let before = old.map(|old| old.held).unwrap_or_default();
         if let Some(view) = framework {
-            for role in taken_in(&view) {
+            for role in plain_offer_roles(&view) {
                 self.takers.insert((role.clone(), id));
             }
             let entry = self.count_framework(view);
-            for role in differing(&before, &entry.held) {
-                self.unsettle_role(role);
+            for role in changed_roles(&before, &entry.held) {
+                self.invalidate_role(role);
             }
             self.frameworks.insert(id, entry);
-            self.settle_queues(id);
+            self.refresh_queues(id);
             return;
         }
         let claims: Vec<ClaimId> = self
@@ -199,10 +199,10 @@ impl View {
                 self.claims.remove(&framework);
             }
             self.leave_queue(framework, &id, &old);
-            self.unsettle_claim(framework, &id, &old);
+            self.invalidate_claim(framework, &id, &old);
         }
         if let Some(new) = claim {
-            self.unsettle_claim(framework, &id, &new);
+            self.invalidate_claim(framework, &id, &new);
             self.enter_queue(framework, &id, &new);
             self.claims.entry(framework).or_default().insert(id, new);
         }
@@ -225,17 +225,17 @@ impl View {
     }
 }
 
-/// Roles in which a framework holds more or less than before.
-fn differing<'a>(before: &'a Held, now: &'a Held) -> impl Iterator<Item = &'a RolePath> {
+/// The roles in which a framework's usage has changed.
+fn changed_roles<'a>(before: &'a Held, now: &'a Held) -> impl Iterator<Item = &'a RolePath> {
     let changed = now
         .iter()
         .filter(|(role, held)| before.get(*role) != Some(held));
-    let gone = before.keys().filter(|role| !now.contains_key(*role));
-    changed.map(|(role, _)| role).chain(gone)
+    let removed = before.keys().filter(|role| !now.contains_key(*role));
+    changed.map(|(role, _)| role).chain(removed)
 }
 
 /// The roles in which a framework takes plain offers.
-fn taken_in(view: &FrameworkView) -> impl Iterator<Item = &RolePath> {
+fn plain_offer_roles(view: &FrameworkView) -> impl Iterator<Item = &RolePath> {
     let takes = view.connected && view.plain_offers;
     let open = move |(_, suppressed): &(&RolePath, &bool)| takes && !**suppressed;
     view.roles.iter().filter(open).map(|(role, _)| role)

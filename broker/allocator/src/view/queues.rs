@@ -12,16 +12,15 @@ use super::kinds::{Amounts, add};
 use super::store::View;
 use super::{ClaimView, Want};
 
-/// What a point of priority is worth, in milliseconds of waiting: after so long a claim goes before
-/// new ones with a point more.
+/// The waiting time, in milliseconds, that equals one point of priority.
 const PRIORITY_POINT_MS: i64 = 10 * 60 * 1000;
 
-/// How urgent a claim is inside its role; the smallest goes first. Claims age all at the same rate,
-/// so that their order never changes while they wait.
+/// A claim's urgency within its role; the smallest goes first. All claims age at the same rate, so
+/// their order never changes while they wait.
 pub(crate) fn urgency(claim: &ClaimView) -> (Reverse<Band>, i64) {
-    let worth = i64::from(claim.priority).saturating_mul(PRIORITY_POINT_MS);
+    let bonus = i64::from(claim.priority).saturating_mul(PRIORITY_POINT_MS);
     let submitted = i64::try_from(claim.submitted).unwrap_or(i64::MAX);
-    (Reverse(claim.terms.band), submitted.saturating_sub(worth))
+    (Reverse(claim.terms.band), submitted.saturating_sub(bonus))
 }
 
 /// A claim's sort key in its framework's queue.
@@ -42,18 +41,18 @@ impl QueueKey {
     }
 }
 
-/// What is the same for all waiting claims that want the same.
+/// Data shared by all waiting claims of one shape.
 #[derive(Clone, Debug)]
 pub(crate) struct ShapeEntry {
     pub(crate) need: Free,
     pub(crate) charge: Vec<(usize, u64)>,
     /// The counted resources in the charge.
     pub(crate) counted: Vec<(usize, u64)>,
-    /// Queues with claims of it.
+    /// The number of queues that have such claims.
     pub(super) queues: usize,
 }
 
-/// Waiting claims of one framework in one role. There is none without claims.
+/// The waiting claims of one framework in one role. Never empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Queue {
     pub(crate) path: RolePath,
@@ -72,9 +71,9 @@ pub(crate) struct Queue {
 pub(crate) struct Source {
     /// The shape's number.
     pub(crate) shape: usize,
-    /// Tasks of all of them together.
+    /// Their total number of waiting tasks.
     pub(crate) remaining: u64,
-    pub(crate) places: BTreeSet<QueueKey>,
+    pub(crate) keys: BTreeSet<QueueKey>,
 }
 
 impl View {
@@ -96,7 +95,7 @@ impl View {
         held
     }
 
-    pub(super) fn settle_queues(&mut self, framework: FrameworkId) {
+    pub(super) fn refresh_queues(&mut self, framework: FrameworkId) {
         let Some(mut queues) = self.queues.remove(&framework) else {
             return;
         };
@@ -111,34 +110,34 @@ impl View {
         if claim.remaining == 0 {
             return;
         }
-        let at = Want::of(claim);
-        let number = self.shape_number(&at);
+        let want = Want::of(claim);
+        let number = self.shape_number(&want);
         let queue = self.queue(framework, &claim.role);
         let queues = self.queues.entry(framework).or_default();
         let Some(queue) = queues.get_mut(queue) else {
             return;
         };
         let shapes = &self.shapes;
-        let place = queue.sources.binary_search_by(|source| {
+        let index = queue.sources.binary_search_by(|source| {
             let shape = shapes.key(source.shape);
-            shape.cmp(&Some(&at))
+            shape.cmp(&Some(&want))
         });
-        let place = place.unwrap_or_else(|place| {
-            let places = BTreeSet::new();
+        let index = index.unwrap_or_else(|index| {
+            let keys = BTreeSet::new();
             let shape = number;
             let source = Source {
                 shape,
                 remaining: 0,
-                places,
+                keys,
             };
-            queue.sources.insert(place, source);
+            queue.sources.insert(index, source);
             if let Some(entry) = self.shapes.at_mut(number) {
                 entry.queues = entry.queues.saturating_add(1);
             }
-            place
+            index
         });
-        if let Some(source) = queue.sources.get_mut(place) {
-            source.places.insert(QueueKey::of(id, claim));
+        if let Some(source) = queue.sources.get_mut(index) {
+            source.keys.insert(QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_add(u64::from(claim.remaining));
         }
     }
@@ -157,7 +156,7 @@ impl View {
         })
     }
 
-    /// The place of a queue among those of its framework, a new one if there is none.
+    /// The index of a queue among its framework's, created on first use.
     fn queue(&mut self, framework: FrameworkId, path: &RolePath) -> usize {
         let queues = self.queues.entry(framework).or_default();
         match queues.binary_search_by(|queue| queue.path.cmp(path)) {
@@ -207,16 +206,16 @@ impl View {
             return;
         };
         if let Some(source) = queue.sources.get_mut(of) {
-            source.places.remove(&QueueKey::of(id, claim));
+            source.keys.remove(&QueueKey::of(id, claim));
             source.remaining = source.remaining.saturating_sub(u64::from(claim.remaining));
-            if !source.places.is_empty() {
+            if !source.keys.is_empty() {
                 return;
             }
         }
         queue.sources.remove(of);
         let role = queue.role;
-        let is_over = queue.sources.is_empty();
-        if is_over {
+        let is_empty = queue.sources.is_empty();
+        if is_empty {
             queues.remove(at);
             if queues.is_empty() {
                 self.queues.remove(&framework);
@@ -229,7 +228,7 @@ impl View {
                 self.shapes.remove(&want);
             }
         }
-        if is_over && let Some(entry) = self.role_entries.at_mut(role) {
+        if is_empty && let Some(entry) = self.role_entries.at_mut(role) {
             entry.queues = entry.queues.saturating_sub(1);
             self.forget_idle_role(&claim.role);
         }

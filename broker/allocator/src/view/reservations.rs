@@ -17,21 +17,21 @@ use crate::round::Pass;
 /// A claim's backfill reservation: the agents and time at which its next tasks will start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reservation {
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
-    /// Where they will start.
+    /// The agents on which the tasks will start.
     pub places: BTreeMap<AgentId, ReservedSlots>,
-    /// When the agents and the role's quota have room for all tasks, by declared run times.
+    /// When all tasks fit on the agents and in the role's quota, by declared run times.
     pub until: Timestamp,
     /// Like `until`, or `None` if that depends on a run without a declared end.
     pub start: Option<Timestamp>,
-    /// When the role's quota has room for the tasks.
+    /// When the tasks fit in the role's quota.
     pub(crate) due: Timestamp,
     /// The role quota that is reserved in addition to the agents.
     pub(crate) in_role: Vec<QuotaReservation>,
     /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
     /// backfill.
-    pub back_within: Option<Span>,
+    pub owner_grace: Option<Span>,
 }
 
 /// The role quota of one kind that a reservation holds.
@@ -39,9 +39,9 @@ pub struct Reservation {
 pub(crate) struct QuotaReservation {
     /// The view's number of the kind.
     pub(crate) kind: usize,
-    /// What the claim's tasks take.
+    /// The need of the claim's tasks.
     pub(crate) wanted: u64,
-    /// What the role holds now and will have ended when they start.
+    /// The part of the role's usage that ends before they start.
     pub(crate) ended: u64,
 }
 
@@ -49,23 +49,23 @@ pub(crate) struct QuotaReservation {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReservedQuota {
     wanted: Amounts,
-    /// What the role holds now and will have ended when the first of them starts.
+    /// The part of the role's usage that ends before the first reservation starts.
     ended: Amounts,
 }
 
 impl ReservedQuota {
-    /// What is left of `most` for tasks that are still there when those claims start.
-    pub(crate) fn left(&self, kind: usize, most: u64, held: u64) -> u64 {
+    /// How much of `max` remains for tasks that still run when the reservations start.
+    pub(crate) fn left(&self, kind: usize, max: u64, held: u64) -> u64 {
         let then = held.saturating_sub(amount(&self.ended, kind));
         let taken = then.saturating_add(amount(&self.wanted, kind));
-        most.saturating_sub(taken)
+        max.saturating_sub(taken)
     }
 
     pub(crate) fn has(&self, kind: usize) -> bool {
         amount(&self.wanted, kind) > 0
     }
 
-    /// What is kept beyond what ends until then.
+    /// The reserved amount that ending runs do not cover.
     fn beyond_ends(&self, kind: usize) -> u64 {
         amount(&self.wanted, kind).saturating_sub(amount(&self.ended, kind))
     }
@@ -90,7 +90,7 @@ impl ReservedQuota {
 pub struct ReservedSlots {
     /// Tasks that will start there.
     pub tasks: u32,
-    /// What is in use there now and will be free by then.
+    /// Resources in use now that will be free by then.
     pub freed: Resources,
 }
 
@@ -99,13 +99,13 @@ type Key = (FrameworkId, ClaimId);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reservations {
     by_claim: BTreeMap<Key, Reservation>,
-    /// The same by agent, those that end first in front.
+    /// By agent, earliest first.
     by_agent: BTreeMap<AgentId, BTreeSet<(Timestamp, Key)>>,
     by_role: BTreeMap<RolePath, BTreeSet<Key>>,
-    /// By role: what it and those below it keep in all. Roles that keep nothing are not listed.
+    /// The total reserved quota of each role's subtree, if it has any.
     in_roles: BTreeMap<RolePath, Amounts>,
-    /// Roles of which something has changed that their reservations depend on.
-    unsettled: BTreeSet<RolePath>,
+    /// Roles whose reservations may be out of date.
+    stale: BTreeSet<RolePath>,
 }
 
 /// The framework, claim and pass on whose behalf a placement is checked.
@@ -120,7 +120,7 @@ pub(crate) struct Requester<'a> {
 
 impl Requester<'_> {
     /// The same requester in the spill pass; `None` if it already is.
-    pub(crate) fn undue(self) -> Option<Self> {
+    pub(crate) fn in_spill_pass(self) -> Option<Self> {
         (self.pass != Pass::Spill).then_some(Self {
             pass: Pass::Spill,
             ..self
@@ -128,8 +128,8 @@ impl Requester<'_> {
     }
 }
 
-/// A claim's place in the order of its role, over all frameworks.
-pub(crate) fn place_in_role<'a>(
+/// A claim's sort key within its role, across frameworks.
+pub(crate) fn rank_in_role<'a>(
     framework: FrameworkId,
     id: &'a ClaimId,
     claim: &ClaimView,
@@ -181,14 +181,14 @@ impl View {
 
     /// When a claim becomes due for a reservation.
     fn due_since(&self, claim: &ClaimView) -> Timestamp {
-        let bears = claim
+        let delay = claim
             .terms
             .reserve_after
             .unwrap_or_else(|| self.starve_after(claim));
-        Timestamp(claim.submitted).after(bears)
+        Timestamp(claim.submitted).after(delay)
     }
 
-    /// From when room for a claim is kept from other roles too.
+    /// When a claim's reservation starts to bind other roles too.
     fn binds_others_since(&self, claim: &ClaimView) -> Timestamp {
         if claim.terms.reserve_in_role {
             Timestamp(claim.submitted).after(self.starve_after(claim))
@@ -199,11 +199,11 @@ impl View {
 
     fn starve_after(&self, claim: &ClaimView) -> Span {
         let role = self.roles.get(&claim.role);
-        role.map_or_else(default_patience, |role| role.quota.starve_after)
+        role.map_or_else(default_starve_after, |role| role.quota.starve_after)
     }
 
     /// A claim's sort key among reservations: by band, then most overdue first.
-    pub(crate) fn place_in_line<'a>(
+    pub(crate) fn reservation_rank<'a>(
         &self,
         (framework, id): &'a Key,
     ) -> Option<(Reverse<Band>, Timestamp, FrameworkId, &'a ClaimId)> {
@@ -216,14 +216,14 @@ impl View {
     pub(crate) fn goes_before(&self, one: &Key, other: &Key) -> bool {
         match (self.claim(one.0, &one.1), self.claim(other.0, &other.1)) {
             (Some(first), Some(second)) if first.role == second.role => {
-                place_in_role(one.0, &one.1, first) < place_in_role(other.0, &other.1, second)
+                rank_in_role(one.0, &one.1, first) < rank_in_role(other.0, &other.1, second)
             }
-            _ => self.place_in_line(one) < self.place_in_line(other),
+            _ => self.reservation_rank(one) < self.reservation_rank(other),
         }
     }
 
-    /// When the tasks will be over for which room is kept, if they are of this role: its later
-    /// claims are planned behind them.
+    /// When a reservation's tasks will end, if they belong to `role`. That role's later claims are
+    /// planned after them.
     pub(crate) fn planned_end(&self, key: &Key, role: &RolePath) -> Option<Timestamp> {
         let reservation = self
             .reservations
@@ -234,11 +234,11 @@ impl View {
         let claim = self
             .claim(key.0, &key.1)
             .filter(|it| it.terms.sets.is_none());
-        let lasts = claim?.lasts?;
-        Some(reservation.start?.after(lasts.max(Span(1))))
+        let runtime = claim?.lasts?;
+        Some(reservation.start?.after(runtime.max(Span(1))))
     }
 
-    /// A claim's place among those that wait in its role, from 1, and how many they are.
+    /// A claim's 1-based position among its role's waiting claims, and their number.
     #[must_use]
     pub fn position(&self, framework: FrameworkId, id: &ClaimId) -> Option<(usize, usize)> {
         let claim = self.claim(framework, id).filter(|it| it.remaining > 0)?;
@@ -248,29 +248,29 @@ impl View {
             .keys()
             .filter_map(|it| self.queue_of(*it, &claim.role));
         let sources = queues.flat_map(|queue| &queue.sources);
-        let upto = sources.clone().map(|it| it.places.range(..=&own).count());
-        Some((upto.sum(), sources.map(|it| it.places.len()).sum()))
+        let upto = sources.clone().map(|it| it.keys.range(..=&own).count());
+        Some((upto.sum(), sources.map(|it| it.keys.len()).sum()))
     }
 
     /// Takes the roles whose reservations may have to change.
-    pub(crate) fn take_unsettled(&mut self) -> BTreeSet<RolePath> {
-        std::mem::take(&mut self.reservations.unsettled)
+    pub(crate) fn take_stale_roles(&mut self) -> BTreeSet<RolePath> {
+        std::mem::take(&mut self.reservations.stale)
     }
 
-    /// Notes that a claim has changed.
-    pub(super) fn unsettle_claim(
+    /// Invalidates the reservations that depend on a claim.
+    pub(super) fn invalidate_claim(
         &mut self,
         framework: FrameworkId,
         id: &ClaimId,
         claim: &ClaimView,
     ) {
         if self.reservation(framework, id).is_some() || self.is_due(claim) {
-            self.reservations.unsettled.insert(claim.role.clone());
+            self.reservations.stale.insert(claim.role.clone());
         }
     }
 
-    /// Notes that an agent has changed.
-    pub(super) fn unsettle_agent(&mut self, agent: AgentId) {
+    /// Invalidates the reservations on an agent.
+    pub(super) fn invalidate_agent(&mut self, agent: AgentId) {
         if !self.has_reservation_on(agent) {
             return;
         }
@@ -278,16 +278,16 @@ impl View {
         let reservations = reservations.filter_map(|key| self.reservations.by_claim.get(key));
         let roles = reservations.map(|reservation| reservation.role.clone());
         let roles: Vec<RolePath> = roles.collect();
-        self.reservations.unsettled.extend(roles);
+        self.reservations.stale.extend(roles);
     }
 
-    /// Notes that a role holds more or less than before.
-    pub(super) fn unsettle_role(&mut self, role: &RolePath) {
+    /// Invalidates the reservations that depend on a role's usage.
+    pub(super) fn invalidate_role(&mut self, role: &RolePath) {
         if self.reservations.by_role.is_empty() {
             return;
         }
-        let above = role.with_ancestors();
-        for path in above.filter_map(|path| RolePath::new(path).ok()) {
+        let ancestors = role.with_ancestors();
+        for path in ancestors.filter_map(|path| RolePath::new(path).ok()) {
             let Some(keys) = self.reservations.by_role.get(&path) else {
                 continue;
             };
@@ -295,7 +295,7 @@ impl View {
                 .iter()
                 .filter_map(|key| self.reservations.by_claim.get(key));
             if reservations.any(|reservation| !reservation.in_role.is_empty()) {
-                self.reservations.unsettled.insert(path);
+                self.reservations.stale.insert(path);
             }
         }
     }
@@ -310,10 +310,10 @@ impl View {
         } = &mut self.reservations;
         if let Some(old) = by_claim.remove(&key) {
             for agent in old.places.keys() {
-                take_out(by_agent, agent, &(old.until, key.clone()));
+                remove_from(by_agent, agent, &(old.until, key.clone()));
             }
-            take_out(by_role, &old.role, &key);
-            count_in(in_roles, &old, false);
+            remove_from(by_role, &old.role, &key);
+            count_quota(in_roles, &old, false);
         }
         if let Some(reservation) = reservation {
             for agent in reservation.places.keys() {
@@ -322,7 +322,7 @@ impl View {
             }
             let of_role = by_role.entry(reservation.role.clone()).or_default();
             of_role.insert(key.clone());
-            count_in(in_roles, &reservation, true);
+            count_quota(in_roles, &reservation, true);
             by_claim.insert(key, reservation);
         }
     }
@@ -337,34 +337,34 @@ impl View {
     }
 
     /// The claim whose reservation would be delayed if only `left` stayed free on an agent.
-    pub(crate) fn in_the_way_of(
+    pub(crate) fn delayed_reservation(
         &self,
         requester: &Requester<'_>,
         agent: AgentId,
         left: &Resources,
     ) -> Option<&(FrameworkId, ClaimId)> {
         let reservations = self.reservations.by_agent.get(&agent)?;
-        let mut so_far: usize = 0;
+        let mut count: usize = 0;
         for (_, key) in reservations {
-            so_far = so_far.saturating_add(1);
+            count = count.saturating_add(1);
             let Some(reservation) = self.reservations.by_claim.get(key) else {
                 continue;
             };
-            if self.may_stand_in(requester, key, reservation) {
+            if self.may_ignore(requester, key, reservation) {
                 continue;
             }
             let mut rest = left.clone();
             if let Some(reserved) = reservation.places.get(&agent) {
                 rest.add(&reserved.freed);
             }
-            // All that are to start there by then, this one last.
-            let others = reservations.iter().map(|(_, key)| key).take(so_far);
-            let is_over = |other| {
+            // Check every reservation that starts on the agent by then, this one last.
+            let others = reservations.iter().map(|(_, key)| key).take(count);
+            let has_ended = |other| {
                 self.planned_end(other, &reservation.role)
                     .is_some_and(|end| end <= reservation.until)
             };
-            let mut others = others.filter(|other| !requester.is(other) && !is_over(*other));
-            if others.any(|other| !self.leaves_its_part(requester, other, (agent, &mut rest))) {
+            let mut others = others.filter(|other| !requester.is(other) && !has_ended(*other));
+            if others.any(|other| !self.leaves_reserved(requester, other, (agent, &mut rest))) {
                 return Some(key);
             }
         }
@@ -372,18 +372,18 @@ impl View {
     }
 
     /// Whether a requester would delay a claim's reservation.
-    fn is_in_the_way(&self, requester: &Requester<'_>, key: &Key) -> bool {
+    fn would_delay(&self, requester: &Requester<'_>, key: &Key) -> bool {
         let reservation = self.reservations.by_claim.get(key);
-        reservation.is_some_and(|reservation| !self.may_stand_in(requester, key, reservation))
+        reservation.is_some_and(|reservation| !self.may_ignore(requester, key, reservation))
     }
 
-    /// Whether any role keeps something of its due.
-    pub(crate) fn keeps_in_roles(&self) -> bool {
+    /// Whether any reservation holds role quota.
+    pub(crate) fn has_reserved_quota(&self) -> bool {
         !self.reservations.in_roles.is_empty()
     }
 
-    /// What a role and those below it keep in all, whatever ends until then.
-    pub(crate) fn all_kept_in(&self, role: &RolePath) -> ReservedQuota {
+    /// The total reserved quota of a role's subtree, ignoring runs that end meanwhile.
+    pub(crate) fn total_reserved_quota(&self, role: &RolePath) -> ReservedQuota {
         let wanted = self.reservations.in_roles.get(role);
         ReservedQuota {
             wanted: wanted.cloned().unwrap_or_default(),
@@ -393,17 +393,17 @@ impl View {
 
     /// The quota reserved in a role's subtree for claims that go before the requester, except those
     /// in `served`.
-    pub(crate) fn kept_in(
+    pub(crate) fn reserved_quota(
         &self,
         requester: &Requester<'_>,
         role: &RolePath,
         served: &[(FrameworkId, &ClaimId)],
     ) -> ReservedQuota {
-        let mut kept = ReservedQuota::default();
+        let mut reserved = ReservedQuota::default();
         if !self.reservations.in_roles.contains_key(role) {
-            return kept;
+            return reserved;
         }
-        // Those below come right after it, or others that begin with the same letters.
+        // Descendants sort right after the role, mixed with other roles that share its prefix.
         let from = self.reservations.by_role.range(role.clone()..);
         let roles = from.take_while(|(path, _)| path.as_str().starts_with(role.as_str()));
         let keys = roles.filter(|(path, _)| path.is_within(role));
@@ -412,34 +412,34 @@ impl View {
             let is_served = served.contains(&(key.0, &key.1));
             let reservation = reservation.filter(|it| !it.in_role.is_empty() && !is_served);
             if let Some(reservation) =
-                reservation.filter(|reservation| !self.may_stand_in(requester, key, reservation))
+                reservation.filter(|reservation| !self.may_ignore(requester, key, reservation))
             {
-                kept.count(reservation);
+                reserved.count(reservation);
             }
         }
-        kept
+        reserved
     }
 
     /// The quota that reservations ahead of a claim hold in its role.
     #[must_use]
     pub fn kept_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
         let claim = self.claim(framework, id);
-        let kept = claim.map(|claim| {
+        let reserved = claim.map(|claim| {
             let requester = Requester {
                 framework,
                 role: &claim.role,
                 claim: Some((id, claim)),
                 pass: Pass::Spill,
             };
-            self.kept_in(&requester, &claim.role, &[])
+            self.reserved_quota(&requester, &claim.role, &[])
         });
-        let kept = kept.unwrap_or_default();
-        self.charge_of(|kind| kept.beyond_ends(kind))
+        let reserved = reserved.unwrap_or_default();
+        self.charge_of(|kind| reserved.beyond_ends(kind))
     }
 
     /// The requester's backfill window on an agent where only `left` stays free, if that is shorter
     /// than its runtime: the time until a reservation needs the agent or the role's quota.
-    pub(crate) fn hole(
+    pub(crate) fn backfill_window(
         &self,
         requester: &Requester<'_>,
         (agent, left): (AgentId, &Resources),
@@ -468,37 +468,37 @@ impl View {
         let in_role = all.filter(|(key, it)| {
             !it.in_role.is_empty()
                 && top(&it.role) == top(requester.role)
-                && !self.may_stand_in(&requester, key, it)
+                && !self.may_ignore(&requester, key, it)
         });
         let in_role = in_role.map(|(_, reservation)| reservation);
-        let here = self
-            .in_the_way_of(&requester, agent, left)
+        let on_agent = self
+            .delayed_reservation(&requester, agent, left)
             .and_then(reservation);
-        let holes = in_role.chain(here).map(|it| it.until.since(self.now));
-        holes.filter(|hole| *hole >= shortest).min()
+        let windows = in_role.chain(on_agent).map(|it| it.until.since(self.now));
+        windows.filter(|window| *window >= shortest).min()
     }
 
     /// Some claim whose reservation the requester would delay, preferably in its own role.
-    pub(crate) fn any_in_the_way_of(
+    pub(crate) fn any_delayed_reservation(
         &self,
         requester: &Requester<'_>,
     ) -> Option<&(FrameworkId, ClaimId)> {
-        let is_in_the_way = |key: &&Key| self.is_in_the_way(requester, key);
+        let would_delay = |key: &&Key| self.would_delay(requester, key);
         let mut of_role = self.reservations_of(requester.role);
-        let first = of_role.find(is_in_the_way);
-        first.or_else(|| self.reservations.by_claim.keys().find(is_in_the_way))
+        let first = of_role.find(would_delay);
+        first.or_else(|| self.reservations.by_claim.keys().find(would_delay))
     }
 
-    /// Like [`Self::takes_its_part`], but the asker is not blamed for kinds that it does not use.
-    /// Those can be missing because nobody knows when their holders end.
-    fn leaves_its_part(
+    /// Like [`Self::subtract_reserved`], but the requester is not blamed for kinds that it does not
+    /// use. Those can be missing because their holders have no known end.
+    fn leaves_reserved(
         &self,
         requester: &Requester<'_>,
         key: &Key,
         (agent, rest): (AgentId, &mut Resources),
     ) -> bool {
         let before = rest.clone();
-        if self.takes_its_part(key, agent, rest) {
+        if self.subtract_reserved(key, agent, rest) {
             return true;
         }
         let reservation = self.reservations.by_claim.get(key);
@@ -525,8 +525,9 @@ impl View {
         is_missing(&claim.shape) && !is_missing(&own.shape)
     }
 
-    /// Takes out of `rest` what a claim will need of an agent; says whether it was there.
-    pub(crate) fn takes_its_part(
+    /// Subtracts a claim's reservation on an agent from `rest`. Returns whether all of it was
+    /// available.
+    pub(crate) fn subtract_reserved(
         &self,
         key: &(FrameworkId, ClaimId),
         agent: AgentId,
@@ -546,12 +547,7 @@ impl View {
     }
 
     /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
-    fn may_stand_in(
-        &self,
-        requester: &Requester<'_>,
-        key: &Key,
-        reservation: &Reservation,
-    ) -> bool {
+    fn may_ignore(&self, requester: &Requester<'_>, key: &Key, reservation: &Reservation) -> bool {
         let waits = |head: &&ClaimView| head.remaining > 0;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
@@ -565,19 +561,19 @@ impl View {
         let Some((id, claim)) = requester.claim else {
             return false;
         };
-        let is_gone = claim.stays().map(|lasts| self.now.after(lasts));
-        if requester.is(key) || is_gone.is_some_and(|end| end <= reservation.until) {
+        let ends_at = claim.min_runtime().map(|runtime| self.now.after(runtime));
+        if requester.is(key) || ends_at.is_some_and(|end| end <= reservation.until) {
             return true;
         }
         if *requester.role == head.role {
-            let own = place_in_role(requester.framework, id, claim);
-            return own < place_in_role(key.0, &key.1, head);
+            let own = rank_in_role(requester.framework, id, claim);
+            return own < rank_in_role(key.0, &key.1, head);
         }
-        let stops = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
-        let stops = stops.zip(reservation.back_within);
+        let stop_time = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
+        let stop_time = stop_time.zip(reservation.owner_grace);
         requester.pass != Pass::Spill
             || claim.terms.band > head.terms.band
-            || stops.is_some_and(|(stop, within)| stop <= within)
+            || stop_time.is_some_and(|(stop, within)| stop <= within)
     }
 }
 
@@ -596,16 +592,20 @@ impl Requester<'_> {
     }
 }
 
-/// Counts what a reservation keeps of its role's due in or out, there and in all roles above.
-fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, reservation: &Reservation, comes: bool) {
+/// Adds a reservation's quota to its role and all ancestors, or subtracts it.
+fn count_quota(
+    in_roles: &mut BTreeMap<RolePath, Amounts>,
+    reservation: &Reservation,
+    is_added: bool,
+) {
     if reservation.in_role.is_empty() {
         return;
     }
-    let above = reservation.role.with_ancestors();
-    for path in above.filter_map(|path| RolePath::new(path).ok()) {
+    let ancestors = reservation.role.with_ancestors();
+    for path in ancestors.filter_map(|path| RolePath::new(path).ok()) {
         let sums = in_roles.entry(path.clone()).or_default();
         for part in &reservation.in_role {
-            if comes {
+            if is_added {
                 add(sums, part.kind, part.wanted);
             } else if let Some(sum) = sums.get_mut(part.kind) {
                 *sum = sum.saturating_sub(part.wanted);
@@ -617,8 +617,8 @@ fn count_in(in_roles: &mut BTreeMap<RolePath, Amounts>, reservation: &Reservatio
     }
 }
 
-/// Takes a value out of a set of sets, none of which is empty.
-fn take_out<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
+/// Removes a value from a multimap, and its key if no value remains.
+fn remove_from<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
     if let Some(set) = sets.get_mut(key) {
         set.remove(value);
         if set.is_empty() {
@@ -627,6 +627,6 @@ fn take_out<K: Ord, V: Ord>(sets: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value:
     }
 }
 
-fn default_patience() -> Span {
+fn default_starve_after() -> Span {
     mete_model::quota::RoleQuota::default().starve_after
 }

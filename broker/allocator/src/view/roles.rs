@@ -11,30 +11,30 @@ use crate::share::Weight;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoleEntry {
     pub(crate) weight: Weight,
-    /// What it is promised, where anything is.
-    pub(crate) promise: Option<Box<Promise>>,
-    /// The number of the role above it.
-    pub(crate) above: Option<usize>,
-    /// Roles directly below it.
-    pub(crate) below: usize,
-    /// It was put, and not removed since.
-    is_put: bool,
-    /// What its own frameworks hold, to add to and to take from.
+    /// `None` if it sets nothing but a weight.
+    pub(crate) settings: Option<Box<QuotaSettings>>,
+    /// The parent's index.
+    pub(crate) parent: Option<usize>,
+    /// The number of children.
+    pub(crate) children: usize,
+    /// Whether the role is configured, and not only implied.
+    is_configured: bool,
+    /// The usage of its own frameworks.
     sums: Sums,
-    /// The same as amounts.
+    /// `sums`, saturated to 64 bits.
     pub(crate) held: Amounts,
-    /// Queues in it.
+    /// The number of its queues.
     pub(crate) queues: usize,
 }
 
-/// What a role is promised, with kinds as numbers. A kind that is absent is unset.
+/// A role's quota by kind index. An absent kind is unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Promise {
+pub(crate) struct QuotaSettings {
     pub(crate) guarantee: Vec<(usize, u64)>,
     pub(crate) reserve: Vec<(usize, u64)>,
     pub(crate) limit: Vec<(usize, u64)>,
     pub(crate) tier: i32,
-    /// Time within which lent guarantee is back.
+    /// The time within which a lent guarantee must be returned.
     pub(crate) grace: Span,
 }
 
@@ -43,9 +43,9 @@ impl RoleEntry {
         &self.sums
     }
 
-    /// The limit that is set for the role; the largest number if there is none.
+    /// The role's limit; `u64::MAX` if unset.
     pub(crate) fn limit(&self, kind: usize) -> u64 {
-        let limits = self.promise.iter().flat_map(|promise| &promise.limit);
+        let limits = self.settings.iter().flat_map(|settings| &settings.limit);
         let mut limits = limits.filter(|(limited, _)| *limited == kind);
         limits.next().map_or(u64::MAX, |(_, limit)| *limit)
     }
@@ -56,50 +56,50 @@ impl RoleEntry {
     }
 
     fn is_idle(&self) -> bool {
-        !self.is_put && self.below == 0 && !self.has_work()
+        !self.is_configured && self.children == 0 && !self.has_work()
     }
 }
 
 impl View {
-    /// Puts what is set for a role, or takes it back.
-    pub(super) fn settle_role(&mut self, path: &RolePath, quota: Option<&RoleQuota>) {
-        let promise = quota.and_then(|quota| self.promise(quota)).map(Box::new);
+    /// Sets or clears a role's quota.
+    pub(super) fn set_role_quota(&mut self, path: &RolePath, quota: Option<&RoleQuota>) {
+        let settings = quota.and_then(|quota| self.settings(quota)).map(Box::new);
         let number = self.role_number(path);
         let weight = Weight::new(self.weight_milli(path));
         if let Some(entry) = self.role_entries.at_mut(number) {
-            let count = |promise: &Option<Box<Promise>>| usize::from(promise.is_some());
-            self.promises = self.promises.saturating_sub(count(&entry.promise));
-            self.promises = self.promises.saturating_add(count(&promise));
-            entry.is_put = quota.is_some();
+            let count = |settings: &Option<Box<QuotaSettings>>| usize::from(settings.is_some());
+            self.roles_with_quota = self.roles_with_quota.saturating_sub(count(&entry.settings));
+            self.roles_with_quota = self.roles_with_quota.saturating_add(count(&settings));
+            entry.is_configured = quota.is_some();
             entry.weight = weight;
-            entry.promise = promise;
+            entry.settings = settings;
         }
         self.forget_idle_role(path);
     }
 
     /// `None` when nothing is set but a weight.
-    fn promise(&mut self, quota: &RoleQuota) -> Option<Promise> {
-        let promise = Promise {
+    fn settings(&mut self, quota: &RoleQuota) -> Option<QuotaSettings> {
+        let settings = QuotaSettings {
             guarantee: self.set(&quota.guarantee),
             reserve: self.set(&quota.reserve),
             limit: self.set(&quota.limit),
             tier: quota.tier,
             grace: quota.grace,
         };
-        let amounts = [&promise.guarantee, &promise.reserve, &promise.limit];
-        let is_set = promise.tier != 0 || amounts.iter().any(|amounts| !amounts.is_empty());
-        is_set.then_some(promise)
+        let amounts = [&settings.guarantee, &settings.reserve, &settings.limit];
+        let is_set = settings.tier != 0 || amounts.iter().any(|amounts| !amounts.is_empty());
+        is_set.then_some(settings)
     }
 
     fn set(&mut self, amounts: &Set) -> Vec<(usize, u64)> {
         let mut pairs = Vec::with_capacity(amounts.len());
         for (kind, amount) in amounts {
-            // Classes above must have numbers too: what is owned of one counts in all of them.
+            // Parent classes need indexes too, since a guarantee counts in all of them.
             if let Kind::Device(class) = kind {
                 for (end, _) in class.as_str().match_indices('/') {
-                    let above = class.as_str().get(..end).unwrap_or_default();
-                    if let Ok(above) = ClassPath::new(above) {
-                        self.kinds.number(&Kind::Device(above));
+                    let parent = class.as_str().get(..end).unwrap_or_default();
+                    if let Ok(parent) = ClassPath::new(parent) {
+                        self.kinds.number(&Kind::Device(parent));
                     }
                 }
             }
@@ -108,28 +108,28 @@ impl View {
         pairs
     }
 
-    /// The number of a role, a new one if it has none; those above it get theirs too.
+    /// The index of a role. It and its ancestors are added on first use.
     pub(super) fn role_number(&mut self, path: &RolePath) -> usize {
         if let Some((_, number)) = self.role_entries.find(path) {
             return number;
         }
-        let above = above(path).map(|above| self.role_number(&above));
-        if let Some(above) = above.and_then(|above| self.role_entries.at_mut(above)) {
-            above.below = above.below.saturating_add(1);
+        let parent = parent(path).map(|parent| self.role_number(&parent));
+        if let Some(parent) = parent.and_then(|parent| self.role_entries.at_mut(parent)) {
+            parent.children = parent.children.saturating_add(1);
         }
         let weight = Weight::new(self.weight_milli(path));
         self.role_entries.number(path, || RoleEntry {
             weight,
-            above,
+            parent,
             ..RoleEntry::default()
         })
     }
 
-    /// Adds to what a role holds, or takes from it.
-    pub(super) fn count_held(&mut self, path: &RolePath, pairs: &[(usize, u64)], more: bool) {
+    /// Adds to a role's usage, or subtracts from it.
+    pub(super) fn count_held(&mut self, path: &RolePath, pairs: &[(usize, u64)], is_added: bool) {
         let number = self.role_number(path);
         if let Some(entry) = self.role_entries.at_mut(number) {
-            if more {
+            if is_added {
                 entry.sums.add(pairs);
             } else {
                 entry.sums.subtract(pairs);
@@ -142,8 +142,8 @@ impl View {
         self.forget_idle_role(path);
     }
 
-    /// Removes a role that was not put, in which nothing is held or wanted and below which there is
-    /// none; then, if that was the last reason for it, the one above.
+    /// Removes a role that has no configuration, usage, claims or children, and then any ancestors
+    /// that become so.
     pub(super) fn forget_idle_role(&mut self, path: &RolePath) {
         let mut next = Some(path.clone());
         while let Some(path) = next {
@@ -152,19 +152,19 @@ impl View {
                 return;
             }
             self.role_entries.remove(&path);
-            next = above(&path);
-            let above = next
+            next = parent(&path);
+            let parent_entry = next
                 .as_ref()
-                .and_then(|above| self.role_entries.find(above));
-            let number = above.map(|(_, number)| number);
+                .and_then(|parent_entry| self.role_entries.find(parent_entry));
+            let number = parent_entry.map(|(_, number)| number);
             if let Some(entry) = number.and_then(|number| self.role_entries.at_mut(number)) {
-                entry.below = entry.below.saturating_sub(1);
+                entry.children = entry.children.saturating_sub(1);
             }
         }
     }
 }
 
-fn above(path: &RolePath) -> Option<RolePath> {
+fn parent(path: &RolePath) -> Option<RolePath> {
     let text = path.as_str();
     RolePath::new(text.get(..text.rfind('/')?)?).ok()
 }

@@ -21,7 +21,7 @@ static NONE: Attributes = BTreeMap::new();
 /// One agent as constraints see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Site {
-    /// Of the node, its name among them.
+    /// The node's labels, including its name.
     pub labels: Attributes,
     /// Attributes of its devices.
     pub devices: BTreeMap<DeviceId, Attributes>,
@@ -53,7 +53,7 @@ impl Site {
         self.linked.as_ref().or(self.topology.as_ref())
     }
 
-    /// Whether it is still the site of a node, without building that anew.
+    /// Whether it still matches a node. This is cheaper than rebuilding it.
     #[must_use]
     pub fn is_of(&self, node: &str, inventory: &Inventory) -> bool {
         let is_name = |name: &str| name == NODE;
@@ -76,22 +76,22 @@ impl Site {
     }
 }
 
-/// What one task of a claim asks of an agent. Claims that ask the same share what a round finds
-/// out.
+/// One task's requirements of an agent. Claims with equal ones share a round's search results.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Want {
     pub(crate) shape: Shape,
-    /// The usual ones for claims that go anywhere, each task alone.
+    /// The default terms for unconstrained claims of independent tasks.
     pub(crate) terms: Terms,
 }
 
 impl Want {
     pub(crate) fn of(claim: &ClaimView) -> Self {
         let terms = &claim.terms;
-        let minds = !terms.are_usual() && (terms.mind_others() || !terms.constraints.is_empty());
+        let is_constrained =
+            !terms.are_usual() && (terms.mind_others() || !terms.constraints.is_empty());
         Self {
             shape: claim.shape.clone(),
-            terms: if minds {
+            terms: if is_constrained {
                 terms.clone()
             } else {
                 Terms::default()
@@ -101,8 +101,8 @@ impl Want {
 }
 
 impl View {
-    /// The part of [`View::audit`] that is about places.
-    pub(super) fn audit_of_places(&self) -> String {
+    /// The part of [`View::audit`] that is about sites and members.
+    pub(super) fn audit_of_sites(&self) -> String {
         let (sites, members) = (&self.sites, &self.members);
         format!(
             "sites {sites:?}
@@ -126,7 +126,7 @@ members {members:?}
     /// The topology for counting the tasks that fit. It has no weighted links if they cannot change
     /// the count, so that only the agent that gets a task pays for the search among its GPUs.
     pub(crate) fn topology_to_count(&self, shape: &Shape, agent: AgentId) -> Option<&Topology> {
-        if shape.devices.len() > 1 || !shape.layout.is_any() || self.minds_counters(shape) {
+        if shape.devices.len() > 1 || !shape.layout.is_any() || self.depends_on_counters(shape) {
             return self.topology(agent);
         }
         self.sites.get(&agent)?.topology.as_deref()
@@ -143,23 +143,23 @@ members {members:?}
             return;
         }
         let mut members = self.members(framework, id).cloned().unwrap_or_default();
-        let there = members.entry(placement.agent).or_default();
-        *there = there.saturating_add(placement.slots);
+        let on_agent = members.entry(placement.agent).or_default();
+        *on_agent = on_agent.saturating_add(placement.slots);
         self.patch(Change::Members(framework, id.clone(), members));
     }
 
-    /// How many sets of its super-gang have to start together for a claim to start: 0 if it has
-    /// tasks, or is of none.
+    /// How many sets of its super-gang must start together for a claim to start; 0 if it has tasks
+    /// or no super-gang.
     pub(crate) fn missing_sets(&self, framework: FrameworkId, id: &ClaimId) -> usize {
-        let is_there = |id: &ClaimId| self.members(framework, id).is_some();
+        let has_members = |id: &ClaimId| self.members(framework, id).is_some();
         let sets = self
             .claim(framework, id)
             .and_then(|it| it.terms.sets.as_ref());
-        sets.filter(|_| !is_there(id))
-            .map_or(0, |sets| sets.missing(is_there))
+        sets.filter(|_| !has_members(id))
+            .map_or(0, |sets| sets.missing(has_members))
     }
 
-    /// The sets of a claim's super-gang that have no task, and wait for their minimum at least.
+    /// The sets of a claim's super-gang that have no task, and wait for at least their minimum.
     pub(crate) fn waiting_sets(
         &self,
         framework: FrameworkId,
@@ -179,13 +179,12 @@ members {members:?}
         !self.isolated.is_empty()
     }
 
-    /// Whether numbers do not tell if an agent has all devices of a shape at once.
-    pub(crate) fn minds_counters(&self, shape: &Shape) -> bool {
+    /// Whether shared counters may prevent an agent from granting all devices of a shape at once.
+    pub(crate) fn depends_on_counters(&self, shape: &Shape) -> bool {
         self.with_counters > 0 && shape.devices.iter().any(|want| want.count > 1)
     }
 
-    /// Whether no agent keeps any task away.
-    pub(crate) fn are_all_open(&self) -> bool {
+    pub(crate) fn has_no_taints(&self) -> bool {
         self.tainted.is_empty()
     }
 
@@ -196,7 +195,7 @@ members {members:?}
         site.labels.get(label).map(String::as_str)
     }
 
-    /// Whether a claim's constraints let its tasks onto an agent, devices apart.
+    /// Whether a claim's node constraints and tolerations admit an agent.
     #[must_use]
     pub fn admits(&self, terms: &ClaimTerms, agent: AgentId) -> bool {
         let constraints = &terms.constraints;

@@ -19,10 +19,10 @@ use super::taints::Taints;
 use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
 use crate::round::Short;
 
-/// Weight of a role that was never put, in thousandths.
+/// The weight of an unconfigured role, in thousandths.
 const DEFAULT_WEIGHT_MILLI: u32 = 1000;
 
-/// What the allocator looks at. Made empty, then patched; see [`View::patch`].
+/// The allocator's input. It starts empty; see [`View::patch`].
 #[derive(Clone, Debug, Default)]
 pub struct View {
     pub(crate) agents: BTreeMap<AgentId, AgentEntry>,
@@ -35,47 +35,44 @@ pub struct View {
     pub(super) reservations: Reservations,
     pub(super) counted: CountedView,
     pub(crate) promised: super::Promised,
-    /// As it was told last.
+    /// The time of the last clock patch.
     pub(crate) now: Timestamp,
 
-    // Everything below follows from the above.
-    /// Agents that keep some tasks away.
+    // The remaining fields are derived from those above.
     pub(super) tainted: Taints,
-    /// Agents with CPUs on which no shared task runs: there numbers do not say what fits.
+    /// Agents with isolated CPUs, on which amounts alone do not decide what fits.
     pub(super) isolated: BTreeSet<AgentId>,
-    /// How many agents have devices that cannot all be had together: there numbers do not say how
-    /// many can.
+    /// The number of agents whose devices share counters, so that not all can be granted together.
     pub(super) with_counters: usize,
-    /// Numbers of agents that were removed.
+    /// The slots of removed agents, for reuse.
     pub(super) spare_slots: Vec<usize>,
     pub(super) kinds: Kinds,
-    /// Agents by the exact classes of the devices they have, healthy ones.
+    /// Agents by the exact classes of their healthy devices.
     pub(crate) groups: BTreeMap<Vec<ClassPath>, Group>,
-    /// What all agents have, schedulable or not: they still hold what was granted.
+    /// The total of all agents. Unschedulable ones count, since they still hold grants.
     pub(crate) capacity: Sums,
-    /// What active agents have.
+    /// The total of the active agents.
     pub(crate) active: Sums,
-    /// What schedulable agents have free.
+    /// The free resources of the schedulable agents.
     pub(crate) free: Sums,
     pub(crate) free_cores: u128,
-    /// What is in use on schedulable agents with devices.
-    pub(crate) beside_devices: CpuPerDevice,
+    /// The usage of schedulable agents that have devices.
+    pub(crate) cpu_per_device: CpuPerDevice,
     pub(crate) schedulable: usize,
     /// The role tree.
     pub(crate) role_entries: Numbered<RolePath, RoleEntry>,
-    /// Roles that are promised more than a weight.
-    pub(crate) promises: usize,
-    /// What waiting claims want.
+    /// The number of roles that set more than a weight.
+    pub(crate) roles_with_quota: usize,
+    /// The shapes of waiting claims.
     pub(crate) shapes: Numbered<Want, ShapeEntry>,
     /// By framework: its queues in the order of roles.
     pub(crate) queues: BTreeMap<FrameworkId, Vec<Queue>>,
-    /// How many queues there are.
     pub(super) queue_count: usize,
-    /// Who takes plain offers, and in which role.
+    /// The frameworks that take plain offers, by role.
     pub(crate) takers: BTreeSet<(RolePath, FrameworkId)>,
 }
 
-/// What tasks take of devices, in thousandths, and of the CPU beside them.
+/// Devices in use, in thousandths, and the CPU in use on the same agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CpuPerDevice {
     devices: u128,
@@ -83,14 +80,14 @@ pub(crate) struct CpuPerDevice {
 }
 
 impl CpuPerDevice {
-    /// Counts an agent in or out.
-    pub(super) fn count(&mut self, total: &Free, free: &Free, comes: bool) {
+    /// Adds or removes an agent.
+    pub(super) fn count(&mut self, total: &Free, free: &Free, is_added: bool) {
         if total.devices == 0 {
             return;
         }
         let devices = u128::from(total.devices.saturating_sub(free.devices));
         let cpu = u128::from(total.cpu.saturating_sub(free.cpu));
-        if comes {
+        if is_added {
             self.devices = self.devices.saturating_add(devices);
             self.cpu_milli = self.cpu_milli.saturating_add(cpu);
         } else {
@@ -99,7 +96,7 @@ impl CpuPerDevice {
         }
     }
 
-    /// Milli-CPU that go with a whole device, by what is in use; `None` if that says nothing.
+    /// The milli-CPU in use per whole device; `None` if there is too little usage to estimate it.
     pub(crate) fn cpu_of_device(&self) -> Option<u64> {
         let whole = u128::from(WHOLE);
         let cpu = self.cpu_milli.saturating_mul(whole);
@@ -110,14 +107,14 @@ impl CpuPerDevice {
     }
 }
 
-/// An agent with its small number, so that a round keeps its notes in an array.
+/// An agent with a small index, so that a round can keep per-agent data in an array.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentEntry {
     pub(crate) slot: usize,
     pub(crate) view: AgentView,
 }
 
-/// A framework with its charges as numbers.
+/// A framework with its charges by kind index.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameworkEntry {
     pub(crate) view: FrameworkView,
@@ -128,14 +125,14 @@ pub(crate) struct FrameworkEntry {
 /// Agents with the same classes of devices.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Group {
-    /// Schedulable ones by what is free.
+    /// Schedulable agents by free resources.
     pub(crate) free: Tree,
-    /// Active ones by what they have.
+    /// Active agents by total resources.
     pub(crate) total: Tree,
 }
 
 impl View {
-    /// A view of nothing.
+    /// An empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -175,14 +172,14 @@ impl View {
         self.claims.get(&framework)?.get(claim)
     }
 
-    /// All claims, also those that wait for nothing, by framework and id.
+    /// All claims by framework and id, including those without remaining tasks.
     pub fn claims(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &ClaimView)> {
         self.claims
             .iter()
             .flat_map(|(framework, claims)| claims.iter().map(|(id, view)| (*framework, id, view)))
     }
 
-    /// The weight of a role in thousandths; 1000 unless it was put otherwise.
+    /// The weight of a role in thousandths; 1000 by default.
     #[must_use]
     pub fn weight_milli(&self, role: &RolePath) -> u32 {
         self.roles
@@ -190,13 +187,13 @@ impl View {
             .map_or(DEFAULT_WEIGHT_MILLI, |role| role.quota.weight_milli)
     }
 
-    /// What all agents have, schedulable or not. Shares are shares of this.
+    /// The total of all agents, schedulable or not. Shares are relative to it.
     #[must_use]
     pub fn capacity(&self) -> Charge {
         self.charge(&self.capacity)
     }
 
-    /// What schedulable agents have free.
+    /// The free resources of the schedulable agents.
     #[must_use]
     pub fn free(&self) -> Charge {
         self.charge(&self.free)
@@ -217,8 +214,8 @@ impl View {
             .is_some_and(|view| view.connected && view.roles.get(role) == Some(&false))
     }
 
-    /// Whether the agent, with so much free, is hidden from a claim of this shape (`None`:
-    /// from plain offers) by what the framework refused there.
+    /// Whether the framework's declines hide an agent with these free resources from a shape, or
+    /// from plain offers if `shape` is `None`.
     #[must_use]
     pub fn is_refused(
         &self,
@@ -243,15 +240,15 @@ impl View {
         self.refusals.get(&(framework, role.clone()))
     }
 
-    /// Charges are compared in steps of one part in so many: fine enough that nobody notices, and
-    /// coarse enough that a round takes a bounded number of turns per framework.
+    /// The number of steps in a whole share. They are fine enough not to affect fairness, and
+    /// coarse enough to bound a round's turns per framework.
     pub(crate) fn grid(&self) -> u64 {
         let queues = u64::try_from(self.queue_count).unwrap_or(u64::MAX);
         queues.saturating_mul(16).max(4096)
     }
 
-    /// The first kind whose sum over all schedulable agents is less than one task needs: its name,
-    /// what is wanted and what there is.
+    /// The first kind of which all schedulable agents together have less than one task needs: its
+    /// name, the need and the free amount.
     pub(crate) fn short_sum(
         &self,
         entry: &ShapeEntry,
@@ -287,8 +284,8 @@ impl View {
             .collect()
     }
 
-    /// Everything the view knows and has worked out, as text in a fixed order: two views that are
-    /// the same give the same text, whatever patches led there.
+    /// The view's contents and derived data as canonical text. Equal views give the same text,
+    /// whatever patches led to them.
     #[must_use]
     pub fn audit(&self) -> String {
         use std::fmt::Write as _;
@@ -300,33 +297,35 @@ impl View {
             self.claims,
             self.refusals,
             (self.capacity(), self.charge(&self.active)),
-            (self.free(), self.beside_devices, &self.counted),
+            (self.free(), self.cpu_per_device, &self.counted),
             self.free_cores,
             self.schedulable,
             self.queue_count,
             self.takers,
         );
         let _ = writeln!(text, "promised {:?}", self.promised);
-        text += &(self.audit_of_places() + &self.audit_of_reservations());
+        text += &(self.audit_of_sites() + &self.audit_of_reservations());
         for (id, entry) in &self.frameworks {
             let _ = writeln!(text, "framework {id} {:?}", entry.view);
         }
         for (role, _, entry) in self.role_entries.iter() {
             let held = self.charge_of(|kind| amount(&entry.held, kind));
             let (sums, weight) = (self.held(role), entry.weight);
-            let above = entry.above.and_then(|above| self.role_entries.key(above));
-            let (queues, below) = (entry.queues, entry.below);
+            let parent = entry
+                .parent
+                .and_then(|parent| self.role_entries.key(parent));
+            let (queues, children) = (entry.queues, entry.children);
             let _ = writeln!(
                 text,
-                "role {role} {sums:?} {held:?} {weight:?} {queues} {above:?} {below}"
+                "role {role} {sums:?} {held:?} {weight:?} {queues} {parent:?} {children}"
             );
-            if let Some(promise) = &entry.promise {
+            if let Some(settings) = &entry.settings {
                 let named = |pairs: &[(usize, u64)]| -> Vec<(Option<&Kind>, u64)> {
                     let name = |(kind, amount): &(usize, u64)| (self.kinds.name(*kind), *amount);
                     pairs.iter().map(name).collect()
                 };
-                let (guarantee, reserve) = (named(&promise.guarantee), named(&promise.reserve));
-                let (limit, tier) = (named(&promise.limit), promise.tier);
+                let (guarantee, reserve) = (named(&settings.guarantee), named(&settings.reserve));
+                let (limit, tier) = (named(&settings.limit), settings.tier);
                 let _ = writeln!(text, "  {guarantee:?} {reserve:?} {limit:?} {tier}");
             }
         }
@@ -354,20 +353,20 @@ impl View {
                 let _ = writeln!(text, "queue {framework} {path} {role:?} {served} {held:?}");
                 for source in &queue.sources {
                     let shape = self.shapes.key(source.shape);
-                    let (places, tasks) = (&source.places, source.remaining);
-                    let _ = writeln!(text, "  {shape:?} {tasks} {places:?}");
+                    let (keys, tasks) = (&source.keys, source.remaining);
+                    let _ = writeln!(text, "  {shape:?} {tasks} {keys:?}");
                 }
             }
         }
         text
     }
 
-    /// Above every number in use.
+    /// An exclusive upper bound of the slots in use.
     pub(crate) fn slots_end(&self) -> usize {
         self.agents.len().saturating_add(self.spare_slots.len())
     }
 
-    /// What a waiting claim wants of an agent.
+    /// A waiting claim's requirements of an agent.
     pub(crate) fn want(&self, claim: &ClaimView) -> Option<(&Want, &ShapeEntry)> {
         let (want, number) = self.shapes.find(&Want::of(claim))?;
         Some((want, self.shapes.at(number)?))
@@ -390,26 +389,25 @@ impl View {
         self.charge_of(|number| amount(amounts, number))
     }
 
-    /// Above every number of a kind.
     pub(crate) fn kind_count(&self) -> usize {
         self.kinds.count()
     }
 
-    /// Kinds for whose number something holds, in order.
-    pub(crate) fn kinds_where(&self, holds: impl Fn(usize) -> bool) -> Vec<Kind> {
-        let kinds = self.kinds.iter().filter(|(_, number)| holds(*number));
+    /// The kinds whose indexes satisfy a predicate, in order.
+    pub(crate) fn kinds_where(&self, predicate: impl Fn(usize) -> bool) -> Vec<Kind> {
+        let kinds = self.kinds.iter().filter(|(_, number)| predicate(*number));
         kinds.map(|(kind, _)| kind.clone()).collect()
     }
 
-    /// Each class of devices with the one above it, those below first.
+    /// Each device class with its parent, subclasses first.
     pub(crate) fn class_pairs(&self) -> Vec<(usize, usize)> {
         let pairs = self.kinds.iter().filter_map(|(kind, number)| {
             let Kind::Device(class) = kind else {
                 return None;
             };
-            let above = class.as_str().rsplit_once('/')?.0;
-            let above = Kind::Device(ClassPath::new(above).ok()?);
-            Some((number, self.number(&above)?))
+            let parent = class.as_str().rsplit_once('/')?.0;
+            let parent = Kind::Device(ClassPath::new(parent).ok()?);
+            Some((number, self.number(&parent)?))
         });
         let mut pairs: Vec<(usize, usize)> = pairs.collect();
         pairs.reverse();

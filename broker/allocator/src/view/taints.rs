@@ -28,13 +28,13 @@ impl Taints {
         self.of_agent.contains_key(agent)
     }
 
-    /// Counts what is free on a schedulable agent in or out.
-    pub(super) fn count(&mut self, agent: AgentId, free: &[(usize, u64)], comes: bool) {
+    /// Adds or subtracts a schedulable agent's free resources.
+    pub(super) fn count(&mut self, agent: AgentId, free: &[(usize, u64)], is_added: bool) {
         let Some(taints) = self.of_agent.get(&agent) else {
             return;
         };
         let sums = self.free.entry(taints.clone()).or_default();
-        if comes {
+        if is_added {
             sums.add(free);
         } else {
             sums.subtract(free);
@@ -46,7 +46,7 @@ impl Taints {
 }
 
 impl View {
-    /// Notes the taints among an agent's labels.
+    /// Records the taints among an agent's labels.
     pub(super) fn set_taints(&mut self, id: AgentId, labels: Option<&BTreeMap<String, String>>) {
         let labels = labels.into_iter().flatten();
         let taints = labels.filter(|(name, _)| name.starts_with(TAINT));

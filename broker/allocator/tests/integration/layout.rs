@@ -9,7 +9,7 @@ use mete_model::{
     Shape, Topology,
 };
 
-use crate::support::{claim_view, cpu_shape, framework_in, idle_agent, whole_round};
+use crate::support::{claim_view, cpu_shape, framework_in, full_round, idle_agent};
 
 const PAGE: Bytes = Bytes(2 << 20);
 
@@ -39,7 +39,7 @@ fn topology() -> Topology {
     }
 }
 
-/// What is free when only these cores are.
+/// An agent's free resources when only these cores are free.
 fn free(cores: &str) -> Resources {
     let cores = cpus(cores);
     let local = [0, 1].into_iter().flat_map(|node| {
@@ -63,11 +63,11 @@ fn world(cores: &str, shape: Shape) -> View {
 fn world_on(topology: Topology, cores: &str, shape: Shape) -> View {
     let mut view = View::new();
     let (agent, role) = (reference::agent_id(0), RolePath::new("a").expect("a role"));
-    let seen = AgentView {
+    let agent_view = AgentView {
         free: free(cores),
         ..idle_agent(free("0-7"))
     };
-    view.patch(Change::Agent(agent, Some(seen)));
+    view.patch(Change::Agent(agent, Some(agent_view)));
     let site = Site {
         topology: Some(Arc::new(topology)),
         ..Site::default()
@@ -85,9 +85,9 @@ fn claim_id() -> ClaimId {
     ClaimId::new("c").expect("an id")
 }
 
-/// The names that the claim is offered, or why it waits.
-fn given(cores: &str, shape: &Shape) -> Result<Resources, Code> {
-    let round = whole_round(&world(cores, shape.clone()));
+/// The resources offered to the claim, or why it waits.
+fn offered(cores: &str, shape: &Shape) -> Result<Resources, Code> {
+    let round = full_round(&world(cores, shape.clone()));
     let placement = round.placements.into_iter().next();
     placement
         .map(|placement| placement.resources)
@@ -108,42 +108,45 @@ fn aligned(cores: u32, required: bool) -> Shape {
 }
 
 #[test]
-fn a_task_gets_cores_and_memory_of_one_numa_node_or_waits() {
-    let task = given("1-3,4-7", &aligned(3, true)).expect("node 0 has them");
+fn aligns_to_one_numa_node() {
+    let task = offered("1-3,4-7", &aligned(3, true)).expect("node 0 has them");
     assert_eq!(task.cores, cpus("1-3"), "the node with the least left");
     assert_eq!(task.local.get(&NodeMemory::ordinary(0)), 1 << 30);
-    assert_eq!(given("2-5", &aligned(3, true)), Err(Code::NoShape));
-    assert_eq!(given("0-7", &aligned(5, true)), Err(Code::Infeasible));
-    let apart = given("2-5", &aligned(3, false)).expect("it rather runs apart");
-    assert_eq!(apart.cores.len(), 3);
+    assert_eq!(offered("2-5", &aligned(3, true)), Err(Code::NoShape));
+    assert_eq!(offered("0-7", &aligned(5, true)), Err(Code::Infeasible));
+    let unaligned = offered("2-5", &aligned(3, false)).expect("it rather runs apart");
+    assert_eq!(unaligned.cores.len(), 3);
 }
 
 #[test]
-fn whole_cores_are_never_shared_and_others_take_them_last() {
+fn whole_cores_are_not_shared() {
     let mut shape = aligned(2, false);
     shape.layout.whole_cores = true;
-    assert_eq!(given("1,2,5,6", &shape), Err(Code::NoShape));
-    assert_eq!(given("1,4-5", &shape).expect("4 and 5").cores, cpus("4-5"));
+    assert_eq!(offered("1,2,5,6", &shape), Err(Code::NoShape));
+    assert_eq!(
+        offered("1,4-5", &shape).expect("4 and 5").cores,
+        cpus("4-5")
+    );
     shape.layout = Layout::default();
     shape.cores = 1;
-    let single = given("0-1,3", &shape).expect("any will do");
+    let single = offered("0-1,3", &shape).expect("any will do");
     assert_eq!(single.cores, cpus("3"), "its sibling is taken already");
 }
 
 #[test]
-fn huge_pages_come_from_the_node_that_has_them() {
+fn huge_pages_are_numa_local() {
     let shape = |count| Shape {
         cpu: MilliCpu(500),
         pages: [(PAGE, count)].into_iter().collect(),
         ..Shape::default()
     };
-    let task = given("0-7", &shape(80)).expect("each node has them");
+    let task = offered("0-7", &shape(80)).expect("each node has them");
     assert_eq!(task.local.iter().count(), 1);
-    assert_eq!(given("0-7", &shape(201)), Err(Code::Infeasible));
+    assert_eq!(offered("0-7", &shape(201)), Err(Code::Infeasible));
 }
 
 #[test]
-fn a_reason_for_missing_pages_names_the_agent_with_the_most() {
+fn page_shortage_names_nearest_agent() {
     let with = |pages: u64| {
         let mut resources = free("0-7");
         let local = [(NodeMemory::pages(0, PAGE), pages)];
@@ -164,7 +167,7 @@ fn a_reason_for_missing_pages_names_the_agent_with_the_most() {
             };
             view.patch(Change::Agent(reference::agent_id(number), Some(agent)));
         }
-        let round = whole_round(&view);
+        let round = full_round(&view);
         let waiting = round.waiting.into_iter().next().expect("it waits");
         let short = waiting.short.expect("a number");
         (waiting.reason, short.want, short.have)
@@ -174,23 +177,23 @@ fn a_reason_for_missing_pages_names_the_agent_with_the_most() {
 }
 
 #[test]
-fn isolated_cpus_are_nothing_for_shared_work() {
+fn shared_tasks_avoid_isolated_cpus() {
     let mut isolated = topology();
     for core in isolated.cores.iter_mut().skip(2) {
         core.isolated = true;
     }
     let tasks = |cpus: u64| {
         let shape = cpu_shape(cpus * 1000);
-        let round = whole_round(&world_on(isolated.clone(), "0-7", shape));
+        let round = full_round(&world_on(isolated.clone(), "0-7", shape));
         round.placements.len()
     };
     assert_eq!((tasks(4), tasks(5)), (1, 0));
 }
 
 #[test]
-fn what_is_free_but_apart_is_said_so() {
+fn explains_unaligned_free_cores() {
     let view = world("2-5", aligned(3, true));
-    let told = explain(&view, reference::framework_id(0), &claim_id()).expect("a claim");
-    let group = told.groups.first().expect("one agent");
+    let explanation = explain(&view, reference::framework_id(0), &claim_id()).expect("a claim");
+    let group = explanation.groups.first().expect("one agent");
     assert_eq!(group.code, Some(Code::NotAligned));
 }

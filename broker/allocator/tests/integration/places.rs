@@ -7,7 +7,7 @@ use mete_allocator::{Change, ClaimView, Round, Site, View, reference};
 use mete_model::{AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, RolePath, Terms};
 use proptest::prelude::*;
 
-use crate::support::{cases, claim_view, cpu, cpu_shape, framework_in, idle_agent, whole_round};
+use crate::support::{cases, claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent};
 
 /// Free CPUs and the rack of each agent.
 type Agents = Vec<(u64, u8)>;
@@ -40,14 +40,14 @@ fn view(agents: &Agents) -> View {
 }
 
 /// Tasks of one CPU each.
-fn gang(min: u32, most: u32, constraints: Constraints) -> ClaimView {
+fn gang(min: u32, max: u32, constraints: Constraints) -> ClaimView {
     ClaimView {
         terms: Terms::from(ClaimTerms {
             min,
             constraints,
             ..ClaimTerms::default()
         }),
-        ..claim_view(RolePath::new("a").expect("a role"), cpu_shape(1000), most)
+        ..claim_view(RolePath::new("a").expect("a role"), cpu_shape(1000), max)
     }
 }
 
@@ -71,7 +71,7 @@ fn agents() -> impl Strategy<Value = Agents> {
 }
 
 #[test]
-fn what_is_known_of_places_goes_with_its_agent_and_its_framework() {
+fn removal_drops_sites_and_members() {
     let agents = vec![(2, 0), (3, 1)];
     let (before, mut patched) = (view(&agents), view(&agents));
     let id = reference::agent_id(1);
@@ -92,12 +92,12 @@ proptest! {
     #![proptest_config(cases(256))]
 
     #[test]
-    fn a_gang_starts_if_and_only_if_one_rack_has_room(agents in agents(), min in 2..12_u32) {
+    fn gang_starts_iff_a_rack_fits(agents in agents(), min in 2..12_u32) {
         let mut view = view(&agents);
         let claim = gang(min, min, together("rack"));
         view.patch(Change::Claim(framework(), claim_id(0), Some(claim)));
 
-        let round = whole_round(&view);
+        let round = full_round(&view);
 
         let mut racks: BTreeMap<u8, u64> = BTreeMap::new();
         for (cpus, rack) in &agents {
@@ -113,7 +113,7 @@ proptest! {
     }
 
     #[test]
-    fn gangs_that_compete_are_each_whole_or_wait(
+    fn competing_gangs_start_whole(
         agents in agents(),
         wanted in prop::collection::vec((1..8_u32, 0..5_u32, 0..3_u8), 1..8),
     ) {
@@ -131,7 +131,7 @@ proptest! {
             view.patch(Change::Claim(framework(), claim_id(number), Some(claim)));
         }
 
-        let round = whole_round(&view);
+        let round = full_round(&view);
 
         let mut used: BTreeMap<AgentId, u64> = BTreeMap::new();
         for (number, (min, more, kind)) in wanted.iter().enumerate() {

@@ -27,23 +27,23 @@ use mete_model::{
 
 use crate::support::{cpu, idle_agent};
 
-type Anything = Result<String, Box<dyn Error>>;
+type Output = Result<String, Box<dyn Error>>;
 
 #[derive(Default)]
 struct Script {
     view: View,
     agents: BTreeMap<String, AgentId>,
     frameworks: BTreeMap<String, FrameworkId>,
-    out: Vec<Placement>,
+    outstanding: Vec<Placement>,
 }
 
 fn number<T: std::str::FromStr>(
     args: &mut ArgumentConsumer<'_>,
     key: &str,
-    usual: T,
+    default: T,
 ) -> Result<T, Box<dyn Error>> {
     match args.take_key(key) {
-        None => Ok(usual),
+        None => Ok(default),
         Some(text) => text
             .parse()
             .map_err(|_| format!("{key}={text} is no number").into()),
@@ -114,8 +114,8 @@ fn licences(count: u64) -> Counts {
 }
 
 impl Script {
-    /// All of them are free.
-    fn put_licences(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    /// Sets the number of licences, all of them free.
+    fn put_licences(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let total = licences(args.next_pos().ok_or("how many?")?.parse()?);
         let free = total.clone();
         let counted = CountedView { total, free };
@@ -140,7 +140,7 @@ impl Script {
         found.map_or_else(|| "?".to_owned(), |(name, _)| name.clone())
     }
 
-    fn put_agent(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn put_agent(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let name = args.next_pos().ok_or("which agent?")?.to_owned();
         let next = u32::try_from(self.agents.len())?;
         let id = *self.agents.entry(name).or_insert(reference::agent_id(next));
@@ -167,7 +167,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn set_free(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn set_free(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let id = self.agent(args.next_pos().ok_or("which agent?")?)?;
         let mut agent = self.view.agent(id).ok_or("not there")?.clone();
         agent.free = resources(&mut args)?;
@@ -176,7 +176,7 @@ impl Script {
     }
 
     /// `framework f roles="a,b" suppressed=b held="a:4000" offered=500 connected=true plain=false`
-    fn put_framework(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn put_framework(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let name = args.next_pos().ok_or("which framework?")?.to_owned();
         let next = u32::try_from(self.frameworks.len())?;
         let id = *self
@@ -213,7 +213,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn put_claim(&mut self, args: ArgumentConsumer<'_>) -> Anything {
+    fn put_claim(&mut self, args: ArgumentConsumer<'_>) -> Output {
         let (framework, id, claim) = self.claim(args)?;
         self.view.patch(Change::Claim(framework, id, Some(claim)));
         Ok(String::new())
@@ -255,7 +255,7 @@ impl Script {
     }
 
     /// What a new claim would get. Changes nothing.
-    fn preview(&self, args: ArgumentConsumer<'_>) -> Anything {
+    fn preview(&self, args: ArgumentConsumer<'_>) -> Output {
         let (framework, id, claim) = self.claim(args)?;
         let before = self.view.audit();
         let mut text = String::new();
@@ -273,7 +273,7 @@ impl Script {
     }
 
     /// `f c a1=2 a2=1`
-    fn put_members(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn put_members(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let framework = self.framework(args.next_pos().ok_or("whose?")?)?;
         let claim = ClaimId::new(args.next_pos().ok_or("which claim?")?)?;
         let mut members = BTreeMap::new();
@@ -288,7 +288,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn refuse(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn refuse(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let framework = self.framework(args.next_pos().ok_or("who?")?)?;
         let role = RolePath::new(args.next_pos().ok_or("in which role?")?)?;
         let agent = self.agent(args.next_pos().ok_or("which agent?")?)?;
@@ -305,7 +305,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn round(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn round(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let mut dirty = Dirty::default();
         for name in args
             .take_key("agents")
@@ -337,7 +337,7 @@ impl Script {
         let round = allocate(&self.view, &dirty, Limits::NONE);
         reference::book(&mut self.view, &round);
         let text = self.show(&round);
-        self.out.extend(round.placements);
+        self.outstanding.extend(round.placements);
         Ok(text)
     }
 
@@ -403,17 +403,17 @@ impl Script {
         text
     }
 
-    /// Offers of a framework come to an end: `accepted`, or given back.
-    fn answer(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    /// Accepts or declines all offers of a framework.
+    fn answer(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let id = self.framework(args.next_pos().ok_or("whose?")?)?;
         let accepted = number(&mut args, "accepted", true)?;
         let mut framework = self.view.framework(id).ok_or("not there")?.clone();
         framework.offered = Charge::default();
-        let (answered, out) = self
-            .out
+        let (answered, outstanding) = self
+            .outstanding
             .drain(..)
             .partition(|placement| placement.framework == id);
-        self.out = out;
+        self.outstanding = outstanding;
         let answered: Vec<Placement> = answered;
         for placement in answered.iter().filter(|_| !accepted) {
             let mut agent = self.view.agent(placement.agent).ok_or("not there")?.clone();
@@ -436,7 +436,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn explain(&mut self, mut args: ArgumentConsumer<'_>) -> Anything {
+    fn explain(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let framework = self.framework(args.next_pos().ok_or("whose?")?)?;
         let claim = ClaimId::new(args.next_pos().ok_or("which claim?")?)?;
         let why = explain(&self.view, framework, &claim).ok_or("no such claim")?;
@@ -473,7 +473,7 @@ impl Script {
 impl Runner for Script {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Anything {
+    fn run(&mut self, command: &Command, _: &Context) -> Output {
         let mut args = command.consume_args();
         match command.name.as_str() {
             "agent" => self.put_agent(args),
@@ -500,7 +500,7 @@ impl Runner for Script {
 }
 
 #[test]
-fn every_script_gives_what_it_says() {
+fn golden_scripts() {
     let mut files: Vec<_> = std::fs::read_dir("tests/scripts")
         .unwrap()
         .map(|entry| entry.unwrap().path())

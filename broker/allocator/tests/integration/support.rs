@@ -87,7 +87,7 @@ pub(crate) fn everything() -> Dirty {
     }
 }
 
-pub(crate) fn whole_round(view: &View) -> Round {
+pub(crate) fn full_round(view: &View) -> Round {
     allocate(view, &everything(), Limits::NONE)
 }
 

@@ -47,7 +47,6 @@ pub(crate) fn resources(bytes: [u8; 4]) -> Resources {
     }
 }
 
-/// So many licences.
 pub(crate) fn licences(count: u8) -> Counts {
     let name = CountedName::new("matlab").unwrap();
     [(name, u64::from(count))].into_iter().collect()
@@ -128,7 +127,7 @@ pub(crate) fn framework(bytes: &[u8; 8]) -> FrameworkView {
     }
 }
 
-/// Anything that may happen to a view, from eight bytes.
+/// Decodes eight bytes into an arbitrary change.
 pub(crate) fn change(bytes: &[u8; 8]) -> Change {
     let (agent_id, framework_id) = (
         agent_id(u32::from(bytes[1] % 6)),
@@ -170,7 +169,8 @@ pub(crate) fn change(bytes: &[u8; 8]) -> Change {
         }
         _ => {
             let resources = resources([bytes[3], bytes[4], bytes[5], bytes[6]]);
-            // Of one part or of all that was free: what hides is the smaller of the two.
+            // Declines either part or all of the free resources. The smaller of the two decides
+            // what is hidden.
             let free = if bytes[7].is_multiple_of(2) {
                 resources.clone()
             } else {
@@ -199,7 +199,7 @@ pub(crate) fn view_of(changes: &[[u8; 8]]) -> View {
     view
 }
 
-/// What a view holds after some changes, kept the plain way.
+/// A simple model of a view's contents.
 #[derive(Default)]
 pub(crate) struct Model {
     agents: BTreeMap<AgentId, AgentView>,
@@ -249,7 +249,7 @@ impl Model {
             Change::Refusal(framework, role, agent, refusal) => {
                 put(&mut self.refusals, (framework, role, agent), refusal);
             }
-            // None of these is made up here: `places.rs` has them.
+            // These are not generated here; `gangs.rs` covers them.
             Change::Site(..)
             | Change::Members(..)
             | Change::Clock(_)
@@ -258,8 +258,8 @@ impl Model {
         }
     }
 
-    /// Takes over what the booking of a round has changed in a view: agents, frameworks, claims.
-    pub(crate) fn take_over(&mut self, view: &View) {
+    /// Copies the agents, frameworks and claims from a view after a round was booked.
+    pub(crate) fn copy_from(&mut self, view: &View) {
         let agents = view.agents().map(|(id, agent)| (id, agent.clone()));
         self.agents = agents.collect();
         self.counted = view.counted().clone();
@@ -271,7 +271,7 @@ impl Model {
             .collect();
     }
 
-    /// A view of it, put together in another order than the changes came in.
+    /// Builds a view, in a different order than the changes were applied in.
     pub(crate) fn view(&self) -> View {
         let mut changes = Vec::new();
         for ((framework, id), claim) in self.claims.iter().rev() {

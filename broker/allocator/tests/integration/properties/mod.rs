@@ -20,7 +20,7 @@ use crate::properties::generate::{
     GIB, Model, change, changes, claim_id, framework, licences, role, view_of,
 };
 use crate::properties::oracle::{check_cap, check_placements, check_reasons};
-use crate::support::{cases, claim_view, cpu_shape, everything, idle_agent, whole_round};
+use crate::support::{cases, claim_view, cpu_shape, everything, full_round, idle_agent};
 
 fn sorted(mut placements: Vec<Placement>) -> Vec<Placement> {
     let key = |placement: &Placement| {
@@ -31,10 +31,10 @@ fn sorted(mut placements: Vec<Placement>) -> Vec<Placement> {
     placements
 }
 
-/// Rounds until nothing more is placed; `None` if that takes longer than it may.
+/// Runs rounds until nothing more is placed; `None` if that takes too many.
 fn settle(view: &mut View) -> Option<()> {
     for _ in 0..50 {
-        let round = whole_round(view);
+        let round = full_round(view);
         if round.placements.is_empty() {
             return Some(());
         }
@@ -43,7 +43,7 @@ fn settle(view: &mut View) -> Option<()> {
     None
 }
 
-/// What a round after a change has to look at.
+/// The dirty set of a change.
 fn dirtied(change: &Change) -> Dirty {
     let mut dirty = Dirty::default();
     match change {
@@ -63,8 +63,7 @@ fn dirtied(change: &Change) -> Dirty {
     dirty
 }
 
-/// Puts more room on an agent, or a claim, or frees licences, or gives a framework its cap back,
-/// and says so.
+/// Frees capacity or licences, adds a claim, or resets an offer cap. Returns the dirty set.
 fn improve(view: &mut View, bytes: &[u8; 8]) -> Dirty {
     let mut dirty = Dirty::default();
     match bytes[0] % 4 {
@@ -111,30 +110,30 @@ fn improve(view: &mut View, bytes: &[u8; 8]) -> Dirty {
 }
 
 proptest! {
-    // Each looks at a dozen views.
+    // Each case checks a dozen views.
     #![proptest_config(cases(60))]
 
     #[test]
-    fn p1_and_p9_hold_after_every_change_and_every_round(
+    fn p1_p9_hold_between_rounds(
         before in changes(),
         after in proptest::collection::vec(any::<[u8; 8]>(), 1..12),
     ) {
-        // Patched on and on, as the leader does it, rounds and their bookings in between.
-        let mut kept = Model::of(&before);
+        // Patch one view continuously, as the leader does, and book rounds in between.
+        let mut model = Model::of(&before);
         let mut view = view_of(&before);
         for bytes in &after {
             let dirty = dirtied(&change(bytes));
-            kept.apply(change(bytes));
+            model.apply(change(bytes));
             view.patch(change(bytes));
-            let built = kept.view();
+            let built = model.view();
             prop_assert_eq!(view.audit(), built.audit());
             let round = allocate(&view, &dirty, Limits::NONE);
             prop_assert_eq!(&round, &allocate(&built, &dirty, Limits::NONE));
             check_placements(&view, &round);
             book(&mut view, &round);
-            kept.take_over(&view);
+            model.copy_from(&view);
         }
-        prop_assert_eq!(whole_round(&view), whole_round(&kept.view()));
+        prop_assert_eq!(full_round(&view), full_round(&model.view()));
     }
 }
 
@@ -142,15 +141,15 @@ proptest! {
     #![proptest_config(cases(400))]
 
     #[test]
-    fn p1_a_patched_view_equals_a_rebuilt_one(changes in changes()) {
+    fn p1_patched_view_equals_rebuilt(changes in changes()) {
         let model = Model::of(&changes);
         prop_assert_eq!(view_of(&changes).audit(), model.view().audit());
     }
 
     #[test]
-    fn p2_to_p6_a_round_is_sound_and_every_reason_is_true(changes in changes()) {
+    fn p2_to_p6_round_is_sound(changes in changes()) {
         let view = view_of(&changes);
-        let round = whole_round(&view);
+        let round = full_round(&view);
         prop_assert!(!round.unfinished);
         check_placements(&view, &round);
         check_cap(&view, &round);
@@ -158,7 +157,7 @@ proptest! {
     }
 
     #[test]
-    fn p8_an_incremental_round_places_what_a_whole_one_would(
+    fn p8_incremental_round_equals_full(
         changes in changes(),
         better in any::<[u8; 8]>(),
     ) {
@@ -166,7 +165,7 @@ proptest! {
         prop_assume!(settle(&mut view).is_some());
         let dirty = improve(&mut view, &better);
         let part = allocate(&view, &dirty, Limits::NONE);
-        let whole = whole_round(&view);
+        let whole = full_round(&view);
         prop_assert_eq!(sorted(part.placements.clone()), sorted(whole.placements));
         check_placements(&view, &part);
         for entry in &part.waiting {
@@ -181,22 +180,22 @@ proptest! {
     }
 
     #[test]
-    fn p9_the_same_view_gives_the_same_round_whatever_led_there(changes in changes()) {
+    fn p9_round_is_deterministic(changes in changes()) {
         let model = Model::of(&changes);
-        prop_assert_eq!(whole_round(&view_of(&changes)), whole_round(&model.view()));
+        prop_assert_eq!(full_round(&view_of(&changes)), full_round(&model.view()));
     }
 
     #[test]
-    fn a_round_in_pieces_places_as_much_as_it_may_and_says_that_it_is_not_over(
+    fn work_limit_leaves_round_unfinished(
         changes in changes(),
-        most in 1_usize..4,
+        max_placements in 1_usize..4,
     ) {
         let mut view = view_of(&changes);
-        let limits = Limits { placements: most, agents: usize::MAX };
+        let limits = Limits { placements: max_placements, agents: usize::MAX };
         for _ in 0..200 {
             let round = allocate(&view, &everything(), limits);
             check_placements(&view, &round);
-            prop_assert!(round.placements.len() <= most);
+            prop_assert!(round.placements.len() <= max_placements);
             let open = round.waiting.iter().any(|entry| entry.reason == Code::NotDecided);
             prop_assert!(round.unfinished || !open);
             if round.placements.is_empty() && !round.unfinished {
@@ -208,10 +207,10 @@ proptest! {
     }
 
     #[test]
-    fn explaining_counts_each_agent_once_and_agrees_with_the_round(changes in changes()) {
+    fn explanation_agrees_with_round(changes in changes()) {
         let mut view = view_of(&changes);
         prop_assume!(settle(&mut view).is_some());
-        let round = whole_round(&view);
+        let round = full_round(&view);
         for entry in &round.waiting {
             let why = explain(&view, entry.framework, &entry.claim).unwrap();
             let count: usize = why.groups.iter().map(|group| group.count).sum();
@@ -281,7 +280,7 @@ proptest! {
     #![proptest_config(cases(200))]
 
     #[test]
-    fn p7_on_one_agent_a_round_equals_the_plain_allocator(
+    fn p7_single_agent_matches_reference(
         claims in proptest::collection::vec((0_u8..18, any::<u8>(), any::<u8>(), 1_u8..40), 1..12),
         weights in any::<[u8; 3]>(),
     ) {
@@ -294,12 +293,12 @@ proptest! {
             }
             tasks
         };
-        let round = whole_round(&view);
+        let round = full_round(&view);
         prop_assert_eq!(tasks(&round), tasks(&naive(&view, Limits::NONE)));
     }
 
     #[test]
-    fn p7_the_shares_of_competing_roles_are_level_by_weight(
+    fn p7_shares_follow_weights(
         sizes in proptest::collection::vec(1_u64..900, 3),
         weights in any::<[u8; 3]>(),
     ) {
@@ -308,7 +307,7 @@ proptest! {
             let claim = claim_view(role(at), cpu_shape(sizes[usize::from(at % 3)]), 100_000);
             view.patch(Change::Claim(framework_id(u32::from(at)), claim_id(0), Some(claim)));
         }
-        let before = whole_round(&view);
+        let before = full_round(&view);
         book(&mut view, &before);
         accept_all(&mut view);
         let held = |at: u8| u128::from(view.held(&role(at)).get(&Kind::Cpu));

@@ -25,7 +25,7 @@ pub(crate) fn free_after(view: &View, round: &Round) -> BTreeMap<AgentId, Resour
 }
 
 /// Free licences after a round; panics if it placed too many.
-pub(crate) fn pieces_after(view: &View, round: &Round) -> Counts {
+pub(crate) fn counted_after(view: &View, round: &Round) -> Counts {
     let mut free = view.counted().free.clone();
     for placement in &round.placements {
         let taken = &placement.resources.counted;
@@ -39,29 +39,29 @@ pub(crate) fn cap(view: &View, framework: &FrameworkView, kind: &Kind) -> u64 {
     (view.capacity().get(kind) / 4) >> framework.cap_halvings
 }
 
-/// What is out to a framework after a round.
-pub(crate) fn out_after(view: &View, round: &Round, id: FrameworkId) -> Charge {
-    let mut out = view.framework(id).unwrap().offered.clone();
+/// A framework's outstanding offers after a round.
+pub(crate) fn outstanding_after(view: &View, round: &Round, id: FrameworkId) -> Charge {
+    let mut outstanding = view.framework(id).unwrap().offered.clone();
     for placement in round
         .placements
         .iter()
         .filter(|placement| placement.framework == id)
     {
-        out.add(&Charge::of(&placement.resources));
+        outstanding.add(&Charge::of(&placement.resources));
     }
-    out
+    outstanding
 }
 
-/// Says whether the cap leaves no room for one more task of the claim.
+/// Whether one more task of the claim would exceed the offer cap.
 pub(crate) fn is_capped(view: &View, round: &Round, id: FrameworkId, claim: &ClaimView) -> bool {
-    let out = out_after(view, round, id);
+    let outstanding = outstanding_after(view, round, id);
     let framework = view.framework(id).unwrap();
     Charge::of_shape(&claim.shape)
         .iter()
-        .any(|(kind, want)| out.get(kind) + want > cap(view, framework, kind).max(want))
+        .any(|(kind, want)| outstanding.get(kind) + want > cap(view, framework, kind).max(want))
 }
 
-/// The reason by a search over everything, for a claim that waits and is not held by the cap.
+/// Finds by exhaustive search the reason of a waiting claim that is not capped.
 pub(crate) fn true_reason(
     view: &View,
     round: &Round,
@@ -77,11 +77,11 @@ pub(crate) fn true_reason(
     }
     let runs = |(_, agent): (AgentId, &AgentView)| agent.active && fits(&agent.total);
     let wanted = &claim.shape.counted;
-    let is_there = view.counted().total.shortage(wanted).is_none();
-    if !view.agents().any(runs) || !is_there {
+    let has_counted = view.counted().total.shortage(wanted).is_none();
+    if !view.agents().any(runs) || !has_counted {
         return Code::Infeasible;
     }
-    if pieces_after(view, round).shortage(wanted).is_some() {
+    if counted_after(view, round).shortage(wanted).is_some() {
         return Code::NoCapacity;
     }
     let mut declined = false;
@@ -117,7 +117,7 @@ pub(crate) fn true_reason(
         sum.add(&Charge::of(free));
     }
     let cores: u32 = after.values().map(|free| free.cores.len()).sum();
-    // Of what no agent has there is enough: see above.
+    // Counted resources were checked above.
     let shape = Shape {
         counted: Counts::NONE,
         ..claim.shape.clone()
@@ -133,7 +133,7 @@ pub(crate) fn true_reason(
 pub(crate) fn check_placements(view: &View, round: &Round) {
     let mut slots: BTreeMap<(FrameworkId, ClaimId), u32> = BTreeMap::new();
     free_after(view, round);
-    pieces_after(view, round);
+    counted_after(view, round);
     for placement in &round.placements {
         let (framework, role) = (placement.framework, &placement.role);
         assert!(view.is_served(framework, role), "P6: {placement:?}");
@@ -183,7 +183,7 @@ pub(crate) fn check_cap(view: &View, round: &Round) {
         if mine().next().is_none() {
             continue;
         }
-        let out = out_after(view, round, id);
+        let outstanding = outstanding_after(view, round, id);
         for kind in [Kind::Cpu, Kind::Memory, "count/matlab".parse().unwrap()] {
             let one = mine()
                 .filter_map(|placement| view.claim(id, placement.claim.as_ref()?))
@@ -191,11 +191,11 @@ pub(crate) fn check_cap(view: &View, round: &Round) {
                 .max()
                 .unwrap_or(0);
             let before = framework.offered.get(&kind);
-            let most = cap(view, framework, &kind).max(one).max(before);
+            let max = cap(view, framework, &kind).max(one).max(before);
             assert!(
-                out.get(&kind) <= most,
-                "P5: {kind} {} above {most}",
-                out.get(&kind)
+                outstanding.get(&kind) <= max,
+                "P5: {kind} {} above {max}",
+                outstanding.get(&kind)
             );
         }
     }

@@ -10,10 +10,10 @@ use mete_model::quota::{Band, Cause, Charge, Kind};
 use crate::reclaim::world::{claim, cluster, gang, start, with_targets};
 use crate::support::cpu;
 
-/// Reclaims after which a system should have come to rest long ago.
+/// A system that needs more preemptions than this does not converge.
 const MAX_RECLAIMS: usize = 200;
 
-/// Running units up to which all sets of victims are tried.
+/// The maximum number of running units for an exhaustive search of victim sets.
 const MAX_TRIED: usize = 10;
 
 /// A planner, or a broken one.
@@ -25,7 +25,7 @@ pub(crate) struct Job {
     pub(crate) role: usize,
     pub(crate) size: u64,
     pub(crate) min: u32,
-    pub(crate) most: u32,
+    pub(crate) max: u32,
     pub(crate) band: Band,
     /// Agents, one for each task that runs.
     pub(crate) on: Vec<usize>,
@@ -44,11 +44,11 @@ impl Job {
     }
 
     fn claim(&self) -> Option<Claimant> {
-        let waits = self.most - self.running();
+        let remaining = self.max - self.running();
         let claim = match (self.min, self.running()) {
-            _ if waits == 0 => return None,
+            _ if remaining == 0 => return None,
             (2.., 0) => gang(self.role, self.size, self.min),
-            _ => claim(self.role, self.size, waits),
+            _ => claim(self.role, self.size, remaining),
         };
         let is_elastic = self.min > 1 && self.running() > 0;
         let band = if is_elastic { Band::Spill } else { self.band };
@@ -57,10 +57,10 @@ impl Job {
 }
 
 impl Closed {
-    /// Lets all come to rest, and checks each plan on the way.
+    /// Runs until preemption stops, and checks each plan.
     ///
     /// # Errors
-    /// The first invariant that does not hold, by its number in the quota design.
+    /// The first violated invariant, labelled as in the `properties` module.
     pub(crate) fn settle(&mut self, plans: Plans<'_>) -> Result<usize, String> {
         let mut seen = BTreeSet::new();
         for reclaims in 0..MAX_RECLAIMS {
@@ -69,7 +69,7 @@ impl Closed {
             if !seen.insert(state) {
                 return Err(format!("I15 a state came back after {reclaims} reclaims"));
             }
-            if !self.take_back(plans)? {
+            if !self.preempt_once(plans)? {
                 self.check_promises(plans)?;
                 return Ok(reclaims);
             }
@@ -77,7 +77,7 @@ impl Closed {
         Err("I13 it does not come to rest".to_owned())
     }
 
-    /// Jobs that wait: owners first, then the role that has the least of its target.
+    /// The waiting jobs: owners first, then by the fraction of their role's target in use.
     fn waiting(&self) -> Vec<(usize, Claimant)> {
         let (cluster, _) = self.cluster();
         let order = |(_, claim): &(usize, Claimant)| {
@@ -88,13 +88,13 @@ impl Closed {
         };
         let jobs = self.jobs.iter().enumerate();
         let mut waiting: Vec<_> = jobs
-            .filter_map(|(place, job)| Some((place, job.claim()?)))
+            .filter_map(|(index, job)| Some((index, job.claim()?)))
             .collect();
         waiting.sort_by_key(order);
         waiting
     }
 
-    /// Starts what fits what is idle, whoever wants it.
+    /// Starts every waiting task that fits on idle capacity.
     fn fill(&mut self) {
         while let Some((job, agents)) = self.next_start() {
             self.jobs[job].on.extend(agents);
@@ -106,17 +106,17 @@ impl Closed {
         self.waiting().into_iter().find_map(|(job, claim)| {
             let size = claim.shape.cpu.0;
             let free = cluster.agents.iter().map(|agent| agent.free.cpu.0);
-            let rooms = free.enumerate().flat_map(|(place, free)| {
+            let slots = free.enumerate().flat_map(|(index, free)| {
                 let count = usize::try_from(free / size).expect("small");
-                std::iter::repeat_n(place, count)
+                std::iter::repeat_n(index, count)
             });
-            let least = usize::try_from(claim.min).expect("small");
-            let agents: Vec<usize> = rooms.take(least).collect();
-            (agents.len() == least).then_some((job, agents))
+            let min_tasks = usize::try_from(claim.min).expect("small");
+            let agents: Vec<usize> = slots.take(min_tasks).collect();
+            (agents.len() == min_tasks).then_some((job, agents))
         })
     }
 
-    fn take_back(&mut self, plans: Plans<'_>) -> Result<bool, String> {
+    fn preempt_once(&mut self, plans: Plans<'_>) -> Result<bool, String> {
         let (cluster, owners) = self.cluster();
         for (job, claim) in self.waiting() {
             let Ok(plan) = plans(&cluster, &claim) else {
@@ -133,9 +133,9 @@ impl Closed {
                 let at = on.iter().position(|other| *other == agent);
                 on.remove(at.expect("it runs there"));
             }
-            for place in &plan.places {
-                let count = usize::try_from(place.tasks).expect("small");
-                let tasks = std::iter::repeat_n(place.agent, count);
+            for placement in &plan.places {
+                let count = usize::try_from(placement.tasks).expect("small");
+                let tasks = std::iter::repeat_n(placement.agent, count);
                 self.jobs[job].on.extend(tasks);
             }
             return Ok(true);
@@ -143,7 +143,7 @@ impl Closed {
         Ok(false)
     }
 
-    /// I6: who owns a place and has none knows why, and the reason is true.
+    /// I6: an owner is refused only if no legal set of victims exists.
     fn check_promises(&self, plans: Plans<'_>) -> Result<(), String> {
         let (cluster, _) = self.cluster();
         for (_, claim) in self.waiting() {
@@ -161,7 +161,7 @@ impl Closed {
         Ok(())
     }
 
-    /// As the planner sees it, with job and agent of each unit.
+    /// The planner's input, and each unit's job and agent.
     fn cluster(&self) -> (Cluster<'static>, Vec<(usize, usize)>) {
         let [owned, targets] = self.targets();
         let mut cluster = with_targets(cluster(&owned, &self.agents), &targets);
@@ -171,8 +171,8 @@ impl Closed {
                 cluster.gangs.push(job.min);
             }
             for &agent in &job.on {
-                let place = start(&mut cluster, job.role, agent, cpu(job.size));
-                let unit = &mut cluster.units[place];
+                let index = start(&mut cluster, job.role, agent, cpu(job.size));
+                let unit = &mut cluster.units[index];
                 unit.band = job.band;
                 unit.gang = (job.min > 1).then(|| cluster.gangs.len() - 1);
                 unit.age = u64::try_from(100 - number).expect("small");
@@ -186,7 +186,7 @@ impl Closed {
     fn targets(&self) -> [Vec<u64>; 2] {
         let mut demand = vec![0; self.guarantees.len()];
         for job in &self.jobs {
-            demand[job.role] += job.size * u64::from(job.most);
+            demand[job.role] += job.size * u64::from(job.max);
         }
         let owned: Vec<u64> = demand
             .iter()
@@ -206,10 +206,10 @@ impl Closed {
     }
 }
 
-fn sorted(places: &[usize]) -> Vec<usize> {
-    let mut places = places.to_vec();
-    places.sort_unstable();
-    places
+fn sorted(indexes: &[usize]) -> Vec<usize> {
+    let mut indexes = indexes.to_vec();
+    indexes.sort_unstable();
+    indexes
 }
 
 fn used(cluster: &Cluster<'_>, role: usize) -> u64 {
@@ -229,7 +229,7 @@ fn is_owner(cluster: &Cluster<'_>, claim: &Claimant) -> bool {
     used(cluster, claim.role) + want <= owned(cluster, claim.role)
 }
 
-/// What holds of every plan with victims.
+/// Checks the invariants of a plan with victims.
 fn check(cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) -> Result<(), String> {
     let on = |agent: usize| {
         let victims = plan.victims.iter().copied();
@@ -239,18 +239,19 @@ fn check(cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) -> Result<(), Str
         let mut members = (0..cluster.units.len()).filter(|u| cluster.units[*u].gang == Some(gang));
         members.all(|unit| plan.victims.contains(&unit))
     };
-    for place in &plan.places {
-        let need = claim.shape.cpu.0 * u64::from(place.tasks);
-        let free = cluster.agents[place.agent].free.cpu.0;
-        let freed: u64 = on(place.agent).map(|unit| size(cluster, unit)).sum();
-        if free + freed < need || place.resources.cpu.0 != need {
-            return Err(format!("I8 agent {} has no room", place.agent));
+    for placement in &plan.places {
+        let need = claim.shape.cpu.0 * u64::from(placement.tasks);
+        let free = cluster.agents[placement.agent].free.cpu.0;
+        let freed: u64 = on(placement.agent).map(|unit| size(cluster, unit)).sum();
+        if free + freed < need || placement.resources.cpu.0 != need {
+            return Err(format!("I8 agent {} has no room", placement.agent));
         }
         // Members of a gang that ends leave wherever they are.
-        let singles = on(place.agent).filter(|unit| !cluster.units[*unit].gang.is_some_and(ends));
+        let singles =
+            on(placement.agent).filter(|unit| !cluster.units[*unit].gang.is_some_and(ends));
         let smallest = singles.map(|unit| size(cluster, unit)).min();
         if smallest.is_some_and(|smallest| free + freed - smallest >= need) {
-            return Err(format!("I9 agent {} gives too much", place.agent));
+            return Err(format!("I9 agent {} gives too much", placement.agent));
         }
     }
     for (gang, min) in cluster.gangs.iter().enumerate() {
@@ -290,7 +291,7 @@ fn legal_set(cluster: &Cluster<'_>, claim: &Claimant) -> Option<Vec<usize>> {
     if count > MAX_TRIED || !cluster.gangs.is_empty() {
         return None;
     }
-    let (want, least) = (claim.shape.cpu.0, u64::from(claim.min));
+    let (want, min_tasks) = (claim.shape.cpu.0, u64::from(claim.min));
     let mut sets = (1_u32..1 << count)
         .map(|set| -> Vec<usize> { (0..count).filter(|unit| set & (1 << unit) != 0).collect() });
     sets.find(|set| {
@@ -310,20 +311,20 @@ fn legal_set(cluster: &Cluster<'_>, claim: &Claimant) -> Option<Vec<usize>> {
                 loss += owned(cluster, role) - left;
             }
         }
-        let room = |(place, agent): (usize, &Agent)| {
+        let slots_on = |(index, agent): (usize, &Agent)| {
             let victims = set
                 .iter()
-                .filter(|unit| cluster.units[**unit].agent == place);
+                .filter(|unit| cluster.units[**unit].agent == index);
             let freed: u64 = victims.map(|unit| size(cluster, *unit)).sum();
             (agent.free.cpu.0 + freed) / want
         };
-        let rooms: u64 = cluster.agents.iter().enumerate().map(room).sum();
-        rooms >= least && loss <= want * least
+        let slots: u64 = cluster.agents.iter().enumerate().map(slots_on).sum();
+        slots >= min_tasks && loss <= want * min_tasks
     })
 }
 
-/// A cluster in which nobody is guaranteed anything but the one who asks.
-pub(crate) fn without_guarantees(cluster: &Cluster<'_>, asks: usize) -> Cluster<'static> {
+/// A copy of the cluster in which only the claimant has a guarantee.
+pub(crate) fn without_guarantees(cluster: &Cluster<'_>, claimant: usize) -> Cluster<'static> {
     let mut other = Cluster {
         roles: cluster.roles.clone(),
         managed: cluster.managed.clone(),
@@ -342,8 +343,8 @@ pub(crate) fn without_guarantees(cluster: &Cluster<'_>, asks: usize) -> Cluster<
             ..Unit::default()
         });
     }
-    for (place, role) in other.roles.iter_mut().enumerate() {
-        let amount = if place == asks { 1_000 } else { 0 };
+    for (index, role) in other.roles.iter_mut().enumerate() {
+        let amount = if index == claimant { 1_000 } else { 0 };
         role.guarantee = Charge::of(&cpu(amount));
     }
     other

@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use mete_model::Counts;
 use mete_model::quota::{Charge, CountedName, Kind};
 
-use crate::reclaim::world::{ask, claim, cluster, run, start};
+use crate::reclaim::world::{claim, cluster, plan_for, run, start};
 use crate::support::cpu;
 
 #[test]
-fn a_licence_is_found_behind_however_many_tasks_that_have_none() {
+fn finds_licence_holder_among_many_tasks() {
     let name = CountedName::new("matlab").expect("a name");
     let some = |count| [(name.clone(), count)].into_iter().collect::<Counts>();
     let charge = |count| {
@@ -23,20 +23,21 @@ fn a_licence_is_found_behind_however_many_tasks_that_have_none() {
     let owner = &mut cluster.roles[1];
     owner.guarantee.add(&charge(1));
     owner.target.add(&charge(1));
-    // It has twice its part; the tasks without licences are of a role that is due none.
+    // The role holds twice its share. The tasks without licences belong to a role that is entitled
+    // to none.
     cluster.roles[0].target.add(&charge(1));
     run(&mut cluster, 2, 0, 1, 3000);
     for _ in 0..2 {
-        let place = start(&mut cluster, 0, 0, cpu(1));
+        let index = start(&mut cluster, 0, 0, cpu(1));
         let mut held = cpu(1);
         held.counted = some(1);
-        cluster.units[place].resources = Cow::Owned(held);
+        cluster.units[index].resources = Cow::Owned(held);
         cluster.roles[0].used.add(&charge(1));
     }
 
     let mut wanted = claim(1, 1, 1);
     wanted.shape.counted = some(1);
-    let plan = ask(&cluster, &wanted).expect("a plan");
+    let plan = plan_for(&cluster, &wanted).expect("a plan");
 
     assert_eq!(plan.victims.len(), 1);
     assert!(plan.victims[0] >= 3000, "{plan:?}");

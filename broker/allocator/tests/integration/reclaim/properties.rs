@@ -1,5 +1,14 @@
-//! Property tests of the numbered quota invariants that a preemption plan could violate.
-//! `METE_LONG=1` runs many more cases.
+//! Property tests of preemption plans. `METE_LONG=1` runs many more cases. Failures carry these
+//! labels:
+//!
+//! - I6: an owner gets a plan whenever a legal one exists.
+//! - I7: guaranteed units are not preempted.
+//! - I8: the victims free enough.
+//! - I9: no victim is unnecessary.
+//! - I13: preemption stops.
+//! - I14: no gang is left below its minimum.
+//! - I15: no allocation recurs.
+//! - I26: preemption for fairness is rate-limited.
 
 use std::cell::RefCell;
 
@@ -9,16 +18,16 @@ use proptest::prelude::*;
 use proptest::test_runner::TestError;
 
 use crate::reclaim::closed::{Closed, Job, Plans, without_guarantees};
-use crate::reclaim::world::{ask, ask_fairly};
+use crate::reclaim::world::{plan_fairly, plan_for};
 use crate::support::{cases, cpu, fault_finder, is_long};
 
 /// Two to four roles on up to three agents; tasks as large as an agent or small, gangs or none.
-fn closed(most_members: u32) -> impl Strategy<Value = Closed> {
+fn closed(max_members: u32) -> impl Strategy<Value = Closed> {
     let job = (
         0_usize..4,
         1_u64..=10,
-        1..=most_members,
-        1..=most_members,
+        1..=max_members,
+        1..=max_members,
         0_u8..4,
     );
     let jobs = proptest::collection::vec(job, 2..10);
@@ -31,24 +40,22 @@ fn closed(most_members: u32) -> impl Strategy<Value = Closed> {
             rest -= *guarantee;
         }
         let roles = guarantees.len();
-        let jobs = jobs
-            .into_iter()
-            .filter_map(|(role, size, min, most, band)| {
-                let rooms: u64 = agents.iter().map(|agent| agent / size).sum();
-                let most = u32::try_from(rooms).expect("small").min(min.max(most));
-                (most > 0).then(|| Job {
-                    role: role % roles,
-                    size,
-                    min: min.min(most),
-                    most,
-                    band: if band == 0 {
-                        Band::Production
-                    } else {
-                        Band::Batch
-                    },
-                    on: Vec::new(),
-                })
-            });
+        let jobs = jobs.into_iter().filter_map(|(role, size, min, max, band)| {
+            let slots: u64 = agents.iter().map(|agent| agent / size).sum();
+            let max = u32::try_from(slots).expect("small").min(min.max(max));
+            (max > 0).then(|| Job {
+                role: role % roles,
+                size,
+                min: min.min(max),
+                max,
+                band: if band == 0 {
+                    Band::Production
+                } else {
+                    Band::Batch
+                },
+                on: Vec::new(),
+            })
+        });
         Closed {
             jobs: jobs.collect(),
             guarantees,
@@ -57,7 +64,7 @@ fn closed(most_members: u32) -> impl Strategy<Value = Closed> {
     })
 }
 
-/// Who comes first takes what there is.
+/// Fills the cluster first come, first served.
 fn first_come(closed: &Closed) -> Closed {
     let mut closed = closed.clone();
     let mut free = closed.agents.clone();
@@ -67,7 +74,7 @@ fn first_come(closed: &Closed) -> Closed {
             let count = usize::try_from(free / job.size).expect("small");
             on.extend(std::iter::repeat_n(agent, count));
         }
-        on.truncate(usize::try_from(job.most).expect("small"));
+        on.truncate(usize::try_from(job.max).expect("small"));
         if on.len() >= usize::try_from(job.min).expect("small") {
             on.iter().for_each(|agent| free[*agent] -= job.size);
             job.on = on;
@@ -85,40 +92,40 @@ proptest! {
     #![proptest_config(cases(if is_long() { 20_000 } else { 1_000 }))]
 
     #[test]
-    fn i6_to_i15_hold_where_tasks_start_alone(closed in closed(1)) {
-        settles(&closed, &ask)?;
+    fn invariants_hold_for_single_tasks(closed in closed(1)) {
+        settles(&closed, &plan_for)?;
     }
 
     #[test]
-    fn i6_to_i15_hold_with_gangs(closed in closed(3)) {
-        settles(&closed, &ask)?;
+    fn invariants_hold_for_gangs(closed in closed(3)) {
+        settles(&closed, &plan_for)?;
     }
 
     #[test]
-    fn i13_and_i15_hold_with_fairness(closed in closed(3)) {
-        settles(&closed, &|cluster, claim| ask_fairly(cluster, claim, Rules::Starved))?;
+    fn fairness_converges(closed in closed(3)) {
+        settles(&closed, &|cluster, claim| plan_fairly(cluster, claim, Rules::Starved))?;
     }
 
     #[test]
-    fn i26_fairness_takes_only_so_much_in_a_minute(closed in closed(3), most in 0_u64..8) {
-        let minutes = RefCell::new(Minutes::new(most));
-        settles(&closed, &|cluster, claim| minutes.borrow_mut().ask(cluster, claim, true))?;
+    fn fairness_is_rate_limited(closed in closed(3), max in 0_u64..8) {
+        let minutes = RefCell::new(Minutes::new(max));
+        settles(&closed, &|cluster, claim| minutes.borrow_mut().plan_for(cluster, claim, true))?;
         prop_assert_eq!(&minutes.borrow().fault, &None);
     }
 }
 
 #[test]
-fn what_once_went_in_circles_comes_to_rest() {
-    let job = |role, size, (min, most), band| Job {
+fn known_cycles_converge() {
+    let job = |role, size, (min, max), band| Job {
         role,
         size,
         min,
-        most,
+        max,
         band,
         on: Vec::new(),
     };
     let (batch, urgent) = (Band::Batch, Band::Production);
-    // An owner took his own back from an urgent gang, which took it again by its band.
+    // An owner reclaimed its guarantee from an urgent gang, which took it back by its band.
     let by_band = Closed {
         guarantees: vec![1, 5],
         agents: vec![9, 8],
@@ -141,72 +148,72 @@ fn what_once_went_in_circles_comes_to_rest() {
         ],
     };
     let fairly =
-        |cluster: &Cluster<'_>, claim: &Claimant| ask_fairly(cluster, claim, Rules::Starved);
+        |cluster: &Cluster<'_>, claim: &Claimant| plan_fairly(cluster, claim, Rules::Starved);
     for closed in [by_band, by_fairness] {
         let settled = first_come(&closed).settle(&fairly);
         assert!(settled.is_ok(), "{settled:?}");
     }
 }
 
-/// What fairness takes, minute after minute. The next one begins when somebody is told to wait.
+/// Tracks fair-share preemption per minute. A new minute begins when a claim is deferred.
 struct Minutes {
-    most: u64,
+    max: u64,
     taken: u64,
     plans: u32,
     fault: Option<String>,
 }
 
 impl Minutes {
-    fn new(most: u64) -> Self {
+    fn new(max: u64) -> Self {
         Self {
-            most,
+            max,
             taken: 0,
             plans: 0,
             fault: None,
         }
     }
 
-    /// Plans a claim; a planner that is not told the pace takes what it likes.
-    fn ask(
+    /// Plans a claim. The planner gets the rate limit only if `is_paced` is set.
+    fn plan_for(
         &mut self,
         cluster: &Cluster<'_>,
         claim: &Claimant,
-        is_told: bool,
+        is_paced: bool,
     ) -> Result<Plan, NoPlan> {
         let mut cluster = cluster.clone();
         let mut answer = Err(NoPlan::Later);
         for _ in 0..2 {
-            cluster.pace = is_told.then(|| Pace {
-                left: Charge::of(&cpu(self.most - self.taken.min(self.most))),
+            cluster.pace = is_paced.then(|| Pace {
+                left: Charge::of(&cpu(self.max - self.taken.min(self.max))),
                 is_rested: self.plans == 0,
             });
-            answer = ask_fairly(&cluster, claim, Rules::Starved);
+            answer = plan_fairly(&cluster, claim, Rules::Starved);
             if answer != Err(NoPlan::Later) {
                 break;
             }
             (self.taken, self.plans) = (0, 0);
         }
         if let Ok(plan) = &answer {
-            self.note(&cluster, claim, plan);
+            self.record(&cluster, claim, plan);
         }
         answer
     }
 
-    fn note(&mut self, cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) {
+    fn record(&mut self, cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) {
         if !plan.rule.is_some_and(Cause::is_fair) {
             return;
         }
         let units = plan.victims.iter().map(|unit| &cluster.units[*unit]);
         self.taken += units.map(|unit| unit.resources.cpu.0).sum::<u64>();
         self.plans += 1;
-        let is_least = self.plans == 1 && plan.tasks <= claim.min;
-        if self.taken > self.most && !is_least && self.fault.is_none() {
-            self.fault = Some(format!("I26 {} of {}: {plan:?}", self.taken, self.most));
+        let is_minimal = self.plans == 1 && plan.tasks <= claim.min;
+        if self.taken > self.max && !is_minimal && self.fault.is_none() {
+            self.fault = Some(format!("I26 {} of {}: {plan:?}", self.taken, self.max));
         }
     }
 }
 
-/// A planner with one fault makes the check fail that is there for it.
+/// Asserts that a faulty planner violates this invariant.
 fn is_caught(invariant: &str, plans: Plans<'_>) {
     let found = fault_finder(5_000).run(&closed(3), |closed| {
         match first_come(&closed).settle(plans) {
@@ -220,12 +227,12 @@ fn is_caught(invariant: &str, plans: Plans<'_>) {
     );
 }
 
-/// Changes each plan that has victims.
-fn spoilt(
+/// A planner that alters each plan that has victims.
+fn corrupted(
     change: impl Fn(&Cluster<'_>, &mut Plan),
 ) -> impl Fn(&Cluster<'_>, &Claimant) -> Result<Plan, NoPlan> {
     move |cluster, claim| {
-        let mut plan = ask(cluster, claim)?;
+        let mut plan = plan_for(cluster, claim)?;
         if !plan.victims.is_empty() {
             change(cluster, &mut plan);
         }
@@ -234,7 +241,7 @@ fn spoilt(
 }
 
 #[test]
-fn i6_catches_a_planner_that_gives_up() {
+fn detects_missing_plan() {
     is_caught("I6", &|_, _| {
         Err(NoPlan::NoShape {
             closest: None,
@@ -245,10 +252,10 @@ fn i6_catches_a_planner_that_gives_up() {
 }
 
 #[test]
-fn i7_catches_a_planner_that_takes_the_oldest() {
+fn detects_guaranteed_victim() {
     is_caught(
         "I7",
-        &spoilt(|cluster, plan| {
+        &corrupted(|cluster, plan| {
             for victim in &mut plan.victims {
                 let same = |unit: &usize| {
                     let (one, other) = (&cluster.units[*unit], &cluster.units[*victim]);
@@ -263,19 +270,23 @@ fn i7_catches_a_planner_that_takes_the_oldest() {
 }
 
 #[test]
-fn i8_catches_a_planner_that_forgets_a_victim() {
+fn detects_missing_victim() {
     is_caught(
         "I8",
-        &spoilt(|_, plan| plan.victims.truncate(plan.victims.len() - 1)),
+        &corrupted(|_, plan| plan.victims.truncate(plan.victims.len() - 1)),
     );
 }
 
 #[test]
-fn i9_catches_a_planner_that_clears_the_agent() {
+fn detects_unnecessary_victims() {
     is_caught(
         "I9",
-        &spoilt(|cluster, plan| {
-            let agents: Vec<usize> = plan.places.iter().map(|place| place.agent).collect();
+        &corrupted(|cluster, plan| {
+            let agents: Vec<usize> = plan
+                .places
+                .iter()
+                .map(|placement| placement.agent)
+                .collect();
             let units = 0..cluster.units.len();
             plan.victims = units
                 .filter(|u| agents.contains(&cluster.units[*u].agent))
@@ -285,28 +296,28 @@ fn i9_catches_a_planner_that_clears_the_agent() {
 }
 
 #[test]
-fn i13_and_i15_catch_a_planner_that_knows_no_guarantee() {
+fn detects_ignored_guarantees() {
     is_caught("I15", &|cluster, claim| {
-        ask(&without_guarantees(cluster, claim.role), claim)
+        plan_for(&without_guarantees(cluster, claim.role), claim)
     });
 }
 
 #[test]
-fn i15_catches_a_planner_that_is_fair_to_who_asks_only() {
+fn detects_one_sided_fairness() {
     is_caught("I15", &|cluster, claim| {
         let mut cluster = cluster.clone();
         cluster.roles[claim.role].target = Charge::of(&cpu(1_000));
-        ask_fairly(&cluster, claim, Rules::Fair)
+        plan_fairly(&cluster, claim, Rules::Fair)
     });
 }
 
 #[test]
-fn i26_catches_a_planner_that_takes_all_at_once() {
+fn detects_ignored_rate_limit() {
     let job = |role| Job {
         role,
         size: 1,
         min: 1,
-        most: 12,
+        max: 12,
         band: Band::Batch,
         on: Vec::new(),
     };
@@ -315,22 +326,23 @@ fn i26_catches_a_planner_that_takes_all_at_once() {
         agents: vec![12],
         jobs: vec![job(0), job(1)],
     };
-    for is_told in [true, false] {
+    for is_paced in [true, false] {
         let minutes = RefCell::new(Minutes::new(2));
-        let plans: Plans<'_> = &|cluster, claim| minutes.borrow_mut().ask(cluster, claim, is_told);
+        let plans: Plans<'_> =
+            &|cluster, claim| minutes.borrow_mut().plan_for(cluster, claim, is_paced);
         let settled = first_come(&closed).settle(plans);
         assert!(settled.is_ok_and(|reclaims| reclaims > 0));
         let fault = minutes.into_inner().fault;
-        assert_eq!(fault.is_none(), is_told, "{fault:?}");
+        assert_eq!(fault.is_none(), is_paced, "{fault:?}");
     }
 }
 
 #[test]
-fn i14_catches_a_planner_that_knows_no_gangs() {
+fn detects_broken_gangs() {
     is_caught("I14", &|cluster, claim| {
         let mut loose = without_guarantees(cluster, claim.role);
         loose.roles = cluster.roles.clone();
         loose.units.iter_mut().for_each(|unit| unit.gang = None);
-        ask(&loose, claim)
+        plan_for(&loose, claim)
     });
 }

@@ -1,43 +1,43 @@
-//! The quota design's worked examples of preemption, by row number.
+//! Worked examples of preemption.
 
 use mete_allocator::reclaim::{Agent, Cluster, NoPlan, Pace, Planner, Role, Rules};
 use mete_model::quota::{Band, Cause, Charge, Kind};
 
 use crate::reclaim::world::{
-    ask, ask_fairly, bind, claim, claim_gpus, cluster, device, gang, gpus, run, start, taken,
-    urgent, with_targets,
+    bind, claim, claim_gpus, cluster, device, gang, gpus, plan_fairly, plan_for, run, start,
+    urgent, victim_count, with_targets,
 };
 use crate::support::cpu;
 
 #[test]
-fn w3b_exactly_what_the_owner_lacks_is_taken() {
+fn takes_exactly_the_missing_guarantee() {
     let mut cluster = cluster(&[100, 100], &[200]);
     run(&mut cluster, 0, 0, 1, 150);
 
-    let plan = ask(&cluster, &claim(1, 1, 80)).expect("a plan");
+    let plan = plan_for(&cluster, &claim(1, 1, 80)).expect("a plan");
 
     assert_eq!((plan.rule, plan.tasks), (Some(Cause::R1), 80));
     assert_eq!(plan.victims.len(), 30);
 }
 
 #[test]
-fn w3c_an_owner_that_grows_takes_the_rest() {
+fn growing_owner_takes_the_rest() {
     let mut cluster = cluster(&[100, 100], &[200]);
     run(&mut cluster, 0, 0, 1, 120);
     run(&mut cluster, 1, 0, 1, 80);
 
-    let plan = ask(&cluster, &claim(1, 1, 20)).expect("a plan");
+    let plan = plan_for(&cluster, &claim(1, 1, 20)).expect("a plan");
 
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1), 20));
 }
 
 #[test]
-fn w3d_nothing_is_taken_beyond_the_guarantee() {
+fn takes_nothing_beyond_guarantee() {
     let mut cluster = cluster(&[100, 100], &[200]);
     run(&mut cluster, 0, 0, 1, 100);
     run(&mut cluster, 1, 0, 1, 100);
 
-    let refused = ask_fairly(&cluster, &claim(1, 1, 50), Rules::Starved);
+    let refused = plan_fairly(&cluster, &claim(1, 1, 50), Rules::Starved);
 
     assert!(
         matches!(refused, Err(NoPlan::NotEntitled(_))),
@@ -46,78 +46,78 @@ fn w3d_nothing_is_taken_beyond_the_guarantee() {
 }
 
 #[test]
-fn w4_without_guarantees_only_fairness_takes() {
+fn only_fairness_preempts_without_guarantees() {
     for (targets, moved) in [([50, 50], 50), ([75, 25], 25)] {
         let mut cluster = with_targets(cluster(&[0, 0], &[100]), &targets);
         run(&mut cluster, 0, 0, 1, 100);
         let wanted = claim(1, 1, 150);
 
-        // A fair part needs neither a guarantee nor a limit.
+        // Fair share needs neither a guarantee nor a limit.
         cluster.managed.clear();
-        let fair = ask_fairly(&cluster, &wanted, Rules::Fair).expect("a plan");
+        let fair = plan_fairly(&cluster, &wanted, Rules::Fair).expect("a plan");
         cluster.managed.insert(Kind::Cpu);
 
         assert_eq!((fair.rule, fair.victims.len()), (Some(Cause::R2), moved));
         assert!(matches!(
-            ask(&cluster, &wanted),
+            plan_for(&cluster, &wanted),
             Err(NoPlan::NotEntitled(_))
         ));
     }
 }
 
 #[test]
-fn w4b_guarantees_beyond_the_cluster_are_enforced_as_far_as_they_go() {
+fn enforces_overcommitted_guarantees() {
     for (effective, moved) in [([50, 50], 50), ([80, 20], 20)] {
         let mut cluster = cluster(&effective, &[100]);
         run(&mut cluster, 0, 0, 1, 100);
 
-        let plan = ask(&cluster, &claim(1, 1, 150)).expect("a plan");
+        let plan = plan_for(&cluster, &claim(1, 1, 150)).expect("a plan");
 
         assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1), moved));
     }
 }
 
 #[test]
-fn w15_a_tiny_owner_borrows_what_is_idle() {
+fn small_owner_borrows_idle_capacity() {
     let mut cluster = cluster(&[480, 47_520], &[48_000]);
     run(&mut cluster, 0, 0, 480, 1);
 
-    let plan = ask(&cluster, &claim(0, 9_520, 1)).expect("a place");
+    let plan = plan_for(&cluster, &claim(0, 9_520, 1)).expect("a place");
 
     assert_eq!((plan.rule, plan.tasks), (None, 1));
 }
 
 #[test]
-fn w18_a_lump_costs_owners_no_more_than_it_gains() {
+fn indivisible_loss_is_bounded_by_gain() {
     let mut cluster = cluster(&[60, 40], &[100]);
     run(&mut cluster, 0, 0, 50, 2);
 
-    let plan = ask(&cluster, &claim(1, 40, 1)).expect("a plan");
+    let plan = plan_for(&cluster, &claim(1, 40, 1)).expect("a plan");
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1L), 1));
 
-    let refused = ask(&cluster, &claim(1, 9, 1)).expect_err("a loss of 10 for 9");
+    let refused = plan_for(&cluster, &claim(1, 9, 1)).expect_err("a loss of 10 for 9");
     let NoPlan::Indivisible(lump) = refused else {
         panic!("{refused:?}")
     };
     assert_eq!((lump.loss, lump.gain), (10, 9));
 
     cluster.roles[0].strict_owner = true;
-    let refused = ask(&cluster, &claim(1, 40, 1)).expect_err("a strict owner loses nothing");
+    let refused = plan_for(&cluster, &claim(1, 40, 1)).expect_err("a strict owner loses nothing");
     assert!(matches!(refused, NoPlan::Indivisible(lump) if lump.strict_owner == Some(0)));
 }
 
 #[test]
-fn w18_the_losses_of_all_owners_together_count() {
+fn losses_of_owners_add_up() {
     for (owned, loss) in [(6, 12), (7, 14)] {
         let mut cluster = cluster(&[owned, owned, 12], &[10, 10, 6]);
         run(&mut cluster, 0, 0, 10, 1);
         run(&mut cluster, 1, 1, 10, 1);
         cluster.agents[2].away = true;
 
-        let answer = ask(&cluster, &gang(2, 6, 2));
+        let answer = plan_for(&cluster, &gang(2, 6, 2));
 
         if loss <= 12 {
-            assert_eq!(taken(&answer), 2, "{answer:?}");
+            assert_eq!(victim_count(&answer), 2, "{answer:?}");
         } else {
             let Err(NoPlan::Indivisible(lump)) = answer else {
                 panic!("{answer:?}")
@@ -128,7 +128,7 @@ fn w18_the_losses_of_all_owners_together_count() {
 }
 
 #[test]
-fn w19_two_owners_take_from_one_borrower() {
+fn two_owners_preempt_one_borrower() {
     let mut cluster = cluster(&[4, 4, 4], &[12]);
     run(&mut cluster, 0, 0, 6, 2);
     let mut planner = Planner::new(cluster).expect("a cluster");
@@ -149,12 +149,12 @@ fn w19_two_owners_take_from_one_borrower() {
         let role = &planner.cluster().roles[role];
         role.used.get(&Kind::Cpu) + role.promised.get(&Kind::Cpu)
     };
-    // The 12 of the first role still run; both victims are asked to leave.
+    // The first role's 12 units still run; both victims are under notice.
     assert_eq!((used(0), used(1), used(2)), (12, 4, 4));
 }
 
 #[test]
-fn w20_fair_lumps_move_only_if_the_worst_off_gains() {
+fn fairness_must_help_the_worst_off() {
     let four_gangs = |targets: [u64; 2]| {
         let mut cluster = with_targets(cluster(&[0, 0], &[8]), &targets);
         for _ in 0..4 {
@@ -165,9 +165,9 @@ fn w20_fair_lumps_move_only_if_the_worst_off_gains() {
     };
     for (size, targets) in [(4, [4, 4]), (3, [5, 3])] {
         let cluster = four_gangs(targets);
-        let plan = ask_fairly(&cluster, &gang(1, 1, size), Rules::Fair).expect("a plan");
+        let plan = plan_fairly(&cluster, &gang(1, 1, size), Rules::Fair).expect("a plan");
         assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R2), 4));
-        let refused = ask(&cluster, &gang(1, 1, size));
+        let refused = plan_for(&cluster, &gang(1, 1, size));
         assert!(
             matches!(refused, Err(NoPlan::NotEntitled(_))),
             "{refused:?}"
@@ -176,22 +176,22 @@ fn w20_fair_lumps_move_only_if_the_worst_off_gains() {
 
     let cluster = four_gangs([4, 4]);
     let wanted = gang(1, 1, 5);
-    let refused = ask_fairly(&cluster, &wanted, Rules::Fair);
+    let refused = plan_fairly(&cluster, &wanted, Rules::Fair);
     assert!(
         matches!(refused, Err(NoPlan::NotEntitled(_))),
         "{refused:?}"
     );
-    let plan = ask_fairly(&cluster, &wanted, Rules::Starved).expect("a plan");
+    let plan = plan_fairly(&cluster, &wanted, Rules::Starved).expect("a plan");
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R2L), 6));
 }
 
 #[test]
-fn w21_gangs_as_large_as_the_cluster_never_take_from_each_other() {
+fn cluster_sized_gangs_do_not_preempt() {
     let mut cluster = cluster(&[5, 5], &[10]);
     run(&mut cluster, 0, 0, 1, 10);
     bind(&mut cluster, 10, 10);
 
-    let refused = ask_fairly(&cluster, &gang(1, 1, 10), Rules::Starved);
+    let refused = plan_fairly(&cluster, &gang(1, 1, 10), Rules::Starved);
 
     assert!(
         matches!(refused, Err(NoPlan::NotEntitled(_))),
@@ -200,7 +200,7 @@ fn w21_gangs_as_large_as_the_cluster_never_take_from_each_other() {
 }
 
 #[test]
-fn w31_fairness_takes_no_more_than_the_pace_permits() {
+fn fairness_respects_rate_limit() {
     let mut cluster = with_targets(cluster(&[0, 0], &[100]), &[50, 50]);
     run(&mut cluster, 0, 0, 1, 56);
     run(&mut cluster, 1, 0, 1, 44);
@@ -219,7 +219,7 @@ fn w31_fairness_takes_no_more_than_the_pace_permits() {
 }
 
 #[test]
-fn w20_after_a_rest_a_gang_is_served_whatever_it_takes() {
+fn gang_may_exceed_rate_after_pause() {
     let mut cluster = with_targets(cluster(&[0, 0], &[8]), &[4, 4]);
     run(&mut cluster, 0, 0, 1, 8);
     let pace = |is_rested| {
@@ -227,35 +227,38 @@ fn w20_after_a_rest_a_gang_is_served_whatever_it_takes() {
         Some(Pace { left, is_rested })
     };
     cluster.pace = pace(false);
-    let refused = ask_fairly(&cluster, &gang(1, 1, 4), Rules::Fair);
+    let refused = plan_fairly(&cluster, &gang(1, 1, 4), Rules::Fair);
     assert_eq!(refused, Err(NoPlan::Later));
 
     cluster.pace = pace(true);
 
-    assert_eq!(taken(&ask_fairly(&cluster, &gang(1, 1, 4), Rules::Fair)), 4);
-    // Tasks that start alone come one by one.
     assert_eq!(
-        taken(&ask_fairly(&cluster, &claim(1, 1, 4), Rules::Fair)),
+        victim_count(&plan_fairly(&cluster, &gang(1, 1, 4), Rules::Fair)),
+        4
+    );
+    // Independent tasks are served one at a time.
+    assert_eq!(
+        victim_count(&plan_fairly(&cluster, &claim(1, 1, 4), Rules::Fair)),
         1
     );
-    // What is owned waits for no pace.
+    // Guarantees are not rate-limited.
     cluster.roles[1].guarantee = Charge::of(&cpu(3));
-    assert_eq!(taken(&ask(&cluster, &claim(1, 1, 4))), 3);
+    assert_eq!(victim_count(&plan_for(&cluster, &claim(1, 1, 4))), 3);
 }
 
 #[test]
-fn w22_a_gang_gets_its_minimum() {
+fn gang_gets_its_minimum() {
     let mut cluster = cluster(&[5, 5], &[11]);
     run(&mut cluster, 0, 0, 2, 5);
 
-    let plan = ask(&cluster, &gang(1, 2, 2)).expect("a plan");
+    let plan = plan_for(&cluster, &gang(1, 2, 2)).expect("a plan");
 
     assert_eq!((plan.rule, plan.tasks), (Some(Cause::R1), 2));
     assert_eq!(plan.victims.len(), 2);
 }
 
 #[test]
-fn w23_gangs_are_taken_down_to_their_minimum_or_whole() {
+fn gangs_shrink_to_minimum_or_end() {
     for single in [false, true] {
         let mut cluster = cluster(&[0, 3], &[9]);
         run(&mut cluster, 0, 0, 1, 6);
@@ -268,7 +271,7 @@ fn w23_gangs_are_taken_down_to_their_minimum_or_whole() {
             cluster.agents[0].free = cpu(0);
         }
 
-        let victims = ask(&cluster, &claim(1, 3, 1)).expect("a plan").victims;
+        let victims = plan_for(&cluster, &claim(1, 3, 1)).expect("a plan").victims;
 
         assert_eq!(victims.len(), 3);
         let small_gang = victims.contains(&6) && victims.contains(&7);
@@ -278,25 +281,25 @@ fn w23_gangs_are_taken_down_to_their_minimum_or_whole() {
 }
 
 #[test]
-fn w24_the_amount_is_there_and_the_shape_is_not() {
+fn fragmentation_prevents_plan() {
     let mut cluster = cluster(&[0, 0], &[8; 4]);
     for agent in 0..4 {
         run(&mut cluster, 0, agent, 1, 8);
     }
-    for (place, unit) in cluster.units.iter_mut().enumerate() {
-        if place % 8 < 6 {
+    for (index, unit) in cluster.units.iter_mut().enumerate() {
+        if index % 8 < 6 {
             unit.band = Band::Production;
         }
     }
 
-    let refused = ask(&cluster, &urgent(claim(1, 8, 1)));
+    let refused = plan_for(&cluster, &urgent(claim(1, 8, 1)));
     let NoPlan::NoShape { closest, .. } = refused.expect_err("two of eight") else {
         panic!("another reason")
     };
     let (_, want, have) = closest.expect("an agent comes closest").amounts();
     assert_eq!((want, have), (8, 2));
 
-    let plan = ask(&cluster, &urgent(claim(1, 1, 1))).expect("a plan");
+    let plan = plan_for(&cluster, &urgent(claim(1, 1, 1))).expect("a plan");
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R0), 1));
 }
 
@@ -324,38 +327,38 @@ fn two_models() -> Cluster<'static> {
 }
 
 #[test]
-fn w25_who_takes_any_device_leaves_room_for_both_models() {
+fn generic_gpu_request_spares_both_models() {
     let mut cluster = two_models();
     for number in 0..5 {
         start(&mut cluster, 0, 0, gpus("a100", number, 1));
         start(&mut cluster, 0, 1, gpus("v100", number, 1));
     }
 
-    let plan = ask(&cluster, &claim_gpus(1, "gpu/v100", 5)).expect("a place");
+    let plan = plan_for(&cluster, &claim_gpus(1, "gpu/v100", 5)).expect("a place");
 
     assert_eq!((plan.rule, plan.tasks), (None, 5));
 }
 
 #[test]
-fn w25b_a_guarantee_of_any_device_does_not_hold_one_model() {
+fn generic_guarantee_does_not_protect_model() {
     let mut cluster = two_models();
     for number in 0..10 {
         start(&mut cluster, 0, 1, gpus("v100", number, 1));
     }
 
-    let plan = ask(&cluster, &claim_gpus(1, "gpu/v100", 5)).expect("a plan");
+    let plan = plan_for(&cluster, &claim_gpus(1, "gpu/v100", 5)).expect("a plan");
 
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1), 5));
     assert_eq!(plan.places[0].agent, 1);
 }
 
 #[test]
-fn w28_a_hundred_in_one_plan() {
+fn plans_hundred_tasks_at_once() {
     let mut cluster = cluster(&[100, 0], &[300]);
     run(&mut cluster, 1, 0, 1, 300);
 
-    let plan = ask(&cluster, &claim(0, 1, 100)).expect("a plan");
+    let plan = plan_for(&cluster, &claim(0, 1, 100)).expect("a plan");
 
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R1), 100));
-    assert_eq!(taken(&ask(&cluster, &claim(1, 1, 300))), 0);
+    assert_eq!(victim_count(&plan_for(&cluster, &claim(1, 1, 300))), 0);
 }

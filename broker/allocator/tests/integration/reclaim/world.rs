@@ -28,7 +28,8 @@ pub(crate) fn device(class: &str) -> Kind {
     Kind::Device(ClassPath::new(class).expect("a class"))
 }
 
-/// Roles at the top with a guarantee (which is the target too), agents with a size, in CPU.
+/// Top-level roles with these guarantees, which are also their targets, and agents of these sizes,
+/// in CPU.
 pub(crate) fn cluster(guarantees: &[u64], sizes: &[u64]) -> Cluster<'static> {
     let role = |amount: &u64| Role {
         guarantee: Charge::of(&cpu(*amount)),
@@ -47,7 +48,7 @@ pub(crate) fn cluster(guarantees: &[u64], sizes: &[u64]) -> Cluster<'static> {
     }
 }
 
-/// The same, with targets of their own.
+/// Overrides the roles' targets.
 pub(crate) fn with_targets(mut cluster: Cluster<'static>, targets: &[u64]) -> Cluster<'static> {
     for (role, target) in cluster.roles.iter_mut().zip(targets) {
         role.target = Charge::of(&cpu(*target));
@@ -55,7 +56,7 @@ pub(crate) fn with_targets(mut cluster: Cluster<'static>, targets: &[u64]) -> Cl
     cluster
 }
 
-/// Runs one unit on what is free, and says its place.
+/// Starts one unit on free capacity, and returns its index.
 pub(crate) fn start(
     cluster: &mut Cluster<'_>,
     role: usize,
@@ -133,7 +134,7 @@ pub(crate) fn claim_gpus(role: usize, class: &str, count: u32) -> Claimant {
 }
 
 /// A plan by the rules of the guarantee.
-pub(crate) fn ask(cluster: &Cluster<'_>, claim: &Claimant) -> Result<Plan, NoPlan> {
+pub(crate) fn plan_for(cluster: &Cluster<'_>, claim: &Claimant) -> Result<Plan, NoPlan> {
     let problem = Problem { cluster, claim };
     let answer = plan(problem);
     if answer.as_ref().is_ok_and(|plan| !plan.victims.is_empty()) {
@@ -143,7 +144,7 @@ pub(crate) fn ask(cluster: &Cluster<'_>, claim: &Claimant) -> Result<Plan, NoPla
 }
 
 /// A plan with fairness.
-pub(crate) fn ask_fairly(
+pub(crate) fn plan_fairly(
     cluster: &Cluster<'_>,
     claim: &Claimant,
     rules: Rules,
@@ -152,7 +153,7 @@ pub(crate) fn ask_fairly(
     planner.plan(claim, rules)
 }
 
-/// Units taken; none if there is no plan.
-pub(crate) fn taken(answer: &Result<Plan, NoPlan>) -> usize {
+/// The number of victims; 0 without a plan.
+pub(crate) fn victim_count(answer: &Result<Plan, NoPlan>) -> usize {
     answer.as_ref().map_or(0, |plan| plan.victims.len())
 }

@@ -1,4 +1,5 @@
-//! Property tests of the numbered quota invariants over random histories of small clusters.
+//! Property tests over random histories of small clusters: no agent is overcommitted (I1), no limit
+//! is exceeded (I2), and no claim waits for capacity that is idle (I4).
 //!
 //! Each also runs with an injected fault that it must detect.
 
@@ -8,25 +9,25 @@ use mete_model::quota::RoleQuota;
 use proptest::prelude::*;
 use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 
-use crate::rounds::world::{World, claim, lasting, path, patient};
+use crate::rounds::world::{World, claim, path, reserving, with_runtime};
 use crate::support::{cases, fault_finder, limited};
 
 const ROLES: [&str; 3] = ["a", "b/x", "b/y"];
 
-/// What is done wrong on purpose.
+/// An injected fault.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     None,
-    /// What has ended is counted as free twice.
+    /// Ended runs are freed twice.
     FreeTwice,
-    /// Rounds do not know the limits.
+    /// Rounds ignore the limits.
     NoLimits,
     /// Rounds come only every other second.
     Late,
 }
 
-/// Sizes of agents, limits of roles and of the one above, and what happens in each second: whose
-/// claim, of what size, how many tasks, how long.
+/// Agent sizes, the limits of the roles and of `b`, and one claim per second: its role, size, count
+/// and runtime.
 type History = (Vec<u64>, [u64; 4], Vec<[u8; 4]>);
 
 fn histories() -> impl Strategy<Value = History> {
@@ -36,9 +37,9 @@ fn histories() -> impl Strategy<Value = History> {
 }
 
 fn is_limited(world: &World, role: &str, more: u64, limits: &[(&str, u64)]) -> bool {
-    let within = |above: &str| role == above || role.starts_with(&format!("{above}/"));
-    let mut limits = limits.iter().filter(|(above, _)| within(above));
-    limits.any(|(above, limit)| world.used(above) + more > *limit)
+    let within = |ancestor: &str| role == ancestor || role.starts_with(&format!("{ancestor}/"));
+    let mut limits = limits.iter().filter(|(ancestor, _)| within(ancestor));
+    limits.any(|(ancestor, limit)| world.used(ancestor) + more > *limit)
 }
 
 fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
@@ -61,16 +62,16 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
         let change = Change::Role(path("b"), Some(RoleView { quota: limited(b) }));
         world.view.patch(change);
     }
-    for (second, [whose, size, tasks, lasts]) in (0_u32..).zip(events) {
-        let at = u32::from(whose % 3);
-        let role = ROLES[usize::from(whose % 3)];
+    for (second, [owner, size, tasks, runtime]) in (0_u32..).zip(events) {
+        let at = u32::from(owner % 3);
+        let role = ROLES[usize::from(owner % 3)];
         let mut wanted = claim(role, u64::from(size % 6) + 1, u32::from(tasks % 5));
         wanted.submitted = world.now;
-        wanted = lasting(wanted, u64::from(lasts % 9) + 1);
-        if whose.is_multiple_of(4) {
-            wanted = patient(wanted, 2);
+        wanted = with_runtime(wanted, u64::from(runtime % 9) + 1);
+        if owner.is_multiple_of(4) {
+            wanted = reserving(wanted, 2);
         }
-        world.wants(at, &format!("claim-{second}"), wanted);
+        world.declare(at, &format!("claim-{second}"), wanted);
         let ended = world.pass(1);
         if fault == Fault::FreeTwice {
             for (agent, resources) in ended {
@@ -107,7 +108,7 @@ fn check((agents, sizes, events): History, fault: Fault) -> TestCaseResult {
 }
 
 #[test]
-fn i1_i2_i4_agents_and_limits_hold_and_nothing_idles_while_somebody_waits_for_it() {
+fn respects_bounds_and_conserves_work() {
     let found = TestRunner::new(cases(300)).run(&histories(), |it| check(it, Fault::None));
     if let Err(fault) = found {
         panic!("{fault}");

@@ -1,4 +1,4 @@
-//! Invariant I22: every waiting claim has one reason, and the remedy that the reason implies works.
+//! Tests that every waiting claim has one reason, and that the remedy which it implies works.
 //!
 //! The test fills a random cluster, then examines each waiting claim with all others withdrawn. The
 //! claim must still wait, unless its reason was another claim's precedence, and must start once the
@@ -14,15 +14,15 @@ use proptest::prelude::*;
 use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 
 use crate::rounds::world::{World, claim, path};
-use crate::support::{cases, cpu, fault_finder, gang_of, idle_agent, whole_round};
+use crate::support::{cases, cpu, fault_finder, full_round, gang_of, idle_agent};
 
 const ROLES: [&str; 4] = ["a", "b/x", "b/y", "c"];
 
-/// One role, what runs in it, and what it wants, from a few bytes.
-type Made = [u8; 9];
+/// Random bytes that define a role's quota, usage and claims.
+type RoleBytes = [u8; 9];
 
-fn made_up(agents: &[u64], roles: &[Made]) -> World {
-    let quota = |bytes: &Made| {
+fn generate(agents: &[u64], roles: &[RoleBytes]) -> World {
+    let quota = |bytes: &RoleBytes| {
         let mut quota = RoleQuota {
             weight_milli: [1000, 2000, 500][usize::from(bytes[0] % 3)],
             ..RoleQuota::default()
@@ -45,7 +45,7 @@ fn made_up(agents: &[u64], roles: &[Made]) -> World {
     World::new(agents, &roles)
 }
 
-fn fill(world: &mut World, agents: &[u64], roles: &[Made]) {
+fn fill(world: &mut World, agents: &[u64], roles: &[RoleBytes]) {
     let mut free = agents.to_vec();
     for (at, bytes) in (0_u32..).zip(roles) {
         let role = ROLES[usize::try_from(at).unwrap()];
@@ -63,7 +63,7 @@ fn fill(world: &mut World, agents: &[u64], roles: &[Made]) {
                 wanted.terms = gang_of(2);
             }
             if tasks > 0 {
-                world.wants(at, &format!("{name}-{at}"), wanted);
+                world.declare(at, &format!("{name}-{at}"), wanted);
             }
         }
         if bytes[8].is_multiple_of(8) {
@@ -75,9 +75,9 @@ fn fill(world: &mut World, agents: &[u64], roles: &[Made]) {
     }
 }
 
-/// Says whether a round gives a claim anything.
+/// Whether a round places any task of a claim.
 fn starts(view: &View, framework: FrameworkId, id: &ClaimId) -> bool {
-    let round = whole_round(view);
+    let round = full_round(view);
     let mut placements = round.placements.iter();
     placements.any(|it| it.framework == framework && it.claim.as_ref() == Some(id))
 }
@@ -98,13 +98,13 @@ fn alone(view: &View, framework: FrameworkId, id: &ClaimId) -> View {
     view
 }
 
-/// One more agent with nothing on it.
+/// Adds an empty agent.
 fn with_node(view: &mut View, amount: u64) {
     let agent = idle_agent(cpu(amount));
     view.patch(Change::Agent(agent_id(99), Some(agent)));
 }
 
-/// All that others hold has ended, and nothing is kept idle for them.
+/// Removes the usage and reserves of all other frameworks.
 fn without_others(view: &mut View, framework: FrameworkId) {
     let agents: Vec<_> = view
         .agents()
@@ -129,16 +129,16 @@ fn without_others(view: &mut View, framework: FrameworkId) {
         view.patch(Change::Framework(id, Some(other)));
     }
     for (id, mut agent) in agents {
-        // What is its own may be anywhere: on as few agents as hold it.
+        // Pack its own usage onto as few agents as possible.
         agent.free = agent.total.clone();
-        let here = own.cpu.min(agent.total.cpu);
-        agent.free.saturating_subtract(&cpu(here.0));
-        own.saturating_subtract(&cpu(here.0));
+        let on_agent = own.cpu.min(agent.total.cpu);
+        agent.free.saturating_subtract(&cpu(on_agent.0));
+        own.saturating_subtract(&cpu(on_agent.0));
         view.patch(Change::Agent(id, Some(agent)));
     }
 }
 
-/// Does what a reason says would help.
+/// Applies the remedy that a reason implies.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "whatever else is said of a claim that waits is a fault"
@@ -176,15 +176,15 @@ fn remedy(view: &mut View, waiting: &Waiting, claim: &ClaimView) {
     }
 }
 
-/// What the check is given: the reasons as they are, or spoilt.
-type Told = fn(Vec<Waiting>) -> Vec<Waiting>;
+/// Passes the reasons on to the check, possibly corrupted.
+type Mutation = fn(Vec<Waiting>) -> Vec<Waiting>;
 
-fn check(told: Told, (agents, roles): (Vec<u64>, Vec<Made>)) -> TestCaseResult {
-    let mut world = made_up(&agents, &roles);
+fn check(mutation: Mutation, (agents, roles): (Vec<u64>, Vec<RoleBytes>)) -> TestCaseResult {
+    let mut world = generate(&agents, &roles);
     fill(&mut world, &agents, &roles);
     world.settle();
     let mut waiting: BTreeMap<(FrameworkId, ClaimId), Waiting> = BTreeMap::new();
-    for entry in told(world.look().waiting) {
+    for entry in mutation(world.round().waiting) {
         let key = (entry.framework, entry.claim.clone());
         prop_assert!(waiting.insert(key, entry).is_none(), "two reasons");
     }
@@ -194,28 +194,28 @@ fn check(told: Told, (agents, roles): (Vec<u64>, Vec<Made>)) -> TestCaseResult {
             continue;
         };
         let mut view = alone(&world.view, framework, id);
-        // What others are due is lifted by their leaving.
+        // Withdrawing the other claims removes their entitlement.
         let of_others = [Code::FairWait, Code::QuotaBorrowExhausted];
         prop_assert!(
             of_others.contains(&entry.reason) || !starts(&view, framework, id),
             "nothing is missing: {entry:?}"
         );
-        // A cause behind the first one, such as a limit further up, may come to light: each is done
-        // away with in turn, and none comes twice.
+        // A remedy may reveal another cause, such as an ancestor's limit. Each is remedied in turn,
+        // and none may recur.
         let mut next = Some(entry);
         let mut seen: Vec<(Code, Option<mete_model::RolePath>)> = Vec::new();
         while let Some(entry) = next {
-            let place = entry.bound.as_ref().map(|bound| bound.role.clone());
+            let role = entry.bound.as_ref().map(|bound| bound.role.clone());
             prop_assert!(
-                !seen.contains(&(entry.reason, place.clone())),
+                !seen.contains(&(entry.reason, role.clone())),
                 "no help: {entry:?}"
             );
-            seen.push((entry.reason, place));
+            seen.push((entry.reason, role));
             remedy(&mut view, &entry, claim);
             if starts(&view, framework, id) {
                 break;
             }
-            let round = whole_round(&view);
+            let round = full_round(&view);
             next = round.waiting.into_iter().find(|it| it.claim == *id);
             prop_assert!(next.is_some(), "it neither starts nor waits");
         }
@@ -224,47 +224,51 @@ fn check(told: Told, (agents, roles): (Vec<u64>, Vec<Made>)) -> TestCaseResult {
     Ok(())
 }
 
-fn worlds() -> impl Strategy<Value = (Vec<u64>, Vec<Made>)> {
+fn worlds() -> impl Strategy<Value = (Vec<u64>, Vec<RoleBytes>)> {
     let agents = proptest::collection::vec(1_u64..13, 1..4);
-    let roles = proptest::collection::vec(any::<Made>(), 1..5);
+    let roles = proptest::collection::vec(any::<RoleBytes>(), 1..5);
     (agents, roles)
 }
 
 #[test]
-fn i22_what_a_reason_asks_for_helps() {
-    let found = TestRunner::new(cases(2000)).run(&worlds(), |case| check(|told| told, case));
+fn implied_remedy_works() {
+    let found =
+        TestRunner::new(cases(2000)).run(&worlds(), |case| check(|mutation| mutation, case));
     if let Err(fault) = found {
         panic!("{fault}");
     }
 }
 
 #[test]
-fn i22_a_reason_that_is_missing_doubled_or_wrong_is_noticed() {
-    let spoilt: [(&str, Told); 4] = [
-        ("missing", |mut told| {
-            told.pop();
-            told
+fn detects_wrong_reasons() {
+    let mutations: [(&str, Mutation); 4] = [
+        ("missing", |mut reasons| {
+            reasons.pop();
+            reasons
         }),
-        ("doubled", |mut told| {
-            told.extend(told.first().cloned());
-            told
+        ("doubled", |mut reasons| {
+            reasons.extend(reasons.first().cloned());
+            reasons
         }),
-        ("another's", |mut told| {
-            for entry in told.iter_mut().filter(|it| it.reason == Code::QuotaLimit) {
+        ("another's", |mut reasons| {
+            for entry in reasons
+                .iter_mut()
+                .filter(|it| it.reason == Code::QuotaLimit)
+            {
                 entry.reason = Code::FrameworkAway;
             }
-            told
+            reasons
         }),
-        ("without its numbers", |mut told| {
-            for entry in told.iter_mut().filter(|it| it.bound.is_some()) {
+        ("without its numbers", |mut reasons| {
+            for entry in reasons.iter_mut().filter(|it| it.bound.is_some()) {
                 let bound = entry.bound.as_mut().unwrap();
                 bound.most = bound.held + bound.want;
             }
-            told
+            reasons
         }),
     ];
-    for (name, told) in spoilt {
-        let found = fault_finder(500).run(&worlds(), |case| check(told, case));
+    for (name, mutation) in mutations {
+        let found = fault_finder(500).run(&worlds(), |case| check(mutation, case));
         assert!(
             matches!(found, Err(TestError::Fail(..))),
             "{name}: {found:?}"
@@ -273,16 +277,16 @@ fn i22_a_reason_that_is_missing_doubled_or_wrong_is_noticed() {
 }
 
 #[test]
-fn an_agent_that_this_very_round_has_filled_up_is_still_the_closest() {
+fn exhausted_agent_is_still_nearest() {
     let roles = ["a", "b", "c", "d"].map(|role| (role, RoleQuota::default()));
     let mut world = World::new(&[30, 30, 30], &roles);
     for (at, (role, _)) in (0..3).zip(&roles) {
         world.runs(at, (at, role), 11, None);
-        world.wants(at, role, claim(role, 10, 1));
+        world.declare(at, role, claim(role, 10, 1));
     }
-    world.wants(3, "large", claim("d", 20, 1));
+    world.declare(3, "large", claim("d", 20, 1));
 
-    let round = world.look();
+    let round = world.round();
 
     assert_eq!(round.placements.len(), 3, "{round:?}");
     let waiting = &round.waiting[0];

@@ -9,8 +9,8 @@ use mete_model::{ClaimTerms, Code, Span};
 
 use crate::rounds::world::{World, claim};
 
-/// An owner of half of the cluster whose task is too large for each of two gaps, and somebody with
-/// his own part in use who would fill them: how many tasks he gets, and what he waits for.
+/// One role owns half of the cluster, but its task fits neither of two gaps. Another is at its
+/// target and could fill them. Returns how many tasks that one gets, and its waiting reason.
 fn lent(terms: ClaimTerms) -> (u32, Option<Code>) {
     let owner = |grace| RoleQuota {
         guarantee: BTreeMap::from([(Kind::Cpu, 10)]),
@@ -21,20 +21,20 @@ fn lent(terms: ClaimTerms) -> (u32, Option<Code>) {
     for agent in 0..2 {
         world.runs(agent, (0, "a"), 5, None);
     }
-    world.wants(1, "large", claim("b", 10, 1));
+    world.declare(1, "large", claim("b", 10, 1));
     let small = ClaimView {
         terms: terms.into(),
         ..claim("a", 1, 20)
     };
-    world.wants(0, "small", small);
+    world.declare(0, "small", small);
     let started = world.settle().get("small").copied().unwrap_or(0);
-    let waiting = world.look().waiting;
+    let waiting = world.round().waiting;
     let small = waiting.iter().find(|it| it.claim.as_str() == "small");
     (started, small.map(|it| it.reason))
 }
 
 #[test]
-fn what_stops_within_the_grace_of_who_lends_may_start_on_it() {
+fn borrower_must_stop_within_grace() {
     let stopping = |seconds| ClaimTerms {
         stop_time: Some(Span::seconds(seconds)),
         ..ClaimTerms::default()
@@ -46,10 +46,10 @@ fn what_stops_within_the_grace_of_who_lends_may_start_on_it() {
 }
 
 #[test]
-fn what_is_not_taken_back_never_starts_on_what_is_lent() {
-    let firm = ClaimTerms {
+fn no_reclaim_tasks_never_borrow() {
+    let protected = ClaimTerms {
         no_reclaim: true,
         ..ClaimTerms::default()
     };
-    assert_eq!(lent(firm), (0, Some(Code::QuotaBorrowExhausted)));
+    assert_eq!(lent(protected), (0, Some(Code::QuotaBorrowExhausted)));
 }

@@ -8,9 +8,9 @@ use mete_allocator::{Change, ClaimView, Reservation, RoleView, Round, View, targ
 use mete_model::quota::{Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Span, Timestamp};
 
-use crate::support::{claim_view, cpu, cpu_shape, framework_in, idle_agent, whole_round};
+use crate::support::{claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent};
 
-/// Where its clock begins: a view without a time keeps nothing.
+/// The initial time. A view at time zero makes no reservations.
 pub(crate) const START: u64 = 1_000_000;
 
 struct Run {
@@ -31,7 +31,7 @@ pub(crate) fn path(role: &str) -> RolePath {
     RolePath::new(role).unwrap()
 }
 
-/// A claim for tasks of so much CPU, submitted at the start.
+/// A claim for tasks of `amount` CPU, submitted at the start.
 pub(crate) fn claim(role: &str, amount: u64, tasks: u32) -> ClaimView {
     ClaimView {
         submitted: START,
@@ -39,8 +39,8 @@ pub(crate) fn claim(role: &str, amount: u64, tasks: u32) -> ClaimView {
     }
 }
 
-/// The same, for which room is kept after so many seconds.
-pub(crate) fn patient(mut claim: ClaimView, seconds: u64) -> ClaimView {
+/// Makes a claim request a reservation after `seconds`.
+pub(crate) fn reserving(mut claim: ClaimView, seconds: u64) -> ClaimView {
     claim.terms = ClaimTerms {
         reserve_after: Some(Span::seconds(seconds)),
         ..ClaimTerms::default()
@@ -49,13 +49,13 @@ pub(crate) fn patient(mut claim: ClaimView, seconds: u64) -> ClaimView {
     claim
 }
 
-pub(crate) fn lasting(mut claim: ClaimView, seconds: u64) -> ClaimView {
+pub(crate) fn with_runtime(mut claim: ClaimView, seconds: u64) -> ClaimView {
     claim.lasts = Some(Span::seconds(seconds));
     claim
 }
 
 impl World {
-    /// Agents with so much CPU, and roles, each with a framework of its own.
+    /// A cluster with agents of these CPU sizes, and one framework per role.
     pub(crate) fn new(agents: &[u64], roles: &[(&str, RoleQuota)]) -> Self {
         let mut world = Self {
             view: View::new(),
@@ -63,7 +63,7 @@ impl World {
             now: START,
         };
         for amount in agents {
-            world.adds(*amount);
+            world.add_agent(*amount);
         }
         for (at, (role, quota)) in (0..).zip(roles) {
             let quota = quota.clone();
@@ -76,8 +76,7 @@ impl World {
         world
     }
 
-    /// One more agent.
-    pub(crate) fn adds(&mut self, amount: u64) {
+    pub(crate) fn add_agent(&mut self, amount: u64) {
         let number = u32::try_from(self.view.agents().count()).unwrap();
         let agent = idle_agent(cpu(amount));
         let change = Change::Agent(agent_id(number), Some(agent));
@@ -85,13 +84,13 @@ impl World {
     }
 
     /// Declares a claim of the framework with this number.
-    pub(crate) fn wants(&mut self, framework: u32, id: &str, claim: ClaimView) {
+    pub(crate) fn declare(&mut self, framework: u32, id: &str, claim: ClaimView) {
         let id = ClaimId::new(id).unwrap();
         let change = Change::Claim(framework_id(framework), id, Some(claim));
         self.view.patch(change);
     }
 
-    /// Something that has run for a while, and ends in so many seconds.
+    /// Adds a running task that ends after `ends` seconds.
     pub(crate) fn runs(
         &mut self,
         agent: u32,
@@ -121,17 +120,19 @@ impl World {
         self.runs.push(run);
     }
 
-    /// Lets so many seconds pass: what has ended is free again. Gives what that was.
+    /// Advances the clock. Frees and returns the resources of the runs that end.
     pub(crate) fn pass(&mut self, seconds: u64) -> Vec<(AgentId, Resources)> {
         self.now += seconds * 1000;
         let now = Timestamp(self.now);
-        let (over, left) = std::mem::take(&mut self.runs)
+        let (finished, left) = std::mem::take(&mut self.runs)
             .into_iter()
             .partition(|run: &Run| run.ends <= now);
         self.runs = left;
-        let ended = over.iter().map(|run| (run.agent, run.resources.clone()));
+        let ended = finished
+            .iter()
+            .map(|run| (run.agent, run.resources.clone()));
         let ended = ended.collect();
-        for run in over {
+        for run in finished {
             let mut agent = self.view.agent(run.agent).unwrap().clone();
             agent.free.add(&run.resources);
             self.view.patch(Change::Agent(run.agent, Some(agent)));
@@ -144,13 +145,13 @@ impl World {
         ended
     }
 
-    /// CPU in use on an agent, by what runs there.
+    /// The CPU in use on an agent.
     pub(crate) fn used_on(&self, agent: AgentId) -> u64 {
-        let here = self.runs.iter().filter(|run| run.agent == agent);
-        here.map(|run| run.resources.cpu.0).sum()
+        let on_agent = self.runs.iter().filter(|run| run.agent == agent);
+        on_agent.map(|run| run.resources.cpu.0).sum()
     }
 
-    /// CPU in use by a role and those below it.
+    /// The CPU in use by a role and its descendants.
     pub(crate) fn used(&self, role: &str) -> u64 {
         let role = path(role);
         let is_within = |run: &&Run| run.role.is_within(&role);
@@ -158,14 +159,13 @@ impl World {
         own.map(|run| run.resources.cpu.0).sum()
     }
 
-    /// Works out anew what is kept.
     pub(crate) fn update_reservations(&mut self) {
         self.view.patch(Change::Clock(Timestamp(self.now)));
         let targets = targets(&self.view);
         let runs = &self.runs;
         let ends = |agent: AgentId| -> Vec<End<'_>> {
-            let here = runs.iter().filter(|run| run.agent == agent);
-            let ends = here.map(|run| End {
+            let on_agent = runs.iter().filter(|run| run.agent == agent);
+            let ends = on_agent.map(|run| End {
                 at: run.ends,
                 role: &run.role,
                 resources: &run.resources,
@@ -181,44 +181,44 @@ impl World {
             });
             Some(ends.collect())
         };
-        let facts = ReservationInput {
+        let input = ReservationInput {
             targets: &targets,
             ends: &ends,
             of_role: &of_role,
         };
-        compute(&mut self.view, true, facts);
+        compute(&mut self.view, true, input);
     }
 
-    /// One whole round, nothing of which is taken yet.
-    pub(crate) fn look(&mut self) -> Round {
+    /// Computes a full round without booking it.
+    pub(crate) fn round(&mut self) -> Round {
         self.update_reservations();
-        whole_round(&self.view)
+        full_round(&self.view)
     }
 
-    /// Rounds until nothing more is placed, all of which is started; tasks by claim.
+    /// Runs rounds and starts their tasks until nothing more is placed. Returns the tasks by claim.
     pub(crate) fn settle(&mut self) -> BTreeMap<String, u32> {
         let mut started: BTreeMap<String, u32> = BTreeMap::new();
         loop {
-            let round = self.look();
+            let round = self.round();
             if round.placements.is_empty() {
                 return started;
             }
-            let lasts = round.placements.iter().map(|placement| {
+            let runtime = round.placements.iter().map(|placement| {
                 let claim = placement.claim.as_ref().unwrap();
                 *started.entry(claim.to_string()).or_default() += placement.slots;
                 self.view.claim(placement.framework, claim).unwrap().lasts
             });
-            let lasts: Vec<Option<Span>> = lasts.collect();
+            let runtime: Vec<Option<Span>> = runtime.collect();
             book(&mut self.view, &round);
             accept_all(&mut self.view);
             let now = Timestamp(self.now);
-            for (placement, lasts) in round.placements.into_iter().zip(lasts) {
+            for (placement, runtime) in round.placements.into_iter().zip(runtime) {
                 self.runs.push(Run {
                     framework: placement.framework,
                     role: placement.role,
                     agent: placement.agent,
                     resources: placement.resources,
-                    ends: lasts.map_or(NEVER, |lasts| now.after(lasts)),
+                    ends: runtime.map_or(NEVER, |runtime| now.after(runtime)),
                 });
             }
         }
@@ -229,8 +229,8 @@ impl World {
         self.view.reservation(framework_id(framework), &id)
     }
 
-    /// In how many seconds there is room for a claim, if any is kept for it.
-    pub(crate) fn room_in(&self, framework: u32, id: &str) -> Option<u64> {
+    /// Seconds until a claim's reservation starts, if it has one.
+    pub(crate) fn starts_in(&self, framework: u32, id: &str) -> Option<u64> {
         let until = self.reservation(framework, id)?.until;
         Some(until.since(Timestamp(self.now)).0 / 1000)
     }

@@ -1,17 +1,16 @@
-//! Failures in fair-share targets and ordering that users of other schedulers have reported, by
-//! case number.
+//! Failures in fair-share targets and ordering that users of other schedulers have reported.
 
 use mete_allocator::reference::{agent_id, framework_id};
 use mete_allocator::{Change, ClaimView, RoleView, View, targets};
 use mete_model::quota::Kind;
 use mete_model::{Bytes, ClaimId, MilliCpu, RolePath, Shape};
 
-use crate::support::{claim_view, cpu_shape, whole_round};
+use crate::support::{claim_view, cpu_shape, full_round};
 use crate::targets::order::settle;
 use crate::targets::tree::{cluster, divided, role, target};
 
-/// A claim for so much memory beside the one for CPU.
-fn wants_memory(view: &mut View, framework: u32, path: &str, units: u32) {
+/// Adds a claim for memory.
+fn claim_memory(view: &mut View, framework: u32, path: &str, units: u32) {
     let shape = Shape {
         memory: Bytes(1),
         ..Shape::default()
@@ -22,9 +21,8 @@ fn wants_memory(view: &mut View, framework: u32, path: &str, units: u32) {
     view.patch(change);
 }
 
-/// Case 1.
 #[test]
-fn a_limit_on_one_kind_takes_nothing_of_another() {
+fn limit_affects_only_its_kind() {
     let roles = [role("a", 1000).limited(80), role("b", 1000).limited(20)];
     let mut view = cluster(100, &[], &roles);
     for (at, (role, memory)) in (0..).zip(roles.iter().zip([40, 60])) {
@@ -32,16 +30,15 @@ fn a_limit_on_one_kind_takes_nothing_of_another() {
         quota.limit.insert(Kind::Memory, memory);
         let path = RolePath::new(&role.path).unwrap();
         view.patch(Change::Role(path, Some(RoleView { quota })));
-        wants_memory(&mut view, at, &role.path, 1000);
+        claim_memory(&mut view, at, &role.path, 1000);
     }
     let targets = targets(&view);
     let of = |path| ["cpu", "mem"].map(|kind| target(&targets, path, kind));
     assert_eq!((of("a"), of("b")), ([80, 40], [20, 60]));
 }
 
-/// Cases 3, 9, 25 and 29.
 #[test]
-fn what_one_does_not_ask_for_is_the_others_in_the_same_moment() {
+fn unused_share_is_lent_at_once() {
     assert_eq!(
         divided(4000, &[role("a", 250), role("b", 4000)]),
         [250, 3750]
@@ -55,9 +52,8 @@ fn what_one_does_not_ask_for_is_the_others_in_the_same_moment() {
     assert_eq!(divided(100, &weighing(3000)), [75, 25]);
 }
 
-/// Case 7.
 #[test]
-fn what_is_being_drained_is_not_divided() {
+fn draining_agents_are_not_divided() {
     let roles = [role("a", 100).owns(50), role("b", 100).owns(50)];
     let mut view = cluster(10, &[], &roles);
     let agent = view.agent(agent_id(0)).unwrap().clone();
@@ -72,9 +68,8 @@ fn what_is_being_drained_is_not_divided() {
     assert_eq!(parts, [35, 35]);
 }
 
-/// Case 11.
 #[test]
-fn who_has_less_of_what_he_owns_goes_first() {
+fn furthest_below_guarantee_goes_first() {
     let roles = [
         role("a", 1).owns(100).holds(50),
         role("b", 1).owns(300).holds(100),
@@ -83,13 +78,12 @@ fn who_has_less_of_what_he_owns_goes_first() {
     let mut agent = view.agent(agent_id(0)).unwrap().clone();
     agent.free.cpu = MilliCpu(1);
     view.patch(Change::Agent(agent_id(0), Some(agent)));
-    let round = whole_round(&view);
+    let round = full_round(&view);
     assert_eq!(round.placements[0].role.as_str(), "b");
 }
 
-/// Case 117.
 #[test]
-fn a_long_queue_of_claims_is_served_at_once() {
+fn serves_long_queue_in_one_round() {
     let mut view = cluster(1000, &[], &[role("a", 0)]);
     for at in 0..536 {
         let claim = ClaimView {
@@ -100,15 +94,14 @@ fn a_long_queue_of_claims_is_served_at_once() {
         let id = ClaimId::new(&format!("one-{at}")).unwrap();
         view.patch(Change::Claim(framework_id(0), id, Some(claim)));
     }
-    // A quarter of the cluster is out at a time.
-    let round = whole_round(&view);
+    // A quarter of the cluster is offered at a time.
+    let round = full_round(&view);
     assert_eq!(round.placements.iter().map(|it| it.slots).sum::<u32>(), 250);
     assert!(settle(&mut view).waiting.is_empty());
 }
 
-/// Case 135.
 #[test]
-fn a_limit_of_one_class_of_devices_stops_no_claim_for_another() {
+fn device_limit_affects_only_its_class() {
     let (a, b) = ("gpu/a", "gpu/b");
     let roles = [role("r", 1).of(a).limited(1).holds(1), role("r/x", 1).of(b)];
     let mut view = cluster(0, &[(a, 2), (b, 1)], &roles);

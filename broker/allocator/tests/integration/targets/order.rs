@@ -10,14 +10,14 @@ use mete_model::{
 };
 use proptest::prelude::*;
 
-use crate::support::{claim_view, whole_round};
+use crate::support::{claim_view, full_round};
 use crate::targets::properties::{cases, level, tree};
 use crate::targets::tree::{Role, charge, cluster, divided, role};
 
-/// Rounds, all offers of which are accepted, until one places nothing; gives that one.
+/// Runs rounds and accepts their offers until one places nothing, and returns that one.
 pub(crate) fn settle(view: &mut View) -> Round {
     for _ in 0..200 {
-        let round = whole_round(view);
+        let round = full_round(view);
         if round.placements.is_empty() {
             return round;
         }
@@ -35,7 +35,7 @@ fn held(view: &View, path: &str, kind: &Kind) -> u64 {
     held.map(|(_, held)| held.get(kind)).sum()
 }
 
-/// What roles hold in the end that start with nothing.
+/// The final usage of roles that start with none.
 fn served(amount: u64, roles: &[Role]) -> Vec<u64> {
     let mut view = cluster(amount, &[], roles);
     settle(&mut view);
@@ -44,7 +44,7 @@ fn served(amount: u64, roles: &[Role]) -> Vec<u64> {
 }
 
 #[test]
-fn rounds_give_each_role_its_target() {
+fn rounds_reach_targets() {
     let owners = |a, b, of| [role("a", a).owns(of), role("b", b).owns(of)];
     assert_eq!(served(100, &owners(80, 0, 50)), [80, 0], "W1");
     assert_eq!(served(100, &owners(60, 45, 50)), [55, 45], "W2");
@@ -70,7 +70,7 @@ fn rounds_give_each_role_its_target() {
         role("c2/a", 100).limited(1000),
     ];
     assert_eq!(served(300, &roles), [10, 48, 142, 100], "W7b");
-    let reserve = |b| [role("a", 100).owns(50), role("b", b).owns(50).keeps(10)];
+    let reserve = |b| [role("a", 100).owns(50), role("b", b).owns(50).reserves(10)];
     assert_eq!(served(100, &reserve(0)), [90, 0], "W9");
     assert_eq!(served(100, &reserve(30)), [70, 30], "W9");
     let roles = [
@@ -88,8 +88,8 @@ fn rounds_give_each_role_its_target() {
 }
 
 #[test]
-fn w16_the_passes_together_give_the_dominant_share_result() {
-    // With limits that bind nobody, so that both kinds are managed.
+fn passes_match_drf() {
+    // Non-binding limits make both kinds managed.
     let memory = |path| role(path, 0).of("mem").limited(1000);
     let roles = [memory("a").of("cpu").limited(1000), memory("b")];
     let mut view = cluster(18, &[], &roles);
@@ -113,7 +113,7 @@ fn w16_the_passes_together_give_the_dominant_share_result() {
 }
 
 #[test]
-fn w27_what_is_borrowed_of_one_kind_takes_nothing_from_what_is_owned_of_another() {
+fn borrowing_keeps_guarantee_of_other_kind() {
     let of = |path, holds| role(path, 1).of("gpu/h100").owns(5).holds(holds);
     let mut view = cluster(
         0,
@@ -137,7 +137,7 @@ fn w27_what_is_borrowed_of_one_kind_takes_nothing_from_what_is_owned_of_another(
     assert_eq!(round.waiting[0].reason, Code::QuotaBorrowExhausted);
 }
 
-/// A cluster of 100 of which so much is free.
+/// A cluster of 100 with `free` unused.
 fn with_free(free: u64, roles: &[Role]) -> View {
     let mut view = cluster(100, &[], roles);
     let mut agent = view.agent(agent_id(0)).unwrap().clone();
@@ -152,7 +152,7 @@ fn reason_of(round: &Round, at: u32) -> &Waiting {
 }
 
 #[test]
-fn an_owner_goes_before_those_who_borrow_and_each_is_told_what_he_waits_for() {
+fn owner_precedes_borrowers() {
     let roles = [
         role("a", 100).holds(70),
         role("b", 100).owns(40).holds(20),
@@ -182,14 +182,14 @@ fn an_owner_goes_before_those_who_borrow_and_each_is_told_what_he_waits_for() {
 }
 
 #[test]
-fn who_has_nothing_yet_goes_first_in_his_share() {
+fn role_without_usage_goes_first() {
     let roles = [role("a", 100).holds(1).limited(99), role("b", 1)];
     let view = with_free(1, &roles);
-    assert_eq!(whole_round(&view).placements[0].role.as_str(), "b");
+    assert_eq!(full_round(&view).placements[0].role.as_str(), "b");
 }
 
 #[test]
-fn inside_a_role_the_band_goes_before_the_priority() {
+fn band_precedes_priority() {
     let mut view = with_free(1, &[role("a", 1)]);
     let mut urgent = view.claims().next().unwrap().2.clone();
     urgent.priority = -1;
@@ -199,12 +199,12 @@ fn inside_a_role_the_band_goes_before_the_priority() {
     });
     let id = ClaimId::new("urgent").unwrap();
     view.patch(Change::Claim(framework_id(0), id.clone(), Some(urgent)));
-    assert_eq!(whole_round(&view).placements[0].claim, Some(id));
+    assert_eq!(full_round(&view).placements[0].claim, Some(id));
 }
 
 #[test]
-fn what_may_not_be_taken_back_starts_on_what_is_owned_and_slow_tasks_not_on_what_is_lent() {
-    // Memory is not managed: beyond his target of CPU nobody gets any while others want it.
+fn claim_terms_restrict_borrowing() {
+    // Memory is unmanaged. No role exceeds its CPU target while others want CPU.
     let with_terms = |terms: ClaimTerms| {
         let mut view = cluster(100, &[], &[role("a", 80).owns(30), role("b", 0).owns(50)]);
         let id = ClaimId::new("claim").unwrap();
@@ -238,7 +238,7 @@ proptest! {
     #![proptest_config(cases(150))]
 
     #[test]
-    fn i2_i4_i22_limits_hold_nothing_idles_and_each_who_waits_has_one_true_reason(
+    fn settled_rounds_are_sound(
         amount in 1_u64..300,
         roles in tree(),
     ) {
@@ -246,34 +246,37 @@ proptest! {
         let round = settle(&mut view);
         let free = view.free().get(&Kind::Cpu);
         let targets = mete_allocator::targets(&view);
-        let kept: u64 = targets.roles.values().map(|role| role.kept.get(&Kind::Cpu)).sum();
+        let idle_reserve: u64 = targets.roles.values().map(|role| role.kept.get(&Kind::Cpu)).sum();
         let mut reasons: BTreeMap<_, Vec<&Waiting>> = BTreeMap::new();
         for entry in &round.waiting {
             reasons.entry(entry.framework).or_default().push(entry);
         }
         for (at, role) in (0..).zip(&roles) {
             let has = held(&view, &role.path, &Kind::Cpu);
-            prop_assert!(has <= limit(role), "I2: {}", role.path);
+            prop_assert!(has <= limit(role), "{}", role.path);
             let id = ClaimId::new("claim").unwrap();
-            let waits = view.claim(framework_id(at), &id).map_or(0, |claim| claim.remaining);
-            let told = reasons.remove(&framework_id(at)).unwrap_or_default();
-            prop_assert_eq!(told.len(), usize::from(waits > 0), "I22: {}", &role.path);
-            let Some(told) = told.first() else {
+            let remaining = view.claim(framework_id(at), &id).map_or(0, |claim| claim.remaining);
+            let reported = reasons.remove(&framework_id(at)).unwrap_or_default();
+            prop_assert_eq!(reported.len(), usize::from(remaining > 0), "{}", &role.path);
+            let Some(reported) = reported.first() else {
                 continue;
             };
             let of_quota = [Code::QuotaLimit, Code::FairWait, Code::QuotaBorrowExhausted];
             let listed = [Code::NoCapacity, Code::Order, Code::Infeasible];
-            prop_assert!(of_quota.contains(&told.reason) || listed.contains(&told.reason));
-            if let Some(bound) = &told.bound {
-                prop_assert!(bound.held + bound.want > bound.most, "{told:?}");
+            prop_assert!(of_quota.contains(&reported.reason) || listed.contains(&reported.reason));
+            if let Some(bound) = &reported.bound {
+                prop_assert!(bound.held + bound.want > bound.most, "{reported:?}");
             }
-            let is_limited = told.reason == Code::QuotaLimit;
-            prop_assert!(is_limited || free <= kept, "I4: {free} idle, {kept} kept, {told:?}");
+            let is_limited = reported.reason == Code::QuotaLimit;
+            prop_assert!(
+                is_limited || free <= idle_reserve,
+                "{free} idle, {idle_reserve} reserved, {reported:?}"
+            );
         }
     }
 
     #[test]
-    fn nobody_takes_by_himself_what_a_round_does_not_give_him(
+    fn direct_grants_match_rounds(
         amount in 1_u64..300,
         roles in tree(),
     ) {
@@ -302,9 +305,9 @@ proptest! {
             let has = held(&view, &role.path, &Kind::Cpu);
             prop_assert!(take(None).is_err() || has < limit(role), "{}", role.path);
         }
-        // What is left in the end is what somebody keeps.
+        // Only idle reserves remain in the end.
         let targets = mete_allocator::targets(&view);
-        let kept: u64 = targets.roles.values().map(|role| role.kept.get(&Kind::Cpu)).sum();
+        let idle_reserve: u64 = targets.roles.values().map(|role| role.kept.get(&Kind::Cpu)).sum();
         let mut direct = Direct::of(&view);
         let guest = RolePath::new("guest").unwrap();
         let taking = Taking {
@@ -320,14 +323,17 @@ proptest! {
         if roles.iter().any(|role| role.quota != Default::default()) {
             let mut all = targets.roles.values();
             let is_short = all.any(|role| role.reserve.get(&Kind::Cpu) > role.held.get(&Kind::Cpu));
-            prop_assert_eq!(taken, if kept == 0 && !is_short { idle + 1 } else { idle.saturating_sub(kept) });
+            prop_assert_eq!(
+                taken,
+                if idle_reserve == 0 && !is_short { idle + 1 } else { idle.saturating_sub(idle_reserve) }
+            );
         }
     }
 
     #[test]
-    fn rounds_end_where_the_targets_are(amount in 1_u64..300, roles in level(false)) {
+    fn random_rounds_converge_to_targets(amount in 1_u64..300, roles in level(false)) {
         let mut roles = roles;
-        // One limit that binds nobody, so that CPU is managed.
+        // A non-binding limit makes CPU managed.
         roles[0].quota.limit.entry(Kind::Cpu).or_insert(10_000);
         prop_assert_eq!(served(amount, &roles), divided(amount, &roles));
     }

@@ -1,4 +1,4 @@
-//! Property tests of the numbered invariants of fair-share targets.
+//! Property tests of fair-share targets.
 //!
 //! Each also runs on deliberately wrong targets, which it must detect.
 
@@ -13,19 +13,19 @@ use proptest::test_runner::{TestCaseResult, TestError, TestRunner};
 use crate::support::{self, fault_finder, is_long};
 use crate::targets::tree::{Role, charge, cluster, role, target};
 
-/// So many cases, or a hundred times as many with `METE_LONG=1`.
+/// `METE_LONG=1` multiplies the number of cases by 100.
 pub(crate) fn cases(cases: u32) -> ProptestConfig {
     support::cases(if is_long() { cases * 100 } else { cases })
 }
 
-/// Works out what everybody gets of so much.
+/// Divides an amount among roles.
 type Divide = fn(u64, &[Role]) -> Targets;
 
-fn as_it_is(amount: u64, roles: &[Role]) -> Targets {
+fn real_targets(amount: u64, roles: &[Role]) -> Targets {
     targets(&cluster(amount, &[], roles))
 }
 
-/// Tries a property on the targets as they are, and on wrong ones, of which it must find a case.
+/// Checks that a property holds for the real targets and fails for `broken` ones.
 fn holds<S: Strategy>(
     strategy: S,
     broken: Divide,
@@ -34,7 +34,7 @@ fn holds<S: Strategy>(
     S::Value: Debug,
 {
     let config = cases(1000);
-    let found = TestRunner::new(config.clone()).run(&strategy, |case| property(as_it_is, case));
+    let found = TestRunner::new(config.clone()).run(&strategy, |case| property(real_targets, case));
     if let Err(fault) = found {
         panic!("{fault}");
     }
@@ -43,21 +43,21 @@ fn holds<S: Strategy>(
     assert!(is_found, "what is broken passes: {found:?}");
 }
 
-/// Targets that are what a rule says, level by level nothing but sums.
-fn by_rule(roles: &[Role], parts: &[u64]) -> Targets {
+/// Builds targets from the leaves' parts. Each ancestor gets their sum.
+fn from_parts(roles: &[Role], parts: &[u64]) -> Targets {
     let mut targets = Targets::default();
     for (role, part) in roles.iter().zip(parts) {
         let path = RolePath::new(&role.path).unwrap();
-        for above in path.with_ancestors() {
-            let above = targets.roles.entry(RolePath::new(above).unwrap());
+        for parent in path.with_ancestors() {
+            let parent = targets.roles.entry(RolePath::new(parent).unwrap());
             let part = charge(&Kind::Cpu, *part);
-            above.or_default().target.add(&part);
+            parent.or_default().target.add(&part);
         }
     }
     targets
 }
 
-/// Who is named first takes what he wants.
+/// Serves the roles in name order.
 fn first_come(amount: u64, roles: &[Role]) -> Targets {
     let mut order: Vec<usize> = (0..roles.len()).collect();
     order.sort_by_key(|at| &roles[*at].path);
@@ -67,29 +67,29 @@ fn first_come(amount: u64, roles: &[Role]) -> Targets {
         parts[at] = useful(&roles[at]).min(left);
         left -= parts[at];
     }
-    by_rule(roles, &parts)
+    from_parts(roles, &parts)
 }
 
-/// Everybody gets all that he wants.
-fn without_end(_: u64, roles: &[Role]) -> Targets {
-    by_rule(roles, &roles.iter().map(useful).collect::<Vec<_>>())
+/// Gives every role its whole demand.
+fn unbounded(_: u64, roles: &[Role]) -> Targets {
+    from_parts(roles, &roles.iter().map(useful).collect::<Vec<_>>())
 }
 
-/// Parts in proportion to what is asked for.
+/// Divides in proportion to demand.
 fn by_demand(amount: u64, roles: &[Role]) -> Targets {
     let all = roles.iter().map(useful).sum::<u64>().max(1);
     let part = |role| (amount * useful(role) / all).min(useful(role));
-    by_rule(roles, &roles.iter().map(part).collect::<Vec<_>>())
+    from_parts(roles, &roles.iter().map(part).collect::<Vec<_>>())
 }
 
-/// The same for everybody, whatever his weight.
-fn by_head(amount: u64, roles: &[Role]) -> Targets {
-    let heads = u64::try_from(roles.len()).unwrap();
-    let part = |role| (amount / heads).min(useful(role));
-    by_rule(roles, &roles.iter().map(part).collect::<Vec<_>>())
+/// Divides equally, ignoring weights.
+fn equally(amount: u64, roles: &[Role]) -> Targets {
+    let count = u64::try_from(roles.len()).unwrap();
+    let part = |role| (amount / count).min(useful(role));
+    from_parts(roles, &roles.iter().map(part).collect::<Vec<_>>())
 }
 
-/// Ten units each and the rest to the first, as if units meant something.
+/// Gives ten units to each role and the rest to the first, which depends on the unit.
 fn ten_each(amount: u64, roles: &[Role]) -> Targets {
     let mut left = amount;
     let part = |role| {
@@ -99,11 +99,11 @@ fn ten_each(amount: u64, roles: &[Role]) -> Targets {
     };
     let mut parts: Vec<u64> = roles.iter().map(part).collect();
     parts[0] += left.min(useful(&roles[0]) - parts[0]);
-    by_rule(roles, &parts)
+    from_parts(roles, &parts)
 }
 
 /// The first takes all of an even amount, the last of an odd one.
-fn by_chance(amount: u64, roles: &[Role]) -> Targets {
+fn by_parity(amount: u64, roles: &[Role]) -> Targets {
     let lucky = if amount.is_multiple_of(2) {
         0
     } else {
@@ -111,7 +111,7 @@ fn by_chance(amount: u64, roles: &[Role]) -> Targets {
     };
     let mut parts = vec![0; roles.len()];
     parts[lucky] = useful(&roles[lucky]).min(amount);
-    by_rule(roles, &parts)
+    from_parts(roles, &parts)
 }
 
 /// One role of a flat level.
@@ -119,9 +119,13 @@ fn any_role(reserve: bool) -> impl Strategy<Value = Role> {
     let weight = prop_oneof![Just(0_u32), Just(1000), Just(2000), 1_u32..9000];
     let limit = prop_oneof![Just(u64::MAX), 0_u64..200];
     (0_u64..60, 0_u32..200, 0_u64..20, weight, limit, 0_i32..2).prop_map(
-        move |(guarantee, waits, keeps, weight, limit, tier)| {
-            let role = role("r", waits).owns(guarantee.min(limit)).weighs(weight);
-            let role = if reserve { role.keeps(keeps) } else { role };
+        move |(guarantee, waiting, reserved, weight, limit, tier)| {
+            let role = role("r", waiting).owns(guarantee.min(limit)).weighs(weight);
+            let role = if reserve {
+                role.reserves(reserved)
+            } else {
+                role
+            };
             role.limited(limit).tier(tier)
         },
     )
@@ -140,11 +144,11 @@ pub(crate) fn level(reserve: bool) -> impl Strategy<Value = Vec<Role>> {
 
 /// A tree of two or three levels.
 pub(crate) fn tree() -> impl Strategy<Value = Vec<Role>> {
-    let places = proptest::collection::vec(any::<u8>(), 7);
-    (level(true), places).prop_map(|(mut roles, places)| {
-        for (role, place) in roles.iter_mut().zip(places) {
-            let above = ["", "x/", "y/", "x/z/"][usize::from(place % 4)];
-            role.path = format!("{above}{}", role.path);
+    let positions = proptest::collection::vec(any::<u8>(), 7);
+    (level(true), positions).prop_map(|(mut roles, positions)| {
+        for (role, position) in roles.iter_mut().zip(positions) {
+            let parent = ["", "x/", "y/", "x/z/"][usize::from(position % 4)];
+            role.path = format!("{parent}{}", role.path);
         }
         roles
     })
@@ -152,7 +156,7 @@ pub(crate) fn tree() -> impl Strategy<Value = Vec<Role>> {
 
 fn useful(role: &Role) -> u64 {
     let limit = role.quota.limit.get(&role.kind);
-    (role.held + u64::from(role.waits)).min(*limit.unwrap_or(&u64::MAX))
+    (role.held + u64::from(role.waiting)).min(*limit.unwrap_or(&u64::MAX))
 }
 
 fn guarantee(role: &Role) -> u64 {
@@ -165,7 +169,7 @@ fn parts(targets: &Targets, roles: &[Role]) -> Vec<u64> {
     roles.iter().map(of).collect()
 }
 
-/// What the roles directly below a path have, or those at the top.
+/// The sum over the children of a path, or over the top-level roles.
 fn below(targets: &Targets, above: &str, of: impl Fn(&mete_allocator::RoleTargets) -> u64) -> u64 {
     let is_below = |path: &str| match path.rsplit_once('/') {
         Some((parent, _)) => parent == above,
@@ -177,9 +181,9 @@ fn below(targets: &Targets, above: &str, of: impl Fn(&mete_allocator::RoleTarget
 }
 
 #[test]
-fn i3_a_level_never_gets_more_than_there_is() {
+fn children_fit_in_parent() {
     let cases = (1_u64..500, tree());
-    holds(cases, without_end, |divide, (amount, roles)| {
+    holds(cases, unbounded, |divide, (amount, roles)| {
         let targets = divide(amount, &roles);
         let of_cpu = |role: &mete_allocator::RoleTargets| role.target.get(&Kind::Cpu);
         prop_assert!(below(&targets, "", of_cpu) <= amount);
@@ -192,9 +196,9 @@ fn i3_a_level_never_gets_more_than_there_is() {
 }
 
 #[test]
-fn i4_nothing_idles_while_somebody_could_use_it() {
+fn division_is_work_conserving() {
     let cases = (1_u64..500, level(false));
-    holds(cases, by_head, |divide, (amount, roles)| {
+    holds(cases, equally, |divide, (amount, roles)| {
         let parts = parts(&divide(amount, &roles), &roles);
         let all: u64 = roles.iter().map(useful).sum();
         prop_assert_eq!(parts.iter().sum::<u64>(), amount.min(all));
@@ -206,7 +210,7 @@ fn i4_nothing_idles_while_somebody_could_use_it() {
 }
 
 #[test]
-fn i5_everyone_gets_what_he_owns_and_asks_for() {
+fn demanded_guarantees_are_met() {
     let cases = (0_u64..200, level(true));
     holds(cases, first_come, |divide, (extra, roles)| {
         let amount = roles.iter().map(guarantee).sum::<u64>() + extra + 1;
@@ -218,10 +222,10 @@ fn i5_everyone_gets_what_he_owns_and_asks_for() {
     });
 }
 
-/// Who was not filled got as much of the rest as any other of his tier, by weight, and one unit of
+/// An unsatisfied role borrows as much per weight as any other in its tier, up to one unit of
 /// rounding.
 #[test]
-fn i12_nobody_envies_another_what_he_borrows() {
+fn borrowing_is_envy_free() {
     let cases = (0_u64..200, level(true));
     holds(cases, by_demand, |divide, (extra, roles)| {
         let amount = roles.iter().map(guarantee).sum::<u64>() + extra + 1;
@@ -251,9 +255,9 @@ fn i12_nobody_envies_another_what_he_borrows() {
 }
 
 #[test]
-fn i10_more_capacity_or_less_demand_of_others_never_lowers_a_target() {
+fn targets_are_monotonic() {
     let cases = (1_u64..500, 1_u64..50, 1_u32..50, level(true));
-    holds(cases, by_chance, |divide, (amount, more, less, roles)| {
+    holds(cases, by_parity, |divide, (amount, more, less, roles)| {
         let before = parts(&divide(amount, &roles), &roles);
         // Rounding moves a value by less than one.
         let after = parts(&divide(amount + more, &roles), &roles);
@@ -261,7 +265,7 @@ fn i10_more_capacity_or_less_demand_of_others_never_lowers_a_target() {
             prop_assert!(after + 1 >= *before);
         }
         let mut fewer = roles.clone();
-        fewer[0].waits = fewer[0].waits.saturating_sub(less);
+        fewer[0].waiting = fewer[0].waiting.saturating_sub(less);
         let after = parts(&divide(amount, &fewer), &fewer);
         for (after, before) in after.iter().zip(&before).skip(1) {
             prop_assert!(after + 1 >= *before);
@@ -271,27 +275,27 @@ fn i10_more_capacity_or_less_demand_of_others_never_lowers_a_target() {
 }
 
 #[test]
-fn i11_saying_more_or_less_than_the_truth_never_helps() {
+fn division_is_strategy_proof() {
     let cases = (1_u64..500, 0_u32..300, level(true));
-    holds(cases, by_demand, |divide, (amount, said, roles)| {
+    holds(cases, by_demand, |divide, (amount, declared, roles)| {
         let truth = useful(&roles[0]);
         let honest = parts(&divide(amount, &roles), &roles)[0];
         let mut lies = roles.clone();
-        lies[0].waits = said;
-        let told = parts(&divide(amount, &lies), &lies)[0];
-        prop_assert!(told.min(truth) <= honest + 1);
+        lies[0].waiting = declared;
+        let dishonest = parts(&divide(amount, &lies), &lies)[0];
+        prop_assert!(dishonest.min(truth) <= honest + 1);
         Ok(())
     });
 }
 
 #[test]
-fn i16_units_do_not_matter() {
+fn units_do_not_matter() {
     let cases = (1_u64..500, 2_u32..50, tree());
     holds(cases, ten_each, |divide, (amount, times, roles)| {
         let before = divide(amount, &roles);
         let mut larger = roles.clone();
         for role in &mut larger {
-            role.waits *= times;
+            role.waiting *= times;
             for set in [
                 &mut role.quota.guarantee,
                 &mut role.quota.reserve,
@@ -317,9 +321,9 @@ fn i16_units_do_not_matter() {
     });
 }
 
-/// Names that stand in the opposite order.
+/// Renames the roles into the opposite order.
 #[test]
-fn i17_names_do_not_matter() {
+fn names_do_not_matter() {
     let cases = (1_u64..500, tree());
     holds(cases, first_come, |divide, (amount, roles)| {
         let before = divide(amount, &roles);
@@ -327,8 +331,8 @@ fn i17_names_do_not_matter() {
         for role in &mut renamed {
             let number = role.path.split('r').next_back().unwrap();
             let number: u8 = number.parse().unwrap();
-            let above = role.path.trim_end_matches(char::is_numeric);
-            role.path = format!("{above}{}", 9 - number);
+            let parent = role.path.trim_end_matches(char::is_numeric);
+            role.path = format!("{parent}{}", 9 - number);
         }
         let after = divide(amount, &renamed);
         for (role, other) in roles.iter().zip(&renamed) {
@@ -342,20 +346,20 @@ fn i17_names_do_not_matter() {
 }
 
 #[test]
-fn i18_splitting_a_role_in_two_changes_nothing() {
+fn splitting_a_role_changes_nothing() {
     let cases = (1_u64..500, level(false));
-    holds(cases, by_head, |divide, (amount, mut roles)| {
+    holds(cases, equally, |divide, (amount, mut roles)| {
         for role in &mut roles {
             role.quota.limit.clear();
             role.quota.weight_milli = role.quota.weight_milli.max(2) / 2 * 2;
-            role.waits = role.waits / 2 * 2;
+            role.waiting = role.waiting / 2 * 2;
             let guarantee = guarantee(role) / 2 * 2;
             role.quota.guarantee.insert(role.kind.clone(), guarantee);
         }
         let whole = parts(&divide(amount, &roles), &roles)[0];
         let mut half = roles[0].clone();
         half.quota.weight_milli /= 2;
-        half.waits /= 2;
+        half.waiting /= 2;
         let guarantee = guarantee(&half) / 2;
         half.quota.guarantee.insert(half.kind.clone(), guarantee);
         let mut halves = vec![half.clone(), half];
@@ -368,18 +372,18 @@ fn i18_splitting_a_role_in_two_changes_nothing() {
     });
 }
 
-/// What all hold who use a kind, classes above those of their devices included.
+/// Devices also count in their parent classes.
 #[test]
-fn i23_what_a_role_uses_is_the_sum_of_those_below_it() {
+fn usage_sums_over_subtree() {
     let cases = (tree(), proptest::collection::vec((0_u64..9, 0_usize..3), 7));
-    /// One who forgets what is used below.
+    /// Omits the usage of descendants.
     fn own_only(amount: u64, roles: &[Role]) -> Targets {
-        let mut targets = as_it_is(amount, roles);
+        let mut targets = real_targets(amount, roles);
         for role in roles {
             let path = RolePath::new(&role.path).unwrap();
-            for above in path.with_ancestors().filter(|it| *it != path.as_str()) {
-                let above = RolePath::new(above).unwrap();
-                targets.roles.entry(above).or_default().held = charge(&role.kind, role.held);
+            for parent in path.with_ancestors().filter(|it| *it != path.as_str()) {
+                let parent = RolePath::new(parent).unwrap();
+                targets.roles.entry(parent).or_default().held = charge(&role.kind, role.held);
             }
         }
         targets
@@ -394,13 +398,13 @@ fn i23_what_a_role_uses_is_the_sum_of_those_below_it() {
         let targets = divide(500, &roles);
         for kind in ["cpu", "gpu/a100", "gpu"] {
             let kind: Kind = kind.parse().unwrap();
-            for (path, above) in &targets.roles {
+            for (path, parent) in &targets.roles {
                 let own = roles.iter().filter(|role| role.path == path.as_str());
                 let own: u64 = own
                     .map(|role| charge(&role.kind, role.held).get(&kind))
                     .sum();
                 let below = below(&targets, path.as_str(), |role| role.held.get(&kind));
-                prop_assert_eq!(above.held.get(&kind), own + below, "{} of {}", kind, path);
+                prop_assert_eq!(parent.held.get(&kind), own + below, "{} of {}", kind, path);
             }
         }
         Ok(())

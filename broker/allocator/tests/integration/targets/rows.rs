@@ -1,15 +1,15 @@
-//! The fair-share targets of worked examples W1 to W28.
+//! Worked examples of fair-share targets.
 
 use mete_allocator::reference::book;
 use mete_allocator::{Waiting, targets};
 use mete_model::quota::Kind;
 use mete_model::{Code, RolePath};
 
-use crate::support::whole_round;
+use crate::support::full_round;
 use crate::targets::tree::{charge, cluster, divided, owned, role, target};
 
 #[test]
-fn w1_what_an_owner_does_not_ask_for_is_lent() {
+fn unused_guarantee_is_lent() {
     let pair = |a, b| [role("a", a).owns(50), role("b", b).owns(50)];
     assert_eq!(divided(100, &pair(80, 0)), [80, 0]);
     assert_eq!(divided(100, &pair(150, 0)), [100, 0]);
@@ -17,7 +17,7 @@ fn w1_what_an_owner_does_not_ask_for_is_lent() {
 }
 
 #[test]
-fn w3_what_was_lent_comes_back_to_its_owner() {
+fn lent_guarantee_returns() {
     let pair = |a, b| [role("a", a).owns(100), role("b", b).owns(100)];
     assert_eq!(divided(200, &pair(150, 0)), [150, 0]);
     assert_eq!(divided(200, &pair(150, 80)), [120, 80], "W3b");
@@ -26,15 +26,15 @@ fn w3_what_was_lent_comes_back_to_its_owner() {
 }
 
 #[test]
-fn what_is_doubted_counts_less_and_one_task_always() {
-    let pair = |doubts| [role("a", 100).doubted(doubts), role("b", 100)];
+fn penalties_reduce_demand() {
+    let pair = |penalties| [role("a", 100).penalized(penalties), role("b", 100)];
     assert_eq!(divided(100, &pair(0)), [50, 50]);
     assert_eq!(divided(100, &pair(2)), [25, 75]);
     assert_eq!(divided(100, &pair(10)), [1, 99]);
 }
 
 #[test]
-fn w4_limits_that_do_not_fit_together_are_shared_by_weight() {
+fn competing_limits_share_by_weight() {
     let pair = |w| {
         let limited = |path| role(path, 150).limited(100);
         [limited("a").weighs(w), limited("b")]
@@ -44,7 +44,7 @@ fn w4_limits_that_do_not_fit_together_are_shared_by_weight() {
 }
 
 #[test]
-fn w4b_and_w8_guarantees_shrink_in_proportion_and_none_of_who_asks_little() {
+fn guarantees_shrink_proportionally() {
     let pair = |a, b, of: (u64, u64)| [role("a", a).owns(of.0), role("b", b).owns(of.1)];
     assert_eq!(divided(100, &pair(150, 150, (100, 100))), [50, 50]);
     assert_eq!(divided(100, &pair(150, 20, (100, 100))), [80, 20]);
@@ -56,7 +56,7 @@ fn w4b_and_w8_guarantees_shrink_in_proportion_and_none_of_who_asks_little() {
 }
 
 #[test]
-fn w5_the_rest_is_rounded_by_the_largest_remainder() {
+fn rounds_by_largest_remainder() {
     let roles = [
         role("a", 5).owns(10).weighs(40_000),
         role("b", 20).owns(15).weighs(60_000),
@@ -67,13 +67,13 @@ fn w5_the_rest_is_rounded_by_the_largest_remainder() {
 }
 
 #[test]
-fn w6_what_a_limit_cuts_off_goes_to_the_others() {
+fn excess_over_limit_is_redistributed() {
     let roles = [role("a", 100).limited(20), role("b", 100), role("c", 100)];
     assert_eq!(divided(120, &roles), [20, 50, 50]);
 }
 
 #[test]
-fn w7_each_level_divides_what_it_is_given() {
+fn each_level_divides_its_target() {
     let tree = |a, b| {
         [
             role("c1/a", a),
@@ -87,18 +87,18 @@ fn w7_each_level_divides_what_it_is_given() {
 }
 
 #[test]
-fn w9_a_reserve_is_not_lent() {
-    let pair = |b| [role("a", 100).owns(50), role("b", b).owns(50).keeps(10)];
+fn reserve_is_not_lent() {
+    let pair = |b| [role("a", 100).owns(50), role("b", b).owns(50).reserves(10)];
     assert_eq!(divided(100, &pair(0)), [90, 0]);
     assert_eq!(divided(100, &pair(5)), [90, 5]);
     assert_eq!(divided(100, &pair(30)), [70, 30]);
 }
 
 #[test]
-fn a_reserve_deep_in_the_tree_is_not_lent_by_those_above() {
+fn nested_reserve_is_not_lent() {
     let roles = |own, sibling| {
         [
-            role("d/own", own).owns(10).keeps(10),
+            role("d/own", own).owns(10).reserves(10),
             role("d/sibling", sibling),
             role("e", 100),
         ]
@@ -109,7 +109,7 @@ fn a_reserve_deep_in_the_tree_is_not_lent_by_those_above() {
 }
 
 #[test]
-fn w10_weight_zero_gets_what_nobody_else_wants() {
+fn zero_weight_gets_leftovers() {
     let roles = |a| {
         [
             role("a", a).owns(60),
@@ -122,7 +122,7 @@ fn w10_weight_zero_gets_what_nobody_else_wants() {
 }
 
 #[test]
-fn w11_higher_tiers_fill_first() {
+fn higher_tiers_fill_first() {
     let roles = |limit| {
         [
             role("p", 70).owns(20).tier(1).limited(limit),
@@ -135,7 +135,7 @@ fn w11_higher_tiers_fill_first() {
 }
 
 #[test]
-fn w12_lending_stays_in_the_family_first() {
+fn siblings_borrow_first() {
     let roles = |x, y| {
         [
             role("d1", 0).owns(60),
@@ -150,7 +150,7 @@ fn w12_lending_stays_in_the_family_first() {
 }
 
 #[test]
-fn w13_to_w15_wide_numbers() {
+fn extreme_weights_and_amounts() {
     let roles = [
         role("a", 900).owns(300),
         role("b", 100).owns(300),
@@ -165,7 +165,7 @@ fn w13_to_w15_wide_numbers() {
 }
 
 #[test]
-fn w17_complementary_children_are_not_starved() {
+fn complementary_children_are_not_starved() {
     let roles = [
         role("n1", 1000).of("gpu"),
         role("n2/cpu", 1000),
@@ -178,7 +178,7 @@ fn w17_complementary_children_are_not_starved() {
 }
 
 #[test]
-fn w25_what_is_owned_of_a_class_is_owned_of_the_classes_above_it() {
+fn guarantee_counts_in_parent_classes() {
     let (v100, a100) = ("gpu/v100", "gpu/a100");
     let owner = role("b", 5).of(v100).owns(5);
     let owner = owner.owns_of(&a100.parse().unwrap(), 5);
@@ -193,7 +193,7 @@ fn w25_what_is_owned_of_a_class_is_owned_of_the_classes_above_it() {
 }
 
 #[test]
-fn w27_kinds_do_not_influence_one_another() {
+fn kinds_are_independent() {
     let (h100, a10) = ("gpu/h100", "gpu/a10");
     let roles = [
         role("a", 1).of(h100).owns(5).holds(4),
@@ -210,7 +210,7 @@ fn w27_kinds_do_not_influence_one_another() {
 }
 
 #[test]
-fn w28_an_owner_is_owed_all_of_it_at_once() {
+fn whole_guarantee_is_due_at_once() {
     let roles = [
         role("a", 100).of("gpu").owns(100),
         role("b", 300).of("gpu").holds(300),
@@ -221,7 +221,7 @@ fn w28_an_owner_is_owed_all_of_it_at_once() {
 }
 
 #[test]
-fn a_round_never_passes_a_limit_on_the_path_and_says_which_kind_is_short() {
+fn round_respects_and_reports_limits() {
     let roles = [
         role("a", 0).limited(10),
         role("a/x", 20).holds(3),
@@ -229,7 +229,7 @@ fn a_round_never_passes_a_limit_on_the_path_and_says_which_kind_is_short() {
         role("b", 20),
     ];
     let mut view = cluster(1000, &[], &roles);
-    let round = whole_round(&view);
+    let round = full_round(&view);
     let limited = |entry: &&Waiting| entry.reason == Code::QuotaLimit;
     assert_eq!(round.waiting.iter().filter(limited).count(), 2);
     let mut bounds = round.waiting.iter().filter_map(|entry| entry.bound.clone());

@@ -12,25 +12,25 @@ use mete_model::{
 
 use crate::support::{claim_view, cpu_shape, framework_in, idle_agent};
 
-/// One role: what is set, what it uses, and what waits, in units of one kind.
+/// One role's quota, usage and waiting demand, in units of one kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Role {
     pub(crate) path: String,
     pub(crate) quota: RoleQuota,
     pub(crate) held: u64,
-    pub(crate) waits: u32,
+    pub(crate) waiting: u32,
     pub(crate) kind: Kind,
-    pub(crate) doubts: u32,
+    pub(crate) penalties: u32,
 }
 
-pub(crate) fn role(path: &str, waits: u32) -> Role {
+pub(crate) fn role(path: &str, waiting: u32) -> Role {
     Role {
         path: path.to_owned(),
         quota: RoleQuota::default(),
         held: 0,
-        waits,
+        waiting,
         kind: Kind::Cpu,
-        doubts: 0,
+        penalties: 0,
     }
 }
 
@@ -55,7 +55,7 @@ impl Role {
         self
     }
 
-    pub(crate) fn keeps(mut self, reserve: u64) -> Self {
+    pub(crate) fn reserves(mut self, reserve: u64) -> Self {
         self.quota.reserve.insert(self.kind.clone(), reserve);
         self
     }
@@ -70,8 +70,8 @@ impl Role {
         self
     }
 
-    pub(crate) fn doubted(mut self, doubts: u32) -> Self {
-        self.doubts = doubts;
+    pub(crate) fn penalized(mut self, penalties: u32) -> Self {
+        self.penalties = penalties;
         self
     }
 
@@ -108,7 +108,7 @@ pub(crate) fn charge(kind: &Kind, amount: u64) -> Charge {
         .collect()
 }
 
-/// An agent with so much CPU and memory, and devices by class with a thousandth each.
+/// One agent with `amount` of CPU and memory, and these thousandths of devices by class.
 pub(crate) fn cluster(amount: u64, classes: &[(&str, u32)], roles: &[Role]) -> View {
     let mut view = View::new();
     let mut total = Resources {
@@ -131,11 +131,11 @@ pub(crate) fn cluster(amount: u64, classes: &[(&str, u32)], roles: &[Role]) -> V
         view.patch(Change::Role(path.clone(), Some(RoleView { quota })));
         let framework = FrameworkView {
             held: BTreeMap::from([(path.clone(), charge(&role.kind, role.held))]),
-            doubts: role.doubts,
+            doubts: role.penalties,
             ..framework_in(&path)
         };
         view.patch(Change::Framework(framework_id(at), Some(framework)));
-        let claim = claim_view(path, unit(&role.kind), role.waits);
+        let claim = claim_view(path, unit(&role.kind), role.waiting);
         let id = ClaimId::new("claim").unwrap();
         view.patch(Change::Claim(framework_id(at), id, Some(claim)));
     }
@@ -152,7 +152,7 @@ pub(crate) fn owned(targets: &Targets, path: &str, kind: &str) -> u64 {
     role.owned.get(&kind.parse().unwrap())
 }
 
-/// The targets of these roles, in their order, on so much CPU.
+/// The targets of these roles, in order, on `amount` of CPU.
 pub(crate) fn divided(amount: u64, roles: &[Role]) -> Vec<u64> {
     let targets = targets(&cluster(amount, &[], roles));
     let of = |role: &Role| target(&targets, &role.path, "cpu");
