@@ -21,7 +21,7 @@ use crate::state::State;
 const HOUR: Span = Span::minutes(60);
 const DAY: Span = Span::days(1);
 
-/// Who is charged.
+/// The user and role that are charged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Account {
     /// Empty for tasks without a user.
@@ -108,7 +108,7 @@ fn floor(at: Timestamp, width: Span) -> Timestamp {
 pub struct UsageRecord {
     /// The bucket's start; `None` for what the account held at [`UsageWindow::since`].
     pub bucket: Option<Timestamp>,
-    /// Who is charged.
+    /// The account that is charged.
     pub account: Account,
     /// The sums.
     pub changes: Changes,

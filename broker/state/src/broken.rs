@@ -39,7 +39,7 @@ pub fn try_levels(trial: Trial) {
     TRIAL.set(trial);
 }
 
-/// From level 1 on a framework counts as away one millisecond later.
+/// From level 1 on, a framework counts as disconnected one millisecond later.
 pub(crate) fn away_since(level: u32, at: Timestamp) -> Timestamp {
     let level = match TRIAL.get() {
         Trial::Off => 0,

@@ -25,9 +25,9 @@ pub struct Stamped {
 /// One change of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// An agent is new, or came back with something changed.
+    /// Registers a new agent, or one that reconnected with changes.
     AdmitAgent(AdmitAgent),
-    /// The leader has lost an agent, or has it back unchanged.
+    /// Marks an agent as unreachable, or as ready again without changes.
     SetAgentCondition {
         /// The agent.
         agent: AgentId,
@@ -36,32 +36,32 @@ pub enum Command {
     },
     /// Marks the runs of an unreachable agent whose `replace_after` has passed.
     MarkReplaceable {
-        /// Which agent's.
+        /// The agent.
         agent: AgentId,
     },
-    /// An operator says that an agent never comes back.
+    /// Removes an agent permanently, at an operator's request.
     RemoveAgent {
         /// The agent.
         agent: AgentId,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// An agent gets no new work; what runs there goes on.
+    /// Stops new work on an agent. Its runs continue.
     DeactivateAgent {
         /// The agent.
         agent: AgentId,
-        /// For how long; `None` = until an operator takes it back.
+        /// The duration; `None` = until an operator reactivates it.
         pause: Option<Span>,
         /// A human-readable reason.
         reason: String,
-        /// Who said so, or [`FLAPPING`](crate::deactivation::FLAPPING).
+        /// The operator, or [`FLAPPING`](crate::deactivation::FLAPPING).
         actor: String,
     },
     /// An agent gets new work again.
     ReactivateAgent {
         /// The agent.
         agent: AgentId,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
     /// A framework process subscribes.
@@ -70,25 +70,25 @@ pub enum Command {
     Disconnect {
         /// The framework.
         framework: FrameworkId,
-        /// Of this incarnation; an older one is ignored.
+        /// The incarnation that disconnected; an older one is ignored.
         incarnation: u64,
     },
-    /// A framework changes itself.
+    /// Changes a framework's settings.
     UpdateFramework {
         /// The calling framework.
         caller: Caller,
-        /// The new settings, whole.
+        /// The complete new settings.
         settings: FrameworkSettings,
     },
-    /// Claims put and withdrawn.
+    /// Declares, changes and withdraws claims.
     UpdateDemand {
         /// The calling framework.
         caller: Caller,
         /// Rises with each change.
         version: u64,
-        /// Claims put or changed.
+        /// New or changed claims.
         upsert: Vec<Claim>,
-        /// Claims withdrawn; unknown ones are passed.
+        /// Withdrawn claims; unknown ones are ignored.
         remove: Vec<ClaimId>,
     },
     /// Roles suppressed or revived by the framework.
@@ -110,10 +110,10 @@ pub enum Command {
         revive: Vec<RolePath>,
         /// Only an operator can lift the suppression. Ignored below [`crate::OPERATOR_LEVEL`].
         persists: bool,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// Tasks launched on one agent; whether an offer was behind it is not known here.
+    /// Launches tasks on one agent, with or without an offer.
     Launch(Launch),
     /// Tasks launched on several agents: all of them or none.
     LaunchTogether(LaunchTogether),
@@ -136,7 +136,7 @@ pub enum Command {
         grace: Option<Span>,
         /// A human-readable reason.
         reason: String,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
     /// Statuses of one agent's runs, in order.
@@ -150,7 +150,7 @@ pub enum Command {
     Acknowledge {
         /// The calling framework.
         caller: Caller,
-        /// Run and the sequence up to which.
+        /// Each run with its highest acknowledged sequence number.
         items: Vec<(RunId, u64)>,
     },
     /// Records of the framework's store, all or nothing.
@@ -171,38 +171,37 @@ pub enum Command {
     RemoveFramework {
         /// The framework.
         framework: FrameworkId,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// A framework was without a stream for longer than its failover timeout: it ends, unless it is
-    /// back by then.
+    /// Tears down a framework whose failover timeout has expired, unless it has reconnected.
     ExpireFramework {
         /// The framework.
         framework: FrameworkId,
-        /// Of this incarnation; a newer one has come back.
+        /// The expired incarnation. The command does nothing if a newer one has subscribed.
         incarnation: u64,
     },
-    /// A role made or changed.
+    /// Creates or changes a role.
     SetRole {
         /// The role.
         path: RolePath,
         /// In thousandths; `None` = unchanged, 1000 for a new role.
         weight_milli: Option<u32>,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// Several roles made, changed or removed, and what is set at the root: all or nothing.
+    /// Atomically creates, changes or removes several roles, and changes the root's settings.
     ChangeRoles(ChangeRoles),
     /// A role removed.
     RemoveRole {
         /// The role.
         path: RolePath,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
     /// Opens a preemption ticket. Rejected if the plan is stale.
     OpenTicket(OpenTicket),
-    /// Running tasks have another time limit.
+    /// Records a new time limit for running tasks.
     RecordTimeLimit {
         /// The calling framework.
         caller: Caller,
@@ -213,13 +212,13 @@ pub enum Command {
         /// New values for labels that they have.
         labels: BTreeMap<String, String>,
     },
-    /// A running group of containers gets another size.
+    /// Resizes a running container group.
     Resize {
         /// The calling framework.
         caller: Caller,
         /// The run.
         run: RunId,
-        /// All of its size.
+        /// The complete new size.
         size: Box<Size>,
     },
     /// A framework's answer to a preemption notice.
@@ -231,7 +230,7 @@ pub enum Command {
         /// The answer.
         said: AnswerKind,
     },
-    /// The deadline of a ticket has passed: what is left is evicted, once.
+    /// Evicts a ticket's remaining victims after its deadline, once.
     EvictTicket {
         /// The ticket.
         ticket: TicketId,
@@ -245,11 +244,11 @@ pub enum Command {
     CancelTicket {
         /// The ticket.
         ticket: TicketId,
-        /// Tasks that it is still for; 0 = it is over.
+        /// The number of tasks to keep; 0 cancels the ticket.
         keep: u32,
         /// A human-readable reason.
         reason: String,
-        /// Who said so; empty = the leader.
+        /// The operator; empty for the leader.
         actor: String,
     },
     /// Work is moved away from an agent until a deadline.
@@ -258,32 +257,32 @@ pub enum Command {
         agent: AgentId,
         /// From now to the deadline.
         within: Span,
-        /// The longest time from SIGTERM to SIGKILL for what is left then.
+        /// The longest time from SIGTERM to SIGKILL for runs that remain at the deadline.
         kill_grace: Span,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// An agent is not drained any more: what still runs there goes on.
+    /// Ends an agent's drain. Its remaining runs continue.
     EndDrain {
         /// The agent.
         agent: AgentId,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
-    /// A master that is to join: it gets its node id when this applies.
+    /// Adds a master and assigns its node id.
     AddMaster(AddMaster),
     /// Changes a master, or registers one that announces itself. The Raft configuration follows.
     SetMaster(SetMaster),
-    /// A master has left: its record goes, its node id is never used again.
+    /// Removes a master's record. Its node id is never reused.
     RemoveMaster {
         /// Its node id.
         node: u64,
-        /// Who requested it.
+        /// The requester.
         actor: String,
     },
     /// Raises the feature level once every master supports it.
     RaiseLevel {
-        /// Rises by any number; a lower one changes nothing.
+        /// The new level; a lower one changes nothing.
         level: u32,
     },
     /// Changes a secure cluster's members, tokens or grants.
@@ -292,7 +291,7 @@ pub enum Command {
     SetUsageRetention {
         /// At least a day.
         retention: Span,
-        /// Who set it.
+        /// The requester.
         actor: String,
     },
     /// Expires history, tombstones and temporary deactivations.
@@ -304,15 +303,15 @@ pub enum Command {
 pub struct OpenTicket {
     /// The rule behind it.
     pub cause: Cause,
-    /// Whom it is for; `None` for a limit that was lowered.
+    /// The claim that it serves; `None` for a lowered limit.
     pub claimant: Option<Claimant>,
     /// The claim's role, or the one above its limit.
     pub role: Option<RolePath>,
     /// By agent, each once, in order.
     pub places: Vec<PlacePlan>,
-    /// Kinds in which the victims must leave even if there is room without them.
+    /// Kinds in which the victims must leave even if enough capacity is free.
     pub frees_quota: crate::QuotaKinds,
-    /// What still runs then is evicted; not before the command applies.
+    /// When the remaining victims are evicted, at the earliest when the command applies.
     pub deadline: Timestamp,
     /// The longest time from SIGTERM to SIGKILL at the eviction.
     pub kill_grace: Span,
@@ -334,7 +333,7 @@ pub struct PlacePlan {
 /// A change of the role tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeRoles {
-    /// What changes of each role; `None` = it is removed. One that does not exist is made.
+    /// The patch of each role, which is created if necessary; `None` removes it.
     pub roles: BTreeMap<RolePath, Option<RolePatch>>,
     /// What changes at the root.
     pub root: RootPatch,
@@ -342,31 +341,31 @@ pub struct ChangeRoles {
     pub extras: ExtrasChange,
     /// If set, the change is refused with `CONFLICT` when the tree changed after this log index.
     pub basis: Option<u64>,
-    /// Who requested it.
+    /// The requester.
     pub actor: String,
 }
 
 /// A master that is to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddMaster {
-    /// `host:port`, no other master's but that of the one it replaces.
+    /// `host:port`. Only the master that it replaces may have the same.
     pub address: String,
     /// Its desired Raft membership.
     pub seat: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
-    /// Its node id lies above this one, and above every id there ever was.
+    /// The new node id is above this and all earlier ids.
     pub above: u64,
-    /// Who requested it.
+    /// The requester.
     pub actor: String,
 }
 
-/// What changes of a master; what is not given stays as it is.
+/// A change of a master. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetMaster {
     /// A known node id or, for a self-registering master, one above all earlier ids.
     pub node: u64,
-    /// `host:port`, no other master's.
+    /// `host:port`, unique among masters.
     pub address: Option<String>,
     /// Its desired Raft membership.
     pub seat: Option<DesiredMembership>,
@@ -374,18 +373,18 @@ pub struct SetMaster {
     pub replaces: Option<u64>,
     /// The identity of its store. It can be set only once.
     pub birth: Option<u64>,
-    /// Who requested it.
+    /// The requester.
     pub actor: String,
 }
 
 impl SetMaster {
     /// Changes only the desired membership of a master.
     #[must_use]
-    pub fn membership(node: u64, seat: DesiredMembership, actor: String) -> Self {
+    pub fn membership(node: u64, membership: DesiredMembership, actor: String) -> Self {
         Self {
             node,
             address: None,
-            seat: Some(seat),
+            seat: Some(membership),
             replaces: None,
             birth: None,
             actor,
@@ -393,7 +392,7 @@ impl SetMaster {
     }
 }
 
-/// Who issued a command.
+/// The issuer of a command.
 enum Origin<'a> {
     Framework(&'a Caller),
     /// An operator, or the leader acting like one.
@@ -412,7 +411,7 @@ impl Command {
         }
     }
 
-    /// Who requested the command; empty if it names nobody.
+    /// The requester of the command; empty if it names none.
     #[must_use]
     pub fn actor(&self) -> &str {
         match self.origin() {
@@ -468,7 +467,7 @@ impl Command {
     }
 }
 
-/// What every call of a framework carries.
+/// The header of every framework call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The framework.
@@ -481,7 +480,7 @@ pub struct Caller {
     pub answered: u64,
 }
 
-/// An agent that is new, or came back.
+/// The registration of a new or reconnecting agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmitAgent {
     /// Minted for a new agent; ignored when `node_key` is known.
@@ -492,11 +491,10 @@ pub struct AdmitAgent {
     /// another key is the same node with a wiped disk, once the agent is unreachable: the record
     /// is kept, its old runs end `Lost` with `AGENT_WIPED`. Before, it is refused with `BUSY`.
     pub node_name: String,
-    /// What it has.
+    /// Its resources and labels.
     pub inventory: Inventory,
-    /// Every run it has. Runs of the state that it should have and has not end `Lost` with
-    /// `NOT_ON_NODE` (those never reported by it and still `Staging` are started again instead);
-    /// another boot id ends all old ones with `NODE_REBOOTED`.
+    /// The runs that it holds. Missing ones end `Lost` with `NOT_ON_NODE`, except that unreported
+    /// `Staging` runs are started again. A new boot id ends all old runs with `NODE_REBOOTED`.
     pub held: Vec<HeldRun>,
 }
 
@@ -507,18 +505,18 @@ pub struct HeldRun {
     pub framework: FrameworkId,
     /// The run.
     pub run: RunId,
-    /// Where it is.
+    /// Its phase.
     pub phase: TaskPhase,
-    /// The last status it has numbered.
+    /// The sequence number of its last status.
     pub last_sequence: u64,
 }
 
-/// What the cluster knows of an agent, as far as it is replicated.
+/// The replicated part of an agent's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AgentCondition {
-    /// Heard from.
+    /// Reachable.
     Ready,
-    /// Lost; its runs may live.
+    /// Out of contact; its runs may still be alive.
     Unreachable,
     /// Permanently removed by an operator.
     Gone,
@@ -529,28 +527,28 @@ pub enum AgentCondition {
 pub struct Subscribe {
     /// Minted for a new framework; ignored when (principal, name) is known.
     pub framework: FrameworkId,
-    /// Who, as authenticated.
+    /// The authenticated principal.
     pub principal: String,
     /// 1 to 128 characters.
     pub name: String,
     /// 0 = a new process; otherwise the incarnation to continue.
     pub incarnation: u64,
-    /// Roles and the rest.
+    /// Its roles and other settings.
     pub settings: FrameworkSettings,
 }
 
-/// What a framework says about itself.
+/// The settings that a framework declares.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FrameworkSettings {
     /// Sorted, each once, at least one.
     pub roles: Vec<RolePath>,
     /// A subset of `roles`.
     pub suppressed: Vec<RolePath>,
-    /// Without a stream for so long = torn down. `None` = never.
+    /// How long it may be disconnected before it is torn down. `None` = forever.
     pub failover_timeout: Option<Span>,
     /// Whole-node offers without claims.
     pub plain_offers: bool,
-    /// Shown and searched.
+    /// Labels for display and filtering.
     pub labels: BTreeMap<String, String>,
     /// Where it serves an API of its own.
     pub service_address: String,
@@ -561,11 +559,11 @@ pub struct FrameworkSettings {
 pub struct Launch {
     /// The calling framework.
     pub caller: Caller,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// The agent.
     pub agent: AgentId,
-    /// The topology the names come from.
+    /// The topology that the named resources refer to.
     pub topology_epoch: u64,
     /// One for each task.
     pub tasks: Vec<LaunchTask>,
@@ -597,7 +595,7 @@ pub struct LaunchTask {
     pub run: RunId,
     /// The claim it counts against; `None` on plain offers.
     pub claim: Option<ClaimId>,
-    /// What it holds.
+    /// The resources to grant.
     pub resources: Resources,
     /// How it runs; shared among tasks.
     pub spec: Arc<TaskSpec>,
@@ -636,6 +634,6 @@ pub enum DesiredMembership {
     Learner,
     /// Has a vote as soon as it has caught up.
     Voter,
-    /// Is on its way out.
+    /// Is being removed.
     Leaving,
 }

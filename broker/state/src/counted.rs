@@ -29,31 +29,31 @@ impl State {
     /// The amounts that open tickets hold for their claims, oldest ticket first.
     #[must_use]
     pub fn counted_kept(&self) -> Vec<(&Ticket, Counts)> {
-        let mut kept = Vec::new();
+        let mut earmarked = Vec::new();
         if self.tickets.open.is_empty() {
-            return kept;
+            return earmarked;
         }
         let mut free = self.counted_free();
         for ticket in self.open_tickets() {
             if free.is_empty() {
                 break;
             }
-            let part = self.counted_wish(ticket).within(&free);
+            let part = self.counted_to_earmark(ticket).within(&free);
             if !part.is_empty() {
                 free.subtract(&part);
-                kept.push((ticket, part));
+                earmarked.push((ticket, part));
             }
         }
-        kept
+        earmarked
     }
 
-    /// What a ticket tries to hold: its need, less what its live victims will free.
-    fn counted_wish(&self, ticket: &Ticket) -> Counts {
-        let mut wish = ticket.counted_need();
-        if !wish.is_empty() {
-            wish.subtract(&self.counted_of_live(ticket));
+    /// The amounts that a ticket tries to earmark: its need, less what its live victims will free.
+    fn counted_to_earmark(&self, ticket: &Ticket) -> Counts {
+        let mut wanted = ticket.counted_need();
+        if !wanted.is_empty() {
+            wanted.subtract(&self.counted_of_live(ticket));
         }
-        wish
+        wanted
     }
 
     pub(crate) fn counted_of_live(&self, ticket: &Ticket) -> Counts {
@@ -75,14 +75,14 @@ impl State {
 
     /// What a taken-out ticket will have once its victims have ended, less what older tickets hold.
     /// Usage above a lowered total is covered first.
-    pub(crate) fn counted_to_come(&self, ticket: &Ticket) -> Counts {
+    pub(crate) fn counted_after_victims(&self, ticket: &Ticket) -> Counts {
         let mut others = self.used_in_all().counted();
         others.subtract(&self.counted_of_live(ticket));
         let mut free = self.counted_total();
         free.subtract(&others);
-        let kept = self.counted_kept().into_iter();
-        for (_, kept) in kept.filter(|(of, _)| of.id < ticket.id) {
-            free.subtract(&kept);
+        let earmarked = self.counted_kept().into_iter();
+        for (_, earmarked) in earmarked.filter(|(of, _)| of.id < ticket.id) {
+            free.subtract(&earmarked);
         }
         free
     }
@@ -90,8 +90,8 @@ impl State {
     /// The free amounts that no ticket in the state holds.
     pub(crate) fn counted_available(&self) -> Counts {
         let mut free = self.counted_free();
-        for (_, kept) in self.counted_kept() {
-            free.subtract(&kept);
+        for (_, earmarked) in self.counted_kept() {
+            free.subtract(&earmarked);
         }
         free
     }
@@ -100,7 +100,7 @@ impl State {
 impl Ticket {
     /// The counted resources that its slots need.
     pub(crate) fn counted_need(&self) -> Counts {
-        counted_of(self.places.iter().flat_map(|place| &place.slots))
+        counted_of(self.places.iter().flat_map(|placement| &placement.slots))
     }
 }
 

@@ -8,8 +8,7 @@ use std::borrow::Borrow;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Entries of one leaf. Larger: quicker copies of the map; smaller: quicker first changes of a leaf
-/// that is shared.
+/// Entries per leaf. Larger leaves make clones faster, and the first write to a shared leaf slower.
 const LEAF: usize = 128;
 
 type Leaf<K, V> = Vec<(K, V)>;
@@ -135,21 +134,21 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         Arc::make_mut(leaf).get_mut(at).map(|(_, value)| value)
     }
 
-    /// Puts a value; gives the one that was there.
+    /// Inserts a value and returns the previous one.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let Some(number) = self.leaf_of(&key) else {
+        let Some(index) = self.leaf_of(&key) else {
             self.leaves.push(Arc::new(vec![(key, value)]));
             self.len = 1;
             return None;
         };
-        let is_last = number.saturating_add(1) == self.leaves.len();
-        let leaf = Arc::make_mut(self.leaves.get_mut(number)?);
+        let is_last = index.saturating_add(1) == self.leaves.len();
+        let leaf = Arc::make_mut(self.leaves.get_mut(index)?);
         match position(leaf, &key) {
             Ok(at) => {
                 let (_, present) = leaf.get_mut(at)?;
                 return Some(std::mem::replace(present, value));
             }
-            // Keys that only rise fill their leaves: nothing is moved, none stays half empty.
+            // Ascending keys start a new leaf instead of splitting, so that leaves stay full.
             Err(at) if leaf.len() >= LEAF && is_last && at == leaf.len() => {
                 leaf.shrink_to_fit();
                 self.leaves.push(Arc::new(vec![(key, value)]));
@@ -159,8 +158,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
                 if leaf.len() > LEAF {
                     let upper = leaf.split_off(leaf.len() / 2);
                     leaf.shrink_to_fit();
-                    self.leaves
-                        .insert(number.saturating_add(1), Arc::new(upper));
+                    self.leaves.insert(index.saturating_add(1), Arc::new(upper));
                 }
             }
         }
@@ -168,7 +166,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         None
     }
 
-    /// Changes a value, which begins as its default if there is none.
+    /// Changes a value, inserting its default if absent.
     pub(crate) fn change<R>(&mut self, key: K, change: impl FnOnce(&mut V) -> R) -> R
     where
         V: Default,
@@ -186,31 +184,31 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let number = self.leaf_of(key)?;
-        let shared = self.leaves.get_mut(number)?;
+        let index = self.leaf_of(key)?;
+        let shared = self.leaves.get_mut(index)?;
         let at = position(shared, key).ok()?;
         let leaf = Arc::make_mut(shared);
         let (_, value) = leaf.remove(at);
         self.len = self.len.saturating_sub(1);
         let left = leaf.len();
         if left == 0 {
-            self.leaves.remove(number);
-        } else if left < LEAF / 4 && !self.join(number) && number > 0 {
-            self.join(number.saturating_sub(1));
+            self.leaves.remove(index);
+        } else if left < LEAF / 4 && !self.join(index) && index > 0 {
+            self.join(index.saturating_sub(1));
         }
         Some(value)
     }
 
     /// Joins a leaf with the one after it, if both fit into half a leaf.
-    fn join(&mut self, number: usize) -> bool {
-        let next = number.saturating_add(1);
-        let small = self.leaves.get(number).map_or(0, |leaf| leaf.len());
+    fn join(&mut self, index: usize) -> bool {
+        let next = index.saturating_add(1);
+        let small = self.leaves.get(index).map_or(0, |leaf| leaf.len());
         let fits = |leaf: &Arc<Leaf<K, V>>| leaf.len().saturating_add(small) <= LEAF / 2;
         if !self.leaves.get(next).is_some_and(fits) {
             return false;
         }
         let upper = Arc::unwrap_or_clone(self.leaves.remove(next));
-        if let Some(leaf) = self.leaves.get_mut(number) {
+        if let Some(leaf) = self.leaves.get_mut(index) {
             Arc::make_mut(leaf).extend(upper);
         }
         true
@@ -250,16 +248,16 @@ mod tests {
         map.iter().map(|(key, value)| (*key, *value)).collect()
     }
 
-    fn same(map: &CowMap<u64, u64>, model: &BTreeMap<u64, u64>) {
+    fn assert_same(map: &CowMap<u64, u64>, model: &BTreeMap<u64, u64>) {
         assert!(map.iter().eq(model.iter()));
         assert_eq!((map.len(), map.is_empty()), (model.len(), model.is_empty()));
-        let (most, least) = (map.leaves.iter().map(|leaf| leaf.len()).max(), 1);
-        assert!(most.unwrap_or(least) <= LEAF);
-        assert!(map.leaves.iter().all(|leaf| leaf.len() >= least));
+        let (max, min) = (map.leaves.iter().map(|leaf| leaf.len()).max(), 1);
+        assert!(max.unwrap_or(min) <= LEAF);
+        assert!(map.leaves.iter().all(|leaf| leaf.len() >= min));
     }
 
     #[test]
-    fn it_does_what_a_sorted_map_does_and_copies_never_change() {
+    fn matches_btree_map_and_isolates_clones() {
         for seed in 0..8 {
             let mut rng = Rng::new(seed);
             let mut map: CowMap<u64, u64> = CowMap::default();
@@ -272,10 +270,11 @@ mod tests {
                     if rng.below(10) < removes {
                         assert_eq!(map.remove(&key), model.remove(&key));
                     } else if rng.below(4) == 0 {
-                        let (mine, its) = (map.get_mut(&key), model.get_mut(&key));
-                        assert_eq!(mine.is_some(), its.is_some());
-                        if let (Some(mine), Some(its)) = (mine, its) {
-                            (*mine, *its) = (mine.wrapping_add(1), its.wrapping_add(1));
+                        let (actual, expected) = (map.get_mut(&key), model.get_mut(&key));
+                        assert_eq!(actual.is_some(), expected.is_some());
+                        if let (Some(actual), Some(expected)) = (actual, expected) {
+                            (*actual, *expected) =
+                                (actual.wrapping_add(1), expected.wrapping_add(1));
                         }
                     } else {
                         assert_eq!(map.insert(key, seed), model.insert(key, seed));
@@ -285,18 +284,18 @@ mod tests {
                         copies.push((map.clone(), model.clone()));
                     }
                 }
-                same(&map, &model);
+                assert_same(&map, &model);
             }
             assert!(copies.len() > 5, "{} copies", copies.len());
             for (copy, model) in &copies {
-                same(copy, model);
+                assert_same(copy, model);
             }
             assert!(map.into_iter().eq(model));
         }
     }
 
     #[test]
-    fn a_range_begins_at_in_or_after_its_key_wherever_that_stands() {
+    fn range_respects_bounds() {
         let mut map = CowMap::default();
         assert_eq!(map.range_from(Bound::Included(&3)).count(), 0);
         for key in (10..2_010).step_by(2) {
@@ -309,14 +308,17 @@ mod tests {
                 Bound::Excluded(from),
                 Bound::Unbounded,
             ] {
-                let mine = map.range_from(bound.as_ref());
-                assert!(mine.eq(model.range((bound, Bound::Unbounded))), "{bound:?}");
+                let actual = map.range_from(bound.as_ref());
+                assert!(
+                    actual.eq(model.range((bound, Bound::Unbounded))),
+                    "{bound:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn a_change_copies_one_leaf_and_keys_that_rise_fill_theirs() {
+    fn write_copies_one_leaf() {
         let mut map = CowMap::default();
         for key in 0..10_000_u64 {
             map.insert(key, 0_u64);
@@ -327,13 +329,15 @@ mod tests {
         *map.get_mut(&5_000).expect("it is there") = 1;
 
         let shared = map.leaves.iter().zip(&copy.leaves);
-        let copied = shared.filter(|(mine, its)| !Arc::ptr_eq(mine, its)).count();
+        let copied = shared
+            .filter(|(actual, expected)| !Arc::ptr_eq(actual, expected))
+            .count();
         assert_eq!(copied, 1);
         assert_eq!((map.get(&5_000), copy.get(&5_000)), (Some(&1), Some(&0)));
     }
 
     #[test]
-    fn a_map_that_was_thinned_out_does_not_keep_its_leaves() {
+    fn removal_merges_leaves() {
         let mut map = CowMap::default();
         for key in 0..100_000_u64 {
             map.insert(key, ());

@@ -10,19 +10,19 @@ use mete_model::{Span, Timestamp};
 pub const FLAPPING: &str = "flapping";
 
 /// After this long without a deactivation, an agent's flapping backoff resets.
-pub const FORGIVEN: Span = Span::days(1);
+pub const BACKOFF_RESET: Span = Span::days(1);
 
 /// An agent's last deactivation, if any. The empty value does not affect hashes, so states from
 /// older releases keep their digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Activity(Option<Box<Deactivation>>);
 
-/// Why and for how long an agent gets no new work. What runs there goes on.
+/// Why and for how long an agent gets no new work. Its runs continue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Deactivation {
     /// Since when.
     pub since: Timestamp,
-    /// When it ends by itself; `None` = when an operator says so.
+    /// When it expires; `None` = when an operator ends it.
     pub until: Option<Timestamp>,
     /// When it ended. The record is kept while it lengthens the next backoff.
     pub ended: Option<Timestamp>,
@@ -79,13 +79,15 @@ impl Activity {
     #[must_use]
     pub fn times(&self, now: Timestamp) -> u32 {
         let Some(last) = self.last() else { return 0 };
-        let forgiven = last.ended.is_some_and(|ended| ended.after(FORGIVEN) <= now);
-        if forgiven { 0 } else { last.times }
+        let is_reset = last
+            .ended
+            .is_some_and(|ended| ended.after(BACKOFF_RESET) <= now);
+        if is_reset { 0 } else { last.times }
     }
 
     pub(crate) fn end(&mut self, now: Timestamp) {
         match self.0.take() {
-            // Nothing to remember of an operator's own.
+            // Only flapping needs to be remembered.
             Some(mut last) if last.times > 0 => {
                 last.ended = last.ended.or(Some(now));
                 self.0 = Some(last);

@@ -10,7 +10,7 @@ use crate::fnv::Fnv;
 use crate::state::State;
 
 impl State {
-    /// The hash. Equal states have equal ones; it takes a walk over everything.
+    /// Hashes the whole state. Equal states have equal digests.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut hash = Fnv::new();
@@ -55,7 +55,7 @@ impl State {
     }
 }
 
-/// Each list with its length behind it, so that no record passes for one of the next list.
+/// Hashes a list followed by its length, so that the boundaries between lists are unambiguous.
 fn feed<T: Hash>(hash: &mut Fnv, records: impl Iterator<Item = T>) {
     let mut count: u64 = 0;
     for record in records {

@@ -8,16 +8,16 @@ use mete_model::{Span, Timestamp};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Draining(pub(crate) Option<Box<Drain>>);
 
-/// A drain that was asked for and not ended.
+/// A drain in effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Drain {
     /// Since when.
     pub since: Timestamp,
-    /// What still runs there then is evicted.
+    /// When the remaining runs are evicted.
     pub deadline: Timestamp,
     /// The longest time from SIGTERM to SIGKILL at the eviction.
     pub kill_grace: Span,
-    /// Who asked for it.
+    /// The requester.
     pub actor: String,
 }
 

@@ -13,7 +13,7 @@ pub use crate::timers::FAILOVER_TIMEOUT;
 use crate::timers::{Timer, Timers};
 
 impl State {
-    /// Commands that are necessary at `now`, oldest first; a bounded number at once.
+    /// The commands that are due at `now`, oldest first and bounded in number.
     #[must_use]
     pub fn due(&self, now: Timestamp) -> Vec<Command> {
         let mut due: Vec<Command> = Vec::new();
@@ -30,7 +30,7 @@ impl State {
                 Timer::Ticket(ticket) => {
                     let open = self.tickets.open.get(&ticket);
                     due.extend(open.map(|open| {
-                        if tickets::is_to_evict(open) {
+                        if tickets::awaits_eviction(open) {
                             Command::EvictTicket { ticket }
                         } else {
                             Command::ExpireTicket { ticket }
@@ -48,7 +48,7 @@ impl State {
         due
     }
 
-    /// When [`State::due`] next gives something, if nothing else happens.
+    /// When [`State::due`] next returns a command, if nothing else changes.
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {
         let history = self.history.next_due();
@@ -78,10 +78,10 @@ impl State {
 
     /// A torn-down framework is settled when its last run has ended.
     fn settle(&mut self, id: FrameworkId) {
-        let (clock, left) = (self.meta.clock, self.runs.contains_key(&id));
+        let (clock, has_runs) = (self.meta.clock, self.runs.contains_key(&id));
         if let Some(tombstone) = self.tombstones.get_mut(&id)
             && tombstone.settled.is_none()
-            && !left
+            && !has_runs
         {
             tombstone.settled = Some(clock);
         }
@@ -115,12 +115,12 @@ impl State {
             }
             Timer::Deactivation(id) => {
                 let agent = self.agents.get(&id)?;
-                let may_come_back = agent.condition != AgentCondition::Gone;
-                agent.deactivation().filter(|_| may_come_back)?.until
+                let may_return = agent.condition != AgentCondition::Gone;
+                agent.deactivation().filter(|_| may_return)?.until
             }
             Timer::Ticket(id) => {
                 let ticket = self.tickets.open.get(&id)?;
-                if tickets::is_to_evict(ticket) {
+                if tickets::awaits_eviction(ticket) {
                     Some(ticket.deadline)
                 } else {
                     ticket.kept_until

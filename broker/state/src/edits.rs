@@ -8,14 +8,14 @@ use mete_model::{RolePath, Timestamp};
 
 use crate::limits::{KINDS_IN_EDITS, ROLE_EDITS};
 
-/// One change of a role, or of what is set at the root.
+/// One change of a role or of the root's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RoleEdit {
     /// Log index.
     pub revision: u64,
     /// When.
     pub at: Timestamp,
-    /// Who requested it.
+    /// The requester.
     pub actor: String,
     /// What was changed.
     pub what: Edited,
@@ -23,23 +23,23 @@ pub struct RoleEdit {
     pub extras: (RoleExtras, RoleExtras),
 }
 
-/// What is set, before and after a change.
+/// The settings before and after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Edited {
     /// Of a role.
     Role {
         /// The role.
         path: RolePath,
-        /// `None` = it was made.
+        /// `None` if it was created.
         before: Option<RoleQuota>,
         /// `None` = it was removed.
         after: Option<RoleQuota>,
     },
     /// At the root.
     Root {
-        /// As it was.
+        /// The old settings.
         before: RootQuota,
-        /// As it is.
+        /// The new settings.
         after: RootQuota,
     },
 }
@@ -63,11 +63,11 @@ impl RoleEdit {
     }
 }
 
-/// The last of them, oldest first.
+/// The most recent edits, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Edits {
     list: VecDeque<Arc<RoleEdit>>,
-    /// Amounts that those name together.
+    /// The total number of amounts in them.
     kinds: usize,
 }
 

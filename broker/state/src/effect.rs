@@ -5,12 +5,12 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, GrantId, RolePath, RunId};
 
 use crate::command::AgentCondition;
 
-/// Everything one applied command gives.
+/// The result of one applied command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// For the caller; a repeated call gets the first one again.
     pub verdict: Verdict,
-    /// Log index the verdict was made at: the command's own, an earlier one for a repeated call.
+    /// The log index of the verdict: the command's own, or an earlier one for a repeated call.
     pub revision: u64,
     /// Messages for the leader to send. A lost one can be recomputed from the state.
     pub effects: Vec<Effect>,
@@ -21,19 +21,19 @@ pub struct Outcome {
 /// The typed answer to a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Verdict {
-    /// Done; nothing more to say.
+    /// Success without further data.
     #[default]
     Done,
     /// To `AdmitAgent`.
     Admitted {
-        /// The agent's id, new or kept.
+        /// The agent's new or existing id.
         agent: AgentId,
-        /// Runs that the agent has and must end without telling anybody.
+        /// Runs that the agent must end without reporting them.
         discard: Vec<(FrameworkId, RunId)>,
     },
     /// To `Subscribe`.
     Subscribed {
-        /// The framework's id, new or kept.
+        /// The framework's new or existing id.
         framework: FrameworkId,
         /// The incarnation from now on.
         incarnation: u64,
@@ -52,7 +52,7 @@ pub enum Verdict {
     TornDown(Vec<RunId>),
     /// To `AddMaster`: its node id.
     MasterAdded {
-        /// Never used before, and never again.
+        /// A new id that is never reused.
         node: u64,
     },
     /// To `OpenTicket`.
@@ -61,7 +61,7 @@ pub enum Verdict {
     ReclaimAnswered(Vec<RunId>),
     /// To `SetRole` and `ChangeRoles`.
     RoleSet {
-        /// A role that did not exist before was made.
+        /// Whether a role was created.
         created: bool,
     },
 }
@@ -107,7 +107,7 @@ pub enum StoreVerdict {
 /// Something owed to an agent or a framework.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// A staged run to be started; its facts are in the state.
+    /// Starts a staged run, whose details are in the state.
     StartTask {
         /// The agent.
         agent: AgentId,
@@ -116,7 +116,7 @@ pub enum Effect {
         /// The run.
         run: RunId,
     },
-    /// A run that is ready and may begin: enough of its gang are.
+    /// Lets a prepared run start, because enough of its gang are ready.
     OpenGate {
         /// The agent.
         agent: AgentId,
@@ -125,7 +125,7 @@ pub enum Effect {
         /// The run.
         run: RunId,
     },
-    /// A run that is to have another size, which is in the state.
+    /// Resizes a run to the size in the state.
     ResizeTask {
         /// The agent.
         agent: AgentId,
@@ -143,7 +143,7 @@ pub enum Effect {
         /// The run.
         run: RunId,
     },
-    /// A run the agent must end and forget without telling anybody.
+    /// Ends and forgets a run without reporting it.
     DiscardTask {
         /// The agent.
         agent: AgentId,
@@ -178,7 +178,7 @@ pub enum Effect {
         framework: FrameworkId,
         /// The agent.
         agent: AgentId,
-        /// How it is now.
+        /// Its current condition.
         condition: AgentCondition,
     },
     /// A run of the framework may be replaced: its agent is unreachable for too long.
@@ -194,14 +194,14 @@ pub enum Effect {
     TellTicket {
         /// The framework.
         framework: FrameworkId,
-        /// Which; its runs are in the state.
+        /// The ticket, whose victims are in the state.
         ticket: TicketId,
     },
     /// Streams of older incarnations must end.
     Fence {
         /// The framework.
         framework: FrameworkId,
-        /// The one that is right now.
+        /// The current incarnation.
         incarnation: u64,
     },
     /// All streams of the framework must end: it is torn down.

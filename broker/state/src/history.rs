@@ -63,10 +63,10 @@ impl<T: Clone> RunLog<T> {
     }
 }
 
-/// Ended runs, whole and by name.
+/// Ended runs, as full records and as ids.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    whole: RunLog<Arc<Run>>,
+    full: RunLog<Arc<Run>>,
     order: BTreeMap<FrameworkId, CowMap<Number, ()>>,
     names: RunLog<EndedRun>,
 }
@@ -75,7 +75,7 @@ impl History {
     /// Adds an ended, acknowledged run. Returns the runs that this reduces to their ids.
     pub(crate) fn put(&mut self, run: Arc<Run>) -> Vec<(FrameworkId, RunId)> {
         let framework = run.framework;
-        let number = self.whole.put(framework, run.id.clone(), run);
+        let number = self.full.put(framework, run.id.clone(), run);
         let order = self.order.entry(framework).or_default();
         order.insert(number, ());
         let oldest = order.keys().next().copied();
@@ -84,15 +84,15 @@ impl History {
         if let Some(oldest) = oldest {
             shortened.extend(self.shorten(oldest));
         }
-        if self.whole.entries.len() > HISTORY_IN_ALL
-            && let Some(oldest) = self.whole.entries.first().map(|(number, _)| *number)
+        if self.full.entries.len() > HISTORY_IN_ALL
+            && let Some(oldest) = self.full.entries.first().map(|(number, _)| *number)
         {
             shortened.extend(self.shorten(oldest));
         }
         shortened
     }
 
-    /// Takes in a name; drops the oldest when there are too many.
+    /// Adds an id, and drops the oldest if there are too many.
     pub(crate) fn put_name(&mut self, ended: EndedRun) {
         self.names.put(ended.framework, ended.run.clone(), ended);
         if self.names.entries.len() > ENDED_IN_ALL {
@@ -100,10 +100,10 @@ impl History {
         }
     }
 
-    /// Of a whole entry only the name is left.
+    /// Reduces a full record to its id.
     fn shorten(&mut self, number: Number) -> Option<(FrameworkId, RunId)> {
         let run = self
-            .whole
+            .full
             .take(number, |run| (run.framework, run.id.clone()))?;
         if let Some(order) = self.order.get_mut(&run.framework) {
             order.remove(&number);
@@ -133,8 +133,8 @@ impl History {
     /// Drops expired entries. Returns the runs that this reduces to their ids.
     pub(crate) fn age(&mut self, now: Timestamp) -> Vec<(FrameworkId, RunId)> {
         let mut shortened = Vec::new();
-        while let Some((number, run)) = self.whole.entries.first()
-            && whole_until(run) <= now
+        while let Some((number, run)) = self.full.entries.first()
+            && full_until(run) <= now
         {
             let number = *number;
             shortened.extend(self.shorten(number));
@@ -149,56 +149,56 @@ impl History {
 
     /// When [`History::age`] next drops something.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
-        let whole = self.whole.entries.values().next();
+        let full = self.full.entries.values().next();
         let name = self.names.entries.values().next();
-        let whole = whole.map(|run| whole_until(run));
+        let full = full.map(|run| full_until(run));
         let name = name.map(|ended| ended.ended.after(ENDED_AGE));
-        whole.into_iter().chain(name).min()
+        full.into_iter().chain(name).min()
     }
 
     pub(crate) fn get(&self, framework: FrameworkId, run: &RunId) -> Option<&Run> {
-        self.whole.get(framework, run).map(|run| &**run)
+        self.full.get(framework, run).map(|run| &**run)
     }
 
     pub(crate) fn name(&self, framework: FrameworkId, run: &RunId) -> Option<&EndedRun> {
         self.names.get(framework, run)
     }
 
-    /// Whole entries, oldest first.
+    /// Full records, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Run> {
-        self.whole.entries.values().map(|run| &**run)
+        self.full.entries.values().map(|run| &**run)
     }
 
-    /// Whole entries of one framework, oldest first.
+    /// Full records of one framework, oldest first.
     pub(crate) fn of(&self, framework: FrameworkId) -> impl Iterator<Item = &Run> {
         let numbers = self.order.get(&framework).into_iter();
         let numbers = numbers.flat_map(|numbers| numbers.keys());
-        numbers.filter_map(|number| self.whole.entries.get(number).map(|run| &**run))
+        numbers.filter_map(|number| self.full.entries.get(number).map(|run| &**run))
     }
 
-    /// The same by run, from one on.
+    /// Full records of one framework by run id, starting at `from`.
     pub(crate) fn of_from(
         &self,
         framework: FrameworkId,
         from: Bound<RunId>,
     ) -> impl Iterator<Item = &Run> {
-        let numbers = self.whole.numbers.get(&framework).into_iter();
+        let numbers = self.full.numbers.get(&framework).into_iter();
         numbers
             .flat_map(move |numbers| numbers.range_from(from.as_ref()))
-            .filter_map(|(_, number)| self.whole.entries.get(number).map(|run| &**run))
+            .filter_map(|(_, number)| self.full.entries.get(number).map(|run| &**run))
     }
 
-    /// Frameworks that have whole entries.
+    /// Frameworks that have full records.
     pub(crate) fn frameworks(&self) -> impl Iterator<Item = FrameworkId> {
-        self.whole.numbers.keys().copied()
+        self.full.numbers.keys().copied()
     }
 
-    /// Names, oldest first.
+    /// The runs of which only the id remains, oldest first.
     pub(crate) fn names(&self) -> impl Iterator<Item = &EndedRun> {
         self.names.entries.values()
     }
 }
 
-fn whole_until(run: &Run) -> Timestamp {
+fn full_until(run: &Run) -> Timestamp {
     run.ended.unwrap_or(run.launched).after(HISTORY_AGE)
 }

@@ -47,7 +47,7 @@ use crate::state::State;
 pub struct Violation {
     /// `I1` and so on, as listed above.
     pub invariant: &'static str,
-    /// Where, and the facts.
+    /// The location and details.
     pub detail: String,
 }
 
@@ -57,7 +57,7 @@ impl fmt::Display for Violation {
     }
 }
 
-type Check = fn(&State, &mut Found);
+type Check = fn(&State, &mut Violations);
 
 /// All checks, of the records and of the data derived from them.
 const CHECKS: [Check; 10] = [
@@ -77,20 +77,20 @@ const CHECKS: [Check; 10] = [
 /// runs it on a clone.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
-    let mut found = Found::default();
+    let mut violations = Violations::default();
     for check in CHECKS {
-        check(state, &mut found);
+        check(state, &mut violations);
     }
-    found.0
+    violations.0
 }
 
 /// Maximum violations reported, since one bug may affect every record.
 const MAX_VIOLATIONS: usize = 1_000;
 
 #[derive(Default)]
-struct Found(Vec<Violation>);
+struct Violations(Vec<Violation>);
 
-impl Found {
+impl Violations {
     fn expect(&mut self, holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) {
         if !holds && self.0.len() < MAX_VIOLATIONS {
             let detail = detail();
@@ -99,36 +99,36 @@ impl Found {
     }
 }
 
-fn masters(state: &State, found: &mut Found) {
+fn masters(state: &State, violations: &mut Violations) {
     for (node, master) in &state.masters {
         let mut others = state.masters.values();
-        let twin = others.find(|other| {
+        let duplicate = others.find(|other| {
             let related = other.replaces == *node || master.replaces == other.node;
             other.node != *node && other.address == master.address && !related
         });
-        found.expect(twin.is_none(), "I9", || {
+        violations.expect(duplicate.is_none(), "I9", || {
             format!("{} is the address of two masters", master.address)
         });
         let known = master.replaces == 0 || state.masters.contains_key(&master.replaces);
         let counted = *node == master.node && *node <= state.meta.last_master;
-        found.expect(known && counted, "I9", || {
+        violations.expect(known && counted, "I9", || {
             let last = state.meta.last_master;
             format!("master {node} has an invalid record (last assigned id {last}): {master:?}")
         });
     }
 }
 
-fn replacements(state: &State, found: &mut Found) {
+fn replacements(state: &State, violations: &mut Violations) {
     for run in state.all_runs() {
-        let (id, places) = (&run.id, run.replacement.places());
+        let (id, links) = (&run.id, run.replacement.places());
         let agent = state.agent(run.agent);
-        if let Some(marked) = places.replaceable {
+        if let Some(marked) = links.replaceable {
             let lost = agent.filter(|agent| agent.condition == AgentCondition::Unreachable);
-            let patience = run.spec.partition.replace_after;
+            let timeout = run.spec.partition.replace_after;
             let timely = lost
-                .zip(patience)
-                .is_some_and(|(agent, patience)| agent.since.after(patience) <= marked);
-            found.expect(timely && !run.phase.is_terminal(), "I10", || {
+                .zip(timeout)
+                .is_some_and(|(agent, timeout)| agent.since.after(timeout) <= marked);
+            violations.expect(timely && !run.phase.is_terminal(), "I10", || {
                 format!(
                     "run {id} ({}) has been replaceable since {} ms, but it has ended or its \
                      agent was not unreachable for its replace_after",
@@ -136,64 +136,64 @@ fn replacements(state: &State, found: &mut Found) {
                 )
             });
         }
-        let new = places.replaced_by.as_ref();
+        let new = links.replaced_by.as_ref();
         let Some(new) = new.and_then(|new| state.run(run.framework, new)) else {
             continue;
         };
         let mutual = new.replacement.places().replaces.as_ref() == Some(id);
-        found.expect(mutual, "I10", || {
+        violations.expect(mutual, "I10", || {
             format!("{} replaced {id} but does not refer to it", new.id)
         });
         let ends = |run: &Run| run.phase.is_terminal() || run.kill.is_some();
-        let away = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready);
-        found.expect(away || ends(run) || ends(new), "I10", || {
+        let is_unreachable = agent.is_none_or(|agent| agent.condition != AgentCondition::Ready);
+        violations.expect(is_unreachable || ends(run) || ends(new), "I10", || {
             format!("{id} and its replacement {} are both live", new.id)
         });
     }
 }
 
 /// Checks I11 and I12.
-fn tickets(state: &State, found: &mut Found) {
+fn tickets(state: &State, violations: &mut Violations) {
     let mut index = crate::tickets::Index::default();
     let mut victims: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
     for ticket in state.open_tickets() {
         let id = ticket.id;
         index.add(ticket);
-        found.expect(
+        violations.expect(
             !ticket.phase.is_over() && ticket.ended.is_none(),
             "I11",
             || format!("{id} is listed as open but is {}", ticket.phase.word()),
         );
-        found.expect(id <= state.meta.last_ticket, "I11", || {
+        violations.expect(id <= state.meta.last_ticket, "I11", || {
             format!("{id} is above the last assigned ticket id")
         });
         for (agent, victim) in ticket.live() {
             let (framework, run) = (victim.framework, &victim.run);
-            found.expect(victims.insert((framework, run)), "I11", || {
+            violations.expect(victims.insert((framework, run)), "I11", || {
                 format!("{run} is a victim of two tickets, including {id}")
             });
-            let lives = state.run(framework, run);
-            let lives = lives.is_some_and(|it| it.agent == agent && !it.phase.is_terminal());
-            found.expect(lives, "I11", || {
+            let is_live = state.run(framework, run);
+            let is_live = is_live.is_some_and(|it| it.agent == agent && !it.phase.is_terminal());
+            violations.expect(is_live, "I11", || {
                 format!("victim {run} of {id} is not live on its agent")
             });
         }
-        let told = ticket.evicted.is_none()
+        let are_killed = ticket.evicted.is_none()
             || ticket.live().all(|(_, victim)| {
                 let run = state.run(victim.framework, &victim.run);
                 run.is_some_and(|run| run.kill.is_some())
             });
-        found.expect(told, "I11", || {
+        violations.expect(are_killed, "I11", || {
             format!("{id} was evicted but has victims that are not being killed")
         });
     }
-    found.expect(index == state.tickets.index, "I6", || {
+    violations.expect(index == state.tickets.index, "I6", || {
         "the ticket index is inconsistent".to_owned()
     });
     for agent in state.agents() {
         let mut free = state.free(agent.id).cloned().unwrap_or_default();
-        for (ticket, kept) in state.kept_on(agent.id) {
-            found.expect(free.subtract(&kept).is_ok(), "I12", || {
+        for (ticket, earmarked) in state.kept_on(agent.id) {
+            violations.expect(free.subtract(&earmarked).is_ok(), "I12", || {
                 format!(
                     "{} holds resources that are not free on agent {}",
                     ticket.id, agent.id
@@ -204,36 +204,36 @@ fn tickets(state: &State, found: &mut Found) {
             let mut runs = state
                 .left_to_drain(agent.id)
                 .map(|it| (it.framework, &it.id));
-            let untold = runs.find(|run| !victims.contains(run));
-            found.expect(untold.is_none(), "I12", || {
+            let uncovered = runs.find(|run| !victims.contains(run));
+            violations.expect(uncovered.is_none(), "I12", || {
                 format!(
-                    "agent {} is draining, but no ticket covers its run {untold:?}",
+                    "agent {} is draining, but no ticket covers its run {uncovered:?}",
                     agent.id
                 )
             });
         }
     }
     for ticket in state.closed_tickets() {
-        let over = ticket.phase.is_over() && ticket.ended.is_some();
-        found.expect(over && ticket.live().next().is_none(), "I11", || {
+        let has_ended = ticket.phase.is_over() && ticket.ended.is_some();
+        violations.expect(has_ended && ticket.live().next().is_none(), "I11", || {
             format!("{} is in history but has not ended", ticket.id)
         });
     }
 }
 
-fn names_and_amounts(state: &State, found: &mut Found) {
+fn names_and_amounts(state: &State, violations: &mut Violations) {
     for (id, holdings) in state.ledger.iter() {
-        one_agent(state, id, holdings, found);
+        check_agent(state, id, holdings, violations);
     }
 }
 
-fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found) {
+fn check_agent(state: &State, id: AgentId, holdings: &Holdings, violations: &mut Violations) {
     let mut cores = CpuSet::new();
     let mut ports = mete_model::PortSet::default();
     let mut devices: BTreeMap<&DeviceId, u32> = BTreeMap::new();
     for run in state.runs_on(id) {
         let twice = cores.intersection(&run.resources.cores);
-        found.expect(twice.is_empty(), "I1", || {
+        violations.expect(twice.is_empty(), "I1", || {
             format!(
                 "cores {twice} of agent {id} are granted twice, again to {}",
                 run.id
@@ -241,7 +241,7 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
         });
         cores = cores.union(&run.resources.cores);
         let twice = ports.intersection(run.resources.ports());
-        found.expect(twice.is_empty(), "I1", || {
+        violations.expect(twice.is_empty(), "I1", || {
             format!("ports {twice} of agent {id} are granted twice")
         });
         ports = ports.union(run.resources.ports());
@@ -251,18 +251,18 @@ fn one_agent(state: &State, id: AgentId, holdings: &Holdings, found: &mut Found)
         }
     }
     for (device, milli) in devices {
-        found.expect(milli <= device::WHOLE, "I1", || {
+        violations.expect(milli <= device::WHOLE, "I1", || {
             format!("{milli} thousandths of device {device} of agent {id} are granted")
         });
     }
-    amounts(state, holdings, id, found);
-    counters(state, holdings, id, found);
+    amounts(state, holdings, id, violations);
+    counters(state, holdings, id, violations);
 }
 
 /// Checks that grants do not overdraw shared device counters. An agent may shrink below its grants,
 /// so only later launches must fit.
-fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
-    let Some(there) = holdings.total.counters.left() else {
+fn counters(state: &State, holdings: &Holdings, id: AgentId, violations: &mut Violations) {
+    let Some(total) = holdings.total.counters.left() else {
         return;
     };
     let mut drawn = Counts::NONE;
@@ -281,8 +281,8 @@ fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) 
     for (device, draw) in later.filter(|(device, _)| !earlier.contains(device)) {
         let short = draw
             .iter()
-            .find(|(counter, _)| drawn.get(counter) > there.get(counter));
-        found.expect(short.is_none(), "I1", || {
+            .find(|(counter, _)| drawn.get(counter) > total.get(counter));
+        violations.expect(short.is_none(), "I1", || {
             format!(
                 "device {device} of agent {id} is granted although it exceeds counter {short:?}"
             )
@@ -293,8 +293,8 @@ fn counters(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) 
 /// Kind, total, granted, and the amount of one grant.
 type Amount<'a> = (&'a str, u64, u64, fn(&Resources) -> u64);
 
-/// An agent may shrink below its grants; what is launched after that must fit again.
-fn amounts(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
+/// An agent may shrink below its grants, but later launches must fit again.
+fn amounts(state: &State, holdings: &Holdings, id: AgentId, violations: &mut Violations) {
     let changed = state.agent(id).map_or(0, |agent| agent.revision);
     let (total, granted) = (&holdings.total, &holdings.granted);
     let kinds: [Amount<'_>; 3] = [
@@ -308,7 +308,7 @@ fn amounts(state: &State, holdings: &Holdings, id: AgentId, found: &mut Found) {
         let held = tasks().map(|run| amount(&run.resources));
         let fits =
             granted <= total || held.fold(0, u64::saturating_add) <= total || !tasks().any(later);
-        found.expect(fits, "I1", || {
+        violations.expect(fits, "I1", || {
             format!("agent {id} has {total} of {kind} and has granted {granted}")
         });
     }
@@ -333,9 +333,9 @@ fn rebuilt_ledger(state: &State) -> Ledger {
     rebuilt
 }
 
-fn ledger(state: &State, found: &mut Found) {
+fn ledger(state: &State, violations: &mut Violations) {
     let rebuilt = rebuilt_ledger(state);
-    found.expect(state.ledger == rebuilt, "I2", || {
+    violations.expect(state.ledger == rebuilt, "I2", || {
         let differs = state
             .ledger
             .iter()
@@ -351,45 +351,45 @@ fn ledger(state: &State, found: &mut Found) {
     });
 }
 
-fn runs(state: &State, found: &mut Found) {
+fn runs(state: &State, violations: &mut Violations) {
     for run in state.all_runs() {
         let name = || format!("{} of {}", run.id, run.framework);
-        let over = run.phase.is_terminal();
-        found.expect(!over || run.acknowledged < run.sequence, "I3", || {
+        let has_ended = run.phase.is_terminal();
+        violations.expect(!has_ended || run.acknowledged < run.sequence, "I3", || {
             format!("{} is ended and acknowledged but not in history", name())
         });
         let tombstone = state.tombstone(run.framework);
         let known = tombstone.is_some() || state.framework(run.framework).is_some();
-        found.expect(known, "I4", || format!("{} has no framework", name()));
-        if !over {
+        violations.expect(known, "I4", || format!("{} has no framework", name()));
+        if !has_ended {
             let agent = state.agent(run.agent);
-            let lives = agent.is_some_and(|agent| agent.condition != AgentCondition::Gone);
-            found.expect(lives, "I4", || {
+            let is_live = agent.is_some_and(|agent| agent.condition != AgentCondition::Gone);
+            violations.expect(is_live, "I4", || {
                 format!("{} is live but its agent is gone", name())
             });
         }
         let unsettled = tombstone.is_none_or(|tombstone| tombstone.settled.is_none());
-        found.expect(unsettled, "I4", || {
+        violations.expect(unsettled, "I4", || {
             format!("{} outlives its framework", name())
         });
-        one_run(run, found);
-        found.expect(
+        check_run(run, violations);
+        violations.expect(
             state.past_run(run.framework, &run.id).is_none(),
             "I3",
             || format!("{} is live and in history", name()),
         );
     }
     for run in state.history() {
-        found.expect(run.phase.is_terminal(), "I3", || {
+        violations.expect(run.phase.is_terminal(), "I3", || {
             format!("{} is in history but is {}", run.id, run.phase)
         });
-        one_run(run, found);
+        check_run(run, violations);
     }
 }
 
-fn one_run(run: &Run, found: &mut Found) {
+fn check_run(run: &Run, violations: &mut Violations) {
     let id = &run.id;
-    found.expect(run.phase.is_terminal() == run.ended.is_some(), "I3", || {
+    violations.expect(run.phase.is_terminal() == run.ended.is_some(), "I3", || {
         format!("{id} is {} but its end time is {:?}", run.phase, run.ended)
     });
     let counted = run.acknowledged <= run.sequence
@@ -397,7 +397,7 @@ fn one_run(run: &Run, found: &mut Found) {
             .statuses
             .last()
             .is_none_or(|last| last.sequence <= run.sequence);
-    found.expect(counted, "I3", || {
+    violations.expect(counted, "I3", || {
         format!("{id} has a status or acknowledgement above its last sequence number")
     });
     let pairs = run.statuses.windows(2);
@@ -405,14 +405,14 @@ fn one_run(run: &Run, found: &mut Found) {
         matches!(pair, [a, b] if a.sequence < b.sequence && !a.phase.is_terminal()
             && (b.phase.is_terminal() || a.phase <= b.phase))
     });
-    found.expect(forward, "I3", || format!("{id} has statuses out of order"));
+    violations.expect(forward, "I3", || format!("{id} has statuses out of order"));
     let killed = run.kill.is_none() || run.phase >= TaskPhase::Finishing;
-    found.expect(killed, "I3", || {
+    violations.expect(killed, "I3", || {
         format!("{id} is being killed but is {}", run.phase)
     });
 }
 
-fn claims(state: &State, found: &mut Found) {
+fn claims(state: &State, violations: &mut Violations) {
     let mut launched: BTreeMap<(FrameworkId, &mete_model::ClaimId), u32> = BTreeMap::new();
     for run in state.all_runs().chain(state.history()) {
         let claim = run.claim.as_ref();
@@ -430,14 +430,14 @@ fn claims(state: &State, found: &mut Found) {
         let counted = state
             .claim(framework, id)
             .map_or(0, |record| record.launched);
-        found.expect(counted >= known, "I5", || {
+        violations.expect(counted >= known, "I5", || {
             format!("claim {id} of {framework} counts {counted} launches but has {known} runs")
         });
     }
     for framework in state.frameworks() {
         let roles = &framework.settings.roles;
         for record in state.claims(framework.id) {
-            found.expect(roles.contains(&record.claim.role), "I5", || {
+            violations.expect(roles.contains(&record.claim.role), "I5", || {
                 format!(
                     "claim {} is in a role that its framework does not hold",
                     record.claim.id
@@ -447,21 +447,21 @@ fn claims(state: &State, found: &mut Found) {
     }
 }
 
-fn indexes(state: &State, found: &mut Found) {
+fn indexes(state: &State, violations: &mut Violations) {
     let live = |agent: &&crate::record::Agent| agent.condition != AgentCondition::Gone;
     let names: BTreeMap<_, _> = state
         .agents()
         .filter(live)
         .map(|agent| (agent.node_name.clone(), agent.id))
         .collect();
-    found.expect(names.iter().eq(state.by_node.iter()), "I6", || {
+    violations.expect(names.iter().eq(state.by_node.iter()), "I6", || {
         "the index of node names is inconsistent".to_owned()
     });
     let keys = state.agents().filter(live);
     let keyed = keys
         .into_iter()
         .all(|agent| state.by_key.get(&agent.node_key) == Some(&agent.id));
-    found.expect(keyed, "I6", || {
+    violations.expect(keyed, "I6", || {
         "the index of node keys is inconsistent".to_owned()
     });
     let identities: BTreeMap<_, _> = state
@@ -469,18 +469,18 @@ fn indexes(state: &State, found: &mut Found) {
         .map(|f| ((f.principal.clone(), f.name.clone()), f.id))
         .collect();
     let equal = identities.iter().eq(state.by_name.iter());
-    found.expect(equal, "I6", || {
+    violations.expect(equal, "I6", || {
         "the index of framework names is inconsistent".to_owned()
     });
     let equal = state.rebuilt_timers() == state.timers;
-    found.expect(equal, "I6", || "the timers are inconsistent".to_owned());
+    violations.expect(equal, "I6", || "the timers are inconsistent".to_owned());
     let mut all: u64 = 0;
     for (framework, store) in &state.stores {
         let size = |(key, record): (&Vec<u8>, &crate::record::StoreRecord)| {
             crate::apply::store::size(key.len(), record.value.len())
         };
         let bytes = store.records.iter().map(size).fold(0, u64::saturating_add);
-        found.expect(bytes == store.bytes, "I6", || {
+        violations.expect(bytes == store.bytes, "I6", || {
             format!(
                 "store of {framework} holds {bytes} bytes, but its size counter is {}",
                 store.bytes
@@ -488,33 +488,33 @@ fn indexes(state: &State, found: &mut Found) {
         });
         all = all.saturating_add(bytes);
     }
-    found.expect(all == state.store_bytes, "I6", || {
+    violations.expect(all == state.store_bytes, "I6", || {
         format!(
             "the stores hold {all} bytes, but the total size counter is {}",
             state.store_bytes
         )
     });
     for (framework, calls) in &state.calls {
-        let kept = crate::apply::calls::items_of(calls);
-        found.expect(kept == calls.items, "I6", || {
+        let items = crate::apply::calls::items_of(calls);
+        violations.expect(items == calls.items, "I6", || {
             format!(
-                "the reply cache of {framework} holds {kept} items, but its counter is {}",
+                "the reply cache of {framework} holds {items} items, but its counter is {}",
                 calls.items
             )
         });
     }
 }
 
-fn grants(state: &State, found: &mut Found) {
+fn grants(state: &State, violations: &mut Violations) {
     let mut seen: BTreeSet<GrantId> = BTreeSet::new();
     for run in state.all_runs().chain(state.history()) {
-        found.expect(seen.insert(run.grant), "I7", || {
+        violations.expect(seen.insert(run.grant), "I7", || {
             format!(
                 "grant {} of {} also belongs to another run",
                 run.grant, run.id
             )
         });
-        found.expect(run.grant <= state.meta.last_grant, "I7", || {
+        violations.expect(run.grant <= state.meta.last_grant, "I7", || {
             format!(
                 "grant {} of {} is above the last assigned grant id",
                 run.grant, run.id
@@ -523,10 +523,10 @@ fn grants(state: &State, found: &mut Found) {
     }
 }
 
-fn bounds(state: &State, found: &mut Found) {
-    let mut bound = |what: &str, count: usize, most: usize| {
-        found.expect(count <= most, "I8", || {
-            format!("{count} {what}, at most {most}")
+fn bounds(state: &State, violations: &mut Violations) {
+    let mut bound = |what: &str, count: usize, max: usize| {
+        violations.expect(count <= max, "I8", || {
+            format!("{count} {what}, at most {max}")
         });
     };
     bound("runs in history", state.history().count(), HISTORY_IN_ALL);
@@ -570,7 +570,7 @@ fn bounds(state: &State, found: &mut Found) {
     let mut ids: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
     for ended in state.history.names() {
         let once = ids.insert((ended.framework, &ended.run));
-        found.expect(once, "I8", || format!("{} ended twice", ended.run));
+        violations.expect(once, "I8", || format!("{} ended twice", ended.run));
     }
 }
 

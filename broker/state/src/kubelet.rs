@@ -27,8 +27,8 @@ impl State {
         self.is_pod(spec) && labels.contains_key(ADOPTED)
     }
 
-    /// Whether a run's growth is granted like an adopted launch. Exclusive cores are mete's to
-    /// give, so they need room and quota.
+    /// Whether a run's growth is granted like an adopted launch. Exclusive cores are assigned by
+    /// mete, so they need free capacity and quota.
     #[must_use]
     pub fn adopts_growth(&self, run: &Run, growth: &Resources) -> bool {
         self.is_pod(&run.spec) && growth.cores.is_empty()

@@ -17,11 +17,10 @@ use crate::record::Run;
 /// One agent's total, granted and free resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holdings {
-    /// What it has in all.
     pub(crate) total: Resources,
-    /// Sum of its grants; may pass `total`.
+    /// The sum of its grants, which may exceed `total`.
     pub(crate) granted: Resources,
-    /// total − granted, nothing below zero.
+    /// `total` − `granted`, saturating at zero.
     pub(crate) free: Resources,
     /// Runs whose phase is not terminal.
     pub(crate) runs: BTreeSet<(FrameworkId, RunId)>,
@@ -80,18 +79,18 @@ pub(crate) struct Ledger {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
     ready: u32,
-    begun: u32,
+    started: u32,
 }
 
 impl Gate {
-    /// Enough are ready, or some have begun already.
+    /// Whether enough tasks are ready, or some have already started.
     pub(crate) fn is_open(self, min: u32) -> bool {
-        self.begun > 0 || self.ready >= min
+        self.started > 0 || self.ready >= min
     }
 
-    /// With the last one that came it is open, and was not before.
+    /// Whether the last task to become ready opened the gate.
     pub(crate) fn has_just_opened(self, min: u32) -> bool {
-        self.begun == 0 && self.ready == min
+        self.started == 0 && self.ready == min
     }
 }
 
@@ -101,18 +100,18 @@ pub(crate) enum Stage {
     /// It waits at the gate.
     Ready,
     /// It has passed it.
-    Begun,
+    Started,
 }
 
 impl Stage {
-    /// `None` for a run that is not that far, or over, or begins by itself.
+    /// `None` for a run that is not ready yet, has ended, or has no barrier.
     pub(crate) fn of(run: &Run) -> Option<Self> {
         // A killed run may stay unreachable for long, and must not open the next attempt's gate.
         let has_left = run.phase.is_terminal() || run.kill.is_some();
         if !run.terms.barrier || run.claim.is_none() || has_left {
             None
         } else if run.started.is_some() {
-            Some(Self::Begun)
+            Some(Self::Started)
         } else {
             (run.phase == TaskPhase::Starting).then_some(Self::Ready)
         }
@@ -120,7 +119,7 @@ impl Stage {
 }
 
 impl Ledger {
-    /// The agent has so much now; grants stay.
+    /// Sets an agent's total without changing its grants.
     pub(crate) fn set_total(&mut self, agent: AgentId, total: &Resources) {
         let before = self.holdings(agent).map(|it| Charge::of(&it.total));
         for (kind, amount) in before.unwrap_or_default().iter() {
@@ -139,13 +138,13 @@ impl Ledger {
         });
     }
 
-    /// How much of a kind the agents have that are not gone, including unreachable ones.
+    /// The total of a kind over all agents that are not gone, including unreachable ones.
     pub(crate) fn capacity(&self, kind: &Kind) -> u64 {
         let sum = self.capacity.get(kind).copied().unwrap_or(0);
         u64::try_from(sum).unwrap_or(u64::MAX)
     }
 
-    /// The agent's record is dropped; nothing may be granted on it.
+    /// Removes an agent, which must have no grants.
     pub(crate) fn drop_agent(&mut self, agent: AgentId) {
         self.set_total(agent, &Resources::default());
         self.agents.remove(&agent);
@@ -195,7 +194,7 @@ impl Ledger {
         gate.copied().unwrap_or_default()
     }
 
-    /// The run was in one stage and is in another now.
+    /// Moves a run from one stage to another.
     pub(crate) fn pass_gate(&mut self, run: &Run, before: Option<Stage>, now: Option<Stage>) {
         let Some(claim) = run.claim.clone().filter(|_| before != now) else {
             return;
@@ -204,12 +203,12 @@ impl Ledger {
         let is_empty = self.gates.change(key.clone(), |gate| {
             match before {
                 Some(Stage::Ready) => gate.ready = gate.ready.saturating_sub(1),
-                Some(Stage::Begun) => gate.begun = gate.begun.saturating_sub(1),
+                Some(Stage::Started) => gate.started = gate.started.saturating_sub(1),
                 None => {}
             }
             match now {
                 Some(Stage::Ready) => gate.ready = gate.ready.saturating_add(1),
-                Some(Stage::Begun) => gate.begun = gate.begun.saturating_add(1),
+                Some(Stage::Started) => gate.started = gate.started.saturating_add(1),
                 None => {}
             }
             *gate == Gate::default()
@@ -235,7 +234,7 @@ impl Ledger {
                 holdings.overhead.insert((run.framework, run.id.clone()));
             }
             if holdings.free.subtract(&run.resources).is_err() {
-                // Booked beyond what is there: only when a snapshot of a shrunk agent is read.
+                // The grants exceed the total, as in a snapshot of an agent that shrank.
                 holdings.refresh();
             }
         });
@@ -259,11 +258,11 @@ impl Ledger {
     /// Removes a killed run from its gang's member count.
     pub(crate) fn leave(&mut self, run: &Run) {
         if run.terms.is_gang() {
-            self.count_out(run);
+            self.remove_member(run);
         }
     }
 
-    fn count_out(&mut self, run: &Run) {
+    fn remove_member(&mut self, run: &Run) {
         if let Some(key) = member_of(run)
             && let Some(agents) = self.members.get_mut(&key)
         {
@@ -278,9 +277,9 @@ impl Ledger {
         }
     }
 
-    /// Gives back what the run held. The caller sees to it that this happens once.
+    /// Releases a run's resources. The caller must do this only once.
     pub(crate) fn release(&mut self, run: &Run) {
-        self.count_out(run);
+        self.remove_member(run);
         if let Some(holdings) = self.agents.get_mut(&run.agent) {
             let holdings = Arc::make_mut(holdings);
             holdings.granted.saturating_subtract(&run.resources);

@@ -9,15 +9,15 @@ pub const MAX_NAME_LEN: usize = 253;
 pub const MAX_FRAMEWORK_NAME_LEN: usize = 128;
 /// Roles of one framework.
 pub const ROLES_OF_A_FRAMEWORK: usize = 1_000;
-/// Frameworks in all.
+/// Frameworks in total.
 pub const FRAMEWORKS: usize = 100_000;
-/// Roles in all.
+/// Roles in total.
 pub const ROLES: usize = 100_000;
-/// Masters in all, those on their way in or out included.
+/// Masters in total, including joining and leaving ones.
 pub const MASTERS: usize = 15;
 /// Bytes of a master's address.
 pub const MAX_ADDRESS_LEN: usize = 300;
-/// Agents in all, gone ones included.
+/// Agents in total, including gone ones.
 pub const AGENTS: usize = 200_000;
 /// Devices of one agent.
 pub const DEVICES_OF_AN_AGENT: usize = 4_096;
@@ -25,11 +25,11 @@ pub const DEVICES_OF_AN_AGENT: usize = 4_096;
 pub const LABEL_BYTES: usize = 16 * 1024;
 /// Bytes of a spec: command, environment, labels and the rest together.
 pub const SPEC_BYTES: usize = 1024 * 1024;
-/// Bytes of a text for people: reasons, actors, addresses.
+/// Bytes of a reason, actor or address.
 pub const TEXT_BYTES: usize = 4 * 1024;
-/// Bytes of a status' message; what is beyond is cut off.
+/// Bytes of a status message; longer ones are truncated.
 pub const STATUS_BYTES: usize = 64 * 1024;
-/// Statuses kept of one run; above it those that were not ends are merged.
+/// Statuses stored per run; older non-terminal ones are coalesced.
 pub const STATUSES_OF_A_RUN: usize = 16;
 /// The largest weight of a role in thousandths.
 pub const LARGEST_WEIGHT_MILLI: u32 = 1_000_000_000;
@@ -37,9 +37,9 @@ pub const LARGEST_WEIGHT_MILLI: u32 = 1_000_000_000;
 pub const ROLES_OF_A_CHANGE: usize = 10_000;
 /// Kinds for which one role has a guarantee, a reserve or a limit.
 pub const KINDS_OF_A_ROLE: usize = 256;
-/// The largest tier of a role, up and down.
+/// The largest absolute tier of a role.
 pub const LARGEST_TIER: u32 = 1_000;
-/// Claims of one role that may have capacity kept for them.
+/// Backfill reservations of one role.
 pub const LARGEST_RESERVE_DEPTH: u32 = 1_000;
 /// The longest span of a role: grace, minimum run time and the like.
 pub const MAX_QUOTA_SPAN: Span = Span::minutes(30 * 24 * 60);
@@ -73,16 +73,16 @@ pub const STORE_BYTES: u64 = 64 << 20;
 /// Bytes of all stores.
 pub const STORE_BYTES_IN_ALL: u64 = 512 << 20;
 
-/// Ended runs kept whole, per framework.
+/// Full records of ended runs, per framework.
 pub const HISTORY_OF_A_FRAMEWORK: usize = 1_000;
-/// Ended runs kept whole, in all.
+/// Full records of ended runs, in total.
 pub const HISTORY_IN_ALL: usize = 100_000;
-/// How long an ended run is kept whole.
+/// How long an ended run's full record is retained.
 pub const HISTORY_AGE: Span = Span::days(7);
 /// Ended runs whose ids are kept after their full records are dropped.
 pub const ENDED_IN_ALL: usize = 200_000;
-/// How long the name of an ended run is kept: a second launch of it is refused as long, unless
-/// [`ENDED_IN_ALL`] others have ended since.
+/// How long an ended run's id is retained to refuse a second launch, unless [`ENDED_IN_ALL`] others
+/// end first.
 pub const ENDED_AGE: Span = Span::days(14);
 /// Torn-down frameworks and gone agents kept, each.
 pub const TOMBSTONES: usize = 100_000;
@@ -96,15 +96,15 @@ pub const TICKETS: usize = 10_000;
 pub const TICKETS_IN_HISTORY: usize = 1_000;
 /// Total victims of those tickets.
 pub const VICTIMS_IN_HISTORY: usize = 100_000;
-/// Changes of the role tree that are kept, a change of several roles once for each.
+/// Retained changes of the role tree, counted once per changed role.
 pub const ROLE_EDITS: usize = 1_000;
-/// Amounts that those name, together.
+/// The total number of amounts in those changes.
 pub const KINDS_IN_EDITS: usize = 50_000;
 /// How long a ticket holds freed capacity for its claim.
 pub const EARMARK: Span = Span::seconds(30);
 /// The longest time from SIGTERM to SIGKILL when a run is evicted.
 pub const EVICTION_GRACE: Span = Span::seconds(10);
-/// Commands that one call of `State::due` gives at the most.
+/// The maximum number of commands from one call of `State::due`.
 pub const DUE_AT_ONCE: usize = 1_000;
 
 /// After a restore, incarnations jump to the next multiple of this.

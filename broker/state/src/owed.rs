@@ -64,7 +64,7 @@ impl State {
             .map(|(framework, _)| *framework)
             .filter(|framework| self.frameworks.contains_key(framework))
             .collect();
-        // Runs come by framework, so equal ones stand together.
+        // Runs are sorted by framework, so duplicates are adjacent.
         frameworks.dedup();
         frameworks
     }

@@ -37,11 +37,11 @@ pub struct Meta {
     pub restored: Option<Restored>,
     /// The last reclaim ticket that was opened.
     pub last_ticket: TicketId,
-    /// What is set at the root of the role tree.
+    /// The settings at the root of the role tree.
     pub root: RootQuota,
     /// The root's `insist`.
     pub root_extras: RoleExtras,
-    /// Log index of the last change of the role tree; 0 = not since quotas are known.
+    /// Log index of the last change of the role tree; 0 = none since quotas were enabled.
     pub tree_changed: u64,
 }
 
@@ -95,7 +95,7 @@ pub struct Master {
     pub seat: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
-    /// When it was first named.
+    /// When it was added.
     pub added: Timestamp,
     /// The log index of the last change.
     pub revision: u64,
@@ -119,17 +119,17 @@ impl Hash for Master {
 /// A machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Agent {
-    /// Kept for ever.
+    /// Never changes.
     pub id: AgentId,
-    /// What it is recognised by.
+    /// The key that identifies it when it reconnects.
     pub node_key: NodeKey,
     /// Unique among agents that are not gone.
     pub node_name: String,
-    /// What it has; shared, since snapshots and rows copy it.
+    /// Its resources and labels; shared, since snapshots and rows copy them.
     pub inventory: Arc<Inventory>,
     /// Ready, unreachable or gone.
     pub condition: AgentCondition,
-    /// Since when it is so; kept across leader changes.
+    /// When the condition last changed. It survives leader changes.
     pub since: Timestamp,
     /// When it was first admitted.
     pub admitted: Timestamp,
@@ -142,7 +142,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Why it gets no new work though it may be ready; `None` if it does.
+    /// The deactivation in effect, if any.
     #[must_use]
     pub fn deactivation(&self) -> Option<&Deactivation> {
         self.activity.deactivation()
@@ -166,9 +166,9 @@ impl Agent {
 pub struct Framework {
     /// Minted by a leader.
     pub id: FrameworkId,
-    /// Who subscribed.
+    /// The principal that subscribed.
     pub principal: String,
-    /// With the principal its identity.
+    /// Identifies it, together with the principal.
     pub name: String,
     /// The incarnation of its current process.
     pub incarnation: u64,
@@ -178,7 +178,7 @@ pub struct Framework {
     pub suppressed_by_operator: Vec<RolePath>,
     /// When it first subscribed.
     pub subscribed: Timestamp,
-    /// Since when it has no stream; `None` = it has one.
+    /// When it disconnected; `None` while it is connected.
     pub away: Option<Timestamp>,
     /// Version of its demand.
     pub demand_version: u64,
@@ -208,13 +208,13 @@ impl Framework {
 /// A role.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Role {
-    /// Its place in the tree.
+    /// Its path in the tree.
     pub path: RolePath,
-    /// What it is promised, with percentages resolved to amounts.
+    /// Its quota, with percentages resolved to amounts.
     pub quota: RoleQuota,
     /// Its `insist` and percentages.
     pub extras: RoleExtras,
-    /// When it was made.
+    /// When it was created.
     pub created: Timestamp,
     /// The log index of the last change.
     pub revision: u64,
@@ -254,7 +254,7 @@ pub struct Run {
     pub id: RunId,
     /// The agent.
     pub agent: AgentId,
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
     /// The claim it counts against.
     pub claim: Option<ClaimId>,
@@ -280,7 +280,7 @@ pub struct Run {
     pub started: Option<Timestamp>,
     /// When its phase became terminal.
     pub ended: Option<Timestamp>,
-    /// The last status that was recorded; 0 = nothing was heard yet.
+    /// The sequence number of the last recorded status; 0 = none yet.
     pub sequence: u64,
     /// Statuses up to here are acknowledged.
     pub acknowledged: u64,
@@ -361,15 +361,15 @@ impl Places {
 
 impl Hash for Replacement {
     fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(places) = &self.0 {
-            places.hash(hash);
+        if let Some(placements) = &self.0 {
+            placements.hash(hash);
         }
     }
 }
 
 impl From<Places> for Replacement {
-    fn from(places: Places) -> Self {
-        Self((places != Places::NONE).then(|| Box::new(places)))
+    fn from(links: Places) -> Self {
+        Self((links != Places::NONE).then(|| Box::new(links)))
     }
 }
 
@@ -381,9 +381,9 @@ impl Replacement {
     }
 
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Places)) {
-        let mut places = self.0.take().map_or(Places::NONE, |places| *places);
-        change(&mut places);
-        *self = Self::from(places);
+        let mut links = self.0.take().map_or(Places::NONE, |links| *links);
+        change(&mut links);
+        *self = Self::from(links);
     }
 }
 
@@ -392,7 +392,7 @@ impl Replacement {
 pub struct Resizing(Option<Box<(u64, Size)>>);
 
 impl Resizing {
-    /// On the way to this size; `number` is the revision that gave it.
+    /// A pending resize. `number` is the revision that requested it.
     #[must_use]
     pub fn to(number: u64, size: Size) -> Self {
         Self(Some(Box::new((number, size))))
@@ -422,14 +422,14 @@ pub struct Kill {
     pub reclaimed: Option<Reclaimed>,
 }
 
-/// What is remembered of a run that history has dropped: enough to refuse a second launch.
+/// The remainder of a run that history has dropped: enough to refuse a second launch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct EndedRun {
     /// The framework.
     pub framework: FrameworkId,
     /// The run.
     pub run: RunId,
-    /// Where it was.
+    /// Its agent.
     pub agent: AgentId,
     /// Its grant.
     pub grant: GrantId,
@@ -452,7 +452,7 @@ pub struct StoreRecord {
     pub revision: u64,
 }
 
-/// The first answer to a call, kept until the framework says that it has it.
+/// The first answer to a call, cached until the framework confirms it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredVerdict {
     /// The framework.
@@ -470,15 +470,15 @@ pub struct StoredVerdict {
 pub struct Tombstone {
     /// Never used again.
     pub framework: FrameworkId,
-    /// Who it was.
+    /// Its principal.
     pub principal: String,
-    /// What it was called; the name may be used again.
+    /// Its name, which may be reused.
     pub name: String,
     /// Its last incarnation; a successor of the name begins above it.
     pub incarnation: u64,
-    /// The call that ended it, 0 if it was none: repeated, it is answered again.
+    /// The call that ended it, so that a repeat can be answered; 0 = none.
     pub call: u64,
-    /// Who ended it.
+    /// The requester of the teardown.
     pub actor: String,
     /// When.
     pub torn_down: Timestamp,

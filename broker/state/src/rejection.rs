@@ -9,7 +9,7 @@ use mete_model::Code;
 pub struct Rejection {
     /// Stable code.
     pub code: Code,
-    /// Lower-case sentence: what was tried, the facts, what to do.
+    /// A lower-case sentence with the attempted action, the cause and the remedy.
     pub detail: String,
     /// For `INVALID`: each field at fault with the permitted range.
     pub fields: Vec<FieldFault>,

@@ -60,13 +60,13 @@ impl State {
             self.meta.last_ticket = TicketId(last.saturating_add(RESTORE_REVISIONS));
         }
         let (clock, revision) = (self.meta.clock, self.meta.revision);
-        let unheard = |agent: &&Agent| agent.condition == AgentCondition::Unreachable;
-        let unheard: Vec<AgentId> = self
+        let unreachable = |agent: &&Agent| agent.condition == AgentCondition::Unreachable;
+        let unreachable: Vec<AgentId> = self
             .agents()
-            .filter(unheard)
+            .filter(unreachable)
             .map(|agent| agent.id)
             .collect();
-        for id in unheard {
+        for id in unreachable {
             // The agent may have returned after the backup, so restart its replacement timeout.
             if let Some(agent) = self.agents.get_mut(&id) {
                 (agent.since, agent.revision) = (clock, revision);

@@ -42,13 +42,13 @@ pub enum Part {
     Run(Box<Run>),
     /// A run that is over and acknowledged, oldest first.
     History(Box<Run>),
-    /// What is left of a run that history dropped, oldest first.
+    /// The id of a run that history dropped, oldest first.
     Ended(EndedRun),
     /// A record of a framework's store.
     Store(StoreRecord),
-    /// An answer that may be asked for again.
+    /// A cached answer to a call.
     Verdict(StoredVerdict),
-    /// A reclaim ticket: those that are over first, oldest end first, then the open ones.
+    /// A preemption ticket: closed ones first, by end time, then the open ones.
     Ticket(Box<Ticket>),
     /// A change of the role tree, oldest first.
     RoleEdit(Box<RoleEdit>),
@@ -65,13 +65,13 @@ pub enum Part {
 pub enum BadParts {
     /// There is no [`Part::Meta`] at the front.
     NoMeta,
-    /// There is a second one.
+    /// There is a second [`Part::Meta`].
     SecondMeta,
-    /// A record speaks of a framework that no record describes.
+    /// A record refers to a missing framework.
     NoFramework(FrameworkId),
     /// A live run is on an agent that no record describes.
     NoAgent(AgentId),
-    /// Two records have one key; says of what kind.
+    /// Two records of this kind have the same key.
     Twice(&'static str),
 }
 
@@ -138,10 +138,10 @@ impl State {
             .chain(self.accounting.records().map(Part::Usage))
     }
 
-    /// The state that [`State::to_parts`] took apart.
+    /// Rebuilds a state from the output of [`State::to_parts`].
     ///
     /// # Errors
-    /// [`BadParts`] for what is not such a list.
+    /// [`BadParts`] if the parts are inconsistent.
     pub fn from_parts(parts: impl IntoIterator<Item = Part>) -> Result<Self, BadParts> {
         let mut parts = parts.into_iter();
         let Some(Part::Meta(meta)) = parts.next() else {
@@ -163,75 +163,75 @@ impl State {
             Part::Meta(_) => Err(BadParts::SecondMeta),
             Part::Master(master) => {
                 let before = self.masters.insert(master.node, master);
-                once(before.is_none(), "a master")
+                require_unique(before.is_none(), "a master")
             }
             Part::Role(role) => {
                 let key = role.path.clone();
-                once(self.roles.insert(key, role).is_none(), "a role")
+                require_unique(self.roles.insert(key, role).is_none(), "a role")
             }
             Part::Agent(agent) => self.restore_agent(agent),
             Part::Framework(framework) => {
                 let key = (framework.principal.clone(), framework.name.clone());
                 self.by_name.insert(key, framework.id);
                 let before = self.frameworks.insert(framework.id, framework);
-                once(before.is_none(), "a framework")
+                require_unique(before.is_none(), "a framework")
             }
             Part::Tombstone(tombstone) => {
                 let before = self.tombstones.insert(tombstone.framework, tombstone);
-                once(before.is_none(), "a torn-down framework")
+                require_unique(before.is_none(), "a torn-down framework")
             }
             Part::Claim(record) => {
-                self.must_know(record.framework)?;
+                self.require_framework(record.framework)?;
                 let claims = self.claims.entry(record.framework).or_default();
                 let before = claims.insert(record.claim.id.clone(), record);
-                once(before.is_none(), "a claim")
+                require_unique(before.is_none(), "a claim")
             }
             Part::Run(run) => self.restore_run(*run),
             Part::History(run) => {
-                let known = self.history.get(run.framework, &run.id).is_none();
-                // Within its bounds when it was written, so nothing is too much.
+                let is_new = self.history.get(run.framework, &run.id).is_none();
+                // It was within its limits when written, so nothing is evicted.
                 self.history.put(Arc::from(run));
-                once(known, "a run in history")
+                require_unique(is_new, "a run in history")
             }
             Part::Ended(ended) => {
-                let known = self.history.name(ended.framework, &ended.run).is_none();
+                let is_new = self.history.name(ended.framework, &ended.run).is_none();
                 self.history.put_name(ended);
-                once(known, "an ended run")
+                require_unique(is_new, "an ended run")
             }
             Part::Store(record) => {
-                self.must_know(record.framework)?;
+                self.require_framework(record.framework)?;
                 let store = self.stores.entry(record.framework).or_default();
                 let before = store.bytes;
                 let new = store.restore(record);
                 let added = store.bytes.saturating_sub(before);
                 self.store_bytes = self.store_bytes.saturating_add(added);
-                once(new, "a store key")
+                require_unique(new, "a store key")
             }
             Part::Verdict(verdict) => {
-                self.must_know(verdict.framework)?;
+                self.require_framework(verdict.framework)?;
                 let calls = self.calls.entry(verdict.framework).or_default();
                 let new = !calls.verdicts.contains_key(&verdict.call);
                 apply::calls::put(calls, verdict);
-                once(new, "a verdict")
+                require_unique(new, "a verdict")
             }
             Part::Ticket(ticket) => {
                 let new = self.ticket(ticket.id).is_none();
                 self.tickets.put(*ticket);
-                once(new, "a ticket")
+                require_unique(new, "a ticket")
             }
             Part::Access(AccessRecord { key, value }) => {
-                once(self.access.insert(key, value).is_none(), "an access key")
+                require_unique(self.access.insert(key, value).is_none(), "an access key")
             }
             Part::UsageWindow(window) => {
                 let before = self.accounting.window.replace(window);
-                once(before.is_none(), "the usage window")
+                require_unique(before.is_none(), "the usage window")
             }
             Part::Usage(it) => {
                 self.accounting.add(it.bucket, it.account, it.changes);
                 Ok(())
             }
             Part::RoleEdit(edit) => {
-                // Within its bounds when it was written, so nothing is too much.
+                // It was within its limits when written, so nothing is evicted.
                 self.edits.put(*edit);
                 Ok(())
             }
@@ -239,7 +239,7 @@ impl State {
     }
 
     fn restore_agent(&mut self, agent: Agent) -> Result<(), BadParts> {
-        // A gone agent's key may be another one's by now; the later admission has it.
+        // A later agent may have reused a gone agent's key, and takes precedence.
         let gone = agent.condition == AgentCondition::Gone;
         if gone {
             if !self.by_key.contains_key(&agent.node_key) {
@@ -251,23 +251,23 @@ impl State {
             self.by_node.insert(agent.node_name.clone(), agent.id);
             self.ledger.set_total(agent.id, &agent.inventory.total);
         }
-        once(self.agents.insert(agent.id, agent).is_none(), "an agent")
+        require_unique(self.agents.insert(agent.id, agent).is_none(), "an agent")
     }
 
     fn restore_run(&mut self, run: Run) -> Result<(), BadParts> {
         if !self.tombstones.contains_key(&run.framework) {
-            self.must_know(run.framework)?;
+            self.require_framework(run.framework)?;
         }
         if !run.phase.is_terminal() && !self.agents.contains_key(&run.agent) {
             return Err(BadParts::NoAgent(run.agent));
         }
         let new = self.run(run.framework, &run.id).is_none();
-        once(new, "a run")?;
+        require_unique(new, "a run")?;
         self.put_run(run);
         Ok(())
     }
 
-    fn must_know(&self, framework: FrameworkId) -> Result<(), BadParts> {
+    fn require_framework(&self, framework: FrameworkId) -> Result<(), BadParts> {
         if self.frameworks.contains_key(&framework) {
             Ok(())
         } else {
@@ -276,7 +276,7 @@ impl State {
     }
 }
 
-fn once(new: bool, what: &'static str) -> Result<(), BadParts> {
+fn require_unique(new: bool, what: &'static str) -> Result<(), BadParts> {
     if new {
         Ok(())
     } else {

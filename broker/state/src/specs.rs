@@ -23,21 +23,22 @@ impl Clone for Specs {
 }
 
 impl Specs {
-    /// The copy that is kept, if there is an equal one; else this one, kept from now on.
+    /// Returns an equal interned spec, or interns this one.
     pub(crate) fn share(&mut self, spec: &Arc<TaskSpec>) -> Arc<TaskSpec> {
         let mut hash = Fnv::new();
         spec.hash(&mut hash);
-        let kept = self
+        let interned = self
             .known
             .entry(hash.finish())
             .or_insert_with(|| Arc::clone(spec));
-        let shared = if kept == spec {
-            Arc::clone(kept)
+        let shared = if interned == spec {
+            Arc::clone(interned)
         } else {
             Arc::clone(spec)
         };
         if self.known.len() > self.sweep_at {
-            self.known.retain(|_, kept| Arc::strong_count(kept) > 1);
+            self.known
+                .retain(|_, interned| Arc::strong_count(interned) > 1);
             self.sweep_at = self.known.len().saturating_mul(2).max(1_024);
         }
         shared

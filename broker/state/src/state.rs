@@ -25,11 +25,10 @@ use crate::specs::Specs;
 use crate::tickets::Tickets;
 use crate::timers::Timers;
 
-/// What applying a command would do, as far as can be said without doing it.
+/// The predicted result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Preview {
-    /// The call was answered before: this is the answer, and where it applied. Logging it again
-    /// is harmless and useless.
+    /// The call was already answered. Logging it again is harmless but unnecessary.
     Repeat {
         /// Log index of the first one.
         revision: u64,
@@ -42,7 +41,7 @@ pub enum Preview {
     Change,
 }
 
-/// Answers kept for one framework's calls.
+/// The cached verdicts of one framework's calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls {
     pub(crate) verdicts: CowMap<u64, StoredVerdict>,
@@ -121,7 +120,7 @@ impl State {
         self.meta.revision
     }
 
-    /// The latest stamp; a leader's stamps go on from here, so that no deadline gets shorter.
+    /// The latest timestamp. A new leader continues from it, so that no deadline gets shorter.
     #[must_use]
     pub fn clock(&self) -> Timestamp {
         self.meta.clock
@@ -152,7 +151,7 @@ impl State {
         state
     }
 
-    /// All masters that are named, by node id.
+    /// All masters, by node id.
     pub fn masters(&self) -> impl Iterator<Item = &Master> {
         self.masters.values()
     }
@@ -163,18 +162,18 @@ impl State {
         self.masters.get(&node)
     }
 
-    /// This node was a master once and has left: nothing of it counts any more.
+    /// Whether this node id belonged to a master that was removed.
     #[must_use]
     pub fn has_left(&self, node: u64) -> bool {
         node <= self.meta.last_master && !self.masters.contains_key(&node)
     }
 
-    /// Whether `birth` differs from the store identity recorded for this node id. Such a process
+    /// Whether `store_id` differs from the store identity recorded for this node id. Such a process
     /// has lost that member's Raft votes and log.
     #[must_use]
-    pub fn is_another_life(&self, node: u64, birth: u64) -> bool {
+    pub fn is_another_life(&self, node: u64, store_id: u64) -> bool {
         let known = self.masters.get(&node).map_or(0, |master| master.birth);
-        known != 0 && birth != 0 && known != birth
+        known != 0 && store_id != 0 && known != store_id
     }
 
     /// The highest node id any master ever had.
@@ -202,7 +201,7 @@ impl State {
         self.agents.values()
     }
 
-    /// Those from `from` on.
+    /// The agents starting at `from`.
     pub fn agents_from(&self, from: std::ops::Bound<AgentId>) -> impl Iterator<Item = &Agent> {
         let agents = self.agents.range_from(from.as_ref());
         agents.map(|(_, agent)| agent)
@@ -226,7 +225,7 @@ impl State {
         self.agents.get(self.by_key.get(&key)?)
     }
 
-    /// What is free on an agent: its total less its grants, nothing below zero.
+    /// An agent's total minus its grants, saturating at zero.
     #[must_use]
     pub fn free(&self, agent: AgentId) -> Option<&Resources> {
         Some(&self.ledger.holdings(agent)?.free)
@@ -245,8 +244,8 @@ impl State {
     /// How many live tasks such a claim has.
     #[must_use]
     pub fn members(&self, framework: FrameworkId, claim: &ClaimId) -> u32 {
-        let places = self.places_of(framework, claim).into_iter().flatten();
-        places.fold(0, |sum, (_, count)| sum.saturating_add(*count))
+        let by_agent = self.places_of(framework, claim).into_iter().flatten();
+        by_agent.fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
     /// How many more tasks must start together to bring a gang to its minimum; 0 for other claims.
@@ -260,7 +259,7 @@ impl State {
         terms.min.saturating_sub(live)
     }
 
-    /// What is granted on an agent; may pass its total after it shrank.
+    /// The sum of an agent's grants, which may exceed its total after it shrank.
     #[must_use]
     pub fn granted(&self, agent: AgentId) -> Option<&Resources> {
         Some(&self.ledger.holdings(agent)?.granted)
@@ -334,7 +333,7 @@ impl State {
         self.roles.get(path)
     }
 
-    /// What is set at the root of the role tree.
+    /// The settings at the root of the role tree.
     #[must_use]
     pub fn root_quota(&self) -> &RootQuota {
         &self.meta.root
@@ -359,14 +358,14 @@ impl State {
         nearest.or(self.meta.root_extras.insist.own()) == Some(true)
     }
 
-    /// What a role and all roles below it hold.
+    /// The usage of a role and its descendants.
     #[must_use]
     pub fn used_by_role(&self, path: &RolePath) -> Charge {
         self.ledger.role(path.as_str()).cloned().unwrap_or_default()
     }
 
-    /// What a framework holds, by role; roles in which it holds nothing are not listed. Also of a
-    /// torn-down one as long as its runs are being killed.
+    /// A framework's nonzero usage by role. A torn-down framework has usage until its runs have
+    /// ended.
     pub fn used_by_framework(&self, id: FrameworkId) -> impl Iterator<Item = (&RolePath, &Charge)> {
         self.ledger.framework(id).into_iter().flatten()
     }
@@ -400,7 +399,7 @@ impl State {
             .flat_map(CowMap::values)
     }
 
-    /// Those of one framework, from `from` on.
+    /// A framework's claims starting at `from`.
     pub fn claims_from(
         &self,
         framework: FrameworkId,
@@ -434,19 +433,19 @@ impl State {
             .flat_map(|runs| runs.values().map(|run| &**run))
     }
 
-    /// Those of one framework.
+    /// A framework's live or unacknowledged runs.
     pub fn runs(&self, framework: FrameworkId) -> impl Iterator<Item = &Run> {
         let runs = self.runs.get(&framework).into_iter();
         runs.flat_map(|runs| runs.values().map(|run| &**run))
     }
 
-    /// How many those are.
+    /// The number of a framework's live or unacknowledged runs.
     #[must_use]
     pub fn run_count(&self, framework: FrameworkId) -> usize {
         self.runs.get(&framework).map_or(0, CowMap::len)
     }
 
-    /// Those of one framework, from `from` on: a page need not walk over what came before it.
+    /// Like [`Self::runs`], starting at `from`, for pagination.
     pub fn runs_from(
         &self,
         framework: FrameworkId,
@@ -463,7 +462,7 @@ impl State {
         self.runs.get(&framework)?.get(run).map(|run| &**run)
     }
 
-    /// One status of a run, as long as it is kept.
+    /// One status of a run, if it is still stored.
     #[must_use]
     pub fn status(&self, framework: FrameworkId, run: &RunId, sequence: u64) -> Option<&Status> {
         let statuses = &self.run(framework, run)?.statuses;
@@ -482,12 +481,12 @@ impl State {
         self.history.iter()
     }
 
-    /// Those of one framework, oldest first.
+    /// A framework's runs in history, oldest first.
     pub fn history_of(&self, framework: FrameworkId) -> impl Iterator<Item = &Run> {
         self.history.of(framework)
     }
 
-    /// The same by run, from `from` on: a page need not walk over what came before it.
+    /// A framework's runs in history by id, starting at `from`, for pagination.
     pub fn history_from(
         &self,
         framework: FrameworkId,
@@ -502,7 +501,7 @@ impl State {
         self.history.get(framework, run)
     }
 
-    /// What is left of a run that history dropped.
+    /// The remainder of a run that history dropped.
     #[must_use]
     pub fn ended_run(&self, framework: FrameworkId, run: &RunId) -> Option<&EndedRun> {
         self.history.name(framework, run)

@@ -14,23 +14,23 @@ use mete_model::{
 /// One preemption, from its plan to its end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Ticket {
-    /// Counted by the state.
+    /// Assigned sequentially.
     pub id: TicketId,
     /// The rule behind it.
     pub cause: Cause,
-    /// Whom the capacity is for; `None` for a limit that was lowered and for a drain.
+    /// The claim that it serves; `None` for a lowered limit or a drain.
     pub claimant: Option<Claimant>,
     /// The claimant's role, or the one above its limit.
     pub role: Option<RolePath>,
     /// By agent, each once, in order.
     pub places: Vec<Place>,
-    /// Kinds in which its victims must leave even if there is room without them.
+    /// Kinds in which its victims must leave even if enough capacity is free.
     pub frees_quota: QuotaKinds,
     /// Its current phase.
     pub phase: TicketPhase,
     /// When it was opened.
     pub opened: Timestamp,
-    /// What still runs then is evicted.
+    /// When the remaining victims are evicted.
     pub deadline: Timestamp,
     /// The longest time from SIGTERM to SIGKILL at the eviction.
     pub kill_grace: Span,
@@ -38,7 +38,7 @@ pub struct Ticket {
     pub evicted: Option<Timestamp>,
     /// When the held capacity is released. Set in phase `Earmarked`.
     pub kept_until: Option<Timestamp>,
-    /// When it was over.
+    /// When it was closed.
     pub ended: Option<Timestamp>,
     /// Tasks of the claim that were launched while it was open.
     pub launched: u32,
@@ -46,21 +46,21 @@ pub struct Ticket {
     pub targets: u64,
     /// Each framework's latest answer.
     pub answers: Vec<Answer>,
-    /// Why it is over, for people; empty where the phase says all.
+    /// Why it was closed; empty if the phase explains it.
     pub reason: String,
     /// The log index of the last change.
     pub revision: u64,
 }
 
-/// The kinds in which a ticket frees quota and not only room: under a limit, or beside a reserve.
+/// The kinds in which a ticket frees quota, under a limit or for a reserve, and not only capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuotaKinds(pub Vec<Kind>);
 
 impl QuotaKinds {
-    /// From this cluster level on, every master knows them.
+    /// The feature level that they need.
     pub const LEVEL: u32 = 2;
 
-    /// Whether the ticket frees room only.
+    /// Whether the ticket frees only capacity.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -74,7 +74,7 @@ impl Hash for QuotaKinds {
     }
 }
 
-/// Whom a ticket's capacity is for.
+/// The claim that a ticket serves.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claimant {
     /// The framework.
@@ -103,14 +103,14 @@ pub struct Victim {
     pub framework: FrameworkId,
     /// The run.
     pub run: RunId,
-    /// What has become of it.
+    /// Its outcome.
     pub end: VictimEnd,
 }
 
 /// A victim's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum VictimEnd {
-    /// Nothing yet.
+    /// It is still running.
     Live,
     /// Its framework ended it.
     HandedBack,
@@ -118,7 +118,7 @@ pub enum VictimEnd {
     Evicted,
     /// It ended for a reason of its own: not counted as reclaimed.
     Natural,
-    /// It was not needed any more and goes on.
+    /// It was no longer needed and keeps running.
     Spared,
 }
 
@@ -127,7 +127,7 @@ pub enum VictimEnd {
 pub enum TicketPhase {
     /// Committed, but none of the victims' frameworks is connected.
     Planned,
-    /// Frameworks were told.
+    /// The frameworks were notified.
     Notified,
     /// All victims are stopping.
     Releasing,
@@ -148,7 +148,7 @@ pub struct Answer {
     pub framework: FrameworkId,
     /// When.
     pub at: Timestamp,
-    /// What.
+    /// The content.
     pub said: AnswerKind,
 }
 
@@ -184,7 +184,7 @@ impl TicketPhase {
         Self::Expired,
     ];
 
-    /// Whether nothing comes after it.
+    /// Whether the phase is terminal.
     #[must_use]
     pub fn is_over(self) -> bool {
         matches!(self, Self::Consumed | Self::Cancelled | Self::Expired)
@@ -235,7 +235,7 @@ impl VictimEnd {
 }
 
 impl Place {
-    /// Everything that its slots want, together.
+    /// The sum of its slots.
     #[must_use]
     pub fn need(&self) -> Resources {
         let mut need = Resources::default();
@@ -255,8 +255,13 @@ impl Place {
 impl Ticket {
     /// All victims, with their agents.
     pub fn victims(&self) -> impl Iterator<Item = (AgentId, &Victim)> {
-        let places = self.places.iter();
-        places.flat_map(|place| place.victims.iter().map(|victim| (place.agent, victim)))
+        let placements = self.places.iter();
+        placements.flat_map(|placement| {
+            placement
+                .victims
+                .iter()
+                .map(|victim| (placement.agent, victim))
+        })
     }
 
     /// The victims that are still live, with their agents.
@@ -268,10 +273,13 @@ impl Ticket {
     /// Tasks of the claim that may still be launched on it.
     #[must_use]
     pub fn slots(&self) -> usize {
-        self.places.iter().map(|place| place.slots.len()).sum()
+        self.places
+            .iter()
+            .map(|placement| placement.slots.len())
+            .sum()
     }
 
-    /// Whether it makes room on an overcommitted node: its limit is the node's and not a role's.
+    /// Whether it relieves an overcommitted node: its limit is the node's and not a role's.
     #[must_use]
     pub fn is_for_overcommit(&self) -> bool {
         self.cause == Cause::Limit && self.role.is_none()
@@ -290,8 +298,11 @@ impl Ticket {
     /// must return within the grace. Other tickets wait until `Releasing`, so that nothing idles
     /// while victims wind down, or until the first victim has ended, so that it did not end in
     /// vain.
-    pub(crate) fn keeps_idle(&self) -> bool {
-        let wanted = self.places.iter().filter(|place| !place.slots.is_empty());
+    pub(crate) fn earmarks_idle(&self) -> bool {
+        let wanted = self
+            .places
+            .iter()
+            .filter(|placement| !placement.slots.is_empty());
         let is_owed = matches!(self.cause, Cause::R1 | Cause::R1L) || !self.frees_quota.is_empty();
         let has_taken = || self.victims().any(|(_, it)| it.end.is_reclaimed());
         self.phase >= TicketPhase::Releasing || is_owed || wanted.count() <= 1 || has_taken()
@@ -312,13 +323,13 @@ impl Ticket {
     /// The reason given in a victim's status.
     #[must_use]
     pub fn because(&self) -> String {
-        let whom = match (&self.claimant, &self.role, self.cause) {
+        let purpose = match (&self.claimant, &self.role, self.cause) {
             (Some(claimant), Some(role), _) => format!("claim '{}' of {role}", claimant.claim),
             (_, Some(role), _) => format!("the limit of {role}"),
             (_, _, Cause::Drain) => "its node is drained".to_owned(),
             _ => return format!("{} ({})", self.id, self.cause),
         };
-        format!("{} ({}): {whom}", self.id, self.cause)
+        format!("{} ({}): {purpose}", self.id, self.cause)
     }
 
     /// The code for rejecting a stale plan.

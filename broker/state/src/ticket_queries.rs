@@ -10,17 +10,17 @@ use crate::state::State;
 use crate::ticket::{Claimant, Place, Ticket, common};
 
 impl State {
-    /// Tickets that are not over, by number.
+    /// The open tickets, by id.
     pub fn open_tickets(&self) -> impl Iterator<Item = &Ticket> {
         self.tickets.open.values().map(|ticket| &**ticket)
     }
 
-    /// The last tickets that are over, oldest end first.
+    /// The most recently closed tickets, by end time.
     pub fn closed_tickets(&self) -> impl DoubleEndedIterator<Item = &Ticket> {
         self.tickets.closed.iter().map(|ticket| &**ticket)
     }
 
-    /// One ticket, open or over.
+    /// One ticket, open or closed.
     #[must_use]
     pub fn ticket(&self, id: TicketId) -> Option<&Ticket> {
         let open = self.tickets.open.get(&id);
@@ -31,7 +31,7 @@ impl State {
     /// The open ticket of which a run is a victim.
     #[must_use]
     pub fn ticket_of_run(&self, framework: FrameworkId, run: &RunId) -> Option<&Ticket> {
-        // A key of both parts has to be built; most clusters have no ticket at all.
+        // Avoid building the key, since most clusters have no ticket.
         if self.tickets.index.by_run.is_empty() {
             return None;
         }
@@ -55,7 +55,7 @@ impl State {
             .filter_map(|id| open.get(id).map(|ticket| &**ticket))
     }
 
-    /// Open tickets with something to do on an agent.
+    /// Open tickets that involve an agent.
     pub fn tickets_on(&self, agent: AgentId) -> impl Iterator<Item = &Ticket> {
         let ids = self.tickets.index.by_agent.get(&agent);
         let open = &self.tickets.open;
@@ -79,64 +79,64 @@ impl State {
         own.map(|(_, ticket)| *ticket).collect()
     }
 
-    /// What open tickets keep of an agent's free resources, oldest ticket first; nobody but their
-    /// claims may have it.
+    /// The free resources that open tickets have earmarked on an agent, oldest ticket first. Only
+    /// their claims may use them.
     #[must_use]
     pub fn kept_on(&self, agent: AgentId) -> Vec<(&Ticket, Resources)> {
-        let mut kept = Vec::new();
+        let mut earmarked = Vec::new();
         if !self.tickets.index.by_agent.contains_key(&agent) {
-            return kept;
+            return earmarked;
         }
         let mut free = self.free(agent).cloned().unwrap_or_default();
         for ticket in self.tickets_on(agent) {
-            let mut places = ticket.places.iter();
-            let Some(place) = places.find(|place| place.agent == agent) else {
+            let mut placements = ticket.places.iter();
+            let Some(placement) = placements.find(|placement| placement.agent == agent) else {
                 continue;
             };
-            let part = common(&self.wish_of(ticket, place), &free);
+            let part = common(&self.to_earmark(ticket, placement), &free);
             if !part.is_zero() {
                 free.saturating_subtract(&part);
-                kept.push((ticket, part));
+                earmarked.push((ticket, part));
             }
         }
-        kept
+        earmarked
     }
 
-    /// What a ticket may count on that is free: all that is not kept for others.
+    /// An agent's free resources that no other ticket has earmarked.
     pub(crate) fn available_to(&self, ticket: TicketId, agent: AgentId) -> Resources {
         let mut free = self.free(agent).cloned().unwrap_or_default();
-        for (other, kept) in self.kept_on(agent) {
+        for (other, earmarked) in self.kept_on(agent) {
             if other.id != ticket {
-                free.saturating_subtract(&kept);
+                free.saturating_subtract(&earmarked);
             }
         }
         free
     }
 
-    /// What anybody may have of an agent: what is free and not kept for a ticket.
+    /// An agent's free resources that no ticket has earmarked.
     #[must_use]
     pub fn available(&self, agent: AgentId) -> Option<Resources> {
         let mut free = self.free(agent)?.clone();
-        for (_, kept) in self.kept_on(agent) {
-            free.saturating_subtract(&kept);
+        for (_, earmarked) in self.kept_on(agent) {
+            free.saturating_subtract(&earmarked);
         }
         Some(free)
     }
 
-    /// What a ticket tries to hold of an agent's free resources: its need, less what its live
+    /// The free resources that a ticket tries to earmark on an agent: its need, less what its live
     /// victims will free.
-    fn wish_of(&self, ticket: &Ticket, place: &Place) -> Resources {
-        let mut wish = place.need();
-        if ticket.keeps_idle() {
-            wish.saturating_subtract(&self.held_by_live(place));
-            return wish;
+    fn to_earmark(&self, ticket: &Ticket, placement: &Place) -> Resources {
+        let mut wanted = placement.need();
+        if ticket.earmarks_idle() {
+            wanted.saturating_subtract(&self.held_by_live(placement));
+            return wanted;
         }
-        common(&wish, &place.freed)
+        common(&wanted, &placement.freed)
     }
 
-    pub(crate) fn held_by_live(&self, place: &Place) -> Resources {
+    pub(crate) fn held_by_live(&self, placement: &Place) -> Resources {
         let mut held = Resources::default();
-        for victim in place.live() {
+        for victim in placement.live() {
             if let Some(run) = self.run(victim.framework, &victim.run) {
                 held.add(&run.resources);
             }
@@ -144,27 +144,28 @@ impl State {
         held
     }
 
-    /// The ticket's places whose capacity is entirely free, with their slots. Empty for a gang
-    /// until all places are free.
+    /// The ticket's agents whose capacity is entirely free, with their slots. Empty for a gang
+    /// until all are free.
     #[must_use]
     pub fn earmarks(&self, ticket: &Ticket) -> Vec<(AgentId, Vec<Resources>)> {
         if ticket.claimant.is_none() || ticket.phase.is_over() || ticket.awaits_quota() {
             return Vec::new();
         }
         let wanted = ticket.places.iter().filter(|it| !it.slots.is_empty());
-        let mut pieces = Counts::NONE;
+        let mut counted = Counts::NONE;
         if !ticket.counted_need().is_empty() {
-            let mut kept = self.counted_kept().into_iter();
-            let kept = kept.find(|(of, _)| of.id == ticket.id);
-            pieces = kept.map_or(Counts::NONE, |(_, kept)| kept);
+            let mut earmarked = self.counted_kept().into_iter();
+            let earmarked = earmarked.find(|(of, _)| of.id == ticket.id);
+            counted = earmarked.map_or(Counts::NONE, |(_, earmarked)| earmarked);
         }
-        let (ready, waiting): (Vec<&Place>, Vec<&Place>) = wanted.partition(|place| {
-            let need = place.need();
-            let mut kept = self.kept_on(place.agent).into_iter();
-            let has_room = kept.any(|(of, kept)| of.id == ticket.id && kept.contains(&need));
-            let is_ready = has_room && pieces.shortage(&need.counted).is_none();
+        let (ready, waiting): (Vec<&Place>, Vec<&Place>) = wanted.partition(|placement| {
+            let need = placement.need();
+            let mut earmarked = self.kept_on(placement.agent).into_iter();
+            let has_capacity =
+                earmarked.any(|(of, earmarked)| of.id == ticket.id && earmarked.contains(&need));
+            let is_ready = has_capacity && counted.shortage(&need.counted).is_none();
             if is_ready {
-                pieces.subtract(&need.counted);
+                counted.subtract(&need.counted);
             }
             is_ready
         });
@@ -173,7 +174,7 @@ impl State {
         }
         let slots = ready.into_iter();
         slots
-            .map(|place| (place.agent, place.slots.clone()))
+            .map(|placement| (placement.agent, placement.slots.clone()))
             .collect()
     }
 

@@ -17,12 +17,12 @@ pub(crate) struct Tickets {
     pub(crate) open: BTreeMap<TicketId, Arc<Ticket>>,
     /// Oldest end first.
     pub(crate) closed: VecDeque<Arc<Ticket>>,
-    /// Runs that those in history name, together.
+    /// The total number of victims in `closed`.
     closed_victims: usize,
     pub(crate) index: Index,
 }
 
-/// What open tickets touch.
+/// Indexes of the open tickets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Index {
     pub(crate) by_agent: CowMap<AgentId, BTreeSet<TicketId>>,
@@ -33,9 +33,9 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn add(&mut self, ticket: &Ticket) {
-        for place in &ticket.places {
+        for placement in &ticket.places {
             self.by_agent
-                .change(place.agent, |tickets| tickets.insert(ticket.id));
+                .change(placement.agent, |tickets| tickets.insert(ticket.id));
         }
         if let Some(Claimant { framework, claim }) = &ticket.claimant {
             let key = (*framework, claim.clone());
@@ -49,11 +49,11 @@ impl Index {
     }
 
     fn remove(&mut self, ticket: &Ticket) {
-        for place in &ticket.places {
-            if let Some(tickets) = self.by_agent.get_mut(&place.agent) {
+        for placement in &ticket.places {
+            if let Some(tickets) = self.by_agent.get_mut(&placement.agent) {
                 tickets.remove(&ticket.id);
                 if tickets.is_empty() {
-                    self.by_agent.remove(&place.agent);
+                    self.by_agent.remove(&placement.agent);
                 }
             }
         }
@@ -73,13 +73,13 @@ impl Index {
 }
 
 impl Tickets {
-    /// All of them: those that are over first, oldest end first, then the open ones.
+    /// All tickets: closed ones first, by end time, then the open ones.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Ticket> {
         let all = self.closed.iter().chain(self.open.values());
         all.map(|ticket| &**ticket)
     }
 
-    /// Forgets those that are open, as if they had never been.
+    /// Drops the open tickets without moving them to history.
     pub(crate) fn forget_open(&mut self) {
         self.open.clear();
         self.index = Index::default();
@@ -92,7 +92,7 @@ impl Tickets {
         Some(Arc::unwrap_or_clone(ticket))
     }
 
-    /// Puts a ticket where it belongs by its phase.
+    /// Stores a ticket as open or closed, according to its phase.
     pub(crate) fn put(&mut self, ticket: Ticket) {
         if !ticket.phase.is_over() {
             self.index.add(&ticket);

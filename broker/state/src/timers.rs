@@ -59,10 +59,10 @@ impl Timers {
         }
     }
 
-    /// Those that have lapsed, in order of time.
+    /// The expired timers, by deadline.
     pub(crate) fn until(&self, now: Timestamp) -> impl Iterator<Item = Timer> {
-        let lapsed = self.order.keys().take_while(move |(when, _)| *when <= now);
-        lapsed.map(|(_, timer)| *timer)
+        let expired = self.order.keys().take_while(move |(when, _)| *when <= now);
+        expired.map(|(_, timer)| *timer)
     }
 
     pub(crate) fn first(&self, kind: impl Fn(&Timer) -> bool) -> Option<Timer> {

@@ -14,7 +14,7 @@ use crate::state::{Preview, State};
 pub(crate) struct Writes<'a>(&'a [AccessWrite]);
 
 pub(crate) fn write<'a>(state: &State, writes: &'a [AccessWrite]) -> Result<Writes<'a>, Rejection> {
-    masters::all_know(state, ACCESS_LEVEL, "secure clusters")?;
+    masters::require_level(state, ACCESS_LEVEL, "secure clusters")?;
     if let Some(stale) = writes.iter().find(|it| state.access(&it.key) != it.old) {
         let detail = format!("{} has changed meanwhile; try again", stale.key);
         return Err(Rejection::new(Code::Conflict, detail));

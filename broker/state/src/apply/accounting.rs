@@ -18,9 +18,9 @@ pub(crate) fn set_retention(
     retention: Span,
     actor: &str,
 ) -> Result<SetRetention, Rejection> {
-    masters::all_know(state, ACCOUNTING_LEVEL, "accounting")?;
+    masters::require_level(state, ACCOUNTING_LEVEL, "accounting")?;
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     if !(Span::days(1)..=Span::days(USAGE_RETENTION_DAYS)).contains(&retention) {
         let fault = format!("must be 1 to {USAGE_RETENTION_DAYS} days, not {retention}");

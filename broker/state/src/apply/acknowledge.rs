@@ -26,7 +26,7 @@ pub(crate) fn acknowledge<'a>(
     faults.list("items", items.len(), ITEMS_OF_A_CALL);
     faults.result()?;
     let mut changes = false;
-    let mut judge = |run: &RunId, sequence: u64| {
+    let mut verdict_of = |run: &RunId, sequence: u64| {
         if let Some(live) = state.run(framework, run) {
             if sequence > live.sequence {
                 let last = live.sequence;
@@ -44,7 +44,7 @@ pub(crate) fn acknowledge<'a>(
     };
     let verdicts = items
         .iter()
-        .map(|(run, sequence)| judge(run, *sequence))
+        .map(|(run, sequence)| verdict_of(run, *sequence))
         .collect();
     Ok(Acknowledgement {
         framework,

@@ -22,18 +22,18 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
 /// The reason code and message of a lost run.
-type Why = (Code, &'static str);
+type LossReason = (Code, &'static str);
 
 /// A validated registration.
 #[derive(Debug)]
 pub(crate) struct Admission<'a> {
     admit: &'a AdmitAgent,
     agent: AgentId,
-    /// Runs that end with its return, and why.
-    ends: Vec<(FrameworkId, RunId, Why)>,
+    /// Runs that are lost, with the reasons.
+    ends: Vec<(FrameworkId, RunId, LossReason)>,
     discard: Vec<(FrameworkId, RunId)>,
     /// Statuses that bring a restored state up to date with the agent's runs.
-    told_before: Vec<(FrameworkId, Status)>,
+    missed_statuses: Vec<(FrameworkId, Status)>,
     changes: bool,
 }
 
@@ -44,10 +44,10 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
         .filter(|agent| agent.condition != AgentCondition::Gone);
     // Tolerate errors that the agent's record already has under newer rules, since tasks run there.
     // Skip validation for an unchanged agent: thousands return after a failover.
-    if !by_key.is_some_and(|known| is_as_before(known, admit)) {
+    if !by_key.is_some_and(|known| is_unchanged(known, admit)) {
         let mut faults = faults_of(&admit.node_name, &admit.inventory);
         if let Some(known) = by_key {
-            faults.pass_over(&faults_of(&known.node_name, &known.inventory));
+            faults.ignore_known(&faults_of(&known.node_name, &known.inventory));
         }
         faults.result()?;
     }
@@ -59,7 +59,7 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
                 admit.node_name, other.id
             ),
         )),
-        (Some(known), _) => Ok(come_back(state, admit, known, false)),
+        (Some(known), _) => Ok(readmit(state, admit, known, false)),
         // This is another machine with the same name, or the same one with a wiped disk. Assuming
         // the latter while the first is reachable would give up its runs.
         (None, Some(known)) if known.condition == AgentCondition::Ready => Err(Rejection::new(
@@ -71,12 +71,12 @@ pub(crate) fn admit<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admissio
             ),
         )),
         // The same name with another key is the same node with an empty disk.
-        (None, Some(known)) => Ok(come_back(state, admit, known, true)),
-        (None, None) => first_time(state, admit),
+        (None, Some(known)) => Ok(readmit(state, admit, known, true)),
+        (None, None) => admit_new(state, admit),
     }
 }
 
-fn is_as_before(known: &Agent, admit: &AdmitAgent) -> bool {
+fn is_unchanged(known: &Agent, admit: &AdmitAgent) -> bool {
     known.node_name == admit.node_name && *known.inventory == admit.inventory
 }
 
@@ -99,7 +99,7 @@ impl Agent {
     }
 }
 
-fn first_time<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admission<'a>, Rejection> {
+fn admit_new<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admission<'a>, Rejection> {
     if state.agents.contains_key(&admit.agent) {
         let fault = format!("id {} is in use", admit.agent);
         return Err(Rejection::field("agent", fault));
@@ -118,17 +118,12 @@ fn first_time<'a>(state: &State, admit: &'a AdmitAgent) -> Result<Admission<'a>,
         discard: held
             .map(|held| (held.framework, held.run.clone()))
             .collect(),
-        told_before: Vec::new(),
+        missed_statuses: Vec::new(),
         changes: true,
     })
 }
 
-fn come_back<'a>(
-    state: &State,
-    admit: &'a AdmitAgent,
-    known: &Agent,
-    wiped: bool,
-) -> Admission<'a> {
+fn readmit<'a>(state: &State, admit: &'a AdmitAgent, known: &Agent, wiped: bool) -> Admission<'a> {
     let rebooted = known.inventory.boot_id != admit.inventory.boot_id;
     let held: BTreeMap<(FrameworkId, &RunId), &HeldRun> = admit
         .held
@@ -138,7 +133,7 @@ fn come_back<'a>(
     let own = state.runs_on(known.id);
     let own: BTreeMap<(FrameworkId, &RunId), &Run> =
         own.map(|run| ((run.framework, &run.id), run)).collect();
-    let ends: Vec<(FrameworkId, RunId, Why)> = own
+    let ends: Vec<(FrameworkId, RunId, LossReason)> = own
         .values()
         .filter_map(|run| {
             let held = held.get(&(run.framework, &run.id)).copied();
@@ -151,30 +146,30 @@ fn come_back<'a>(
         .iter()
         .map(|(framework, run, _)| (*framework, run))
         .collect();
-    let (mut discard, mut told_before) = (Vec::new(), Vec::new());
+    let (mut discard, mut missed_statuses) = (Vec::new(), Vec::new());
     for held in &admit.held {
         let name = (held.framework, &held.run);
         let run = own.get(&name).filter(|run| !run.phase.is_terminal());
         match run.filter(|_| !ended.contains(&name)) {
             Some(run) => {
-                let status = untold(state, run, held);
-                told_before.extend(status.map(|status| (held.framework, status)));
+                let status = missed_status(state, run, held);
+                missed_statuses.extend(status.map(|status| (held.framework, status)));
             }
             None => discard.push((held.framework, held.run.clone())),
         }
     }
     let changes = wiped
         || known.condition != AgentCondition::Ready
-        || !is_as_before(known, admit)
+        || !is_unchanged(known, admit)
         || !ends.is_empty()
         || !discard.is_empty()
-        || !told_before.is_empty();
+        || !missed_statuses.is_empty();
     Admission {
         admit,
         agent: known.id,
         ends,
         discard,
-        told_before,
+        missed_statuses,
         changes,
     }
 }
@@ -187,7 +182,7 @@ fn is_older_than_restore(state: &State, run: &Run) -> bool {
 
 /// Builds the status of a live run whose latest statuses were lost in a restore; the agent will not
 /// resend them. An ended run needs none, because the agent still holds its terminal status.
-fn untold(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
+fn missed_status(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     let restored = state.restored()?;
     let untouched = run.revision <= restored.revision && held.last_sequence > run.sequence;
     (untouched && !held.phase.is_terminal()).then(|| Status {
@@ -214,18 +209,18 @@ fn why_lost(
     wiped: bool,
     rebooted: bool,
     is_older_than_restore: bool,
-) -> Option<Why> {
-    // An empty disk cannot say whether the run was ever started.
+) -> Option<LossReason> {
+    // With a wiped disk, it is unknown whether the run ever started.
     if wiped {
         return Some(WIPED);
     }
     match held {
-        // It has ended there; how, its statuses will say.
+        // It has ended there, and its statuses will report how.
         Some(held) if held.phase.is_terminal() => None,
         Some(_) if rebooted => Some(REBOOTED),
         Some(_) => None,
-        // Never reported and not there: it was never begun, so it may be now. Unless reports of it
-        // went to a cluster that is no more: it may have run and ended.
+        // An unreported, missing run never started, so it may start now. After a restore, however,
+        // it may have run and reported to the old cluster.
         None if run.sequence == 0 && !is_older_than_restore => None,
         None if rebooted => Some(REBOOTED),
         None => Some(NOT_ON_NODE),
@@ -260,7 +255,7 @@ impl Plan for Admission<'_> {
         }
         let (id, admit) = (self.agent, self.admit);
         let was_ready = put_agent(state, ctx, id, admit);
-        for (framework, status) in self.told_before {
+        for (framework, status) in self.missed_statuses {
             runs::record(state, ctx, framework, status);
         }
         for (framework, run, (reason, message)) in &self.ends {
@@ -268,15 +263,15 @@ impl Plan for Admission<'_> {
         }
         replace::settle(state, ctx, id, Some(&admit.held));
         if !was_ready {
-            tell_frameworks(state, ctx, id, AgentCondition::Ready);
+            notify_frameworks(state, ctx, id, AgentCondition::Ready);
         }
         // A run that the agent has needs no start, though nothing was reported of it yet.
         let held = admit.held.iter().map(|held| (held.framework, &held.run));
         let held: BTreeSet<(FrameworkId, &RunId)> = held.collect();
         for effect in state.owed_to_agent(id) {
-            let begun = matches!(&effect, Effect::StartTask { framework, run, .. }
+            let is_started = matches!(&effect, Effect::StartTask { framework, run, .. }
                 if held.contains(&(*framework, run)));
-            if !begun {
+            if !is_started {
                 ctx.owe(effect);
             }
         }
@@ -350,7 +345,7 @@ fn put_agent(state: &mut State, ctx: &mut ApplyContext, id: AgentId, admit: &Adm
 }
 
 /// Notifies the frameworks that have runs on the agent of its condition.
-fn tell_frameworks(
+fn notify_frameworks(
     state: &State,
     ctx: &mut ApplyContext,
     agent: AgentId,
@@ -415,7 +410,7 @@ impl Plan for Condition {
         agent.since = ctx.at;
         agent.revision = ctx.revision;
         ctx.changed(Change::Agent(self.agent));
-        tell_frameworks(state, ctx, self.agent, self.condition);
+        notify_frameworks(state, ctx, self.agent, self.condition);
         if self.condition == AgentCondition::Ready {
             replace::settle(state, ctx, self.agent, None);
             for effect in state.owed_to_agent(self.agent) {
@@ -435,7 +430,7 @@ pub(crate) struct Remove {
 
 pub(crate) fn remove(state: &State, agent: AgentId, actor: &str) -> Result<Remove, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     let changes = find(state, agent)?.condition != AgentCondition::Gone;
     Ok(Remove { agent, changes })
@@ -469,7 +464,7 @@ impl Plan for Remove {
             let message = "an operator removed its agent for good";
             runs::lose(state, ctx, *framework, run, Code::GoneByOperator, message);
         }
-        // Its capacity counts no more.
+        // Its capacity no longer counts.
         state.ledger.set_total(id, &Resources::default());
         super::percent::refresh(state, ctx);
         for framework in frameworks {

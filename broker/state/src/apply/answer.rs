@@ -29,23 +29,23 @@ use crate::ticket::{Answer, AnswerKind, Place, Ticket, Victim, VictimEnd};
 /// The feature level from which answers respect device constraints, links and subclass limits.
 const DEVICES_LEVEL: u32 = 3;
 
-/// A validated answer, with the ticket's new places.
+/// A validated answer, with the ticket's new placements.
 #[derive(Debug)]
 pub(crate) struct Answering {
     framework: FrameworkId,
     ticket: TicketId,
-    places: Vec<Place>,
-    said: AnswerKind,
+    placements: Vec<Place>,
+    kind: AnswerKind,
 }
 
 pub(crate) fn answer(
     state: &State,
     framework: FrameworkId,
     id: TicketId,
-    said: &AnswerKind,
+    kind: &AnswerKind,
 ) -> Result<Answering, Rejection> {
     let mut faults = Faults::default();
-    match said {
+    match kind {
         AnswerKind::Accept(runs) => faults.list("victims", runs.len(), ITEMS_OF_A_CALL),
         AnswerKind::Counter(agents) => {
             faults.list("agents", agents.len(), ITEMS_OF_A_CALL);
@@ -56,7 +56,7 @@ pub(crate) fn answer(
                 );
             }
         }
-        AnswerKind::Decline(reason) => faults.words("reason", reason),
+        AnswerKind::Decline(reason) => faults.short_text("reason", reason),
     }
     faults.result()?;
     let ticket = state.tickets.open.get(&id);
@@ -70,10 +70,10 @@ pub(crate) fn answer(
             format!("the framework has no victims in an open ticket {id}"),
         ));
     };
-    let places = match said {
+    let placements = match kind {
         AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
         AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
-            elsewhere(state, framework, ticket, agents)
+            relocate(state, framework, ticket, agents)
         }
         AnswerKind::Accept(_) | AnswerKind::Counter(_) | AnswerKind::Decline(_) => {
             ticket.places.clone()
@@ -82,8 +82,8 @@ pub(crate) fn answer(
     Ok(Answering {
         framework,
         ticket: id,
-        places,
-        said: said.clone(),
+        placements,
+        kind: kind.clone(),
     })
 }
 
@@ -117,7 +117,7 @@ fn keep_suitable(state: &State, ticket: &Ticket, agent: AgentId, pool: &mut Reso
         return;
     };
     let roles = ticket.role.iter().flat_map(|role| state.roles_above(role));
-    let slots = || ticket.places.iter().flat_map(|place| &place.slots);
+    let slots = || ticket.places.iter().flat_map(|placement| &placement.slots);
     for kind in roles.flat_map(|role| role.quota.limit.keys()) {
         if let Kind::Device(class) = kind {
             let is_limited = |share: &DeviceShare| share.class.is_within(class);
@@ -159,7 +159,7 @@ fn eligible<'a>(
 }
 
 /// The roles of the framework's victims.
-fn roles_asked<'a>(
+fn victim_roles<'a>(
     state: &'a State,
     framework: FrameworkId,
     ticket: &Ticket,
@@ -177,19 +177,23 @@ fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim) -> bool {
         && run.is_some_and(|run| run.kill.is_none())
 }
 
-/// The framework's own choice, on the same agents.
+/// Substitutes the framework's own choice of victims on the same agents.
 fn chosen(
     state: &State,
     framework: FrameworkId,
     ticket: &Ticket,
     runs: &[RunId],
 ) -> Result<Vec<Place>, Rejection> {
-    let roles = roles_asked(state, framework, ticket);
+    let roles = victim_roles(state, framework, ticket);
     let mut chosen: Vec<&Run> = Vec::new();
     let mut named = BTreeSet::new();
     for id in runs.iter().filter(|id| named.insert(*id)) {
         let run = eligible(state, (framework, id), ticket.id, &roles)?;
-        if !ticket.places.iter().any(|place| place.agent == run.agent) {
+        if !ticket
+            .places
+            .iter()
+            .any(|placement| placement.agent == run.agent)
+        {
             let fault = format!(
                 "{id} runs on agent {}, which is not part of the ticket",
                 run.agent
@@ -199,47 +203,47 @@ fn chosen(
         chosen.push(run);
     }
     let shape = shape_of(state, ticket);
-    let mut places = ticket.places.clone();
-    for place in &mut places {
-        let before = state.held_by_live(place);
-        place
+    let mut placements = ticket.places.clone();
+    for placement in &mut placements {
+        let before = state.held_by_live(placement);
+        placement
             .victims
             .retain(|victim| !is_replaced(state, framework, victim));
-        let here = chosen.iter().filter(|run| run.agent == place.agent);
-        let here = here.map(|run| (framework, run.id.clone()));
-        let here: Vec<(FrameworkId, RunId)> = here
-            .filter(|(_, run)| !place.victims.iter().any(|it| it.run == *run))
+        let on_agent = chosen.iter().filter(|run| run.agent == placement.agent);
+        let on_agent = on_agent.map(|run| (framework, run.id.clone()));
+        let on_agent: Vec<(FrameworkId, RunId)> = on_agent
+            .filter(|(_, run)| !placement.victims.iter().any(|it| it.run == *run))
             .collect();
-        place.victims.extend(victims(&here));
-        let after = state.held_by_live(place);
-        match shape.filter(|_| !place.slots.is_empty()) {
-            Some(shape) => refit(state, ticket, place, (shape, &after))?,
-            None => as_much(place.agent, &before, &after)?,
+        placement.victims.extend(victims(&on_agent));
+        let after = state.held_by_live(placement);
+        match shape.filter(|_| !placement.slots.is_empty()) {
+            Some(shape) => refit(state, ticket, placement, (shape, &after))?,
+            None => check_frees_enough(placement.agent, &before, &after)?,
         }
     }
-    if let Some((role, kind)) = shortfall(state, ticket, &places) {
+    if let Some((role, kind)) = shortfall(state, ticket, &placements) {
         let fault = format!("free less {kind} of role {role} than the ticket needs");
         return Err(Rejection::field("victims", fault));
     }
-    Ok(places)
+    Ok(placements)
 }
 
-/// Fits the place's slots again into what will be free once the new victims have ended.
+/// Fits a placement's slots again into the resources that the new victims will free.
 fn refit(
     state: &State,
     ticket: &Ticket,
-    place: &mut Place,
+    placement: &mut Place,
     (shape, held): (&Shape, &Resources),
 ) -> Result<(), Rejection> {
-    let mut pool = state.available_to(ticket.id, place.agent);
-    let topology = topology(state, place.agent);
+    let mut pool = state.available_to(ticket.id, placement.agent);
+    let topology = topology(state, placement.agent);
     pool.add(held);
-    keep_suitable(state, ticket, place.agent, &mut pool);
-    for slot in &mut place.slots {
+    keep_suitable(state, ticket, placement.agent, &mut pool);
+    for slot in &mut placement.slots {
         let found = rules(state)
             .fit_on(shape, &pool, topology.as_deref())
             .map_err(|miss| {
-                let fault = format!("free too little on agent {}: {miss}", place.agent);
+                let fault = format!("free too little on agent {}: {miss}", placement.agent);
                 Rejection::field("victims", fault)
             })?;
         pool.saturating_subtract(&found);
@@ -261,70 +265,74 @@ fn topology(state: &State, agent: AgentId) -> Option<Arc<Topology>> {
     }
 }
 
-/// Without a claim to serve, at least as much must be given back.
-fn as_much(agent: AgentId, before: &Resources, after: &Resources) -> Result<(), Rejection> {
+/// Without a claim to serve, the new victims must free at least as much as the old ones.
+fn check_frees_enough(
+    agent: AgentId,
+    before: &Resources,
+    after: &Resources,
+) -> Result<(), Rejection> {
     let (before, after) = (Charge::of(before), Charge::of(after));
-    for (kind, asked) in before.iter() {
+    for (kind, required) in before.iter() {
         let given = after.get(kind);
-        if given < asked {
+        if given < required {
             let fault =
-                format!("free {given} of {kind} on agent {agent}, but the ticket needs {asked}");
+                format!("free {given} of {kind} on agent {agent}, but the ticket needs {required}");
             return Err(Rejection::field("victims", fault));
         }
     }
     Ok(())
 }
 
-/// Moves places to the agents that the framework proposes. A place stays if it has other
+/// Moves placements to the agents that the framework proposes. One stays if it has other
 /// frameworks' victims or no alternative fits.
-fn elsewhere(
+fn relocate(
     state: &State,
     framework: FrameworkId,
     ticket: &Ticket,
     agents: &[AgentId],
 ) -> Vec<Place> {
-    let mut places = ticket.places.clone();
+    let mut placements = ticket.places.clone();
     let Some(shape) = shape_of(state, ticket) else {
-        return places;
+        return placements;
     };
     let constraints = constraints_of(state, ticket).filter(|it| !it.mind_others());
     let Some(constraints) = constraints.filter(|_| !state.starts_together(ticket)) else {
-        return places;
+        return placements;
     };
-    let roles = roles_asked(state, framework, ticket);
-    let mut taken: BTreeSet<AgentId> = places.iter().map(|place| place.agent).collect();
+    let roles = victim_roles(state, framework, ticket);
+    let mut taken: BTreeSet<AgentId> = placements.iter().map(|placement| placement.agent).collect();
     let mut found: Vec<Place> = Vec::new();
-    for place in &mut places {
-        let live: Vec<&Victim> = place.live().collect();
+    for placement in &mut placements {
+        let live: Vec<&Victim> = placement.live().collect();
         let mut others = live.iter();
-        let asks_others = others.any(|victim| !is_replaced(state, framework, victim));
-        if place.slots.is_empty() || live.is_empty() || asks_others {
+        let has_other_victims = others.any(|victim| !is_replaced(state, framework, victim));
+        if placement.slots.is_empty() || live.is_empty() || has_other_victims {
             continue;
         }
-        let there = agents
+        let candidates = agents
             .iter()
             .filter(|agent| !taken.contains(agent) && admits(state, constraints, **agent));
-        let slots = place.slots.len();
-        let other = there
+        let slots = placement.slots.len();
+        let other = candidates
             .copied()
-            .find_map(|agent| room_on(state, ticket, (framework, agent), &roles, (shape, slots)));
+            .find_map(|agent| plan_on(state, ticket, (framework, agent), &roles, (shape, slots)));
         if let Some(other) = other {
             taken.insert(other.agent);
             found.push(other);
-            place.slots.clear();
-            let victims = place.victims.iter_mut();
+            placement.slots.clear();
+            let victims = placement.victims.iter_mut();
             for victim in victims.filter(|victim| victim.end == VictimEnd::Live) {
                 victim.end = VictimEnd::Spared;
             }
         }
     }
-    places.extend(found);
-    places.sort_by_key(|place| place.agent);
-    places
+    placements.extend(found);
+    placements.sort_by_key(|placement| placement.agent);
+    placements
 }
 
 /// Plans `slots` tasks on one agent by preempting the framework's newest runs there.
-fn room_on(
+fn plan_on(
     state: &State,
     ticket: &Ticket,
     (framework, agent): (FrameworkId, AgentId),
@@ -355,7 +363,7 @@ fn room_on(
         keep_suitable(state, ticket, agent, &mut pool);
         ending.push((framework, run.id.clone()));
     }
-    let mut places = Place {
+    let mut placement = Place {
         agent,
         slots: Vec::new(),
         victims: victims(&ending),
@@ -366,9 +374,9 @@ fn room_on(
             .fit_on(shape, &pool, topology.as_deref())
             .ok()?;
         pool.saturating_subtract(&slot);
-        places.slots.push(slot);
+        placement.slots.push(slot);
     }
-    Some(places)
+    Some(placement)
 }
 
 impl Plan for Answering {
@@ -384,14 +392,14 @@ impl Plan for Answering {
         let Some(mut ticket) = state.tickets.take(id) else {
             return Verdict::Done;
         };
-        ticket.places = self.places;
+        ticket.places = self.placements;
         ticket
             .answers
             .retain(|answer| answer.framework != framework);
         ticket.answers.push(Answer {
             framework,
             at: ctx.at,
-            said: self.said,
+            said: self.kind,
         });
         ticket.revision = ctx.revision;
         reconcile_ticket(state, ctx, &mut ticket);

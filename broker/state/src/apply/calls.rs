@@ -36,7 +36,7 @@ pub(crate) fn answered(
     first_answer(state, framework, caller)
 }
 
-/// What the call was answered first, if it was.
+/// The cached verdict of a call, if any.
 fn first_answer(
     state: &State,
     framework: &Framework,
@@ -104,16 +104,16 @@ impl State {
     }
 }
 
-/// The caller's framework, if the caller is its present process.
+/// The caller's framework, if the caller is its current incarnation.
 fn fence<'a>(state: &'a State, caller: &Caller) -> Result<&'a Framework, Rejection> {
     let framework = find(state, caller.framework)?;
-    let present = framework.incarnation;
-    if caller.incarnation < present {
-        return Err(stale(state, caller.incarnation, present));
+    let current = framework.incarnation;
+    if caller.incarnation < current {
+        return Err(stale(state, caller.incarnation, current));
     }
-    if caller.incarnation > present {
+    if caller.incarnation > current {
         let fault = format!(
-            "is {}, but the latest incarnation is {present}",
+            "is {}, but the latest incarnation is {current}",
             caller.incarnation
         );
         return Err(Rejection::field("header.incarnation", fault));
@@ -136,14 +136,14 @@ pub(crate) fn find(state: &State, id: FrameworkId) -> Result<&Framework, Rejecti
 }
 
 /// The rejection for a process that was superseded or that predates a restore.
-pub(crate) fn stale(state: &State, given: u64, present: u64) -> Rejection {
+pub(crate) fn stale(state: &State, given: u64, current: u64) -> Rejection {
     let epoch = |incarnation| incarnation / RESTORE_INCARNATIONS;
-    if state.restored().is_some() && epoch(given) < epoch(present) {
+    if state.restored().is_some() && epoch(given) < epoch(current) {
         return restored(&format!("incarnation {given} predates the restore"));
     }
     Rejection::new(
         Code::StaleIncarnation,
-        format!("incarnation {given} is superseded by {present}; stop this process"),
+        format!("incarnation {given} is superseded by {current}; stop this process"),
     )
 }
 
@@ -190,7 +190,7 @@ fn repeated_teardown(
     })
 }
 
-/// Acknowledging is idempotent by itself and never refused for being too much.
+/// Acknowledgements are idempotent, and exempt from the limit on unanswered calls.
 fn is_acknowledgement(command: &Command) -> bool {
     matches!(command, Command::Acknowledge { .. })
 }
@@ -200,14 +200,14 @@ fn items_above(calls: &Calls, answered: u64) -> usize {
         return calls.items;
     }
     let above = calls.verdicts.range_from(Bound::Excluded(&answered));
-    above.map(|(_, kept)| items(&kept.verdict)).sum()
+    above.map(|(_, cached)| items(&cached.verdict)).sum()
 }
 
 pub(crate) fn items_of(calls: &Calls) -> usize {
     calls
         .verdicts
         .values()
-        .map(|kept| items(&kept.verdict))
+        .map(|cached| items(&cached.verdict))
         .sum()
 }
 
@@ -258,16 +258,16 @@ pub(crate) fn remember(state: &mut State, command: &Command, revision: u64, verd
     }
 }
 
-pub(crate) fn put(calls: &mut Calls, kept: StoredVerdict) {
-    calls.items = calls.items.saturating_add(items(&kept.verdict));
-    calls.verdicts.insert(kept.call, kept);
+pub(crate) fn put(calls: &mut Calls, cached: StoredVerdict) {
+    calls.items = calls.items.saturating_add(items(&cached.verdict));
+    calls.verdicts.insert(cached.call, cached);
 }
 
 fn drop_answered(calls: &mut Calls, answered: u64) {
     while let Some(first) = calls.verdicts.first().map(|(call, _)| *call)
         && first <= answered
-        && let Some(kept) = calls.verdicts.remove(&first)
+        && let Some(cached) = calls.verdicts.remove(&first)
     {
-        calls.items = calls.items.saturating_sub(items(&kept.verdict));
+        calls.items = calls.items.saturating_sub(items(&cached.verdict));
     }
 }

@@ -11,14 +11,14 @@ use crate::record::Agent;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// From this level on every master knows deactivated agents.
+/// The feature level that deactivation needs.
 const LEVEL: u32 = 1;
 
 #[derive(Debug)]
 pub(crate) struct Activate {
     agent: AgentId,
     /// `None` = nothing changes.
-    becomes: Option<Activity>,
+    transition: Option<Activity>,
 }
 
 pub(crate) fn deactivate(
@@ -30,17 +30,17 @@ pub(crate) fn deactivate(
     actor: &str,
 ) -> Result<Activate, Rejection> {
     let mut faults = Faults::default();
-    faults.words("reason", reason);
-    faults.words("actor", actor);
+    faults.short_text("reason", reason);
+    faults.short_text("actor", actor);
     faults.result()?;
-    masters::all_know(state, LEVEL, "deactivated nodes")?;
-    let known = that_may_come_back(state, agent)?;
-    let stands = known.activity.deactivation();
+    masters::require_level(state, LEVEL, "deactivated nodes")?;
+    let known = find_not_gone(state, agent)?;
+    let current = known.activity.deactivation();
     // An automatic deactivation never shortens an operator's.
-    let is_kept = stands.is_some_and(|stands| {
-        let said_again = stands.actor == actor && stands.reason == reason;
-        pause.map_or(said_again && stands.until.is_none(), |_| {
-            stands.until.is_none()
+    let is_unchanged = current.is_some_and(|current| {
+        let is_repeat = current.actor == actor && current.reason == reason;
+        pause.map_or(is_repeat && current.until.is_none(), |_| {
+            current.until.is_none()
         })
     });
     let before = known.activity.times(now);
@@ -49,7 +49,7 @@ pub(crate) fn deactivate(
         None => before,
     };
     let deactivation = Deactivation {
-        since: stands.map_or(now, |stands| stands.since),
+        since: current.map_or(now, |current| current.since),
         until: pause.map(|pause| now.after(pause)),
         ended: None,
         actor: actor.to_owned(),
@@ -58,7 +58,7 @@ pub(crate) fn deactivate(
     };
     Ok(Activate {
         agent,
-        becomes: (!is_kept).then(|| Some(deactivation).into()),
+        transition: (!is_unchanged).then(|| Some(deactivation).into()),
     })
 }
 
@@ -69,14 +69,14 @@ pub(crate) fn reactivate(
     actor: &str,
 ) -> Result<Activate, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
-    let known = that_may_come_back(state, agent)?;
-    let becomes = known.deactivation().map(|_| ended(known, now));
-    Ok(Activate { agent, becomes })
+    let known = find_not_gone(state, agent)?;
+    let transition = known.deactivation().map(|_| ended(known, now));
+    Ok(Activate { agent, transition })
 }
 
-fn that_may_come_back(state: &State, agent: AgentId) -> Result<&Agent, Rejection> {
+fn find_not_gone(state: &State, agent: AgentId) -> Result<&Agent, Rejection> {
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
         let detail = format!("agent '{}' was removed", known.node_name);
@@ -93,11 +93,11 @@ fn ended(agent: &Agent, now: Timestamp) -> Activity {
 
 impl Plan for Activate {
     fn preview(&self) -> Preview {
-        preview_of(self.becomes.is_some(), &Verdict::Done)
+        preview_of(self.transition.is_some(), &Verdict::Done)
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        if let Some(activity) = self.becomes {
+        if let Some(activity) = self.transition {
             state.set_activity(ctx, self.agent, activity);
         }
         Verdict::Done
@@ -121,7 +121,7 @@ impl State {
         agent.revision = ctx.revision;
         let condition = agent.condition;
         ctx.changed(Change::Agent(id));
-        // Whoever has work there may want to have it elsewhere.
+        // Frameworks with runs there may want to move them.
         let frameworks: Vec<FrameworkId> = self.frameworks_on(id);
         for framework in frameworks {
             ctx.owe(Effect::TellAgent {

@@ -19,7 +19,7 @@ use crate::state::{Preview, State};
 pub(crate) struct Update<'a> {
     framework: FrameworkId,
     version: u64,
-    /// Only those that differ from what is declared, in their one form.
+    /// The normalized claims that differ from the declared ones.
     puts: Vec<Claim>,
     remove: &'a [ClaimId],
     changes: bool,
@@ -52,7 +52,7 @@ pub(crate) fn update<'a>(
             faults.add(format!("{field}.role"), fault);
         }
         faults.claim(&field, claim);
-        if let Some(fault) = band_at_fault(state, claim) {
+        if let Some(fault) = band_error(state, claim) {
             faults.add(format!("{field}.terms.band"), fault);
         }
     }
@@ -64,7 +64,7 @@ pub(crate) fn update<'a>(
         ));
     }
     if upsert.iter().any(|claim| !claim.shape.ports().is_empty()) {
-        super::masters::all_know(state, crate::PORTS_LEVEL, "ports")?;
+        super::masters::require_level(state, crate::PORTS_LEVEL, "ports")?;
     }
     for (at, id) in remove.iter().enumerate() {
         if named.contains(id) {
@@ -77,10 +77,10 @@ pub(crate) fn update<'a>(
     }
     let puts: Vec<Claim> = upsert
         .iter()
-        .map(one_form)
+        .map(normalize)
         .filter(|claim| {
-            let present = state.claim(framework, &claim.id);
-            present.is_none_or(|present| present.claim != *claim)
+            let current = state.claim(framework, &claim.id);
+            current.is_none_or(|current| current.claim != *claim)
         })
         .collect();
     let removes = remove.iter().any(|id| state.claim(framework, id).is_some());
@@ -124,7 +124,7 @@ impl State {
 
 /// The error for a band above the role's `max_band`. The default band always passes, and is capped
 /// later.
-fn band_at_fault(state: &State, claim: &Claim) -> Option<String> {
+fn band_error(state: &State, claim: &Claim) -> Option<String> {
     let highest = state.highest_band(&claim.role).max(Band::default());
     let (band, role) = (claim.terms.band, &claim.role);
     let (band, highest) = (band > highest).then(|| (band.as_str(), highest.as_str()))?;
@@ -146,14 +146,14 @@ fn limit(
     puts: &[Claim],
     remove: &[ClaimId],
 ) -> Result<(), Rejection> {
-    let present = state.claims.get(&framework);
-    let known = |id: &ClaimId| present.is_some_and(|claims| claims.contains_key(id));
-    let gone: BTreeSet<&ClaimId> = remove.iter().filter(|id| known(id)).collect();
+    let current = state.claims.get(&framework);
+    let known = |id: &ClaimId| current.is_some_and(|claims| claims.contains_key(id));
+    let removed: BTreeSet<&ClaimId> = remove.iter().filter(|id| known(id)).collect();
     let new = puts.iter().filter(|claim| !known(&claim.id)).count();
-    let after = present
+    let after = current
         .map_or(0, crate::cow_map::CowMap::len)
         .saturating_add(new)
-        .saturating_sub(gone.len());
+        .saturating_sub(removed.len());
     if after > CLAIMS_OF_A_FRAMEWORK {
         return Err(Rejection::field(
             "upsert",
@@ -166,8 +166,8 @@ fn limit(
     Ok(())
 }
 
-/// Device wants in the order of their classes, so that equal claims are equal values.
-fn one_form(claim: &Claim) -> Claim {
+/// Sorts the device requests by class, so that equivalent claims compare equal.
+fn normalize(claim: &Claim) -> Claim {
     let mut claim = claim.clone();
     claim.shape.devices.sort();
     claim
@@ -188,16 +188,16 @@ impl Plan for Update<'_> {
         ctx.changed(Change::Framework(id));
         let roles = &framework.settings.roles;
         let claims = state.claims.entry(id).or_default();
-        for gone in self.remove {
-            if let Some(record) = claims.remove(gone) {
-                ctx.changed(Change::Claim(id, gone.clone()));
-                // A role shows how much waits in it.
+        for removed in self.remove {
+            if let Some(record) = claims.remove(removed) {
+                ctx.changed(Change::Claim(id, removed.clone()));
+                // A role's row shows its waiting demand.
                 ctx.changed(Change::Role(record.claim.role));
             }
         }
         for mut claim in self.puts {
             ctx.changed(Change::Claim(id, claim.id.clone()));
-            // One copy of the role's text for all that name it.
+            // Share the role's string.
             if let Ok(at) = roles.binary_search(&claim.role)
                 && let Some(role) = roles.get(at)
             {
@@ -214,7 +214,7 @@ impl Plan for Update<'_> {
                     record.revision = ctx.revision;
                 }
                 None => {
-                    // The sets of a super-gang wait in the place of the first.
+                    // The sets of a super-gang share the first one's queue position.
                     let sets = claim.terms.sets.iter().flat_map(|sets| &sets.claims);
                     let sets = sets.filter_map(|id| claims.get(id));
                     let sets = sets

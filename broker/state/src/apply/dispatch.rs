@@ -120,7 +120,7 @@ impl State {
         Ok(ctx.into_outcome(verdict))
     }
 
-    /// Says what [`State::apply`] would do now; changes nothing.
+    /// Predicts what [`State::apply`] would do, without changing anything.
     ///
     /// # Errors
     /// The [`Rejection`] that applying would give.

@@ -23,7 +23,7 @@ use crate::ticket::{Place, Ticket, TicketPhase};
 pub(crate) struct DrainChange {
     agent: AgentId,
     /// `None` = nothing changes.
-    becomes: Option<Option<Drain>>,
+    transition: Option<Option<Drain>>,
 }
 
 pub(crate) fn drain(
@@ -33,12 +33,12 @@ pub(crate) fn drain(
     (within, kill_grace): (Span, Span),
     actor: &str,
 ) -> Result<DrainChange, Rejection> {
-    let known = ready_for(state, agent, actor)?;
-    roles::known_to_all(state)?;
+    let known = validate(state, agent, actor)?;
+    roles::require_quota_level(state)?;
     let before = known.drain();
     if is_cordon(state, actor) && before.is_some() {
-        let becomes = None;
-        return Ok(DrainChange { agent, becomes });
+        let transition = None;
+        return Ok(DrainChange { agent, transition });
     }
     let continued = before.filter(|before| !is_cordon(state, &before.actor));
     let since = continued.map_or(now, |before| before.since);
@@ -51,7 +51,7 @@ pub(crate) fn drain(
     };
     Ok(DrainChange {
         agent,
-        becomes: (before != Some(&drain)).then_some(Some(drain)),
+        transition: (before != Some(&drain)).then_some(Some(drain)),
     })
 }
 
@@ -60,9 +60,9 @@ pub(crate) fn end_drain(
     agent: AgentId,
     actor: &str,
 ) -> Result<DrainChange, Rejection> {
-    let known = ready_for(state, agent, actor)?;
+    let known = validate(state, agent, actor)?;
     let by_cordon = known.drain().map(|drain| is_cordon(state, &drain.actor));
-    let becomes = match (by_cordon, is_cordon(state, actor)) {
+    let transition = match (by_cordon, is_cordon(state, actor)) {
         (Some(true), false) => {
             let detail = format!(
                 "node '{}' is cordoned in Kubernetes; run kubectl uncordon. If the Node or the \
@@ -74,20 +74,20 @@ pub(crate) fn end_drain(
         (None, _) | (Some(false), true) => None,
         (Some(_), _) => Some(None),
     };
-    Ok(DrainChange { agent, becomes })
+    Ok(DrainChange { agent, transition })
 }
 
 fn is_cordon(state: &State, actor: &str) -> bool {
     state.level() >= KUBELET_LEVEL && actor == Drain::CORDON
 }
 
-fn ready_for<'a>(
+fn validate<'a>(
     state: &'a State,
     agent: AgentId,
     actor: &str,
 ) -> Result<&'a crate::record::Agent, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     let known = agents::find(state, agent)?;
     if known.condition == AgentCondition::Gone {
@@ -99,18 +99,18 @@ fn ready_for<'a>(
 
 impl Plan for DrainChange {
     fn preview(&self) -> Preview {
-        preview_of(self.becomes.is_some(), &Verdict::Done)
+        preview_of(self.transition.is_some(), &Verdict::Done)
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        let (Some(becomes), id) = (self.becomes, self.agent) else {
+        let (Some(transition), id) = (self.transition, self.agent) else {
             return Verdict::Done;
         };
         let Some(agent) = state.agents.get_mut(&id) else {
             return Verdict::Done;
         };
         let condition = agent.condition;
-        agent.draining = Draining::from(becomes.clone());
+        agent.draining = Draining::from(transition.clone());
         agent.revision = ctx.revision;
         ctx.changed(Change::Agent(id));
         for framework in state.frameworks_on(id) {
@@ -120,11 +120,11 @@ impl Plan for DrainChange {
                 condition,
             });
         }
-        // Those of an earlier deadline end; with a new one `cover` opens others.
+        // Cancel the tickets of the old deadline. `cover` opens new ones if needed.
         let own = state.tickets_on(id);
         let own = own.filter(|ticket| ticket.cause == Cause::Drain);
         let own: Vec<_> = own.map(|ticket| ticket.id).collect();
-        let reason = if becomes.is_some() {
+        let reason = if transition.is_some() {
             "the drain has another deadline"
         } else {
             "the drain was ended"
@@ -148,12 +148,14 @@ pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
     });
     let drained: Vec<(AgentId, Drain)> = drained.collect();
     for (agent, drain) in drained {
-        let free = state.left_to_drain(agent);
-        let free = free.filter(|run| state.ticket_of_run(run.framework, &run.id).is_none());
-        let free: Vec<(FrameworkId, RunId)> =
-            free.map(|run| (run.framework, run.id.clone())).collect();
-        for runs in free.chunks(ITEMS_OF_A_CALL) {
-            let place = Place {
+        let uncovered = state.left_to_drain(agent);
+        let uncovered =
+            uncovered.filter(|run| state.ticket_of_run(run.framework, &run.id).is_none());
+        let uncovered: Vec<(FrameworkId, RunId)> = uncovered
+            .map(|run| (run.framework, run.id.clone()))
+            .collect();
+        for runs in uncovered.chunks(ITEMS_OF_A_CALL) {
+            let placement = Place {
                 agent,
                 slots: Vec::new(),
                 victims: tickets::victims(runs),
@@ -164,7 +166,7 @@ pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
                 cause: Cause::Drain,
                 claimant: None,
                 role: None,
-                places: vec![place],
+                places: vec![placement],
                 frees_quota: crate::QuotaKinds::default(),
                 phase: TicketPhase::Planned,
                 opened: ctx.at,

@@ -42,37 +42,37 @@ pub(crate) fn subscribe<'a>(
     }
     let settings = settings(state, faults, &subscribe.settings)?;
     let key = (subscribe.principal.clone(), subscribe.name.clone());
-    let present = state
+    let current = state
         .by_name
         .get(&key)
         .and_then(|id| state.frameworks.get(id));
-    let Some(present) = present else {
+    let Some(current) = current else {
         return first_subscription(state, subscribe, settings);
     };
     let given = subscribe.incarnation;
-    if given != 0 && given < present.incarnation {
-        return Err(calls::stale(state, given, present.incarnation));
+    if given != 0 && given < current.incarnation {
+        return Err(calls::stale(state, given, current.incarnation));
     }
-    if given > present.incarnation {
+    if given > current.incarnation {
         let fault = format!(
             "is {given}, but the latest incarnation is {}",
-            present.incarnation
+            current.incarnation
         );
         return Err(Rejection::field("incarnation", fault));
     }
     let incarnation = if given == 0 {
-        present.incarnation.saturating_add(1)
+        current.incarnation.saturating_add(1)
     } else {
         given
     };
     Ok(Subscription {
         subscribe,
-        framework: present.id,
+        framework: current.id,
         incarnation,
         known: true,
-        changes: incarnation != present.incarnation
-            || present.away.is_some()
-            || present.settings != settings,
+        changes: incarnation != current.incarnation
+            || current.away.is_some()
+            || current.settings != settings,
         settings,
     })
 }
@@ -197,12 +197,12 @@ pub(crate) fn update(
     framework: FrameworkId,
     given: &FrameworkSettings,
 ) -> Result<SettingsChange, Rejection> {
-    let present = calls::find(state, framework)?;
+    let current = calls::find(state, framework)?;
     let settings = settings(state, Faults::default(), given)?;
     Ok(SettingsChange {
         framework,
-        suppressed_by_operator: present.suppressed_by_operator.clone(),
-        changes: present.settings != settings,
+        suppressed_by_operator: current.suppressed_by_operator.clone(),
+        changes: current.settings != settings,
         settings,
     })
 }
@@ -219,13 +219,13 @@ pub(crate) fn suppress(
         (&[], roles)
     };
     if !roles.is_empty() {
-        return flag(state, framework, suppress, revive, ["roles", "roles"]);
+        return change_suppression(state, framework, suppress, revive, ["roles", "roles"]);
     }
     let all = calls::find(state, framework)?.settings.roles.clone();
     if suppressed {
-        flag(state, framework, &all, &[], ["roles", "roles"])
+        change_suppression(state, framework, &all, &[], ["roles", "roles"])
     } else {
-        flag(state, framework, &[], &all, ["roles", "roles"])
+        change_suppression(state, framework, &[], &all, ["roles", "roles"])
     }
 }
 
@@ -238,13 +238,14 @@ pub(crate) fn suppress_by_operator(
     actor: &str,
 ) -> Result<SettingsChange, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     if let Some(at) = revive.iter().position(|role| suppress.contains(role)) {
         faults.add(format!("revive[{at}]"), "is suppressed by the same call");
     }
     faults.result()?;
-    let mut change = flag(state, framework, suppress, revive, ["suppress", "revive"])?;
-    let present = calls::find(state, framework)?;
+    let mut change =
+        change_suppression(state, framework, suppress, revive, ["suppress", "revive"])?;
+    let current = calls::find(state, framework)?;
     let (own, held) = (
         &mut change.settings.suppressed,
         &mut change.suppressed_by_operator,
@@ -252,36 +253,36 @@ pub(crate) fn suppress_by_operator(
     held.retain(|role| !revive.contains(role));
     if persists && state.level() >= OPERATOR_LEVEL {
         // Not in the settings as well: a framework sends those back when it reconnects.
-        own.retain(|role| present.settings.suppressed.contains(role));
+        own.retain(|role| current.settings.suppressed.contains(role));
         held.extend_from_slice(suppress);
         held.sort();
         held.dedup();
     }
-    change.changes = *own != present.settings.suppressed || *held != present.suppressed_by_operator;
+    change.changes = *own != current.settings.suppressed || *held != current.suppressed_by_operator;
     Ok(change)
 }
 
 /// The same settings with some roles suppressed and some revived.
-fn flag(
+fn change_suppression(
     state: &State,
     framework: FrameworkId,
     suppress: &[RolePath],
     revive: &[RolePath],
     fields: [&str; 2],
 ) -> Result<SettingsChange, Rejection> {
-    let present = calls::find(state, framework)?;
+    let current = calls::find(state, framework)?;
     let mut faults = Faults::default();
     for (field, roles) in fields.into_iter().zip([suppress, revive]) {
         for (at, role) in roles.iter().enumerate() {
-            let lifts = revive.contains(role) && present.suppressed_by_operator.contains(role);
-            if present.settings.roles.binary_search(role).is_err() && !lifts {
-                let fault = format!("framework '{}' does not hold role '{role}'", present.name);
+            let lifts = revive.contains(role) && current.suppressed_by_operator.contains(role);
+            if current.settings.roles.binary_search(role).is_err() && !lifts {
+                let fault = format!("framework '{}' does not hold role '{role}'", current.name);
                 faults.add(format!("{field}[{at}]"), fault);
             }
         }
     }
     faults.result()?;
-    let mut settings = present.settings.clone();
+    let mut settings = current.settings.clone();
     let revive: BTreeSet<&RolePath> = revive.iter().collect();
     settings.suppressed.retain(|role| !revive.contains(role));
     settings.suppressed.extend(suppress.iter().cloned());
@@ -289,8 +290,8 @@ fn flag(
     settings.suppressed.dedup();
     Ok(SettingsChange {
         framework,
-        suppressed_by_operator: present.suppressed_by_operator.clone(),
-        changes: present.settings != settings,
+        suppressed_by_operator: current.suppressed_by_operator.clone(),
+        changes: current.settings != settings,
         settings,
     })
 }
@@ -324,9 +325,9 @@ pub(crate) fn disconnect(
     framework: FrameworkId,
     incarnation: u64,
 ) -> Result<Leave, Rejection> {
-    let present = state.frameworks.get(&framework);
+    let current = state.frameworks.get(&framework);
     let leaves =
-        present.is_some_and(|known| known.incarnation == incarnation && known.away.is_none());
+        current.is_some_and(|known| known.incarnation == incarnation && known.away.is_none());
     Ok(Leave {
         framework: leaves.then_some(framework),
     })
@@ -401,8 +402,8 @@ fn settings(
     }
 }
 
-/// Puts settings. Claims of roles that were left are withdrawn in the same commit; runs stay and
-/// stay charged.
+/// Stores the settings, and withdraws the claims of removed roles in the same commit. Their runs
+/// continue and stay charged.
 fn put_settings(
     state: &mut State,
     ctx: &mut ApplyContext,
@@ -415,7 +416,7 @@ fn put_settings(
     let before = std::mem::replace(&mut framework.settings, settings);
     framework.revision = ctx.revision;
     ctx.changed(Change::Framework(id));
-    // A role shows who holds it.
+    // A role's row lists its frameworks.
     let (old, new) = (&before.roles, &framework.settings.roles);
     let left = old.iter().filter(|role| new.binary_search(role).is_err());
     let taken = new.iter().filter(|role| old.binary_search(role).is_err());

@@ -24,10 +24,10 @@ fn is_under(role: &RolePath, limited: Option<&RolePath>) -> bool {
     limited.is_none_or(|limited| role.is_within(limited))
 }
 
-/// What the live victims of some places hold, by role.
-fn by_role<'a>(state: &'a State, places: &[Place]) -> BTreeMap<&'a RolePath, Charge> {
+/// The resources of the live victims, by role.
+fn by_role<'a>(state: &'a State, placements: &[Place]) -> BTreeMap<&'a RolePath, Charge> {
     let mut held: BTreeMap<&RolePath, Charge> = BTreeMap::new();
-    let victims = places.iter().flat_map(Place::live);
+    let victims = placements.iter().flat_map(Place::live);
     for run in victims.filter_map(|victim| state.run(victim.framework, &victim.run)) {
         let sum = held.entry(&run.role).or_default();
         sum.add(&Charge::of(&run.resources));
@@ -45,8 +45,8 @@ impl FreedQuota {
             return Self::default();
         };
         let mut need = Charge::default();
-        for place in &ticket.places {
-            need.add(&Charge::of(&place.need()));
+        for placement in &ticket.places {
+            need.add(&Charge::of(&placement.need()));
         }
         let mut victims = by_role(state, &ticket.places);
         // What a victim in a role with a reserve frees may refill that reserve instead.
@@ -93,13 +93,13 @@ impl FreedQuota {
     }
 }
 
-/// A role that frees less quota in `places` than in the ticket's own, and the kind.
+/// A role that frees less quota in `placements` than in the ticket's own, and the kind.
 pub(super) fn shortfall<'a>(
     state: &'a State,
     ticket: &'a Ticket,
-    places: &[Place],
+    placements: &[Place],
 ) -> Option<(&'a RolePath, &'a Kind)> {
-    let (before, after) = (by_role(state, &ticket.places), by_role(state, places));
+    let (before, after) = (by_role(state, &ticket.places), by_role(state, placements));
     before.into_iter().find_map(|(role, before)| {
         let after = |kind| after.get(role).map_or(0, |after| after.get(kind));
         let mut kinds = ticket.frees_quota.0.iter();

@@ -15,7 +15,7 @@ use crate::state::State;
 use crate::ticket::Claimant;
 
 /// Refuses tasks that pass but would leave their gang below its minimum.
-pub(crate) fn whole_or_none<'a>(
+pub(crate) fn enforce_minimum<'a>(
     state: &State,
     framework: FrameworkId,
     tasks: impl Iterator<Item = &'a LaunchTask> + Clone,
@@ -46,11 +46,11 @@ pub(crate) fn whole_or_none<'a>(
 
 /// Why a gang would be incomplete after a launch with these task counts per claim.
 fn shortfall(state: &State, record: &ClaimRecord, new: &BTreeMap<&ClaimId, u32>) -> Option<String> {
-    let brought = |of: &ClaimRecord| new.get(&of.claim.id).copied().unwrap_or(0);
-    let is_whole = |of: &&ClaimRecord| brought(of) >= state.start_together(of);
+    let launched = |of: &ClaimRecord| new.get(&of.claim.id).copied().unwrap_or(0);
+    let is_whole = |of: &&ClaimRecord| launched(of) >= state.start_together(of);
     let (claim, min) = (&record.claim.id, record.claim.terms.min);
     if !is_whole(&record) {
-        let (live, count) = (state.members(record.framework, claim), brought(record));
+        let (live, count) = (state.members(record.framework, claim), launched(record));
         return Some(format!(
             "claim '{claim}' starts with {min} tasks together or not at all: {live} are live, and \
              this launch brings {count}"
@@ -64,18 +64,18 @@ fn shortfall(state: &State, record: &ClaimRecord, new: &BTreeMap<&ClaimId, u32>)
 }
 
 impl State {
-    /// How many sets of its super-gang have to start together for a claim to start: 0 if it has
-    /// live tasks, or is of none.
+    /// How many sets of its super-gang must start together for a claim to start; 0 if it has live
+    /// tasks or no super-gang.
     #[must_use]
     pub fn missing_sets(&self, record: &ClaimRecord) -> usize {
-        let is_there = |id: &ClaimId| self.members(record.framework, id) > 0;
+        let has_members = |id: &ClaimId| self.members(record.framework, id) > 0;
         let sets = record
             .claim
             .terms
             .sets
             .as_ref()
-            .filter(|_| !is_there(&record.claim.id));
-        sets.map_or(0, |sets| sets.missing(is_there))
+            .filter(|_| !has_members(&record.claim.id));
+        sets.map_or(0, |sets| sets.missing(has_members))
     }
 
     /// The sets of a claim's super-gang that are declared and have no live task.
@@ -99,7 +99,7 @@ impl State {
 
 /// For each gang that drops below its minimum when these runs end, its remaining members. This can
 /// exceed the plan, because another ticket may have taken members since.
-pub(crate) fn too_few_to_go_on(
+pub(crate) fn stranded_members(
     state: &State,
     ending: &[(FrameworkId, RunId)],
 ) -> Vec<Vec<(FrameworkId, RunId)>> {
@@ -125,10 +125,10 @@ pub(crate) fn too_few_to_go_on(
     left
 }
 
-/// Like [`too_few_to_go_on`] for victims that a framework kills. Returns a gang's remaining members
+/// Like [`stranded_members`] for victims that a framework kills. Returns a gang's remaining members
 /// only if all are victims of other tickets, since they do no useful work until then. If some are
 /// in the same ticket, the framework is still stopping them in its own order.
-pub(crate) fn useless_without(
+pub(crate) fn stranded_victims(
     state: &State,
     ending: &[(FrameworkId, &RunId)],
 ) -> Vec<(FrameworkId, RunId)> {
@@ -143,7 +143,7 @@ pub(crate) fn useless_without(
         .iter()
         .map(|(of, run)| (*of, (*run).clone()))
         .collect();
-    let mut left = too_few_to_go_on(state, &ending);
+    let mut left = stranded_members(state, &ending);
     left.retain(|gang| {
         let mut tickets = gang.iter().map(|(of, run)| ticket_of(*of, run));
         tickets.all(|ticket| ticket.is_some_and(|ticket| !handed_back.contains(&ticket)))
@@ -152,7 +152,7 @@ pub(crate) fn useless_without(
 }
 
 /// Checks that the parts of a multi-agent launch are consistent with each other.
-pub(crate) fn valid(together: &LaunchTogether) -> Result<(), Rejection> {
+pub(crate) fn validate(together: &LaunchTogether) -> Result<(), Rejection> {
     let first = &together.first;
     for (at, part) in (1_usize..).zip(&together.others) {
         let same = part.caller == first.caller && part.role == first.role;

@@ -52,8 +52,8 @@ impl State {
     /// The `OpenGate` effect, if the run waits at an open gate.
     pub(crate) fn owed_gate(&self, run: &Run) -> Option<Effect> {
         let claim = run.claim.as_ref()?;
-        let waits = Stage::of(run) == Some(Stage::Ready);
-        let is_open = waits
+        let remaining = Stage::of(run) == Some(Stage::Ready);
+        let is_open = remaining
             && self
                 .ledger
                 .gate(run.framework, claim)

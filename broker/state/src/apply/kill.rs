@@ -3,7 +3,7 @@
 
 use mete_model::{Code, FrameworkId, RunId, Span};
 
-use super::gangs::useless_without;
+use super::gangs::stranded_victims;
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs, tickets};
 use crate::command::AgentCondition;
@@ -73,12 +73,12 @@ fn plan<'a>(
 ) -> Result<Killing<'a>, Rejection> {
     let mut faults = Faults::default();
     faults.list("runs", runs.len(), ITEMS_OF_A_CALL);
-    faults.words("reason", &request.reason);
-    faults.words("actor", &request.actor);
+    faults.short_text("reason", &request.reason);
+    faults.short_text("actor", &request.actor);
     faults.result()?;
     let verdicts = runs
         .iter()
-        .map(|(framework, run)| judge(state, *framework, run))
+        .map(|(framework, run)| verdict_of(state, *framework, run))
         .collect();
     let changes = runs.iter().any(|(framework, run)| {
         let live = state.run(*framework, run);
@@ -96,18 +96,18 @@ impl State {
     /// The verdict that a kill of this run would get.
     #[must_use]
     pub fn kill_verdict(&self, framework: FrameworkId, run: &RunId) -> ItemVerdict {
-        judge(self, framework, run)
+        verdict_of(self, framework, run)
     }
 }
 
-fn judge(state: &State, framework: FrameworkId, id: &RunId) -> ItemVerdict {
-    let over = |phase| ItemVerdict {
+fn verdict_of(state: &State, framework: FrameworkId, id: &RunId) -> ItemVerdict {
+    let already_ended = |phase| ItemVerdict {
         code: Code::AlreadyTerminal,
         detail: format!("{id} is {phase}"),
     };
     if let Some(run) = state.run(framework, id) {
         if run.phase.is_terminal() {
-            return over(run.phase);
+            return already_ended(run.phase);
         }
         return ItemVerdict {
             code: Code::Ok,
@@ -115,10 +115,10 @@ fn judge(state: &State, framework: FrameworkId, id: &RunId) -> ItemVerdict {
         };
     }
     if let Some(past) = state.past_run(framework, id) {
-        return over(past.phase);
+        return already_ended(past.phase);
     }
     if let Some(ended) = state.ended_run(framework, id) {
-        return over(ended.phase);
+        return already_ended(ended.phase);
     }
     ItemVerdict {
         code: Code::NotFound,
@@ -145,7 +145,7 @@ impl Plan for Killing<'_> {
     fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         self.request.since = ctx.at;
         let useless = if self.request.by == Code::KilledByFramework {
-            useless_without(state, &self.runs)
+            stranded_victims(state, &self.runs)
         } else {
             Vec::new()
         };

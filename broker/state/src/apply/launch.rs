@@ -36,7 +36,7 @@ pub(crate) struct Launching<'a> {
 }
 
 pub(crate) fn launch<'a>(state: &State, launch: &'a Launch) -> Result<Launching<'a>, Rejection> {
-    judge(state, vec![launch])
+    check_tasks(state, vec![launch])
 }
 
 /// Launches on several agents, all or nothing.
@@ -44,17 +44,17 @@ pub(crate) fn together<'a>(
     state: &State,
     together: &'a LaunchTogether,
 ) -> Result<Launching<'a>, Rejection> {
-    gangs::valid(together)?;
-    judge(state, together.parts().collect())
+    gangs::validate(together)?;
+    check_tasks(state, together.parts().collect())
 }
 
-/// `launches` are of one caller and one role; one is the usual number.
-fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, Rejection> {
+/// Validates launches that share a caller and role. Usually there is only one.
+fn check_tasks<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, Rejection> {
     let Some(launch) = launches.first().copied() else {
         return Err(Rejection::field("launches", "at least one is needed"));
     };
     let framework = calls::find(state, launch.caller.framework)?;
-    valid(&launches)?;
+    validate(&launches)?;
     if framework
         .settings
         .roles
@@ -72,7 +72,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
     let held = state.runs.get(&framework.id).map_or(0, CowMap::len);
     let tasks = launches.iter().flat_map(|launch| &launch.tasks);
     if tasks.clone().any(|task| !task.resources.ports().is_empty()) {
-        super::masters::all_know(state, crate::PORTS_LEVEL, "ports")?;
+        super::masters::require_level(state, crate::PORTS_LEVEL, "ports")?;
     }
     if held.saturating_add(tasks.clone().count()) > RUNS_OF_A_FRAMEWORK {
         return Err(Rejection::new(
@@ -83,18 +83,18 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
             ),
         ));
     }
-    let mut judge = Judge::new(state, launch);
+    let mut validator = Validator::new(state, launch);
     let mut verdicts: Vec<LaunchVerdict> = Vec::with_capacity(tasks.clone().count());
     for (at, launch) in launches.iter().enumerate() {
         if at > 0 {
-            judge.go_to(launch);
+            validator.switch_agent(launch);
         }
-        verdicts.extend(launch.tasks.iter().map(|task| judge.verdict(task)));
+        verdicts.extend(launch.tasks.iter().map(|task| validator.verdict(task)));
     }
     let is_ok = |verdict: &LaunchVerdict| verdict.code == Code::Ok;
     // If one refusal refuses all, report its cause rather than the resulting incomplete gang.
     if launch.each_alone || verdicts.iter().all(is_ok) {
-        gangs::whole_or_none(state, launch.caller.framework, tasks, &mut verdicts);
+        gangs::enforce_minimum(state, launch.caller.framework, tasks, &mut verdicts);
     }
     if !launch.each_alone && !verdicts.iter().all(is_ok) {
         for verdict in verdicts.iter_mut().filter(|verdict| is_ok(verdict)) {
@@ -111,7 +111,7 @@ fn judge<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching<'a>, 
 }
 
 /// Checks that a run may be granted `more`, by the rules of a launch without a claim.
-pub(super) fn room_for(
+pub(super) fn check_growth(
     state: &State,
     caller: Caller,
     run: &Run,
@@ -126,14 +126,14 @@ pub(super) fn room_for(
         tasks: Vec::new(),
         each_alone: false,
     };
-    let mut judge = Judge::new(state, &launch);
+    let mut validator = Validator::new(state, &launch);
     let is_adopted = state.adopts_growth(run, more);
-    judge.available(is_adopted)?;
+    validator.available(is_adopted)?;
     if is_adopted {
-        return judge.take_adopted(more);
+        return validator.take_adopted(more);
     }
-    judge.within_limits(more)?;
-    judge.take(more)
+    validator.within_limits(more)?;
+    validator.take(more)
 }
 
 pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
@@ -145,7 +145,7 @@ pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
 }
 
 /// The validation that does not depend on the state.
-fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
+fn validate(launches: &[&Launch]) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     if launches.iter().any(|launch| launch.tasks.is_empty()) {
         faults.add("launches", "at least one is needed");
@@ -164,7 +164,7 @@ fn valid(launches: &[&Launch]) -> Result<(), Rejection> {
             faults.add(format!("{field}.run"), fault);
         }
         faults.grant(&format!("{field}.resources"), &task.resources);
-        // Tasks share their spec: look at each copy once.
+        // Tasks share their spec, so validate each copy once.
         if !last.is_some_and(|last| Arc::ptr_eq(last, &task.spec)) {
             faults.spec(&format!("{field}.spec"), &task.spec);
             last = Some(&task.spec);
@@ -189,10 +189,10 @@ struct AgentResources<'a> {
     /// Why no task can pass at all.
     unavailable: Option<(Code, String)>,
     total: Resources,
-    /// Neither granted nor kept for tickets.
+    /// Neither granted nor earmarked for tickets.
     left: Resources,
     /// What tickets hold there for this framework's claims, in addition to `left`.
-    kept: BTreeMap<&'a ClaimId, Resources>,
+    earmarked: BTreeMap<&'a ClaimId, Resources>,
 }
 
 impl<'a> AgentResources<'a> {
@@ -202,23 +202,23 @@ impl<'a> AgentResources<'a> {
             unavailable: unavailable(state, launch.agent),
             total: holdings.map(|held| held.total.clone()).unwrap_or_default(),
             left: state.available(launch.agent).unwrap_or_default(),
-            kept: kept(state, launch),
+            earmarked: earmarked(state, launch),
         }
     }
 }
 
 /// Checks tasks in order, tracking what the earlier ones have taken.
-struct Judge<'a> {
+struct Validator<'a> {
     state: &'a State,
     launch: &'a Launch,
-    here: AgentResources<'a>,
+    agent: AgentResources<'a>,
     /// The launch's other agents.
-    elsewhere: BTreeMap<AgentId, AgentResources<'a>>,
+    other_agents: BTreeMap<AgentId, AgentResources<'a>>,
     claimed: BTreeMap<&'a ClaimId, u32>,
     /// Runs that earlier tasks replace.
     replaced: BTreeSet<&'a RunId>,
     /// Free cluster-wide counted resources.
-    pieces: Counts,
+    counted: Counts,
     sums: Sums,
     limits: Vec<Limit<'a>>,
 }
@@ -230,18 +230,18 @@ struct Sums {
     disk: u64,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> Validator<'a> {
     fn new(state: &'a State, launch: &'a Launch) -> Self {
         use mete_model::quota::Kind;
         let all = state.ledger.all();
         Self {
             state,
             launch,
-            here: AgentResources::of(state, launch),
-            elsewhere: BTreeMap::new(),
+            agent: AgentResources::of(state, launch),
+            other_agents: BTreeMap::new(),
             claimed: BTreeMap::new(),
             replaced: BTreeSet::new(),
-            pieces: state.counted_free(),
+            counted: state.counted_free(),
             sums: Sums {
                 cpu: all.get(&Kind::Cpu),
                 memory: all.get(&Kind::Memory),
@@ -251,13 +251,13 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Goes on with tasks on another agent; what counts for all agents together stays.
-    fn go_to(&mut self, launch: &'a Launch) {
+    /// Switches to another agent, keeping the cluster-wide sums.
+    fn switch_agent(&mut self, launch: &'a Launch) {
         if launch.agent != self.launch.agent {
-            let there = self.elsewhere.remove(&launch.agent);
-            let there = there.unwrap_or_else(|| AgentResources::of(self.state, launch));
-            let left = std::mem::replace(&mut self.here, there);
-            self.elsewhere.insert(self.launch.agent, left);
+            let next = self.other_agents.remove(&launch.agent);
+            let next = next.unwrap_or_else(|| AgentResources::of(self.state, launch));
+            let left = std::mem::replace(&mut self.agent, next);
+            self.other_agents.insert(self.launch.agent, left);
         }
         self.launch = launch;
     }
@@ -271,7 +271,10 @@ impl<'a> Judge<'a> {
             return refused(Code::Ok, String::new());
         }
         let is_adopted = self.state.adopts(&task.spec, &task.labels);
-        if let Err(verdict) = self.available(is_adopted).and_then(|()| self.place(task)) {
+        if let Err(verdict) = self
+            .available(is_adopted)
+            .and_then(|()| self.check_replaces(task))
+        {
             return verdict;
         }
         let remaining = match self.remaining(task) {
@@ -283,18 +286,21 @@ impl<'a> Judge<'a> {
             Err(_) if is_adopted => Charge::of(&task.resources),
             Err(verdict) => return verdict,
         };
-        if let Some(short) = self.pieces.shortage(&task.resources.counted) {
-            return refused(Code::NotEnough, role_tree::too_few(self.state, short));
+        if let Some(short) = self.counted.shortage(&task.resources.counted) {
+            return refused(
+                Code::NotEnough,
+                role_tree::counted_shortage(self.state, short),
+            );
         }
         let taken = if is_adopted {
             self.take_adopted(&task.resources)
         } else {
-            self.take_kept(task)
+            self.take_earmarked(task)
         };
         if let Err(verdict) = taken {
             return verdict;
         }
-        self.pieces.subtract(&task.resources.counted);
+        self.counted.subtract(&task.resources.counted);
         for limit in &mut self.limits {
             limit.take(&charge);
         }
@@ -311,7 +317,7 @@ impl<'a> Judge<'a> {
 
     /// Checks that the agent takes new work. For an adopted pod, it only has to be ready.
     fn available(&self, is_adopted: bool) -> Result<(), LaunchVerdict> {
-        let Some((code, why)) = &self.here.unavailable else {
+        let Some((code, why)) = &self.agent.unavailable else {
             return Ok(());
         };
         let agent = self.state.agent(self.launch.agent);
@@ -323,20 +329,20 @@ impl<'a> Judge<'a> {
 
     /// Like [`Self::take`], but shared CPU, memory and disk may exceed what is left.
     fn take_adopted(&mut self, wanted: &Resources) -> Result<(), LaunchVerdict> {
-        let before = self.here.left.clone();
-        self.here.left.add(&Resources {
+        let before = self.agent.left.clone();
+        self.agent.left.add(&Resources {
             cpu: wanted.shared_cpu(),
             memory: wanted.memory,
             disk: wanted.disk,
             ..Resources::default()
         });
         let taken = self.take(wanted);
-        self.here.left = before;
-        taken.map(|()| self.here.left.saturating_subtract(wanted))
+        self.agent.left = before;
+        taken.map(|()| self.agent.left.saturating_subtract(wanted))
     }
 
     /// Checks that the run which the task replaces is replaceable, and by this task alone.
-    fn place(&self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
+    fn check_replaces(&self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
         let Some(old) = &task.replaces else {
             return Ok(());
         };
@@ -360,32 +366,32 @@ impl<'a> Judge<'a> {
             return Ok(None);
         };
         let framework = self.launch.caller.framework;
-        let no = |detail: String| Err(refused(Code::NotOffered, detail));
+        let refuse = |detail: String| Err(refused(Code::NotOffered, detail));
         let Some(record) = self.state.claim(framework, id) else {
-            return no(format!("claim '{id}' is not declared, or was withdrawn"));
+            return refuse(format!("claim '{id}' is not declared, or was withdrawn"));
         };
         if record.claim.role != self.launch.role {
-            let (has, says) = (&record.claim.role, &self.launch.role);
-            return no(format!(
-                "claim '{id}' is of role '{has}', the launch says '{says}'"
+            let (has, given) = (&record.claim.role, &self.launch.role);
+            return refuse(format!(
+                "claim '{id}' is of role '{has}', the launch says '{given}'"
             ));
         }
         // No node enforces counted resources, so the launch must include the claim's.
-        let pieces = &task.resources.counted;
-        if let Some((name, want, have)) = pieces.shortage(&record.claim.shape.counted) {
-            return no(format!(
+        let counted = &task.resources.counted;
+        if let Some((name, want, have)) = counted.shortage(&record.claim.shape.counted) {
+            return refuse(format!(
                 "a task of claim '{id}' takes {want} of count/{}, the launch names {have}",
                 name.as_str()
             ));
         }
         if let Err(miss) = record.claim.shape.ports().pick(task.resources.ports()) {
-            return no(format!(
+            return refuse(format!(
                 "the launch lacks the ports of claim '{id}': {miss}"
             ));
         }
         let left = self.claimed.get(id).copied();
         match left.unwrap_or_else(|| record.remaining()) {
-            0 => no(format!(
+            0 => refuse(format!(
                 "claim '{id}' has count {}, and so many are launched; raise its count",
                 record.claim.count
             )),
@@ -393,20 +399,20 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Takes the task's resources: first what is kept for its claim, then what is left.
-    fn take_kept(&mut self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
+    /// Takes the task's resources, first from its claim's earmark and then from the rest.
+    fn take_earmarked(&mut self, task: &LaunchTask) -> Result<(), LaunchVerdict> {
         let claim = task.claim.as_ref();
-        let kept = claim.and_then(|claim| self.here.kept.remove_entry(claim));
-        let Some((claim, mut kept)) = kept else {
+        let earmarked = claim.and_then(|claim| self.agent.earmarked.remove_entry(claim));
+        let Some((claim, mut earmarked)) = earmarked else {
             return self.take(&task.resources);
         };
-        self.here.left.add(&kept);
+        self.agent.left.add(&earmarked);
         let taken = self.take(&task.resources);
         if taken.is_ok() {
-            kept.saturating_subtract(&task.resources);
+            earmarked.saturating_subtract(&task.resources);
         }
-        self.here.left.saturating_subtract(&kept);
-        self.here.kept.insert(claim, kept);
+        self.agent.left.saturating_subtract(&earmarked);
+        self.agent.earmarked.insert(claim, earmarked);
         taken
     }
 
@@ -417,23 +423,23 @@ impl<'a> Judge<'a> {
         }
         let charge = Charge::of(wanted);
         for limit in &self.limits {
-            if let Some(passed) = limit.passed_by(&charge) {
-                let (code, detail) = role_tree::over(limit, passed);
+            if let Some(passed) = limit.exceeded_by(&charge) {
+                let (code, detail) = role_tree::limit_refusal(limit, passed);
                 return Err(refused(code, detail));
             }
         }
         Ok(charge)
     }
 
-    /// Takes the resources out of what is left, or says what is missing.
+    /// Subtracts the resources from those left, or reports the shortage.
     fn take(&mut self, wanted: &Resources) -> Result<(), LaunchVerdict> {
-        self.gone(wanted)?;
+        self.check_epoch(wanted)?;
         let sums = self.sums.with(wanted).ok_or_else(|| {
             let detail = "the sum of all grants would pass the largest number".to_owned();
             refused(Code::NotEnough, detail)
         })?;
-        // Names first: they are what another offer would change.
-        let cores = wanted.cores.difference(&self.here.left.cores);
+        // Check named resources first, since another offer would change them.
+        let cores = wanted.cores.difference(&self.agent.left.cores);
         if !cores.is_empty() {
             return Err(self.refuse(Code::NamesTaken, &Shortage::Cores(cores)));
         }
@@ -442,10 +448,10 @@ impl<'a> Judge<'a> {
             ..Resources::default()
         }
         .with_ports(wanted.ports().clone());
-        if let Some(shortage) = self.here.left.shortage(&names) {
+        if let Some(shortage) = self.agent.left.shortage(&names) {
             return Err(self.refuse(Code::NamesTaken, &shortage));
         }
-        match self.here.left.subtract(wanted) {
+        match self.agent.left.subtract(wanted) {
             Ok(()) => {
                 self.sums = sums;
                 Ok(())
@@ -455,23 +461,23 @@ impl<'a> Judge<'a> {
     }
 
     /// Refuses cores, ports and devices that the agent does not have at its current epoch.
-    fn gone(&self, wanted: &Resources) -> Result<(), LaunchVerdict> {
-        let cores = wanted.cores.difference(&self.here.total.cores);
+    fn check_epoch(&self, wanted: &Resources) -> Result<(), LaunchVerdict> {
+        let cores = wanted.cores.difference(&self.agent.total.cores);
         let device = wanted.devices.iter().find(|want| {
-            let mut has = self.here.total.devices.iter();
+            let mut has = self.agent.total.devices.iter();
             !has.any(|has| has.id == want.id && has.class == want.class)
         });
-        let ports = wanted.ports().difference(self.here.total.ports());
+        let ports = wanted.ports().difference(self.agent.total.ports());
         let what = match device {
             _ if !cores.is_empty() => format!("cores {cores}"),
             _ if !ports.is_empty() => format!("ports {ports}"),
             Some(device) => format!("device {} of class {}", device.id, device.class),
             None => return Ok(()),
         };
-        let present = self.state.inventory(self.launch.agent);
-        let present = present.map_or(0, |inventory| inventory.topology_epoch);
+        let current = self.state.inventory(self.launch.agent);
+        let current = current.map_or(0, |inventory| inventory.topology_epoch);
         let detail = format!(
-            "agent '{}' has no {what} at its epoch {present}, the launch was planned at {}; wait \
+            "agent '{}' has no {what} at its epoch {current}, the launch was planned at {}; wait \
              for the next offer",
             self.node(),
             self.launch.topology_epoch
@@ -503,14 +509,14 @@ impl Sums {
     }
 }
 
-/// What tickets keep on the agent for claims of the framework.
-fn kept<'a>(state: &'a State, launch: &Launch) -> BTreeMap<&'a ClaimId, Resources> {
+/// The resources that tickets have earmarked on the agent for the framework's claims.
+fn earmarked<'a>(state: &'a State, launch: &Launch) -> BTreeMap<&'a ClaimId, Resources> {
     let mut own: BTreeMap<&ClaimId, Resources> = BTreeMap::new();
-    for (ticket, kept) in state.kept_on(launch.agent) {
+    for (ticket, earmarked) in state.kept_on(launch.agent) {
         if let Some(claimant) = &ticket.claimant
             && claimant.framework == launch.caller.framework
         {
-            own.entry(&claimant.claim).or_default().add(&kept);
+            own.entry(&claimant.claim).or_default().add(&earmarked);
         }
     }
     own
@@ -568,7 +574,7 @@ impl Plan for Launching<'_> {
     }
 }
 
-/// Grants the task what it names, counts its claim down, and stages it.
+/// Grants a task its resources, counts it against its claim, and stages it.
 fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &LaunchTask) -> GrantId {
     let framework = launch.caller.framework;
     let grant = GrantId(state.meta.last_grant.0.saturating_add(1));
@@ -637,7 +643,7 @@ fn terms_of(state: &State, framework: FrameworkId, claim: Option<&ClaimId>) -> T
 }
 
 impl State {
-    /// Puts a run, sharing the texts it has in common with others, and books what it holds.
+    /// Stores a run, sharing its strings with other records, and books its resources.
     pub(crate) fn put_run(&mut self, mut run: Run) {
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);

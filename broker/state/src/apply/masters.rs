@@ -22,7 +22,7 @@ pub(crate) struct Add<'a> {
 
 pub(crate) fn add<'a>(state: &State, add: &'a AddMaster) -> Result<Add<'a>, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", &add.actor);
+    faults.short_text("actor", &add.actor);
     address(&add.address, &mut faults);
     replaces(state, add.replaces, &mut faults);
     faults.result()?;
@@ -32,8 +32,8 @@ pub(crate) fn add<'a>(state: &State, add: &'a AddMaster) -> Result<Add<'a>, Reje
             format!("the limit of {MASTERS} masters is reached; remove one first"),
         ));
     }
-    // Whoever is replaced may be the same machine with an empty disk.
-    free_address(state, &add.address, &[add.replaces])?;
+    // The replaced master may be the same machine with an empty disk.
+    check_address_unused(state, &add.address, &[add.replaces])?;
     let node = state.meta.last_master.max(add.above).saturating_add(1);
     Ok(Add { add, node })
 }
@@ -72,7 +72,7 @@ pub(crate) struct Set {
 
 pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", &set.actor);
+    faults.short_text("actor", &set.actor);
     if set.node == 0 {
         faults.add("node", "must be at least 1");
     }
@@ -85,13 +85,13 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     } else {
         replaces(state, other, &mut faults);
     }
-    let present = state.masters.get(&set.node);
-    if present.is_none() && set.address.is_none() {
+    let current = state.masters.get(&set.node);
+    if current.is_none() && set.address.is_none() {
         faults.add("address", "is required for a new master");
     }
     faults.result()?;
     let node = set.node;
-    if present.is_none() && node <= state.meta.last_master {
+    if current.is_none() && node <= state.meta.last_master {
         let last = state.meta.last_master;
         return Err(Rejection::new(
             Code::InUse,
@@ -102,7 +102,7 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
             ),
         ));
     }
-    let before = present.cloned();
+    let before = current.cloned();
     let mut master = before.clone().unwrap_or(Master {
         node,
         address: String::new(),
@@ -117,20 +117,20 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     }
     master.seat = set.seat.unwrap_or(master.seat);
     master.replaces = set.replaces.unwrap_or(master.replaces);
-    if let Some(birth) = set.birth.filter(|birth| *birth != 0) {
-        if state.is_another_life(node, birth) {
+    if let Some(store_id) = set.birth.filter(|store_id| *store_id != 0) {
+        if state.is_another_life(node, store_id) {
             return Err(Rejection::new(
                 Code::InUse,
                 format!("master {node} is registered with a different store"),
             ));
         }
-        master.birth = birth;
+        master.birth = store_id;
     }
     if before
         .as_ref()
         .is_none_or(|before| before.address != master.address)
     {
-        free_address(state, &master.address, &[node, master.replaces])?;
+        check_address_unused(state, &master.address, &[node, master.replaces])?;
     }
     Ok(Set {
         changes: before.as_ref() != Some(&master),
@@ -145,7 +145,7 @@ fn replaces(state: &State, other: u64, faults: &mut Faults) {
 }
 
 /// No master but those `except` may have the address.
-fn free_address(state: &State, address: &str, except: &[u64]) -> Result<(), Rejection> {
+fn check_address_unused(state: &State, address: &str, except: &[u64]) -> Result<(), Rejection> {
     let mut masters = state.masters.values();
     let taken = masters.find(|other| other.address == address && !except.contains(&other.node));
     match taken {
@@ -161,7 +161,7 @@ fn free_address(state: &State, address: &str, except: &[u64]) -> Result<(), Reje
     }
 }
 
-/// Anything that could be dialled: a host and a port.
+/// Checks that the address has the form `host:port`.
 fn address(address: &str, faults: &mut Faults) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let printable = address.chars().all(|each| each.is_ascii_graphic());
@@ -208,7 +208,7 @@ pub(crate) struct Remove {
 
 pub(crate) fn remove(state: &State, node: u64, actor: &str) -> Result<Remove, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     if !state.masters.contains_key(&node) {
         return Err(Rejection::new(
@@ -239,7 +239,7 @@ impl Plan for Remove {
 }
 
 /// Refuses a feature until the cluster has reached its `level`.
-pub(super) fn all_know(state: &State, level: u32, what: &str) -> Result<(), Rejection> {
+pub(super) fn require_level(state: &State, level: u32, what: &str) -> Result<(), Rejection> {
     if state.meta.level >= level {
         return Ok(());
     }
@@ -266,7 +266,7 @@ impl Plan for RaiseLevel {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, _turn: &mut ApplyContext) -> Verdict {
+    fn write(self, state: &mut State, _ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
             state.meta.level = self.level;
         }

@@ -102,7 +102,7 @@ impl ApplyContext {
         }
     }
 
-    /// The ticket, and the role it takes for, whose row names it.
+    /// Marks a ticket as changed, and its claimant's role, whose row lists it.
     pub(crate) fn ticket_changed(&mut self, ticket: &Ticket) {
         self.changed(Change::Ticket(ticket.id));
         if let Some(role) = ticket.role.as_ref().filter(|_| ticket.claimant.is_some()) {

@@ -36,9 +36,9 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
 
 /// When a run on an agent lost at `lost` becomes replaceable; `None` = never, or already marked.
 pub(crate) fn when(run: &Run, lost: Timestamp) -> Option<Timestamp> {
-    let patience = run.spec.partition.replace_after?;
+    let timeout = run.spec.partition.replace_after?;
     let marked = run.replacement.places().replaceable.is_some();
-    (!marked).then(|| lost.after(patience))
+    (!marked).then(|| lost.after(timeout))
 }
 
 impl Plan for Mark {
@@ -49,10 +49,10 @@ impl Plan for Mark {
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let at = ctx.at;
         for (framework, run) in &self.runs {
-            put(state, ctx, *framework, run, |places| {
-                places.replaceable = Some(at);
+            put(state, ctx, *framework, run, |links| {
+                links.replaceable = Some(at);
             });
-            tell(state, ctx, *framework, run);
+            notify(state, ctx, *framework, run);
         }
         state.refresh_timer(Timer::Runs(self.agent));
         Verdict::Done
@@ -76,8 +76,8 @@ fn put(
     }
 }
 
-/// Tells the framework that a run of it may be replaced, if it may.
-pub(crate) fn tell(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
+/// Notifies the framework if the run is replaceable.
+pub(crate) fn notify(state: &State, ctx: &mut ApplyContext, framework: FrameworkId, id: &RunId) {
     let Some(run) = state.run(framework, id) else {
         return;
     };
@@ -90,7 +90,7 @@ pub(crate) fn tell(state: &State, ctx: &mut ApplyContext, framework: FrameworkId
     }
 }
 
-/// A run was booked that takes the place of another.
+/// Links a run to its replacement.
 pub(crate) fn replaced(
     state: &mut State,
     ctx: &mut ApplyContext,
@@ -98,8 +98,8 @@ pub(crate) fn replaced(
     old: &RunId,
     new: &RunId,
 ) {
-    put(state, ctx, framework, old, |places| {
-        places.replaced_by = Some(new.clone());
+    put(state, ctx, framework, old, |links| {
+        links.replaced_by = Some(new.clone());
     });
 }
 
@@ -113,8 +113,8 @@ pub(crate) fn settle(
     held: Option<&[HeldRun]>,
 ) {
     let touched = state.runs_on(agent).filter(|run| {
-        let places = run.replacement.places();
-        places.replaceable.is_some() || places.replaced_by.is_some()
+        let links = run.replacement.places();
+        links.replaceable.is_some() || links.replaced_by.is_some()
     });
     let mut touched = touched.peekable();
     if touched.peek().is_none() {
@@ -125,24 +125,26 @@ pub(crate) fn settle(
         held.map(|held| ((held.framework, &held.run), held.phase))
             .collect()
     });
-    let touched: Vec<(FrameworkId, RunId, Option<RunId>, Stays)> = touched
+    let touched: Vec<(FrameworkId, RunId, Option<RunId>, Survivor)> = touched
         .map(|run| {
             let by = run.replacement.places().replaced_by.clone();
-            let stays = stays(state, run, held.as_ref());
-            (run.framework, run.id.clone(), by, stays)
+            let survivor = survivor(state, run, held.as_ref());
+            (run.framework, run.id.clone(), by, survivor)
         })
         .collect();
-    for (framework, old, new, stays) in touched {
-        put(state, ctx, framework, &old, |places| {
-            places.replaceable = None;
-            if stays != Stays::Newest {
-                places.replaced_by = None;
+    for (framework, old, new, survivor) in touched {
+        put(state, ctx, framework, &old, |links| {
+            links.replaceable = None;
+            if survivor != Survivor::Newest {
+                links.replaced_by = None;
             }
         });
-        match (new, stays) {
-            (None, _) | (_, Stays::WhatLives) => {}
-            (Some(new), Stays::Newest) => end(state, ctx, framework, &old, &new, "took its place"),
-            (Some(new), Stays::Oldest) => {
+        match (new, survivor) {
+            (None, _) | (_, Survivor::Remaining) => {}
+            (Some(new), Survivor::Newest) => {
+                end(state, ctx, framework, &old, &new, "took its place")
+            }
+            (Some(new), Survivor::Oldest) => {
                 for new in chain(state, framework, new) {
                     end(state, ctx, framework, &new, &old, "is back");
                 }
@@ -151,20 +153,20 @@ pub(crate) fn settle(
     }
 }
 
-/// Runs that an agent has, and where they are.
+/// The phases of an agent's runs.
 type Held<'a> = BTreeMap<(FrameworkId, &'a RunId), TaskPhase>;
 
-/// Which of two runs stays.
+/// Which of a run and its replacement survives.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stays {
+enum Survivor {
     Newest,
     Oldest,
-    /// One of them is over already.
-    WhatLives,
+    /// One of them has already ended.
+    Remaining,
 }
 
-fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
-    let back = held.map(|held| held.get(&(run.framework, &run.id)));
+fn survivor(state: &State, run: &Run, held: Option<&Held<'_>>) -> Survivor {
+    let reported = held.map(|held| held.get(&(run.framework, &run.id)));
     // A failed replacement must not end a live original.
     let has_failed = || {
         let successor = run.replacement.places().replaced_by.as_ref();
@@ -173,12 +175,12 @@ fn stays(state: &State, run: &Run, held: Option<&Held<'_>>) -> Stays {
             new.is_none_or(|new| new.phase.is_terminal() && new.phase != TaskPhase::Finished)
         })
     };
-    match (back, run.spec.partition.keep) {
-        (Some(Some(phase)), _) if phase.is_terminal() => Stays::WhatLives,
-        (Some(None), _) => Stays::Newest,
-        (_, Keep::Newest) if has_failed() => Stays::WhatLives,
-        (_, Keep::Newest) => Stays::Newest,
-        (Some(Some(_)) | None, Keep::Oldest) => Stays::Oldest,
+    match (reported, run.spec.partition.keep) {
+        (Some(Some(phase)), _) if phase.is_terminal() => Survivor::Remaining,
+        (Some(None), _) => Survivor::Newest,
+        (_, Keep::Newest) if has_failed() => Survivor::Remaining,
+        (_, Keep::Newest) => Survivor::Newest,
+        (Some(Some(_)) | None, Keep::Oldest) => Survivor::Oldest,
     }
 }
 
@@ -189,7 +191,7 @@ fn chain(state: &State, framework: FrameworkId, first: RunId) -> Vec<RunId> {
         .last()
         .and_then(|last| state.any_run(framework, last))
         .and_then(|run| run.replacement.places().replaced_by.clone())
-        // Each run was launched after the one it replaces, so this ends; a bound all the same.
+        // A defensive check: each run is newer than the one it replaces, so there is no cycle.
         .filter(|next| !chain.contains(next))
     {
         chain.push(next);
@@ -217,19 +219,18 @@ fn end(
 }
 
 impl State {
-    /// Whether a launch may take the place of this run: it is marked, and no run that took its
-    /// place is live.
+    /// Whether a launch may replace this run: it is marked and has no live replacement.
     #[must_use]
     pub fn is_replaceable(&self, run: &Run) -> bool {
-        let places = run.replacement.places();
-        let successor = places.replaced_by.as_ref();
+        let links = run.replacement.places();
+        let successor = links.replaced_by.as_ref();
         let taken = successor
             .and_then(|new| self.run(run.framework, new))
             .is_some_and(|new| !new.phase.is_terminal());
-        places.replaceable.is_some() && !run.phase.is_terminal() && !taken
+        links.replaceable.is_some() && !run.phase.is_terminal() && !taken
     }
 
-    /// Why no launch may take the place of this run; `None` if one may.
+    /// Why this run may not be replaced; `None` if it may.
     pub(crate) fn not_replaceable(&self, framework: FrameworkId, id: &RunId) -> Option<String> {
         let Some(run) = self.run(framework, id) else {
             return Some(match self.any_run(framework, id) {
@@ -241,8 +242,8 @@ impl State {
             return None;
         }
         let node = self.agents.get(&run.agent);
-        let places = run.replacement.places();
-        Some(match (&places.replaced_by, places.replaceable) {
+        let links = run.replacement.places();
+        Some(match (&links.replaced_by, links.replaceable) {
             _ if run.phase.is_terminal() => {
                 format!("{id} is {}; launch without replacing it", run.phase)
             }
@@ -285,7 +286,7 @@ impl State {
             .max()
     }
 
-    /// How many agents are unreachable, of how many there are (gone ones left out).
+    /// The number of unreachable agents, and of all agents that are not gone.
     #[must_use]
     pub fn unreachable_agents(&self) -> (usize, usize) {
         let known = self.agents.values();

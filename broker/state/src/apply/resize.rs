@@ -15,7 +15,7 @@ use crate::record::{Resizing, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// From this level on every master knows runs that change their size.
+/// The feature level that resizing needs.
 const LEVEL: u32 = 1;
 
 #[derive(Debug)]
@@ -31,17 +31,17 @@ pub(crate) fn resize<'a>(
     id: &'a RunId,
     size: &'a Size,
 ) -> Result<Resize<'a>, Rejection> {
-    masters::all_know(state, LEVEL, "resizing")?;
+    masters::require_level(state, LEVEL, "resizing")?;
     let mut faults = Faults::default();
     faults.grant("size.resources", &size.resources);
     faults.result()?;
     let framework = caller.framework;
-    let no = |code, why: &str| Err(Rejection::new(code, format!("resize {id}: {why}")));
+    let reject = |code, why: &str| Err(Rejection::new(code, format!("resize {id}: {why}")));
     let Some(run) = state.run(framework, id) else {
-        return no(Code::NotFound, "the framework has no such run");
+        return reject(Code::NotFound, "the framework has no such run");
     };
     let Some(group) = &run.spec.containers else {
-        return no(
+        return reject(
             Code::Unsupported,
             "only containers can be resized; relaunch this task with the new size",
         );
@@ -50,7 +50,7 @@ pub(crate) fn resize<'a>(
         return Err(Rejection::field(format!("size.{field}"), rule));
     }
     if run.phase != TaskPhase::Running {
-        return no(
+        return reject(
             Code::NotReady,
             &format!("it is {}, but must be running", run.phase),
         );
@@ -58,15 +58,15 @@ pub(crate) fn resize<'a>(
     let growth = size.growth(&run.resources);
     if !growth.is_zero() {
         if let Some(ticket) = state.ticket_of_run(framework, id) {
-            return no(
+            return reject(
                 Code::Reclaiming,
                 &format!("it is being preempted by {}", ticket.id),
             );
         }
-        if let Err(verdict) = launch::room_for(state, caller, run, &growth) {
+        if let Err(verdict) = launch::check_growth(state, caller, run, &growth) {
             // Drop the advice after the semicolon, which is meant for launches.
-            let facts = verdict.detail.split(';').next().unwrap_or_default();
-            return no(verdict.code, &format!("{facts}; it keeps its size"));
+            let cause = verdict.detail.split(';').next().unwrap_or_default();
+            return reject(verdict.code, &format!("{cause}; it keeps its size"));
         }
     }
     Ok(Resize {

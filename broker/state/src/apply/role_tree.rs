@@ -80,15 +80,15 @@ fn misnamed(
 /// The total guarantee of the top-level roles. Reports children that exceed their parent.
 fn guaranteed(quotas: &BTreeMap<&str, &RoleQuota>, faults: &mut Faults) -> Amounts {
     let mut of_children: BTreeMap<&str, Amounts> = BTreeMap::new();
-    // A parent stands before its children, so from the end everything below is known.
-    let mut places: BTreeMap<&str, Option<&RoleQuota>> = BTreeMap::new();
+    // Parents sort before their children, so reverse order visits the children first.
+    let mut roles: BTreeMap<&str, Option<&RoleQuota>> = BTreeMap::new();
     for (path, quota) in quotas {
         for (at, _) in path.match_indices('/') {
-            places.entry(path.get(..at).unwrap_or(path)).or_insert(None);
+            roles.entry(path.get(..at).unwrap_or(path)).or_insert(None);
         }
-        places.insert(path, Some(quota));
+        roles.insert(path, Some(quota));
     }
-    for (path, quota) in places.into_iter().rev() {
+    for (path, quota) in roles.into_iter().rev() {
         let below = of_children.remove(path).unwrap_or_default();
         let own = quota.map(|quota| &quota.guarantee);
         if let Some(own) = own {
@@ -123,7 +123,7 @@ fn guaranteed(quotas: &BTreeMap<&str, &RoleQuota>, faults: &mut Faults) -> Amoun
     of_children.remove("").unwrap_or_default()
 }
 
-/// Reserve within guarantee within limit.
+/// Checks that reserve ≤ guarantee ≤ limit.
 fn bounds(path: &str, quota: &RoleQuota, guarantee: &Amounts, faults: &mut Faults) {
     for (kind, reserve) in &quota.reserve {
         let has = guarantee.get(kind).copied().unwrap_or(0);
@@ -202,7 +202,7 @@ pub(crate) struct Limit<'a> {
     used: Charge,
 }
 
-/// Limits on the way from `role` to the top, with what is used under each.
+/// The limits of `role` and its ancestors, with the usage under each.
 pub(crate) fn limits_of<'a>(state: &'a State, role: &'a RolePath) -> Vec<Limit<'a>> {
     role.with_ancestors()
         .filter_map(|path| {
@@ -219,7 +219,7 @@ pub(crate) fn limits_of<'a>(state: &'a State, role: &'a RolePath) -> Vec<Limit<'
 
 impl Limit<'_> {
     /// The first kind that `more` would take over the limit: kind, used, wanted and limit.
-    pub(crate) fn passed_by(&self, more: &Charge) -> Option<(Kind, u64, u64, u64)> {
+    pub(crate) fn exceeded_by(&self, more: &Charge) -> Option<(Kind, u64, u64, u64)> {
         more.iter().find_map(|(kind, want)| {
             let limit = *self.amounts.get(kind)?;
             let used = self.used.get(kind);
@@ -233,7 +233,10 @@ impl Limit<'_> {
 }
 
 /// The verdict text for a launch that needs more of a counted resource than is free.
-pub(crate) fn too_few(state: &State, (name, want, free): (&CountedName, u64, u64)) -> String {
+pub(crate) fn counted_shortage(
+    state: &State,
+    (name, want, free): (&CountedName, u64, u64),
+) -> String {
     let kind = Kind::Counted(name.clone());
     let total = state.meta.root.counted.get(&kind).copied().unwrap_or(0);
     format!(
@@ -242,10 +245,10 @@ pub(crate) fn too_few(state: &State, (name, want, free): (&CountedName, u64, u64
     )
 }
 
-/// The refusal of a launch that would pass a limit.
-pub(crate) fn over(
+/// The refusal of a launch that would exceed a limit.
+pub(crate) fn limit_refusal(
     limit: &Limit<'_>,
-    (kind, used, want, most): (Kind, u64, u64, u64),
+    (kind, used, want, max): (Kind, u64, u64, u64),
 ) -> (Code, String) {
     let detail = format!(
         "role '{}' uses {}, {} more would pass its limit of {}; wait for an end, or ask for a \
@@ -253,7 +256,7 @@ pub(crate) fn over(
         limit.role,
         kind.amount(used),
         kind.amount(want),
-        kind.amount(most)
+        kind.amount(max)
     );
     (Code::QuotaLimit, detail)
 }

@@ -23,7 +23,7 @@ use crate::record::Role;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// From this level on every master knows quotas.
+/// The feature level that quotas need.
 pub(crate) const QUOTA_LEVEL: u32 = 1;
 
 /// Frameworks named in a refusal.
@@ -51,17 +51,17 @@ pub(crate) fn set(
         ..RolePatch::default()
     };
     let mut faults = Faults::default();
-    faults.words("actor", actor);
-    numbers("", &patch, &mut faults);
+    faults.short_text("actor", actor);
+    check_ranges("", &patch, &mut faults);
     faults.result()?;
-    let present = state.roles.get(path).map(|role| &role.quota);
-    room_for(state, usize::from(present.is_none()))?;
-    let quota = patch.applied_to(&present.cloned().unwrap_or_default());
-    let differs = present != Some(&quota);
+    let current = state.roles.get(path).map(|role| &role.quota);
+    check_role_count(state, usize::from(current.is_none()))?;
+    let quota = patch.applied_to(&current.cloned().unwrap_or_default());
+    let differs = current != Some(&quota);
     let put = || (path.clone(), quota, extras_of(state, path));
     Ok(Changing {
         verdict: Verdict::RoleSet {
-            created: present.is_none(),
+            created: current.is_none(),
         },
         puts: differs.then(put).into_iter().collect(),
         removes: Vec::new(),
@@ -76,16 +76,16 @@ fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
 }
 
 /// Refuses quotas and tickets until every master supports them.
-pub(super) fn known_to_all(state: &State) -> Result<(), Rejection> {
-    masters::all_know(state, QUOTA_LEVEL, "quotas")
+pub(super) fn require_quota_level(state: &State) -> Result<(), Rejection> {
+    masters::require_level(state, QUOTA_LEVEL, "quotas")
 }
 
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
-    known_to_all(state)?;
+    require_quota_level(state)?;
     if !change.extras.is_empty() {
-        masters::all_know(state, EXTRAS_LEVEL, "insist and percentages")?;
+        masters::require_level(state, EXTRAS_LEVEL, "insist and percentages")?;
     }
-    valid(change)?;
+    validate(change)?;
     if let Some(basis) = change.basis
         && state.meta.tree_changed > basis
     {
@@ -102,14 +102,14 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     let mut named = Vec::new();
     let mut created: usize = 0;
     for (path, patch) in &change.roles {
-        let present = state.roles.get(path).map(|role| &role.quota);
+        let current = state.roles.get(path).map(|role| &role.quota);
         let Some(patch) = patch else {
             removable(state, path)?;
             removes.push(path.clone());
             continue;
         };
-        created = created.saturating_add(usize::from(present.is_none()));
-        let quota = patch.applied_to(&present.cloned().unwrap_or_default());
+        created = created.saturating_add(usize::from(current.is_none()));
+        let quota = patch.applied_to(&current.cloned().unwrap_or_default());
         let extras = change.extras.roles.get(path).cloned().unwrap_or_default();
         named.push((
             path,
@@ -117,7 +117,7 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
             extras.applied_to(&extras_of(state, path), patch),
         ));
     }
-    room_for(state, created)?;
+    check_role_count(state, created)?;
     let root = change.root.applied_to(&state.meta.root);
     let mut tree = percent::tree(state);
     for path in &removes {
@@ -129,8 +129,8 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     let of_nodes = percent::resolve(&mut tree, state, &root);
     let puts = named.iter().filter_map(|(path, _, extras)| {
         let quota = &*tree.get(path.as_str())?.0;
-        let present = state.roles.get(*path).map(|it| (&it.quota, &it.extras));
-        (present != Some((quota, extras))).then(|| ((*path).clone(), quota.clone(), extras.clone()))
+        let current = state.roles.get(*path).map(|it| (&it.quota, &it.extras));
+        (current != Some((quota, extras))).then(|| ((*path).clone(), quota.clone(), extras.clone()))
     });
     let puts: Vec<_> = puts.collect();
     let changed = puts.iter().map(|(path, quota, _)| (path, quota));
@@ -151,13 +151,13 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
 }
 
 /// The validation that does not depend on the tree.
-fn valid(change: &ChangeRoles) -> Result<(), Rejection> {
+fn validate(change: &ChangeRoles) -> Result<(), Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", &change.actor);
+    faults.short_text("actor", &change.actor);
     faults.list("roles", change.roles.len(), ROLES_OF_A_CHANGE);
     for (path, patch) in &change.roles {
         if let Some(patch) = patch {
-            numbers(&format!("{path}: "), patch, &mut faults);
+            check_ranges(&format!("{path}: "), patch, &mut faults);
         }
     }
     for (path, extras) in &change.extras.roles {
@@ -188,8 +188,8 @@ fn percentages(role: &RolePath, percent: &Percentages, faults: &mut Faults) {
     }
 }
 
-/// Bounds of everything that is given of one role.
-fn numbers(role: &str, patch: &RolePatch, faults: &mut Faults) {
+/// Checks the ranges of a role's settings.
+fn check_ranges(role: &str, patch: &RolePatch, faults: &mut Faults) {
     let field = |name: &str| format!("{role}{name}");
     for (name, amounts) in [
         ("guarantee", &patch.guarantee),
@@ -224,16 +224,13 @@ fn numbers(role: &str, patch: &RolePatch, faults: &mut Faults) {
     ] {
         let Span(span) = span.unwrap_or_default();
         if span > MAX_QUOTA_SPAN.0 {
-            let most = MAX_QUOTA_SPAN.0;
-            faults.add(
-                field(name),
-                format!("is {span}, but must be at most {most}"),
-            );
+            let max = MAX_QUOTA_SPAN.0;
+            faults.add(field(name), format!("is {span}, but must be at most {max}"));
         }
     }
 }
 
-fn room_for(state: &State, created: usize) -> Result<(), Rejection> {
+fn check_role_count(state: &State, created: usize) -> Result<(), Rejection> {
     if created > 0 && state.roles.len().saturating_add(created) > ROLES {
         return Err(Rejection::new(
             Code::Busy,
@@ -254,15 +251,15 @@ impl Plan for Changing {
         let changes = !self.puts.is_empty() || !self.removes.is_empty() || self.root.is_some();
         if changes && state.meta.level >= QUOTA_LEVEL {
             state.meta.tree_changed = ctx.revision;
-            self.note(state, ctx);
+            self.record_edits(state, ctx);
         }
         for (path, quota, extras) in self.puts {
-            let present = state.roles.get(&path);
+            let current = state.roles.get(&path);
             let role = Role {
                 path: path.clone(),
                 quota,
                 extras,
-                created: present.map_or(ctx.at, |role| role.created),
+                created: current.map_or(ctx.at, |role| role.created),
                 revision: ctx.revision,
             };
             state.roles.insert(path.clone(), role);
@@ -285,7 +282,7 @@ impl Plan for Changing {
 
 impl Changing {
     /// Appends the change to the audit history.
-    fn note(&self, state: &mut State, ctx: &ApplyContext) {
+    fn record_edits(&self, state: &mut State, ctx: &ApplyContext) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
         let puts = self.puts.iter();
         let puts = puts.map(|(path, after, extras)| (path, Some(after.clone()), extras.clone()));
@@ -320,7 +317,7 @@ impl Changing {
 
 pub(crate) fn remove(state: &State, path: &RolePath, actor: &str) -> Result<Changing, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     removable(state, path)?;
     percent::check_removal(state, path)?;
@@ -333,7 +330,7 @@ pub(crate) fn remove(state: &State, path: &RolePath, actor: &str) -> Result<Chan
     })
 }
 
-/// Nobody holds the role, and nothing is charged to it.
+/// Checks that no framework holds the role and no run is charged to it.
 fn removable(state: &State, path: &RolePath) -> Result<(), Rejection> {
     if !state.roles.contains_key(path) {
         return Err(Rejection::new(

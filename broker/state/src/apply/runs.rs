@@ -42,9 +42,9 @@ pub(crate) fn record(
         status.resized,
     );
     let before = Stage::of(run);
-    let over = note(run, ctx, status);
+    let has_ended = apply_status(run, ctx, status);
     state.ledger.pass_gate(run, before, Stage::of(run));
-    if over {
+    if has_ended {
         state.ledger.release(run);
         state.accounting.stop(run, until);
         ctx.holdings_changed(run);
@@ -55,7 +55,7 @@ pub(crate) fn record(
     let ready = id.clone();
     let replaces = run.replacement.places().replaces.clone();
     if ended_framework {
-        // Nobody is left to be told.
+        // The framework is torn down and cannot acknowledge.
         acknowledge(state, ctx, framework, &id, sequence);
         state.refresh_timer(Timer::Tombstone(framework));
     } else {
@@ -68,18 +68,18 @@ pub(crate) fn record(
     if is_ready {
         gates::ready(state, ctx, framework, &ready);
     }
-    if over {
+    if has_ended {
         state.refresh_agent(agent);
-        // Its place is free again, if that other run is still away.
+        // The run that it replaced becomes replaceable again, if still unreachable.
         if let Some(old) = replaces {
-            replace::tell(state, ctx, framework, &old);
+            replace::notify(state, ctx, framework, &old);
         }
     }
 }
 
 /// Applies a status to the run. Returns whether it is terminal.
-fn note(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
-    // Only forward: a status that was on its way when a kill moved the run on keeps its number.
+fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
+    // Phases only advance, even for a status that was in flight when a kill advanced the run.
     if !status.phase.is_terminal() {
         status.phase = status.phase.max(run.phase);
     }
@@ -92,7 +92,7 @@ fn note(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
     {
         status.message.clone_from(&kill.reason);
     }
-    // Numbers in between were merged on their way.
+    // A gap means that statuses were coalesced in transit.
     status.coalesced |= status.sequence > run.sequence.saturating_add(1);
     status.run = run.id.clone();
     if status.phase >= TaskPhase::Running && run.started.is_none() && was_started(&status) {
@@ -101,10 +101,10 @@ fn note(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
     run.phase = status.phase;
     run.sequence = status.sequence;
     run.revision = ctx.revision;
-    let over = status.phase.is_terminal();
-    if over {
+    let has_ended = status.phase.is_terminal();
+    if has_ended {
         run.ended = Some(ctx.at);
-        run.replacement.change(|places| places.replaceable = None);
+        run.replacement.change(|links| links.replaceable = None);
     }
     run.statuses.push(status);
     if run.statuses.len() > STATUSES_OF_A_RUN {
@@ -113,10 +113,10 @@ fn note(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
             next.coalesced |= merged.sequence > run.acknowledged;
         }
     }
-    over
+    has_ended
 }
 
-/// `Running`, or an end that only something that ran can have.
+/// Whether the status proves that the run started.
 fn was_started(status: &Status) -> bool {
     status.phase == TaskPhase::Running || status.exit.is_some()
 }
@@ -154,7 +154,7 @@ pub(crate) fn lose(
     record(state, ctx, framework, status);
 }
 
-/// Takes the acknowledgement of 1 … `sequence`; a run that is over goes to history with its last.
+/// Acknowledges statuses up to `sequence`. An ended run moves to history with its last one.
 pub(crate) fn acknowledge(
     state: &mut State,
     ctx: &mut ApplyContext,
@@ -174,17 +174,17 @@ pub(crate) fn acknowledge(
         run.revision = ctx.revision;
         let (acknowledged, last) = (run.acknowledged, run.sequence);
         run.statuses.retain(|status| {
-            let is_told = status.sequence <= acknowledged;
-            // What was wrong with a run that goes on is shown until something else is said of it.
-            let holds = status.reason.is_some() && status.sequence == last;
-            !is_told || holds || status.phase.is_terminal()
+            let is_acknowledged = status.sequence <= acknowledged;
+            // A live run's problem stays visible until its next status.
+            let is_current = status.reason.is_some() && status.sequence == last;
+            !is_acknowledged || is_current || status.phase.is_terminal()
         });
         run.statuses.shrink_to_fit();
         ctx.changed(Change::Run(framework, id.clone()));
     }
     if run.phase.is_terminal() && run.acknowledged >= run.sequence {
         if let Some(run) = runs.get_mut().remove(id) {
-            // It shows how many of its runs are not over and done with.
+            // A framework's row counts its live and unacknowledged runs.
             ctx.changed(Change::Framework(framework));
             for (framework, run) in state.history.put(run) {
                 ctx.changed(Change::Run(framework, run));
@@ -249,7 +249,7 @@ pub(crate) fn kill(
     run.revision = ctx.revision;
     ctx.changed(Change::Run(framework, id.clone()));
     if let Some(claim) = run.claim.clone().filter(|_| run.terms.is_gang()) {
-        // How many have to start together is another number now.
+        // The number of tasks that must start together has changed.
         ctx.changed(Change::Claim(framework, claim));
     }
     ctx.owe(Effect::KillTask {

@@ -26,18 +26,18 @@ pub(crate) fn settle(state: &mut State, ctx: &mut ApplyContext) {
     }
     let mut touched = touched(state, ctx);
     // Record ended victims first, so that no ticket treats another's freed capacity as idle.
-    let mut as_before = BTreeMap::new();
+    let mut originals = BTreeMap::new();
     for id in &touched {
         let before = state.tickets.open.get(id).cloned();
         if let (Some(before), Some(mut ticket)) = (before, state.tickets.take(*id)) {
-            note_ends(state, &mut ticket);
+            record_ends(state, &mut ticket);
             state.tickets.put(ticket);
-            as_before.insert(*id, before);
+            originals.insert(*id, before);
         }
     }
-    // What one gives up another may need. Each only moves forward, so this ends.
+    // One ticket may need what another releases. Tickets only advance, so this terminates.
     while let Some(id) = touched.pop_first() {
-        let before = as_before.remove(&id);
+        let before = originals.remove(&id);
         let Some(before) = before.or_else(|| state.tickets.open.get(&id).cloned()) else {
             continue;
         };
@@ -51,8 +51,8 @@ pub(crate) fn settle(state: &mut State, ctx: &mut ApplyContext) {
         }
         finish(state, ctx, ticket, &before);
         if changed {
-            for place in &before.places {
-                let others = state.tickets_on(place.agent).map(|other| other.id);
+            for placement in &before.places {
+                let others = state.tickets_on(placement.agent).map(|other| other.id);
                 touched.extend(others.filter(|other| *other != id));
             }
             if !before.counted_need().is_empty() {
@@ -88,7 +88,7 @@ fn touched(state: &State, ctx: &ApplyContext) -> BTreeSet<TicketId> {
 
 /// Tickets not yet notified whose victims belong to this framework, if it is connected.
 fn planned(state: &State, framework: FrameworkId) -> Vec<TicketId> {
-    let is_there = state
+    let is_connected = state
         .framework(framework)
         .is_some_and(|it| it.away.is_none());
     let planned = state.open_tickets();
@@ -97,7 +97,7 @@ fn planned(state: &State, framework: FrameworkId) -> Vec<TicketId> {
         ticket.phase == TicketPhase::Planned
             && live.any(|(_, victim)| victim.framework == framework)
     });
-    if is_there {
+    if is_connected {
         planned.map(|ticket| ticket.id).collect()
     } else {
         Vec::new()
@@ -105,15 +105,15 @@ fn planned(state: &State, framework: FrameworkId) -> Vec<TicketId> {
 }
 
 /// Records the victims that have ended, and what they freed.
-fn note_ends(state: &State, ticket: &mut Ticket) {
+fn record_ends(state: &State, ticket: &mut Ticket) {
     let id = ticket.id;
-    for place in &mut ticket.places {
-        for victim in &mut place.victims {
+    for placement in &mut ticket.places {
+        for victim in &mut placement.victims {
             if victim.end == VictimEnd::Live
                 && let Some((end, freed)) = end_of(state, id, victim)
             {
                 victim.end = end;
-                place.freed.add(&freed);
+                placement.freed.add(&freed);
             }
         }
     }
@@ -121,9 +121,9 @@ fn note_ends(state: &State, ticket: &mut Ticket) {
 
 /// Updates a ticket that has been taken out of the state.
 pub(crate) fn reconcile_ticket(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
-    note_ends(state, ticket);
-    // Before its places are looked at: from here on it keeps what is idle there, unless a later
-    // ticket was given that meanwhile.
+    record_ends(state, ticket);
+    // Do this before checking its agents: from this phase on it earmarks their idle capacity,
+    // unless a later ticket got that meanwhile.
     let all_stop = ticket.live().all(|(_, victim)| {
         let run = state.run(victim.framework, &victim.run);
         run.is_none_or(|run| run.kill.is_some())
@@ -132,21 +132,21 @@ pub(crate) fn reconcile_ticket(state: &State, ctx: &ApplyContext, ticket: &mut T
         ticket.phase = TicketPhase::Releasing;
     }
     if ticket.claimant.is_some() {
-        want_less(state, ticket);
-        if is_without_slots(ticket, "the claim does not wait for it any more") {
+        shrink_to_demand(state, ticket);
+        if close_if_empty(ticket, "the claim does not wait for it any more") {
             return;
         }
-        drop_lost_places(state, ticket);
-        if is_without_slots(ticket, "its agents cannot serve the claim any more") {
+        drop_lost_agents(state, ticket);
+        if close_if_empty(ticket, "its agents cannot serve the claim any more") {
             return;
         }
-        drop_lost_pieces(state, ticket);
-        if is_without_slots(ticket, "there will not be enough of what no node has") {
+        drop_lost_counted(state, ticket);
+        if close_if_empty(ticket, "there will not be enough of what no node has") {
             return;
         }
         spare(state, ticket);
     }
-    move_on(state, ctx, ticket);
+    advance_phase(state, ctx, ticket);
 }
 
 /// How a victim ended and what it freed; `None` if it is live.
@@ -154,14 +154,14 @@ fn end_of(state: &State, id: TicketId, victim: &Victim) -> Option<(VictimEnd, Re
     let live = state.run(victim.framework, &victim.run);
     let run = live.or_else(|| state.past_run(victim.framework, &victim.run));
     let Some(run) = run else {
-        // It ended, and history has no room for it.
+        // It has ended, and history has already dropped it.
         return Some((VictimEnd::Natural, Resources::default()));
     };
-    let over = run.phase.is_terminal();
-    over.then(|| (how(id, run), run.resources.clone()))
+    let has_ended = run.phase.is_terminal();
+    has_ended.then(|| (end_kind(id, run), run.resources.clone()))
 }
 
-fn how(id: TicketId, run: &Run) -> VictimEnd {
+fn end_kind(id: TicketId, run: &Run) -> VictimEnd {
     let kill = run.kill.as_ref();
     let kill = kill.filter(|kill| kill.reclaimed.is_some_and(|of| of.ticket == id));
     match kill {
@@ -172,19 +172,19 @@ fn how(id: TicketId, run: &Run) -> VictimEnd {
 }
 
 /// Shrinks the ticket to the claim's remaining demand. The claim's older tickets come first.
-fn want_less(state: &State, ticket: &mut Ticket) {
+fn shrink_to_demand(state: &State, ticket: &mut Ticket) {
     let Some(Claimant { framework, claim }) = &ticket.claimant else {
         return;
     };
     let record = state.claim(*framework, claim);
     let record = record.filter(|record| Some(&record.claim.role) == ticket.role.as_ref());
-    let waits = record.map_or(0, crate::record::ClaimRecord::remaining);
+    let remaining = record.map_or(0, crate::record::ClaimRecord::remaining);
     let older = state.tickets_of_claim(*framework, claim);
     let older: usize = older
         .filter(|other| other.id < ticket.id)
         .map(Ticket::slots)
         .sum();
-    let wanted = usize::try_from(waits).unwrap_or(usize::MAX);
+    let wanted = usize::try_from(remaining).unwrap_or(usize::MAX);
     let wanted = wanted.saturating_sub(older);
     if wanted > 0 && wanted < ticket.slots() && state.starts_together(ticket) {
         // A gang's ticket stays whole: some members may be placed while the others still wait.
@@ -196,31 +196,31 @@ fn want_less(state: &State, ticket: &mut Ticket) {
 /// Reduces a ticket to `wanted` slots.
 pub(crate) fn shrink(ticket: &mut Ticket, wanted: usize) {
     while ticket.slots() > wanted {
-        // First those that need a run to end.
-        let wants = |place: &&mut Place| !place.slots.is_empty();
-        let costly = ticket
-            .places
-            .iter()
-            .rposition(|place| !place.slots.is_empty() && place.live().next().is_some());
-        let place = match costly.and_then(|at| ticket.places.get_mut(at)) {
-            Some(place) => Some(place),
+        // Drop the slots that need a victim first.
+        let wants = |placement: &&mut Place| !placement.slots.is_empty();
+        let costly = ticket.places.iter().rposition(|placement| {
+            !placement.slots.is_empty() && placement.live().next().is_some()
+        });
+        let placement = match costly.and_then(|at| ticket.places.get_mut(at)) {
+            Some(placement) => Some(placement),
             None => ticket.places.iter_mut().rev().find(wants),
         };
-        let Some(place) = place else { break };
-        place.slots.pop();
+        let Some(placement) = placement else { break };
+        placement.slots.pop();
     }
 }
 
-/// Places on agents that cannot serve the claim any more: lost, drained, or shrunk.
-fn drop_lost_places(state: &State, ticket: &mut Ticket) {
+/// Drops the slots on agents that were lost, drained or shrunk.
+fn drop_lost_agents(state: &State, ticket: &mut Ticket) {
     let together = state.starts_together(ticket);
-    let keeps_idle = ticket.keeps_idle();
+    let earmarks_idle = ticket.earmarks_idle();
     let mut lost = false;
-    for place in &mut ticket.places {
-        let serves = super::launch::unavailable(state, place.agent).is_none();
-        let has_room = !keeps_idle || with_stopping(state, place).contains(&place.need());
-        if !(place.slots.is_empty() || serves && has_room) {
-            place.slots.clear();
+    for placement in &mut ticket.places {
+        let serves = super::launch::unavailable(state, placement.agent).is_none();
+        let has_capacity =
+            !earmarks_idle || with_stopping(state, placement).contains(&placement.need());
+        if !(placement.slots.is_empty() || serves && has_capacity) {
+            placement.slots.clear();
             lost = true;
         }
     }
@@ -230,15 +230,15 @@ fn drop_lost_places(state: &State, ticket: &mut Ticket) {
 }
 
 /// Drops slots whose counted resources were taken by others or reduced. Newer tickets yield first.
-fn drop_lost_pieces(state: &State, ticket: &mut Ticket) {
-    if ticket.counted_need().is_empty() || !ticket.keeps_idle() {
+fn drop_lost_counted(state: &State, ticket: &mut Ticket) {
+    if ticket.counted_need().is_empty() || !ticket.earmarks_idle() {
         return;
     }
-    let pieces = state.counted_to_come(ticket);
+    let counted = state.counted_after_victims(ticket);
     let mut lost = false;
-    while pieces.shortage(&ticket.counted_need()).is_some() {
-        let mut places = ticket.places.iter_mut().rev();
-        let Some(last) = places.find(|place| !place.slots.is_empty()) else {
+    while counted.shortage(&ticket.counted_need()).is_some() {
+        let mut placements = ticket.places.iter_mut().rev();
+        let Some(last) = placements.find(|placement| !placement.slots.is_empty()) else {
             return;
         };
         last.slots.pop();
@@ -250,27 +250,27 @@ fn drop_lost_pieces(state: &State, ticket: &mut Ticket) {
 }
 
 fn drop_all(ticket: &mut Ticket) {
-    for place in &mut ticket.places {
-        place.slots.clear();
+    for placement in &mut ticket.places {
+        placement.slots.clear();
     }
 }
 
-/// What a place will have free once its victims have ended. The ticket must be taken out.
-fn pool(state: &State, place: &Place) -> Resources {
-    let mut pool = state.available(place.agent).unwrap_or_default();
-    pool.add(&state.held_by_live(place));
+/// An agent's free resources once the victims have ended. The ticket must be taken out.
+fn pool(state: &State, placement: &Place) -> Resources {
+    let mut pool = state.available(placement.agent).unwrap_or_default();
+    pool.add(&state.held_by_live(placement));
     pool
 }
 
-/// Like [`pool`], plus runs that are stopping outside any ticket. These keep a place viable but
+/// Like [`pool`], plus runs that are stopping outside any ticket. These keep a placement viable but
 /// spare no victim, since another ticket may count on them too.
-fn with_stopping(state: &State, place: &Place) -> Resources {
-    let mut pool = pool(state, place);
+fn with_stopping(state: &State, placement: &Place) -> Resources {
+    let mut pool = pool(state, placement);
     let is_own = |run: &&Run| {
-        let mut own = place.live();
+        let mut own = placement.live();
         own.any(|victim| (victim.framework, &victim.run) == (run.framework, &run.id))
     };
-    let others = state.stopping_on(place.agent);
+    let others = state.stopping_on(placement.agent);
     others
         .filter(|run| !is_own(run))
         .for_each(|run| pool.add(&run.resources));
@@ -279,7 +279,7 @@ fn with_stopping(state: &State, place: &Place) -> Resources {
 
 /// Ends a ticket that has no slots left: consumed if it launched any task, else cancelled with
 /// `reason`.
-fn is_without_slots(ticket: &mut Ticket, reason: &str) -> bool {
+fn close_if_empty(ticket: &mut Ticket, reason: &str) -> bool {
     if ticket.slots() > 0 {
         return false;
     }
@@ -306,31 +306,31 @@ fn spare(state: &State, ticket: &mut Ticket) {
     }
     // Counted resources may come from any agent.
     let wanted = ticket.counted_need();
-    let mut pieces = if wanted.is_empty() {
+    let mut counted = if wanted.is_empty() {
         Counts::NONE
     } else {
         state.counted_available()
     };
-    pieces.add(&state.counted_of_live(ticket));
+    counted.add(&state.counted_of_live(ticket));
     let mut quota = FreedQuota::of(state, ticket);
-    for place in &mut ticket.places {
-        let (need, mut pool) = (place.need(), pool(state, place));
-        for victim in place.victims.iter_mut().rev() {
+    for placement in &mut ticket.places {
+        let (need, mut pool) = (placement.need(), pool(state, placement));
+        for victim in placement.victims.iter_mut().rev() {
             if victim.end != VictimEnd::Live {
                 continue;
             }
             let Some(run) = state.run(victim.framework, &victim.run) else {
                 continue;
             };
-            if run.kill.is_some() || is_of_a_gang(run) {
+            if run.kill.is_some() || is_gang_member(run) {
                 continue;
             }
             let mut without = pool.clone();
             without.saturating_subtract(&run.resources);
-            let mut others = pieces.clone();
+            let mut others = counted.clone();
             others.subtract(&run.resources.counted);
             if without.contains(&need) && others.shortage(&wanted).is_none() && quota.spare(run) {
-                (pool, pieces) = (without, others);
+                (pool, counted) = (without, others);
                 victim.end = VictimEnd::Spared;
             }
         }
@@ -352,13 +352,12 @@ fn spare_rest(state: &State, ticket: &mut Ticket) {
     }
 }
 
-/// It runs with others of its claim or not at all.
-fn is_of_a_gang(run: &Run) -> bool {
+fn is_gang_member(run: &Run) -> bool {
     run.terms.min > 1
 }
 
-/// Moves the phase as far as the facts allow.
-fn move_on(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
+/// Advances the phase as far as possible.
+fn advance_phase(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     let none_left = ticket.live().next().is_none();
     if ticket.claimant.is_none() {
         if none_left {
@@ -371,31 +370,31 @@ fn move_on(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
             ticket.phase = TicketPhase::Earmarked;
             let mut from = ctx.at;
             if state.is_for_a_set(ticket.claimant.as_ref()) {
-                // Room for the other sets may come at the last moment.
+                // Capacity for the other sets may become free only at the deadline.
                 from = from.max(ticket.deadline.after(ticket.kill_grace));
             }
             ticket.kept_until = Some(from.after(EARMARK));
         }
         return;
     }
-    if ticket.phase == TicketPhase::Planned && is_told(state, ticket) {
+    if ticket.phase == TicketPhase::Planned && can_notify(state, ticket) {
         ticket.phase = TicketPhase::Notified;
     }
 }
 
-/// All that the claim needs is free for it.
+/// Whether all resources that the claim needs are free.
 fn is_free(state: &State, ticket: &Ticket) -> bool {
     let mut wanted = ticket.places.iter().filter(|it| !it.slots.is_empty());
-    let has_room = wanted.all(|place| {
-        let free = state.available(place.agent).unwrap_or_default();
-        free.contains(&place.need())
+    let has_capacity = wanted.all(|placement| {
+        let free = state.available(placement.agent).unwrap_or_default();
+        free.contains(&placement.need())
     });
-    let pieces = ticket.counted_need();
-    has_room && (pieces.is_empty() || state.counted_available().shortage(&pieces).is_none())
+    let counted = ticket.counted_need();
+    has_capacity && (counted.is_empty() || state.counted_available().shortage(&counted).is_none())
 }
 
-/// At least one of the frameworks has a stream.
-pub(crate) fn is_told(state: &State, ticket: &Ticket) -> bool {
+/// Whether the framework of any live victim is connected.
+pub(crate) fn can_notify(state: &State, ticket: &Ticket) -> bool {
     let mut live = ticket.live();
     live.any(|(_, victim)| {
         let framework = state.framework(victim.framework);
@@ -418,15 +417,15 @@ pub(crate) fn finish(
         return;
     }
     let id = ticket.id;
-    let was = asked(before);
-    let is = asked(&ticket);
-    // Runs that have ended are no news; runs that are spared or newly asked are.
+    let old = live_victims(before);
+    let new = live_victims(&ticket);
+    // Notify about spared and new victims, but not ended ones.
     let spared = ticket.victims().filter(|(_, victim)| {
-        victim.end == VictimEnd::Spared && was.contains(&(victim.framework, victim.run.clone()))
+        victim.end == VictimEnd::Spared && old.contains(&(victim.framework, victim.run.clone()))
     });
     let spared = spared.map(|(_, victim)| victim.framework);
-    let asked = is.difference(&was).map(|(framework, _)| *framework);
-    let concerned: BTreeSet<FrameworkId> = spared.chain(asked).collect();
+    let added = new.difference(&old).map(|(framework, _)| *framework);
+    let concerned: BTreeSet<FrameworkId> = spared.chain(added).collect();
     for framework in concerned {
         ctx.owe(Effect::TellTicket {
             framework,
@@ -434,8 +433,12 @@ pub(crate) fn finish(
         });
     }
     ctx.ticket_changed(&ticket);
-    // What it keeps is not free for others, and may have changed.
-    let agents: BTreeSet<AgentId> = ticket.places.iter().map(|place| place.agent).collect();
+    // Its earmarks may have changed, and with them the agents' available resources.
+    let agents: BTreeSet<AgentId> = ticket
+        .places
+        .iter()
+        .map(|placement| placement.agent)
+        .collect();
     state.tickets.put(ticket);
     for agent in agents {
         ctx.changed(Change::Agent(agent));
@@ -443,9 +446,9 @@ pub(crate) fn finish(
     state.refresh_timer(Timer::Ticket(id));
 }
 
-type Asked = (FrameworkId, mete_model::RunId);
+type RunKey = (FrameworkId, mete_model::RunId);
 
-fn asked(ticket: &Ticket) -> BTreeSet<Asked> {
+fn live_victims(ticket: &Ticket) -> BTreeSet<RunKey> {
     let live = ticket.live();
     live.map(|(_, victim)| (victim.framework, victim.run.clone()))
         .collect()
@@ -455,12 +458,12 @@ fn asked(ticket: &Ticket) -> BTreeSet<Asked> {
 fn close(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     let id = ticket.id;
     ticket.ended = Some(ctx.at);
-    for place in &mut ticket.places {
-        for victim in &mut place.victims {
+    for placement in &mut ticket.places {
+        for victim in &mut placement.victims {
             if victim.end == VictimEnd::Live {
                 let run = state.run(victim.framework, &victim.run);
                 let stopping = run.filter(|run| run.kill.is_some());
-                victim.end = stopping.map_or(VictimEnd::Spared, |run| how(id, run));
+                victim.end = stopping.map_or(VictimEnd::Spared, |run| end_kind(id, run));
             }
         }
     }

@@ -36,7 +36,7 @@ pub(crate) fn record<'a>(
 }
 
 /// How a status relates to the state.
-enum Judgement {
+enum StatusKind {
     /// To be recorded.
     New,
     /// A duplicate, or a status of an ended run. The agent may forget up to this number. For a live
@@ -47,22 +47,22 @@ enum Judgement {
     Stray,
 }
 
-fn judge(state: &State, agent: AgentId, framework: FrameworkId, status: &Status) -> Judgement {
+fn classify(state: &State, agent: AgentId, framework: FrameworkId, status: &Status) -> StatusKind {
     let stray = if status.phase.is_terminal() {
-        Judgement::Old(status.sequence)
+        StatusKind::Old(status.sequence)
     } else {
-        Judgement::Stray
+        StatusKind::Stray
     };
     match state.run(framework, &status.run) {
         Some(run) if run.agent != agent => stray,
-        Some(run) if status.sequence <= run.sequence => Judgement::Old(run.sequence),
+        Some(run) if status.sequence <= run.sequence => StatusKind::Old(run.sequence),
         Some(run) if run.phase.is_terminal() => stray,
-        Some(_) => Judgement::New,
-        // In history, a late copy of what was recorded is no reason to end anything again, but a
-        // run of history does not live.
+        Some(_) => StatusKind::New,
+        // For a run in history, a late duplicate is harmless, but a new status means that it is a
+        // stray.
         None => match state.past_run(framework, &status.run) {
             Some(past) if past.agent == agent && status.sequence <= past.sequence => {
-                Judgement::Old(status.sequence)
+                StatusKind::Old(status.sequence)
             }
             Some(_) | None => stray,
         },
@@ -71,7 +71,7 @@ fn judge(state: &State, agent: AgentId, framework: FrameworkId, status: &Status)
 
 impl Plan for Record<'_> {
     fn preview(&self) -> Preview {
-        // Also what is old is answered: the agent waits for leave to forget it.
+        // Duplicates are answered too, since the agent waits for permission to forget them.
         preview_of(!self.statuses.is_empty(), &Verdict::Done)
     }
 
@@ -80,14 +80,14 @@ impl Plan for Record<'_> {
         for (framework, status) in self.statuses {
             let framework = *framework;
             let mut forget = status.sequence;
-            match judge(state, agent, framework, status) {
-                Judgement::New => {
+            match classify(state, agent, framework, status) {
+                StatusKind::New => {
                     let mut status = status.clone();
-                    cut(&mut status.message);
+                    truncate(&mut status.message);
                     runs::record(state, ctx, framework, status);
                 }
-                Judgement::Old(sequence) => forget = sequence,
-                Judgement::Stray => ctx.owe(Effect::DiscardTask {
+                StatusKind::Old(sequence) => forget = sequence,
+                StatusKind::Stray => ctx.owe(Effect::DiscardTask {
                     agent,
                     framework,
                     run: status.run.clone(),
@@ -117,8 +117,8 @@ impl ApplyContext {
     }
 }
 
-/// Cuts a message to its limit, at a character's border.
-fn cut(message: &mut String) {
+/// Truncates a message to its limit, at a character boundary.
+fn truncate(message: &mut String) {
     if message.len() > STATUS_BYTES {
         message.truncate(message.floor_char_boundary(STATUS_BYTES));
     }

@@ -33,7 +33,7 @@ pub(crate) fn write<'a>(
     deletes: &'a [StoreDelete],
 ) -> Result<Write<'a>, Rejection> {
     calls::find(state, framework)?;
-    valid(puts, deletes)?;
+    validate(puts, deletes)?;
     let mut write = Write {
         framework,
         puts,
@@ -51,7 +51,7 @@ pub(crate) fn write<'a>(
     let wanted = bytes_after(state, framework, puts, deletes, used);
     let others = state.store_bytes.saturating_sub(used);
     let limit = STORE_BYTES.min(STORE_BYTES_IN_ALL.saturating_sub(others));
-    // A write that makes room passes whatever the limit.
+    // A write that shrinks the store passes even above the limit.
     if wanted > limit && wanted > used {
         write.verdict = StoreVerdict::Full {
             used,
@@ -68,7 +68,7 @@ pub(crate) fn write<'a>(
     Ok(write)
 }
 
-fn valid(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
+fn validate(puts: &[StorePut], deletes: &[StoreDelete]) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
     let mut bytes: usize = 0;
@@ -124,10 +124,10 @@ fn conflicts(
     puts.chain(deletes)
         .filter_map(|(key, expected)| {
             let expected = expected?;
-            let present = state
+            let current = state
                 .store_get(framework, key)
-                .map_or(0, |kept| kept.revision);
-            (expected != present).then(|| (key.clone(), present))
+                .map_or(0, |record| record.revision);
+            (expected != current).then(|| (key.clone(), current))
         })
         .collect()
 }
@@ -143,7 +143,7 @@ fn bytes_after(
     let freed = put_keys
         .chain(deletes.iter().map(|delete| &delete.key))
         .filter_map(|key| state.store_get(framework, key))
-        .map(|kept| size(kept.key.len(), kept.value.len()))
+        .map(|record| size(record.key.len(), record.value.len()))
         .fold(0, u64::saturating_add);
     let added = puts
         .iter()
@@ -152,7 +152,7 @@ fn bytes_after(
     used.saturating_sub(freed).saturating_add(added)
 }
 
-/// Bytes that a record counts.
+/// A record's size as counted against the limits.
 pub(crate) fn size(key: usize, value: usize) -> u64 {
     u64::try_from(key.saturating_add(value)).unwrap_or(u64::MAX)
 }
@@ -200,7 +200,7 @@ impl Plan for Write<'_> {
 }
 
 impl Store {
-    /// Puts a record of a snapshot.
+    /// Inserts a record from a snapshot.
     pub(crate) fn restore(&mut self, record: StoreRecord) -> bool {
         let bytes = size(record.key.len(), record.value.len());
         self.bytes = self.bytes.saturating_add(bytes);

@@ -21,7 +21,7 @@ pub(crate) struct Teardown<'a> {
     actor: &'a str,
     /// The framework's enrolment ends with it.
     revokes: bool,
-    /// It was torn down before: the runs that are left are named again.
+    /// The verdict to repeat, with the remaining runs, if it was already torn down.
     before: Option<Verdict>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn by_operator<'a>(
     actor: &'a str,
 ) -> Result<Teardown<'a>, Rejection> {
     let mut faults = Faults::default();
-    faults.words("actor", actor);
+    faults.short_text("actor", actor);
     faults.result()?;
     let torn_down = state.tombstones.contains_key(&framework);
     if !torn_down {
@@ -65,13 +65,13 @@ pub(crate) fn by_time(
     framework: FrameworkId,
     incarnation: u64,
 ) -> Expiry {
-    let present = state.frameworks.get(&framework);
-    let is_same = present.is_some_and(|present| present.incarnation == incarnation);
-    let is_over = state
+    let current = state.frameworks.get(&framework);
+    let is_same = current.is_some_and(|current| current.incarnation == incarnation);
+    let has_expired = state
         .failover_deadline(framework)
         .is_some_and(|end| end <= at);
     Expiry {
-        teardown: (is_same && is_over).then_some(Teardown {
+        teardown: (is_same && has_expired).then_some(Teardown {
             framework,
             call: 0,
             actor: FAILOVER_TIMEOUT,
@@ -165,7 +165,7 @@ impl Plan for Teardown<'_> {
     }
 }
 
-/// Kills what lives; what is over needs no acknowledgement any more.
+/// Kills the live runs and acknowledges all statuses.
 fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId) -> Vec<RunId> {
     let request = Kill {
         since: ctx.at,

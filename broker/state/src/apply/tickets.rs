@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Cause, TicketId};
 use mete_model::{Code, FrameworkId, Resources, RunId, Span};
 
-use super::gangs::too_few_to_go_on;
-use super::settle::{finish, is_told, reconcile_ticket, shrink};
+use super::gangs::stranded_members;
+use super::settle::{can_notify, finish, reconcile_ticket, shrink};
 use super::validate::Faults;
 use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs};
 use crate::command::{OpenTicket, PlacePlan};
@@ -30,11 +30,19 @@ pub(crate) struct Open<'a> {
 
 pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, Rejection> {
     let mut faults = Faults::default();
-    let slots: usize = open.places.iter().map(|place| place.slots.len()).sum();
-    let victims: usize = open.places.iter().map(|place| place.victims.len()).sum();
+    let slots: usize = open
+        .places
+        .iter()
+        .map(|placement| placement.slots.len())
+        .sum();
+    let victims: usize = open
+        .places
+        .iter()
+        .map(|placement| placement.victims.len())
+        .sum();
     faults.list("slots", slots, ITEMS_OF_A_CALL);
     faults.list("victims", victims, ITEMS_OF_A_CALL);
-    // What is idle for one set is kept while room is made for the others.
+    // One set's idle capacity is earmarked while the other sets preempt.
     if victims == 0 && !state.is_for_a_set(open.claimant.as_ref()) {
         faults.add("victims", "at least one is needed");
     }
@@ -45,15 +53,15 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     if agents.any(|pair| matches!(pair, [a, b] if a.agent >= b.agent)) {
         faults.add("places", "each agent must be listed once, in order");
     }
-    for (at, place) in open.places.iter().enumerate() {
-        for slot in &place.slots {
+    for (at, placement) in open.places.iter().enumerate() {
+        for slot in &placement.slots {
             faults.grant(&format!("places[{at}].slots"), slot);
         }
     }
     faults.result()?;
-    roles::known_to_all(state)?;
+    roles::require_quota_level(state)?;
     if !open.frees_quota.is_empty() {
-        masters::all_know(state, QuotaKinds::LEVEL, "preemption under a limit")?;
+        masters::require_level(state, QuotaKinds::LEVEL, "preemption under a limit")?;
     }
     if state.tickets.open.len() >= TICKETS {
         return Err(Rejection::new(
@@ -63,10 +71,10 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     }
     claimant(state, open, slots)?;
     let mut named: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
-    for place in &open.places {
-        place_holds(state, place, &mut named)?;
+    for placement in &open.places {
+        check_placement(state, placement, &mut named)?;
     }
-    pieces_hold(state, open)?;
+    check_counted(state, open)?;
     Ok(Open { open })
 }
 
@@ -74,7 +82,7 @@ fn stale(detail: String) -> Rejection {
     Rejection::new(Ticket::REFUSED, detail)
 }
 
-/// The claim is there and wants as much.
+/// Checks that the claim exists and waits for enough tasks.
 fn claimant(state: &State, open: &OpenTicket, slots: usize) -> Result<(), Rejection> {
     let Some(claimant) = &open.claimant else {
         return Ok(());
@@ -82,32 +90,32 @@ fn claimant(state: &State, open: &OpenTicket, slots: usize) -> Result<(), Reject
     let (framework, id) = (claimant.framework, &claimant.claim);
     let record = state.claim(framework, id);
     let record = record.filter(|record| Some(&record.claim.role) == open.role.as_ref());
-    let waits = record.map_or(0, crate::record::ClaimRecord::remaining);
+    let remaining = record.map_or(0, crate::record::ClaimRecord::remaining);
     let others = state.tickets_of_claim(framework, id).map(Ticket::slots);
     let wanted = others.fold(slots, usize::saturating_add);
-    if wanted > usize::try_from(waits).unwrap_or(usize::MAX) {
+    if wanted > usize::try_from(remaining).unwrap_or(usize::MAX) {
         return Err(stale(format!(
-            "claim '{id}' waits for {waits} tasks, but its tickets would make room for {wanted}"
+            "claim '{id}' waits for {remaining} tasks, but its tickets would make room for {wanted}"
         )));
     }
     Ok(())
 }
 
 /// Checks that the victims run on the agent, are in no other ticket, and free enough.
-fn place_holds<'a>(
+fn check_placement<'a>(
     state: &State,
-    place: &'a PlacePlan,
+    placement: &'a PlacePlan,
     named: &mut BTreeSet<(FrameworkId, &'a RunId)>,
 ) -> Result<(), Rejection> {
-    if !place.slots.is_empty()
-        && let Some((_, why)) = launch::unavailable(state, place.agent)
+    if !placement.slots.is_empty()
+        && let Some((_, why)) = launch::unavailable(state, placement.agent)
     {
         return Err(stale(why));
     }
-    let mut pool = state.available(place.agent).unwrap_or_default();
-    for (framework, id) in &place.victims {
+    let mut pool = state.available(placement.agent).unwrap_or_default();
+    for (framework, id) in &placement.victims {
         let run = state.run(*framework, id);
-        let run = run.filter(|run| run.agent == place.agent && !run.phase.is_terminal());
+        let run = run.filter(|run| run.agent == placement.agent && !run.phase.is_terminal());
         let Some(run) = run else {
             return Err(stale(format!("{id} no longer runs on that agent")));
         };
@@ -119,34 +127,34 @@ fn place_holds<'a>(
         }
         pool.add(&run.resources);
     }
-    // What stops already without any ticket will be free as well.
-    let stopping = state.stopping_on(place.agent);
+    // Runs that are already stopping outside any ticket free their resources too.
+    let stopping = state.stopping_on(placement.agent);
     for run in stopping.filter(|run| !named.contains(&(run.framework, &run.id))) {
         pool.add(&run.resources);
     }
     let mut need = Resources::default();
-    for slot in &place.slots {
+    for slot in &placement.slots {
         need.add(slot);
     }
     match pool.shortage(&need) {
         None => Ok(()),
-        Some(shortage) => Err(stale(format!("agent {}: {shortage}", place.agent))),
+        Some(shortage) => Err(stale(format!("agent {}: {shortage}", placement.agent))),
     }
 }
 
 /// Checks that the victims free enough counted resources.
-fn pieces_hold(state: &State, open: &OpenTicket) -> Result<(), Rejection> {
-    let need = counted_of(open.places.iter().flat_map(|place| &place.slots));
+fn check_counted(state: &State, open: &OpenTicket) -> Result<(), Rejection> {
+    let need = counted_of(open.places.iter().flat_map(|placement| &placement.slots));
     if need.is_empty() {
         return Ok(());
     }
-    let mut pieces = state.counted_available();
-    for (framework, id) in open.places.iter().flat_map(|place| &place.victims) {
+    let mut counted = state.counted_available();
+    for (framework, id) in open.places.iter().flat_map(|placement| &placement.victims) {
         if let Some(run) = state.run(*framework, id) {
-            pieces.add(&run.resources.counted);
+            counted.add(&run.resources.counted);
         }
     }
-    match pieces.shortage(&need) {
+    match counted.shortage(&need) {
         None => Ok(()),
         Some((name, want, have)) => Err(stale(format!(
             "the ticket needs {} '{}', but only {have} would be free",
@@ -163,10 +171,10 @@ impl Plan for Open<'_> {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let open = self.open;
-        let places = open.places.iter().map(|place| Place {
-            agent: place.agent,
-            slots: place.slots.clone(),
-            victims: victims(&place.victims),
+        let placements = open.places.iter().map(|placement| Place {
+            agent: placement.agent,
+            slots: placement.slots.clone(),
+            victims: victims(&placement.victims),
             freed: Resources::default(),
         });
         let id = state.next_ticket();
@@ -175,7 +183,7 @@ impl Plan for Open<'_> {
             cause: open.cause,
             claimant: open.claimant.clone(),
             role: open.role.clone(),
-            places: places.collect(),
+            places: placements.collect(),
             frees_quota: open.frees_quota.clone(),
             phase: TicketPhase::Planned,
             opened: ctx.at,
@@ -206,18 +214,18 @@ pub(crate) fn victims(runs: &[(FrameworkId, RunId)]) -> Vec<Victim> {
 
 /// Stores a new ticket and notifies the victims' frameworks.
 pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticket) {
-    if is_told(state, &ticket) {
+    if can_notify(state, &ticket) {
         ticket.phase = TicketPhase::Notified;
     }
     let id = ticket.id;
-    // Who ends a run already is asked nothing.
-    let goes_on = |framework: FrameworkId, run: &RunId| {
+    // Victims that are already being killed need no notice.
+    let is_running = |framework: FrameworkId, run: &RunId| {
         let run = state.run(framework, run);
         run.is_some_and(|run| run.kill.is_none())
     };
-    let asked = ticket.live().map(|(_, victim)| victim);
-    let asked = asked.filter(|victim| goes_on(victim.framework, &victim.run));
-    let frameworks: BTreeSet<FrameworkId> = asked.map(|victim| victim.framework).collect();
+    let notified = ticket.live().map(|(_, victim)| victim);
+    let notified = notified.filter(|victim| is_running(victim.framework, &victim.run));
+    let frameworks: BTreeSet<FrameworkId> = notified.map(|victim| victim.framework).collect();
     for framework in frameworks {
         ctx.owe(Effect::TellTicket {
             framework,
@@ -225,8 +233,8 @@ pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticke
         });
     }
     ctx.ticket_changed(&ticket);
-    for place in &ticket.places {
-        ctx.changed(Change::Agent(place.agent));
+    for placement in &ticket.places {
+        ctx.changed(Change::Agent(placement.agent));
     }
     state.tickets.put(ticket);
     state.refresh_timer(Timer::Ticket(id));
@@ -235,14 +243,14 @@ pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticke
 /// Consumes a slot of the claim's ticket on the agent where a task was launched.
 pub(crate) fn launched(state: &mut State, ctx: &mut ApplyContext, run: &Run) {
     let Some(claim) = &run.claim else { return };
-    let here = |ticket: &&Ticket| {
-        let mut places = ticket.places.iter();
-        places.any(|place| place.agent == run.agent && !place.slots.is_empty())
+    let is_on_agent = |ticket: &&Ticket| {
+        let mut placements = ticket.places.iter();
+        placements.any(|placement| placement.agent == run.agent && !placement.slots.is_empty())
     };
-    // Prefer a place without live victims, since that is the one that was offered.
+    // Prefer a placement without live victims, since that is the one that was offered.
     let is_ready = |ticket: &&Ticket| {
-        let mut places = ticket.places.iter().filter(|it| it.agent == run.agent);
-        places.any(|place| place.live().next().is_none())
+        let mut placements = ticket.places.iter().filter(|it| it.agent == run.agent);
+        placements.any(|placement| placement.live().next().is_none())
     };
     // An owner's task that replaces one of its own brings it nothing, so it must not use up a slot:
     // short tasks would never get their guarantee back. The leader shrinks such a ticket instead.
@@ -255,7 +263,7 @@ pub(crate) fn launched(state: &mut State, ctx: &mut ApplyContext, run: &Run) {
     let own = || {
         state
             .tickets_of_claim(run.framework, claim)
-            .filter(here)
+            .filter(is_on_agent)
             .filter(may_use)
     };
     let found = own().find(is_ready).or_else(|| own().next());
@@ -265,10 +273,13 @@ pub(crate) fn launched(state: &mut State, ctx: &mut ApplyContext, run: &Run) {
     let Some(mut ticket) = state.tickets.take(id) else {
         return;
     };
-    if let Some(place) = ticket.places.iter_mut().find(|it| it.agent == run.agent) {
-        let taken = place.slots.iter().position(|slot| *slot == run.resources);
-        let last = place.slots.len().saturating_sub(1);
-        place.slots.remove(taken.unwrap_or(last));
+    if let Some(placement) = ticket.places.iter_mut().find(|it| it.agent == run.agent) {
+        let taken = placement
+            .slots
+            .iter()
+            .position(|slot| *slot == run.resources);
+        let last = placement.slots.len().saturating_sub(1);
+        placement.slots.remove(taken.unwrap_or(last));
         ticket.launched = ticket.launched.saturating_add(1);
         ticket.revision = ctx.revision;
     }
@@ -288,14 +299,14 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct TicketChange<'a> {
     ticket: TicketId,
-    becomes: Option<Becomes<'a>>,
+    transition: Option<Transition<'a>>,
 }
 
 #[derive(Debug)]
-enum Becomes<'a> {
+enum Transition<'a> {
     Evicted,
     Expired,
-    /// For so many tasks only.
+    /// Shrinks to this number of tasks.
     Smaller(usize),
     Cancelled(&'a str),
 }
@@ -307,14 +318,14 @@ pub(crate) fn evict(
     id: TicketId,
 ) -> TicketChange<'static> {
     let ticket = state.tickets.open.get(&id);
-    let due = ticket.is_some_and(|ticket| is_to_evict(ticket) && ticket.deadline <= now);
+    let due = ticket.is_some_and(|ticket| awaits_eviction(ticket) && ticket.deadline <= now);
     TicketChange {
         ticket: id,
-        becomes: due.then_some(Becomes::Evicted),
+        transition: due.then_some(Transition::Evicted),
     }
 }
 
-pub(crate) fn is_to_evict(ticket: &Ticket) -> bool {
+pub(crate) fn awaits_eviction(ticket: &Ticket) -> bool {
     ticket.evicted.is_none() && ticket.phase < TicketPhase::Earmarked
 }
 
@@ -328,9 +339,9 @@ pub(crate) fn expire(
     let until = ticket.and_then(|ticket| ticket.kept_until);
     TicketChange {
         ticket: id,
-        becomes: until
+        transition: until
             .is_some_and(|until| until <= now)
-            .then_some(Becomes::Expired),
+            .then_some(Transition::Expired),
     }
 }
 
@@ -342,8 +353,8 @@ pub(crate) fn cancel<'a>(
     actor: &str,
 ) -> Result<TicketChange<'a>, Rejection> {
     let mut faults = Faults::default();
-    faults.words("reason", reason);
-    faults.words("actor", actor);
+    faults.short_text("reason", reason);
+    faults.short_text("actor", actor);
     faults.result()?;
     let ticket = state
         .ticket(id)
@@ -353,36 +364,36 @@ pub(crate) fn cancel<'a>(
         return Err(Rejection::new(Code::InUse, detail));
     }
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let becomes = match keep {
+    let transition = match keep {
         _ if ticket.phase.is_over() => None,
-        0 => Some(Becomes::Cancelled(reason)),
-        // Of what a gang needs to start it needs all or nothing.
+        0 => Some(Transition::Cancelled(reason)),
+        // A gang's ticket cannot shrink below its minimum.
         _ => (keep < ticket.slots() && keep >= state.least_slots(ticket))
-            .then_some(Becomes::Smaller(keep)),
+            .then_some(Transition::Smaller(keep)),
     };
     Ok(TicketChange {
         ticket: id,
-        becomes,
+        transition,
     })
 }
 
 impl Plan for TicketChange<'_> {
     fn preview(&self) -> Preview {
-        preview_of(self.becomes.is_some(), &Verdict::Done)
+        preview_of(self.transition.is_some(), &Verdict::Done)
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        let Some(becomes) = self.becomes else {
+        let Some(transition) = self.transition else {
             return Verdict::Done;
         };
-        match becomes {
-            Becomes::Evicted => evict_rest(state, ctx, self.ticket),
-            Becomes::Smaller(keep) => want_fewer(state, ctx, self.ticket, keep),
-            Becomes::Expired => {
+        match transition {
+            Transition::Evicted => evict_rest(state, ctx, self.ticket),
+            Transition::Smaller(keep) => shrink_to(state, ctx, self.ticket, keep),
+            Transition::Expired => {
                 let reason = "the claim did not take it in time";
                 end(state, ctx, self.ticket, TicketPhase::Expired, reason);
             }
-            Becomes::Cancelled(reason) => {
+            Transition::Cancelled(reason) => {
                 end(state, ctx, self.ticket, TicketPhase::Cancelled, reason);
             }
         }
@@ -390,7 +401,7 @@ impl Plan for TicketChange<'_> {
     }
 }
 
-/// Ends an open ticket. Runs that are not stopping yet go on.
+/// Ends an open ticket, and spares the victims that are not stopping yet.
 pub(crate) fn end(
     state: &mut State,
     ctx: &mut ApplyContext,
@@ -410,8 +421,8 @@ pub(crate) fn end(
     finish(state, ctx, ticket, &before);
 }
 
-/// The ticket is for fewer tasks from here on; runs that are not needed for them are spared.
-fn want_fewer(state: &mut State, ctx: &mut ApplyContext, id: TicketId, keep: usize) {
+/// Shrinks a ticket to `keep` tasks, and spares the victims that it no longer needs.
+fn shrink_to(state: &mut State, ctx: &mut ApplyContext, id: TicketId, keep: usize) {
     let Some(before) = state.tickets.open.get(&id).cloned() else {
         return;
     };
@@ -424,7 +435,7 @@ fn want_fewer(state: &mut State, ctx: &mut ApplyContext, id: TicketId, keep: usi
     finish(state, ctx, ticket, &before);
 }
 
-/// Evicts the live victims. Places that have become unusable are dropped first, so that their
+/// Evicts the live victims. Placements that have become unusable are dropped first, so that their
 /// victims are not evicted in vain.
 fn evict_rest(state: &mut State, ctx: &mut ApplyContext, id: TicketId) {
     let Some(before) = state.tickets.open.get(&id).cloned() else {
@@ -445,7 +456,7 @@ fn evict_rest(state: &mut State, ctx: &mut ApplyContext, id: TicketId) {
         live.map(|(_, victim)| (victim.framework, victim.run.clone()))
             .collect()
     };
-    victims.extend(too_few_to_go_on(state, &victims).into_iter().flatten());
+    victims.extend(stranded_members(state, &victims).into_iter().flatten());
     finish(state, ctx, ticket, &before);
     for (framework, run) in victims {
         evict_run(state, ctx, (framework, &run), request.clone());

@@ -12,7 +12,7 @@ use crate::effect::{Change, Verdict};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// From this level on every master knows changed time limits.
+/// The feature level that changed time limits need.
 const LEVEL: u32 = 2;
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(crate) fn record<'a>(
     limit: Option<Span>,
     labels: &'a BTreeMap<String, String>,
 ) -> Result<RecordTimeLimit<'a>, Rejection> {
-    masters::all_know(state, LEVEL, "changed time limits")?;
+    masters::require_level(state, LEVEL, "changed time limits")?;
     Ok(RecordTimeLimit {
         framework: caller.framework,
         runs,

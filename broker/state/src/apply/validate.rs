@@ -19,7 +19,7 @@ use crate::rejection::{FieldFault, Rejection};
 /// Faults named in one rejection; the rest are only counted.
 const MAX_FAULTS: usize = 20;
 
-/// Gathers the fields at fault.
+/// Collects the invalid fields.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     fields: Vec<FieldFault>,
@@ -37,7 +37,7 @@ impl Faults {
     }
 
     /// Drops the errors of fields that are also invalid in `known`.
-    pub(crate) fn pass_over(&mut self, known: &Self) {
+    pub(crate) fn ignore_known(&mut self, known: &Self) {
         let is_known = |found: &FieldFault| known.fields.iter().any(|it| it.field == found.field);
         self.fields.retain(|found| !is_known(found));
         self.more = self.more.saturating_sub(known.more);
@@ -90,11 +90,11 @@ impl Faults {
         }
     }
 
-    pub(crate) fn list(&mut self, field: &str, length: usize, most: usize) {
-        if length > most {
+    pub(crate) fn list(&mut self, field: &str, length: usize, max: usize) {
+        if length > max {
             self.add(
                 field,
-                format!("has {length} items, above the limit of {most}"),
+                format!("has {length} items, above the limit of {max}"),
             );
         }
     }
@@ -137,7 +137,7 @@ impl Faults {
         }
     }
 
-    /// What a task holds: something, and CPU for each core it names.
+    /// Checks that a grant is not empty and has CPU for each named core.
     pub(crate) fn grant(&mut self, field: &str, resources: &Resources) {
         self.resources(field, resources);
         self.counts(&format!("{field}.counted"), &resources.counted);
@@ -152,12 +152,12 @@ impl Faults {
         {
             self.add(field, "requests only ports");
         }
-        let least = u64::from(resources.cores.len()).saturating_mul(1000);
-        if resources.cpu.0 < least {
+        let min_cpu = u64::from(resources.cores.len()).saturating_mul(1000);
+        if resources.cpu.0 < min_cpu {
             self.add(
                 format!("{field}.cpu_milli"),
                 format!(
-                    "is {}, but cores {} need {least}",
+                    "is {}, but cores {} need {min_cpu}",
                     resources.cpu.0, resources.cores
                 ),
             );
@@ -190,11 +190,11 @@ impl Faults {
             if !classes.insert(&want.class) {
                 self.add(format!("{field}.class"), "each class must be listed once");
             }
-            let most = u32::try_from(DEVICES_OF_AN_AGENT).unwrap_or(u32::MAX);
-            if want.count == 0 || want.count > most {
+            let max = u32::try_from(DEVICES_OF_AN_AGENT).unwrap_or(u32::MAX);
+            if want.count == 0 || want.count > max {
                 self.add(
                     format!("{field}.count"),
-                    format!("is {}, but must be 1 to {most}", want.count),
+                    format!("is {}, but must be 1 to {max}", want.count),
                 );
             }
             if want.milli == 0 || want.milli > device::WHOLE {
@@ -218,7 +218,7 @@ impl Faults {
         self.shape(&format!("{field}.shape"), &claim.shape);
         self.counts(&format!("{field}.shape.counted"), &claim.shape.counted);
         self.labels(&format!("{field}.labels"), &claim.labels);
-        // What is stored is read by the same rule.
+        // The decoder of stored claims applies the same rule.
         if !(1..=TASKS_OF_A_CLAIM).contains(&claim.count) {
             self.add(
                 format!("{field}.count"),
@@ -232,12 +232,12 @@ impl Faults {
 
     fn terms(&mut self, field: &str, claim: &Claim) {
         let terms = &claim.terms;
-        let most = u32::try_from(TASKS_OF_A_LAUNCH).unwrap_or(u32::MAX);
+        let max = u32::try_from(TASKS_OF_A_LAUNCH).unwrap_or(u32::MAX);
         // A set may wait for more members, while the others start without it.
-        let most = if terms.sets.is_some() {
-            most
+        let max = if terms.sets.is_some() {
+            max
         } else {
-            claim.count.min(most)
+            claim.count.min(max)
         };
         if let Some(sets) = &terms.sets {
             let count = sets.claims.len();
@@ -263,9 +263,9 @@ impl Faults {
                 "must be above 0 and at most the claim's expected runtime",
             );
         }
-        if !(1..=most).contains(&terms.min) {
+        if !(1..=max).contains(&terms.min) {
             let fault = format!(
-                "is {}, must be 1 to {most} and at most the claim's count",
+                "is {}, must be 1 to {max} and at most the claim's count",
                 terms.min
             );
             self.add(format!("{field}.min"), fault);
@@ -327,7 +327,8 @@ impl Faults {
         self.list("inventory.enforcement", inventory.enforcement.len(), 64);
     }
 
-    /// Counters of a total: what there is of each, and whole devices that draw on them.
+    /// Checks that an inventory states each counter's total, and that only whole devices draw on
+    /// counters.
     fn counters(&mut self, total: &Resources) {
         let counters = &total.counters;
         if counters.is_empty() {
@@ -351,7 +352,7 @@ impl Faults {
     }
 
     /// Checks the length of an actor or reason.
-    pub(crate) fn words(&mut self, field: &str, text: &str) {
+    pub(crate) fn short_text(&mut self, field: &str, text: &str) {
         self.text(field, text, TEXT_BYTES);
     }
 }
@@ -365,11 +366,11 @@ pub(crate) fn bytes_of(texts: &BTreeMap<String, String>) -> usize {
 
 fn bytes_of_group(group: &ContainerGroup) -> usize {
     let of_one = |container: &Container| {
-        let words = container.command.iter().chain(&container.arguments);
+        let arguments = container.command.iter().chain(&container.arguments);
         let mounts = container.mounts.iter();
         let paths = mounts.flat_map(|mount| [&mount.source, &mount.target, &mount.path]);
         let texts = [&container.image, &container.working_directory];
-        let all = words.chain(paths).chain(texts).map(String::len);
+        let all = arguments.chain(paths).chain(texts).map(String::len);
         let rest = bytes_of(&container.environment).saturating_add(container.bytes_of_life());
         all.fold(rest, usize::saturating_add)
     };

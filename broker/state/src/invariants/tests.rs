@@ -105,7 +105,7 @@ fn failed(run: &str) -> Status {
 }
 
 /// An agent of four cores with two live runs and one in history.
-fn right() -> State {
+fn valid_state() -> State {
     let mut state = State::new();
     let inventory = Inventory {
         total: cores("0-3"),
@@ -163,22 +163,22 @@ fn first_run(state: &mut State) -> &mut Run {
     std::sync::Arc::make_mut(runs.get_mut(&run_id("t1#1")).expect("a live run"))
 }
 
-/// Which invariants a wrong state breaks.
-fn broken(wrong: impl FnOnce(&mut State)) -> Vec<&'static str> {
-    let mut state = right();
-    wrong(&mut state);
+/// The invariants that a corruption violates.
+fn broken(corrupt: impl FnOnce(&mut State)) -> Vec<&'static str> {
+    let mut state = valid_state();
+    corrupt(&mut state);
     let mut ids: Vec<_> = check(&state).iter().map(|found| found.invariant).collect();
     ids.dedup();
     ids
 }
 
 #[test]
-fn a_right_state_breaks_nothing() {
-    assert_eq!(check(&right()), []);
+fn accepts_valid_state() {
+    assert_eq!(check(&valid_state()), []);
 }
 
 #[test]
-fn a_core_granted_twice_is_seen_even_if_the_ledger_agrees() {
+fn detects_core_granted_twice() {
     let ids = broken(|state| {
         let run = first_run(state).clone();
         state.ledger.release(&run);
@@ -190,7 +190,7 @@ fn a_core_granted_twice_is_seen_even_if_the_ledger_agrees() {
 }
 
 #[test]
-fn more_granted_than_there_is_is_seen() {
+fn detects_overcommit() {
     let ids = broken(|state| {
         let run = first_run(state).clone();
         state.ledger.release(&run);
@@ -202,7 +202,7 @@ fn more_granted_than_there_is_is_seen() {
 }
 
 #[test]
-fn a_run_released_twice_is_seen() {
+fn detects_double_release() {
     let ids = broken(|state| {
         let run = first_run(state).clone();
         state.ledger.release(&run);
@@ -211,18 +211,18 @@ fn a_run_released_twice_is_seen() {
 }
 
 #[test]
-fn a_run_that_ended_without_being_released_is_seen() {
+fn detects_missing_release() {
     let ids = broken(|state| first_run(state).phase = TaskPhase::Finished);
     assert!(ids.contains(&"I2") && ids.contains(&"I3"), "{ids:?}");
 }
 
 #[test]
-fn an_acknowledgement_beyond_the_last_status_is_seen() {
+fn detects_acknowledgement_beyond_last_status() {
     assert_eq!(broken(|state| first_run(state).acknowledged = 5), ["I3"]);
 }
 
 #[test]
-fn a_run_whose_framework_vanished_is_seen() {
+fn detects_orphaned_run() {
     let ids = broken(|state| {
         state.frameworks.remove(&FRAMEWORK);
     });
@@ -230,7 +230,7 @@ fn a_run_whose_framework_vanished_is_seen() {
 }
 
 #[test]
-fn a_claim_that_counts_too_few_launches_is_seen() {
+fn detects_low_launch_count() {
     let ids = broken(|state| {
         let claims = state.claims.get_mut(&FRAMEWORK).expect("its claims");
         let claim = claims.first().map(|(id, _)| id.clone());
@@ -241,18 +241,18 @@ fn a_claim_that_counts_too_few_launches_is_seen() {
 }
 
 #[test]
-fn an_index_that_forgot_something_is_seen() {
+fn detects_stale_index() {
     assert_eq!(broken(|state| state.by_node = CowMap::default()), ["I6"]);
     assert_eq!(broken(|state| state.store_bytes = 1), ["I6"]);
 }
 
 #[test]
-fn a_grant_of_two_runs_is_seen() {
+fn detects_duplicate_grant() {
     assert_eq!(broken(|state| first_run(state).grant = GrantId(3)), ["I7"]);
 }
 
 #[test]
-fn a_deadline_that_was_lost_is_seen() {
+fn detects_missing_timer() {
     let ids = broken(|state| {
         let framework = state.frameworks.get_mut(&FRAMEWORK).expect("it subscribed");
         framework.away = Some(Timestamp(1));

@@ -38,7 +38,7 @@ fn keys(cluster: &Cluster, prefix: &str, after: &str) -> Vec<String> {
 }
 
 #[test]
-fn writes_need_their_feature_level() {
+fn writes_need_feature_level() {
     let mut cluster = Cluster::default();
     for (level, code) in [(2, Code::Unsupported), (3, Code::Ok)] {
         pass(&mut cluster, Command::RaiseLevel { level });
@@ -47,7 +47,7 @@ fn writes_need_their_feature_level() {
 }
 
 #[test]
-fn one_stale_value_refuses_all_writes() {
+fn stale_value_refuses_all_writes() {
     let mut cluster = with_records(&["a", "b"]);
     let valid = ["a", "1", "2"];
     for stale in [["b", "", "2"], ["b", "0", ""], ["c", "1", "2"]] {
@@ -66,7 +66,7 @@ fn records_enter_the_digest() {
 }
 
 #[test]
-fn records_survive_a_restore_and_are_listed_in_pages() {
+fn records_survive_restore_and_paginate() {
     let mut cluster = with_records(&["a", "m/1", "m/2", "z"]);
     cluster.restore();
     assert_eq!(keys(&cluster, "m/", ""), ["m/1", "m/2"]);
@@ -74,7 +74,7 @@ fn records_survive_a_restore_and_are_listed_in_pages() {
 }
 
 #[test]
-fn removing_a_node_deletes_only_its_member_record() {
+fn node_removal_deletes_member_record() {
     let all = ["member/agent/n1", "member/agent/n10", "member/login/n1"];
     let mut cluster = with_records(&all);
     pass(&mut cluster, Command::AdmitAgent(admit(1, machine("b"))));
@@ -84,7 +84,7 @@ fn removing_a_node_deletes_only_its_member_record() {
 }
 
 #[test]
-fn only_removing_the_enrolled_framework_deletes_its_member_record() {
+fn framework_removal_deletes_only_enrolled_record() {
     const KEY: &str = "member/framework/f1";
     let (framework, incarnation, actor) = (framework_id(1), 1, "ops".to_owned());
     let caller = unnumbered(framework, incarnation);

@@ -82,7 +82,7 @@ fn used(state: &State, period: Range<u64>, now: u64) -> Vec<(&str, [i128; 3])> {
 }
 
 #[test]
-fn runs_are_split_at_the_edges_of_the_period() {
+fn splits_runs_at_period_edges() {
     let cluster = &mut cluster(ACCOUNTING_LEVEL);
     let held = resources(2000, 100, "0-1", vec![device("g1", 250)]);
     at(cluster, 50, launch("ada#1", held));
@@ -111,7 +111,7 @@ fn runs_are_split_at_the_edges_of_the_period() {
 }
 
 #[test]
-fn growth_is_charged_at_once_and_shrinking_when_confirmed() {
+fn charges_both_sizes_until_resize_confirmed() {
     let cluster = &mut cluster(ACCOUNTING_LEVEL);
     let running = |sequence, resized| {
         let mut status = status(run_id("ada#1"), sequence, TaskPhase::Running, None);
@@ -134,7 +134,7 @@ fn growth_is_charged_at_once_and_shrinking_when_confirmed() {
 }
 
 #[test]
-fn recording_begins_at_its_feature_level_and_includes_live_runs() {
+fn recording_starts_at_feature_level() {
     let level = ACCOUNTING_LEVEL;
     let cluster = &mut cluster(level - 1);
     at(cluster, 0, launch("ada#1", cpu(1000)));
@@ -152,7 +152,7 @@ fn recording_begins_at_its_feature_level_and_includes_live_runs() {
 }
 
 #[test]
-fn expiry_deletes_old_usage_and_keeps_charging_live_runs() {
+fn expiry_keeps_charging_live_runs() {
     let cluster = &mut cluster(ACCOUNTING_LEVEL);
     at(cluster, 0, launch("ada#1", cpu(1000)));
     at(cluster, 0, launch("bob#1", cpu(1000)));
@@ -164,8 +164,8 @@ fn expiry_deletes_old_usage_and_keeps_charging_live_runs() {
         );
     }
     at(cluster, 5 * DAY + 10, retain(1));
-    let kept = used(&cluster.state, 0..9 * DAY, 0);
-    assert_eq!(kept, [("ada", [1000 * 1450, 0, 0])]);
+    let retained = used(&cluster.state, 0..9 * DAY, 0);
+    assert_eq!(retained, [("ada", [1000 * 1450, 0, 0])]);
     at(cluster, 6 * DAY, end("ada#1"));
     at(cluster, 8 * DAY, Command::Tick);
     assert!(
@@ -177,7 +177,7 @@ fn expiry_deletes_old_usage_and_keeps_charging_live_runs() {
 }
 
 #[test]
-fn after_a_restore_only_surviving_runs_are_charged_beyond_the_backup() {
+fn restore_charges_only_surviving_runs() {
     let cluster = &mut cluster(ACCOUNTING_LEVEL);
     at(cluster, 0, launch("ada#1", cpu(1000)));
     at(cluster, 0, launch("bob#1", cpu(1000)));
@@ -197,9 +197,9 @@ fn after_a_restore_only_surviving_runs_are_charged_beyond_the_backup() {
 }
 
 #[test]
-fn the_size_limit_merges_hours_into_days_before_it_deletes_days() {
+fn size_limit_merges_before_deleting() {
     // 1,000 users each use one unit in each of 240 hours, or days.
-    for (step, first_day, kept) in [(60, 0, 240), (DAY, 40, 200)] {
+    for (step, first_day, retained) in [(60, 0, 240), (DAY, 40, 200)] {
         let records = (0..240_000).map(|index| {
             Part::Usage(UsageRecord {
                 bucket: Some(time(index / 1000 * step)),
@@ -223,7 +223,7 @@ fn the_size_limit_merges_hours_into_days_before_it_deletes_days() {
         let report = state.usage(time(120)..at, at).expect("a report");
         assert_eq!(report.period, time(first_day * DAY)..at);
         let sums: Vec<_> = report.accounts.into_values().collect();
-        assert_eq!(sums, [Amounts([kept * 60_000; 3]); 1000]);
+        assert_eq!(sums, [Amounts([retained * 60_000; 3]); 1000]);
         assert_eq!(
             State::from_parts(state.to_parts())
                 .expect("valid parts")

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::steps::{Step, command, step, step_apart, step_together};
+use crate::steps::{Step, command, gang_step, partition_step, step};
 use crate::support::{
     Cluster, admit, agent_id, framework_id, licences, machine, new_framework, report, role,
     set_role, settings, split, status, unnumbered,
@@ -27,8 +27,8 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
-/// Roles, agents and frameworks to begin with, so that launches pass often.
-fn begun() -> Cluster {
+/// A cluster with roles, agents and frameworks, so that launches often succeed.
+fn initial_cluster() -> Cluster {
     let mut cluster = Cluster::default();
     let raise = Command::RaiseLevel { level: LEVEL };
     cluster.step(raise).expect("a level that is known");
@@ -64,7 +64,7 @@ fn begun() -> Cluster {
 }
 
 /// Agent 1 has a device and a part of it, see [`split`].
-fn no_device_is_held_beside_its_part(state: &State) {
+fn check_partition_excludes_device(state: &State) {
     let runs = state.runs_on(agent_id(1));
     let held = runs.flat_map(|run| run.resources.devices.iter());
     let held: BTreeSet<&str> = held.map(|share| share.id.as_str()).collect();
@@ -91,7 +91,7 @@ fn take(cluster: &mut Cluster, step: &Step, last: &mut Option<Command>) {
         }
         Step::Repeat => {
             if let Some(command) = last.clone() {
-                // Whatever it answers, `step` checks that a repeat is one.
+                // Whatever the result, `step` checks that a repeat has no effect.
                 let _answer = cluster.step(command);
             }
         }
@@ -103,12 +103,12 @@ fn take(cluster: &mut Cluster, step: &Step, last: &mut Option<Command>) {
             }
         }
     }
-    no_device_is_held_beside_its_part(&cluster.state);
-    usage_grows_by_what_is_granted(&cluster.state);
+    check_partition_excludes_device(&cluster.state);
+    check_usage_matches_grants(&cluster.state);
 }
 
 /// Whatever changes a grant must also change its account.
-fn usage_grows_by_what_is_granted(state: &State) {
+fn check_usage_matches_grants(state: &State) {
     let total = |now| {
         let report = state.usage(Timestamp(0)..now, now).expect("a report");
         [0, 1, 2].map(|kind| report.accounts.values().map(|it| it.0[kind]).sum::<i128>())
@@ -120,7 +120,7 @@ fn usage_grows_by_what_is_granted(state: &State) {
     }
 }
 
-/// Everything that came out of the sequences, by its name.
+/// Records the names of the outcomes that a step covered.
 fn reached(cluster: &Cluster, result: &Result<Outcome, Rejection>, seen: &mut BTreeSet<String>) {
     let outcome = match result {
         Ok(outcome) => outcome,
@@ -169,12 +169,12 @@ fn reached(cluster: &Cluster, result: &Result<Outcome, Rejection>, seen: &mut BT
     }
     let claims = cluster.state.frameworks();
     let mut claims = claims.flat_map(|of| cluster.state.claims(of.id));
-    let places =
+    let agents =
         |of: &ClaimRecord| Some(cluster.state.places_of(of.framework, &of.claim.id)?.len());
-    if claims.any(|record| record.claim.terms.is_gang() && places(record) > Some(1)) {
+    if claims.any(|record| record.claim.terms.is_gang() && agents(record) > Some(1)) {
         seen.insert("a gang on two agents".to_owned());
     }
-    for (what, there) in [
+    for (what, is_reached) in [
         ("history", cluster.state.history().next().is_some()),
         ("tombstone", cluster.state.tombstones().next().is_some()),
         (
@@ -185,7 +185,7 @@ fn reached(cluster: &Cluster, result: &Result<Outcome, Rejection>, seen: &mut BT
             }),
         ),
     ] {
-        if there {
+        if is_reached {
             seen.insert(what.to_owned());
         }
     }
@@ -193,25 +193,25 @@ fn reached(cluster: &Cluster, result: &Result<Outcome, Rejection>, seen: &mut BT
 
 fn reached_replacements(state: &State, seen: &mut BTreeSet<String>) {
     for run in state.all_runs() {
-        let places = run.replacement.places();
-        if places.replaceable.is_some() {
+        let links = run.replacement.places();
+        if links.replaceable.is_some() {
             seen.insert("replaceable".to_owned());
         }
-        if places.replaced_by.is_some() {
+        if links.replaced_by.is_some() {
             seen.insert("replaced".to_owned());
         }
         let ending = run.kill.as_ref();
         if ending.is_some_and(|kill| kill.by == Code::Replaced) {
-            let stays = match places.replaced_by {
+            let survivor = match links.replaced_by {
                 Some(_) => "the newest stays",
                 None => "the oldest stays",
             };
-            seen.insert(stays.to_owned());
+            seen.insert(survivor.to_owned());
         }
     }
 }
 
-/// Many tickets, and their deadlines pass: among all other steps that is too rare.
+/// Favours tickets and expiring deadlines, which are too rare in the general mix.
 fn step_overdue() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => step(),
@@ -221,7 +221,7 @@ fn step_overdue() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What random sequences must come upon, or they check too little.
+/// The outcomes that random sequences must cover.
 const REACHED: &[&str] = &[
     "launch OK",
     "launch NOT_ALONE",
@@ -276,7 +276,7 @@ const REACHED: &[&str] = &[
 ];
 
 #[test]
-fn random_sequences_reach_what_they_are_meant_to_check() {
+fn random_sequences_cover_all_outcomes() {
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     let missing = |seen: &BTreeSet<String>| REACHED.iter().any(|wanted| !seen.contains(*wanted));
@@ -286,13 +286,13 @@ fn random_sequences_reach_what_they_are_meant_to_check() {
         }
         let kind = match sequence % 4 {
             0 => step().boxed(),
-            1 => step_apart().boxed(),
+            1 => partition_step().boxed(),
             2 => step_overdue().boxed(),
-            _ => step_together().boxed(),
+            _ => gang_step().boxed(),
         };
         let steps = prop::collection::vec(kind, 60..80);
         let steps = steps.new_tree(&mut runner).expect("steps").current();
-        let (mut cluster, mut last) = (begun(), None);
+        let (mut cluster, mut last) = (initial_cluster(), None);
         for step in &steps {
             match command(&cluster.state, step) {
                 Some(command) => {
@@ -320,7 +320,7 @@ fn random_sequences_reach_what_they_are_meant_to_check() {
     }
 }
 
-/// Carries out what is owed as agents and frameworks would.
+/// Carries out the pending effects as agents and frameworks would.
 fn settle(cluster: &mut Cluster) {
     for number in 0..9 {
         let ready = Command::SetAgentCondition {
@@ -373,8 +373,8 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
                 .state
                 .framework(framework)
                 .expect("only live ones are told");
-            let told = cluster.state.status(framework, &run, sequence);
-            assert!(told.is_some() || cluster.state.past_run(framework, &run).is_some());
+            let stored = cluster.state.status(framework, &run, sequence);
+            assert!(stored.is_some() || cluster.state.past_run(framework, &run).is_some());
             let acknowledge = Command::Acknowledge {
                 caller: unnumbered(framework, known.incarnation),
                 items: vec![(run, sequence)],
@@ -414,15 +414,15 @@ proptest! {
     })]
 
     #[test]
-    fn any_sequence_of_commands_keeps_every_promise(
+    fn random_sequences_keep_invariants(
         steps in prop_oneof![
             2 => prop::collection::vec(step(), 1..80),
-            1 => prop::collection::vec(step_apart(), 1..80),
-            1 => prop::collection::vec(step_together(), 1..80),
+            1 => prop::collection::vec(partition_step(), 1..80),
+            1 => prop::collection::vec(gang_step(), 1..80),
             1 => prop::collection::vec(step_overdue(), 1..80),
         ],
     ) {
-        let mut cluster = begun();
+        let mut cluster = initial_cluster();
         let mut last = None;
         for step in &steps {
             take(&mut cluster, step, &mut last);
@@ -435,7 +435,7 @@ proptest! {
     }
 
     #[test]
-    fn the_clock_of_the_state_never_runs_backwards(
+    fn clock_is_monotonic(
         stamps in prop::collection::vec(0..1000_u64, 2..20),
     ) {
         let mut state = State::new();
@@ -454,7 +454,7 @@ proptest! {
     }
 }
 
-/// Something that is said of a framework's roles: as bits, of `ROLES`.
+/// A change of a framework's roles or suppression, as bit sets over `ROLES`.
 #[derive(Clone, Debug)]
 enum SuppressionStep {
     Subscribe(u8, u8),
@@ -465,7 +465,7 @@ enum SuppressionStep {
 
 const ROLES: [&str; 4] = ["a", "b", "c", "d"];
 
-fn said() -> impl Strategy<Value = SuppressionStep> {
+fn suppression_step() -> impl Strategy<Value = SuppressionStep> {
     let set = || 0..16_u8;
     prop_oneof![
         1 => (1..16_u8, set()).prop_map(|(roles, suppressed)| SuppressionStep::Subscribe(roles, suppressed)),
@@ -476,9 +476,9 @@ fn said() -> impl Strategy<Value = SuppressionStep> {
 }
 
 impl SuppressionStep {
-    /// The roles and those suppressed after this, or nothing when it has to be refused.
+    /// The roles and suppressed roles after this step; `None` if it must be refused.
     fn after(&self, (roles, suppressed): (u8, u8)) -> Option<(u8, u8)> {
-        let (next, lawful) = match *self {
+        let (next, is_valid) = match *self {
             Self::Subscribe(roles, suppressed) | Self::Settings(roles, suppressed) => {
                 ((roles, suppressed), suppressed & !roles == 0)
             }
@@ -486,11 +486,11 @@ impl SuppressionStep {
             Self::Suppress(some, true) => ((roles, suppressed | some), some & !roles == 0),
             Self::Suppress(some, false) => ((roles, suppressed & !some), some & !roles == 0),
             Self::ByOperator(suppress, revive) => {
-                let lawful = suppress & revive == 0 && (suppress | revive) & !roles == 0;
-                ((roles, suppressed & !revive | suppress), lawful)
+                let is_valid = suppress & revive == 0 && (suppress | revive) & !roles == 0;
+                ((roles, suppressed & !revive | suppress), is_valid)
             }
         };
-        lawful.then_some(next)
+        is_valid.then_some(next)
     }
 
     fn command(&self, incarnation: u64) -> Command {
@@ -541,10 +541,9 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Case 43.
     #[test]
-    fn roles_and_suppressed_roles_are_what_was_said_last(
-        all in prop::collection::vec(said(), 1..40),
+    fn suppression_matches_model(
+        all in prop::collection::vec(suppression_step(), 1..40),
     ) {
         let mut cluster = Cluster::default();
         for path in ROLES {
@@ -552,10 +551,13 @@ proptest! {
         }
         cluster.step(SuppressionStep::Subscribe(1, 0).command(0)).expect("a new framework");
         let (mut model, mut incarnation) = ((1, 0), 1);
-        for said in all {
-            let result = cluster.step(said.command(incarnation));
-            let next = said.after(model);
-            prop_assert_eq!(result.is_ok(), next.is_some(), "{:?} at {:?}", said, model);
+        for suppression_step in all {
+            let result = cluster.step(suppression_step.command(incarnation));
+            let next = suppression_step.after(model);
+            prop_assert_eq!(
+                result.is_ok(),
+                next.is_some(), "{:?} at {:?}", suppression_step, model
+            );
             model = next.unwrap_or(model);
             let known = cluster.state.framework(framework_id(7)).expect("it is there");
             incarnation = known.incarnation;

@@ -5,7 +5,7 @@
     reason = "a step that is of no use here is passed"
 )]
 
-use crate::steps::{Step, command, step, step_apart, step_together};
+use crate::steps::{Step, command, gang_step, partition_step, step};
 use crate::support::{
     Cluster, admit, agent_id, claim, claim_id, framework_id, machine, new_framework, report,
     resources, role, run_id, set_role, status, task,
@@ -36,7 +36,7 @@ fn caller(incarnation: u64, call: u64) -> Caller {
 }
 
 /// One agent with runs of one framework: `heard` has one status, `silent` has none.
-fn begun() -> Cluster {
+fn initial_cluster() -> Cluster {
     let mut cluster = Cluster::default();
     let mut pass = |command| cluster.step(command).expect("a good command");
     pass(Command::RaiseLevel { level: LEVEL });
@@ -85,8 +85,8 @@ fn held(run: &str, phase: TaskPhase, last_sequence: u64) -> HeldRun {
     }
 }
 
-/// The agent comes back with these; gives what it is to end.
-fn back(cluster: &mut Cluster, held: Vec<HeldRun>) -> Vec<String> {
+/// Reconnects the agent with these runs, and returns those that it must discard.
+fn reconnect(cluster: &mut Cluster, held: Vec<HeldRun>) -> Vec<String> {
     let mut admission = admit(1, machine("b"));
     admission.held = held;
     let outcome = cluster.step(Command::AdmitAgent(admission));
@@ -105,8 +105,8 @@ fn phase(cluster: &Cluster, run: &str) -> (TaskPhase, u64) {
 }
 
 #[test]
-fn every_number_jumps_over_what_the_old_cluster_can_have_given_out() {
-    let mut cluster = begun();
+fn counters_skip_ahead() {
+    let mut cluster = initial_cluster();
     let before = cluster.state.clone();
     cluster.clock = cluster.clock.after(Span::days(2));
     cluster.restore();
@@ -128,25 +128,26 @@ fn every_number_jumps_over_what_the_old_cluster_can_have_given_out() {
     assert_eq!(state.runs(framework_id(1)).count(), 2, "runs stay");
     assert_eq!(state.claims(framework_id(1)).count(), 1, "claims stay");
 
-    // The next one jumps again.
+    // A second restore skips ahead again.
     cluster.restore();
     let framework = cluster.state.framework(framework_id(1)).expect("it stays");
     assert_eq!(framework.incarnation, 2 * RESTORE_INCARNATIONS);
 }
 
 #[test]
-fn no_framework_is_torn_down_before_a_leader_has_waited_for_it() {
-    let mut cluster = begun();
+fn failover_timeout_restarts() {
+    let mut cluster = initial_cluster();
     let mut settled = subscribe(0);
     settled.settings.failover_timeout = Some(Span::minutes(1));
     cluster.step(Command::Subscribe(settled)).expect("known");
-    // Away at the backup, and the master of the new cluster is started long after the restore.
+    // The framework is disconnected in the backup, and the new master starts long after the
+    // restore.
     let framework = framework_id(1);
-    let away = Command::Disconnect {
+    let disconnect = Command::Disconnect {
         framework,
         incarnation: 2,
     };
-    cluster.step(away).expect("told");
+    cluster.step(disconnect).expect("told");
     let deadline = cluster.state.failover_deadline(framework);
     assert!(deadline.is_some(), "it would be torn down");
     cluster.restore();
@@ -156,13 +157,13 @@ fn no_framework_is_torn_down_before_a_leader_has_waited_for_it() {
     let ends = |command: &&Command| matches!(command, Command::RemoveFramework { .. });
     assert_eq!(due.iter().filter(ends).count(), 0, "{due:?}");
 
-    // Once it was waited for in vain, its time runs.
+    // The timeout starts when the new leader records the disconnection.
     let incarnation = RESTORE_INCARNATIONS;
-    let away = Command::Disconnect {
+    let disconnect = Command::Disconnect {
         framework,
         incarnation,
     };
-    cluster.step(away).expect("told");
+    cluster.step(disconnect).expect("told");
     assert_eq!(
         cluster.state.failover_deadline(framework),
         Some(cluster.clock.after(Span::minutes(1)))
@@ -170,11 +171,11 @@ fn no_framework_is_torn_down_before_a_leader_has_waited_for_it() {
 }
 
 #[test]
-fn how_long_an_agent_was_not_heard_begins_with_the_restore() {
-    let mut cluster = begun();
+fn unreachable_time_restarts() {
+    let mut cluster = initial_cluster();
     let (agent, condition) = (agent_id(1), AgentCondition::Unreachable);
-    let away = cluster.step(Command::SetAgentCondition { agent, condition });
-    away.expect("told");
+    let disconnect = cluster.step(Command::SetAgentCondition { agent, condition });
+    disconnect.expect("told");
     cluster.clock = cluster.clock.after(Span::days(2));
     cluster.restore();
     let known = cluster.state.agent(agent).expect("it stays");
@@ -182,11 +183,11 @@ fn how_long_an_agent_was_not_heard_begins_with_the_restore() {
 }
 
 #[test]
-fn a_process_of_before_begins_anew_and_is_not_refused_for_ever() {
-    let mut cluster = begun();
+fn old_incarnations_must_resubscribe() {
+    let mut cluster = initial_cluster();
     cluster.restore();
     let code = |result: Result<_, Rejection>| result.map(drop).expect_err("fenced").code;
-    // As it was, and one that subscribed after the backup.
+    // The incarnation in the backup, and those that subscribed after it.
     for incarnation in [1, 2, RESTORE_INCARNATIONS - 1] {
         let refused = cluster.step(Command::Subscribe(subscribe(incarnation)));
         assert_eq!(code(refused), Code::Restored);
@@ -205,7 +206,7 @@ fn a_process_of_before_begins_anew_and_is_not_refused_for_ever() {
         Code::Restored
     );
 
-    let anew = cluster
+    let resubscribed = cluster
         .step(Command::Subscribe(subscribe(0)))
         .expect("a new process");
     let incarnation = RESTORE_INCARNATIONS + 1;
@@ -214,8 +215,8 @@ fn a_process_of_before_begins_anew_and_is_not_refused_for_ever() {
         incarnation,
         known: true,
     };
-    assert_eq!(anew.verdict, subscribed);
-    // From here on it is superseded as ever.
+    assert_eq!(resubscribed.verdict, subscribed);
+    // From now on, the normal fencing applies.
     let again = cluster
         .step(Command::Subscribe(subscribe(0)))
         .expect("another one");
@@ -225,10 +226,10 @@ fn a_process_of_before_begins_anew_and_is_not_refused_for_ever() {
 }
 
 #[test]
-fn what_an_agent_has_told_the_old_cluster_is_taken_over_from_what_it_holds() {
-    let mut cluster = begun();
+fn recovers_statuses_from_held_runs() {
+    let mut cluster = initial_cluster();
     cluster.restore();
-    let discard = back(
+    let discard = reconnect(
         &mut cluster,
         vec![
             held("heard#1", TaskPhase::Running, 3),
@@ -240,12 +241,12 @@ fn what_an_agent_has_told_the_old_cluster_is_taken_over_from_what_it_holds() {
     assert_eq!(phase(&cluster, "heard#1"), (TaskPhase::Running, 3));
     assert_eq!(phase(&cluster, "silent#1"), (TaskPhase::Starting, 1));
 
-    // What comes next has the next number; what is held is not taken for news a second time.
+    // The sequence continues, and the held phase is not recorded a second time.
     let next = status(run_id("heard#1"), 4, TaskPhase::Finished, None);
     let recorded = cluster.step(report(agent_id(1), framework_id(1), next));
     recorded.expect("recorded");
     assert_eq!(phase(&cluster, "heard#1"), (TaskPhase::Finished, 4));
-    back(&mut cluster, vec![held("silent#1", TaskPhase::Running, 2)]);
+    reconnect(&mut cluster, vec![held("silent#1", TaskPhase::Running, 2)]);
     assert_eq!(
         phase(&cluster, "silent#1"),
         (TaskPhase::Starting, 1),
@@ -254,10 +255,10 @@ fn what_an_agent_has_told_the_old_cluster_is_taken_over_from_what_it_holds() {
 }
 
 #[test]
-fn an_end_that_is_not_forgotten_yet_comes_as_it_was() {
-    let mut cluster = begun();
+fn terminal_status_is_redelivered() {
+    let mut cluster = initial_cluster();
     cluster.restore();
-    back(
+    reconnect(
         &mut cluster,
         vec![
             held("heard#1", TaskPhase::Failed, 3),
@@ -273,8 +274,8 @@ fn an_end_that_is_not_forgotten_yet_comes_as_it_was() {
 }
 
 #[test]
-fn a_run_that_may_have_run_and_ended_after_the_backup_is_lost_and_never_begun_again() {
-    let mut cluster = begun();
+fn missing_run_is_lost_not_restarted() {
+    let mut cluster = initial_cluster();
     cluster.restore();
     let mut admission = admit(1, machine("b"));
     admission.held = Vec::new();
@@ -292,13 +293,13 @@ fn a_run_that_may_have_run_and_ended_after_the_backup_is_lost_and_never_begun_ag
 }
 
 #[test]
-fn without_a_restore_a_run_that_was_never_reported_is_begun() {
-    let mut cluster = begun();
+fn unreported_run_starts_without_restore() {
+    let mut cluster = initial_cluster();
     let condition = AgentCondition::Unreachable;
     let agent = agent_id(1);
-    let away = cluster.step(Command::SetAgentCondition { agent, condition });
-    away.expect("told");
-    back(&mut cluster, vec![held("heard#1", TaskPhase::Running, 3)]);
+    let disconnect = cluster.step(Command::SetAgentCondition { agent, condition });
+    disconnect.expect("told");
+    reconnect(&mut cluster, vec![held("heard#1", TaskPhase::Running, 3)]);
     assert_eq!(phase(&cluster, "silent#1"), (TaskPhase::Staging, 0));
     assert_eq!(phase(&cluster, "heard#1"), (TaskPhase::Starting, 1));
 }
@@ -314,7 +315,7 @@ fn take(cluster: &mut Cluster, step: &Step) {
         Step::Repeat => {}
         _ => {
             if let Some(command) = command(&cluster.state, step) {
-                // Whatever it answers, `step` checks what must hold.
+                // Whatever the result, `step` checks the invariants.
                 let _answer = cluster.step(command);
             }
         }
@@ -325,11 +326,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_restored_state_is_a_state_like_any_other(
-        before in prop::collection::vec(prop_oneof![step(), step_apart(), step_together()], 0..60),
-        after in prop::collection::vec(prop_oneof![step(), step_apart(), step_together()], 0..60),
+    fn restored_state_keeps_invariants(
+        before in prop::collection::vec(prop_oneof![step(), partition_step(), gang_step()], 0..60),
+        after in prop::collection::vec(prop_oneof![step(), partition_step(), gang_step()], 0..60),
     ) {
-        let mut cluster = begun();
+        let mut cluster = initial_cluster();
         for step in &before {
             take(&mut cluster, step);
         }

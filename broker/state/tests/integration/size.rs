@@ -41,8 +41,8 @@ fn apply(state: &mut State, command: Command) -> Verdict {
         .verdict
 }
 
-/// As an array job would: ids with a number, its index in the environment, a spec that was
-/// decoded anew from each message.
+/// Launches like an array job: numbered ids, the index in the environment, and a separately decoded
+/// spec per message.
 fn launch(agent: u64) -> Command {
     let one = |at: u64| {
         let number = agent * RUNS_OF_AN_AGENT + at;
@@ -98,7 +98,7 @@ fn run_all(state: &mut State, agent: u64) {
 }
 
 #[test]
-fn a_running_task_takes_less_than_a_kibibyte() {
+fn run_takes_under_one_kibibyte() {
     let mut state = State::new();
     let before = resident();
     apply(&mut state, set_role("batch"));

@@ -68,21 +68,21 @@ pub(crate) fn change_roles(args: &Args) -> Command {
     })
 }
 
-/// `a1=f1/t1` is a run on `a1` that makes room, `a1.slots=2` how many tasks will run there, each of
-/// `cpu`, or of `cores` where the place names them.
+/// `a1=f1/t1` is a victim on `a1`, and `a1.slots=2` the number of tasks that will run there. Each
+/// takes `cpu`, or `cores` if the agent's entry names them.
 pub(crate) fn open_ticket(args: &Args) -> Command {
-    let mut places: BTreeMap<AgentId, PlacePlan> = BTreeMap::new();
+    let mut placements: BTreeMap<AgentId, PlacePlan> = BTreeMap::new();
     for (key, value) in args.pairs.iter().filter(|(key, _)| key.starts_with('a')) {
         let (name, what) = key.split_once('.').unwrap_or((key, ""));
         let agent = agent_id(number_of(name));
-        let place = places.entry(agent).or_insert_with(|| PlacePlan {
+        let placement = placements.entry(agent).or_insert_with(|| PlacePlan {
             agent,
             slots: Vec::new(),
             victims: Vec::new(),
         });
         match what {
-            "" => place.victims.push(framework_run(value)),
-            "slots" => place.slots = vec![args.resources(name); value.parse().unwrap()],
+            "" => placement.victims.push(framework_run(value)),
+            "slots" => placement.slots = vec![args.resources(name); value.parse().unwrap()],
             _ => {}
         }
     }
@@ -97,7 +97,7 @@ pub(crate) fn open_ticket(args: &Args) -> Command {
         cause: args.get("cause").unwrap_or("R1").parse().unwrap(),
         claimant,
         role: args.get("role").map(role),
-        places: places.into_values().collect(),
+        places: placements.into_values().collect(),
         deadline: Timestamp(args.number("deadline", 30_000)),
         kill_grace: args.span("grace").unwrap_or(Span::seconds(10)),
         targets: 1,
@@ -109,7 +109,7 @@ pub(crate) fn open_ticket(args: &Args) -> Command {
     })
 }
 
-pub(crate) fn said(args: &Args) -> AnswerKind {
+pub(crate) fn answer_kind(args: &Args) -> AnswerKind {
     if let Some(reason) = args.get("decline") {
         return AnswerKind::Decline(reason.to_owned());
     }
@@ -201,9 +201,9 @@ pub(crate) fn subscribe(args: &Args) -> Command {
 
 /// `f1/t1=2.running` or `f1/t1=3.failed.EXIT_CODE`.
 pub(crate) fn record_statuses(args: &Args) -> Command {
-    let statuses = args.pairs.iter().map(|(run, said)| {
+    let statuses = args.pairs.iter().map(|(run, text)| {
         let (framework, run) = framework_run(run);
-        let parts: Vec<&str> = said.split('.').collect();
+        let parts: Vec<&str> = text.split('.').collect();
         // A reason, or the number of a resize.
         let resized = parts.get(2).and_then(|it| it.parse().ok()).unwrap_or(0);
         let reason = parts
@@ -231,7 +231,7 @@ pub(crate) fn acknowledged(args: &Args) -> Vec<(RunId, u64)> {
         .collect()
 }
 
-pub(crate) fn seat(args: &Args) -> Option<DesiredMembership> {
+pub(crate) fn membership(args: &Args) -> Option<DesiredMembership> {
     args.get("seat").map(|text| match text {
         "learner" => DesiredMembership::Learner,
         "leaving" => DesiredMembership::Leaving,

@@ -11,13 +11,13 @@ use crate::support::{agent_id, framework_id};
 
 pub(crate) fn show_run(script: &Script, framework: FrameworkId, run: &RunId) -> String {
     let state = &script.cluster.state;
-    let (place, run) = match (state.run(framework, run), state.past_run(framework, run)) {
+    let (location, run) = match (state.run(framework, run), state.past_run(framework, run)) {
         (Some(run), _) => ("live", run),
         (None, Some(run)) => ("history", run),
         (None, None) => return "none".to_owned(),
     };
     let mut out = format!(
-        "{place} {} sequence {} acknowledged {} reasons {:?}",
+        "{location} {} sequence {} acknowledged {} reasons {:?}",
         run.phase,
         run.sequence,
         run.acknowledged,
@@ -26,14 +26,14 @@ pub(crate) fn show_run(script: &Script, framework: FrameworkId, run: &RunId) -> 
     if let Some(kill) = &run.kill {
         write!(out, " kill {} grace {}", kill.by, run.kill_grace()).unwrap();
     }
-    let places = run.replacement.places();
-    if let Some(since) = places.replaceable {
+    let links = run.replacement.places();
+    if let Some(since) = links.replaceable {
         write!(out, " replaceable since {}", since.0).unwrap();
     }
-    if let Some(old) = &places.replaces {
+    if let Some(old) = &links.replaces {
         write!(out, " replaces {old}").unwrap();
     }
-    if let Some(new) = &places.replaced_by {
+    if let Some(new) = &links.replaced_by {
         write!(out, " replaced by {new}").unwrap();
     }
     out
@@ -51,9 +51,15 @@ pub(crate) fn show_ticket(state: &State, id: TicketId) -> String {
     if !ticket.reason.is_empty() {
         write!(out, " because {}", ticket.reason).unwrap();
     }
-    for place in &ticket.places {
-        write!(out, "\n{} for {} tasks:", place.agent, place.slots.len()).unwrap();
-        for victim in &place.victims {
+    for placement in &ticket.places {
+        write!(
+            out,
+            "\n{} for {} tasks:",
+            placement.agent,
+            placement.slots.len()
+        )
+        .unwrap();
+        for victim in &placement.victims {
             let (of, run, end) = (victim.framework, &victim.run, victim.end.word());
             write!(out, " {of}/{run} {end};").unwrap();
         }
@@ -126,7 +132,7 @@ pub(crate) fn answer(result: &Result<Outcome, Rejection>) -> String {
     trimmed.join("\n")
 }
 
-/// Ids back to names, so that scripts can be read.
+/// Replaces ids with names, to keep the scripts readable.
 pub(crate) fn named(mut text: String) -> String {
     for number in 1..=9 {
         for (id, name) in [

@@ -23,7 +23,8 @@ use crate::support::{
     run_id, settings, task, want,
 };
 use commands::{
-    acknowledged, admit_agent, change_roles, open_ticket, record_statuses, said, seat, subscribe,
+    acknowledged, admit_agent, answer_kind, change_roles, membership, open_ticket, record_statuses,
+    subscribe,
 };
 use display::{answer, lines, named, show_resources, show_run, show_ticket};
 use goldenscript::{Argument, Context};
@@ -146,7 +147,7 @@ fn phase_of(word: &str) -> TaskPhase {
 #[derive(Default)]
 struct Script {
     cluster: Cluster,
-    /// As the framework's process last heard it.
+    /// Each framework's incarnation from its last subscription.
     incarnations: BTreeMap<FrameworkId, u64>,
 }
 
@@ -263,7 +264,7 @@ impl Script {
             "answer-reclaim" => Command::AnswerReclaim {
                 caller: self.caller(args),
                 ticket: args.words[1].parse().unwrap(),
-                said: said(args),
+                said: answer_kind(args),
             },
             "evict-ticket" => Command::EvictTicket {
                 ticket: args.words[0].parse().unwrap(),
@@ -289,7 +290,7 @@ impl Script {
             },
             "add-master" => Command::AddMaster(AddMaster {
                 address: args.words[0].clone(),
-                seat: seat(args).unwrap_or(DesiredMembership::Voter),
+                seat: membership(args).unwrap_or(DesiredMembership::Voter),
                 replaces: args.number("replaces", 0),
                 above: args.number("above", 0),
                 actor: actor(),
@@ -297,7 +298,7 @@ impl Script {
             "set-master" => Command::SetMaster(SetMaster {
                 node: args.words[0].parse().unwrap(),
                 address: args.get("address").map(str::to_owned),
-                seat: seat(args),
+                seat: membership(args),
                 replaces: args.get("replaces").map(|text| text.parse().unwrap()),
                 birth: args.get("birth").map(|text| text.parse().unwrap()),
                 actor: actor(),
@@ -418,8 +419,8 @@ impl Script {
         Command::LaunchTogether(LaunchTogether { first, others })
     }
 
-    /// `put=key/value/expected`, `delete=key/expected`; expected may be left out. `bytes=n` makes
-    /// each value so long.
+    /// `put=key/value/expected`, `delete=key/expected`; `expected` is optional. `bytes=n` sets each
+    /// value's length.
     fn write_store(&self, args: &Args) -> Command {
         let length = usize::try_from(args.number("bytes", 0)).unwrap();
         let put = |text: &str| {
@@ -446,17 +447,17 @@ impl Script {
         }
     }
 
-    fn shown_master(master: &Master) -> String {
-        let (node, address, seat) = (master.node, &master.address, master.seat);
-        let birth = Some(master.birth).filter(|birth| *birth != 0);
-        let birth = birth.map_or(String::new(), |birth| format!(" birth {birth}"));
+    fn show_master(master: &Master) -> String {
+        let (node, address, membership) = (master.node, &master.address, master.seat);
+        let store_id = Some(master.birth).filter(|store_id| *store_id != 0);
+        let store_id = store_id.map_or(String::new(), |store_id| format!(" birth {store_id}"));
         format!(
-            "{node} {address} {seat:?} replaces {}{birth}",
+            "{node} {address} {membership:?} replaces {}{store_id}",
             master.replaces
         )
     }
 
-    /// What the state shows; no command.
+    /// Prints part of the state without applying a command.
     fn show(&self, args: &Args) -> String {
         let state = &self.cluster.state;
         let named = |at: usize| number_of(&args.words[at]);
@@ -494,7 +495,7 @@ impl Script {
                 ),
             },
             "masters" => {
-                let shown = state.masters().map(Self::shown_master);
+                let shown = state.masters().map(Self::show_master);
                 let last = format!("last {} level {}", state.last_master(), state.level());
                 lines(shown.chain([last]))
             }
@@ -612,7 +613,7 @@ impl goldenscript::Runner for Script {
 }
 
 #[test]
-fn every_script_gives_the_output_that_is_written_in_it() {
+fn golden_scripts() {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut count = 0;
     for noun in std::fs::read_dir(scripts).unwrap() {

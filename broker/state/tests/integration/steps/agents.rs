@@ -26,7 +26,7 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
         },
         Step::Statuses { agent, items } => statuses(state, agent, items),
         Step::MarkReplaceable(agent) => Command::MarkReplaceable {
-            // Mostly one of which the time has come.
+            // Usually an agent whose timeout has expired.
             agent: state
                 .replaceable_agents(state.clock())
                 .next()
@@ -90,7 +90,7 @@ fn statuses(state: &State, agent: u8, items: [(u8, u8, u8, u8); 2]) -> Command {
         let known = run_known.map_or(0, |run| run.sequence);
         let is_killed = run_known.is_some_and(|run| run.kill.is_some());
         let phase = match TaskPhase::ALL[usize::from(phase)] {
-            // What was told to stop seldom ends as if it had not been.
+            // A killed run rarely ends in another phase.
             phase if phase.is_terminal() && is_killed && number % 3 != 0 => TaskPhase::Killed,
             phase => phase,
         };

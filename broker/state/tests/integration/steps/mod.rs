@@ -16,11 +16,11 @@ mod partitions;
 mod sizes;
 mod tickets;
 
-pub(crate) use partitions::{step_apart, step_together};
+pub(crate) use partitions::{gang_step, partition_step};
 
 use crate::support::{agent_id, claim, claim_id, framework_id, role, run_id, settings};
 
-/// One step, in small numbers; what they mean depends on the state when it is taken.
+/// One step. Its small numbers are interpreted against the current state.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Admit {
@@ -56,12 +56,12 @@ pub(crate) enum Step {
         old: u8,
     },
     Update {
-        caller: Who,
+        caller: CallerSeed,
         roles: u8,
         suppressed: u8,
     },
     Demand {
-        caller: Who,
+        caller: CallerSeed,
         version: u8,
         claim: u8,
         count: u8,
@@ -69,7 +69,7 @@ pub(crate) enum Step {
         cpu: u8,
     },
     Suppress {
-        caller: Who,
+        caller: CallerSeed,
         role: u8,
         on: bool,
     },
@@ -79,7 +79,7 @@ pub(crate) enum Step {
         revive: u8,
     },
     Launch {
-        caller: Who,
+        caller: CallerSeed,
         agent: u8,
         tasks: [Task; 3],
         count: u8,
@@ -88,7 +88,7 @@ pub(crate) enum Step {
         role: u8,
     },
     Kill {
-        caller: Who,
+        caller: CallerSeed,
         run: u8,
         grace: u8,
     },
@@ -102,17 +102,17 @@ pub(crate) enum Step {
         items: [(u8, u8, u8, u8); 2],
     },
     Acknowledge {
-        caller: Who,
+        caller: CallerSeed,
         items: [(u8, u8); 2],
     },
     Store {
-        caller: Who,
+        caller: CallerSeed,
         key: u8,
         value: u8,
         expected: u8,
         delete: bool,
     },
-    Teardown(Who),
+    Teardown(CallerSeed),
     RemoveFramework(u8),
     ExpireFramework(u8, u8),
     SetRole {
@@ -128,17 +128,17 @@ pub(crate) enum Step {
     SetMaster {
         node: u8,
         address: u8,
-        seat: u8,
+        membership: u8,
         replaces: u8,
     },
     RemoveMaster(u8),
     RaiseLevel(u8),
-    /// Cause, agent and how many of its runs make room.
+    /// The cause, the agent and the number of victims.
     OpenTicket(u8, u8, u8),
-    /// Framework, what it says, and about which run or agent.
+    /// The framework, the kind of answer, and the run or agent that it names.
     AnswerReclaim(u8, u8, u8),
     CancelTicket(u8),
-    /// Which run, and what it is to hold.
+    /// The run and its new size.
     Resize(Task),
     /// Agent, and whether it ends.
     Drain(u8, bool),
@@ -149,7 +149,7 @@ pub(crate) enum Step {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Who {
+pub(crate) struct CallerSeed {
     pub(crate) framework: u8,
     pub(crate) old: u8,
     pub(crate) call: u8,
@@ -163,19 +163,19 @@ pub(crate) struct Task {
     pub(crate) device: u8,
     /// Which policy it has.
     pub(crate) policy: u8,
-    /// Whose place it takes, mostly nobody's.
+    /// The run that it replaces, usually none.
     pub(crate) replaces: u8,
 }
 
-fn who() -> impl Strategy<Value = Who> {
-    (0..3_u8, 0..8_u8, 0..40_u8).prop_map(|(framework, old, call)| Who {
+fn caller_seed() -> impl Strategy<Value = CallerSeed> {
+    (0..3_u8, 0..8_u8, 0..40_u8).prop_map(|(framework, old, call)| CallerSeed {
         framework,
         old,
         call,
     })
 }
 
-fn a_task() -> impl Strategy<Value = Task> {
+fn any_task() -> impl Strategy<Value = Task> {
     let held = (0..8_u8, 0..16_u8, 0..8_u8);
     (0..12_u8, held, 0..6_u8, 0..6_u8).prop_map(|(run, held, policy, replaces)| Task {
         run,
@@ -188,7 +188,7 @@ fn a_task() -> impl Strategy<Value = Task> {
 }
 
 /// Framework, run, sequence, phase.
-fn a_status() -> impl Strategy<Value = (u8, u8, u8, u8)> {
+fn any_status() -> impl Strategy<Value = (u8, u8, u8, u8)> {
     (0..3_u8, 0..12_u8, 0..6_u8, 0..9_u8)
 }
 
@@ -204,7 +204,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         }),
         2 => (0..4_u8, 0..4_u8).prop_map(|(agent, lost)| Step::Condition { agent, lost }),
         1 => (0..8_u8).prop_map(Step::RemoveAgent),
-        // One agent only: the others shall have tasks.
+        // Only one agent, so that the others keep getting tasks.
         1 => (3..5_u8, n()).prop_map(|(agent, pause)| Step::Deactivate { agent, pause }),
         1 => (3..5_u8).prop_map(Step::Reactivate),
         3 => (0..4_u8).prop_map(Step::MarkReplaceable),
@@ -215,40 +215,41 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
             }
         ),
         1 => (0..3_u8, n()).prop_map(|(framework, old)| Step::Disconnect { framework, old }),
-        1 => (who(), n(), n()).prop_map(|(caller, roles, suppressed)| {
+        1 => (caller_seed(), n(), n()).prop_map(|(caller, roles, suppressed)| {
             Step::Update { caller, roles, suppressed }
         }),
-        4 => (who(), 0..6_u8, 0..3_u8, n(), 0..6_u8, 0..3_u8).prop_map(
+        4 => (caller_seed(), 0..6_u8, 0..3_u8, n(), 0..6_u8, 0..3_u8).prop_map(
             |(caller, version, claim, count, remove, cpu)| {
                 Step::Demand { caller, version, claim, count, remove, cpu }
             }
         ),
-        1 => (who(), 0..4_u8, any::<bool>()).prop_map(|(caller, role, on)| {
+        1 => (caller_seed(), 0..4_u8, any::<bool>()).prop_map(|(caller, role, on)| {
             Step::Suppress { caller, role, on }
         }),
         1 => (0..3_u8, n(), n()).prop_map(|(framework, suppress, revive)| {
             Step::SuppressByOperator { framework, suppress, revive }
         }),
-        12 => (who(), 0..4_u8, [a_task(), a_task(), a_task()], 1..4_u8, any::<bool>(), n(), n())
+        12 => (caller_seed(), 0..4_u8, [any_task(), any_task(), any_task()],
+            1..4_u8, any::<bool>(), n(), n())
             .prop_map(|(caller, agent, tasks, count, each, claim, role)| {
                 Step::Launch { caller, agent, tasks, count, each, claim, role }
             }),
-        3 => (who(), 0..12_u8, n()).prop_map(|(caller, run, grace)| {
+        3 => (caller_seed(), 0..12_u8, n()).prop_map(|(caller, run, grace)| {
             Step::Kill { caller, run, grace }
         }),
         1 => (0..3_u8, 0..12_u8, n()).prop_map(|(framework, run, grace)| {
             Step::KillByOperator { framework, run, grace }
         }),
-        12 => (0..4_u8, [a_status(), a_status()])
+        12 => (0..4_u8, [any_status(), any_status()])
             .prop_map(|(agent, items)| Step::Statuses { agent, items }),
-        6 => (who(), [(0..12_u8, 0..6_u8), (0..12_u8, 0..6_u8)])
+        6 => (caller_seed(), [(0..12_u8, 0..6_u8), (0..12_u8, 0..6_u8)])
             .prop_map(|(caller, items)| Step::Acknowledge { caller, items }),
-        3 => (who(), 0..4_u8, n(), n(), any::<bool>()).prop_map(
+        3 => (caller_seed(), 0..4_u8, n(), n(), any::<bool>()).prop_map(
             |(caller, key, value, expected, delete)| {
                 Step::Store { caller, key, value, expected, delete }
             }
         ),
-        1 => who().prop_map(Step::Teardown),
+        1 => caller_seed().prop_map(Step::Teardown),
         1 => (0..6_u8).prop_map(Step::RemoveFramework),
         1 => (0..6_u8, n()).prop_map(|(number, old)| Step::ExpireFramework(number, old)),
         2 => (0..4_u8, 0..3_u8).prop_map(|(role, weight)| Step::SetRole { role, weight }),
@@ -257,17 +258,18 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
             |(address, replaces, above)| Step::AddMaster { address, replaces, above }
         ),
         1 => (0..6_u8, 0..7_u8, 0..4_u8, 0..7_u8).prop_map(
-            |(node, address, seat, replaces)| Step::SetMaster { node, address, seat, replaces }
+            |(node, address, membership, replaces)|
+                Step::SetMaster { node, address, membership, replaces }
         ),
         1 => (0..6_u8).prop_map(Step::RemoveMaster),
         1 => (0..3_u8).prop_map(Step::RaiseLevel),
         6 => (0..4_u8, 0..4_u8, 0..4_u8)
             .prop_map(|(cause, agent, runs)| Step::OpenTicket(cause, agent, runs)),
         3 => (0..3_u8, 0..6_u8, 0..12_u8)
-            .prop_map(|(framework, said, what)| Step::AnswerReclaim(framework, said, what)),
+            .prop_map(|(framework, answer, what)| Step::AnswerReclaim(framework, answer, what)),
         1 => (0..4_u8).prop_map(Step::CancelTicket),
         1 => (0..4_u8, any::<bool>()).prop_map(|(agent, ends)| Step::Drain(agent, ends)),
-        8 => a_task().prop_map(Step::Resize),
+        8 => any_task().prop_map(Step::Resize),
         1 => Just(Step::Tick),
         1 => (0..8_u8).prop_map(Step::Wait),
         2 => Just(Step::Due),
@@ -288,24 +290,24 @@ fn framework_of(state: &State, number: u8) -> mete_model::FrameworkId {
         .unwrap_or_else(|| framework_id(77))
 }
 
-fn caller(state: &State, who: Who) -> Caller {
-    let framework = framework_of(state, who.framework);
+fn caller(state: &State, caller_seed: CallerSeed) -> Caller {
+    let framework = framework_of(state, caller_seed.framework);
     let known = state.framework(framework);
     let present = known.map_or(1, |known| known.incarnation);
     let answered = known.map_or(0, |known| known.answered);
-    let call = match who.call {
+    let call = match caller_seed.call {
         0..20 => 0,
         call => u64::from(call) - 19 + answered.saturating_sub(2),
     };
     Caller {
         framework,
-        incarnation: match who.old {
+        incarnation: match caller_seed.old {
             0 => present.saturating_sub(1),
             1 => present + 1,
             _ => present,
         },
         call,
-        answered: if who.call.is_multiple_of(3) {
+        answered: if caller_seed.call.is_multiple_of(3) {
             call.saturating_sub(2)
         } else {
             0
@@ -328,21 +330,21 @@ fn grace(number: u8) -> Option<Span> {
     (number > 2).then(|| Span::seconds(u64::from(number) * 3))
 }
 
-/// The command that the step means now; `None` for steps that are none.
+/// The step's command in the current state, if it has one.
 pub(crate) fn command(state: &State, step: &Step) -> Option<Command> {
     agents::command(state, step)
-        .or_else(|| of_operators(state, step))
-        .or_else(|| of_processes(state, step))
-        .or_else(|| call_about_itself(state, step))
-        .or_else(|| call_about_its_store(state, step))
-        .or_else(|| call_about_runs(state, step))
+        .or_else(|| operator_command(state, step))
+        .or_else(|| connection_command(state, step))
+        .or_else(|| settings_call(state, step))
+        .or_else(|| store_call(state, step))
+        .or_else(|| run_call(state, step))
         .or_else(|| tickets::command(state, step))
         .or_else(|| sizes::command(state, step))
         .or_else(|| matches!(step, Step::Tick).then_some(Command::Tick))
 }
 
-/// What operators say.
-fn of_operators(state: &State, step: &Step) -> Option<Command> {
+/// Operator commands.
+fn operator_command(state: &State, step: &Step) -> Option<Command> {
     let actor = "ops".to_owned();
     Some(match *step {
         Step::RemoveAgent(agent) => Command::RemoveAgent {
@@ -373,10 +375,10 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
         Step::KillByOperator {
             framework,
             run: number,
-            grace: wish,
+            grace: grace_seed,
         } => Command::KillByOperator {
             runs: vec![(framework_of(state, framework), run(number))],
-            grace: grace(wish),
+            grace: grace(grace_seed),
             reason: String::new(),
             actor,
         },
@@ -407,7 +409,7 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
         Step::SetMaster {
             node,
             address,
-            seat,
+            membership,
             replaces,
         } => Command::SetMaster(SetMaster {
             node: u64::from(node),
@@ -418,7 +420,7 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
                 DesiredMembership::Voter,
                 DesiredMembership::Leaving,
             ]
-            .get(usize::from(seat))
+            .get(usize::from(membership))
             .copied(),
             replaces: (replaces < 6).then_some(u64::from(replaces)),
             birth: (replaces > 3).then_some(u64::from(address)),
@@ -435,8 +437,8 @@ fn of_operators(state: &State, step: &Step) -> Option<Command> {
     })
 }
 
-/// Processes of frameworks come and go.
-fn of_processes(state: &State, step: &Step) -> Option<Command> {
+/// Subscriptions and disconnections.
+fn connection_command(state: &State, step: &Step) -> Option<Command> {
     Some(match *step {
         Step::Subscribe {
             framework,
@@ -459,24 +461,24 @@ fn of_processes(state: &State, step: &Step) -> Option<Command> {
             })
         }
         Step::ExpireFramework(framework, old) => {
-            let who = Who {
+            let caller_seed = CallerSeed {
                 framework,
                 old,
                 call: 0,
             };
-            let caller = caller(state, who);
+            let caller = caller(state, caller_seed);
             Command::ExpireFramework {
                 framework: caller.framework,
                 incarnation: caller.incarnation,
             }
         }
         Step::Disconnect { framework, old } => {
-            let who = Who {
+            let caller_seed = CallerSeed {
                 framework,
                 old,
                 call: 0,
             };
-            let caller = caller(state, who);
+            let caller = caller(state, caller_seed);
             Command::Disconnect {
                 framework: caller.framework,
                 incarnation: caller.incarnation,
@@ -486,11 +488,11 @@ fn of_processes(state: &State, step: &Step) -> Option<Command> {
     })
 }
 
-/// Calls of a framework about itself.
-fn call_about_itself(state: &State, step: &Step) -> Option<Command> {
+/// A framework's calls about its settings and claims.
+fn settings_call(state: &State, step: &Step) -> Option<Command> {
     Some(match *step {
         Step::Update {
-            caller: who,
+            caller: caller_seed,
             roles: bits,
             suppressed,
         } => {
@@ -498,19 +500,19 @@ fn call_about_itself(state: &State, step: &Step) -> Option<Command> {
             settings.roles = roles(bits);
             settings.suppressed = roles(suppressed);
             Command::UpdateFramework {
-                caller: caller(state, who),
+                caller: caller(state, caller_seed),
                 settings,
             }
         }
         Step::Demand {
-            caller: who,
+            caller: caller_seed,
             version,
             claim: id,
             count,
             remove,
             cpu,
         } => {
-            let caller = caller(state, who);
+            let caller = caller(state, caller_seed);
             let known = state.framework(caller.framework);
             let stored = known.map_or(0, |known| known.demand_version);
             let path = ROLES[usize::from(count % 2)];
@@ -533,11 +535,11 @@ fn call_about_itself(state: &State, step: &Step) -> Option<Command> {
             }
         }
         Step::Suppress {
-            caller: who,
+            caller: caller_seed,
             role: at,
             on,
         } => Command::Suppress {
-            caller: caller(state, who),
+            caller: caller(state, caller_seed),
             roles: ROLES
                 .get(usize::from(at))
                 .map(|path| role(path))
@@ -549,17 +551,17 @@ fn call_about_itself(state: &State, step: &Step) -> Option<Command> {
     })
 }
 
-/// Calls of a framework about its store, and its last.
-fn call_about_its_store(state: &State, step: &Step) -> Option<Command> {
+/// A framework's store writes and teardown.
+fn store_call(state: &State, step: &Step) -> Option<Command> {
     Some(match *step {
         Step::Store {
-            caller: who,
+            caller: caller_seed,
             key,
             value,
             expected,
             delete,
         } => {
-            let caller = caller(state, who);
+            let caller = caller(state, caller_seed);
             let key = vec![b'k', key];
             let present = state.store_get(caller.framework, &key);
             let present = present.map_or(0, |record| record.revision);
@@ -581,18 +583,18 @@ fn call_about_its_store(state: &State, step: &Step) -> Option<Command> {
                 deletes: write.1,
             }
         }
-        Step::Teardown(who) => Command::Teardown {
-            caller: caller(state, who),
+        Step::Teardown(caller_seed) => Command::Teardown {
+            caller: caller(state, caller_seed),
         },
         _ => return None,
     })
 }
 
 /// Calls of a framework about its runs.
-fn call_about_runs(state: &State, step: &Step) -> Option<Command> {
+fn run_call(state: &State, step: &Step) -> Option<Command> {
     Some(match *step {
         Step::Launch {
-            caller: who,
+            caller: caller_seed,
             agent,
             tasks,
             count,
@@ -602,7 +604,7 @@ fn call_about_runs(state: &State, step: &Step) -> Option<Command> {
         } => {
             let claim = (claim < 3).then(|| claim_id(&format!("c{claim}")));
             let tasks = tasks.iter().take(count.into());
-            let caller = caller(state, who);
+            let caller = caller(state, caller_seed);
             let launch = Launch {
                 caller,
                 role: role(ROLES[usize::from(at % 2)]),
@@ -618,12 +620,12 @@ fn call_about_runs(state: &State, step: &Step) -> Option<Command> {
         Step::Replace(number) => return partitions::replacement(state, number),
         Step::Gang(number) => return partitions::gang(state, number),
         Step::Kill {
-            caller: who,
+            caller: caller_seed,
             run: number,
-            grace: wish,
+            grace: grace_seed,
         } => {
-            let caller = caller(state, who);
-            // Mostly one that lives.
+            let caller = caller(state, caller_seed);
+            // Usually a live run.
             let runs = state.runs(caller.framework);
             let mut live = runs.filter(|run| !run.phase.is_terminal());
             let one = live.nth(usize::from(number / 3));
@@ -631,12 +633,15 @@ fn call_about_runs(state: &State, step: &Step) -> Option<Command> {
             Command::Kill {
                 caller,
                 runs: vec![run.clone(), run],
-                grace: grace(wish),
+                grace: grace(grace_seed),
                 reason: String::new(),
             }
         }
-        Step::Acknowledge { caller: who, items } => Command::Acknowledge {
-            caller: caller(state, who),
+        Step::Acknowledge {
+            caller: caller_seed,
+            items,
+        } => Command::Acknowledge {
+            caller: caller(state, caller_seed),
             items: items
                 .iter()
                 .map(|(number, upto)| (run(*number), (*upto).into()))

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use super::{Step, Task, boot, run, step};
 use crate::support::{agent_id, device, licensed, resources, task, unnumbered};
 
-/// Steps around agents that are lost and found, and runs that are replaced meanwhile.
-pub(crate) fn step_apart() -> impl Strategy<Value = Step> {
+/// Steps in which agents disconnect and return, and their runs are replaced.
+pub(crate) fn partition_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (0..4_u8, Just(0_u8), boot(), 0..4_u8, prop_oneof![Just(0_u8), any::<u8>()]).prop_map(
             |(agent, key, boot, cpu, held)| Step::Admit { agent, key, boot, cpu, held }
@@ -24,15 +24,15 @@ pub(crate) fn step_apart() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Steps around tasks that start together.
-pub(crate) fn step_together() -> impl Strategy<Value = Step> {
+/// Steps that favour gangs.
+pub(crate) fn gang_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         1 => (0..12_u8).prop_map(Step::Gang),
         3 => step(),
     ]
 }
 
-/// A launch that takes the place of the first run of which that is permitted.
+/// A launch that replaces the first replaceable run.
 pub(super) fn replacement(state: &State, number: u8) -> Option<Command> {
     let mut open = state.all_runs().filter(|run| state.is_replaceable(run));
     let old = open.next()?;
@@ -84,7 +84,7 @@ pub(super) fn gang(state: &State, number: u8) -> Option<Command> {
     }))
 }
 
-/// Now and then the last task of a launch goes to the next agent, and both stand or fall together.
+/// Sometimes moves a launch's last task to another agent, as one atomic launch.
 pub(super) fn maybe_together(mut launch: Launch, number: u8) -> Command {
     if number < 5 || launch.tasks.len() < 2 {
         return Command::Launch(launch);
@@ -117,7 +117,7 @@ fn policy(number: u8) -> Partition {
     }
 }
 
-/// Mostly one that may be replaced, where there is one.
+/// Usually a replaceable run, if there is one.
 fn replaced(state: &State, framework: FrameworkId, task: Task) -> Option<RunId> {
     let runs = state.runs(framework);
     let mut open = runs.filter(|run| state.is_replaceable(run));

@@ -18,13 +18,13 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
     let run = live.iter().cycle().nth(task.run.into())?;
     let pending = run.resizing.get().filter(|_| task.policy < 4);
     if run.phase < TaskPhase::Running || pending.is_some() {
-        let said = Status {
+        let update = Status {
             resized: pending.map_or(0, |(number, _)| number - u64::from(task.policy == 0)),
             ..status(run.id.clone(), run.sequence + 1, TaskPhase::Running, None)
         };
         return Some(Command::RecordStatuses {
             agent: run.agent,
-            statuses: vec![(run.framework, said)],
+            statuses: vec![(run.framework, update)],
         });
     }
     let caller = unnumbered(run.framework, state.framework(run.framework)?.incarnation);

@@ -5,17 +5,17 @@ use mete_model::{Code, FrameworkId, Resources, RunId, Span, fit::fit};
 use mete_state::command::{OpenTicket, PlacePlan};
 use mete_state::{AnswerKind, Claimant, Command, State};
 
-use super::{Step, Who, caller, run};
+use super::{CallerSeed, Step, caller, run};
 use crate::support::agent_id;
 
 pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
     let actor = "ops".to_owned();
     Some(match *step {
         Step::OpenTicket(cause, agent, runs) => return open(state, cause, agent, runs),
-        Step::AnswerReclaim(framework, said, what) => {
+        Step::AnswerReclaim(framework, answer, what) => {
             let caller = caller(
                 state,
-                Who {
+                CallerSeed {
                     framework,
                     old: 7,
                     call: 0,
@@ -25,7 +25,7 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
             Command::AnswerReclaim {
                 caller,
                 ticket: against.next().unwrap_or(TicketId(1)),
-                said: match said {
+                said: match answer {
                     0 => AnswerKind::Decline(Code::Busy.to_string()),
                     1 => AnswerKind::Accept(Vec::new()),
                     2 | 3 => {
@@ -62,7 +62,7 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
     })
 }
 
-/// Room for a claim that waits where the first runs of an agent end, or less than a limit used.
+/// Opens a ticket against an agent's first runs, for a waiting claim or a lowered limit.
 fn open(state: &State, cause: u8, agent: u8, runs: u8) -> Option<Command> {
     let agent = agent_id(agent.into());
     let live = state.runs_on(agent).take(usize::from(runs) + 1);
@@ -77,9 +77,9 @@ fn open(state: &State, cause: u8, agent: u8, runs: u8) -> Option<Command> {
         .collect();
     let role = live.first()?.role.clone();
     let claims = state.frameworks().flat_map(|it| state.claims(it.id));
-    let waits = claims.filter(|record| record.remaining() > 0);
+    let waiting = claims.filter(|record| record.remaining() > 0);
     let record = (cause > 0)
-        .then(|| waits.last())
+        .then(|| waiting.last())
         .flatten()
         .filter(|record| !record.claim.shape.is_zero());
     let slots: Vec<Resources> = record

@@ -50,16 +50,16 @@ pub(crate) fn device(id: &str, milli: u32) -> DeviceShare {
     }
 }
 
-/// A command may lower how many there are, and never takes more than that.
-fn no_licence_is_made_up(before: &State, after: &State) {
+/// A command may lower the total, but never grants more than it.
+fn check_licence_totals(before: &State, after: &State) {
     let (had, total) = (before.used_in_all().counted(), after.counted_total());
     for (name, used) in after.used_in_all().counted().iter() {
-        let most = total.get(name).max(had.get(name));
-        assert!(used <= most, "{used} of {} are used", name.as_str());
+        let max = total.get(name).max(had.get(name));
+        assert!(used <= max, "{used} of {} are used", name.as_str());
     }
 }
 
-/// What a task holds that has licences too.
+/// Adds licences to a task's resources.
 pub(crate) fn licensed(resources: Resources, count: u64) -> Resources {
     Resources {
         counted: licences(count),
@@ -67,7 +67,6 @@ pub(crate) fn licensed(resources: Resources, count: u64) -> Resources {
     }
 }
 
-/// So many licences.
 pub(crate) fn licences(count: u64) -> Counts {
     let name = CountedName::new("matlab").expect("a name");
     [(name, count)].into_iter().collect()
@@ -104,7 +103,8 @@ pub(crate) fn machine(boot: &str) -> Inventory {
     }
 }
 
-/// Of its two GPUs one is a part of the other: agent 1, and whoever may be known as it by his key.
+/// Makes one of the two GPUs a partition of the other. It applies to agent 1 and any agent that
+/// registers with its key.
 pub(crate) fn split(mut inventory: Inventory, has_parts: bool) -> Inventory {
     if !has_parts {
         return inventory;
@@ -220,7 +220,7 @@ pub(crate) fn contain(task: &mut LaunchTask) {
     (spec.command, spec.containers) = (Vec::new(), Some(Box::new(group())));
 }
 
-/// Another size for such a task.
+/// Resizes a container task.
 pub(crate) fn resize(caller: Caller, run: RunId, resources: Resources) -> Command {
     let size = Box::new(mete_model::Size {
         resources,
@@ -254,15 +254,15 @@ pub(crate) struct Cluster {
     pub(crate) revision: u64,
     pub(crate) clock: Timestamp,
     /// Copies taken some commands ago, each with the state's digest at that moment.
-    taken: VecDeque<(State, u64)>,
+    copies: VecDeque<(State, u64)>,
 }
 
-/// Commands that go by before records are looked at again.
-const GO_BY: usize = 20;
+/// The number of commands after which a copy is checked.
+const COPY_AGE: usize = 20;
 
 impl Cluster {
-    /// Checks, applies, and compares: `check` told the truth, a refusal changed nothing, the
-    /// invariants hold, the replica is equal, and a snapshot gives the same state again.
+    /// Applies a command and verifies that `check` predicted it, a refusal changed nothing, the
+    /// invariants hold, the replica is equal, and a snapshot round-trips.
     pub(crate) fn step(&mut self, command: Command) -> Result<Outcome, Rejection> {
         let stamped = Stamped {
             at: self.clock,
@@ -281,8 +281,8 @@ impl Cluster {
         assert_eq!(result, replicas, "replicas answer alike");
 
         match (&preview, &result) {
-            (Err(said), Err(got)) => {
-                assert_eq!(said, got, "check and apply refuse alike");
+            (Err(predicted), Err(got)) => {
+                assert_eq!(predicted, got, "check and apply refuse alike");
                 assert_eq!(self.state.digest(), digest, "a refusal changes nothing");
             }
             (Ok(Preview::Repeat { revision, verdict }), Ok(got)) => {
@@ -303,8 +303,8 @@ impl Cluster {
             }
         }
         if let Ok(outcome) = &result {
-            no_change_is_untold(&before, &self.state, outcome);
-            no_licence_is_made_up(&before, &self.state);
+            check_changes_are_listed(&before, &self.state, outcome);
+            check_licence_totals(&before, &self.state);
             if outcome.revision == self.revision {
                 gangs_start_whole(&self.state, &stamped.command, outcome);
             }
@@ -314,7 +314,7 @@ impl Cluster {
         result
     }
 
-    /// Goes on as the cluster that is restored from a backup of now.
+    /// Continues as a cluster restored from a backup of the current state.
     pub(crate) fn restore(&mut self) {
         let params = RestoreParams {
             cluster: [7; 16],
@@ -325,21 +325,21 @@ impl Cluster {
         self.state = parts.restored_from_backup(&params);
         self.replica = self.state.clone();
         self.revision = self.state.revision();
-        self.taken.clear();
+        self.copies.clear();
         self.verify();
     }
 
-    /// A copy stays as it was, whatever the state does meanwhile.
+    /// Checks that later commands do not affect a clone.
     fn take_copy(&mut self) {
         let digest = self.state.digest();
-        self.taken.push_back((self.state.clone(), digest));
-        if self.taken.len() > GO_BY
-            && let Some((copy, digest)) = self.taken.pop_front()
+        self.copies.push_back((self.state.clone(), digest));
+        if self.copies.len() > COPY_AGE
+            && let Some((copy, digest)) = self.copies.pop_front()
         {
             assert_eq!(copy.digest(), digest, "a copy that was taken");
             assert_eq!(invariants::check(&copy), []);
-            let again = State::from_parts(copy.to_parts()).expect("parts of a state");
-            assert_eq!(again.digest(), digest, "the state they make");
+            let rebuilt = State::from_parts(copy.to_parts()).expect("parts of a state");
+            assert_eq!(rebuilt.digest(), digest, "the state they make");
         }
     }
 
@@ -348,19 +348,19 @@ impl Cluster {
         assert!(violations.is_empty(), "{violations:#?}");
         let digest = self.state.digest();
         assert_eq!(digest, self.replica.digest(), "replicas are equal");
-        let again = State::from_parts(self.state.to_parts()).expect("its own parts");
-        assert_eq!(digest, again.digest(), "a snapshot gives the same state");
-        let violations = invariants::check(&again);
+        let rebuilt = State::from_parts(self.state.to_parts()).expect("its own parts");
+        assert_eq!(digest, rebuilt.digest(), "a snapshot gives the same state");
+        let violations = invariants::check(&rebuilt);
         assert!(violations.is_empty(), "after a snapshot: {violations:#?}");
-        assert_eq!(owed(&self.state), owed(&again));
-        assert_eq!(self.state.next_due(), again.next_due());
+        assert_eq!(owed(&self.state), owed(&rebuilt));
+        assert_eq!(self.state.next_due(), rebuilt.next_due());
         for agent in self.state.agents() {
-            assert_eq!(self.state.free(agent.id), again.free(agent.id));
+            assert_eq!(self.state.free(agent.id), rebuilt.free(agent.id));
         }
     }
 }
 
-/// What is launched for a claim leaves it with its minimum at least.
+/// Checks that a launch leaves each gang with at least its minimum.
 fn gangs_start_whole(state: &State, command: &Command, outcome: &Outcome) {
     let launches: Vec<&Launch> = if let Command::Launch(launch) = command {
         vec![launch]
@@ -384,21 +384,21 @@ fn gangs_start_whole(state: &State, command: &Command, outcome: &Outcome) {
     }
 }
 
-/// Rows and views are patched by what an outcome names: whatever differs must be named.
-fn no_change_is_untold(before: &State, after: &State, outcome: &Outcome) {
+/// Rows and views are patched from an outcome's changes, so these must list every difference.
+fn check_changes_are_listed(before: &State, after: &State, outcome: &Outcome) {
     let (before, after) = (objects(before), objects(after));
     for change in before.keys().chain(after.keys()) {
         if before.get(change) != after.get(change) {
-            let told = outcome.changes.contains(change);
+            let is_listed = outcome.changes.contains(change);
             assert!(
-                told,
+                is_listed,
                 "{change:?} has changed and is not named in {outcome:?}"
             );
         }
     }
 }
 
-/// Every object that a change can name, as it is shown.
+/// The visible form of every object that a change can name.
 fn objects(state: &State) -> BTreeMap<Change, String> {
     let mut objects = BTreeMap::new();
     for agent in state.agents() {
@@ -407,7 +407,7 @@ fn objects(state: &State) -> BTreeMap<Change, String> {
     }
     for framework in state.frameworks() {
         let used: Vec<_> = state.used_by_framework(framework.id).collect();
-        // What calls were answered is seen by nobody.
+        // The answered calls are not visible.
         let shown = (
             &framework.settings,
             framework.incarnation,
@@ -431,14 +431,14 @@ fn objects(state: &State) -> BTreeMap<Change, String> {
             .filter(|it| it.settings.roles.contains(&role.path));
         let holders: Vec<FrameworkId> = holders.map(|framework| framework.id).collect();
         let claims = state.frameworks().flat_map(|it| state.claims(it.id));
-        let waits = claims.filter(|record| record.claim.role == role.path);
-        let waits: u32 = waits.map(|record| record.remaining()).sum();
+        let waiting = claims.filter(|record| record.claim.role == role.path);
+        let waiting: u32 = waiting.map(|record| record.remaining()).sum();
         let used = state.used_by_role(&role.path);
         let tickets = state.open_tickets().filter(|it| it.claimant.is_some());
         let tickets = tickets.filter(|it| it.role.as_ref() == Some(&role.path));
-        let asked = |it: &Ticket| (it.id, it.deadline, it.live().count());
-        let tickets: Vec<_> = tickets.map(asked).collect();
-        let shown = format!("{role:?} {used:?} {holders:?} {waits} {tickets:?}");
+        let summary = |it: &Ticket| (it.id, it.deadline, it.live().count());
+        let tickets: Vec<_> = tickets.map(summary).collect();
+        let shown = format!("{role:?} {used:?} {holders:?} {waiting} {tickets:?}");
         objects.insert(Change::Role(role.path.clone()), shown);
     }
     for framework in state.frameworks() {
@@ -454,7 +454,7 @@ fn objects(state: &State) -> BTreeMap<Change, String> {
     objects
 }
 
-/// Whether a call may go on, asked without a command, is what the check of one says.
+/// Checks that `State::answered` agrees with `State::check` for a caller.
 fn answered_as_checked(state: &State, caller: Caller) {
     let probe = Command::Suppress {
         caller,
@@ -472,7 +472,7 @@ fn answered_as_checked(state: &State, caller: Caller) {
     assert_eq!(state.answered(&caller), checked);
 }
 
-/// Everything owed to anybody: first to agents, by run, then to frameworks.
+/// All pending effects: first for agents, by run, then for frameworks.
 pub(crate) fn owed(state: &State) -> Vec<mete_state::Effect> {
     let runs = state.all_runs().filter(|run| !run.phase.is_terminal());
     let agents = runs.flat_map(|of| {
