@@ -30,7 +30,7 @@ pub(crate) fn store(inner: MemoryStore, variant: Option<Variant>) -> Box<dyn Log
         Some(variant) => Box::new(BrokenStore {
             inner,
             variant,
-            late: None,
+            delayed: None,
             terms: BTreeMap::new(),
         }),
     }
@@ -41,14 +41,14 @@ struct BrokenStore {
     inner: MemoryStore,
     variant: Variant,
     /// An append that was reported as written but is still held back.
-    late: Option<(Vec<Entry>, HardState)>,
-    /// Terms of the entries that went through here.
+    delayed: Option<(Vec<Entry>, HardState)>,
+    /// The terms of all loaded and appended entries.
     terms: BTreeMap<u64, u64>,
 }
 
 impl BrokenStore {
-    fn catch_up(&mut self) -> Result<(), Fault> {
-        match self.late.take() {
+    fn write_delayed(&mut self) -> Result<(), Fault> {
+        match self.delayed.take() {
             Some((entries, hard)) => self.inner.append(&entries, &hard),
             None => Ok(()),
         }
@@ -81,8 +81,8 @@ impl LogStore for BrokenStore {
             self.terms.insert(entry.index, entry.term);
         }
         if self.variant == Variant::SendBeforePersist {
-            self.catch_up()?;
-            self.late = Some((entries.to_vec(), *hard));
+            self.write_delayed()?;
+            self.delayed = Some((entries.to_vec(), *hard));
             return Ok(());
         }
         let hard = self.hard(hard);
@@ -94,7 +94,7 @@ impl LogStore for BrokenStore {
     }
 
     fn save_applied(&mut self, hard: &HardState, applied: &Applied) -> Result<(), Fault> {
-        self.catch_up()?;
+        self.write_delayed()?;
         let mut applied = applied.clone();
         if self.variant == Variant::MembershipApart
             && let Some(term) = self.terms.get(&(applied.index - 1))
@@ -105,15 +105,15 @@ impl LogStore for BrokenStore {
         self.inner.save_applied(&hard, &applied)
     }
 
-    fn trim(&mut self, first_kept: u64) -> Result<(), Fault> {
-        self.catch_up()?;
+    fn trim(&mut self, first_retained: u64) -> Result<(), Fault> {
+        self.write_delayed()?;
         // The tail that is kept below a snapshot is 20 entries long.
         let beyond = if self.variant == Variant::TrimmedTooFar {
             22
         } else {
             0
         };
-        self.inner.trim(first_kept + beyond)
+        self.inner.trim(first_retained + beyond)
     }
 
     fn snapshot_writer(
@@ -133,12 +133,12 @@ impl LogStore for BrokenStore {
     }
 
     fn publish_snapshot(&mut self, manifest: &Manifest) -> Result<(), Fault> {
-        self.catch_up()?;
+        self.write_delayed()?;
         self.inner.publish_snapshot(manifest)
     }
 
     fn install_snapshot(&mut self, manifest: &Manifest, hard: &HardState) -> Result<(), Fault> {
-        self.late = None;
+        self.delayed = None;
         let hard = self.hard(hard);
         self.inner.install_snapshot(manifest, &hard)
     }
@@ -168,7 +168,7 @@ impl LogStore for BrokenStore {
     }
 
     fn close(&mut self) -> Result<(), Fault> {
-        self.catch_up()?;
+        self.write_delayed()?;
         self.inner.close()
     }
 }

@@ -15,16 +15,16 @@ pub(crate) const SECOND: Time = 1_000_000;
 #[derive(Debug)]
 pub(crate) struct EventQueue<T> {
     now: Time,
-    asked: u64,
-    waiting: BTreeMap<(Time, u64), T>,
+    sequence: u64,
+    pending: BTreeMap<(Time, u64), T>,
 }
 
 impl<T> EventQueue<T> {
     pub(crate) fn new() -> Self {
         Self {
             now: 0,
-            asked: 0,
-            waiting: BTreeMap::new(),
+            sequence: 0,
+            pending: BTreeMap::new(),
         }
     }
 
@@ -33,18 +33,19 @@ impl<T> EventQueue<T> {
     }
 
     /// Schedules an event at `time`, or immediately if that is in the past.
-    pub(crate) fn at(&mut self, time: Time, what: T) {
-        self.asked += 1;
-        self.waiting.insert((time.max(self.now), self.asked), what);
+    pub(crate) fn at(&mut self, time: Time, event: T) {
+        self.sequence += 1;
+        self.pending
+            .insert((time.max(self.now), self.sequence), event);
     }
 
-    pub(crate) fn after(&mut self, delay: Time, what: T) {
-        self.at(self.now.saturating_add(delay), what);
+    pub(crate) fn after(&mut self, delay: Time, event: T) {
+        self.at(self.now.saturating_add(delay), event);
     }
 
     /// The time of the next event.
     pub(crate) fn next(&self) -> Option<Time> {
-        self.waiting.keys().next().map(|(time, _)| *time)
+        self.pending.keys().next().map(|(time, _)| *time)
     }
 
     /// Advances the clock to `time`, but not past the next event.
@@ -55,8 +56,8 @@ impl<T> EventQueue<T> {
 
     /// Removes the next event and advances the clock to it.
     pub(crate) fn pop(&mut self) -> Option<T> {
-        let ((time, _), what) = self.waiting.pop_first()?;
+        let ((time, _), event) = self.pending.pop_first()?;
         self.now = time;
-        Some(what)
+        Some(event)
     }
 }

@@ -29,12 +29,12 @@ pub use variant::Variant;
 
 use crate::world::{Trace, World};
 
-/// What to simulate besides the seed.
+/// Simulation options other than the seed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// Break the cluster in this way: for tests of the checkers.
+    /// A defect to inject, for tests of the checkers.
     pub variant: Option<Variant>,
-    /// Keep a line for everything that happens.
+    /// Record a trace of all events.
     pub trace: bool,
 }
 
@@ -44,7 +44,7 @@ pub struct Violation {
     /// The checker that found it: `ledger`, `history`, `linear`, `status`, `fencing`, `liveness`,
     /// `watch`, `store`, or `panic`.
     pub checker: &'static str,
-    /// The facts.
+    /// The details.
     pub detail: String,
 }
 
@@ -90,7 +90,7 @@ pub struct Stats {
     pub terms: usize,
     /// Runs that began on a machine.
     pub runs: usize,
-    /// Frameworks that ended because they were away for too long.
+    /// Frameworks whose failover timeout expired.
     pub expired: usize,
     /// Preemption tickets opened.
     pub tickets: usize,
@@ -100,12 +100,12 @@ pub struct Stats {
     pub operations: usize,
     /// Crashes that left a part of a write on a disk.
     pub torn: usize,
-    /// Disks whose power went at some step: a write, a flush, a piece of a snapshot.
+    /// Power cuts during a write, flush or snapshot.
     pub power_cuts: usize,
     /// Clocks of agents that jumped.
     pub agent_clocks: usize,
     /// Masters that restarted under their old id with an empty disk.
-    pub impostors: usize,
+    pub reused_ids: usize,
     /// Comparisons of the watch client's copy with a full list.
     pub compared: usize,
     /// Times that the watch client resumed on another master.
@@ -122,13 +122,13 @@ pub fn run(seed: u64, options: &Options) -> Report {
     mete_state::broken::leave_launches_unchecked(unchecked);
     #[cfg(debug_assertions)]
     mete_state::broken::try_levels(Trial::ByState);
-    let lived = catch_unwind(AssertUnwindSafe(|| live(seed, options, trace.clone())));
-    let mut report = lived.unwrap_or_else(|panic| Report {
+    let result = catch_unwind(AssertUnwindSafe(|| simulate(seed, options, trace.clone())));
+    let mut report = result.unwrap_or_else(|panic| Report {
         seed,
         digest: 0,
         violations: vec![Violation {
             checker: "panic",
-            detail: said(panic.as_ref()),
+            detail: panic_message(panic.as_ref()),
         }],
         trace: Vec::new(),
         facts: Stats::default(),
@@ -141,39 +141,39 @@ pub fn run(seed: u64, options: &Options) -> Report {
     report
 }
 
-fn live(seed: u64, options: &Options, trace: Trace) -> Report {
+fn simulate(seed: u64, options: &Options, trace: Trace) -> Report {
     let mut world = World::new(seed, options, trace);
-    world.run_until(world.plan.troubled);
-    if world.checkers.found.is_empty() {
-        world.calm_down();
+    world.run_until(world.plan.fault_duration);
+    if world.checkers.violations.is_empty() {
+        world.stop_faults();
         world.recover();
     }
     let mut digest = world.digest;
     world.checkers.digest(&mut digest);
     let (tickets, evicted) = world.checkers.history.reclaimed();
-    let facts = Stats {
+    let stats = Stats {
         tickets,
         evicted,
         milliseconds: world.now() / event_queue::MILLISECOND,
-        happenings: world.happened,
+        happenings: world.events_processed,
         commands: world.checkers.history.commands(),
         terms: world.checkers.history.terms(),
         runs: world.checkers.ledger.runs(),
         expired: world.checkers.history.expired(),
         operations: world.checkers.linear.answered(),
-        ..world.facts
+        ..world.stats
     };
     Report {
         seed,
         digest: digest.0,
-        violations: std::mem::take(&mut world.checkers.found),
+        violations: std::mem::take(&mut world.checkers.violations),
         trace: Vec::new(),
-        facts,
+        facts: stats,
     }
 }
 
 /// A panic's message.
-fn said(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("a panic without a message").to_owned()

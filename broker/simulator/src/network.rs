@@ -19,19 +19,19 @@ pub(crate) enum Endpoint {
     Operator,
 }
 
-/// The second copy of a message comes at most so many milliseconds after the first.
-pub(crate) const COPY_WITHIN: u64 = 2_000;
+/// The maximum delay of a duplicate message, in milliseconds.
+pub(crate) const MAX_DUPLICATE_DELAY_MS: u64 = 2_000;
 
 /// The network's current fault rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LinkFaults {
-    /// Of a thousand messages so many are lost…
+    /// Lost messages per thousand.
     pub(crate) lost: u64,
-    /// …come twice…
-    pub(crate) twice: u64,
-    /// …are overtaken by later ones…
-    pub(crate) overtaken: u64,
-    /// …and take up to this much longer.
+    /// Duplicated messages per thousand.
+    pub(crate) duplicated: u64,
+    /// Reordered messages per thousand.
+    pub(crate) reordered: u64,
+    /// The maximum additional delay.
     pub(crate) delay: Time,
 }
 
@@ -40,8 +40,8 @@ pub(crate) struct LinkFaults {
 pub(crate) struct Network {
     rng: Rng,
     cuts: BTreeSet<(Endpoint, Endpoint)>,
-    pub(crate) weather: LinkFaults,
-    /// The latest arrival on each way, so that messages stay in order.
+    pub(crate) faults: LinkFaults,
+    /// The latest arrival on each link, so that messages stay in order.
     arrivals: BTreeMap<(Endpoint, Endpoint), Time>,
 }
 
@@ -50,7 +50,7 @@ impl Network {
         Self {
             rng,
             cuts: BTreeSet::new(),
-            weather: LinkFaults::default(),
+            faults: LinkFaults::default(),
             arrivals: BTreeMap::new(),
         }
     }
@@ -65,39 +65,39 @@ impl Network {
 
     pub(crate) fn heal_all(&mut self) {
         self.cuts.clear();
-        self.weather = LinkFaults::default();
+        self.faults = LinkFaults::default();
     }
 
     pub(crate) fn reaches(&self, from: Endpoint, to: Endpoint) -> bool {
         !self.cuts.contains(&(from, to))
     }
 
-    /// How long one message is on its way.
+    /// Draws one message's latency.
     pub(crate) fn delay(&mut self) -> Time {
         let plain = self.rng.between(100, 1_500);
-        plain + self.rng.below(self.weather.delay + 1)
+        plain + self.rng.below(self.faults.delay + 1)
     }
 
-    /// When copies of a message arrive that leaves now: none, one, or more.
+    /// The arrival times of a message sent now: none if it is lost, two if it is duplicated.
     pub(crate) fn arrivals(&mut self, from: Endpoint, to: Endpoint, now: Time) -> Vec<Time> {
-        if !self.reaches(from, to) || self.rng.chance(self.weather.lost) {
+        if !self.reaches(from, to) || self.rng.chance(self.faults.lost) {
             return Vec::new();
         }
         let mut first = now + self.delay();
         let last = self.arrivals.entry((from, to)).or_default();
-        if !self.rng.chance(self.weather.overtaken) {
+        if !self.rng.chance(self.faults.reordered) {
             first = first.max(*last + 1);
             *last = first;
         }
         let mut arrivals = vec![first];
-        if self.rng.chance(self.weather.twice) {
-            arrivals.push(first + self.rng.between(1, COPY_WITHIN) * MILLISECOND);
+        if self.rng.chance(self.faults.duplicated) {
+            arrivals.push(first + self.rng.between(1, MAX_DUPLICATE_DELAY_MS) * MILLISECOND);
         }
         arrivals
     }
 
-    /// How long an end of a broken stream takes to find out.
-    pub(crate) fn notice(&mut self) -> Time {
+    /// Draws the time that one end takes to detect a broken stream.
+    pub(crate) fn detection_delay(&mut self) -> Time {
         self.rng.between(1, 2_000) * MILLISECOND
     }
 }
@@ -113,14 +113,14 @@ pub(crate) enum Outbox {
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) client: Endpoint,
-    /// Which process at that place.
-    pub(crate) client_life: u64,
+    /// The generation of the client's process.
+    pub(crate) client_generation: u64,
     pub(crate) master: u64,
-    pub(crate) master_life: u64,
+    pub(crate) master_generation: u64,
     pub(crate) outbox: Outbox,
-    /// Carries nothing any more.
+    /// Delivers no further messages.
     pub(crate) broken: bool,
-    /// The master's loop knows of it.
+    /// The master's loop has received its first message.
     pub(crate) known: bool,
     pub(crate) last_up: Time,
     pub(crate) last_down: Time,

@@ -75,22 +75,21 @@ pub(crate) struct Plan {
     pub(crate) agents: usize,
     pub(crate) frameworks: usize,
     /// How long faults are injected.
-    pub(crate) troubled: Time,
-    /// Of a thousand masters so many begin with an older release.
+    pub(crate) fault_duration: Time,
+    /// Masters per thousand that start with an older release.
     pub(crate) old_release: u64,
-    /// Of a thousand transfers of snapshots so many break.
-    pub(crate) transfers_break: u64,
+    /// Snapshot transfers per thousand that fail.
+    pub(crate) transfer_failures: u64,
     /// The maximum time between two faults.
-    pub(crate) pace: Time,
-    /// Ticks between the moments at which two masters stand for election.
-    pub(crate) stand_step: usize,
-    /// Without a stream for so long a framework ends.
+    pub(crate) max_fault_interval: Time,
+    /// The difference between two masters' election timeouts, in ticks.
+    pub(crate) election_step: usize,
     pub(crate) failover_timeout: Span,
     /// The first framework's guarantee in milli-CPU, and the preemption grace period.
-    pub(crate) owns: Option<(u64, Span)>,
-    /// When all masters are gone at once, and for how long; frameworks lose their streams first.
-    pub(crate) dark: Option<(Time, Time)>,
-    wrong: Vec<(FaultKind, u64)>,
+    pub(crate) guarantee: Option<(u64, Span)>,
+    /// The start and duration of an outage of all masters. Frameworks are disconnected first.
+    pub(crate) outage: Option<(Time, Time)>,
+    fault_weights: Vec<(FaultKind, u64)>,
 }
 
 impl Plan {
@@ -98,49 +97,49 @@ impl Plan {
         let masters = if rng.chance(700) { 3 } else { 5 };
         let agents = 2 + rng.index(3);
         let frameworks = 1 + rng.index(2);
-        let troubled = rng.between(8, 25) * SECOND;
+        let fault_duration = rng.between(8, 25) * SECOND;
         let old_release = rng.pick(&[0, 0, 500]).unwrap_or(0);
-        let transfers_break = rng.pick(&[0, 200, 600]).unwrap_or(0);
-        let pace = rng.between(400, 3_000) * 1_000;
-        let stand_step = rng.pick(&[5, 5, 1]).unwrap_or(5);
-        let mut apart = rng.fork("failover timeout");
-        let short = apart
+        let transfer_failures = rng.pick(&[0, 200, 600]).unwrap_or(0);
+        let max_fault_interval = rng.between(400, 3_000) * 1_000;
+        let election_step = rng.pick(&[5, 5, 1]).unwrap_or(5);
+        let mut forked = rng.fork("failover timeout");
+        let short = forked
             .pick(&[None, None, Some(2), Some(4), Some(9)])
             .flatten();
-        let dark = short.filter(|_| apart.chance(700)).map(|_| {
-            let from = apart.between(3, 10) * SECOND;
-            (from, apart.between(1_000, 15_000) * 1_000)
+        let outage = short.filter(|_| forked.chance(700)).map(|_| {
+            let from = forked.between(3, 10) * SECOND;
+            (from, forked.between(1_000, 15_000) * 1_000)
         });
-        let mut apart = rng.fork("quota");
-        let owns = apart.chance(600).then(|| {
-            let milli = apart.between(2, 8) * 1_000;
-            (milli, Span(apart.between(100, 1_500)))
+        let mut forked = rng.fork("quota");
+        let guarantee = forked.chance(600).then(|| {
+            let milli = forked.between(2, 8) * 1_000;
+            (milli, Span(forked.between(100, 1_500)))
         });
-        let mut wrong: Vec<(FaultKind, u64)> = ALL.to_vec();
-        wrong.retain(|_| rng.chance(650));
+        let mut fault_weights: Vec<(FaultKind, u64)> = ALL.to_vec();
+        fault_weights.retain(|_| rng.chance(650));
         Self {
             masters,
             agents,
             frameworks,
-            troubled,
+            fault_duration,
             old_release,
-            transfers_break,
-            pace,
-            stand_step,
+            transfer_failures,
+            max_fault_interval,
+            election_step,
             failover_timeout: short.map_or(Span::days(7), Span::seconds),
-            owns,
-            dark,
-            wrong,
+            guarantee,
+            outage,
+            fault_weights,
         }
     }
 
     /// Picks the next fault; `None` if this plan has none.
     pub(crate) fn choose(&self, rng: &mut Rng) -> Option<FaultKind> {
-        let sum = self.wrong.iter().map(|(_, weight)| weight).sum();
+        let sum = self.fault_weights.iter().map(|(_, weight)| weight).sum();
         let mut draw = rng.below(sum);
-        for (wrong, weight) in &self.wrong {
+        for (kind, weight) in &self.fault_weights {
             if draw < *weight {
-                return Some(*wrong);
+                return Some(*kind);
             }
             draw -= weight;
         }

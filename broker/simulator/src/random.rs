@@ -14,7 +14,7 @@ impl Rng {
         Self { state: mix(seed) }
     }
 
-    /// Another stream that this seed decides, for the part called `name`.
+    /// Derives an independent stream for the part called `name`.
     pub(crate) fn fork(&self, name: &str) -> Self {
         let named = name.bytes().fold(self.state, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -32,23 +32,23 @@ impl Rng {
         self.next().checked_rem(bound).unwrap_or(0)
     }
 
-    /// From `least` to `most`, both included.
-    pub(crate) fn between(&mut self, least: u64, most: u64) -> u64 {
-        least.saturating_add(self.below(most.saturating_sub(least).saturating_add(1)))
+    /// From `min` to `max`, both included.
+    pub(crate) fn between(&mut self, min: u64, max: u64) -> u64 {
+        min.saturating_add(self.below(max.saturating_sub(min).saturating_add(1)))
     }
 
-    /// True so many times in a thousand.
+    /// True with a probability of `permille` in a thousand.
     pub(crate) fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// One of these; `None` of nothing.
+    /// A random element; `None` if the slice is empty.
     pub(crate) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
         let at = usize::try_from(self.below(from.len() as u64)).ok()?;
         from.get(at).cloned()
     }
 
-    /// A place in a list of this length.
+    /// A random index below `length`.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }

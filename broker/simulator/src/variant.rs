@@ -9,33 +9,33 @@ use std::fmt;
 /// A deliberate defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Variant {
-    /// Votes and append responses leave before what they promise is written.
+    /// Votes and append responses are sent before they are persisted.
     SendBeforePersist,
-    /// Flushes say yes and make nothing durable until much later.
+    /// Flushes report success long before the data is durable.
     AcknowledgeBeforeDurable,
-    /// A snapshot takes the place of the old one before it is durable.
+    /// A snapshot replaces the old one before it is durable.
     SnapshotBeforeDurable,
-    /// Neither the term nor the vote is kept over a restart.
+    /// The term and vote are lost at a restart.
     HardStateForgotten,
     /// A master with an empty disk starts again under its old node id.
     NodeIdReused,
-    /// Nobody tells the leader that the sending of a snapshot has failed.
+    /// A failed snapshot transfer is not reported to the leader.
     SnapshotReportForgotten,
-    /// Ticks that were missed in a pause are made up for all at once.
+    /// Ticks missed during a pause are delivered all at once.
     TickBurst,
-    /// The membership is saved with another index than the one it holds at.
+    /// The membership is saved with the wrong index.
     MembershipApart,
-    /// What is owed to an agent or a framework is not sent again on a new stream.
+    /// Pending effects are not resent on a new stream.
     OwedForgotten,
     /// A launch is not compared with the ledger again.
     GrantUnchecked,
-    /// A snapshot says that it holds less than it does, so commands after it apply twice.
+    /// A snapshot's index is too low, so some commands apply twice.
     DoubleApply,
-    /// Whoever believes to lead answers reads at once.
+    /// A leader answers reads without confirming its leadership.
     StaleReads,
     /// Calls of an older process are let through under the newer one's incarnation.
     FenceSkipped,
-    /// Store writes are sent again without the number that makes them one call.
+    /// Store writes are retried without a call number.
     CallsWithoutNumber,
     /// An agent forgets a status as soon as it is sent.
     StatusForgotten,
@@ -43,13 +43,13 @@ pub enum Variant {
     StartedTwice,
     /// An agent acts before its record of it is durable.
     ActsBeforeRecord,
-    /// The log is cut beyond what the snapshot holds.
+    /// The log is trimmed beyond the snapshot.
     TrimmedTooFar,
     /// Statuses reach a framework out of their order.
     StreamReordered,
-    /// A master applies commands as its own release would, not as the level of all says.
+    /// A master applies commands at its own release's level, not the cluster's.
     LevelIgnored,
-    /// A reader whose master has gone watches the next one from its present, not from where it was.
+    /// A watcher resumes at the new master's current revision, not at its own.
     WatchFromNow,
 }
 
@@ -79,7 +79,7 @@ impl Variant {
         Self::WatchFromNow,
     ];
 
-    /// Whether this build can be broken in this way: a release has no defect inside the state.
+    /// Whether this build supports the variant. Release builds omit the state machine's hooks.
     #[must_use]
     pub fn is_possible(self) -> bool {
         cfg!(debug_assertions) || !matches!(self, Self::GrantUnchecked | Self::LevelIgnored)
@@ -88,7 +88,7 @@ impl Variant {
 
 /// Sets the level of the master that is about to run, if the variant makes masters ignore the
 /// cluster's level.
-pub(crate) fn go_by_release(variant: Option<Variant>, level: u32) {
+pub(crate) fn use_release_level(variant: Option<Variant>, level: u32) {
     #[cfg(debug_assertions)]
     if variant == Some(Variant::LevelIgnored) {
         mete_state::broken::try_levels(mete_state::broken::Trial::ByRelease(level));

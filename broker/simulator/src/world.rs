@@ -40,13 +40,13 @@ use crate::world::reader::Reader;
 use crate::world::streams::{Down, Up};
 use crate::{Options, Stats, Violation};
 
-/// What the wall clock shows when a world begins: 2026-01-01.
+/// The wall clock at the start: 2026-01-01.
 pub(crate) const START: Timestamp = Timestamp(1_767_225_600_000);
 
 /// The simulated cluster's id.
 pub(crate) const CLUSTER: [u8; 16] = *b"a simulated one!";
 
-/// Shorter than the shipped ones, in the same proportions, so that a minute shows much.
+/// Shorter than the defaults but in the same proportions, so that a minute covers many timeouts.
 pub(crate) fn timing() -> Timing {
     Timing {
         offer_lifetime: Span::seconds(3),
@@ -67,32 +67,32 @@ pub(crate) fn timing() -> Timing {
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     /// A tick of a master's process is due.
-    MasterTick { node: u64, life: u64 },
-    /// A master that was busy or stopped may go on.
-    MasterWakes { node: u64, life: u64 },
-    /// A process starts on the disk that is there.
+    MasterTick { node: u64, generation: u64 },
+    /// A busy or paused master resumes.
+    MasterWakes { node: u64, generation: u64 },
+    /// A master starts on its existing disk.
     MasterStarts { node: u64 },
-    /// A message or snapshot leaves the process that made it.
-    Leaves {
+    /// A master sends a message or snapshot.
+    PeerSend {
         from: u64,
-        life: u64,
+        generation: u64,
         outgoing: Outgoing,
     },
     /// A frame arrives.
     Frame { from: u64, to: u64, bytes: Vec<u8> },
     /// The content of a snapshot has arrived, or the connection broke.
-    TransferEnds(Box<crate::world::peers::TransferOnTheWay>),
+    TransferEnds(Box<crate::world::peers::Transfer>),
     /// The sender learns how the transfer ended.
     TransferReported { sending: Sending, finished: bool },
-    /// A master says who it is to the others.
-    Introduces { node: u64, life: u64 },
-    /// Something arrives at a master on a stream.
-    Up { stream: u64, what: Up },
-    /// Something arrives at a client's end of a stream.
-    Down { stream: u64, what: Down },
-    /// The client's end finds out that a stream is broken.
+    /// A master sends its handshake to the others.
+    Handshake { node: u64, generation: u64 },
+    /// A stream message arrives at a master.
+    Up { stream: u64, payload: Up },
+    /// A stream message arrives at a client.
+    Down { stream: u64, payload: Down },
+    /// The client detects a broken stream.
     ClientNotices { stream: u64 },
-    /// The master's end does.
+    /// The master detects a broken stream.
     MasterNotices { stream: u64 },
     /// A call arrives.
     Call {
@@ -107,51 +107,51 @@ pub(crate) enum SimEvent {
         call: u64,
         answer: Box<Result<Answer, Refusal>>,
     },
-    /// The loop of an agent goes round.
-    AgentTick { agent: usize, life: u64 },
-    /// A stopped agent goes on.
-    AgentWakes { agent: usize, life: u64 },
+    /// An agent's loop ticks.
+    AgentTick { agent: usize, generation: u64 },
+    /// A paused agent resumes.
+    AgentWakes { agent: usize, generation: u64 },
     /// An agent process starts.
     AgentStarts { agent: usize },
-    /// Something of a run happens on a machine.
+    /// A run starts or ends on a machine.
     Host {
         agent: usize,
         boot: u64,
         step: HostStep,
     },
-    /// Something reaches an agent's loop at last.
-    AgentHears {
+    /// A delayed input reaches an agent's loop.
+    AgentInput {
         agent: usize,
-        life: u64,
-        heard: AgentInput,
+        generation: u64,
+        input: AgentInput,
     },
-    /// A framework's process does what its script says.
+    /// A framework process takes its next step.
     ClientTick { client: usize },
     /// The operator takes its next step.
     OperatorTick,
     /// A scheduled step of a fault.
-    Goes(Fault),
+    Fault(Fault),
     /// The next fault is chosen.
     ChooseFault,
     /// The periodic checks run.
-    Look,
+    Check,
 }
 
-/// What a call gave, as its caller sees it.
+/// A call's result as its caller sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) reply: Reply,
-    /// For a read: what the store's keys hold, in the order of [`crate::world::clients::KEYS`].
+    /// For a read: the value and revision of each of [`crate::world::clients::KEYS`].
     pub(crate) values: Vec<Option<(u64, u64)>>,
 }
 
-/// Lines of what happened, when somebody wants them.
+/// The event trace, if enabled.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Trace(Option<Arc<Mutex<Vec<String>>>>);
 
 impl Trace {
-    pub(crate) fn new(wanted: bool) -> Self {
-        Self(wanted.then(Arc::default))
+    pub(crate) fn new(enabled: bool) -> Self {
+        Self(enabled.then(Arc::default))
     }
 
     pub(crate) fn lines(&self) -> Vec<String> {
@@ -159,7 +159,7 @@ impl Trace {
         lines.map_or_else(Vec::new, |lines| lines.lock().clone())
     }
 
-    pub(crate) fn say(&self, now: Time, line: impl FnOnce() -> String) {
+    pub(crate) fn log(&self, now: Time, line: impl FnOnce() -> String) {
         if let Some(lines) = &self.0 {
             let line = format!("{:>10} {}", millis(now), line());
             lines.lock().push(line);
@@ -173,7 +173,7 @@ fn millis(time: Time) -> String {
 
 /// One simulated cluster with its clients, network and checkers.
 pub(crate) struct World {
-    pub(crate) agenda: EventQueue<SimEvent>,
+    pub(crate) queue: EventQueue<SimEvent>,
     pub(crate) rng: Rng,
     pub(crate) plan: Plan,
     pub(crate) variant: Option<Variant>,
@@ -192,10 +192,10 @@ pub(crate) struct World {
     pub(crate) trace: Trace,
     pub(crate) digest: Digest,
     /// Fault injection has ended.
-    pub(crate) quiet: bool,
-    pub(crate) happened: u64,
-    /// What happened, as far as only the world knows it.
-    pub(crate) facts: Stats,
+    pub(crate) faults_ended: bool,
+    pub(crate) events_processed: u64,
+    /// The counts that no checker tracks.
+    pub(crate) stats: Stats,
 }
 
 impl World {
@@ -203,7 +203,7 @@ impl World {
         let rng = Rng::new(seed);
         let plan = Plan::new(&mut rng.fork("plan"));
         let mut world = Self {
-            agenda: EventQueue::new(),
+            queue: EventQueue::new(),
             network: Network::new(rng.fork("network")),
             operator: Operator::new(rng.fork("operator")),
             reader: Reader::new(rng.fork("reader")),
@@ -219,19 +219,19 @@ impl World {
             checkers: Checkers::default(),
             trace,
             digest: Digest::default(),
-            quiet: false,
-            happened: 0,
-            facts: Stats::default(),
+            faults_ended: false,
+            events_processed: 0,
+            stats: Stats::default(),
             rng,
         };
-        world.furnish();
+        world.populate();
         world
     }
 
-    fn furnish(&mut self) {
+    fn populate(&mut self) {
         let founders: Vec<u64> = (1..=self.plan.masters).collect();
         for node in &founders {
-            self.found_master(*node, founders.clone());
+            self.create_master(*node, founders.clone());
         }
         for agent in 0..self.plan.agents {
             self.add_agent(agent);
@@ -239,17 +239,17 @@ impl World {
         for framework in 0..self.plan.frameworks {
             self.start_client(framework);
         }
-        self.agenda.after(50 * MILLISECOND, SimEvent::OperatorTick);
-        self.agenda.after(2 * SECOND, SimEvent::ChooseFault);
-        self.agenda.after(300 * MILLISECOND, SimEvent::Look);
-        if let Some((from, lasts)) = self.plan.dark {
-            let alone = SimEvent::Goes(Fault::Alone { lasts });
-            self.agenda.after(from, alone);
+        self.queue.after(50 * MILLISECOND, SimEvent::OperatorTick);
+        self.queue.after(2 * SECOND, SimEvent::ChooseFault);
+        self.queue.after(300 * MILLISECOND, SimEvent::Check);
+        if let Some((from, duration)) = self.plan.outage {
+            let event = SimEvent::Fault(Fault::DisconnectFrameworks { duration });
+            self.queue.after(from, event);
         }
     }
 
     pub(crate) fn now(&self) -> Time {
-        self.agenda.now()
+        self.queue.now()
     }
 
     /// The clock that agents and tasks see.
@@ -257,50 +257,50 @@ impl World {
         START.after(Span(self.now() / MILLISECOND))
     }
 
-    pub(crate) fn say(&self, line: impl FnOnce() -> String) {
-        self.trace.say(self.now(), line);
+    pub(crate) fn log(&self, line: impl FnOnce() -> String) {
+        self.trace.log(self.now(), line);
     }
 
     pub(crate) fn violated(&mut self, checker: &'static str, detail: String) {
-        self.say(|| format!("VIOLATION {checker}: {detail}"));
-        self.checkers.found.push(Violation { checker, detail });
+        self.log(|| format!("VIOLATION {checker}: {detail}"));
+        self.checkers.violations.push(Violation { checker, detail });
     }
 
     /// Processes events until `end` or the first violation.
     pub(crate) fn run_until(&mut self, end: Time) {
-        while self.checkers.found.is_empty() {
-            let Some(what) = self.agenda.pop() else {
+        while self.checkers.violations.is_empty() {
+            let Some(event) = self.queue.pop() else {
                 return;
             };
             if self.now() > end {
-                // It still happens, a little late.
-                self.agenda.at(self.now(), what);
+                // Requeue it for the next call.
+                self.queue.at(self.now(), event);
                 return;
             }
-            self.happened += 1;
+            self.events_processed += 1;
             self.digest.add(self.now());
-            self.happen(what);
+            self.dispatch(event);
         }
     }
 
-    fn happen(&mut self, what: SimEvent) {
-        match what {
-            SimEvent::MasterTick { node, life } => self.master_tick(node, life),
-            SimEvent::MasterWakes { node, life } => self.master_wakes(node, life),
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::MasterTick { node, generation } => self.master_tick(node, generation),
+            SimEvent::MasterWakes { node, generation } => self.master_wakes(node, generation),
             SimEvent::MasterStarts { node } => self.start_master(node),
-            SimEvent::Leaves {
+            SimEvent::PeerSend {
                 from,
-                life,
+                generation,
                 outgoing,
-            } => self.leaves(from, life, outgoing),
+            } => self.peer_send(from, generation, outgoing),
             SimEvent::Frame { from, to, bytes } => self.frame(from, to, bytes),
             SimEvent::TransferEnds(transfer) => self.transfer_ends(*transfer),
             SimEvent::TransferReported { sending, finished } => {
                 self.transfer_reported(sending, finished);
             }
-            SimEvent::Introduces { node, life } => self.introduces(node, life),
-            SimEvent::Up { stream, what } => self.up(stream, what),
-            SimEvent::Down { stream, what } => self.down(stream, what),
+            SimEvent::Handshake { node, generation } => self.handshake(node, generation),
+            SimEvent::Up { stream, payload } => self.up(stream, payload),
+            SimEvent::Down { stream, payload } => self.down(stream, payload),
             SimEvent::ClientNotices { stream } => self.client_notices(stream),
             SimEvent::MasterNotices { stream } => self.master_notices(stream),
             SimEvent::Call {
@@ -310,19 +310,23 @@ impl World {
                 request,
             } => self.call_arrives(from, call, to, *request),
             SimEvent::Answer { to, call, answer } => self.answer_arrives(to, call, *answer),
-            SimEvent::AgentTick { agent, life } => self.agent_tick(agent, life),
-            SimEvent::AgentWakes { agent, life } => self.agent_wakes(agent, life),
+            SimEvent::AgentTick { agent, generation } => self.agent_tick(agent, generation),
+            SimEvent::AgentWakes { agent, generation } => self.agent_wakes(agent, generation),
             SimEvent::AgentStarts { agent } => self.start_agent(agent),
             SimEvent::Host { agent, boot, step } => self.host_step(agent, boot, step),
-            SimEvent::AgentHears { agent, life, heard } => self.agent_hears(agent, life, heard),
+            SimEvent::AgentInput {
+                agent,
+                generation,
+                input,
+            } => self.deliver_to_agent(agent, generation, input),
             SimEvent::ClientTick { client } => self.client_tick(client),
             SimEvent::OperatorTick => self.operator_tick(),
-            SimEvent::Goes(fault) => self.goes(fault),
+            SimEvent::Fault(fault) => self.apply_fault(fault),
             SimEvent::ChooseFault => self.choose_fault(),
-            SimEvent::Look => {
-                self.look();
-                self.read_on();
-                self.agenda.after(300 * MILLISECOND, SimEvent::Look);
+            SimEvent::Check => {
+                self.check_invariants();
+                self.poll_reader();
+                self.queue.after(300 * MILLISECOND, SimEvent::Check);
             }
         }
     }
@@ -335,12 +339,12 @@ impl World {
         }
     }
 
-    /// Sends a call; the answer comes as a happening, or never.
+    /// Sends a call. The answer arrives as a [`SimEvent::Answer`], unless it is lost.
     pub(crate) fn send_call(&mut self, from: Endpoint, to: u64, request: Request) -> u64 {
         self.last_call += 1;
         let call = self.last_call;
-        let (place, now) = (Endpoint::Master(to), self.now());
-        for arrival in self.network.arrivals(from, place, now) {
+        let (endpoint, now) = (Endpoint::Master(to), self.now());
+        for arrival in self.network.arrivals(from, endpoint, now) {
             let request = Box::new(request.clone());
             let arrives = SimEvent::Call {
                 from,
@@ -348,22 +352,22 @@ impl World {
                 to,
                 request,
             };
-            self.agenda.at(arrival, arrives);
+            self.queue.at(arrival, arrives);
         }
         call
     }
 
-    /// Masters that a client may try: those that nobody has taken out.
+    /// The masters that a client may try: all that are not retired.
     pub(crate) fn known_masters(&self) -> Vec<u64> {
         let known = self.masters.iter().filter(|(_, master)| !master.retired);
         known.map(|(node, _)| *node).collect()
     }
 
-    /// The master that leads, by the highest term, as an outsider can see it.
+    /// The ready leader with the highest term.
     pub(crate) fn leader(&self) -> Option<u64> {
         let leading = self.masters.iter().filter_map(|(node, process)| {
-            let standing = process.running.as_ref()?.master.replica().standing();
-            standing.ready.then_some((standing.term, *node))
+            let status = process.running.as_ref()?.master.replica().standing();
+            status.ready.then_some((status.term, *node))
         });
         leading.max().map(|(_, node)| node)
     }

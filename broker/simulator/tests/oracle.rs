@@ -4,7 +4,7 @@
 //! the history of one. This is a binary of its own so that the long suite can optimize it alone.
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
-use mete_simulator::quota::try_tree;
+use mete_simulator::quota::run_tree_seed;
 use mete_test_support::{env_number, seed};
 
 const TREES: u64 = 500;
@@ -18,22 +18,22 @@ fn check_half(half: u64) {
     check(seeds, false);
 }
 
-fn check(seeds: impl Iterator<Item = u64>, with_story: bool) {
+fn check(seeds: impl Iterator<Item = u64>, with_trace: bool) {
     let (mut trees, mut tickets, mut preempted, mut broken) = (0, 0, 0, 0);
     for seed in seeds {
-        let tried = try_tree(seed, with_story);
-        tried.story.iter().for_each(|line| println!("{line}"));
-        if let Some(violation) = tried.violations.first() {
+        let result = run_tree_seed(seed, with_trace);
+        result.trace.iter().for_each(|line| println!("{line}"));
+        if let Some(violation) = result.violations.first() {
             println!("METE_TREE={seed} {violation}");
             broken += 1;
         }
         trees += 1;
-        tickets += tried.tickets;
-        preempted += tried.reclaimed;
+        tickets += result.tickets;
+        preempted += result.reclaimed;
     }
     println!("{trees} trees, {tickets} tickets, {preempted} tasks preempted, {broken} broken");
     assert_eq!(broken, 0, "the rules were broken");
-    assert!(with_story || preempted > 0, "nothing was preempted");
+    assert!(with_trace || preempted > 0, "nothing was preempted");
 }
 
 #[test]

@@ -12,8 +12,8 @@ use mete_model::{ClaimId, Code, FrameworkId, MilliCpu, RolePath, Span};
 use mete_state::limits::EVICTION_GRACE;
 use mete_state::{ClaimRecord, State, Ticket, VictimEnd};
 
-use super::Tried;
-use super::cycles::{CycleDetector, places};
+use super::SeedResult;
+use super::cycles::{CycleDetector, stable_placement};
 use super::plan::{Owner, Plan};
 use crate::Violation;
 use crate::scenario::{Cluster, ScenarioAction};
@@ -21,30 +21,30 @@ use crate::scenario::{Cluster, ScenarioAction};
 /// Allowance for two allocation rounds and the master's timers.
 const ROUNDS: Span = Span::seconds(3);
 
-/// A claim that waits for what its role owns.
+/// A claim that waits for its role's guarantee.
 #[derive(Clone, Debug)]
 struct Wait {
     /// The missing amounts and since when each has been missing, oldest first.
     missing: VecDeque<(Span, u64)>,
-    /// What the role used at the last look.
+    /// The role's usage at the last check.
     used: u64,
-    /// What the claim wanted then.
+    /// The claim's demand at the last check.
     wanted: u64,
 }
 
 impl Wait {
     /// Credits newly granted capacity to the oldest missing amount. Once that is covered, the next
     /// amount's own time counts.
-    fn go_on(&mut self, at: Span, used: u64, wanted: u64) {
+    fn update(&mut self, at: Span, used: u64, wanted: u64) {
         // Others of the role may have ended at the same moment.
         let served = self.wanted.saturating_sub(wanted);
-        let mut came = used.saturating_sub(self.used).max(served);
-        let ended = self.used.saturating_add(came).saturating_sub(used);
-        while came > 0
+        let mut granted = used.saturating_sub(self.used).max(served);
+        let ended = self.used.saturating_add(granted).saturating_sub(used);
+        while granted > 0
             && let Some((_, missing)) = self.missing.front_mut()
         {
-            let part = came.min(*missing);
-            came -= part;
+            let part = granted.min(*missing);
+            granted -= part;
             *missing -= part;
             if *missing == 0 {
                 self.missing.pop_front();
@@ -54,7 +54,7 @@ impl Wait {
             self.missing.push_back((at, ended));
         }
         if self.missing.is_empty() {
-            // Whatever comes next is what was missing.
+            // The next grant covers the missing amount, whatever its size.
             self.missing.push_back((at, 0));
         }
         (self.used, self.wanted) = (used, wanted);
@@ -69,95 +69,95 @@ impl Wait {
 #[derive(Debug)]
 pub(super) struct Checker<'a> {
     plan: &'a Plan,
-    found: Vec<Violation>,
-    story: Option<Vec<String>>,
+    violations: Vec<Violation>,
+    trace: Option<Vec<String>>,
     revision: u64,
     last_ticket: TicketId,
-    /// Tickets that are known to be over.
-    over: BTreeSet<TicketId>,
-    /// Tickets that were seen when the rest was evicted.
+    /// Tickets that are known to be closed.
+    closed: BTreeSet<TicketId>,
+    /// Tickets whose eviction has been checked.
     evicted: BTreeSet<TicketId>,
-    /// What roles had at the last look, and what tickets were to bring.
-    had: BTreeMap<RolePath, (u64, u64)>,
+    /// Each role's usage, and the capacity that its tickets were freeing, at the last check.
+    previous: BTreeMap<RolePath, (u64, u64)>,
     waits: BTreeMap<(FrameworkId, ClaimId), Wait>,
-    rest: CycleDetector,
+    cycles: CycleDetector,
     reclaimed: usize,
-    /// A node is not heard.
+    /// A node is unreachable.
     is_lost: bool,
-    /// A node takes no new work: there may be less than is owned.
+    /// A node takes no new work, so the capacity may be below the guarantees.
     is_short: bool,
-    /// When all of them did again.
-    back: Option<Span>,
+    /// When all nodes last became available again.
+    recovered_at: Option<Span>,
 }
 
 impl<'a> Checker<'a> {
-    pub(super) fn new(plan: &'a Plan, with_story: bool) -> Self {
+    pub(super) fn new(plan: &'a Plan, with_trace: bool) -> Self {
         Self {
             plan,
-            found: Vec::new(),
-            story: with_story.then(|| vec![format!("{:?}", plan.owners)]),
+            violations: Vec::new(),
+            trace: with_trace.then(|| vec![format!("{:?}", plan.owners)]),
             revision: 0,
             last_ticket: TicketId(0),
-            over: BTreeSet::new(),
+            closed: BTreeSet::new(),
             evicted: BTreeSet::new(),
-            had: BTreeMap::new(),
+            previous: BTreeMap::new(),
             waits: BTreeMap::new(),
-            rest: CycleDetector::default(),
+            cycles: CycleDetector::default(),
             reclaimed: 0,
             is_lost: false,
             is_short: false,
-            back: None,
+            recovered_at: None,
         }
     }
 
     pub(super) fn violated(&mut self, checker: &'static str, detail: String) {
-        self.found.push(Violation { checker, detail });
+        self.violations.push(Violation { checker, detail });
     }
 
-    pub(super) fn tried(self) -> Tried {
-        Tried {
-            violations: self.found,
-            story: self.story.unwrap_or_default(),
+    pub(super) fn finish(self) -> SeedResult {
+        SeedResult {
+            violations: self.violations,
+            trace: self.trace.unwrap_or_default(),
             tickets: usize::try_from(self.last_ticket.0).unwrap_or(usize::MAX),
             reclaimed: self.reclaimed,
         }
     }
 
-    fn say(&mut self, at: Span, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push(format!("{at} {}", line()));
+    fn log(&mut self, at: Span, line: impl FnOnce() -> String) {
+        if let Some(trace) = &mut self.trace {
+            trace.push(format!("{at} {}", line()));
         }
     }
 
-    /// Something happens from outside.
-    pub(super) fn happens(&mut self, deeds: &[ScenarioAction], at: Span) {
-        self.rest.disturb();
-        for deed in deeds {
-            self.say(at, || format!("{deed:?}"));
-            if matches!(deed, ScenarioAction::Lose(_) | ScenarioAction::Return(_)) {
-                self.is_lost = matches!(deed, ScenarioAction::Lose(_));
+    /// Records the scenario's actions.
+    pub(super) fn record(&mut self, actions: &[ScenarioAction], at: Span) {
+        self.cycles.reset();
+        for action in actions {
+            self.log(at, || format!("{action:?}"));
+            if matches!(action, ScenarioAction::Lose(_) | ScenarioAction::Return(_)) {
+                self.is_lost = matches!(action, ScenarioAction::Lose(_));
             }
         }
     }
 
-    /// A node that was lost again and again is left out for a while when it is back.
+    /// Tracks node availability. A flapping node stays deactivated for a while after it returns.
     fn count_nodes(&mut self, state: &State, at: Span) {
         let is_short = self.is_lost || state.agents().any(|agent| !agent.takes_new_work());
         if is_short != self.is_short {
             self.is_short = is_short;
-            self.back = Some(at).filter(|_| !is_short);
+            self.recovered_at = Some(at).filter(|_| !is_short);
             self.waits.clear();
         }
     }
 
-    /// Looks at everything that was promised.
-    pub(super) fn look(&mut self, cluster: &mut Cluster) {
-        if !self.found.is_empty() {
+    /// Runs all checks on the current state.
+    pub(super) fn check(&mut self, cluster: &mut Cluster) {
+        if !self.violations.is_empty() {
             return;
         }
         let at = cluster.now();
         for refused in cluster.take_refused() {
-            self.say(at, || format!("refused: {}", refused.detail));
+            self.log(at, || format!("refused: {}", refused.detail));
         }
         let master = cluster.master();
         master.read_state(|state| {
@@ -165,16 +165,16 @@ impl<'a> Checker<'a> {
             if state.revision() != self.revision {
                 self.revision = state.revision();
                 self.changed(state, at);
-                self.tell(state, master, at);
+                self.log_state(state, master, at);
             }
             if let Some(leader) = master.leader().filter(|_| !self.is_short) {
-                self.promises(state, leader, at);
+                self.check_waits(state, leader, at);
             }
         });
     }
 
-    fn tell(&mut self, state: &State, master: &Master, at: Span) {
-        if self.story.is_none() {
+    fn log_state(&mut self, state: &State, master: &Master, at: Span) {
+        if self.trace.is_none() {
             return;
         }
         let running = running(state);
@@ -187,24 +187,24 @@ impl<'a> Checker<'a> {
             .collect();
         let free = state.agents().map(|agent| {
             let free = state.free(agent.id).map_or(MilliCpu::ZERO, |free| free.cpu);
-            let kept = state.kept_on(agent.id).into_iter();
-            let kept: Vec<String> = kept
-                .map(|(ticket, kept)| format!("{} keeps {}", ticket.id, kept.cpu))
+            let earmarked = state.kept_on(agent.id).into_iter();
+            let earmarked: Vec<String> = earmarked
+                .map(|(ticket, earmarked)| format!("{} keeps {}", ticket.id, earmarked.cpu))
                 .collect();
-            format!("{} {free} {}", agent.node_name, kept.join(", "))
+            format!("{} {free} {}", agent.node_name, earmarked.join(", "))
         });
         let free: Vec<String> = free.collect();
-        self.say(at, || {
+        self.log(at, || {
             format!("running (ending): {running}, on offer: {offers:?}, free: {free:?}")
         });
     }
 
-    /// When everything had time to come to rest.
-    pub(super) fn last_look(&mut self, cluster: &mut Cluster) {
-        self.look(cluster);
-        // Fair parts come back slowly, for as long as that takes.
-        let by_right = |ticket: &&Ticket| !ticket.cause.is_fair();
-        let open = |state: &State| state.open_tickets().find(by_right).cloned();
+    /// The last check, after the cluster has had time to settle.
+    pub(super) fn final_check(&mut self, cluster: &mut Cluster) {
+        self.check(cluster);
+        // Fair-share preemption is rate-limited, so it may still be in progress.
+        let by_guarantee = |ticket: &&Ticket| !ticket.cause.is_fair();
+        let open = |state: &State| state.open_tickets().find(by_guarantee).cloned();
         let open = cluster.master().read_state(open);
         if let Some(ticket) = open {
             self.violated("rest", format!("{} is still open: {ticket:?}", ticket.id));
@@ -220,28 +220,28 @@ impl<'a> Checker<'a> {
         new.sort_by_key(|ticket| ticket.id);
         for ticket in new {
             self.last_ticket = ticket.id;
-            self.say(at, || format!("{ticket:?}"));
+            self.log(at, || format!("{ticket:?}"));
             self.opened(state, ticket, at);
         }
         for ticket in state.closed_tickets() {
-            if self.over.insert(ticket.id) {
+            if self.closed.insert(ticket.id) {
                 let (id, phase) = (ticket.id, ticket.phase.word());
-                self.say(at, || format!("{id} is {phase}: {}", ticket.reason));
+                self.log(at, || format!("{id} is {phase}: {}", ticket.reason));
             }
         }
         for ticket in state.open_tickets().filter(|it| it.evicted.is_some()) {
             self.evicted(state, ticket);
         }
-        let had = self.plan.owners.keys().map(|role| {
-            let had = (stays(state, role), promised(state, role, None));
-            (role.clone(), had)
+        let previous = self.plan.owners.keys().map(|role| {
+            let previous = (stable_usage(state, role), promised(state, role, None));
+            (role.clone(), previous)
         });
-        self.had = had.collect();
+        self.previous = previous.collect();
         self.gangs(state);
         let tickets = state.closed_tickets().chain(state.open_tickets());
         self.reclaimed = tickets.map(Ticket::reclaimed).sum();
-        if let Some(places) = places(state)
-            && self.rest.is_back(places)
+        if let Some(placement) = stable_placement(state)
+            && self.cycles.is_cycle(placement)
         {
             self.violated(
                 "rest",
@@ -254,7 +254,7 @@ impl<'a> Checker<'a> {
         self.plan.owners.get(role).copied()
     }
 
-    /// A role keeps what it owns, and takes no more than that.
+    /// Checks a new ticket's grace, and that its victims' roles keep their guarantees.
     fn opened(&mut self, state: &State, ticket: &Ticket, at: Span) {
         let Some((role, owner)) = ticket
             .role
@@ -266,14 +266,14 @@ impl<'a> Checker<'a> {
         if ticket.deadline.since(ticket.opened) < owner.grace {
             self.violated("grace", format!("{role} gives {}: {ticket:?}", owner.grace));
         }
-        // Planned at the very moment at which a node comes back, it counts without that node.
-        if self.is_short || self.back == Some(at) {
+        // A ticket planned at the instant when a node returns does not count that node.
+        if self.is_short || self.recovered_at == Some(at) {
             return;
         }
         let victims = ticket.victims().filter_map(|(_, victim)| {
             let run = state.run(victim.framework, &victim.run);
             let run = run.or_else(|| state.past_run(victim.framework, &victim.run));
-            // What was being ended before there was a ticket is not lost by it.
+            // A run that was already being killed is not lost to this ticket.
             let kill = run.and_then(|run| run.kill.as_ref());
             let stopped = kill.is_some_and(|kill| {
                 let by_it = kill.reclaimed.is_some_and(|of| of.ticket == ticket.id);
@@ -284,9 +284,10 @@ impl<'a> Checker<'a> {
         let losers: BTreeSet<RolePath> = victims.filter(|loser| loser != role).collect();
         let spares_owners = matches!(ticket.cause, Cause::R1 | Cause::R2 | Cause::R2L);
         for loser in losers.into_iter().filter(|_| spares_owners) {
-            // What is on its way to it counts, and what only later tickets take.
-            let left = stays(state, &loser).saturating_add(promised(state, &loser, None));
-            let left = left.saturating_add(taken_behind(state, &loser, ticket.id));
+            // Count the capacity being freed for the role, and the runs that only later tickets
+            // take.
+            let left = stable_usage(state, &loser).saturating_add(promised(state, &loser, None));
+            let left = left.saturating_add(taken_by_later(state, &loser, ticket.id));
             let owns = self.owner(&loser);
             if owns.is_some_and(|owner| left < owner.guarantee.saturating_mul(1000)) {
                 let detail =
@@ -304,18 +305,18 @@ impl<'a> Checker<'a> {
         if ticket.evicted.is_some_and(|at| at < ticket.deadline) {
             self.violated("grace", format!("evicted too early: {ticket:?}"));
         }
-        let by_right = matches!(ticket.cause, Cause::R1 | Cause::R1L) && !self.is_short;
-        let by_right = by_right && has_evicted(state, ticket);
-        let role = ticket.role.as_ref().filter(|_| by_right);
+        let by_guarantee = matches!(ticket.cause, Cause::R1 | Cause::R1L) && !self.is_short;
+        let by_guarantee = by_guarantee && has_evicted(state, ticket);
+        let role = ticket.role.as_ref().filter(|_| by_guarantee);
         let Some((role, owner)) = role.and_then(|role| Some((role, self.owner(role)?))) else {
             return;
         };
-        // What became idle at this very moment came too late for the ticket to become smaller, and
-        // it may have become smaller at this very moment.
-        let (held, comes) = self.had.get(role).copied().unwrap_or_default();
-        let gets = held.min(stays(state, role));
-        let gets = gets.saturating_add(comes.min(promised(state, role, None)));
-        let gets = gets.saturating_sub(brought_by_fairness(state, role));
+        // Capacity that became idle at this instant came too late to shrink the ticket, and the
+        // ticket may also have shrunk at this instant.
+        let (held, incoming) = self.previous.get(role).copied().unwrap_or_default();
+        let gets = held.min(stable_usage(state, role));
+        let gets = gets.saturating_add(incoming.min(promised(state, role, None)));
+        let gets = gets.saturating_sub(gained_by_fairness(state, role));
         // Against outsiders, a team may invoke all that its department owns.
         let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
         let family = self
@@ -324,8 +325,8 @@ impl<'a> Checker<'a> {
             .iter()
             .filter(|(other, _)| top(other) == top(role));
         let owned = family.map(|(_, owner)| owner.guarantee * 1000).sum();
-        // Of a gang's minimum comes all or nothing, though other claims of the role have found
-        // something idle meanwhile: without it the role would have less than it owns.
+        // A gang's minimum is indivisible, even if the role's other claims have found idle capacity
+        // meanwhile: without the gang, the role would be below its guarantee.
         let without = gets.saturating_sub(indivisible(state, ticket));
         if gets > owned && without >= owned {
             let detail = format!("{ticket:?} gives {role} {gets}, above its guarantee: {owner:?}");
@@ -354,7 +355,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that demand within a guarantee is met in time, unless an indivisible victim or the
     /// claim's shape prevents it.
-    fn promises(&mut self, state: &State, leader: &LeaderTerm, at: Span) {
+    fn check_waits(&mut self, state: &State, leader: &LeaderTerm, at: Span) {
         let mut before = std::mem::take(&mut self.waits);
         let records = state.frameworks().flat_map(|it| state.claims(it.id));
         for record in records.filter(|record| record.remaining() > 0) {
@@ -363,7 +364,7 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let used = state.used_by_role(role).get(&Kind::Cpu);
-            let need = least_need(state, record);
+            let need = min_need(state, record);
             let need = need.saturating_add(promised(state, role, Some(&record.claim.id)));
             if used.saturating_add(need) > owner.guarantee.saturating_mul(1000) {
                 continue;
@@ -379,10 +380,10 @@ impl<'a> Checker<'a> {
                 used,
                 wanted,
             });
-            wait.go_on(at, used, wanted);
-            let most = owner.grace.0 + EVICTION_GRACE.0 + ROUNDS.0;
+            wait.update(at, used, wanted);
+            let max_wait = owner.grace.0 + EVICTION_GRACE.0 + ROUNDS.0;
             let since = wait.since().unwrap_or(at);
-            if at.0.saturating_sub(since.0) > most {
+            if at.0.saturating_sub(since.0) > max_wait {
                 let detail = format!(
                     "at {at}, claim '{}' of {role} has waited since {since} for its guarantee: \
                      {reason}",
@@ -395,24 +396,23 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// What the next tasks of a claim need: the rest of a gang's minimum, or one task.
-fn least_need(state: &State, record: &ClaimRecord) -> u64 {
+/// The need of a claim's next tasks: the rest of a gang's minimum, or one task.
+fn min_need(state: &State, record: &ClaimRecord) -> u64 {
     let min = record.claim.terms.min;
     let tasks = min.saturating_sub(state.members(record.framework, &record.claim.id));
     record.claim.shape.cpu.0 * u64::from(tasks.max(1))
 }
 
 /// A role's CPU usage, excluding runs that are stopping or being preempted.
-fn stays(state: &State, role: &RolePath) -> u64 {
+fn stable_usage(state: &State, role: &RolePath) -> u64 {
     let runs = state.all_runs().filter(|run| {
-        let is_asked = || state.ticket_of_run(run.framework, &run.id).is_some();
-        run.role == *role && !run.phase.is_terminal() && run.kill.is_none() && !is_asked()
+        let is_victim = || state.ticket_of_run(run.framework, &run.id).is_some();
+        run.role == *role && !run.phase.is_terminal() && run.kill.is_none() && !is_victim()
     });
     runs.map(|run| run.resources.cpu.0).sum()
 }
 
-/// Says whether anybody was ended for a ticket at its deadline: they may all have been on their way
-/// out.
+/// Whether a ticket evicted any run at its deadline. All may have been stopping already.
 fn has_evicted(state: &State, ticket: &Ticket) -> bool {
     ticket.victims().any(|(_, victim)| {
         let run = state.run(victim.framework, &victim.run);
@@ -421,7 +421,7 @@ fn has_evicted(state: &State, ticket: &Ticket) -> bool {
     })
 }
 
-/// What a ticket brings that cannot be had in part: the first tasks of a gang.
+/// The indivisible part of a ticket's capacity: the first tasks of a gang.
 fn indivisible(state: &State, ticket: &Ticket) -> u64 {
     let claimant = ticket.claimant.as_ref();
     let first = claimant.filter(|it| {
@@ -430,21 +430,21 @@ fn indivisible(state: &State, ticket: &Ticket) -> u64 {
         record.is_some_and(|record| state.start_together(record) > 0)
             && tickets.all(|other| other.id >= ticket.id)
     });
-    let places = first.into_iter().flat_map(|_| &ticket.places);
-    places.map(|place| place.need().cpu.0).sum()
+    let placements = first.into_iter().flat_map(|_| &ticket.places);
+    placements.map(|placement| placement.need().cpu.0).sum()
 }
 
-/// What open tickets will bring a role, but for one of its claims.
+/// The CPU that open tickets are freeing for a role, optionally excluding one claim.
 fn promised(state: &State, role: &RolePath, except: Option<&ClaimId>) -> u64 {
     let own = state.open_tickets().filter(|ticket| {
         let claim = ticket.claimant.as_ref().map(|it| &it.claim);
         ticket.role.as_ref() == Some(role) && claim.is_some_and(|claim| Some(claim) != except)
     });
-    let places = own.flat_map(|ticket| &ticket.places);
-    places.map(|place| place.need().cpu.0).sum()
+    let placements = own.flat_map(|ticket| &ticket.places);
+    placements.map(|placement| placement.need().cpu.0).sum()
 }
 
-/// Tasks by claim, for the story.
+/// Tasks by claim, for the trace.
 fn running(state: &State) -> String {
     let mut running: BTreeMap<String, (u32, u32)> = BTreeMap::new();
     for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
@@ -461,7 +461,7 @@ fn running(state: &State) -> String {
 }
 
 /// Milli-CPUs that later tickets will take from a role.
-fn taken_behind(state: &State, role: &RolePath, ticket: TicketId) -> u64 {
+fn taken_by_later(state: &State, role: &RolePath, ticket: TicketId) -> u64 {
     let later = state.open_tickets().filter(|it| it.id > ticket);
     let later: Vec<&Ticket> = later.collect();
     let victims = later.iter().flat_map(|ticket| ticket.live());
@@ -470,16 +470,16 @@ fn taken_behind(state: &State, role: &RolePath, ticket: TicketId) -> u64 {
     own.map(|run| run.resources.cpu.0).sum()
 }
 
-/// Thousandths of CPUs that a role has by tickets for its fair part, or will have.
-fn brought_by_fairness(state: &State, role: &RolePath) -> u64 {
+/// The milli-CPU that fair-share tickets have freed or are freeing for a role.
+fn gained_by_fairness(state: &State, role: &RolePath) -> u64 {
     let tickets = state.closed_tickets().chain(state.open_tickets());
     let fair = tickets.filter(|it| it.cause.is_fair() && it.role.as_ref() == Some(role));
-    let brought = fair.filter_map(|ticket| {
+    let gained = fair.filter_map(|ticket| {
         let claimant = ticket.claimant.as_ref()?;
         let record = state.claim(claimant.framework, &claimant.claim)?;
         let tasks = u64::try_from(ticket.slots()).ok()?;
         let tasks = tasks.saturating_add(ticket.launched.into());
         Some(record.claim.shape.cpu.0.saturating_mul(tasks))
     });
-    brought.sum()
+    gained.sum()
 }

@@ -7,32 +7,32 @@ use mete_model::{AgentId, ClaimId};
 use mete_state::State;
 
 /// Tasks by claim and node.
-pub(super) type Places = BTreeMap<(ClaimId, AgentId), u32>;
+pub(super) type Placement = BTreeMap<(ClaimId, AgentId), u32>;
 
 /// The stable placements since the last outside change.
 #[derive(Debug, Default)]
-pub(super) struct CycleDetector(Vec<Places>);
+pub(super) struct CycleDetector(Vec<Placement>);
 
 impl CycleDetector {
     /// Forgets the earlier placements after an outside change.
-    pub(super) fn disturb(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.0.clear();
     }
 
     /// Records a placement and returns whether it closes a cycle.
-    pub(super) fn is_back(&mut self, places: Places) -> bool {
-        if self.0.last() == Some(&places) {
+    pub(super) fn is_cycle(&mut self, placement: Placement) -> bool {
+        if self.0.last() == Some(&placement) {
             return false;
         }
-        let is_back = self.0.contains(&places);
-        self.0.push(places);
-        is_back
+        let is_cycle = self.0.contains(&placement);
+        self.0.push(placement);
+        is_cycle
     }
 }
 
 /// The current placement, unless a task is stopping or a ticket is open.
-pub(super) fn places(state: &State) -> Option<Places> {
-    let mut places = Places::new();
+pub(super) fn stable_placement(state: &State) -> Option<Placement> {
+    let mut placement = Placement::new();
     if state.open_tickets().next().is_some() {
         return None;
     }
@@ -41,10 +41,10 @@ pub(super) fn places(state: &State) -> Option<Places> {
             return None;
         }
         if let Some(claim) = &run.claim {
-            *places.entry((claim.clone(), run.agent)).or_default() += 1;
+            *placement.entry((claim.clone(), run.agent)).or_default() += 1;
         }
     }
-    Some(places)
+    Some(placement)
 }
 
 #[cfg(test)]
@@ -52,17 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_back_without_anything_from_outside_goes_in_circles() {
+    fn detects_repeated_placement() {
         let at = |tasks| {
             let claim = ClaimId::new("c").expect("a name");
-            Places::from([((claim, AgentId(uuid::Uuid::nil())), tasks)])
+            Placement::from([((claim, AgentId(uuid::Uuid::nil())), tasks)])
         };
-        let mut rest = CycleDetector::default();
+        let mut detector = CycleDetector::default();
         let seen: Vec<bool> = [1, 1, 2, 2, 3, 1]
-            .map(|tasks| rest.is_back(at(tasks)))
+            .map(|tasks| detector.is_cycle(at(tasks)))
             .into();
         assert_eq!(seen, [false, false, false, false, false, true]);
-        rest.disturb();
-        assert!(!rest.is_back(at(2)));
+        detector.reset();
+        assert!(!detector.is_cycle(at(2)));
     }
 }

@@ -13,15 +13,15 @@ use crate::Violation;
 use crate::random::Rng;
 use crate::scenario::{Cluster, ScenarioAction, Stuck};
 use checker::Checker;
-pub use oracle::try_tree;
+pub use oracle::run_tree_seed;
 use plan::Plan;
 
 /// A deliberate defect that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broken {
     /// Machines ignore kills, so preemption never frees anything.
-    KillsUnheard,
-    /// The master is not told the roles' guarantees.
+    KillsIgnored,
+    /// The master is configured without the roles' guarantees.
     GuaranteesForgotten,
     /// The master is given a grace period of zero.
     GracesForgotten,
@@ -29,11 +29,11 @@ pub enum Broken {
 
 /// The result of one seed.
 #[derive(Clone, Debug, Default)]
-pub struct Tried {
+pub struct SeedResult {
     /// Empty if the seed passed.
     pub violations: Vec<Violation>,
     /// The trace, if it was requested.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
     /// Tickets that were opened.
     pub tickets: usize,
     /// Tasks that were preempted.
@@ -42,29 +42,29 @@ pub struct Tried {
 
 /// Runs one seed's scenario, followed by a few minutes without changes.
 #[must_use]
-pub fn try_quota(seed: u64, broken: Option<Broken>, with_story: bool) -> Tried {
+pub fn run_quota_seed(seed: u64, broken: Option<Broken>, with_trace: bool) -> SeedResult {
     let plan = Plan::new(&mut Rng::new(seed).fork("quota"));
-    let mut watch = Checker::new(&plan, with_story);
-    if let Err(stuck) = play(&plan, broken, &mut watch) {
-        watch.violated("stuck", stuck.to_string());
+    let mut checker = Checker::new(&plan, with_trace);
+    if let Err(stuck) = play(&plan, broken, &mut checker) {
+        checker.violated("stuck", stuck.to_string());
     }
-    watch.tried()
+    checker.finish()
 }
 
-fn play(plan: &Plan, broken: Option<Broken>, watch: &mut Checker<'_>) -> Result<(), Stuck> {
-    let mut cluster = Cluster::found()?;
-    cluster.is_deaf = broken == Some(Broken::KillsUnheard);
+fn play(plan: &Plan, broken: Option<Broken>, checker: &mut Checker<'_>) -> Result<(), Stuck> {
+    let mut cluster = Cluster::new()?;
+    cluster.ignores_kills = broken == Some(Broken::KillsIgnored);
     for moment in plan.moments(broken) {
-        cluster.pass_until(moment.at, &mut |cluster| watch.look(cluster))?;
-        // What comes of one thing is seen before the next one happens; claims may come together.
-        let is_claim = |deed: &ScenarioAction| matches!(deed, ScenarioAction::Claim(_));
-        for deeds in moment.deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
-            watch.happens(deeds, cluster.now());
-            cluster.carry_out(deeds)?;
-            watch.look(&mut cluster);
+        cluster.advance_to(moment.at, &mut |cluster| checker.check(cluster))?;
+        // Check after each action, except that consecutive claims are declared together.
+        let is_claim = |action: &ScenarioAction| matches!(action, ScenarioAction::Claim(_));
+        for actions in moment.deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
+            checker.record(actions, cluster.now());
+            cluster.perform(actions)?;
+            checker.check(&mut cluster);
         }
     }
-    cluster.pass_until(plan.until, &mut |cluster| watch.look(cluster))?;
-    watch.last_look(&mut cluster);
+    cluster.advance_to(plan.until, &mut |cluster| checker.check(cluster))?;
+    checker.final_check(&mut cluster);
     Ok(())
 }

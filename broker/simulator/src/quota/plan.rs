@@ -12,9 +12,9 @@ use crate::scenario::{Moment, ScenarioAction, Work};
 
 /// The quiet period after the last step. Tasks never end by themselves, so any change in it is the
 /// master's doing.
-const CALM: Span = Span::minutes(4);
+const QUIET_PERIOD: Span = Span::minutes(4);
 
-/// A role as the seed has it, in whole CPUs.
+/// A generated role, with its guarantee in whole CPUs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Owner {
     pub(super) guarantee: u64,
@@ -51,45 +51,45 @@ impl Plan {
             lost: None,
         };
         for _ in 0..rng.between(2, 8) {
-            let deeds = (0..rng.between(1, 3)).flat_map(|_| script.deed(&plan, rng));
-            let deeds = deeds.collect();
-            plan.moments.push(Moment { at, deeds });
+            let actions = (0..rng.between(1, 3)).flat_map(|_| script.action(&plan, rng));
+            let actions = actions.collect();
+            plan.moments.push(Moment { at, deeds: actions });
             at = Span(at.0.saturating_add(rng.between(200, 70_000)));
         }
         plan.moments.push(Moment {
             at,
             deeds: script.end(),
         });
-        plan.until = Span(at.0.saturating_add(CALM.0));
+        plan.until = Span(at.0.saturating_add(QUIET_PERIOD.0));
         plan
     }
 
-    /// Everything that happens, the cluster itself first.
+    /// All steps, starting with the cluster's setup.
     pub(super) fn moments(&self, broken: Option<Broken>) -> Vec<Moment> {
-        let mut begin: Vec<ScenarioAction> = self.nodes.iter().map(join).collect();
+        let mut setup: Vec<ScenarioAction> = self.nodes.iter().map(join).collect();
         let roles = self.owners.iter();
         let roles = roles.map(|(path, owner)| (path.clone(), Some(owner.patch(broken))));
-        begin.push(ScenarioAction::Roles {
+        setup.push(ScenarioAction::Roles {
             roles: roles.collect(),
             root: RootPatch::default(),
         });
-        let begin = Moment {
+        let setup = Moment {
             at: Span::ZERO,
-            deeds: begin,
+            deeds: setup,
         };
-        let mut moments = vec![begin];
+        let mut moments = vec![setup];
         moments.extend(self.moments.iter().cloned());
         moments
     }
 
-    /// So many tasks of this size would have room if nothing else ran.
-    fn room(&self, cpus: u64) -> u64 {
+    /// How many tasks of this size fit in the empty cluster.
+    fn tasks_that_fit(&self, cpus: u64) -> u64 {
         let nodes = self.nodes.values();
         nodes.filter_map(|has| has.checked_div(cpus)).sum()
     }
 }
 
-/// Deals what there is among two to four roles, some of them in one department.
+/// Divides the capacity among two to four roles, some of which may share a parent.
 fn owners(rng: &mut Rng, mut left: u64) -> BTreeMap<RolePath, Owner> {
     let names = if rng.chance(400) {
         ["d/a", "d/b", "c", "e"]
@@ -143,17 +143,17 @@ fn join((name, cpus): (&String, &u64)) -> ScenarioAction {
     ScenarioAction::join(name.clone(), total)
 }
 
-/// What was said so far.
+/// The generator's state.
 #[derive(Debug)]
 struct Script {
     /// Claims that were made, and whether their tasks may end by themselves.
     claims: Vec<(ClaimId, bool)>,
-    /// A node that is not heard.
+    /// The node that is currently unreachable.
     lost: Option<String>,
 }
 
 impl Script {
-    fn deed(&mut self, plan: &Plan, rng: &mut Rng) -> Option<ScenarioAction> {
+    fn action(&mut self, plan: &Plan, rng: &mut Rng) -> Option<ScenarioAction> {
         let ids: Vec<ClaimId> = self.claims.iter().map(|(id, _)| id.clone()).collect();
         match rng.below(20) {
             0..2 => rng.pick(&ids).map(ScenarioAction::Withdraw),
@@ -186,10 +186,10 @@ impl Script {
             _ => rng.between(1, largest),
         };
         let count = rng.between(1, 14);
-        // A gang that could never run is not waited for.
-        let most = count.min(plan.room(cpus));
-        let min = if rng.chance(250) && most > 1 {
-            rng.between(2, most.min(5))
+        // Generate only gangs that could run.
+        let max = count.min(plan.tasks_that_fit(cpus));
+        let min = if rng.chance(250) && max > 1 {
+            rng.between(2, max.min(5))
         } else {
             1
         };
@@ -209,7 +209,7 @@ impl Script {
         })))
     }
 
-    /// The last thing that happens: what is lost comes back.
+    /// The final actions: a lost node returns.
     fn end(&mut self) -> Vec<ScenarioAction> {
         let lost = self.lost.take();
         lost.map(ScenarioAction::Return).into_iter().collect()

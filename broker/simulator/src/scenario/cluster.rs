@@ -20,7 +20,7 @@ use super::Stuck;
 use super::definition::{ScenarioAction, Work};
 use super::framework::Framework;
 use super::machine::{Effects, Machine};
-use super::observe::{Refused, Seen, Step};
+use super::observe::{Observer, Refused, Step};
 use crate::event_queue::{EventQueue, MILLISECOND};
 use crate::world::{CLUSTER, START};
 
@@ -42,24 +42,24 @@ const WARM_UP: Span = Span::seconds(2);
 /// Maximum number of loop iterations at one instant.
 const MAX_ITERATIONS: usize = 10_000;
 
-/// Something that happens by itself at its time.
+/// A scheduled event.
 #[derive(Debug)]
 enum Due {
     /// A run ends on its machine.
     End(String, RunKey, Box<RunEnd>),
-    /// A framework ends tasks that were asked to make room.
+    /// A framework stops tasks that have a preemption notice.
     HandBack(RolePath, Vec<RunId>),
-    /// All agents' loops go round.
-    Beat,
+    /// All agents tick and send a heartbeat.
+    Heartbeat,
 }
 
 /// The master with its agents and frameworks.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     master: Master,
-    agenda: EventQueue<Due>,
+    queue: EventQueue<Due>,
     inbox: Vec<Event>,
-    /// Streams so far.
+    /// The number of streams opened.
     streams: u64,
     machines: BTreeMap<String, Machine>,
     /// Machines that have ever joined. A new one must not get the key of a removed one.
@@ -67,17 +67,17 @@ pub(crate) struct Cluster {
     frameworks: BTreeMap<RolePath, Framework>,
     operator: Vec<oneshot::Receiver<Result<Reply, Refusal>>>,
     refused: Vec<Refused>,
-    seen: Seen,
+    observer: Observer,
     last: Step,
-    /// What the state was at when it was last looked at.
-    looked_at: u64,
+    /// The state's revision at the last observation.
+    observed_revision: u64,
     /// Machines added from here on ignore kills. Used to test the checkers.
-    pub(crate) is_deaf: bool,
+    pub(crate) ignores_kills: bool,
 }
 
 impl Cluster {
     /// A new cluster without nodes.
-    pub(crate) fn found() -> Result<Self, Stuck> {
+    pub(crate) fn new() -> Result<Self, Stuck> {
         let disk = MemoryDisk::new();
         let failed = |error: String| Stuck::Master(error);
         let store =
@@ -91,7 +91,7 @@ impl Cluster {
         let master = Master::open(&config, Box::new(store), mint, "simulated:1".to_owned());
         let mut cluster = Self {
             master: master.map_err(|error| failed(error.to_string()))?,
-            agenda: EventQueue::new(),
+            queue: EventQueue::new(),
             inbox: Vec::new(),
             streams: 0,
             machines: BTreeMap::new(),
@@ -99,24 +99,24 @@ impl Cluster {
             frameworks: BTreeMap::new(),
             operator: Vec::new(),
             refused: Vec::new(),
-            seen: Seen::new(START.after(WARM_UP)),
+            observer: Observer::new(START.after(WARM_UP)),
             last: Step::default(),
-            looked_at: 0,
-            is_deaf: false,
+            observed_revision: 0,
+            ignores_kills: false,
         };
         cluster
-            .agenda
-            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Beat);
-        cluster.pass(WARM_UP, &mut |_| ())?;
+            .queue
+            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
+        cluster.advance(WARM_UP, &mut |_| ())?;
         Ok(cluster)
     }
 
-    /// Since the master began.
+    /// The time since the master started.
     fn clock(&self) -> Span {
-        Span(self.agenda.now() / MILLISECOND)
+        Span(self.queue.now() / MILLISECOND)
     }
 
-    /// Since the first moment.
+    /// The time since the first step.
     pub(crate) fn now(&self) -> Span {
         Span(self.clock().0.saturating_sub(WARM_UP.0))
     }
@@ -125,54 +125,54 @@ impl Cluster {
         START.after(self.clock())
     }
 
-    /// Advances time to `at`, counted from the first step. Calls `look` each time the cluster has
-    /// settled.
-    pub(crate) fn pass_until(
+    /// Advances time to `at`, counted from the first step. Calls `on_settled` each time the cluster
+    /// has settled.
+    pub(crate) fn advance_to(
         &mut self,
         at: Span,
-        look: &mut dyn FnMut(&mut Self),
+        on_settled: &mut dyn FnMut(&mut Self),
     ) -> Result<(), Stuck> {
-        self.pass(Span(at.0.saturating_add(WARM_UP.0)), look)
+        self.advance(Span(at.0.saturating_add(WARM_UP.0)), on_settled)
     }
 
-    fn pass(&mut self, until: Span, look: &mut dyn FnMut(&mut Self)) -> Result<(), Stuck> {
+    fn advance(&mut self, until: Span, on_settled: &mut dyn FnMut(&mut Self)) -> Result<(), Stuck> {
         while self.clock() < until {
             let next = self.clock().0.saturating_add(PAUSE.0).min(until.0);
             let next = next.saturating_mul(MILLISECOND);
-            let due = self.agenda.next().filter(|due| *due <= next);
-            self.agenda.wait_until(due.unwrap_or(next));
+            let due = self.queue.next().filter(|due| *due <= next);
+            self.queue.wait_until(due.unwrap_or(next));
             self.settle()?;
-            // The last moment is looked at when what is to happen then has happened.
+            // The caller observes the last instant, after performing its actions.
             if self.clock() < until || until < WARM_UP {
-                look(self);
+                on_settled(self);
             }
         }
         Ok(())
     }
 
-    /// What is new since the last look, if anything is.
-    pub(super) fn news(&mut self) -> Option<Step> {
-        if self.master.read_state(mete_state::State::revision) == self.looked_at {
+    /// The changes since the last observation, if any.
+    pub(super) fn changes(&mut self) -> Option<Step> {
+        if self.master.read_state(mete_state::State::revision) == self.observed_revision {
             return None;
         }
-        let step = self.see();
-        step.is_news(&self.last).then(|| {
+        let step = self.snapshot();
+        step.differs_from(&self.last).then(|| {
             self.last = step.clone();
             step
         })
     }
 
-    /// What was refused since this was last asked, or shown in a step.
+    /// Takes the refusals that have not been reported yet.
     pub(crate) fn take_refused(&mut self) -> Vec<Refused> {
         std::mem::take(&mut self.refused)
     }
 
-    /// The master itself, for who knows more than a step says.
+    /// The master, for checks that need more than a [`Step`].
     pub(crate) fn master(&self) -> &Master {
         &self.master
     }
 
-    fn happen(&mut self, due: Due) {
+    fn dispatch(&mut self, due: Due) {
         let now = self.wall();
         match due {
             Due::End(name, key, end) => {
@@ -184,7 +184,7 @@ impl Cluster {
                 let Some(framework) = self.frameworks.get_mut(&role) else {
                     return;
                 };
-                // What is not asked for any more goes on.
+                // Spared victims keep running.
                 let id = framework.id();
                 runs.retain(|run| {
                     self.master.read_state(|state| {
@@ -193,18 +193,18 @@ impl Cluster {
                 });
                 self.inbox.extend(framework.hand_back(&runs));
             }
-            Due::Beat => {
-                self.agenda
-                    .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Beat);
-                self.each_machine(|machine| machine.beat(now));
+            Due::Heartbeat => {
+                self.queue
+                    .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
+                self.each_machine(|machine| machine.heartbeat(now));
             }
         }
     }
 
-    fn each_machine(&mut self, mut does: impl FnMut(&mut Machine) -> Effects) {
+    fn each_machine(&mut self, mut action: impl FnMut(&mut Machine) -> Effects) {
         let done = self.machines.iter_mut();
         let done: Vec<(String, Effects)> = done
-            .map(|(name, machine)| (name.clone(), does(machine)))
+            .map(|(name, machine)| (name.clone(), action(machine)))
             .collect();
         for (name, effects) in done {
             self.add(&name, effects);
@@ -215,20 +215,16 @@ impl Cluster {
         self.inbox.extend(effects.events);
         for (after, key, end) in effects.ends {
             let due = Due::End(machine.to_owned(), key, Box::new(end));
-            self.agenda.after(after.0.saturating_mul(MILLISECOND), due);
+            self.queue.after(after.0.saturating_mul(MILLISECOND), due);
         }
     }
 
     /// Delivers messages until none are left.
     fn settle(&mut self) -> Result<(), Stuck> {
         for turn in 0..MAX_ITERATIONS {
-            while self
-                .agenda
-                .next()
-                .is_some_and(|due| due <= self.agenda.now())
-            {
-                if let Some(due) = self.agenda.pop() {
-                    self.happen(due);
+            while self.queue.next().is_some_and(|due| due <= self.queue.now()) {
+                if let Some(due) = self.queue.pop() {
+                    self.dispatch(due);
                 }
             }
             let turn = LoopInput {
@@ -239,7 +235,7 @@ impl Cluster {
             };
             for output in self.master.step(turn)? {
                 match output {
-                    // Nobody waits for some of them.
+                    // Some replies have no receiver.
                     Output::Reply { to, answer } => drop(to.send(answer)),
                     Output::Subscribed { to, answer } => drop(to.send(answer)),
                     Output::SnapshotTaken { to } => drop(to.send(())),
@@ -247,27 +243,24 @@ impl Cluster {
                 }
             }
             let now = self.wall();
-            self.each_machine(|machine| machine.listen(now));
+            self.each_machine(|machine| machine.poll(now));
             for (role, framework) in &mut self.frameworks {
-                self.inbox.extend(framework.listen(now));
+                self.inbox.extend(framework.poll(now));
                 for (after, runs) in framework.notices.drain(..) {
                     let due = Due::HandBack(role.clone(), runs);
-                    self.agenda.after(after.0.saturating_mul(MILLISECOND), due);
+                    self.queue.after(after.0.saturating_mul(MILLISECOND), due);
                 }
             }
-            self.hear_answers();
-            let is_due = self
-                .agenda
-                .next()
-                .is_some_and(|due| due <= self.agenda.now());
+            self.poll_answers();
+            let is_due = self.queue.next().is_some_and(|due| due <= self.queue.now());
             if self.inbox.is_empty() && !is_due {
                 return Ok(());
             }
         }
-        Err(Stuck::Restless(self.now()))
+        Err(Stuck::Unsettled(self.now()))
     }
 
-    fn hear_answers(&mut self) {
+    fn poll_answers(&mut self) {
         let refused = &mut self.refused;
         let mut refuse = |refusal: Refusal| {
             refused.push(Refused {
@@ -288,17 +281,17 @@ impl Cluster {
     }
 
     /// Performs a step's actions and lets the cluster settle.
-    pub(crate) fn carry_out(&mut self, deeds: &[ScenarioAction]) -> Result<(), Stuck> {
-        let is_claim = |deed: &ScenarioAction| matches!(deed, ScenarioAction::Claim(_));
-        for deeds in deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
+    pub(crate) fn perform(&mut self, actions: &[ScenarioAction]) -> Result<(), Stuck> {
+        let is_claim = |action: &ScenarioAction| matches!(action, ScenarioAction::Claim(_));
+        for actions in actions.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
             let mut works: Vec<Work> = Vec::new();
-            for deed in deeds {
-                if let ScenarioAction::Claim(work) = deed {
+            for action in actions {
+                if let ScenarioAction::Claim(work) = action {
                     works.push(work.as_ref().clone());
                 }
             }
-            match deeds {
-                [deed] if works.is_empty() => self.carry_out_one(deed),
+            match actions {
+                [action] if works.is_empty() => self.perform_one(action),
                 _ => self.claim(works)?,
             }
             self.settle()?;
@@ -306,13 +299,13 @@ impl Cluster {
         Ok(())
     }
 
-    fn carry_out_one(&mut self, deed: &ScenarioAction) {
+    fn perform_one(&mut self, action: &ScenarioAction) {
         let now = self.wall();
-        match deed {
+        match action {
             ScenarioAction::Join { node, inventory } => {
                 self.joined += 1;
                 let mut machine = Machine::new(self.joined, node.clone(), (**inventory).clone());
-                machine.is_deaf = self.is_deaf;
+                machine.ignores_kills = self.ignores_kills;
                 self.machines.insert(node.clone(), machine);
                 self.connect(node);
             }
@@ -359,11 +352,11 @@ impl Cluster {
                 }));
             }
             ScenarioAction::Withdraw(claim) => {
-                self.of_claim(claim, |framework| framework.withdraw(claim))
+                self.with_framework_of(claim, |framework| framework.withdraw(claim))
             }
             ScenarioAction::Stop(claim) => {
-                self.of_claim(claim, |framework| framework.withdraw(claim));
-                self.of_claim(claim, |framework| framework.kill(claim));
+                self.with_framework_of(claim, |framework| framework.withdraw(claim));
+                self.with_framework_of(claim, |framework| framework.kill(claim));
             }
             ScenarioAction::Finish(claim, tasks) => self.finish(claim, *tasks),
             ScenarioAction::Claim(_) => {}
@@ -374,7 +367,8 @@ impl Cluster {
         self.streams += 1;
         let link = LinkId(self.streams);
         let machine = self.machines.get_mut(node);
-        self.inbox.extend(machine.map(|machine| machine.call(link)));
+        self.inbox
+            .extend(machine.map(|machine| machine.connect(link)));
     }
 
     fn operate(&mut self, command: Command) {
@@ -384,11 +378,15 @@ impl Cluster {
         self.inbox.push(Event::Call { request, reply });
     }
 
-    /// Lets the framework that has this claim say something.
-    fn of_claim(&mut self, claim: &ClaimId, says: impl FnOnce(&mut Framework) -> Option<Event>) {
+    /// Sends a request from the framework that has this claim.
+    fn with_framework_of(
+        &mut self,
+        claim: &ClaimId,
+        request: impl FnOnce(&mut Framework) -> Option<Event>,
+    ) {
         let mut frameworks = self.frameworks.values_mut();
         let framework = frameworks.find(|framework| framework.has(claim));
-        self.inbox.extend(framework.and_then(says));
+        self.inbox.extend(framework.and_then(request));
     }
 
     /// Each role has one framework; new ones come first, so that all claims are declared at once.
@@ -433,17 +431,17 @@ impl Cluster {
         }
     }
 
-    /// The cluster as the outcome of a moment.
-    pub(super) fn look(&mut self, moment: Option<usize>) -> Step {
-        let mut step = self.see();
+    /// Observes the cluster after a scenario step.
+    pub(super) fn observe(&mut self, moment: Option<usize>) -> Step {
+        let mut step = self.snapshot();
         step.moment = moment;
         self.last = step.clone();
         step
     }
 
-    fn see(&mut self) -> Step {
-        self.looked_at = self.master.read_state(mete_state::State::revision);
-        let mut step = self.seen.look(&self.master, self.now());
+    fn snapshot(&mut self) -> Step {
+        self.observed_revision = self.master.read_state(mete_state::State::revision);
+        let mut step = self.observer.observe(&self.master, self.now());
         step.refused = std::mem::take(&mut self.refused);
         step
     }

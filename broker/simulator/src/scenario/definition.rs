@@ -16,13 +16,12 @@ pub struct Scenario {
     pub until: Span,
 }
 
-/// Everything that is done at one time.
+/// The actions at one instant.
 #[derive(Clone, Debug, Default)]
 pub struct Moment {
     /// Since the beginning.
     pub at: Span,
-    /// In order. Claims of one moment that stand next to each other are declared together, so none
-    /// is earlier than another.
+    /// In order. Consecutive claims are declared together, so none is earlier than another.
     pub deeds: Vec<ScenarioAction>,
 }
 
@@ -33,12 +32,12 @@ pub enum ScenarioAction {
     Join {
         /// Its name.
         node: String,
-        /// What it has.
+        /// Its resources and labels.
         inventory: Box<Inventory>,
     },
     /// A node becomes unreachable; its tasks may keep running.
     Lose(String),
-    /// A lost node is back, with what ran there.
+    /// An unreachable node reconnects with its tasks.
     Return(String),
     /// An operator removes a node.
     Remove(String),
@@ -46,25 +45,25 @@ pub enum ScenarioAction {
     Roles {
         /// `None` = removed.
         roles: BTreeMap<RolePath, Option<Box<RolePatch>>>,
-        /// What is set for the cluster as a whole.
+        /// The cluster-wide settings.
         root: RootPatch,
     },
     /// Like `Roles`, and also changes `insist` and percentages.
     RolesWithExtras {
         /// `None` = removed.
         roles: BTreeMap<RolePath, Option<RolePatch>>,
-        /// What is set for the cluster as a whole.
+        /// The cluster-wide settings.
         root: RootPatch,
         /// The extras of the root and of roles that `roles` names.
         extras: ExtrasChange,
     },
     /// Work is declared, or changed.
     Claim(Box<Work>),
-    /// What still waits of a claim is not wanted any more.
+    /// A claim's waiting tasks are withdrawn.
     Withdraw(ClaimId),
     /// The claim is withdrawn, and its tasks are ended.
     Stop(ClaimId),
-    /// So many tasks of a claim end by themselves, the oldest first.
+    /// This number of a claim's tasks finish, oldest first.
     Finish(ClaimId, u32),
 }
 
@@ -87,9 +86,9 @@ pub struct Work {
     pub claim: Claim,
     /// How long each task runs; zero = until it is ended.
     pub runs: Span,
-    /// The limit of its run that the master knows.
+    /// The time limit declared to the master.
     pub time_limit: Option<Span>,
-    /// From SIGTERM to its end; at the latest SIGKILL ends it.
+    /// How long a task takes to exit after SIGTERM, unless SIGKILL comes first.
     pub stops: Span,
     /// How long after a preemption notice the framework stops the tasks; `None` lets them run until
     /// they are evicted.

@@ -20,12 +20,12 @@ pub struct Expectation {
 pub enum Condition {
     /// An amount of one kind in a role.
     Number(RoleMetric, RolePath, Kind, u64),
-    /// Tasks of a claim that live.
+    /// The number of a claim's live tasks.
     Running(ClaimId, u32),
     /// Why a claim waits; `None` = it does not.
     Waiting(ClaimId, Option<Code>),
     /// Tasks of a claim that have a preemption notice.
-    Asked(ClaimId, u32),
+    UnderNotice(ClaimId, u32),
     /// Tasks preempted since the start, by one rule or by any.
     Reclaimed(Option<Cause>, u32),
     /// Something was refused with this code.
@@ -58,18 +58,18 @@ impl RoleMetric {
 
 /// Describes each unmet expectation, with its line, and each unexpected refusal.
 #[must_use]
-pub fn unmet(wanted: &[Expectation], step: &Step) -> Vec<String> {
-    let unmet = wanted.iter().filter_map(|wanted| {
-        let fault = wanted.what.fault(step)?;
+pub fn unmet(expected: &[Expectation], step: &Step) -> Vec<String> {
+    let unmet = expected.iter().filter_map(|expected| {
+        let fault = expected.what.fault(step)?;
         Some(format!(
             "line {}: at {} {fault}",
-            wanted.line,
+            expected.line,
             when(step.at)
         ))
     });
     let expects = |code: Code| {
-        let mut wanted = wanted.iter();
-        wanted.any(|wanted| matches!(wanted.what, Condition::Refused(other) if other == code))
+        let mut expected = expected.iter();
+        expected.any(|expected| matches!(expected.what, Condition::Refused(other) if other == code))
     };
     let refused = step.refused.iter().filter(|refused| !expects(refused.code));
     let refused = refused.map(|refused| {
@@ -85,51 +85,53 @@ pub fn unmet(wanted: &[Expectation], step: &Step) -> Vec<String> {
 impl Condition {
     fn fault(&self, step: &Step) -> Option<String> {
         match self {
-            Self::Number(word, role, kind, wanted) => {
+            Self::Number(metric, role, kind, expected) => {
                 let numbers = step.roles.get(role).and_then(|kinds| kinds.get(kind));
                 let numbers = numbers.copied().unwrap_or_default();
-                let found = match word {
+                let found = match metric {
                     RoleMetric::Target => numbers.target,
                     RoleMetric::Used => numbers.used,
                     RoleMetric::Borrowed => numbers.borrowed,
                     RoleMetric::Lent => numbers.lent,
                 };
                 let amount = |amount| kind.amount(amount);
-                (found != *wanted).then(|| {
-                    let (word, found, wanted) = (word.text(), amount(found), amount(*wanted));
-                    format!("{role} has {word} {found}, not {wanted}")
+                (found != *expected).then(|| {
+                    let (metric, found, expected) =
+                        (metric.text(), amount(found), amount(*expected));
+                    format!("{role} has {metric} {found}, not {expected}")
                 })
             }
-            Self::Running(claim, wanted) => {
+            Self::Running(claim, expected) => {
                 let found = step.running.get(claim).copied().unwrap_or(0);
-                (found != *wanted).then(|| format!("{found} tasks of '{claim}' run, not {wanted}"))
+                (found != *expected)
+                    .then(|| format!("{found} tasks of '{claim}' run, not {expected}"))
             }
-            Self::Waiting(claim, wanted) => {
-                let waits = step
+            Self::Waiting(claim, expected) => {
+                let waiting = step
                     .waiting
                     .iter()
-                    .find(|waits| waits.tasks.claim == *claim);
-                let found = waits.map(|waits| waits.reason);
-                let said = |reason: Option<Code>| match reason {
+                    .find(|waiting| waiting.tasks.claim == *claim);
+                let found = waiting.map(|waiting| waiting.reason);
+                let describe = |reason: Option<Code>| match reason {
                     Some(reason) => format!("waits for {reason}"),
                     None => "does not wait".to_owned(),
                 };
-                let (is, should) = (said(found), said(*wanted));
-                (found != *wanted).then(|| format!("'{claim}' {is}; expected: it {should}"))
+                let (is, should) = (describe(found), describe(*expected));
+                (found != *expected).then(|| format!("'{claim}' {is}; expected: it {should}"))
             }
-            Self::Asked(claim, wanted) => {
-                let found = step.asked.get(claim).copied().unwrap_or(0);
-                (found != *wanted).then(|| {
-                    format!("{found} tasks of '{claim}' have a preemption notice, not {wanted}")
+            Self::UnderNotice(claim, expected) => {
+                let found = step.under_notice.get(claim).copied().unwrap_or(0);
+                (found != *expected).then(|| {
+                    format!("{found} tasks of '{claim}' have a preemption notice, not {expected}")
                 })
             }
-            Self::Reclaimed(rule, wanted) => {
+            Self::Reclaimed(rule, expected) => {
                 let by_rule = step.reclaimed_so_far.iter();
                 let counted = by_rule.filter(|(by, _)| rule.is_none_or(|rule| rule == **by));
                 let found: u32 = counted.map(|(_, tasks)| *tasks).sum();
                 let by = rule.map_or_else(String::new, |rule| format!(" by {rule}"));
-                (found != *wanted)
-                    .then(|| format!("{found} tasks were preempted{by}, not {wanted}"))
+                (found != *expected)
+                    .then(|| format!("{found} tasks were preempted{by}, not {expected}"))
             }
             Self::Refused(code) => {
                 let mut refused = step.refused.iter();

@@ -26,25 +26,25 @@ use tokio::sync::oneshot;
 use super::definition::Work;
 use super::machine::STOPS;
 
-/// What is offered after a refused launch is declined for so long.
-const AFTER_A_REFUSAL: Span = Span::seconds(1);
+/// How long offers are declined after a refused launch.
+const REFUSAL_BACKOFF: Span = Span::seconds(1);
 
 /// A framework.
 #[derive(Debug)]
 pub(super) struct Framework {
     stream: StreamId,
     outbox: Arc<FrameworkOutbox>,
-    /// Who it is to the master, once the stream has begun.
+    /// Its id and incarnation, once subscribed.
     identity: Option<(FrameworkId, u64)>,
     calls: u64,
     demand: u64,
     works: BTreeMap<ClaimId, ClaimState>,
-    open: Vec<Open>,
+    pending: Vec<PendingCall>,
     /// When a launch was last refused.
-    no_at: Option<Timestamp>,
+    refused_at: Option<Timestamp>,
     /// Tasks that will be handed back, and after how long.
     pub(super) notices: Vec<(Span, Vec<RunId>)>,
-    /// What the master refused.
+    /// The master's refusals.
     pub(super) refused: Vec<Refusal>,
 }
 
@@ -52,20 +52,20 @@ pub(super) struct Framework {
 #[derive(Debug)]
 struct ClaimState {
     work: Work,
-    /// Nothing of it is to be started any more.
-    is_over: bool,
-    /// Tasks that had a name of their own.
+    /// No further task may start.
+    is_withdrawn: bool,
+    /// The number of task names assigned.
     named: u32,
-    /// Launches that are wanted once more: they count against a claim for ever.
-    repeated: u32,
-    /// To be run again, under their names and the next attempt.
-    again: Vec<RunId>,
+    /// The number of retries. Launches count against a claim forever, so each raises its count.
+    retries: u32,
+    /// Runs to retry with the next attempt number.
+    to_retry: Vec<RunId>,
     live: BTreeSet<RunId>,
 }
 
-/// A call whose answer comes in the same turn, or the next.
+/// A pending call. Its answer arrives in this loop iteration or the next.
 #[derive(Debug)]
-struct Open {
+struct PendingCall {
     call: u64,
     launched: Vec<(ClaimId, RunId)>,
     answer: oneshot::Receiver<Result<Reply, Refusal>>,
@@ -87,7 +87,7 @@ impl Framework {
                 ..FrameworkSettings::default()
             },
         };
-        // The stream itself says what has come of it.
+        // The result arrives on the stream.
         let (reply, _) = oneshot::channel();
         let event = Event::Subscribe {
             stream,
@@ -102,8 +102,8 @@ impl Framework {
             calls: 0,
             demand: 0,
             works: BTreeMap::new(),
-            open: Vec::new(),
-            no_at: None,
+            pending: Vec::new(),
+            refused_at: None,
             notices: Vec::new(),
             refused: Vec::new(),
         };
@@ -115,36 +115,36 @@ impl Framework {
         self.identity.map(|(id, _)| id)
     }
 
-    /// Declares claims, or other terms of those that are there.
+    /// Declares or changes claims.
     pub(super) fn claim(&mut self, works: Vec<Work>) -> Option<Event> {
         let ids: Vec<ClaimId> = works.iter().map(|work| work.claim.id.clone()).collect();
         for work in works {
             let id = work.claim.id.clone();
-            if let Some(kept) = self.works.get_mut(&id) {
-                kept.work = work;
-                kept.is_over = false;
+            if let Some(state) = self.works.get_mut(&id) {
+                state.work = work;
+                state.is_withdrawn = false;
                 continue;
             }
-            let kept = ClaimState {
+            let state = ClaimState {
                 work,
-                is_over: false,
+                is_withdrawn: false,
                 named: 0,
-                repeated: 0,
-                again: Vec::new(),
+                retries: 0,
+                to_retry: Vec::new(),
                 live: BTreeSet::new(),
             };
-            self.works.insert(id, kept);
+            self.works.insert(id, state);
         }
         self.declare(&ids)
     }
 
-    /// Wants no more tasks of a claim.
+    /// Withdraws a claim.
     pub(super) fn withdraw(&mut self, id: &ClaimId) -> Option<Event> {
-        let kept = self.works.get_mut(id)?;
-        kept.is_over = true;
-        kept.again.clear();
+        let state = self.works.get_mut(id)?;
+        state.is_withdrawn = true;
+        state.to_retry.clear();
         self.demand += 1;
-        self.ask(FrameworkAction::UpdateDemand {
+        self.request(FrameworkAction::UpdateDemand {
             version: self.demand,
             upsert: Vec::new(),
             remove: vec![id.clone()],
@@ -157,7 +157,7 @@ impl Framework {
         if runs.is_empty() {
             return None;
         }
-        self.ask(FrameworkAction::Kill {
+        self.request(FrameworkAction::Kill {
             runs,
             grace: None,
             reason: "the scenario says so".to_owned(),
@@ -165,28 +165,29 @@ impl Framework {
     }
 
     /// Schedules the voluntary stop of preempted tasks. Others run until they are evicted.
-    fn asked_for_room(&mut self, runs: &[types::Run]) {
+    fn on_preemption(&mut self, runs: &[types::Run]) {
         let runs = runs.iter().filter_map(|run| {
             let task = TaskId::new(&run.task).ok()?;
             Some(RunId::new(task, run.attempt))
         });
         let runs: Vec<RunId> = runs.collect();
-        for kept in self.works.values() {
-            let own = runs.iter().filter(|run| kept.live.contains(*run));
+        for state in self.works.values() {
+            let own = runs.iter().filter(|run| state.live.contains(*run));
             let own: Vec<RunId> = own.cloned().collect();
-            if let Some(after) = kept.work.hands_back.filter(|_| !own.is_empty()) {
+            if let Some(after) = state.work.hands_back.filter(|_| !own.is_empty()) {
                 self.notices.push((after, own));
             }
         }
     }
 
-    /// Ends those that still run; a gang of which too few would be left goes whole.
-    pub(super) fn hand_back(&mut self, asked: &[RunId]) -> Option<Event> {
+    /// Kills the victims that still run, and the rest of any gang that would fall below its
+    /// minimum.
+    pub(super) fn hand_back(&mut self, victims: &[RunId]) -> Option<Event> {
         let mut runs: Vec<RunId> = Vec::new();
-        for kept in self.works.values() {
+        for state in self.works.values() {
             let (going, staying): (Vec<&RunId>, Vec<&RunId>) =
-                kept.live.iter().partition(|run| asked.contains(run));
-            let min = kept.work.claim.terms.min;
+                state.live.iter().partition(|run| victims.contains(run));
+            let min = state.work.claim.terms.min;
             let is_broken = min > 1 && u32::try_from(staying.len()).is_ok_and(|left| left < min);
             if !going.is_empty() && is_broken {
                 runs.extend(staying.into_iter().cloned());
@@ -196,34 +197,33 @@ impl Framework {
         if runs.is_empty() {
             return None;
         }
-        self.ask(FrameworkAction::Kill {
+        self.request(FrameworkAction::Kill {
             runs,
             grace: None,
             reason: "handed back".to_owned(),
         })
     }
 
-    /// Tasks of a claim that run, in the order in which they first did.
+    /// A claim's live tasks, in the order of their first launch.
     pub(super) fn live(&self, id: &ClaimId) -> Vec<RunId> {
-        let kept = self.works.get(id);
-        let live = kept.into_iter().flat_map(|kept| &kept.live);
+        let state = self.works.get(id);
+        let live = state.into_iter().flat_map(|state| &state.live);
         let mut live: Vec<RunId> = live.cloned().collect();
         // `first-9` began before `first-10`.
         live.sort_by_key(|run| (run.task.as_str().len(), run.task.clone()));
         live
     }
 
-    /// The claim is one of its own.
     pub(super) fn has(&self, claim: &ClaimId) -> bool {
         self.works.contains_key(claim)
     }
 
     /// Handles all pending events and answers, and returns the resulting requests.
-    pub(super) fn listen(&mut self, now: Timestamp) -> Vec<Event> {
-        let mut asked = Vec::new();
-        self.hear_answers(now);
-        let (mut again, mut items) = (BTreeSet::new(), Vec::new());
-        let mut offered: BTreeMap<OfferId, Vec<wire::Offer>> = BTreeMap::new();
+    pub(super) fn poll(&mut self, now: Timestamp) -> Vec<Event> {
+        let mut requests = Vec::new();
+        self.poll_answers(now);
+        let (mut to_retry, mut items) = (BTreeSet::new(), Vec::new());
+        let mut bundles: BTreeMap<OfferId, Vec<wire::Offer>> = BTreeMap::new();
         loop {
             let event = match self.outbox.put(Queue::pop) {
                 Popped::Item(Ok(wire::Event { event, .. })) => event,
@@ -237,20 +237,20 @@ impl Framework {
                 }
                 Some(event::Event::Offers(offers)) => {
                     for offer in offers.offers {
-                        // Those of a bundle are taken in one piece.
+                        // The offers of a bundle are accepted together.
                         if let Some(id) = offer.bundle.or(offer.id) {
-                            offered.entry(read_id(id)).or_default().push(offer);
+                            bundles.entry(read_id(id)).or_default().push(offer);
                         }
                     }
                 }
                 Some(event::Event::Status(status)) => {
                     let read = whole(|faults| read_status(status, At::root("status"), faults));
                     if let Ok((_, status)) = read {
-                        again.extend(self.status(&status));
+                        to_retry.extend(self.status(&status));
                         items.push((status.run, status.sequence));
                     }
                 }
-                Some(event::Event::Reclaim(reclaim)) => self.asked_for_room(&reclaim.runs),
+                Some(event::Event::Reclaim(reclaim)) => self.on_preemption(&reclaim.runs),
                 Some(
                     event::Event::Snapshot(_)
                     | event::Event::SnapshotEnd(_)
@@ -263,32 +263,32 @@ impl Framework {
                 | None => {}
             }
         }
-        for offers in offered.into_values() {
-            asked.extend(self.offered(&offers, now));
+        for offers in bundles.into_values() {
+            requests.extend(self.on_offers(&offers, now));
         }
         if self.outbox.put(Queue::take_drained) {
-            asked.push(Event::StreamDrained {
+            requests.push(Event::StreamDrained {
                 stream: self.stream,
             });
         }
         if !items.is_empty() {
-            asked.extend(self.ask(FrameworkAction::Acknowledge { items }));
+            requests.extend(self.request(FrameworkAction::Acknowledge { items }));
         }
-        let again: Vec<ClaimId> = again.into_iter().collect();
-        asked.extend(self.declare(&again));
-        asked
+        let to_retry: Vec<ClaimId> = to_retry.into_iter().collect();
+        requests.extend(self.declare(&to_retry));
+        requests
     }
 
-    fn hear_answers(&mut self, now: Timestamp) {
-        let mut open = std::mem::take(&mut self.open);
-        open.retain_mut(|open| {
-            let Ok(answer) = open.answer.try_recv() else {
+    fn poll_answers(&mut self, now: Timestamp) {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.retain_mut(|pending| {
+            let Ok(answer) = pending.answer.try_recv() else {
                 return true;
             };
-            self.answered(std::mem::take(&mut open.launched), answer, now);
+            self.answered(std::mem::take(&mut pending.launched), answer, now);
             false
         });
-        self.open.append(&mut open);
+        self.pending.append(&mut pending);
     }
 
     fn answered(
@@ -311,35 +311,38 @@ impl Framework {
         for (at, (claim, run)) in launched.into_iter().enumerate() {
             let code = verdicts.get(at).map(|verdict| verdict.code);
             let is_done = code == Some(Code::Ok);
-            if let Some(kept) = self.works.get_mut(&claim).filter(|_| !is_done) {
-                kept.live.remove(&run);
-                kept.again.push(run);
-                // An offer that was taken back says nothing about the next one.
+            if let Some(state) = self.works.get_mut(&claim).filter(|_| !is_done) {
+                state.live.remove(&run);
+                state.to_retry.push(run);
+                // A rescinded offer does not mean that the next launch fails.
                 if code != Some(Code::OfferRescinded) {
-                    self.no_at = Some(now);
+                    self.refused_at = Some(now);
                 }
             }
         }
     }
 
-    /// Takes all that an offer, or a bundle of them, carries.
-    fn offered(&mut self, offers: &[wire::Offer], now: Timestamp) -> Option<Event> {
+    /// Accepts all slots of an offer or bundle.
+    fn on_offers(&mut self, offers: &[wire::Offer], now: Timestamp) -> Option<Event> {
         let ids = offers.iter().filter_map(|offer| offer.id).map(read_id);
         let ids: Vec<OfferId> = ids.collect();
-        // The same would be refused again: later, perhaps not.
-        if self.no_at == Some(now) {
-            return self.ask(FrameworkAction::Decline {
+        // An immediate retry would be refused again.
+        if self.refused_at == Some(now) {
+            return self.request(FrameworkAction::Decline {
                 offers: ids,
                 reason: "a launch was refused a moment ago".to_owned(),
-                refuse: Refuse::For(AFTER_A_REFUSAL),
+                refuse: Refuse::For(REFUSAL_BACKOFF),
             });
         }
         let claim = ClaimId::new(&offers.first()?.claim).ok()?;
-        let kept = self.works.get_mut(&claim).filter(|kept| !kept.is_over);
+        let state = self
+            .works
+            .get_mut(&claim)
+            .filter(|state| !state.is_withdrawn);
         let mut launches = Vec::new();
-        if let Some(kept) = kept {
+        if let Some(state) = state {
             for offer in offers {
-                launches.extend(kept.launches(&claim, offer));
+                launches.extend(state.launches(&claim, offer));
             }
         }
         let launched = launches.iter();
@@ -347,33 +350,33 @@ impl Framework {
         let launched = launched.collect();
         let is_bundle = offers.iter().any(|offer| offer.bundle.is_some());
         // Without launches everything is given back.
-        let event = self.ask(FrameworkAction::Accept(Accept {
+        let event = self.request(FrameworkAction::Accept(Accept {
             offers: ids,
             launches,
             each_alone: !is_bundle,
             unused_reason: String::new(),
             unused_refuse: None,
         }));
-        if let Some(open) = self.open.last_mut() {
-            open.launched = launched;
+        if let Some(pending) = self.pending.last_mut() {
+            pending.launched = launched;
         }
         event
     }
 
-    /// Gives the claim of a task that must run again.
+    /// Handles a status. Returns the claim if the task must be retried.
     fn status(&mut self, status: &Status) -> Option<ClaimId> {
         if !status.phase.is_terminal() {
             return None;
         }
         let mut works = self.works.iter_mut();
-        let (id, kept) = works.find(|(_, kept)| kept.live.contains(&status.run))?;
-        kept.live.remove(&status.run);
-        let is_taken = matches!(status.phase, TaskPhase::Killed | TaskPhase::Lost);
-        if !is_taken || kept.is_over {
+        let (id, state) = works.find(|(_, state)| state.live.contains(&status.run))?;
+        state.live.remove(&status.run);
+        let is_interrupted = matches!(status.phase, TaskPhase::Killed | TaskPhase::Lost);
+        if !is_interrupted || state.is_withdrawn {
             return None;
         }
-        kept.again.push(status.run.clone());
-        kept.repeated = kept.repeated.saturating_add(1);
+        state.to_retry.push(status.run.clone());
+        state.retries = state.retries.saturating_add(1);
         Some(id.clone())
     }
 
@@ -384,17 +387,20 @@ impl Framework {
             return None;
         }
         self.demand += 1;
-        self.ask(FrameworkAction::UpdateDemand {
+        self.request(FrameworkAction::UpdateDemand {
             version: self.demand,
             upsert,
             remove: Vec::new(),
         })
     }
 
-    fn ask(&mut self, action: FrameworkAction) -> Option<Event> {
+    fn request(&mut self, action: FrameworkAction) -> Option<Event> {
         let (framework, incarnation) = self.identity?;
         self.calls += 1;
-        let oldest = self.open.first().map_or(self.calls, |open| open.call);
+        let oldest = self
+            .pending
+            .first()
+            .map_or(self.calls, |pending| pending.call);
         let caller = Caller {
             framework,
             incarnation,
@@ -402,7 +408,7 @@ impl Framework {
             answered: oldest.saturating_sub(1),
         };
         let (reply, answer) = oneshot::channel();
-        self.open.push(Open {
+        self.pending.push(PendingCall {
             call: self.calls,
             launched: Vec::new(),
             answer,
@@ -415,7 +421,7 @@ impl Framework {
 impl ClaimState {
     fn declared(&self) -> Claim {
         let mut claim = self.work.claim.clone();
-        claim.count = claim.count.saturating_add(self.repeated);
+        claim.count = claim.count.saturating_add(self.retries);
         claim
     }
 
@@ -455,7 +461,7 @@ impl ClaimState {
     }
 
     fn next_run(&mut self) -> Option<RunId> {
-        if let Some(run) = self.again.pop() {
+        if let Some(run) = self.to_retry.pop() {
             return Some(RunId::new(run.task, run.attempt.saturating_add(1)));
         }
         self.named = self.named.saturating_add(1);

@@ -21,12 +21,11 @@ pub(super) struct Machine {
     name: String,
     key: NodeKey,
     core: AgentCore,
-    line: Option<(LinkId, Arc<AgentOutbox>)>,
-    /// Turns of the agent's loop.
-    turns: u64,
+    stream: Option<(LinkId, Arc<AgentOutbox>)>,
+    /// Iterations of the agent's loop.
+    iterations: u64,
     live: BTreeMap<RunKey, StartTask>,
-    /// It never stops a task.
-    pub(super) is_deaf: bool,
+    pub(super) ignores_kills: bool,
 }
 
 /// The effects of an input to a machine.
@@ -34,7 +33,7 @@ pub(super) struct Machine {
 pub(super) struct Effects {
     /// For the master.
     pub(super) events: Vec<event::Event>,
-    /// Runs that will end on this machine, after so long.
+    /// Runs that will end on this machine, each after a delay.
     pub(super) ends: Vec<(Span, RunKey, RunEnd)>,
 }
 
@@ -46,10 +45,10 @@ impl Machine {
             name,
             key: NodeKey(uuid::Uuid::from_u64_pair(number, 1)),
             core: AgentCore::new(inventory),
-            line: None,
-            turns: 0,
+            stream: None,
+            iterations: 0,
             live: BTreeMap::new(),
-            is_deaf: false,
+            ignores_kills: false,
         }
     }
 
@@ -59,7 +58,7 @@ impl Machine {
     }
 
     /// Opens a stream to the master.
-    pub(super) fn call(&mut self, link: LinkId) -> event::Event {
+    pub(super) fn connect(&mut self, link: LinkId) -> event::Event {
         let held = self.core.held().into_iter().map(|held| HeldRun {
             framework: held.key.framework,
             run: held.key.run,
@@ -74,7 +73,7 @@ impl Machine {
             held: held.collect(),
         };
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
-        self.line = Some((link, Arc::clone(&outbox)));
+        self.stream = Some((link, Arc::clone(&outbox)));
         event::Event::AgentHello {
             problems: Vec::new(),
             link,
@@ -83,75 +82,77 @@ impl Machine {
         }
     }
 
-    /// The stream breaks.
+    /// Closes the stream to the master.
     pub(super) fn hang_up(&mut self, now: Timestamp) -> Option<event::Event> {
-        let (link, _) = self.line.take()?;
+        let (link, _) = self.stream.take()?;
         self.core.step(Event::LinkLost, now);
         Some(event::Event::AgentClosed { link })
     }
 
-    /// Its loop goes round.
-    pub(super) fn beat(&mut self, now: Timestamp) -> Effects {
-        let mut effects = self.take(Event::Tick, now);
-        self.turns += 1;
-        let progress = self.turns;
+    /// Ticks the agent's loop and sends a heartbeat.
+    pub(super) fn heartbeat(&mut self, now: Timestamp) -> Effects {
+        let mut effects = self.handle(Event::Tick, now);
+        self.iterations += 1;
+        let progress = self.iterations;
         let beacon = |(link, _): &(LinkId, Arc<AgentOutbox>)| event::Event::AgentBeacon {
             link: *link,
             progress,
         };
-        effects.events.extend(self.line.as_ref().map(beacon));
+        effects.events.extend(self.stream.as_ref().map(beacon));
         effects
     }
 
-    /// Does what the master has sent.
-    pub(super) fn listen(&mut self, now: Timestamp) -> Effects {
+    /// Handles the master's pending messages.
+    pub(super) fn poll(&mut self, now: Timestamp) -> Effects {
         let mut effects = Effects::default();
-        let Some((_, outbox)) = &self.line else {
+        let Some((_, outbox)) = &self.stream else {
             return effects;
         };
         let outbox = Arc::clone(outbox);
         while let Popped::Item(item) = outbox.put(Queue::pop) {
             let message = item.ok().and_then(|item| item.message);
             for event in message.into_iter().flat_map(incoming) {
-                effects.add(self.take(event, now));
+                effects.add(self.handle(event, now));
             }
         }
         effects
     }
 
-    /// A run ends, unless it is over already.
+    /// Ends a run, unless it has already ended.
     pub(super) fn end(&mut self, key: RunKey, mut end: RunEnd, now: Timestamp) -> Effects {
         if self.live.remove(&key).is_none() {
             return Effects::default();
         }
         end.at = Some(now);
-        self.take(Event::Ended { key, end }, now)
+        self.handle(Event::Ended { key, end }, now)
     }
 
-    /// A run that is ready begins.
+    /// Starts a prepared run.
     fn begin(&mut self, key: RunKey, now: Timestamp) -> Effects {
         let mut effects = Effects::default();
-        effects.ends.extend(self.live.get(&key).and_then(own_end));
-        effects.add(self.take(Event::Started { key, at: now }, now));
+        effects
+            .ends
+            .extend(self.live.get(&key).and_then(natural_end));
+        effects.add(self.handle(Event::Started { key, at: now }, now));
         effects
     }
 
-    fn take(&mut self, event: Event, now: Timestamp) -> Effects {
+    fn handle(&mut self, event: Event, now: Timestamp) -> Effects {
         let mut effects = Effects::default();
         for action in self.core.step(event, now) {
             match action {
-                // Nothing here dies, so nothing needs to be kept for later.
+                // Agents never crash here, so they need no records.
                 Action::Record(_) | Action::Adopt(_) => {}
                 Action::Prepare(start) => {
                     let (key, held) = (start.key.clone(), start.held);
                     self.live.insert(key.clone(), *start);
                     if held {
-                        effects.add(self.take(Event::Prepared(key), now));
+                        effects.add(self.handle(Event::Prepared(key), now));
                     } else {
                         effects.add(self.begin(key, now));
                     }
                 }
-                Action::Stop { .. } if self.is_deaf => {}
+                Action::Stop { .. } if self.ignores_kills => {}
                 // No task here is made of containers.
                 Action::Resize { .. } => {}
                 Action::Open(key) => effects.add(self.begin(key, now)),
@@ -164,19 +165,19 @@ impl Machine {
                 }
                 Action::Release(key) => drop(self.live.remove(&key)),
                 Action::Send(statuses) => {
-                    let line = self.line.as_ref();
+                    let stream = self.stream.as_ref();
                     effects
                         .events
-                        .extend(line.map(|(link, _)| event::Event::AgentStatuses {
+                        .extend(stream.map(|(link, _)| event::Event::AgentStatuses {
                             link: *link,
                             statuses,
                         }));
                 }
                 Action::SendInventory(inventory) => {
-                    let line = self.line.as_ref();
+                    let stream = self.stream.as_ref();
                     effects
                         .events
-                        .extend(line.map(|(link, _)| event::Event::AgentInventory {
+                        .extend(stream.map(|(link, _)| event::Event::AgentInventory {
                             link: *link,
                             inventory,
                         }));
@@ -194,8 +195,8 @@ impl Effects {
     }
 }
 
-/// How a task ends that nobody stops.
-fn own_end(start: &StartTask) -> Option<(Span, RunKey, RunEnd)> {
+/// When and how a task ends if it is not stopped.
+fn natural_end(start: &StartTask) -> Option<(Span, RunKey, RunEnd)> {
     let runs = Some(start.spec.fake.run).filter(|runs| *runs != Span::ZERO);
     let (after, end) = match (runs, start.spec.time_limit) {
         (Some(runs), limit) if limit.is_none_or(|limit| runs <= limit) => {

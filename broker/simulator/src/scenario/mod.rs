@@ -31,14 +31,14 @@ pub enum Stuck {
     /// The master could not start, or ended.
     Master(String),
     /// The cluster kept exchanging messages at this instant without settling.
-    Restless(Span),
+    Unsettled(Span),
 }
 
 impl fmt::Display for Stuck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Master(why) => write!(f, "the simulated master failed: {why}"),
-            Self::Restless(at) => write!(f, "the simulated cluster did not settle at {at}"),
+            Self::Unsettled(at) => write!(f, "the simulated cluster did not settle at {at}"),
         }
     }
 }
@@ -51,23 +51,27 @@ impl From<Fault> for Stuck {
     }
 }
 
-/// Runs a scenario. Calls `tell` for each of its moments, and for each time in between at which
+/// Runs a scenario. Calls `on_step` for each of its moments, and for each time in between at which
 /// something changed.
 ///
 /// # Errors
 /// [`Stuck`], which indicates a bug in mete and not in the scenario.
-pub fn play(scenario: &Scenario, mut tell: impl FnMut(Step)) -> Result<(), Stuck> {
-    let mut cluster = Cluster::found()?;
+pub fn play(scenario: &Scenario, mut on_step: impl FnMut(Step)) -> Result<(), Stuck> {
+    let mut cluster = Cluster::new()?;
     for (number, moment) in scenario.moments.iter().enumerate() {
-        cluster.pass_until(moment.at, &mut |cluster| tell_news(cluster, &mut tell))?;
-        cluster.carry_out(&moment.deeds)?;
-        tell(cluster.look(Some(number)));
+        cluster.advance_to(moment.at, &mut |cluster| {
+            report_changes(cluster, &mut on_step)
+        })?;
+        cluster.perform(&moment.deeds)?;
+        on_step(cluster.observe(Some(number)));
     }
-    cluster.pass_until(scenario.until, &mut |cluster| tell_news(cluster, &mut tell))
+    cluster.advance_to(scenario.until, &mut |cluster| {
+        report_changes(cluster, &mut on_step)
+    })
 }
 
-fn tell_news(cluster: &mut Cluster, tell: &mut impl FnMut(Step)) {
-    cluster.news().into_iter().for_each(tell);
+fn report_changes(cluster: &mut Cluster, on_step: &mut impl FnMut(Step)) {
+    cluster.changes().into_iter().for_each(on_step);
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub struct Step {
     pub moment: Option<usize>,
     /// By role and kind.
     pub roles: BTreeMap<RolePath, BTreeMap<Kind, Numbers>>,
-    /// Tasks that live, by claim.
+    /// Live tasks by claim.
     pub running: BTreeMap<ClaimId, u32>,
     /// Tasks that began since the last step, by claim.
     pub started: Vec<Tasks>,
@@ -32,51 +32,51 @@ pub struct Step {
     /// The same since the beginning, counted by rule.
     pub reclaimed_so_far: BTreeMap<Cause, u32>,
     /// Tasks under a preemption notice at this moment, by claim.
-    pub asked: BTreeMap<ClaimId, u32>,
+    pub under_notice: BTreeMap<ClaimId, u32>,
     /// Capacity that is set aside for a claim.
     pub earmarks: Vec<Earmark>,
     /// Claims that wait, and why.
     pub waiting: Vec<Waiting>,
-    /// What was not permitted.
+    /// The master's refusals.
     pub refused: Vec<Refused>,
 }
 
 /// Tasks of one claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tasks {
-    /// Who is charged.
+    /// The role that is charged.
     pub role: RolePath,
-    /// Which claim.
+    /// The claim.
     pub claim: ClaimId,
-    /// How many.
+    /// The number of tasks.
     pub tasks: u32,
 }
 
 /// A preemption notice for tasks of one claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// The record of the reclaim.
+    /// The ticket.
     pub ticket: TicketId,
     /// Its rule.
     pub cause: Cause,
-    /// Whose tasks, and how many.
+    /// The victims.
     pub tasks: Tasks,
-    /// What still runs then is evicted.
+    /// When the remaining victims are evicted.
     pub deadline: Span,
 }
 
 /// A task that was preempted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reclaimed {
-    /// Which.
+    /// The run.
     pub task: RunId,
-    /// Whose claim it was of.
+    /// Its claim.
     pub claim: ClaimId,
-    /// Who was charged.
+    /// Its role.
     pub role: RolePath,
     /// The rule.
     pub cause: Cause,
-    /// The record of the reclaim.
+    /// The ticket.
     pub ticket: TicketId,
     /// Its framework ended it in time; else it was evicted.
     pub is_handed_back: bool,
@@ -85,20 +85,20 @@ pub struct Reclaimed {
 /// Capacity that is set aside on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Earmark {
-    /// For which ticket.
+    /// The ticket.
     pub ticket: TicketId,
-    /// For which claim.
+    /// The claim.
     pub claim: ClaimId,
-    /// Where.
+    /// The node's name.
     pub node: String,
-    /// What.
+    /// The earmarked amounts.
     pub amounts: Charge,
 }
 
 /// A claim that waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Those that wait.
+    /// The waiting tasks.
     pub tasks: Tasks,
     /// The one dominant reason.
     pub reason: Code,
@@ -109,21 +109,21 @@ pub struct Waiting {
 pub struct Refused {
     /// The stable code.
     pub code: Code,
-    /// The facts.
+    /// The details.
     pub detail: String,
 }
 
-/// Runs as they were at the last look.
+/// The runs at the last observation.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    /// When the first moment was.
+pub(super) struct Observer {
+    /// The time of the first step.
     began: Timestamp,
     live: BTreeMap<(FrameworkId, RunId), (ClaimId, RolePath)>,
-    /// Runs that were asked to make room, by ticket; the rule once they have.
+    /// Each ticket's victims, with the rule once they have been preempted.
     victims: BTreeMap<(TicketId, FrameworkId, RunId), Option<Cause>>,
 }
 
-impl Seen {
+impl Observer {
     pub(super) fn new(began: Timestamp) -> Self {
         Self {
             began,
@@ -131,8 +131,7 @@ impl Seen {
         }
     }
 
-    /// Looks at everything.
-    pub(super) fn look(&mut self, master: &Master, at: Span) -> Step {
+    pub(super) fn observe(&mut self, master: &Master, at: Span) -> Step {
         let step = master.leader().map(|leader| {
             master.read_state(|state| {
                 let mut step = Step {
@@ -149,7 +148,7 @@ impl Seen {
         step.unwrap_or_default()
     }
 
-    /// What began and ended since the last look.
+    /// Adds the runs that started or ended since the last observation.
     fn compare(&mut self, state: &State, step: &mut Step) {
         let mut live = BTreeMap::new();
         for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
@@ -162,17 +161,17 @@ impl Seen {
         }
         let new = live.iter().filter(|(run, _)| !self.live.contains_key(*run));
         step.started = by_claim(new.map(|(_, of)| of));
-        let gone = self.live.iter().filter(|(run, _)| !live.contains_key(*run));
-        step.ended = by_claim(gone.map(|(_, of)| of));
+        let ended = self.live.iter().filter(|(run, _)| !live.contains_key(*run));
+        step.ended = by_claim(ended.map(|(_, of)| of));
         self.live = live;
     }
 }
 
-impl Seen {
-    /// What tickets have wanted and got since the last look.
+impl Observer {
+    /// Adds the notices, preemptions and earmarks since the last observation.
     fn tickets(&mut self, state: &State, step: &mut Step) {
         for ticket in state.closed_tickets().chain(state.open_tickets()) {
-            let mut asked = Vec::new();
+            let mut notified = Vec::new();
             for (_, victim) in ticket.victims() {
                 let key = (ticket.id, victim.framework, victim.run.clone());
                 let run = state.run(victim.framework, &victim.run);
@@ -185,11 +184,11 @@ impl Seen {
                     .victims
                     .insert(key, is_reclaimed.then_some(ticket.cause));
                 if before.is_none() {
-                    asked.push((claim.clone(), run.role.clone()));
+                    notified.push((claim.clone(), run.role.clone()));
                 }
                 if victim.end == VictimEnd::Live {
-                    let asked = step.asked.entry(claim.clone()).or_default();
-                    *asked = asked.saturating_add(1);
+                    let notified = step.under_notice.entry(claim.clone()).or_default();
+                    *notified = notified.saturating_add(1);
                 }
                 if is_reclaimed && before.flatten().is_none() {
                     step.reclaimed.push(Reclaimed {
@@ -202,7 +201,7 @@ impl Seen {
                     });
                 }
             }
-            let notices = by_claim(asked.iter()).into_iter();
+            let notices = by_claim(notified.iter()).into_iter();
             step.notices.extend(notices.map(|tasks| Notice {
                 ticket: ticket.id,
                 cause: ticket.cause,
@@ -224,15 +223,18 @@ fn earmarks(state: &State, ticket: &Ticket) -> Vec<Earmark> {
     let Some(claimant) = claimant else {
         return Vec::new();
     };
-    let places = ticket.places.iter().filter(|place| !place.slots.is_empty());
-    let earmarks = places.map(|place| Earmark {
+    let placements = ticket
+        .places
+        .iter()
+        .filter(|placement| !placement.slots.is_empty());
+    let earmarks = placements.map(|placement| Earmark {
         ticket: ticket.id,
         claim: claimant.claim.clone(),
         node: state
-            .agent(place.agent)
+            .agent(placement.agent)
             .map(|agent| agent.node_name.clone())
             .unwrap_or_default(),
-        amounts: Charge::of(&place.need()),
+        amounts: Charge::of(&placement.need()),
     });
     earmarks.collect()
 }
@@ -277,7 +279,7 @@ fn waiting(state: &State, leader: &LeaderTerm) -> Vec<Waiting> {
 
 impl Step {
     /// Whether anything has changed since `before`.
-    pub(super) fn is_news(&self, before: &Self) -> bool {
+    pub(super) fn differs_from(&self, before: &Self) -> bool {
         let quiet = self.started.is_empty()
             && self.ended.is_empty()
             && self.refused.is_empty()

@@ -37,9 +37,9 @@ fn work(name: &str, of: &str, count: u32, runs: Span) -> ScenarioAction {
 }
 
 fn played(moments: Vec<(u64, Vec<ScenarioAction>)>, until: u64) -> Vec<Step> {
-    let moments = moments.into_iter().map(|(at, deeds)| Moment {
+    let moments = moments.into_iter().map(|(at, actions)| Moment {
         at: Span::seconds(at),
-        deeds,
+        deeds: actions,
     });
     let scenario = Scenario {
         moments: moments.collect(),
@@ -55,7 +55,7 @@ fn running(step: &Step, name: &str) -> u32 {
 }
 
 #[test]
-fn a_scenario_has_one_outcome_and_tells_what_changes_in_between() {
+fn reports_changes_deterministically() {
     let moments = || {
         let work = work("short", "a", 6, Span::seconds(7));
         vec![(0, vec![node("n", 4), roles(&["a"]), work])]
@@ -74,7 +74,7 @@ fn a_scenario_has_one_outcome_and_tells_what_changes_in_between() {
 }
 
 #[test]
-fn what_ran_on_a_node_that_is_gone_runs_elsewhere_and_a_lost_one_comes_back_with_its_own() {
+fn tasks_survive_node_loss_and_removal() {
     let begin = vec![
         node("n1", 2),
         node("n2", 2),

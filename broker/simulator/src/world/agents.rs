@@ -36,23 +36,23 @@ pub(crate) struct AgentProcess {
     pub(crate) inventory: Inventory,
     rng: Rng,
     /// The process's generation, incremented at each start.
-    pub(crate) life: u64,
+    pub(crate) generation: u64,
     pub(crate) boot: u64,
     rebooted: bool,
     pub(crate) core: Option<AgentCore>,
     paused_until: Time,
-    /// How wrong its wall clock is, in milliseconds.
-    pub(crate) clock_error: i64,
-    held_back: Vec<AgentInput>,
+    /// Its wall clock's offset, in milliseconds.
+    pub(crate) clock_offset: i64,
+    deferred: Vec<AgentInput>,
     /// On the disk.
     records: BTreeMap<RunKey, RecordedRun>,
     /// On the machine.
     pub(crate) processes: BTreeMap<RunKey, Process>,
     stream: Option<u64>,
-    heard: Time,
-    try_again: Time,
+    last_received: Time,
+    retry_at: Time,
     redirect: Option<u64>,
-    turns: u64,
+    iterations: u64,
     beacon_due: Time,
     failures: u32,
     /// An injected crash: record writes left until it, and whether that write still completes.
@@ -72,7 +72,7 @@ pub(crate) enum AgentInput {
 pub(crate) struct Process {
     pub(crate) start: StartTask,
     pub(crate) state: ProcessState,
-    stop_asked: bool,
+    stop_requested: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub(crate) enum ProcessState {
     Preparing,
     Held,
     Alive,
-    Over(RunEnd),
+    Ended(RunEnd),
 }
 
 /// A run's start or end on its machine, which happens with or without an agent.
@@ -99,26 +99,26 @@ impl World {
             key: NodeKey(uuid::Uuid::from_u64_pair(rng.next(), 1)),
             inventory: inventory(0, cores, agent),
             rng,
-            life: 0,
+            generation: 0,
             boot: 1,
             rebooted: false,
             core: None,
             paused_until: 0,
-            clock_error: 0,
-            held_back: Vec::new(),
+            clock_offset: 0,
+            deferred: Vec::new(),
             records: BTreeMap::new(),
             processes: BTreeMap::new(),
             stream: None,
-            heard: 0,
-            try_again: 0,
+            last_received: 0,
+            retry_at: 0,
             redirect: None,
-            turns: 0,
+            iterations: 0,
             beacon_due: 0,
             failures: 0,
             die_at_record: None,
         };
         self.agents.push(process);
-        self.agenda
+        self.queue
             .after(10 * MILLISECOND, SimEvent::AgentStarts { agent });
     }
 
@@ -130,9 +130,9 @@ impl World {
         if process.core.is_some() {
             return;
         }
-        process.life += 1;
+        process.generation += 1;
         process.inventory.boot_id = format!("boot-{}", process.boot);
-        let life = process.life;
+        let generation = process.generation;
         let mut core = AgentCore::new(process.inventory.clone());
         let found = process.processes.iter().map(|(key, run)| Found {
             key: key.clone(),
@@ -149,23 +149,23 @@ impl World {
         let rebooted = process.rebooted;
         let actions = core.restore(recorded, found, rebooted, wall);
         process.core = Some(core);
-        process.held_back.clear();
+        process.deferred.clear();
         process.paused_until = 0;
         process.stream = None;
         process.failures = 0;
-        process.try_again = now + process.rng.below(100) * MILLISECOND;
+        process.retry_at = now + process.rng.below(100) * MILLISECOND;
         let phase = process.rng.below(TICK);
-        self.say(|| format!("agent {agent} starts, generation {life}"));
-        self.carry_out_actions(agent, actions);
-        // The boot counts as seen once what it ended is on the disk.
+        self.log(|| format!("agent {agent} starts, generation {generation}"));
+        self.execute_actions(agent, actions);
+        // The reboot counts as handled once the runs that it ended are recorded.
         if let Some(process) = self.agents.get_mut(agent).filter(|it| it.core.is_some()) {
             process.rebooted = false;
         }
-        self.agenda
-            .after(phase, SimEvent::AgentTick { agent, life });
+        self.queue
+            .after(phase, SimEvent::AgentTick { agent, generation });
     }
 
-    /// The agent's process dies; its machine and what runs there go on.
+    /// Kills the agent's process. Its machine and tasks keep running.
     pub(crate) fn crash_agent(&mut self, agent: usize) {
         let Some(process) = self.agents.get_mut(agent) else {
             return;
@@ -175,7 +175,7 @@ impl World {
         }
         process.die_at_record = None;
         let stream = process.stream.take();
-        self.say(|| format!("agent {agent} dies"));
+        self.log(|| format!("agent {agent} dies"));
         if let Some(stream) = stream {
             self.break_stream(stream);
         }
@@ -196,45 +196,45 @@ impl World {
             process.records.clear();
             process.key = NodeKey(uuid::Uuid::from_u64_pair(process.rng.next(), 1));
         }
-        self.say(|| format!("machine {agent} loses its power, wiped: {wiped}"));
+        self.log(|| format!("machine {agent} loses its power, wiped: {wiped}"));
         for key in lost.into_iter().chain(recorded) {
             self.checkers.status.excuse(&key);
         }
-        self.checkers
-            .status
-            .machine_failed(agent, self.agenda.now());
+        self.checkers.status.machine_failed(agent, self.queue.now());
     }
 
     pub(crate) fn pause_agent(&mut self, agent: usize, until: Time) {
         if let Some(process) = self.agents.get_mut(agent) {
             process.paused_until = process.paused_until.max(until);
-            let life = process.life;
-            self.agenda.at(until, SimEvent::AgentWakes { agent, life });
+            let generation = process.generation;
+            self.queue
+                .at(until, SimEvent::AgentWakes { agent, generation });
         }
     }
 
-    fn is_agent_life(&self, agent: usize, life: u64) -> bool {
+    fn is_current_agent(&self, agent: usize, generation: u64) -> bool {
         let process = self.agents.get(agent);
-        process.is_some_and(|process| process.life == life && process.core.is_some())
+        process.is_some_and(|process| process.generation == generation && process.core.is_some())
     }
 
-    pub(crate) fn agent_wakes(&mut self, agent: usize, life: u64) {
-        if !self.is_agent_life(agent, life) {
+    pub(crate) fn agent_wakes(&mut self, agent: usize, generation: u64) {
+        if !self.is_current_agent(agent, generation) {
             return;
         }
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };
-        for heard in std::mem::take(&mut process.held_back) {
-            self.agent_hears(agent, life, heard);
+        for input in std::mem::take(&mut process.deferred) {
+            self.deliver_to_agent(agent, generation, input);
         }
     }
 
-    pub(crate) fn agent_tick(&mut self, agent: usize, life: u64) {
-        if !self.is_agent_life(agent, life) {
+    pub(crate) fn agent_tick(&mut self, agent: usize, generation: u64) {
+        if !self.is_current_agent(agent, generation) {
             return;
         }
-        self.agenda.after(TICK, SimEvent::AgentTick { agent, life });
+        self.queue
+            .after(TICK, SimEvent::AgentTick { agent, generation });
         let now = self.now();
         let Some(process) = self.agents.get_mut(agent) else {
             return;
@@ -243,30 +243,33 @@ impl World {
             return;
         }
         self.step_agent(agent, Event::Tick);
-        self.tend_stream(agent);
+        self.maintain_stream(agent);
     }
 
     /// Maintains a stream to the leader and sends heartbeats on it.
-    fn tend_stream(&mut self, agent: usize) {
+    fn maintain_stream(&mut self, agent: usize) {
         let now = self.now();
         let masters = self.known_masters();
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };
         if let Some(stream) = process.stream {
-            if now.saturating_sub(process.heard) > HEARTBEAT_TIMEOUT {
+            if now.saturating_sub(process.last_received) > HEARTBEAT_TIMEOUT {
                 self.hang_up(stream);
-                let life = self.agents.get(agent).map_or(0, |process| process.life);
-                self.agent_lost_stream(agent, life, stream);
+                let generation = self
+                    .agents
+                    .get(agent)
+                    .map_or(0, |process| process.generation);
+                self.agent_lost_stream(agent, generation, stream);
             } else if now >= process.beacon_due {
                 process.beacon_due = now + SECOND;
-                process.turns += 1;
-                let progress = process.turns;
+                process.iterations += 1;
+                let progress = process.iterations;
                 self.send_up(stream, Up::Beacon(progress));
             }
             return;
         }
-        if now < process.try_again {
+        if now < process.retry_at {
             return;
         }
         let target = process
@@ -289,31 +292,37 @@ impl World {
             inventory: core.inventory().clone(),
             held: held.collect(),
         };
-        let life = process.life;
-        process.heard = now;
-        let place = Endpoint::Agent(agent);
-        let stream = self.open_stream(place, life, target, Up::Hello(Box::new(hello)));
+        let generation = process.generation;
+        process.last_received = now;
+        let endpoint = Endpoint::Agent(agent);
+        let stream = self.open_stream(endpoint, generation, target, Up::Hello(Box::new(hello)));
         if let Some(process) = self.agents.get_mut(agent) {
             process.stream = Some(stream);
         }
     }
 
-    pub(crate) fn agent_lost_stream(&mut self, agent: usize, life: u64, stream: u64) {
-        self.agent_hears(agent, life, AgentInput::Ended(stream));
+    pub(crate) fn agent_lost_stream(&mut self, agent: usize, generation: u64, stream: u64) {
+        self.deliver_to_agent(agent, generation, AgentInput::Ended(stream));
     }
 
-    pub(crate) fn agent_receives(&mut self, agent: usize, life: u64, stream: u64, what: Down) {
-        match what {
+    pub(crate) fn agent_receives(
+        &mut self,
+        agent: usize,
+        generation: u64,
+        stream: u64,
+        payload: Down,
+    ) {
+        match payload {
             Down::Agent(message) => {
-                self.agent_hears(agent, life, AgentInput::Message(stream, message))
+                self.deliver_to_agent(agent, generation, AgentInput::Message(stream, message))
             }
-            Down::End => self.agent_hears(agent, life, AgentInput::Ended(stream)),
+            Down::End => self.deliver_to_agent(agent, generation, AgentInput::Ended(stream)),
             Down::Framework(_) | Down::Subscribed(_) => {}
         }
     }
 
-    pub(crate) fn agent_hears(&mut self, agent: usize, life: u64, heard: AgentInput) {
-        if !self.is_agent_life(agent, life) {
+    pub(crate) fn deliver_to_agent(&mut self, agent: usize, generation: u64, input: AgentInput) {
+        if !self.is_current_agent(agent, generation) {
             return;
         }
         let now = self.now();
@@ -321,21 +330,21 @@ impl World {
             return;
         };
         if now < process.paused_until {
-            process.held_back.push(heard);
+            process.deferred.push(input);
             return;
         }
-        match heard {
+        match input {
             AgentInput::Core(event) => self.step_agent(agent, *event),
             AgentInput::Ended(stream) if process.stream == Some(stream) => {
                 process.stream = None;
                 process.failures = (process.failures + 1).min(5);
                 let bound = 100 << process.failures;
                 let wait = process.rng.between(50, bound) * MILLISECOND;
-                process.try_again = now + if process.redirect.is_some() { 0 } else { wait };
+                process.retry_at = now + if process.redirect.is_some() { 0 } else { wait };
                 self.step_agent(agent, Event::LinkLost);
             }
             AgentInput::Message(stream, message) if process.stream == Some(stream) => {
-                process.heard = now;
+                process.last_received = now;
                 if let Message::Redirect(redirect) = message.as_ref() {
                     process.redirect = node_of(&redirect.leader_address);
                     return;
@@ -345,14 +354,14 @@ impl World {
                     self.step_agent(agent, event);
                 }
             }
-            // Of a stream that was given up.
+            // The input is from an abandoned stream.
             AgentInput::Ended(_) | AgentInput::Message(..) => {}
         }
     }
 
-    /// What the clock of this machine says.
+    /// This machine's wall clock.
     fn agent_wall(&self, agent: usize) -> Timestamp {
-        let error = self.agents.get(agent).map_or(0, |it| it.clock_error);
+        let error = self.agents.get(agent).map_or(0, |it| it.clock_offset);
         Timestamp(self.wall().0.saturating_add_signed(error))
     }
 
@@ -361,20 +370,21 @@ impl World {
         let Some(core) = self.agents.get_mut(agent).and_then(|it| it.core.as_mut()) else {
             return;
         };
-        let said = format!("{event:?}");
+        let description = format!("{event:?}");
         let actions = core.step(event, wall);
-        if !said.starts_with("Tick") {
-            self.say(|| {
-                let said: String = said.chars().take(200).collect();
+        if !description.starts_with("Tick") {
+            self.log(|| {
+                let description: String = description.chars().take(200).collect();
                 let count = actions.len();
-                format!("agent {agent} <- {said} ({count} actions)")
+                format!("agent {agent} <- {description} ({count} actions)")
             });
         }
-        self.carry_out_actions(agent, actions);
+        self.execute_actions(agent, actions);
     }
 
-    /// Records first, then the rest in order; the process may die in between.
-    fn carry_out_actions(&mut self, agent: usize, actions: Vec<Action>) {
+    /// Writes the records, then performs the other actions in order. The process may crash in
+    /// between.
+    fn execute_actions(&mut self, agent: usize, actions: Vec<Action>) {
         let early = self.variant == Some(Variant::ActsBeforeRecord);
         let (records, rest): (Vec<Action>, Vec<Action>) = actions
             .into_iter()
@@ -402,7 +412,7 @@ impl World {
         if dies.is_some() {
             self.crash_agent(agent);
             let delay = self.rng.between(10, 1_500) * MILLISECOND;
-            self.agenda.after(delay, SimEvent::AgentStarts { agent });
+            self.queue.after(delay, SimEvent::AgentStarts { agent });
         }
     }
 
@@ -434,7 +444,7 @@ impl World {
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };
-        let (stream, life) = (process.stream, process.life);
+        let (stream, generation) = (process.stream, process.generation);
         if self.variant == Some(Variant::StatusForgotten) {
             for (framework, status) in &statuses {
                 let key = RunKey {
@@ -442,9 +452,15 @@ impl World {
                     run: status.run.clone(),
                 };
                 let sequence = status.sequence;
-                let heard = AgentInput::Core(Box::new(Event::Forget { key, sequence }));
-                self.agenda
-                    .after(1, SimEvent::AgentHears { agent, life, heard });
+                let input = AgentInput::Core(Box::new(Event::Forget { key, sequence }));
+                self.queue.after(
+                    1,
+                    SimEvent::AgentInput {
+                        agent,
+                        generation,
+                        input,
+                    },
+                );
             }
         }
         if let Some(stream) = stream {
@@ -461,13 +477,13 @@ impl World {
         };
         let key = start.key.clone();
         let slow = process.rng.chance(100);
-        let most = if slow { 1_800 } else { 120 };
-        let delay = process.rng.between(5, most) * MILLISECOND;
+        let max = if slow { 1_800 } else { 120 };
+        let delay = process.rng.between(5, max) * MILLISECOND;
         let state = ProcessState::Preparing;
         let run = Process {
             start,
             state,
-            stop_asked: false,
+            stop_requested: false,
         };
         process.processes.insert(key.clone(), run);
         self.starts_in(delay, agent, key);
@@ -476,7 +492,7 @@ impl World {
     fn starts_in(&mut self, delay: u64, agent: usize, key: RunKey) {
         let boot = self.agents.get(agent).map_or(0, |process| process.boot);
         let step = HostStep::Starts(key);
-        self.agenda
+        self.queue
             .after(delay, SimEvent::Host { agent, boot, step });
     }
 
@@ -490,11 +506,11 @@ impl World {
         let Some(run) = process.processes.get_mut(key) else {
             return;
         };
-        run.stop_asked = true;
+        run.stop_requested = true;
         let mut end = RunEnd::bare(Ending::Signal(15));
         end.stop_asked = true;
         let step = HostStep::Ends(key.clone(), end);
-        self.agenda
+        self.queue
             .after(delay, SimEvent::Host { agent, boot, step });
     }
 
@@ -503,9 +519,9 @@ impl World {
         let Some(process) = self.agents.get(agent) else {
             return;
         };
-        let life = process.life;
+        let generation = process.generation;
         let event = match process.processes.get(&key).map(|run| &run.state) {
-            Some(ProcessState::Over(end)) => Event::Ended {
+            Some(ProcessState::Ended(end)) => Event::Ended {
                 key,
                 end: end.clone(),
             },
@@ -516,9 +532,15 @@ impl World {
             Some(ProcessState::Held) => Event::Prepared(key),
             Some(ProcessState::Preparing) | None => return,
         };
-        let heard = AgentInput::Core(Box::new(event));
-        self.agenda
-            .after(MILLISECOND, SimEvent::AgentHears { agent, life, heard });
+        let input = AgentInput::Core(Box::new(event));
+        self.queue.after(
+            MILLISECOND,
+            SimEvent::AgentInput {
+                agent,
+                generation,
+                input,
+            },
+        );
     }
 
     /// A run begins or ends on its machine, whether or not an agent watches.
@@ -527,7 +549,7 @@ impl World {
         let Some(process) = self.agents.get_mut(agent).filter(|it| it.boot == boot) else {
             return;
         };
-        let life = process.life;
+        let generation = process.generation;
         let event = match step {
             HostStep::Starts(key) => {
                 let Some(run) = process.processes.get_mut(&key) else {
@@ -535,8 +557,8 @@ impl World {
                 };
                 if run.state == ProcessState::Preparing && run.start.held {
                     run.state = ProcessState::Held;
-                    let heard = AgentInput::Core(Box::new(Event::Prepared(key)));
-                    return self.agent_hears(agent, life, heard);
+                    let input = AgentInput::Core(Box::new(Event::Prepared(key)));
+                    return self.deliver_to_agent(agent, generation, input);
                 }
                 if !matches!(run.state, ProcessState::Preparing | ProcessState::Held) {
                     return;
@@ -547,7 +569,7 @@ impl World {
                 if spec.run != Span::ZERO {
                     let end = RunEnd::bare(Ending::Code(spec.exit_code));
                     let step = HostStep::Ends(key.clone(), end);
-                    self.agenda.after(
+                    self.queue.after(
                         spec.run.0 * MILLISECOND,
                         SimEvent::Host { agent, boot, step },
                     );
@@ -558,17 +580,17 @@ impl World {
                 let Some(run) = process.processes.get_mut(&key) else {
                     return;
                 };
-                if matches!(run.state, ProcessState::Over(_)) {
+                if matches!(run.state, ProcessState::Ended(_)) {
                     return;
                 }
-                end.stop_asked |= run.stop_asked;
+                end.stop_asked |= run.stop_requested;
                 end.at = Some(wall);
-                run.state = ProcessState::Over(end.clone());
+                run.state = ProcessState::Ended(end.clone());
                 Event::Ended { key, end }
             }
         };
-        let heard = AgentInput::Core(Box::new(event));
-        self.agent_hears(agent, life, heard);
+        let input = AgentInput::Core(Box::new(event));
+        self.deliver_to_agent(agent, generation, input);
     }
 
     /// Checks a starting run against the machine's ledger: no resource or run may appear twice.
@@ -579,7 +601,7 @@ impl World {
         let alive =
             |(other, run): &(&RunKey, &Process)| *other != key && run.state == ProcessState::Alive;
         let others = process.processes.iter().filter(alive);
-        let others = others.map(|(key, run)| (key, &run.start.resources, run.stop_asked));
+        let others = others.map(|(key, run)| (key, &run.start.resources, run.stop_requested));
         let found = self
             .checkers
             .ledger
@@ -589,27 +611,27 @@ impl World {
         }
     }
 
-    /// Cores appear or go away on a machine.
+    /// Changes a machine's cores.
     pub(crate) fn change_inventory(&mut self, agent: usize, cores: u64) {
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };
-        // Others than before, as when part of a machine is taken away.
+        // Shift the core ids, as when part of a machine is taken away.
         let first = process.rng.below(4);
         let mut next = inventory(first, cores, agent);
         next.topology_epoch = process.inventory.topology_epoch + 1;
         next.boot_id.clone_from(&process.inventory.boot_id);
         process.inventory = next.clone();
-        let life = process.life;
+        let generation = process.generation;
         self.checkers.status.machine_changed(agent);
-        self.say(|| format!("machine {agent} has {cores} cores now"));
+        self.log(|| format!("machine {agent} has {cores} cores now"));
         let event = Event::Inventory(Box::new(next));
-        self.agent_hears(agent, life, AgentInput::Core(Box::new(event)));
+        self.deliver_to_agent(agent, generation, AgentInput::Core(Box::new(event)));
     }
 }
 
 impl AgentProcess {
-    /// Folds one record into what the disk says.
+    /// Applies one record to the simulated disk.
     fn record(&mut self, record: Record) {
         match record {
             Record::Run {
@@ -661,7 +683,7 @@ impl AgentProcess {
     }
 }
 
-/// What a machine has with so many cores, counted from `first`.
+/// The inventory of a machine with `cores` cores, numbered from `first`.
 fn inventory(first: u64, cores: u64, agent: usize) -> Inventory {
     use mete_model::device::{ClassPath, Device, DeviceId, DeviceShare};
     let class = ClassPath::new("gpu").ok();

@@ -24,11 +24,11 @@ use crate::world::{Answer, SimEvent, World};
 /// The keys that frameworks write and read.
 pub(crate) const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// Open calls at the most.
+/// The maximum number of pending calls.
 const WINDOW: usize = 8;
-/// A call without an answer is sent again after a time between these, in milliseconds.
-const ANSWER_WITHIN: (u64, u64) = (150, 1_500);
-/// A stream on which nothing was heard for so long is dead.
+/// The range of the retry timeout, in milliseconds.
+const RETRY_TIMEOUT_MS: (u64, u64) = (150, 1_500);
+/// A stream that is silent for this long is dead.
 const HEARTBEAT_TIMEOUT: Time = 4 * SECOND;
 
 /// One process of a framework.
@@ -43,86 +43,87 @@ pub(crate) struct Client {
     pub(super) stream: Option<u64>,
     /// The snapshot is complete.
     pub(crate) ready: bool,
-    pub(super) heard: Time,
-    pub(super) try_again: Time,
+    pub(super) last_received: Time,
+    pub(super) retry_at: Time,
     pub(super) target: Option<u64>,
     next: u64,
     last_key: u64,
-    open: BTreeMap<u64, Open>,
-    /// Highest revision of anything that came in.
+    pending: BTreeMap<u64, PendingCall>,
+    /// The highest revision received.
     revision: u64,
-    /// Everything up to this revision came in; 0 = not even the snapshot.
+    /// All events up to this revision were received; 0 = not even the snapshot.
     complete: u64,
-    /// Which open call an answer is for.
+    /// Maps each sent message to its pending call.
     by_call: BTreeMap<u64, u64>,
     pub(super) demand_version: u64,
     pub(super) claims: BTreeMap<ClaimId, (Shape, u32)>,
     pub(super) last_claim: u64,
     pub(super) last_task: u64,
-    pub(crate) runs: BTreeMap<RunId, Seen>,
-    /// Runs that are over: a verdict that comes late makes none of them live again.
+    pub(crate) runs: BTreeMap<RunId, KnownRun>,
+    /// Ended runs, which a late verdict must not revive.
     pub(super) ended: BTreeSet<RunId>,
-    /// What was last read or written of each key.
+    /// The revision last read or written for each key.
     known: [u64; KEYS.len()],
     paused_until: Time,
-    /// Asks for its last tasks only.
+    /// It is in the recovery phase, and requests only its final task.
     pub(crate) closing: bool,
-    /// Its last tasks have numbers above this.
+    /// Its final tasks have numbers above this.
     pub(crate) closing_from: u64,
 }
 
 /// A run as the process knows it.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct KnownRun {
     pub(crate) sequence: u64,
     pub(crate) phase: TaskPhase,
-    pub(crate) kill_asked: bool,
+    pub(crate) kill_requested: bool,
 }
 
 /// A call that is not answered.
 #[derive(Clone, Debug)]
-struct Open {
+struct PendingCall {
     number: u64,
     action: FrameworkAction,
     /// The operation in the history of the store.
     operation: Option<usize>,
     began: Time,
-    /// The highest revision that had come in when the call was made: it is committed later.
+    /// The highest revision received when the call was made. The call commits after it.
     since: u64,
     due: Time,
     tries: u32,
 }
 
 impl Client {
-    /// An event of this revision came in; 0 = it belongs to none.
-    pub(super) fn heard_of(&mut self, revision: u64) {
+    /// Records an event's revision; 0 = it has none.
+    pub(super) fn record_revision(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         // There may be more of the same revision, but none of an earlier one.
         self.complete = self.complete.max(revision.saturating_sub(1));
     }
 
-    /// The snapshot is here, complete at this revision.
-    pub(super) fn knows_all(&mut self, revision: u64) {
+    /// Records a snapshot that is complete at this revision.
+    pub(super) fn record_snapshot(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         self.complete = self.complete.max(revision);
     }
 
-    /// A snapshot of everything begins: what was known does not count.
-    pub(super) fn begins_anew(&mut self) {
+    /// Discards the known runs before a full snapshot.
+    pub(super) fn reset(&mut self) {
         self.runs.clear();
         (self.revision, self.complete) = (0, 0);
     }
 
-    /// From which revision on changes are enough: below launches that are not answered, since
-    /// nobody knows whether they are in the log.
+    /// The revision from which to resume. It precedes all unanswered launches, since they may or
+    /// may not be in the log.
     fn resume_revision(&self) -> u64 {
-        let launches = self.open.values();
-        let launches = launches.filter(|open| matches!(open.action, FrameworkAction::Accept(_)));
-        let since = launches.map(|open| open.since);
+        let launches = self.pending.values();
+        let launches =
+            launches.filter(|pending| matches!(pending.action, FrameworkAction::Accept(_)));
+        let since = launches.map(|pending| pending.since);
         since.fold(self.complete, u64::min)
     }
 
-    /// The run is one of the last tasks of this process.
+    /// Whether the run is one of this process's final tasks.
     pub(crate) fn is_last(&self, run: &RunId) -> bool {
         let number = run
             .task
@@ -139,7 +140,7 @@ pub(crate) fn role(framework: usize) -> RolePath {
 }
 
 impl World {
-    /// Another process of the framework begins; those before it may go on.
+    /// Starts another process of the framework. Earlier ones may keep running.
     pub(crate) fn start_client(&mut self, framework: usize) -> usize {
         let client = self.clients.len();
         let rng = self.rng.fork(&format!("client {client}"));
@@ -152,12 +153,12 @@ impl World {
             rng,
             stream: None,
             ready: false,
-            heard: 0,
-            try_again: now,
+            last_received: 0,
+            retry_at: now,
             target: None,
             next: 1,
             last_key: 0,
-            open: BTreeMap::new(),
+            pending: BTreeMap::new(),
             revision: 0,
             complete: 0,
             by_call: BTreeMap::new(),
@@ -172,13 +173,13 @@ impl World {
             closing: false,
             closing_from: 0,
         });
-        self.say(|| format!("client {client} of framework {framework} starts"));
-        self.agenda
+        self.log(|| format!("client {client} of framework {framework} starts"));
+        self.queue
             .after(200 * MILLISECOND, SimEvent::ClientTick { client });
         client
     }
 
-    /// The process dies, or is told that it is superseded.
+    /// Ends a process that crashed or was superseded.
     pub(crate) fn end_client(&mut self, client: usize) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
@@ -188,31 +189,31 @@ impl World {
         if let Some(stream) = stream {
             self.hang_up(stream);
         }
-        self.say(|| format!("client {client} ends"));
+        self.log(|| format!("client {client} ends"));
     }
 
     /// Handles an error code that may end the process: it has been superseded, or its framework was
     /// torn down, in which case a fresh process starts.
-    pub(crate) fn is_over(&mut self, client: usize, code: &str) {
+    pub(crate) fn handle_fatal_code(&mut self, client: usize, code: &str) {
         if code == Code::StaleIncarnation.as_str() {
             self.end_client(client);
         } else if code == Code::TornDown.as_str() {
-            self.begin_anew(client);
+            self.restart_client(client);
         }
     }
 
-    fn begin_anew(&mut self, client: usize) {
+    fn restart_client(&mut self, client: usize) {
         let Some(framework) = self.clients.get(client).map(|it| it.framework) else {
             return;
         };
         self.end_client(client);
-        let mut mine = self.clients.iter().filter(|it| it.framework == framework);
-        if !mine.any(|it| it.alive) {
+        let mut processes = self.clients.iter().filter(|it| it.framework == framework);
+        if !processes.any(|it| it.alive) {
             self.start_client(framework);
         }
     }
 
-    /// A number for the framework's store as long as the framework is the same.
+    /// A stable index for the framework's store.
     fn store_of(&mut self, id: FrameworkId) -> usize {
         let known = self.stores.iter().position(|known| *known == id);
         known.unwrap_or_else(|| {
@@ -233,7 +234,7 @@ impl World {
             return;
         };
         let wait = process.rng.between(10, 90) * MILLISECOND;
-        self.agenda.after(wait, SimEvent::ClientTick { client });
+        self.queue.after(wait, SimEvent::ClientTick { client });
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -242,7 +243,7 @@ impl World {
         }
         match process.stream {
             None => self.subscribe(client),
-            Some(stream) if now.saturating_sub(process.heard) > HEARTBEAT_TIMEOUT => {
+            Some(stream) if now.saturating_sub(process.last_received) > HEARTBEAT_TIMEOUT => {
                 self.hang_up(stream);
                 self.client_lost_stream(client, stream);
             }
@@ -252,7 +253,7 @@ impl World {
         let Some(process) = self.clients.get(client) else {
             return;
         };
-        if process.ready && process.open.len() < WINDOW {
+        if process.ready && process.pending.len() < WINDOW {
             self.play(client);
         }
     }
@@ -262,7 +263,7 @@ impl World {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
-        if now < process.try_again {
+        if now < process.retry_at {
             return;
         }
         let target = process.target.or_else(|| process.rng.pick(&masters));
@@ -279,7 +280,7 @@ impl World {
                 ..FrameworkSettings::default()
             },
         };
-        process.heard = now;
+        process.last_received = now;
         process.ready = false;
         let first = Up::Subscribe(Box::new(request));
         let stream = self.open_stream(Endpoint::Client(client), 0, target, first);
@@ -299,11 +300,16 @@ impl World {
         process.stream = None;
         process.ready = false;
         process.target = None;
-        process.try_again = now + process.rng.between(50, 800) * MILLISECOND;
+        process.retry_at = now + process.rng.between(50, 800) * MILLISECOND;
     }
 
     /// Begins a call.
-    pub(super) fn ask(&mut self, client: usize, action: FrameworkAction, operation: Option<usize>) {
+    pub(super) fn start_call(
+        &mut self,
+        client: usize,
+        action: FrameworkAction,
+        operation: Option<usize>,
+    ) {
         let now = self.now();
         let unnumbered = self.variant == Some(Variant::CallsWithoutNumber);
         let Some(process) = self.clients.get_mut(client) else {
@@ -318,7 +324,7 @@ impl World {
         let number = if is_numbered { process.next } else { 0 };
         process.next += u64::from(is_numbered);
         process.last_key += 1;
-        let open = Open {
+        let pending = PendingCall {
             number,
             action,
             operation,
@@ -328,53 +334,54 @@ impl World {
             tries: 0,
         };
         let key = process.last_key;
-        self.trace.say(now, || {
+        self.trace.log(now, || {
             format!(
                 "client {client} queues request {key}, call number {number}: {:?}",
-                open.action
+                pending.action
             )
         });
-        process.open.insert(key, open);
+        process.pending.insert(key, pending);
         self.send_due(client);
     }
 
-    /// Sends every call whose time has come.
+    /// Sends every call that is due.
     fn send_due(&mut self, client: usize) {
         let (now, masters) = (self.now(), self.known_masters());
         let Some(process) = self.clients.get_mut(client).filter(|it| it.alive) else {
             return;
         };
         let Some(id) = process.id else { return };
-        let numbers = process.open.values().map(|open| open.number);
+        let numbers = process.pending.values().map(|pending| pending.number);
         let oldest = numbers.filter(|number| *number > 0).min();
         let answered = oldest.unwrap_or(process.next) - 1;
         let mut requests = Vec::new();
-        for (key, open) in &mut process.open {
-            if now < open.due {
+        for (key, pending) in &mut process.pending {
+            if now < pending.due {
                 continue;
             }
-            open.tries += 1;
-            let (least, most) = ANSWER_WITHIN;
-            open.due = now + process.rng.between(least, most) * MILLISECOND;
-            if open.tries > 1 && process.rng.chance(500) {
+            pending.tries += 1;
+            let (min, max) = RETRY_TIMEOUT_MS;
+            pending.due = now + process.rng.between(min, max) * MILLISECOND;
+            if pending.tries > 1 && process.rng.chance(500) {
                 process.target = None;
             }
-            // A read may be tried with anybody: whoever does not lead has to say so.
-            let astray = matches!(open.action, FrameworkAction::Read) && process.rng.chance(200);
-            let target = process.target.filter(|_| !astray);
+            // Sometimes read from a random master, which must refuse unless it leads.
+            let is_misdirected =
+                matches!(pending.action, FrameworkAction::Read) && process.rng.chance(200);
+            let target = process.target.filter(|_| !is_misdirected);
             let target = target.or_else(|| process.rng.pick(&masters));
             let caller = Caller {
                 framework: id,
                 incarnation: process.incarnation,
-                call: open.number,
-                answered: if open.number == 0 { 0 } else { answered },
+                call: pending.number,
+                answered: if pending.number == 0 { 0 } else { answered },
             };
-            let action = open.action.clone();
+            let action = pending.action.clone();
             requests.extend(target.map(|to| (*key, to, Request::Framework { caller, action })));
         }
         for (key, to, request) in requests {
             let call = self.send_call(Endpoint::Client(client), to, request);
-            self.say(|| format!("client {client} sends {call} (request {key}) to master {to}"));
+            self.log(|| format!("client {client} sends {call} (request {key}) to master {to}"));
             if let Some(process) = self.clients.get_mut(client) {
                 process.by_call.insert(call, key);
             }
@@ -394,16 +401,16 @@ impl World {
         let Some(key) = process.by_call.remove(&call) else {
             return;
         };
-        let Some(open) = process.open.get(&key).cloned() else {
+        let Some(pending) = process.pending.get(&key).cloned() else {
             return;
         };
-        self.trace.say(now, || {
+        self.trace.log(now, || {
             format!("client {client} gets the response to request {key}: {answer:?}")
         });
         match answer {
             Ok(answer) => {
-                process.open.remove(&key);
-                self.succeeded(client, open, answer);
+                process.pending.remove(&key);
+                self.succeeded(client, pending, answer);
             }
             Err(refusal) => {
                 let code = refusal.code();
@@ -412,43 +419,43 @@ impl World {
                 }
                 if code.is_retryable() {
                     let wait = process.rng.between(10, 400) * MILLISECOND;
-                    if let Some(open) = process.open.get_mut(&key) {
-                        open.due = open.due.min(now + wait);
+                    if let Some(pending) = process.pending.get_mut(&key) {
+                        pending.due = pending.due.min(now + wait);
                     }
                     return;
                 }
-                process.open.remove(&key);
-                if let Some(operation) = open.operation {
+                process.pending.remove(&key);
+                if let Some(operation) = pending.operation {
                     self.checkers.linear.refused(operation, now);
                 }
-                self.say(|| format!("client {client} is refused: {refusal}"));
-                self.is_over(client, code.as_str());
+                self.log(|| format!("client {client} is refused: {refusal}"));
+                self.handle_fatal_code(client, code.as_str());
             }
         }
     }
 
-    fn succeeded(&mut self, client: usize, open: Open, answer: Answer) {
+    fn succeeded(&mut self, client: usize, pending: PendingCall, answer: Answer) {
         let now = self.now();
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
         let (framework, incarnation) = (process.framework, process.incarnation);
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         let fencing = &mut self.checkers.fencing;
-        found.extend(fencing.succeeded(framework, incarnation, open.began, now));
+        violations.extend(fencing.succeeded(framework, incarnation, pending.began, now));
         if let Reply::Applied { revision, verdict } = &answer.reply {
-            let caller = (process.id, incarnation, open.number);
+            let caller = (process.id, incarnation, pending.number);
             let history = &mut self.checkers.history;
-            // What is not there can be deleted again and again without a trace in the log.
+            // Deleting a missing key can succeed without a log entry.
             let writes = !matches!(
-                &open.action,
+                &pending.action,
                 FrameworkAction::WriteStore { puts, .. } if puts.is_empty()
             );
             history.acknowledged(caller, *revision, writes.then_some(verdict));
         }
-        match (&answer.reply, open.operation) {
+        match (&answer.reply, pending.operation) {
             (Reply::ReadAt { .. }, Some(operation)) => {
-                if let FrameworkAction::Read = open.action
+                if let FrameworkAction::Read = pending.action
                     && let Some(key) = self.checkers.linear.key(operation)
                 {
                     let value = answer.values.get(key).copied().flatten();
@@ -473,7 +480,7 @@ impl World {
             }
             (Reply::Applied { verdict, .. }, None) => {
                 if let (Verdict::Launched(verdicts), FrameworkAction::Accept(accept)) =
-                    (verdict, &open.action)
+                    (verdict, &pending.action)
                 {
                     self.launched(client, accept, verdicts);
                 }
@@ -483,7 +490,7 @@ impl World {
                 _,
             ) => {}
         }
-        for detail in found {
+        for detail in violations {
             self.violated("fencing", detail);
         }
     }
@@ -525,6 +532,6 @@ impl World {
             )
         };
         let operation = linear.invoked((store, at), kind, now);
-        self.ask(client, action, Some(operation));
+        self.start_call(client, action, Some(operation));
     }
 }

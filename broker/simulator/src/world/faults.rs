@@ -16,61 +16,61 @@ use crate::world::{SimEvent, World};
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
     /// Restores these network links.
-    Heals(Vec<(Endpoint, Endpoint)>),
+    HealLinks(Vec<(Endpoint, Endpoint)>),
     /// Ends packet loss and delay.
-    Clears,
+    ClearLinkFaults,
     /// Restores a disk's flush time.
-    Fast { node: u64, flush: Time },
+    RestoreFlushTime { node: u64, flush: Time },
     /// Frees space on a full disk.
-    Room { node: u64 },
+    FreeDiskSpace { node: u64 },
     /// A disk whose flushes lie makes everything durable.
-    Syncs,
+    SyncDisks,
     /// Disconnects all frameworks, and soon afterwards crashes all masters.
-    Alone { lasts: Time },
+    DisconnectFrameworks { duration: Time },
     /// Crashes all masters for this long.
-    Dark { lasts: Time },
+    CrashAllMasters { duration: Time },
 }
 
-/// How wrong a wall clock is after it was set, in milliseconds.
+/// Possible offsets of a wall clock after a jump, in milliseconds.
 const JUMPS: [i64; 5] = [-86_400_000, -5_000, 3_000, 3_600_000, 86_400_000];
 
 impl World {
     pub(crate) fn choose_fault(&mut self) {
-        if self.quiet {
+        if self.faults_ended {
             return;
         }
         let mut rng = self.rng.fork(&format!("fault at {}", self.now()));
         if self.variant == Some(Variant::AcknowledgeBeforeDurable) && rng.chance(300) {
-            self.goes(Fault::Syncs);
+            self.apply_fault(Fault::SyncDisks);
         }
-        if let Some(wrong) = self.plan.choose(&mut rng) {
-            self.say(|| format!("fault: {wrong:?}"));
-            self.go_wrong(wrong);
+        if let Some(kind) = self.plan.choose(&mut rng) {
+            self.log(|| format!("fault: {kind:?}"));
+            self.inject(kind);
         }
-        let wait = self.rng.between(50_000, self.plan.pace);
-        self.agenda.after(wait, SimEvent::ChooseFault);
+        let wait = self.rng.between(50_000, self.plan.max_fault_interval);
+        self.queue.after(wait, SimEvent::ChooseFault);
     }
 
-    /// Any master with a process, the leader more often than not.
-    fn some_master(&mut self) -> Option<u64> {
+    /// Picks a running master, usually the leader.
+    fn random_master(&mut self) -> Option<u64> {
         let leader = self.leader().filter(|_| self.rng.chance(550));
         let running = self.masters.iter().filter(|(_, it)| it.running.is_some());
         let running: Vec<u64> = running.map(|(node, _)| *node).collect();
         leader.or_else(|| self.rng.pick(&running))
     }
 
-    fn some_agent(&mut self) -> usize {
+    fn random_agent(&mut self) -> usize {
         self.rng.index(self.agents.len())
     }
 
-    fn some_client(&mut self) -> Option<usize> {
+    fn random_client(&mut self) -> Option<usize> {
         let alive = self.clients.iter().enumerate().filter(|(_, it)| it.alive);
         let alive: Vec<usize> = alive.map(|(client, _)| client).collect();
         self.rng.pick(&alive)
     }
 
-    fn go_wrong(&mut self, wrong: FaultKind) {
-        match wrong {
+    fn inject(&mut self, kind: FaultKind) {
+        match kind {
             FaultKind::MasterDies
             | FaultKind::MasterDiesAtWrite
             | FaultKind::MasterStandsStill
@@ -79,8 +79,8 @@ impl World {
             | FaultKind::ClockJumps
             | FaultKind::NewRelease
             | FaultKind::DiskLost => {
-                if let Some(node) = self.some_master() {
-                    self.trouble_master(node, wrong);
+                if let Some(node) = self.random_master() {
+                    self.inject_master_fault(node, kind);
                 }
             }
             FaultKind::MasterCutOff
@@ -88,18 +88,22 @@ impl World {
             | FaultKind::Split
             | FaultKind::AgentCutOff
             | FaultKind::ClientCutOff
-            | FaultKind::BadWeather => self.trouble_network(wrong),
-            FaultKind::SeatsChange => self.wish_for_seats(),
-            FaultKind::TransferLeadership => self.operator.wish(OperatorGoal::TransferLeadership),
-            FaultKind::OperatorKills => self.operator.wish(OperatorGoal::Kill),
+            | FaultKind::BadWeather => self.inject_network_fault(kind),
+            FaultKind::SeatsChange => self.change_membership(),
+            FaultKind::TransferLeadership => {
+                self.operator.enqueue(OperatorGoal::TransferLeadership)
+            }
+            FaultKind::OperatorKills => self.operator.enqueue(OperatorGoal::Kill),
             FaultKind::AgentDies
             | FaultKind::AgentDiesAtRecord
             | FaultKind::AgentStandsStill
             | FaultKind::AgentClockJumps
             | FaultKind::MachineReboots
             | FaultKind::MachineWiped
-            | FaultKind::MachineChanges => self.trouble_agent(wrong),
-            FaultKind::ClientReplaced | FaultKind::ClientStandsStill => self.trouble_client(wrong),
+            | FaultKind::MachineChanges => self.inject_agent_fault(kind),
+            FaultKind::ClientReplaced | FaultKind::ClientStandsStill => {
+                self.inject_client_fault(kind)
+            }
         }
     }
 
@@ -107,14 +111,14 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_master(&mut self, node: u64, wrong: FaultKind) {
-        let (now, restart) = (self.now(), self.some_time(20, 2_000));
-        let until = self.some_time(100, 2_000);
+    fn inject_master_fault(&mut self, node: u64, kind: FaultKind) {
+        let (now, restart) = (self.now(), self.random_delay(20, 2_000));
+        let until = self.random_delay(100, 2_000);
         let draw = self.rng.between(1, 6);
         let Some(process) = self.masters.get_mut(&node) else {
             return;
         };
-        match wrong {
+        match kind {
             FaultKind::MasterDiesAtWrite => {
                 let (writes, flushes) = process.disk.operations();
                 match self.rng.below(3) {
@@ -129,29 +133,31 @@ impl World {
             FaultKind::SlowDisk => {
                 let flush = process.flush;
                 process.set_flush(self.rng.between(10, 300) * MILLISECOND);
-                self.agenda
-                    .after(until, SimEvent::Goes(Fault::Fast { node, flush }));
+                self.queue.after(
+                    until,
+                    SimEvent::Fault(Fault::RestoreFlushTime { node, flush }),
+                );
             }
             FaultKind::DiskFull => {
                 process.faults.space_low = true;
                 process.faults.no_snapshots = true;
                 process.faults.no_room = until.is_multiple_of(2);
                 process.disk.set_faults(process.faults.clone());
-                self.agenda
-                    .after(until, SimEvent::Goes(Fault::Room { node }));
+                self.queue
+                    .after(until, SimEvent::Fault(Fault::FreeDiskSpace { node }));
             }
             FaultKind::ClockJumps => {
-                process.clock_error = self.rng.pick(&JUMPS).unwrap_or(0);
+                process.clock_offset = self.rng.pick(&JUMPS).unwrap_or(0);
             }
             FaultKind::NewRelease => {
                 process.level = 1;
                 self.crash_master(node);
-                self.agenda.after(restart, SimEvent::MasterStarts { node });
+                self.queue.after(restart, SimEvent::MasterStarts { node });
             }
             FaultKind::DiskLost => self.lose_disk(node),
             _ => {
                 self.crash_master(node);
-                self.agenda.after(restart, SimEvent::MasterStarts { node });
+                self.queue.after(restart, SimEvent::MasterStarts { node });
             }
         }
     }
@@ -160,7 +166,7 @@ impl World {
     fn lose_disk(&mut self, node: u64) {
         // Losing a second disk before the first master is replaced could destroy the quorum.
         let Some(leader) = self.leader() else { return };
-        if !self.operator.is_settled() || self.unsettled_seats(leader).is_some() {
+        if !self.operator.is_settled() || self.membership_mismatch(leader).is_some() {
             return;
         }
         let Some(running) = self.running(leader) else {
@@ -178,35 +184,35 @@ impl World {
         }
         self.crash_master(node);
         if self.variant == Some(Variant::NodeIdReused) {
-            self.begin_again(node);
+            self.recreate_store(node);
             return;
         }
-        if self.is_birth_known(node) && self.rng.chance(500) {
-            self.say(|| format!("master {node} restarts on an empty disk under its old id"));
-            self.begin_again(node);
-            self.facts.impostors += 1;
-            self.operator.wish(OperatorGoal::Replace(node));
+        if self.is_store_known(node) && self.rng.chance(500) {
+            self.log(|| format!("master {node} restarts on an empty disk under its old id"));
+            self.recreate_store(node);
+            self.stats.reused_ids += 1;
+            self.operator.enqueue(OperatorGoal::Replace(node));
             return;
         }
-        self.say(|| format!("the disk of master {node} is lost"));
+        self.log(|| format!("the disk of master {node} is lost"));
         self.retire(node);
-        self.operator.wish(OperatorGoal::Replace(node));
+        self.operator.enqueue(OperatorGoal::Replace(node));
     }
 
-    /// Another store under the same node id.
-    fn begin_again(&mut self, node: u64) {
+    /// Creates an empty store under the same node id.
+    fn recreate_store(&mut self, node: u64) {
         let before = self.masters.get(&node);
-        let (founders, life) = before.map_or_else(Default::default, |before| {
-            (before.founders.clone(), before.life)
+        let (founders, generation) = before.map_or_else(Default::default, |before| {
+            (before.founders.clone(), before.generation)
         });
-        self.found_master(node, founders);
+        self.create_master(node, founders);
         if let Some(process) = self.masters.get_mut(&node) {
-            process.life = life;
+            process.generation = generation;
         }
     }
 
     /// Whether all other masters know this master's store, so that they would reject another.
-    fn is_birth_known(&self, node: u64) -> bool {
+    fn is_store_known(&self, node: u64) -> bool {
         let mut others = self
             .masters
             .iter()
@@ -221,25 +227,25 @@ impl World {
         })
     }
 
-    fn wish_for_seats(&mut self) {
+    fn change_membership(&mut self) {
         // As long as a disk is lost, one voter fewer could be one too few.
         let Some(leader) = self.leader() else { return };
-        if !self.operator.is_settled() || self.unsettled_seats(leader).is_some() {
+        if !self.operator.is_settled() || self.membership_mismatch(leader).is_some() {
             return;
         }
-        let Some(node) = self.some_master() else {
+        let Some(node) = self.random_master() else {
             return;
         };
         match self.rng.below(3) {
-            0 => self.operator.wish(OperatorGoal::Replace(node)),
+            0 => self.operator.enqueue(OperatorGoal::Replace(node)),
             1 => {
-                self.operator.wish(OperatorGoal::Add);
-                self.operator.wish(OperatorGoal::Remove(node));
+                self.operator.enqueue(OperatorGoal::Add);
+                self.operator.enqueue(OperatorGoal::Remove(node));
             }
             _ => {
-                self.operator.wish(OperatorGoal::AddLearner);
-                self.operator.wish(OperatorGoal::PromoteLast);
-                self.operator.wish(OperatorGoal::Remove(node));
+                self.operator.enqueue(OperatorGoal::AddLearner);
+                self.operator.enqueue(OperatorGoal::PromoteLast);
+                self.operator.enqueue(OperatorGoal::Remove(node));
             }
         }
     }
@@ -248,44 +254,45 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_network(&mut self, wrong: FaultKind) {
-        let until = self.some_time(100, 2_500);
-        let everybody = self.everybody();
-        let mut ways = Vec::new();
-        match wrong {
+    fn inject_network_fault(&mut self, kind: FaultKind) {
+        let until = self.random_delay(100, 2_500);
+        let endpoints = self.endpoints();
+        let mut links = Vec::new();
+        match kind {
             FaultKind::BadWeather => {
-                self.network.weather = LinkFaults {
+                self.network.faults = LinkFaults {
                     lost: self.rng.below(200),
-                    twice: self.rng.below(150),
-                    overtaken: self.rng.below(150),
+                    duplicated: self.rng.below(150),
+                    reordered: self.rng.below(150),
                     delay: self.rng.below(80) * MILLISECOND,
                 };
-                self.agenda.after(until, SimEvent::Goes(Fault::Clears));
+                self.queue
+                    .after(until, SimEvent::Fault(Fault::ClearLinkFaults));
                 return;
             }
             FaultKind::MasterCutOff => {
-                let Some(node) = self.some_master() else {
+                let Some(node) = self.random_master() else {
                     return;
                 };
                 let from = Endpoint::Master(node);
                 let masters_only = self.rng.chance(500);
-                for other in everybody {
+                for other in endpoints {
                     if !masters_only || matches!(other, Endpoint::Master(_)) {
-                        ways.extend([(from, other), (other, from)]);
+                        links.extend([(from, other), (other, from)]);
                     }
                 }
             }
-            FaultKind::Split => ways = self.two_sides(&everybody),
+            FaultKind::Split => links = self.partition_links(&endpoints),
             FaultKind::OneWayCut => {
-                let Some(node) = self.some_master() else {
+                let Some(node) = self.random_master() else {
                     return;
                 };
                 let from = Endpoint::Master(node);
                 let outward = self.rng.chance(500);
                 let all = self.rng.chance(300);
-                for other in everybody {
+                for other in endpoints {
                     if all || self.rng.chance(400) {
-                        ways.push(if outward {
+                        links.push(if outward {
                             (from, other)
                         } else {
                             (other, from)
@@ -294,40 +301,41 @@ impl World {
                 }
             }
             _ => {
-                let place = if wrong == FaultKind::AgentCutOff {
-                    Endpoint::Agent(self.some_agent())
+                let endpoint = if kind == FaultKind::AgentCutOff {
+                    Endpoint::Agent(self.random_agent())
                 } else {
-                    let Some(client) = self.some_client() else {
+                    let Some(client) = self.random_client() else {
                         return;
                     };
                     Endpoint::Client(client)
                 };
-                for other in everybody {
-                    ways.extend([(place, other), (other, place)]);
+                for other in endpoints {
+                    links.extend([(endpoint, other), (other, endpoint)]);
                 }
             }
         }
-        for (from, to) in &ways {
+        for (from, to) in &links {
             self.network.cut(*from, *to);
         }
-        self.agenda.after(until, SimEvent::Goes(Fault::Heals(ways)));
+        self.queue
+            .after(until, SimEvent::Fault(Fault::HealLinks(links)));
     }
 
-    /// Every way between two halves.
-    fn two_sides(&mut self, everybody: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
-        let sides: Vec<bool> = everybody.iter().map(|_| self.rng.chance(500)).collect();
-        let mut ways = Vec::new();
-        for (a, first) in everybody.iter().zip(&sides) {
-            for (b, second) in everybody.iter().zip(&sides) {
+    /// All links between two random halves.
+    fn partition_links(&mut self, endpoints: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
+        let sides: Vec<bool> = endpoints.iter().map(|_| self.rng.chance(500)).collect();
+        let mut links = Vec::new();
+        for (a, first) in endpoints.iter().zip(&sides) {
+            for (b, second) in endpoints.iter().zip(&sides) {
                 if first != second {
-                    ways.push((*a, *b));
+                    links.push((*a, *b));
                 }
             }
         }
-        ways
+        links
     }
 
-    fn everybody(&self) -> Vec<Endpoint> {
+    fn endpoints(&self) -> Vec<Endpoint> {
         let masters = self.masters.keys().map(|node| Endpoint::Master(*node));
         let agents = (0..self.agents.len()).map(Endpoint::Agent);
         let clients = (0..self.clients.len()).map(Endpoint::Client);
@@ -343,10 +351,10 @@ impl World {
         clippy::wildcard_enum_match_arm,
         reason = "called with faults of its kind only; the last arm is one of them"
     )]
-    fn trouble_agent(&mut self, wrong: FaultKind) {
-        let agent = self.some_agent();
-        let (now, restart) = (self.now(), self.some_time(20, 3_000));
-        match wrong {
+    fn inject_agent_fault(&mut self, kind: FaultKind) {
+        let agent = self.random_agent();
+        let (now, restart) = (self.now(), self.random_delay(20, 3_000));
+        match kind {
             FaultKind::AgentDiesAtRecord => {
                 let at = (self.rng.between(1, 4), self.rng.chance(500));
                 if let Some(process) = self.agents.get_mut(agent) {
@@ -355,7 +363,7 @@ impl World {
                 return;
             }
             FaultKind::AgentStandsStill => {
-                let until = now + self.some_time(200, 7_000);
+                let until = now + self.random_delay(200, 7_000);
                 self.pause_agent(agent, until);
                 return;
             }
@@ -367,19 +375,19 @@ impl World {
             FaultKind::AgentClockJumps => {
                 let jump = self.rng.pick(&JUMPS).unwrap_or(0);
                 if let Some(process) = self.agents.get_mut(agent) {
-                    process.clock_error = jump;
-                    self.facts.agent_clocks += 1;
+                    process.clock_offset = jump;
+                    self.stats.agent_clocks += 1;
                 }
                 return;
             }
             FaultKind::MachineReboots => self.reboot_agent(agent, false),
             FaultKind::MachineWiped => self.reboot_agent(agent, true),
             _ => {
-                // What was handed over and had not begun may have come to nothing.
-                let nothing_came = self.rng.chance(300);
+                // Runs that were still being prepared may be lost in the crash.
+                let loses_preparing = self.rng.chance(300);
                 self.crash_agent(agent);
                 if let Some(process) = self.agents.get_mut(agent)
-                    && nothing_came
+                    && loses_preparing
                 {
                     let began =
                         |run: &crate::world::agents::Process| run.state != ProcessState::Preparing;
@@ -387,42 +395,42 @@ impl World {
                 }
             }
         }
-        self.agenda.after(restart, SimEvent::AgentStarts { agent });
+        self.queue.after(restart, SimEvent::AgentStarts { agent });
     }
 
-    fn trouble_client(&mut self, wrong: FaultKind) {
-        let Some(client) = self.some_client() else {
+    fn inject_client_fault(&mut self, kind: FaultKind) {
+        let Some(client) = self.random_client() else {
             return;
         };
-        let until = self.now() + self.some_time(200, 6_000);
-        if wrong == FaultKind::ClientStandsStill {
+        let until = self.now() + self.random_delay(200, 6_000);
+        if kind == FaultKind::ClientStandsStill {
             self.pause_client(client, until);
             return;
         }
         let Some(framework) = self.clients.get(client).map(|it| it.framework) else {
             return;
         };
-        // One that is only thought to be dead goes on until it is told.
+        // A process that is only presumed dead keeps running until it is fenced.
         if self.rng.chance(500) {
             self.end_client(client);
         }
         self.start_client(framework);
     }
 
-    pub(crate) fn goes(&mut self, fault: Fault) {
+    pub(crate) fn apply_fault(&mut self, fault: Fault) {
         match fault {
-            Fault::Heals(ways) => {
-                for (from, to) in ways {
+            Fault::HealLinks(links) => {
+                for (from, to) in links {
                     self.network.heal(from, to);
                 }
             }
-            Fault::Clears => self.network.weather = LinkFaults::default(),
-            Fault::Fast { node, flush } => {
+            Fault::ClearLinkFaults => self.network.faults = LinkFaults::default(),
+            Fault::RestoreFlushTime { node, flush } => {
                 if let Some(process) = self.masters.get_mut(&node) {
                     process.set_flush(flush);
                 }
             }
-            Fault::Room { node } => {
+            Fault::FreeDiskSpace { node } => {
                 if let Some(process) = self.masters.get_mut(&node) {
                     process.faults.space_low = false;
                     process.faults.no_snapshots = false;
@@ -430,9 +438,9 @@ impl World {
                     process.disk.set_faults(process.faults.clone());
                 }
             }
-            Fault::Alone { lasts } => self.leave_alone(lasts),
-            Fault::Dark { lasts } => self.go_dark(lasts),
-            Fault::Syncs => {
+            Fault::DisconnectFrameworks { duration } => self.disconnect_frameworks(duration),
+            Fault::CrashAllMasters { duration } => self.crash_all_masters(duration),
+            Fault::SyncDisks => {
                 for process in self.masters.values() {
                     sync(&process.disk, &process.faults);
                 }
@@ -441,12 +449,12 @@ impl World {
     }
 
     /// Keeps frameworks disconnected for a while, so that their failover timeouts run.
-    fn leave_alone(&mut self, lasts: Time) {
-        if self.quiet {
+    fn disconnect_frameworks(&mut self, duration: Time) {
+        if self.faults_ended {
             return;
         }
-        self.say(|| "fault: frameworks lose their streams, then all masters crash".to_owned());
-        let until = self.now() + lasts;
+        self.log(|| "fault: frameworks lose their streams, then all masters crash".to_owned());
+        let until = self.now() + duration;
         for client in 0..self.clients.len() {
             if let Some(stream) = self.clients.get(client).and_then(|it| it.stream) {
                 self.hang_up(stream);
@@ -454,28 +462,28 @@ impl World {
             }
             self.pause_client(client, until);
         }
-        let soon = self.some_time(50, 700);
-        let dark = SimEvent::Goes(Fault::Dark { lasts });
-        self.agenda.after(soon, dark);
+        let soon = self.random_delay(50, 700);
+        let outage = SimEvent::Fault(Fault::CrashAllMasters { duration });
+        self.queue.after(soon, outage);
     }
 
-    fn go_dark(&mut self, lasts: Time) {
-        if self.quiet {
+    fn crash_all_masters(&mut self, duration: Time) {
+        if self.faults_ended {
             return;
         }
         let running = self.masters.iter().filter(|(_, it)| it.running.is_some());
         let running: Vec<u64> = running.map(|(node, _)| *node).collect();
         for node in running {
             self.crash_master(node);
-            let back = lasts + self.some_time(0, 300);
-            self.agenda.after(back, SimEvent::MasterStarts { node });
+            let back = duration + self.random_delay(0, 300);
+            self.queue.after(back, SimEvent::MasterStarts { node });
         }
     }
 
     /// Stops injecting faults and restarts everything that can restart.
-    pub(crate) fn calm_down(&mut self) {
-        self.quiet = true;
-        self.say(|| "fault injection ends".to_owned());
+    pub(crate) fn stop_faults(&mut self) {
+        self.faults_ended = true;
+        self.log(|| "fault injection ends".to_owned());
         self.network.heal_all();
         let lies = self.variant == Some(Variant::AcknowledgeBeforeDurable);
         for (node, process) in &mut self.masters {
@@ -486,19 +494,19 @@ impl World {
             };
             process.disk.set_faults(process.faults.clone());
             process.flush = process.flush.min(MILLISECOND);
-            self.agenda
+            self.queue
                 .after(10_000, SimEvent::MasterStarts { node: *node });
         }
         for agent in 0..self.agents.len() {
             if let Some(process) = self.agents.get_mut(agent) {
                 process.die_at_record = None;
             }
-            self.agenda.after(10_000, SimEvent::AgentStarts { agent });
+            self.queue.after(10_000, SimEvent::AgentStarts { agent });
         }
-        // Of each framework the newest process is the one that counts.
+        // Each framework needs a live process.
         for framework in 0..self.plan.frameworks {
-            let mine = self.clients.iter().enumerate();
-            let alive = mine.filter(|(_, it)| it.framework == framework && it.alive);
+            let clients = self.clients.iter().enumerate();
+            let alive = clients.filter(|(_, it)| it.framework == framework && it.alive);
             if alive.count() == 0 {
                 self.start_client(framework);
             }

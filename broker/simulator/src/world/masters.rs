@@ -33,11 +33,11 @@ use crate::world::peers::Sending;
 use crate::world::settings::settings;
 use crate::world::{Answer, CLUSTER, START, SimEvent, World};
 
-/// Between two ticks of a process.
+/// The interval between a process's ticks.
 const TICK: Time = 20 * MILLISECOND;
 
-/// Of a write that is torn by a crash fewer bytes than this are on the disk.
-const TORN: usize = 600;
+/// A torn write leaves fewer bytes than this on the disk.
+const MAX_TORN_BYTES: usize = 600;
 
 /// One master's disk and its current process.
 #[derive(Debug)]
@@ -46,14 +46,14 @@ pub(crate) struct MasterProcess {
     pub(crate) faults: FaultPlan,
     pub(crate) founders: Vec<u64>,
     /// Identifies the store on the disk; 0 = unknown.
-    pub(crate) birth: u64,
+    pub(crate) store_id: u64,
     /// The process's generation, incremented at each start.
-    pub(crate) life: u64,
+    pub(crate) generation: u64,
     pub(crate) running: Option<Running>,
     /// Never starts again: taken out of the cluster, or its disk is lost.
     pub(crate) retired: bool,
-    /// How wrong its wall clock is, in milliseconds.
-    pub(crate) clock_error: i64,
+    /// Its wall clock's offset, in milliseconds.
+    pub(crate) clock_offset: i64,
     /// How long one flush takes.
     pub(crate) flush: Time,
     /// The highest level of its release.
@@ -61,7 +61,7 @@ pub(crate) struct MasterProcess {
 }
 
 impl MasterProcess {
-    /// Each flush takes so long from now on, and the store says so.
+    /// Sets the flush time, which the store also reports.
     pub(crate) fn set_flush(&mut self, flush: Time) {
         self.flush = flush;
         self.faults.flush_time = Duration::from_micros(flush);
@@ -69,7 +69,7 @@ impl MasterProcess {
     }
 
     /// Makes the disk fake its flushes if this variant requires it.
-    fn lying(mut self, variant: Option<Variant>) -> Self {
+    fn with_variant(mut self, variant: Option<Variant>) -> Self {
         self.faults.flushes_lie = variant == Some(Variant::AcknowledgeBeforeDurable);
         self.faults.snapshots_lie = variant == Some(Variant::SnapshotBeforeDurable);
         self.disk.set_faults(self.faults.clone());
@@ -77,7 +77,7 @@ impl MasterProcess {
     }
 }
 
-/// A process.
+/// A running master process.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) master: Master,
@@ -85,30 +85,29 @@ pub(crate) struct Running {
     inbox: Vec<Event>,
     ticks: u64,
     pub(super) sent: Arc<Mutex<Sent>>,
-    told: Arc<Mutex<Vec<ReplicaReport>>>,
+    reports: Arc<Mutex<Vec<ReplicaReport>>>,
     /// Outputs that wait for a flush to complete.
     unsent: Vec<Output>,
     has_unsent: bool,
     blocked_until: Time,
-    wake_asked: Option<Time>,
-    /// Role and term as they were said last.
-    said: (Role, u64),
-    /// Its role once was that of a candidate since this was last cleared.
-    pub(crate) stood: bool,
+    wake_at: Option<Time>,
+    /// The role and term that were last logged.
+    logged_role: (Role, u64),
+    /// Whether it has been a candidate since this was last cleared.
+    pub(crate) was_candidate: bool,
     calls: BTreeMap<u64, (Endpoint, oneshot::Receiver<Result<Reply, Refusal>>)>,
     pub(crate) subscribing: BTreeMap<u64, oneshot::Receiver<Result<FrameworkId, Refusal>>>,
     pub(super) taken: Vec<(oneshot::Receiver<()>, Sending, bool)>,
-    /// What readers follow.
+    /// The change feed for watchers.
     pub(crate) feed: Arc<Feed>,
 }
 
 impl Running {
-    /// A process that has done nothing yet.
     fn new(
         master: Master,
         now: Time,
         sent: Arc<Mutex<Sent>>,
-        told: Arc<Mutex<Vec<ReplicaReport>>>,
+        reports: Arc<Mutex<Vec<ReplicaReport>>>,
         feed: Arc<Feed>,
     ) -> Self {
         Self {
@@ -117,13 +116,13 @@ impl Running {
             inbox: Vec::new(),
             ticks: 0,
             sent,
-            told,
+            reports,
             unsent: Vec::new(),
             has_unsent: false,
             blocked_until: now,
-            wake_asked: None,
-            said: (Role::Follower, 0),
-            stood: false,
+            wake_at: None,
+            logged_role: (Role::Follower, 0),
+            was_candidate: false,
             calls: BTreeMap::new(),
             subscribing: BTreeMap::new(),
             taken: Vec::new(),
@@ -131,13 +130,13 @@ impl Running {
         }
     }
 
-    /// How it says that it is.
+    /// The health that it reports to its peers.
     pub(super) fn health(&self) -> PeerHealth {
         self.sent.lock().health
     }
 }
 
-/// What the loop gave for others in a turn.
+/// The loop's output for its peers.
 #[derive(Debug)]
 pub(super) struct Sent {
     disk: MemoryDisk,
@@ -176,10 +175,10 @@ pub(crate) enum ReplicaReport {
 struct Listener(Arc<Mutex<Vec<ReplicaReport>>>);
 
 impl ApplyObserver for Listener {
-    fn applied(&mut self, _state: &State, done: &AppliedCommand) {
+    fn applied(&mut self, _state: &State, applied: &AppliedCommand) {
         self.0
             .lock()
-            .push(ReplicaReport::Applied(Box::new(done.clone())));
+            .push(ReplicaReport::Applied(Box::new(applied.clone())));
     }
 
     fn complete(&mut self, state: &State, revision: u64) {
@@ -193,7 +192,7 @@ impl ApplyObserver for Listener {
     }
 
     fn restored(&mut self, state: &State, _revision: u64) {
-        // A master that joins begins with nothing at all, founders with the founders.
+        // A joining master starts with an empty state, unlike the initial members.
         if state.revision() > 0 {
             let (revision, digest) = (state.revision(), state.digest());
             self.0
@@ -217,38 +216,38 @@ pub(crate) fn node_of(address: &str) -> Option<u64> {
 
 impl World {
     /// Adds a master with an empty disk. Initial members know each other; later ones join.
-    pub(crate) fn found_master(&mut self, node: u64, founders: Vec<u64>) {
+    pub(crate) fn create_master(&mut self, node: u64, founders: Vec<u64>) {
         let mut rng = self.rng.fork(&format!("master {node}"));
         let level = if rng.chance(self.plan.old_release) {
             0
         } else {
             1
         };
-        // A store that does not know its birth is not told from the one before it.
+        // A store without an id cannot be distinguished from its predecessor.
         let reused = self.variant == Some(Variant::NodeIdReused);
-        let birth = if reused { 0 } else { self.now() + 1 };
+        let store_id = if reused { 0 } else { self.now() + 1 };
         let process = MasterProcess {
-            birth,
+            store_id,
             disk: MemoryDisk::new(),
             faults: FaultPlan::default(),
             founders,
-            life: 0,
+            generation: 0,
             running: None,
             retired: false,
-            clock_error: 0,
+            clock_offset: 0,
             flush: rng.between(100, 900),
             level,
         };
-        if let Err(error) = MemoryStore::found_born(&process.disk, CLUSTER, node, birth) {
+        if let Err(error) = MemoryStore::found_born(&process.disk, CLUSTER, node, store_id) {
             self.violated(
                 "store",
                 format!("cannot create the store of master {node}: {error}"),
             );
             return;
         }
-        let process = process.lying(self.variant);
+        let process = process.with_variant(self.variant);
         self.masters.insert(node, process);
-        self.agenda.after(1, SimEvent::MasterStarts { node });
+        self.queue.after(1, SimEvent::MasterStarts { node });
     }
 
     pub(crate) fn start_master(&mut self, node: u64) {
@@ -260,12 +259,14 @@ impl World {
         if process.running.is_some() || process.retired {
             return;
         }
-        variant::go_by_release(variant, process.level);
-        process.life += 1;
-        let life = process.life;
-        let mut rng = self.rng.fork(&format!("life {life} of master {node}"));
-        let stand = (rng.between(0, 1), self.plan.stand_step);
-        let config = settings(node, process, stand);
+        variant::use_release_level(variant, process.level);
+        process.generation += 1;
+        let generation = process.generation;
+        let mut rng = self
+            .rng
+            .fork(&format!("life {generation} of master {node}"));
+        let election = (rng.between(0, 1), self.plan.election_step);
+        let config = settings(node, process, election);
         let opened = MemoryStore::open(&process.disk)
             .map_err(|error| (None, error.to_string()))
             .and_then(|store| {
@@ -277,8 +278,8 @@ impl World {
         let mut master = match opened {
             Ok(master) => master,
             Err((Some(level), _)) => {
-                self.renew(node, level);
-                self.agenda
+                self.upgrade(node, level);
+                self.queue
                     .after(100 * MILLISECOND, SimEvent::MasterStarts { node });
                 return;
             }
@@ -294,21 +295,22 @@ impl World {
             directory: BTreeMap::new(),
             health: PeerHealth::default(),
         }));
-        let told = Arc::new(Mutex::new(Vec::new()));
+        let reports = Arc::new(Mutex::new(Vec::new()));
         master.connect(Box::new(CapturingOutlet(Arc::clone(&sent))));
-        master.follow(Box::new(Listener(Arc::clone(&told))));
+        master.follow(Box::new(Listener(Arc::clone(&reports))));
         let (feed, follower) = Feed::new(Default::default());
         master.follow_with_log(Box::new(follower));
-        process.running = Some(Running::new(master, now, sent, told, feed));
-        self.say(|| format!("master {node} starts, generation {life}"));
-        self.hear(node);
+        process.running = Some(Running::new(master, now, sent, reports, feed));
+        self.log(|| format!("master {node} starts, generation {generation}"));
+        self.check_reports(node);
         let phase = rng.between(1, TICK);
-        self.agenda
-            .after(phase, SimEvent::MasterTick { node, life });
-        self.agenda.after(1, SimEvent::Introduces { node, life });
+        self.queue
+            .after(phase, SimEvent::MasterTick { node, generation });
+        self.queue
+            .after(1, SimEvent::Handshake { node, generation });
     }
 
-    /// The process dies; of what it wrote lazily some may survive.
+    /// Kills the process. Some of its unflushed writes may survive.
     pub(crate) fn crash_master(&mut self, node: u64) {
         let Some(process) = self.masters.get_mut(&node) else {
             return;
@@ -320,33 +322,36 @@ impl World {
         let Some(dead) = process.running.take() else {
             return;
         };
-        let life = process.life;
+        let generation = process.generation;
         let waiting = process.disk.unflushed();
-        let kept = self.rng.index(waiting + 1);
-        let is_torn = process.disk.crash_torn(kept, self.rng.index(TORN));
-        self.facts.torn += usize::from(is_torn);
-        self.say(|| {
+        let surviving = self.rng.index(waiting + 1);
+        let is_torn = process
+            .disk
+            .crash_torn(surviving, self.rng.index(MAX_TORN_BYTES));
+        self.stats.torn += usize::from(is_torn);
+        self.log(|| {
             let torn = if is_torn { ", plus one torn write" } else { "" };
-            format!("master {node} dies; {kept} of {waiting} unflushed writes survive{torn}")
+            format!("master {node} dies; {surviving} of {waiting} unflushed writes survive{torn}")
         });
-        // Whoever was sending a snapshot to it sees the connection break.
+        // Masters that were sending it a snapshot see the connection break.
         for (_, sending, _) in dead.taken {
             self.report(sending, false);
         }
-        let of_it =
-            |stream: &Stream| stream.master == node && stream.master_life == life && !stream.broken;
-        let streams = self.streams.iter().filter(|(_, stream)| of_it(stream));
+        let is_own = |stream: &Stream| {
+            stream.master == node && stream.master_generation == generation && !stream.broken
+        };
+        let streams = self.streams.iter().filter(|(_, stream)| is_own(stream));
         let streams: Vec<u64> = streams.map(|(id, _)| *id).collect();
         for stream in streams {
             self.break_stream(stream);
         }
-        self.miss_master(node, 600);
+        self.refuse_connections(node, 600);
     }
 
     pub(crate) fn pause_master(&mut self, node: u64, until: Time) {
         if let Some(running) = self.running(node) {
             running.blocked_until = running.blocked_until.max(until);
-            self.say(|| format!("master {node} pauses"));
+            self.log(|| format!("master {node} pauses"));
         }
     }
 
@@ -354,61 +359,62 @@ impl World {
         self.masters.get_mut(&node)?.running.as_mut()
     }
 
-    pub(super) fn life(&self, node: u64) -> Option<u64> {
+    pub(super) fn generation(&self, node: u64) -> Option<u64> {
         let process = self.masters.get(&node)?;
-        process.running.as_ref().map(|_| process.life)
+        process.running.as_ref().map(|_| process.generation)
     }
 
-    pub(crate) fn is_life(&self, node: u64, life: u64) -> bool {
-        self.life(node) == Some(life)
+    pub(crate) fn is_current_master(&self, node: u64, generation: u64) -> bool {
+        self.generation(node) == Some(generation)
     }
 
-    pub(crate) fn master_tick(&mut self, node: u64, life: u64) {
-        if !self.is_life(node, life) {
+    pub(crate) fn master_tick(&mut self, node: u64, generation: u64) {
+        if !self.is_current_master(node, generation) {
             return;
         }
         if let Some(running) = self.running(node) {
             running.ticks += 1;
         }
-        self.agenda.after(TICK, SimEvent::MasterTick { node, life });
-        self.turn(node);
+        self.queue
+            .after(TICK, SimEvent::MasterTick { node, generation });
+        self.poll_master(node);
     }
 
-    pub(crate) fn master_wakes(&mut self, node: u64, life: u64) {
-        if !self.is_life(node, life) {
+    pub(crate) fn master_wakes(&mut self, node: u64, generation: u64) {
+        if !self.is_current_master(node, generation) {
             return;
         }
         if let Some(running) = self.running(node) {
-            running.wake_asked = None;
+            running.wake_at = None;
         }
-        self.turn(node);
+        self.poll_master(node);
     }
 
-    /// Something for the loop.
-    pub(crate) fn give(&mut self, node: u64, event: Event) {
+    /// Delivers an event to a master's loop.
+    pub(crate) fn deliver(&mut self, node: u64, event: Event) {
         if let Some(running) = self.running(node) {
             running.inbox.push(event);
-            self.turn(node);
+            self.poll_master(node);
         }
     }
 
     /// Runs one loop iteration if the process has work and is neither flushing nor paused.
-    fn turn(&mut self, node: u64) {
+    fn poll_master(&mut self, node: u64) {
         let now = self.now();
         let Some(running) = self.running(node) else {
             return;
         };
         if now < running.blocked_until {
             let at = running.blocked_until;
-            if running.wake_asked.is_none_or(|asked| asked > at) {
-                running.wake_asked = Some(at);
-                self.ask_to_wake(node, at);
+            if running.wake_at.is_none_or(|scheduled| scheduled > at) {
+                running.wake_at = Some(at);
+                self.schedule_wake(node, at);
             }
             return;
         }
         if std::mem::take(&mut running.has_unsent) {
             let outputs = std::mem::take(&mut running.unsent);
-            self.carry_out(node, outputs);
+            self.send_outputs(node, outputs);
         }
         let variant = self.variant;
         let Some(running) = self.running(node) else {
@@ -419,12 +425,12 @@ impl World {
         }
         let ticks = std::mem::take(&mut running.ticks);
         let mut events = std::mem::take(&mut running.inbox);
-        let turns = match variant {
+        let iterations = match variant {
             Some(Variant::TickBurst) => ticks.max(1),
             // Several waiting ticks count as one.
             Some(_) | None => 1,
         };
-        for _ in 0..turns {
+        for _ in 0..iterations {
             let events = std::mem::take(&mut events);
             if !self.step(node, ticks > 0, events) {
                 return;
@@ -432,9 +438,10 @@ impl World {
         }
     }
 
-    fn ask_to_wake(&mut self, node: u64, at: Time) {
-        if let Some(life) = self.life(node) {
-            self.agenda.at(at, SimEvent::MasterWakes { node, life });
+    fn schedule_wake(&mut self, node: u64, at: Time) {
+        if let Some(generation) = self.generation(node) {
+            self.queue
+                .at(at, SimEvent::MasterWakes { node, generation });
         }
     }
 
@@ -444,55 +451,55 @@ impl World {
         let Some(process) = self.masters.get_mut(&node) else {
             return false;
         };
-        variant::go_by_release(self.variant, process.level);
-        let (flush, life) = (process.flush, process.life);
+        variant::use_release_level(self.variant, process.level);
+        let (flush, generation) = (process.flush, process.generation);
         let wall = START.0 + now / MILLISECOND;
-        let wall = wall.saturating_add_signed(process.clock_error);
+        let wall = wall.saturating_add_signed(process.clock_offset);
         let before = process.disk.operations().1;
         let Some(running) = &mut process.running else {
             return false;
         };
-        let turn = LoopInput {
+        let input = LoopInput {
             now: Timestamp(wall),
             monotonic: Monotonic((now - running.started) / MILLISECOND),
             tick,
             events,
         };
-        let result = running.master.step(turn);
+        let result = running.master.step(input);
         let flushes = process.disk.operations().1 - before;
         let busy = flush * flushes;
         let outgoing = std::mem::take(&mut running.sent.lock().outgoing);
         running.blocked_until = running.blocked_until.max(now + busy);
-        running.stood |= running.master.replica().standing().role == Role::Candidate;
+        running.was_candidate |= running.master.replica().standing().role == Role::Candidate;
         for (outgoing, flushed) in outgoing {
             let at = now + flush * flushed.saturating_sub(before);
-            let leaves = SimEvent::Leaves {
+            let event = SimEvent::PeerSend {
                 from: node,
-                life,
+                generation,
                 outgoing,
             };
-            self.agenda.at(at, leaves);
+            self.queue.at(at, event);
         }
-        self.hear(node);
+        self.check_reports(node);
         let is_gone = self.masters.get(&node).is_some_and(|it| it.disk.is_gone());
-        self.facts.power_cuts += usize::from(is_gone);
+        self.stats.power_cuts += usize::from(is_gone);
         match result {
-            // A snapshot that failed is no reason to end; that its disk is gone is.
+            // A failed snapshot does not end the process, but a power cut does.
             Ok(_) if is_gone => {
                 self.crash_master(node);
                 let delay = self.rng.between(20, 2_000) * MILLISECOND;
-                self.agenda.after(delay, SimEvent::MasterStarts { node });
+                self.queue.after(delay, SimEvent::MasterStarts { node });
                 return false;
             }
             Ok(outputs) => self.outputs(node, outputs, now + busy),
             Err(fault) => {
-                self.say(|| format!("master {node} ends: {fault}"));
+                self.log(|| format!("master {node} ends: {fault}"));
                 self.crash_master(node);
                 if let Fault::TooNew(found) = &fault {
-                    self.renew(node, found.level);
+                    self.upgrade(node, found.level);
                 }
                 let delay = self.rng.between(20, 2_000) * MILLISECOND;
-                self.agenda.after(delay, SimEvent::MasterStarts { node });
+                self.queue.after(delay, SimEvent::MasterStarts { node });
                 return false;
             }
         }
@@ -501,19 +508,19 @@ impl World {
 
     fn outputs(&mut self, node: u64, outputs: Vec<Output>, at: Time) {
         if at <= self.now() {
-            self.carry_out(node, outputs);
+            self.send_outputs(node, outputs);
             return;
         }
         if let Some(running) = self.running(node) {
             running.unsent.extend(outputs);
             running.has_unsent = true;
-            running.wake_asked = Some(at);
-            self.ask_to_wake(node, at);
+            running.wake_at = Some(at);
+            self.schedule_wake(node, at);
         }
     }
 
-    /// The driver's part of a turn: answers go out, and what is in the outboxes of streams.
-    fn carry_out(&mut self, node: u64, outputs: Vec<Output>) {
+    /// Sends an iteration's answers, and the messages in the streams' outboxes.
+    fn send_outputs(&mut self, node: u64, outputs: Vec<Output>) {
         let mut answered = false;
         let mut removed = None;
         for output in outputs {
@@ -537,19 +544,19 @@ impl World {
             self.send_answers(node);
         }
         self.report_taken(node);
-        self.empty_outboxes(node);
+        self.drain_outboxes(node);
         if let Some(by) = removed {
-            self.say(|| format!("master {node} exits: {by:?} reports that it was removed"));
+            self.log(|| format!("master {node} exits: {by:?} reports that it was removed"));
             self.crash_master(node);
             self.retire(node);
         }
     }
 
     /// Upgrades a master that is too old for its cluster to a release with this level.
-    fn renew(&mut self, node: u64, level: u32) {
+    fn upgrade(&mut self, node: u64, level: u32) {
         if let Some(process) = self.masters.get_mut(&node) {
             process.level = process.level.max(level);
-            self.say(|| format!("master {node} is upgraded to feature level {level}"));
+            self.log(|| format!("master {node} is upgraded to feature level {level}"));
         }
     }
 
@@ -564,15 +571,15 @@ impl World {
         let Some(running) = self.running(node) else {
             return;
         };
-        let mut done = Vec::new();
+        let mut applied = Vec::new();
         running.calls.retain(|call, (from, answer)| {
             let Ok(answer) = answer.try_recv() else {
                 return true;
             };
-            done.push((*call, *from, answer));
+            applied.push((*call, *from, answer));
             false
         });
-        for (call, from, answer) in done {
+        for (call, from, answer) in applied {
             if variant == Some(Variant::StaleReads) && is_read(&answer) {
                 continue;
             }
@@ -592,56 +599,57 @@ impl World {
         for arrival in self.network.arrivals(Endpoint::Master(node), to, now) {
             let answer = Box::new(answer.clone());
             let arrives = SimEvent::Answer { to, call, answer };
-            self.agenda.at(arrival, arrives);
+            self.queue.at(arrival, arrives);
         }
     }
 
     /// Passes a replica's reports to the checkers.
-    fn hear(&mut self, node: u64) {
+    fn check_reports(&mut self, node: u64) {
         let Some(running) = self.running(node) else {
             return;
         };
-        let told = std::mem::take(&mut *running.told.lock());
-        let standing = running.master.replica().standing();
-        let (role, term) = (standing.role, standing.term);
-        let is_news = std::mem::replace(&mut running.said, (role, term)) != (role, term);
-        if is_news {
-            self.say(|| format!("master {node} is {role:?} in term {term}"));
+        let reports = std::mem::take(&mut *running.reports.lock());
+        let status = running.master.replica().standing();
+        let (role, term) = (status.role, status.term);
+        let has_changed = std::mem::replace(&mut running.logged_role, (role, term)) != (role, term);
+        if has_changed {
+            self.log(|| format!("master {node} is {role:?} in term {term}"));
         }
         let mut found = Vec::new();
-        for told in told {
-            if let ReplicaReport::Applied(done) = &told
-                && let Some(client) = expiry::expired(done).and_then(|gone| self.connected(gone))
+        for report in reports {
+            if let ReplicaReport::Applied(applied) = &report
+                && let Some(client) =
+                    expiry::expired(applied).and_then(|expired| self.connected(expired))
             {
                 found.push(format!(
                     "index {} expires the framework of client {client}, which is connected",
-                    done.revision
+                    applied.revision
                 ));
             }
-            if let ReplicaReport::Applied(done) = &told {
-                for (framework, run) in tickets::evicted(done) {
-                    self.checkers.status.kill_asked(framework, &run);
+            if let ReplicaReport::Applied(applied) = &report {
+                for (framework, run) in tickets::evicted(applied) {
+                    self.checkers.status.kill_requested(framework, &run);
                 }
             }
-            found.extend(self.checkers.history.told(node, told));
+            found.extend(self.checkers.history.record(node, report));
         }
-        if standing.role == Role::Leader {
-            found.extend(self.checkers.history.leads(node, standing.term));
+        if status.role == Role::Leader {
+            found.extend(self.checkers.history.leads(node, status.term));
         }
         for detail in found {
             self.violated("history", detail);
         }
     }
 
-    /// A process of this framework and incarnation that has a whole stream to the leader.
+    /// A process of this framework and incarnation that has a working stream to the leader.
     fn connected(&self, (framework, incarnation): (FrameworkId, u64)) -> Option<usize> {
         let leader = self.leader()?;
-        let here = |client: &Client| {
+        let is_connected = |client: &Client| {
             let stream = client.stream.and_then(|id| self.streams.get(&id));
             let to_leader = |stream: &Stream| {
                 !stream.broken
                     && stream.master == leader
-                    && self.is_life(leader, stream.master_life)
+                    && self.is_current_master(leader, stream.master_generation)
             };
             client.alive
                 && client.ready
@@ -649,7 +657,7 @@ impl World {
                 && client.incarnation == incarnation
                 && stream.is_some_and(to_leader)
         };
-        self.clients.iter().position(here)
+        self.clients.iter().position(is_connected)
     }
 
     pub(crate) fn wait_for_answer(
@@ -677,7 +685,7 @@ fn too_new(error: &replica::OpenError) -> Option<u32> {
     None
 }
 
-/// Makes everything durable that was said to be: for the variant whose flushes lie.
+/// Makes all writes durable, for the variant with fake flushes.
 pub(crate) fn sync(disk: &MemoryDisk, faults: &FaultPlan) {
     let waiting = disk.unflushed();
     // A crash that keeps everything is a flush.

@@ -21,23 +21,22 @@ use crate::world::{Answer, SimEvent, World};
 /// An operation that the operator is to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperatorGoal {
-    /// The role of this framework.
+    /// Create this framework's role.
     Role(usize),
-    /// What the role of the first framework owns.
+    /// Set the guarantee of the first framework's role.
     Guarantee,
-    /// A master in the place of this one.
+    /// Replace this master.
     Replace(u64),
-    /// One more master.
+    /// Add a voter.
     Add,
-    /// One more master without a vote.
+    /// Add a learner.
     AddLearner,
-    /// A vote for the master that was added last.
+    /// Promote the master that was added last.
     PromoteLast,
-    /// One master fewer.
+    /// Remove this master.
     Remove(u64),
-    /// Another leader.
     TransferLeadership,
-    /// The end of some run.
+    /// Kill a random run.
     Kill,
 }
 
@@ -45,13 +44,13 @@ pub(crate) enum OperatorGoal {
 #[derive(Debug)]
 pub(crate) struct Operator {
     rng: Rng,
-    wishes: VecDeque<OperatorGoal>,
-    /// The call on its way, and when it is given up.
+    goals: VecDeque<OperatorGoal>,
+    /// The pending call and its deadline.
     call: Option<(u64, Time)>,
     /// The request for the current operation, kept so that a retry is identical.
     action: Option<Request>,
     last_added: u64,
-    /// When each framework was asked to close.
+    /// When each framework last requested its final task.
     closed: BTreeMap<usize, Time>,
 }
 
@@ -59,7 +58,7 @@ impl Operator {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             rng,
-            wishes: VecDeque::from([
+            goals: VecDeque::from([
                 OperatorGoal::Role(0),
                 OperatorGoal::Role(1),
                 OperatorGoal::Guarantee,
@@ -71,7 +70,7 @@ impl Operator {
         }
     }
 
-    pub(crate) fn note_close(&mut self, framework: usize, at: Time) {
+    pub(crate) fn record_close(&mut self, framework: usize, at: Time) {
         self.closed.insert(framework, at);
     }
 
@@ -79,37 +78,37 @@ impl Operator {
         self.closed.get(&framework).copied().unwrap_or(0)
     }
 
-    pub(crate) fn wish(&mut self, wish: OperatorGoal) {
-        if self.wishes.len() < 8 {
-            self.wishes.push_back(wish);
+    pub(crate) fn enqueue(&mut self, goal: OperatorGoal) {
+        if self.goals.len() < 8 {
+            self.goals.push_back(goal);
         }
     }
 
-    /// Nothing is asked for.
+    /// Whether no operation is queued.
     pub(crate) fn is_settled(&self) -> bool {
-        self.wishes.is_empty()
+        self.goals.is_empty()
     }
 }
 
 impl World {
     pub(crate) fn operator_tick(&mut self) {
-        self.agenda.after(100 * MILLISECOND, SimEvent::OperatorTick);
+        self.queue.after(100 * MILLISECOND, SimEvent::OperatorTick);
         self.start_missing_masters();
         let now = self.now();
         if self.operator.call.is_some_and(|(_, until)| now < until) {
             return;
         }
         self.operator.call = None;
-        let Some(wish) = self.operator.wishes.front().copied() else {
+        let Some(goal) = self.operator.goals.front().copied() else {
             return;
         };
         let Some(leader) = self.leader() else { return };
         let action = match self.operator.action.clone() {
             Some(action) => Some(action),
-            None => self.action_of(wish, leader),
+            None => self.action_of(goal, leader),
         };
         let Some(action) = action else {
-            self.operator.wishes.pop_front();
+            self.operator.goals.pop_front();
             return;
         };
         self.operator.action = Some(action.clone());
@@ -118,7 +117,7 @@ impl World {
     }
 
     /// Builds the request for an operation from the leader's state; `None` if it does not apply.
-    fn action_of(&mut self, wish: OperatorGoal, leader: u64) -> Option<Request> {
+    fn action_of(&mut self, goal: OperatorGoal, leader: u64) -> Option<Request> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
             let voters = state.masters().filter(|master| master.seat == Voter);
@@ -129,24 +128,25 @@ impl World {
         });
         let next = last + 1;
         let mut runs = Vec::new();
-        if wish == OperatorGoal::Kill {
+        if goal == OperatorGoal::Kill {
             running.master.read_state(|state| {
                 let live = state.all_runs().filter(|run| !run.phase.is_terminal());
                 runs.extend(live.map(|run| (run.framework, run.id.clone())));
             });
         }
         let actor = || "operator".to_owned();
-        let add = |seat, replaces| {
+        let add = |membership, replaces| {
             Command::AddMaster(AddMaster {
                 address: address(next),
-                seat,
+                seat: membership,
                 replaces,
                 above: 0,
                 actor: actor(),
             })
         };
-        let set = |node, seat| Command::SetMaster(SetMaster::membership(node, seat, actor()));
-        let command = match wish {
+        let set =
+            |node, membership| Command::SetMaster(SetMaster::membership(node, membership, actor()));
+        let command = match goal {
             OperatorGoal::Role(framework) => Command::SetRole {
                 path: role(framework),
                 weight_milli: None,
@@ -175,7 +175,7 @@ impl World {
             }
             OperatorGoal::Kill => {
                 let (framework, run): (_, RunId) = self.operator.rng.pick(&runs)?;
-                self.checkers.status.kill_asked(framework, &run);
+                self.checkers.status.kill_requested(framework, &run);
                 Command::KillByOperator {
                     runs: vec![(framework, run)],
                     grace: None,
@@ -192,7 +192,7 @@ impl World {
     }
 
     fn guarantee(&self, actor: String) -> Option<ChangeRoles> {
-        let (milli, grace) = self.plan.owns?;
+        let (milli, grace) = self.plan.guarantee?;
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(milli))]),
             grace: Some(grace),
@@ -213,28 +213,31 @@ impl World {
     }
 
     pub(crate) fn operator_answered(&mut self, call: u64, answer: Result<Answer, Refusal>) {
-        let is_ours = self.operator.call.is_some_and(|(asked, _)| asked == call);
+        let is_ours = self
+            .operator
+            .call
+            .is_some_and(|(pending, _)| pending == call);
         if !is_ours {
             return;
         }
         match answer {
             Ok(answer) => {
-                self.say(|| format!("the operator completed {:?}", self.operator.action));
+                self.log(|| format!("the operator completed {:?}", self.operator.action));
                 if let Reply::Applied { revision, verdict } = &answer.reply {
                     let history = &mut self.checkers.history;
                     history.acknowledged((None, 0, 0), *revision, Some(verdict));
                 }
-                self.operator.wishes.pop_front();
+                self.operator.goals.pop_front();
                 self.operator.action = None;
                 self.operator.call = None;
             }
             Err(refusal) if refusal.code().is_retryable() => {
-                let again = self.agenda.now() + 200 * MILLISECOND;
-                self.operator.call = Some((0, again));
+                let retry_at = self.queue.now() + 200 * MILLISECOND;
+                self.operator.call = Some((0, retry_at));
             }
             Err(refusal) => {
-                self.say(|| format!("the operator's request was rejected: {refusal}"));
-                self.operator.wishes.pop_front();
+                self.log(|| format!("the operator's request was rejected: {refusal}"));
+                self.operator.goals.pop_front();
                 self.operator.action = None;
                 self.operator.call = None;
             }
@@ -253,8 +256,8 @@ impl World {
         });
         for node in named {
             if !self.masters.contains_key(&node) {
-                self.say(|| format!("master {node} joins"));
-                self.found_master(node, Vec::new());
+                self.log(|| format!("master {node} joins"));
+                self.create_master(node, Vec::new());
             }
         }
     }

@@ -16,14 +16,14 @@ use crate::world::{SimEvent, World};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sending {
     from: u64,
-    life: u64,
+    generation: u64,
     to: u64,
     index: u64,
 }
 
 /// A snapshot between two masters.
 #[derive(Debug)]
-pub(crate) struct TransferOnTheWay {
+pub(crate) struct Transfer {
     sending: Sending,
     announcement: Vec<u8>,
     manifest: Manifest,
@@ -32,7 +32,7 @@ pub(crate) struct TransferOnTheWay {
 }
 
 impl World {
-    /// Says to the sender of a snapshot that it was taken in.
+    /// Reports the snapshots that this master has accepted to their senders.
     pub(super) fn report_taken(&mut self, node: u64) {
         let Some(running) = self.running(node) else {
             return;
@@ -59,52 +59,52 @@ impl World {
         }
         let delay = self.network.delay();
         let reported = SimEvent::TransferReported { sending, finished };
-        self.agenda.after(delay, reported);
+        self.queue.after(delay, reported);
     }
 
     pub(crate) fn transfer_reported(&mut self, sending: Sending, finished: bool) {
         let Sending {
             from,
-            life,
+            generation,
             to,
             index,
         } = sending;
-        if self.is_life(from, life) {
+        if self.is_current_master(from, generation) {
             let sent = PeerEvent::SnapshotSent {
                 to,
                 index,
                 finished,
             };
-            self.give(from, Event::Peer(sent));
+            self.deliver(from, Event::Peer(sent));
         }
     }
 
-    pub(crate) fn leaves(&mut self, from: u64, life: u64, outgoing: Outgoing) {
-        // What has left lives on; what waited for a dead process's flush does not.
-        let sent_by_the_dead = self
+    pub(crate) fn peer_send(&mut self, from: u64, generation: u64, outgoing: Outgoing) {
+        // Messages that waited for a crashed process's flush are lost.
+        let is_sender_dead = self
             .masters
             .get(&from)
-            .is_none_or(|process| process.life != life);
-        if sent_by_the_dead {
+            .is_none_or(|process| process.generation != generation);
+        if is_sender_dead {
             return;
         }
         match outgoing {
             Outgoing::Message { to, bytes } => {
                 let now = self.now();
-                let ways = (Endpoint::Master(from), Endpoint::Master(to));
+                let links = (Endpoint::Master(from), Endpoint::Master(to));
                 if !self.knows_address(from, to) {
                     return;
                 }
-                for arrival in self.network.arrivals(ways.0, ways.1, now) {
+                for arrival in self.network.arrivals(links.0, links.1, now) {
                     let bytes = bytes.clone();
-                    self.agenda.at(arrival, SimEvent::Frame { from, to, bytes });
+                    self.queue.at(arrival, SimEvent::Frame { from, to, bytes });
                 }
             }
             Outgoing::Snapshot {
                 to,
                 announcement,
                 manifest,
-            } => self.begin_transfer(from, life, to, announcement, manifest),
+            } => self.begin_transfer(from, generation, to, announcement, manifest),
         }
     }
 
@@ -119,7 +119,7 @@ impl World {
     fn begin_transfer(
         &mut self,
         from: u64,
-        life: u64,
+        generation: u64,
         to: u64,
         announcement: Vec<u8>,
         manifest: Manifest,
@@ -130,36 +130,38 @@ impl World {
         let mut content = Vec::new();
         let source = running.master.replica().snapshot(&manifest);
         let read = source.map(|mut source| std::io::copy(&mut source, &mut content).is_ok());
-        let breaks = !self.quiet && self.rng.chance(self.plan.transfers_break);
-        let report_lost = !self.quiet && self.rng.chance(self.plan.transfers_break / 4);
+        let breaks = !self.faults_ended && self.rng.chance(self.plan.transfer_failures);
+        let report_lost = !self.faults_ended && self.rng.chance(self.plan.transfer_failures / 4);
         let reaches = self
             .network
             .reaches(Endpoint::Master(from), Endpoint::Master(to));
-        let whole = matches!(read, Ok(true)) && reaches && !breaks;
-        self.say(|| {
+        let is_complete = matches!(read, Ok(true)) && reaches && !breaks;
+        self.log(|| {
             let (at, bytes) = (manifest.at.index, content.len());
-            format!("snapshot {at} from master {from} to {to}: {bytes} bytes, complete: {whole}")
+            format!(
+                "snapshot {at} from master {from} to {to}: {bytes} bytes, complete: {is_complete}"
+            )
         });
         let sending = Sending {
             from,
-            life,
+            generation,
             to,
             index: manifest.at.index,
         };
-        let transfer = TransferOnTheWay {
+        let transfer = Transfer {
             sending,
             announcement,
             manifest,
-            content: whole.then_some(content),
+            content: is_complete.then_some(content),
             report_lost,
         };
         let delay = self.rng.between(1, 400) * MILLISECOND;
-        self.agenda
+        self.queue
             .after(delay, SimEvent::TransferEnds(Box::new(transfer)));
     }
 
-    pub(crate) fn transfer_ends(&mut self, transfer: TransferOnTheWay) {
-        let TransferOnTheWay {
+    pub(crate) fn transfer_ends(&mut self, transfer: Transfer) {
+        let Transfer {
             sending,
             announcement,
             manifest,
@@ -170,7 +172,7 @@ impl World {
         let reaches = self
             .network
             .reaches(Endpoint::Master(from), Endpoint::Master(to));
-        let (Some(content), true, Some(_)) = (content, reaches, self.life(to)) else {
+        let (Some(content), true, Some(_)) = (content, reaches, self.generation(to)) else {
             return self.report(sending, false);
         };
         let Some(running) = self.running(to) else {
@@ -196,55 +198,61 @@ impl World {
             message: announcement,
         });
         let received = PeerEvent::SnapshotReceived { received, taken };
-        self.give(to, Event::Peer(received));
+        self.deliver(to, Event::Peer(received));
     }
 
     pub(crate) fn frame(&mut self, from: u64, to: u64, bytes: Vec<u8>) {
-        if self.was_taken_out(from, to) {
-            self.give(from, Event::Peer(PeerEvent::Removed { by: to }));
+        if self.is_rejected(from, to) {
+            self.deliver(from, Event::Peer(PeerEvent::Removed { by: to }));
             return;
         }
         let frames = vec![bytes];
-        self.give(to, Event::Peer(PeerEvent::Frames { from, frames }));
+        self.deliver(to, Event::Peer(PeerEvent::Frames { from, frames }));
     }
 
     /// Whether master `by` would reject `node` because it was removed or has lost its disk.
-    fn was_taken_out(&mut self, node: u64, by: u64) -> bool {
-        let birth = self.masters.get(&node).map_or(0, |process| process.birth);
+    fn is_rejected(&mut self, node: u64, by: u64) -> bool {
+        let store_id = self
+            .masters
+            .get(&node)
+            .map_or(0, |process| process.store_id);
         let Some(running) = self.running(by) else {
             return false;
         };
-        let look = |state: &State| state.has_left(node) || state.is_another_life(node, birth);
-        running.master.read_state(look)
+        let rejects = |state: &State| state.has_left(node) || state.is_another_life(node, store_id);
+        running.master.read_state(rejects)
     }
 
     /// Each other master sees a refused connection to `node` with probability `permille`. A dead
     /// process usually refuses connections; a dead machine stays silent.
-    pub(crate) fn miss_master(&mut self, node: u64, permille: u64) {
+    pub(crate) fn refuse_connections(&mut self, node: u64, permille: u64) {
         let mut rng = self.rng.fork(&format!("{node} refuses at {}", self.now()));
         let others = self.masters.keys().copied().filter(|other| *other != node);
         for other in others.collect::<Vec<_>>() {
             let (from, to) = (Endpoint::Master(other), Endpoint::Master(node));
             if rng.chance(permille) && self.network.reaches(from, to) {
-                self.give(other, Event::Peer(PeerEvent::Gone { node }));
+                self.deliver(other, Event::Peer(PeerEvent::Gone { node }));
             }
         }
     }
 
     /// Repeats the handshake that masters exchange when they connect.
-    pub(crate) fn introduces(&mut self, node: u64, life: u64) {
-        if !self.is_life(node, life) {
+    pub(crate) fn handshake(&mut self, node: u64, generation: u64) {
+        if !self.is_current_master(node, generation) {
             return;
         }
         let health = self.running(node).map(|running| running.health());
         let health = health.unwrap_or_default();
         let level = self.masters.get(&node).map_or(0, |process| process.level);
-        let facts = PeerIdentity {
+        let identity = PeerIdentity {
             node,
             address: address(node),
             version: format!("0.{level}"),
             level,
-            birth: self.masters.get(&node).map_or(0, |process| process.birth),
+            birth: self
+                .masters
+                .get(&node)
+                .map_or(0, |process| process.store_id),
         };
         let others = self.masters.keys().copied().filter(|other| *other != node);
         for other in others.collect::<Vec<_>>() {
@@ -254,19 +262,19 @@ impl World {
             {
                 continue;
             }
-            if self.was_taken_out(node, other) {
-                self.give(node, Event::Peer(PeerEvent::Removed { by: other }));
+            if self.is_rejected(node, other) {
+                self.deliver(node, Event::Peer(PeerEvent::Removed { by: other }));
             } else {
-                self.give(other, Event::Peer(PeerEvent::Hello(facts.clone())));
+                self.deliver(other, Event::Peer(PeerEvent::Hello(identity.clone())));
                 let from = node;
-                self.give(other, Event::Peer(PeerEvent::Health { from, health }));
+                self.deliver(other, Event::Peer(PeerEvent::Health { from, health }));
             }
         }
-        if !self.quiet {
+        if !self.faults_ended {
             // A spurious refusal, as from a middlebox.
-            self.miss_master(node, 20);
+            self.refuse_connections(node, 20);
         }
-        self.agenda
-            .after(SECOND / 2, SimEvent::Introduces { node, life });
+        self.queue
+            .after(SECOND / 2, SimEvent::Handshake { node, generation });
     }
 }

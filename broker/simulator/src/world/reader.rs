@@ -21,14 +21,14 @@ use crate::world::World;
 /// Kind and key of a row.
 type Key = (i32, String);
 
-/// One reader, and what it has of each object.
+/// A watch client and its copy of the objects.
 #[derive(Debug)]
 pub(crate) struct Reader {
     rng: Rng,
     /// The process that it watches.
     at: Option<(u64, u64)>,
     watch: Option<Watch>,
-    /// Everything up to here is in `rows`; nothing is before the first list.
+    /// The revision of `rows`; `None` before the first list.
     revision: Option<u64>,
     rows: BTreeMap<Key, Row>,
 }
@@ -45,8 +45,8 @@ impl Reader {
     }
 
     fn take(&mut self, message: WatchResponse) {
-        for gone in message.removed {
-            self.rows.remove(&(gone.kind, gone.key));
+        for removed in message.removed {
+            self.rows.remove(&(removed.kind, removed.key));
         }
         for object in message.put {
             self.rows.extend(keyed(object));
@@ -54,7 +54,7 @@ impl Reader {
         self.revision = self.revision.max(Some(message.revision));
     }
 
-    /// Takes in all that is there; false when the feed does not reach back so far.
+    /// Applies all pending changes. Returns false if the feed no longer has them.
     fn watch(&mut self, state: &State, feed: &Feed) -> bool {
         loop {
             let taken = self.watch.as_mut().map(|watch| watch.take(state, feed));
@@ -73,14 +73,14 @@ impl Reader {
         let keys = self.rows.keys().chain(listed.keys());
         let different = |key: &&Key| self.rows.get(*key) != listed.get(*key);
         let key = keys.into_iter().find(different)?;
-        let (has, is) = (self.rows.get(key), listed.get(key));
+        let (cached, actual) = (self.rows.get(key), listed.get(key));
         Some(format!(
-            "{key:?} is {is:?} in the state, but {has:?} in a watcher's copy"
+            "{key:?} is {actual:?} in the state, but {cached:?} in a watcher's copy"
         ))
     }
 }
 
-/// Everything there is of every kind that can be watched.
+/// All objects of every watchable kind.
 fn list(state: &State, feed: &Feed) -> BTreeMap<Key, Row> {
     let agents = state.agents().map(|agent| Change::Agent(agent.id));
     let frameworks = state.frameworks().map(|it| Change::Framework(it.id));
@@ -98,7 +98,7 @@ fn list(state: &State, feed: &Feed) -> BTreeMap<Key, Row> {
     objects.filter_map(keyed).collect()
 }
 
-/// The row under the key by which its end is told.
+/// A row with the key that identifies its removal.
 fn keyed(object: Object) -> Option<(Key, Row)> {
     use mete_proto::admin::v1::Kind;
     let row = object.object?;
@@ -123,12 +123,12 @@ fn keyed(object: Object) -> Option<(Key, Row)> {
 
 impl World {
     /// Applies pending changes to the reader's copy and compares it with a list.
-    pub(crate) fn read_on(&mut self) {
-        let gone = self
+    pub(crate) fn poll_reader(&mut self) {
+        let is_down = self
             .reader
             .at
-            .is_none_or(|(node, life)| !self.is_life(node, life));
-        if gone || self.reader.rng.chance(60) {
+            .is_none_or(|(node, generation)| !self.is_current_master(node, generation));
+        if is_down || self.reader.rng.chance(60) {
             self.choose_master_to_read();
         }
         let Some((node, _)) = self.reader.at else {
@@ -139,18 +139,18 @@ impl World {
         let (feed, reader) = (&running.feed, &mut self.reader);
         let found = running.master.read_state(|state| {
             if !reader.watch(state, feed) {
-                // Too long ago for this master: everything is listed again.
+                // This master's feed does not reach back far enough, so list again.
                 reader.rows = list(state, feed);
                 reader.revision = Some(state.revision());
                 reader.at = None;
                 return None;
             }
             // A master that is behind has nothing to compare with yet.
-            let is_present = reader.revision == Some(feed.revision());
-            is_present.then(|| reader.differs(state, feed))
+            let is_current = reader.revision == Some(feed.revision());
+            is_current.then(|| reader.differs(state, feed))
         });
         let Some(different) = found else { return };
-        self.facts.compared += 1;
+        self.stats.compared += 1;
         if let Some(detail) = different {
             self.violated("watch", format!("at master {node}: {detail}"));
         }
@@ -158,7 +158,7 @@ impl World {
 
     fn choose_master_to_read(&mut self) {
         let running = self.masters.iter().filter(|(_, it)| it.running.is_some());
-        let running: Vec<(u64, u64)> = running.map(|(node, it)| (*node, it.life)).collect();
+        let running: Vec<(u64, u64)> = running.map(|(node, it)| (*node, it.generation)).collect();
         let chosen = self.reader.rng.pick(&running);
         let from_now = self.variant == Some(Variant::WatchFromNow);
         self.reader.at = chosen;
@@ -173,6 +173,6 @@ impl World {
         let (kinds, filter) = (std::collections::BTreeSet::new(), Filter::default());
         let watch = Watch::begin(&handle, &running.feed, kinds, filter, from);
         self.reader.watch = watch.ok();
-        self.facts.resumed += usize::from(self.reader.watch.is_some());
+        self.stats.resumed += usize::from(self.reader.watch.is_some());
     }
 }

@@ -40,19 +40,19 @@ pub(crate) enum Down {
     End,
 }
 
-struct Nobody;
+struct NoopListener;
 
-impl Listener for Nobody {
+impl Listener for NoopListener {
     fn drained(&self) {}
     fn closed(&self) {}
 }
 
 impl World {
-    /// Opens a stream; its first message is on its way.
+    /// Opens a stream and sends its first message.
     pub(crate) fn open_stream(
         &mut self,
         client: Endpoint,
-        life: u64,
+        generation: u64,
         master: u64,
         first: Up,
     ) -> u64 {
@@ -63,12 +63,15 @@ impl World {
         } else {
             Outbox::Framework(Queued::new(FrameworkQueue::new(OUTBOX_BYTES)))
         };
-        let master_life = self.masters.get(&master).map_or(0, |process| process.life);
+        let master_generation = self
+            .masters
+            .get(&master)
+            .map_or(0, |process| process.generation);
         let stream = Stream {
             client,
-            client_life: life,
+            client_generation: generation,
             master,
-            master_life,
+            master_generation,
             outbox,
             broken: false,
             known: false,
@@ -76,7 +79,7 @@ impl World {
             last_down: 0,
         };
         self.streams.insert(id, stream);
-        if self.is_life(master, master_life) {
+        if self.is_current_master(master, master_generation) {
             self.send_up(id, first);
         } else {
             self.break_stream(id);
@@ -85,33 +88,39 @@ impl World {
     }
 
     /// Sends from the client's end.
-    pub(crate) fn send_up(&mut self, id: u64, what: Up) {
+    pub(crate) fn send_up(&mut self, id: u64, payload: Up) {
         let now = self.now();
         let delay = self.network.delay();
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let ways = (stream.client, Endpoint::Master(stream.master));
-        if !self.network.reaches(ways.0, ways.1) {
+        let link = (stream.client, Endpoint::Master(stream.master));
+        if !self.network.reaches(link.0, link.1) {
             self.break_stream(id);
             return;
         }
         let at = (now + delay).max(stream.last_up + 1);
         stream.last_up = at;
-        self.agenda.at(at, SimEvent::Up { stream: id, what });
+        self.queue.at(
+            at,
+            SimEvent::Up {
+                stream: id,
+                payload,
+            },
+        );
     }
 
-    fn send_down(&mut self, id: u64, what: Down) {
+    fn send_down(&mut self, id: u64, payload: Down) {
         let now = self.now();
         let delay = self.network.delay();
         let reordered = self.variant == Some(Variant::StreamReordered)
-            && is_status(&what)
+            && is_status(&payload)
             && self.rng.chance(300);
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let ways = (Endpoint::Master(stream.master), stream.client);
-        if !self.network.reaches(ways.0, ways.1) {
+        let link = (Endpoint::Master(stream.master), stream.client);
+        if !self.network.reaches(link.0, link.1) {
             self.break_stream(id);
             return;
         }
@@ -121,28 +130,37 @@ impl World {
         } else {
             stream.last_down = at;
         }
-        self.agenda.at(at, SimEvent::Down { stream: id, what });
+        self.queue.at(
+            at,
+            SimEvent::Down {
+                stream: id,
+                payload,
+            },
+        );
     }
 
-    /// The stream carries nothing any more; both ends find out in time.
+    /// Breaks a stream. Each end detects that after a delay.
     pub(crate) fn break_stream(&mut self, id: u64) {
-        let (client, master) = (self.network.notice(), self.network.notice());
+        let (client, master) = (
+            self.network.detection_delay(),
+            self.network.detection_delay(),
+        );
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
         stream.broken = true;
-        self.agenda
+        self.queue
             .after(client, SimEvent::ClientNotices { stream: id });
-        self.agenda
+        self.queue
             .after(master, SimEvent::MasterNotices { stream: id });
     }
 
-    /// The client's end hangs up.
+    /// Closes the client's end.
     pub(crate) fn hang_up(&mut self, id: u64) {
         let delay = self.network.delay();
         if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) {
             stream.broken = true;
-            self.agenda
+            self.queue
                 .after(delay, SimEvent::MasterNotices { stream: id });
         }
     }
@@ -151,8 +169,8 @@ impl World {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        match (stream.client, stream.client_life) {
-            (Endpoint::Agent(agent), life) => self.agent_lost_stream(agent, life, id),
+        match (stream.client, stream.client_generation) {
+            (Endpoint::Agent(agent), generation) => self.agent_lost_stream(agent, generation, id),
             (Endpoint::Client(client), _) => self.client_lost_stream(client, id),
             (Endpoint::Master(_) | Endpoint::Operator, _) => {}
         }
@@ -162,13 +180,13 @@ impl World {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        // Whoever reads an outbox is gone with its stream.
+        // An outbox's reader is dropped with its stream.
         match &stream.outbox {
-            Outbox::Agent(outbox) => drop(outbox.reader(Arc::new(Nobody))),
-            Outbox::Framework(outbox) => drop(outbox.reader(Arc::new(Nobody))),
+            Outbox::Agent(outbox) => drop(outbox.reader(Arc::new(NoopListener))),
+            Outbox::Framework(outbox) => drop(outbox.reader(Arc::new(NoopListener))),
         }
-        let (node, life, known) = (stream.master, stream.master_life, stream.known);
-        if !known || !self.is_life(node, life) {
+        let (node, generation, known) = (stream.master, stream.master_generation, stream.known);
+        if !known || !self.is_current_master(node, generation) {
             return;
         }
         let event = match &stream.outbox {
@@ -177,16 +195,16 @@ impl World {
                 stream: StreamId(id),
             },
         };
-        self.give(node, event);
+        self.deliver(node, event);
     }
 
-    pub(crate) fn up(&mut self, id: u64, what: Up) {
+    pub(crate) fn up(&mut self, id: u64, payload: Up) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let (node, life) = (stream.master, stream.master_life);
+        let (node, generation) = (stream.master, stream.master_generation);
         let link = LinkId(id);
-        let event = match (what, &stream.outbox) {
+        let event = match (payload, &stream.outbox) {
             (Up::Hello(hello), Outbox::Agent(outbox)) => Event::AgentHello {
                 problems: Vec::new(),
                 link,
@@ -214,34 +232,37 @@ impl World {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.known = true;
         }
-        if self.is_life(node, life) {
-            self.give(node, event);
+        if self.is_current_master(node, generation) {
+            self.deliver(node, event);
         } else {
             self.break_stream(id);
         }
     }
 
     /// Sends what the loop has put into the outboxes of this master's streams.
-    pub(crate) fn empty_outboxes(&mut self, node: u64) {
+    pub(crate) fn drain_outboxes(&mut self, node: u64) {
         self.send_subscribed(node);
-        let Some(life) = self.masters.get(&node).map(|process| process.life) else {
+        let Some(generation) = self.masters.get(&node).map(|process| process.generation) else {
             return;
         };
-        let here = |stream: &Stream| {
-            stream.master == node && stream.master_life == life && stream.known && !stream.broken
+        let is_open = |stream: &Stream| {
+            stream.master == node
+                && stream.master_generation == generation
+                && stream.known
+                && !stream.broken
         };
-        let streams = self.streams.iter().filter(|(_, stream)| here(stream));
+        let streams = self.streams.iter().filter(|(_, stream)| is_open(stream));
         let streams: Vec<(u64, Outbox)> = streams
             .map(|(id, stream)| (*id, stream.outbox.clone()))
             .collect();
         for (id, outbox) in streams {
             let (messages, drained) = match outbox {
                 Outbox::Agent(outbox) => {
-                    let (items, drained) = empty(&outbox);
+                    let (items, drained) = drain(&outbox);
                     (self.agent_messages(items), drained)
                 }
                 Outbox::Framework(outbox) => {
-                    let (items, drained) = empty(&outbox);
+                    let (items, drained) = drain(&outbox);
                     (self.framework_messages(items), drained)
                 }
             };
@@ -260,7 +281,7 @@ impl World {
                         stream: StreamId(id),
                     }
                 };
-                self.give(node, event);
+                self.deliver(node, event);
             }
         }
     }
@@ -317,15 +338,15 @@ impl World {
         }
     }
 
-    pub(crate) fn down(&mut self, id: u64, what: Down) {
+    pub(crate) fn down(&mut self, id: u64, payload: Down) {
         let Some(stream) = self.streams.get(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let (client, life) = (stream.client, stream.client_life);
-        let ends = matches!(what, Down::End);
+        let (client, generation) = (stream.client, stream.client_generation);
+        let ends = matches!(payload, Down::End);
         match client {
-            Endpoint::Agent(agent) => self.agent_receives(agent, life, id, what),
-            Endpoint::Client(client) => self.client_receives(client, id, what),
+            Endpoint::Agent(agent) => self.agent_receives(agent, generation, id, payload),
+            Endpoint::Client(client) => self.client_receives(client, id, payload),
             Endpoint::Master(_) | Endpoint::Operator => {}
         }
         if ends {
@@ -359,7 +380,7 @@ impl World {
         }
         let (reply, answer) = oneshot::channel();
         self.wait_for_answer(to, call, from, answer);
-        self.give(to, Event::Call { request, reply });
+        self.deliver(to, Event::Call { request, reply });
     }
 
     fn mask_incarnation(&mut self, node: u64, request: &mut Request) {
@@ -398,15 +419,15 @@ impl World {
     }
 }
 
-fn is_status(what: &Down) -> bool {
-    match what {
+fn is_status(payload: &Down) -> bool {
+    match payload {
         Down::Framework(event) => matches!(event.event, Some(wire::event::Event::Status(_))),
         Down::Agent(_) | Down::Subscribed(_) | Down::End => false,
     }
 }
 
-/// Everything that waits; `None` at the end stands for the end of the stream.
-fn empty<Q: Queue>(outbox: &Queued<Q>) -> (Vec<Option<Q::Item>>, bool) {
+/// Drains an outbox. A final `None` marks the end of the stream.
+fn drain<Q: Queue>(outbox: &Queued<Q>) -> (Vec<Option<Q::Item>>, bool) {
     outbox.put(|queue| {
         let mut items = Vec::new();
         loop {

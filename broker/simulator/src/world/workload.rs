@@ -18,7 +18,7 @@ use mete_state::LaunchVerdict;
 
 use crate::event_queue::MILLISECOND;
 use crate::world::World;
-use crate::world::clients::{Seen, role};
+use crate::world::clients::{KnownRun, role};
 use crate::world::masters::node_of;
 use crate::world::streams::Down;
 
@@ -32,13 +32,13 @@ impl World {
             return;
         }
         match process.rng.below(100) {
-            0..15 => self.claim_more(client),
-            15..18 => self.withdraw_some(client),
-            18..24 => self.kill_some(client),
+            0..15 => self.declare_random(client),
+            15..18 => self.withdraw_random(client),
+            18..24 => self.kill_random(client),
             24..26 => {
                 let suppressed = process.rng.chance(300);
                 let roles = vec![role(process.framework)];
-                self.ask(
+                self.start_call(
                     client,
                     FrameworkAction::Suppress { roles, suppressed },
                     None,
@@ -49,7 +49,7 @@ impl World {
         }
     }
 
-    fn claim_more(&mut self, client: usize) {
+    fn declare_random(&mut self, client: usize) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -83,8 +83,8 @@ impl World {
             },
         };
         let count = u32::try_from(process.rng.between(1, 3)).unwrap_or(1);
-        // No roll of the dice: worlds without quotas stay as they are.
-        let is_licensed = self.plan.owns.is_some() && process.last_claim % 4 == 3;
+        // This draws no random number, so that it does not affect seeds without quotas.
+        let is_licensed = self.plan.guarantee.is_some() && process.last_claim % 4 == 3;
         let shape = Shape {
             counted: licences(u64::from(is_licensed)),
             ..shape
@@ -117,10 +117,10 @@ impl World {
             upsert: vec![claim],
             remove: Vec::new(),
         };
-        self.ask(client, action, None);
+        self.start_call(client, action, None);
     }
 
-    fn withdraw_some(&mut self, client: usize) {
+    fn withdraw_random(&mut self, client: usize) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -141,10 +141,10 @@ impl World {
             upsert: Vec::new(),
             remove: vec![id],
         };
-        self.ask(client, action, None);
+        self.start_call(client, action, None);
     }
 
-    fn kill_some(&mut self, client: usize) {
+    fn kill_random(&mut self, client: usize) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -165,10 +165,10 @@ impl World {
         };
         for run in &runs {
             if let Some(id) = process.id {
-                self.checkers.status.kill_asked(id, run);
+                self.checkers.status.kill_requested(id, run);
             }
             if let Some(seen) = process.runs.get_mut(run) {
-                seen.kill_asked = true;
+                seen.kill_requested = true;
             }
         }
         let action = FrameworkAction::Kill {
@@ -176,11 +176,11 @@ impl World {
             grace: Some(Span(500)),
             reason: "the script says so".to_owned(),
         };
-        self.ask(client, action, None);
+        self.start_call(client, action, None);
     }
 
-    /// Something arrived on the stream.
-    pub(crate) fn client_receives(&mut self, client: usize, stream: u64, what: Down) {
+    /// Handles a stream message.
+    pub(crate) fn client_receives(&mut self, client: usize, stream: u64, payload: Down) {
         let now = self.now();
         let Some(process) = self.clients.get_mut(client) else {
             return;
@@ -188,11 +188,11 @@ impl World {
         if !process.alive || process.stream != Some(stream) {
             return;
         }
-        process.heard = now;
-        match what {
+        process.last_received = now;
+        match payload {
             Down::Framework(event) => {
                 self.trace
-                    .say(now, || format!("client {client} <- {:?}", event.event));
+                    .log(now, || format!("client {client} <- {:?}", event.event));
                 let revision = event.revision;
                 if let Some(event) = event.event {
                     self.client_event(client, revision, event);
@@ -206,10 +206,10 @@ impl World {
                 if let Some(process) = self.clients.get_mut(client) {
                     process.target = target;
                     if target.is_some() {
-                        process.try_again = now;
+                        process.retry_at = now;
                     }
                 }
-                self.is_over(client, refusal.code().as_str());
+                self.handle_fatal_code(client, refusal.code().as_str());
             }
             Down::Subscribed(Ok(_)) | Down::Agent(_) => {}
             Down::End => self.client_lost_stream(client, stream),
@@ -222,14 +222,14 @@ impl World {
             return;
         };
         if process.ready {
-            process.heard_of(revision);
+            process.record_revision(revision);
         }
         match event {
             event::Event::Subscribed(subscribed) => {
                 process.id = subscribed.framework_id.parse().ok();
                 process.incarnation = subscribed.incarnation;
                 if !subscribed.changes_only {
-                    process.begins_anew();
+                    process.reset();
                 }
                 let (framework, incarnation) = (process.framework, process.incarnation);
                 let node = process.stream.and_then(|id| self.streams.get(&id));
@@ -237,16 +237,16 @@ impl World {
                 self.checkers
                     .fencing
                     .subscribed(framework, incarnation, now);
-                self.say(|| format!("client {client} subscribed, incarnation {incarnation}"));
+                self.log(|| format!("client {client} subscribed, incarnation {incarnation}"));
             }
             event::Event::Snapshot(snapshot) => self.snapshot(client, snapshot),
             event::Event::SnapshotEnd(end) => {
-                process.knows_all(end.revision);
+                process.record_snapshot(end.revision);
                 process.ready = true;
             }
             event::Event::Offers(offers) => {
                 for offer in offers.offers {
-                    self.offered(client, offer);
+                    self.on_offer(client, offer);
                 }
             }
             event::Event::Status(status) => self.status(client, status),
@@ -258,7 +258,7 @@ impl World {
                 if let Some(process) = self.clients.get_mut(client) {
                     process.target = target;
                 }
-                self.is_over(client, &moved.code);
+                self.handle_fatal_code(client, &moved.code);
             }
             event::Event::Reclaim(notice) => {
                 // Others work until they are evicted.
@@ -280,8 +280,8 @@ impl World {
         };
         process.demand_version = process.demand_version.max(snapshot.demand_version);
         let id = process.id;
-        for shown in snapshot.claims {
-            let Some(claim) = shown.claim else { continue };
+        for entry in snapshot.claims {
+            let Some(claim) = entry.claim else { continue };
             let name = ClaimId::new(&claim.id).ok();
             let shape = whole(|faults| read_shape(claim.shape, At::root("shape"), faults)).ok();
             // A closing process has withdrawn all of them but its last, or is about to.
@@ -289,25 +289,25 @@ impl World {
                 process.claims.insert(name, (shape, claim.count));
             }
         }
-        for shown in snapshot.runs {
-            let Some(run) = shown.run.as_ref().and_then(read_run) else {
+        for entry in snapshot.runs {
+            let Some(run) = entry.run.as_ref().and_then(read_run) else {
                 continue;
             };
             // Known up to here; what is not acknowledged follows, in the snapshot itself.
-            let phase = whole(|faults| read_phase(shown.phase, At::root("phase"), faults));
+            let phase = whole(|faults| read_phase(entry.phase, At::root("phase"), faults));
             let phase = phase.unwrap_or(TaskPhase::Staging);
-            let sequence = shown.acknowledged_sequence;
+            let sequence = entry.acknowledged_sequence;
             if let Some(process) = self.clients.get_mut(client) {
-                process.runs.entry(run.clone()).or_insert(Seen {
+                process.runs.entry(run.clone()).or_insert(KnownRun {
                     sequence,
                     phase,
-                    kill_asked: false,
+                    kill_requested: false,
                 });
             }
             if let Some(id) = id {
-                self.checkers.status.shown(client, id, &run, sequence);
+                self.checkers.status.on_snapshot(client, id, &run, sequence);
             }
-            for status in shown.unacknowledged {
+            for status in entry.unacknowledged {
                 self.status(client, status);
             }
         }
@@ -322,17 +322,17 @@ impl World {
             );
             return;
         };
-        let found = self.checkers.status.told(client, framework, &status);
-        for detail in found {
+        let violations = self.checkers.status.on_status(client, framework, &status);
+        for detail in violations {
             self.violated("status", detail);
         }
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
-        let seen = process.runs.entry(status.run.clone()).or_insert(Seen {
+        let seen = process.runs.entry(status.run.clone()).or_insert(KnownRun {
             sequence: 0,
             phase: TaskPhase::Staging,
-            kill_asked: false,
+            kill_requested: false,
         });
         seen.sequence = seen.sequence.max(status.sequence);
         seen.phase = seen.phase.max(status.phase);
@@ -341,10 +341,10 @@ impl World {
             process.ended.insert(status.run.clone());
         }
         let items = vec![(status.run, status.sequence)];
-        self.ask(client, FrameworkAction::Acknowledge { items }, None);
+        self.start_call(client, FrameworkAction::Acknowledge { items }, None);
     }
 
-    fn offered(&mut self, client: usize, offer: wire::Offer) {
+    fn on_offer(&mut self, client: usize, offer: wire::Offer) {
         let Some(process) = self.clients.get_mut(client) else {
             return;
         };
@@ -369,7 +369,7 @@ impl World {
         let stray = claim.clone().filter(|_| shape.is_none());
         let draw = process.rng.below(100);
         if draw < 6 && !process.closing {
-            // Neither taken nor given back: it lapses.
+            // Ignore the offer, so that it expires.
             return;
         }
         let (Some(claim), Some(shape), true) = (claim, shape, draw >= 14 || process.closing) else {
@@ -378,8 +378,8 @@ impl World {
                 reason: "not now".to_owned(),
                 refuse: Refuse::For(Span(400)),
             };
-            self.ask(client, action, None);
-            // What was declared while the process closed is not wanted any more.
+            self.start_call(client, action, None);
+            // Withdraw a claim that was declared while the process was closing.
             if let (Some(claim), true) = (stray, closing) {
                 self.withdraw(client, claim);
             }
@@ -399,7 +399,7 @@ impl World {
             unused_reason: String::new(),
             unused_refuse: None,
         });
-        self.ask(client, action, None);
+        self.start_call(client, action, None);
     }
 
     fn launch(
@@ -413,16 +413,16 @@ impl World {
         let name = format!("t{}-{}", process.incarnation, process.last_task);
         let run = RunId::new(TaskId::new(&name).ok()?, 1);
         // Most end by themselves, some run until they are killed.
-        let lasts = match process.rng.below(10) {
+        let duration = match process.rng.below(10) {
             0..2 => 0,
             2..5 => process.rng.between(20, 300),
             _ => process.rng.between(500, 6_000),
         };
-        let lasts = if process.closing { 0 } else { lasts };
+        let duration = if process.closing { 0 } else { duration };
         let spec = TaskSpec {
             command: vec!["true".to_owned()],
             fake: FakeTask {
-                run: Span(lasts),
+                run: Span(duration),
                 exit_code: 0,
             },
             ..TaskSpec::default()
@@ -446,14 +446,14 @@ impl World {
         for (launch, verdict) in accept.launches.iter().zip(verdicts) {
             if verdict.code == Code::Ok {
                 self.checkers.status.launched(id, &launch.run);
-                // A stream that goes on from here says nothing of it before it changes.
+                // A resumed stream does not mention the run until it changes.
                 let process = self.clients.get_mut(client);
                 if let Some(process) = process.filter(|it| !it.ended.contains(&launch.run)) {
                     let run = launch.run.clone();
-                    process.runs.entry(run).or_insert(Seen {
+                    process.runs.entry(run).or_insert(KnownRun {
                         sequence: 0,
                         phase: TaskPhase::Staging,
-                        kill_asked: false,
+                        kill_requested: false,
                     });
                 }
             }
@@ -479,18 +479,18 @@ impl World {
             upsert: Vec::new(),
             remove,
         };
-        self.ask(client, action, None);
+        self.start_call(client, action, None);
         let suppressed = false;
-        self.ask(
+        self.start_call(
             client,
             FrameworkAction::Suppress { roles, suppressed },
             None,
         );
-        self.ask_last(client);
+        self.request_final_task(client);
     }
 
     /// Requests the final task, which must be granted.
-    pub(crate) fn ask_last(&mut self, client: usize) {
+    pub(crate) fn request_final_task(&mut self, client: usize) {
         let shape = Shape {
             cores: 1,
             memory: Bytes(64 << 20),
@@ -499,24 +499,23 @@ impl World {
         self.declare(client, shape, 1);
     }
 
-    /// Kills what a closing process finds running that is not its last task.
-    pub(crate) fn sweep(&mut self, client: usize, keep: &[RunId]) {
+    /// Kills all runs of a closing process except its final task.
+    pub(crate) fn kill_other_runs(&mut self, client: usize, keep: &[RunId]) {
         let Some(process) = self.clients.get(client) else {
             return;
         };
-        let others = process
-            .runs
-            .iter()
-            .filter(|(id, run)| !run.phase.is_terminal() && !run.kill_asked && !keep.contains(id));
+        let others = process.runs.iter().filter(|(id, run)| {
+            !run.phase.is_terminal() && !run.kill_requested && !keep.contains(id)
+        });
         let runs: Vec<RunId> = others.map(|(id, _)| id.clone()).collect();
         if !runs.is_empty() {
             self.kill_runs(client, runs);
         }
     }
 
-    /// A random delay between `least` and `most` milliseconds.
-    pub(crate) fn some_time(&mut self, least: u64, most: u64) -> u64 {
-        self.rng.between(least, most) * MILLISECOND
+    /// A random delay between `min` and `max` milliseconds.
+    pub(crate) fn random_delay(&mut self, min: u64, max: u64) -> u64 {
+        self.rng.between(min, max) * MILLISECOND
     }
 }
 
@@ -531,12 +530,12 @@ fn carve(left: &mut Resources, shape: &Shape) -> Option<Resources> {
     Some(resources)
 }
 
-/// Whose run it is, for a message.
+/// A run's name for messages.
 pub(crate) fn named(framework: FrameworkId, run: &RunId) -> String {
     format!("{framework}/{run}")
 }
 
-/// So many licences of the one kind that there is.
+/// `count` licences of the only kind.
 pub(crate) fn licences(count: u64) -> Counts {
     let name = CountedName::new("solver").ok();
     name.map(|name| (name, count)).into_iter().collect()

@@ -15,10 +15,10 @@ use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, RunI
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 use mete_test_support::Rng;
 
-/// When the last claim has come, all of them wait for so long at the most.
-const REST: Span = Span::minutes(20);
+/// How long a scenario runs after its last claim.
+const SETTLE_TIME: Span = Span::minutes(20);
 
-/// The end of that time, in which nothing more may be taken.
+/// The final part of that time, in which nothing may be preempted.
 const QUIET: Span = Span::minutes(5);
 
 /// Fair share preempts twice in the cluster of this seed, which is rare.
@@ -57,8 +57,8 @@ fn work(id: ClaimId, of: RolePath, (cpus, count, min): (u64, u64, u64)) -> Scena
     ScenarioAction::Claim(Box::new(work))
 }
 
-/// Up to three nodes, two to four roles of which some own something, and claims that come one after
-/// another: the first take what there is.
+/// Up to three nodes, two to four roles, some with guarantees, and successive claims, the first of
+/// which fill the cluster.
 fn closed(seed: u64) -> Closed {
     let mut rng = Rng::new(seed);
     let nodes: Vec<u64> = (0..rng.between(1, 3)).map(|_| rng.between(4, 12)).collect();
@@ -93,8 +93,8 @@ fn closed(seed: u64) -> Closed {
     for number in 0..claims {
         let id = ClaimId::new(&format!("c{number}")).expect("a claim");
         let size = rng.between(1, largest.min(5));
-        let rooms: u64 = nodes.iter().map(|cpus| cpus / size).sum();
-        let tasks = rng.between(1, rooms);
+        let slots: u64 = nodes.iter().map(|cpus| cpus / size).sum();
+        let tasks = rng.between(1, slots);
         let min = if rng.between(0, 2) == 0 { tasks } else { 1 };
         sizes.insert(id.clone(), size);
         moments.push(Moment {
@@ -110,7 +110,7 @@ fn closed(seed: u64) -> Closed {
     Closed {
         scenario: Scenario {
             moments,
-            until: Span(last.0 + REST.0),
+            until: Span(last.0 + SETTLE_TIME.0),
         },
         cpus,
         sizes,
@@ -118,8 +118,8 @@ fn closed(seed: u64) -> Closed {
     }
 }
 
-/// One task that was taken: when, of which size, by which ticket, for fairness or not.
-type Taken = (Span, u64, TicketId, bool);
+/// A preempted task: the time, its size, its ticket, and whether it was for fairness.
+type Preempted = (Span, u64, TicketId, bool);
 
 impl Closed {
     fn play(&self) -> Vec<Step> {
@@ -128,7 +128,7 @@ impl Closed {
         steps
     }
 
-    fn taken(&self, steps: &[Step]) -> Vec<Taken> {
+    fn preempted(&self, steps: &[Step]) -> Vec<Preempted> {
         let all = steps.iter().flat_map(|step| {
             let reclaimed = step.reclaimed.iter();
             reclaimed.map(|it| {
@@ -153,8 +153,9 @@ impl Closed {
                     return Err(format!("I8 {} belongs to two tickets", reclaimed.task));
                 }
             }
-            let is_kept = |ticket| step.earmarks.iter().any(|earmark| earmark.ticket == ticket);
-            if step.started.is_empty() && !step.reclaimed.iter().any(|it| is_kept(it.ticket)) {
+            let is_earmarked =
+                |ticket| step.earmarks.iter().any(|earmark| earmark.ticket == ticket);
+            if step.started.is_empty() && !step.reclaimed.iter().any(|it| is_earmarked(it.ticket)) {
                 return Err(format!("I8 at {} tasks ended in vain", step.at));
             }
             let running = step.running.iter().filter(|(_, tasks)| **tasks > 0);
@@ -163,17 +164,19 @@ impl Closed {
                 return Err(format!("I15 at {} it is as it was before", step.at));
             }
         }
-        let taken = self.taken(steps);
+        let preempted = self.preempted(steps);
         let end = self.scenario.until.0.saturating_sub(QUIET.0);
-        if let Some((at, ..)) = taken.last().filter(|(at, ..)| at.0 > end) {
+        if let Some((at, ..)) = preempted.last().filter(|(at, ..)| at.0 > end) {
             return Err(format!("I13 something is still taken at {at}"));
         }
-        let fair: Vec<&Taken> = taken.iter().filter(|taken| taken.3).collect();
+        let fair: Vec<&Preempted> = preempted.iter().filter(|preempted| preempted.3).collect();
         for (until, ..) in &fair {
-            let within = |taken: &&&Taken| taken.0 <= *until && taken.0.0 + MINUTE.0 > until.0;
-            let minute: Vec<&&Taken> = fair.iter().filter(within).collect();
-            let tickets: BTreeSet<TicketId> = minute.iter().map(|taken| taken.2).collect();
-            let sum: u64 = minute.iter().map(|taken| taken.1).sum();
+            let within = |preempted: &&&Preempted| {
+                preempted.0 <= *until && preempted.0.0 + MINUTE.0 > until.0
+            };
+            let minute: Vec<&&Preempted> = fair.iter().filter(within).collect();
+            let tickets: BTreeSet<TicketId> = minute.iter().map(|preempted| preempted.2).collect();
+            let sum: u64 = minute.iter().map(|preempted| preempted.1).sum();
             if tickets.len() > 1 && sum * 50 > self.cpus {
                 return Err(format!(
                     "I26 {sum} CPUs were taken in the minute to {until}"
@@ -185,7 +188,7 @@ impl Closed {
 }
 
 #[test]
-fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
+fn preemption_invariants_hold() {
     let seeds = if mete_test_support::is_long() { 500 } else { 6 };
     let mut fair = 0;
     for seed in (FIRST_SEED..).take(seeds) {
@@ -194,17 +197,21 @@ fn i8_i13_i15_and_i26_hold_in_closed_clusters() {
         if let Err(fault) = closed.check(&steps) {
             panic!("seed {seed}: {fault}");
         }
-        fair += closed.taken(&steps).iter().filter(|taken| taken.3).count();
+        fair += closed
+            .preempted(&steps)
+            .iter()
+            .filter(|preempted| preempted.3)
+            .count();
     }
     assert!(fair > 0, "fairness has taken nothing in {seeds} clusters");
 }
 
-/// A cluster in which fairness takes something more than once, and its history.
-fn eventful() -> (Closed, Vec<Step>) {
+/// A cluster with more than one fair-share ticket, and its history.
+fn with_fair_tickets() -> (Closed, Vec<Step>) {
     let found = (FIRST_SEED..).take(50).map(closed).find_map(|closed| {
         let steps = closed.play();
-        let taken = closed.taken(&steps);
-        let fair: BTreeSet<TicketId> = taken.iter().filter(|it| it.3).map(|it| it.2).collect();
+        let preempted = closed.preempted(&steps);
+        let fair: BTreeSet<TicketId> = preempted.iter().filter(|it| it.3).map(|it| it.2).collect();
         (fair.len() > 1).then_some((closed, steps))
     });
     found.expect("fairness takes something twice in some cluster")
@@ -215,21 +222,21 @@ fn with_reclaims(steps: &mut [Step]) -> impl Iterator<Item = &mut Step> {
 }
 
 #[test]
-fn each_check_catches_what_it_is_for() {
-    let (closed, steps) = eventful();
-    let spoilt = |spoil: &dyn Fn(&mut Vec<Step>)| {
+fn detects_corrupted_histories() {
+    let (closed, steps) = with_fair_tickets();
+    let corrupted = |corrupt: &dyn Fn(&mut Vec<Step>)| {
         let mut steps = steps.clone();
-        spoil(&mut steps);
+        corrupt(&mut steps);
         closed.check(&steps).expect_err("it was spoilt")
     };
-    let twice = spoilt(&|steps| {
+    let twice = corrupted(&|steps| {
         let mut again = with_reclaims(steps).next().expect("a reclaim").clone();
         again.reclaimed[0].ticket = TicketId(1_000);
         steps.push(again);
     });
     assert!(twice.starts_with("I8"), "{twice}");
 
-    let in_vain = spoilt(&|steps| {
+    let in_vain = corrupted(&|steps| {
         for step in with_reclaims(steps) {
             step.started.clear();
             step.earmarks.clear();
@@ -237,13 +244,13 @@ fn each_check_catches_what_it_is_for() {
     });
     assert!(in_vain.starts_with("I8"), "{in_vain}");
 
-    let endless = spoilt(&|steps| {
+    let endless = corrupted(&|steps| {
         let last = with_reclaims(steps).last().expect("a reclaim");
         last.at = closed.scenario.until;
     });
     assert!(endless.starts_with("I13"), "{endless}");
 
-    let in_turns = spoilt(&|steps| {
+    let in_turns = corrupted(&|steps| {
         for step in with_reclaims(steps) {
             step.at.0 += closed.last.0;
             step.running.clear();
@@ -251,7 +258,7 @@ fn each_check_catches_what_it_is_for() {
     });
     assert!(in_turns.starts_with("I15"), "{in_turns}");
 
-    let at_once = spoilt(&|steps| {
+    let at_once = corrupted(&|steps| {
         for step in with_reclaims(steps) {
             step.at = Span::minutes(10);
         }

@@ -43,13 +43,13 @@ const SIZES: [Size; 3] = [
     },
 ];
 
-/// What all of them may hold, in milli-CPU.
+/// The limit of all roles together, in milli-CPU.
 const LIMIT: u64 = 120_000;
 const OWNED: u64 = 20_000;
 const ROLES: u64 = 6;
 
-/// Milliseconds in which tasks come.
-const COMING: u64 = 20_000;
+/// How long tasks keep arriving, in milliseconds.
+const ARRIVAL_PERIOD: u64 = 20_000;
 
 fn path(role: u64) -> RolePath {
     RolePath::new(&format!("p/r{role}")).expect("a path")
@@ -90,50 +90,49 @@ fn work(size: &Size, role: u64, number: u64) -> Work {
     work
 }
 
-/// No owner's first task starves beside small ones, of its own role or of others, and nothing idles
-/// for it.
+/// Small tasks of any role do not starve an owner's large ones, and no capacity idles for them.
 #[test]
-fn the_first_of_each_role_hardly_wait_where_the_cluster_is_full() {
+fn no_starvation_in_full_cluster() {
     play_load(LIMIT);
 }
 
 #[test]
-fn the_first_of_each_role_hardly_wait_where_only_a_limit_holds_them_back() {
+fn no_starvation_under_limit() {
     play_load(LIMIT * 10);
 }
 
 fn play_load(capacity: u64) {
     let mut moments: BTreeMap<u64, Vec<ScenarioAction>> = BTreeMap::from([(0, cluster(capacity))]);
-    let mut came: BTreeMap<ClaimId, (usize, u64)> = BTreeMap::new();
+    let mut arrivals: BTreeMap<ClaimId, (usize, u64)> = BTreeMap::new();
     let mut all = 0;
     for role in 0..ROLES {
         for (at, size) in SIZES.iter().enumerate() {
-            for number in 0..COMING / size.every {
+            for number in 0..ARRIVAL_PERIOD / size.every {
                 let work = work(size, role, number);
-                // Nobody comes at the same moment as another role.
-                let comes = number * size.every + role * 7;
-                came.insert(work.claim.id.clone(), (at, comes));
+                // Stagger the roles' arrivals.
+                let arrival = number * size.every + role * 7;
+                arrivals.insert(work.claim.id.clone(), (at, arrival));
                 all += size.cpu_milli * size.runs;
-                let deeds = moments.entry(comes).or_default();
-                deeds.push(ScenarioAction::Claim(Box::new(work)));
+                let actions = moments.entry(arrival).or_default();
+                actions.push(ScenarioAction::Claim(Box::new(work)));
             }
         }
     }
     let moments = moments.into_iter();
     let scenario = Scenario {
         moments: moments
-            .map(|(at, deeds)| Moment {
+            .map(|(at, actions)| Moment {
                 at: Span(at),
-                deeds,
+                deeds: actions,
             })
             .collect(),
-        until: Span(COMING * 2),
+        until: Span(ARRIVAL_PERIOD * 2),
     };
     let (mut waits, mut last) = ([(0, 0); 3], 0);
     let played = play(&scenario, |step| {
         for began in &step.started {
-            let (size, comes) = came[&began.claim];
-            waits[size].0 += step.at.0 - comes;
+            let (size, arrival) = arrivals[&began.claim];
+            waits[size].0 += step.at.0 - arrival;
             waits[size].1 += 1;
         }
         if !step.ended.is_empty() {
@@ -143,9 +142,12 @@ fn play_load(capacity: u64) {
     played.expect("it comes to rest");
 
     let started: u64 = waits.iter().map(|(_, count)| count).sum();
-    assert_eq!(started, u64::try_from(came.len()).expect("small"));
+    assert_eq!(started, u64::try_from(arrivals.len()).expect("small"));
     let means = waits.map(|(wait, count)| wait / count);
     assert!(means[2] < 500, "mean waits in ms: {means:?}");
-    let least = all / LIMIT;
-    assert!(last < least * 21 / 20, "{last} ms; {least} at the least");
+    let lower_bound = all / LIMIT;
+    assert!(
+        last < lower_bound * 21 / 20,
+        "{last} ms; {lower_bound} at the least"
+    );
 }

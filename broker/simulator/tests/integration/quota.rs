@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_simulator::quota::{Broken, Tried, try_quota};
+use mete_simulator::quota::{Broken, SeedResult, run_quota_seed};
 use mete_test_support::{env_number, seed};
 
 /// Clusters to try by default.
@@ -49,34 +49,34 @@ const REGRESSION_SEEDS: [u64; 32] = [
     3_007_239,
 ];
 
-/// The most seeds that a broken rule may live.
+/// Each injected defect must be found within this many seeds.
 const MAX_SEEDS: u64 = 200;
 
-/// What was broken, for people; `None`: everything was kept.
-fn broken(seed: u64, tried: &Tried) -> Option<String> {
-    let found: Vec<String> = tried.violations.iter().map(ToString::to_string).collect();
+/// Describes a seed's violations, if any.
+fn broken(seed: u64, result: &SeedResult) -> Option<String> {
+    let found: Vec<String> = result.violations.iter().map(ToString::to_string).collect();
     let found = (!found.is_empty()).then(|| found.join("\n  "));
     found.map(|found| format!("METE_QUOTA_SEED={seed} broke a promise:\n  {found}"))
 }
 
-fn expect_kept(seed: u64, tried: &Tried) {
-    assert_eq!(broken(seed, tried), None);
+fn assert_passed(seed: u64, result: &SeedResult) {
+    assert_eq!(broken(seed, result), None);
 }
 
 #[test]
-fn every_owner_gets_his_own_back_and_nobody_more() {
+fn guarantees_hold() {
     if let Some(seed) = env_number("METE_QUOTA_SEED") {
-        let tried = try_quota(seed, None, true);
-        println!("{}", tried.story.join("\n"));
-        return expect_kept(seed, &tried);
+        let result = run_quota_seed(seed, None, true);
+        println!("{}", result.trace.join("\n"));
+        return assert_passed(seed, &result);
     }
     let count = env_number("METE_QUOTA_SEEDS").unwrap_or(DEFAULT_SEEDS);
     // The default test seed, 1, starts at 0.
     let first = env_number("METE_QUOTA_FROM").unwrap_or_else(|| (seed() ^ 1) << 16);
     let (mut tickets, mut reclaimed, mut bad) = (0, 0, 0);
     for seed in first..first + count {
-        let one = try_quota(seed, None, false);
-        // One says little about the next: all are told.
+        let one = run_quota_seed(seed, None, false);
+        // Report every failing seed, since their causes may differ.
         if let Some(broken) = broken(seed, &one) {
             println!("{broken}");
             bad += 1;
@@ -89,17 +89,17 @@ fn every_owner_gets_his_own_back_and_nobody_more() {
 }
 
 #[test]
-fn what_once_broke_a_promise_keeps_it() {
+fn regression_seeds_pass() {
     for seed in REGRESSION_SEEDS {
-        expect_kept(seed, &try_quota(seed, None, false));
+        assert_passed(seed, &run_quota_seed(seed, None, false));
     }
 }
 
 #[test]
-fn every_broken_rule_is_found() {
-    // A forgotten guarantee is missed by its owner, and taken from him by other owners.
+fn detects_injected_defects() {
+    // A forgotten guarantee is not delivered to its owner, and other owners preempt it.
     let wanted = [
-        (Broken::KillsUnheard, BTreeSet::from(["promise"])),
+        (Broken::KillsIgnored, BTreeSet::from(["promise"])),
         (
             Broken::GuaranteesForgotten,
             BTreeSet::from(["owned", "promise"]),
@@ -109,8 +109,8 @@ fn every_broken_rule_is_found() {
     for (broken, by) in wanted {
         let mut found = BTreeMap::new();
         for seed in 0..MAX_SEEDS {
-            let tried = try_quota(seed, Some(broken), false);
-            if let Some(first) = tried.violations.first() {
+            let result = run_quota_seed(seed, Some(broken), false);
+            if let Some(first) = result.violations.first() {
                 found.entry(first.checker).or_insert(seed);
             }
             if found.len() >= by.len() {

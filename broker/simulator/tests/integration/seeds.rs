@@ -3,7 +3,7 @@
 use mete_simulator::{Options, Report, run};
 use mete_test_support::{env_number, seed};
 
-/// Seeds whose worlds once went wrong, for a fault of the product or of the simulator.
+/// Seeds that once exposed a bug in the product or the simulator.
 const REGRESSION_SEEDS: [u64; 11] = [
     26, 35, 85, 10_349, 12_588, 20_614, 40_043, 50_042, 60_213, 61_082, 61_685,
 ];
@@ -11,7 +11,7 @@ const REGRESSION_SEEDS: [u64; 11] = [
 /// Seeds per range, unless `METE_SIMULATE_SEEDS` sets another number.
 const SEEDS: u64 = 12;
 
-/// Worlds that are looked at for what is seldom.
+/// The maximum number of seeds searched for rare events.
 const MAX_SEEDS: u64 = 100;
 
 fn expect_sound(report: &Report) {
@@ -42,17 +42,17 @@ fn regression_seeds_are_sound() {
 }
 
 #[test]
-fn the_first_seeds_are_sound() {
+fn first_seeds_are_sound() {
     expect_range_sound(1);
 }
 
 #[test]
-fn seeds_derived_from_the_test_seed_are_sound() {
+fn derived_seeds_are_sound() {
     expect_range_sound(seed() << 16);
 }
 
 #[test]
-fn a_seed_gives_the_same_history_every_time() {
+fn runs_are_deterministic() {
     let options = Options {
         trace: true,
         ..Options::default()
@@ -69,9 +69,9 @@ fn a_seed_gives_the_same_history_every_time() {
     assert_eq!(digests.len(), 3, "two seeds gave one history");
 }
 
-/// What happens in few worlds, and how often it was seen.
-fn seldom(reports: &[Report]) -> [(&'static str, usize); 7] {
-    let sum = |fact: fn(&Report) -> usize| reports.iter().map(fact).sum::<usize>();
+/// Rare events and their counts.
+fn rare_events(reports: &[Report]) -> [(&'static str, usize); 7] {
+    let sum = |stat: fn(&Report) -> usize| reports.iter().map(stat).sum::<usize>();
     [
         (
             "a framework is away for longer than it may be",
@@ -89,7 +89,7 @@ fn seldom(reports: &[Report]) -> [(&'static str, usize); 7] {
         ),
         (
             "a master begins again",
-            sum(|report| report.facts.impostors),
+            sum(|report| report.facts.reused_ids),
         ),
         (
             "a reader changes its master",
@@ -99,10 +99,10 @@ fn seldom(reports: &[Report]) -> [(&'static str, usize); 7] {
 }
 
 #[test]
-fn worlds_are_worth_looking_at() {
-    let look = |seed| run(seed, &Options::default());
-    let mut reports: Vec<Report> = (1..=12).map(look).collect();
-    let sum = |fact: fn(&Report) -> usize| reports.iter().map(fact).sum::<usize>();
+fn seeds_cover_rare_events() {
+    let simulate = |seed| run(seed, &Options::default());
+    let mut reports: Vec<Report> = (1..=12).map(simulate).collect();
+    let sum = |stat: fn(&Report) -> usize| reports.iter().map(stat).sum::<usize>();
 
     assert!(sum(|report| report.facts.commands) > 1_000);
     assert!(
@@ -117,14 +117,14 @@ fn worlds_are_worth_looking_at() {
     let compared = sum(|report| report.facts.compared);
     assert!(compared > 500, "a reader was compared {compared} times");
 
-    // In which worlds these happen is another thing after each change of the product.
+    // Which seeds produce these changes with the product.
     for seed in 13..=MAX_SEEDS {
-        if seldom(&reports).iter().all(|(_, times)| *times > 0) {
+        if rare_events(&reports).iter().all(|(_, times)| *times > 0) {
             return;
         }
-        reports.push(look(seed));
+        reports.push(simulate(seed));
     }
-    let never = seldom(&reports)
+    let never = rare_events(&reports)
         .into_iter()
         .filter(|(_, times)| *times == 0);
     let never: Vec<&str> = never.map(|(what, _)| what).collect();

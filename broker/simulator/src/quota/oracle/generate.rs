@@ -29,7 +29,7 @@ pub(super) fn world(rng: &mut Rng) -> World {
     };
     // Guarantees fit the nodes that everyone can use, so they never shrink.
     let open = world.nodes.iter().filter(|node| !node.tainted);
-    let sum = |kind: usize| open.clone().map(|node| node.has[kind]).sum();
+    let sum = |kind: usize| open.clone().map(|node| node.capacity[kind]).sum();
     let mut budget: Amounts = [GPU, CPU, MEMORY].map(sum);
     for kind in all_kinds() {
         budget[kind] *= u64::from(rng.chance([850, 900, 500][kind]));
@@ -52,7 +52,7 @@ fn node(rng: &mut Rng, uses: [bool; 3], may_be_tainted: bool) -> Node {
         0
     };
     Node {
-        has: [
+        capacity: [
             gpus,
             cpus,
             u64::from(uses[MEMORY]) * rng.between(cpus, 2 * cpus),
@@ -145,12 +145,8 @@ fn job(world: &World, rng: &mut Rng, uses: [bool; 3]) -> Job {
     } else {
         1
     };
-    let most = u32::try_from(rng.between(1, 2)).unwrap_or(1);
-    let layouts = [
-        Layout::OneRack,
-        Layout::PerNode(most),
-        Layout::PerRack(most),
-    ];
+    let max = u32::try_from(rng.between(1, 2)).unwrap_or(1);
+    let layouts = [Layout::OneRack, Layout::PerNode(max), Layout::PerRack(max)];
     let layout = rng
         .pick(&layouts)
         .filter(|_| rng.chance(if min > 1 { 400 } else { 100 }));

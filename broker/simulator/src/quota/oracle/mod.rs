@@ -11,7 +11,7 @@ mod observe;
 mod promise;
 mod watch;
 
-use super::Tried;
+use super::SeedResult;
 use crate::random::Rng;
 use crate::scenario::{Cluster, Stuck};
 use model::World;
@@ -19,9 +19,9 @@ use watch::Watch;
 
 /// Generates the tree and workload of a seed, and checks it until preemption has stopped.
 #[must_use]
-pub fn try_tree(seed: u64, with_story: bool) -> Tried {
+pub fn run_tree_seed(seed: u64, with_trace: bool) -> SeedResult {
     let world = generate::world(&mut Rng::new(seed).fork("oracle"));
-    let mut watch = Watch::new(&world, with_story);
+    let mut watch = Watch::new(&world, with_trace);
     if let Err(stuck) = play(&world, &mut watch) {
         watch.violated("stuck", stuck.to_string());
     }
@@ -29,18 +29,18 @@ pub fn try_tree(seed: u64, with_story: bool) -> Tried {
 }
 
 fn play(world: &World, watch: &mut Watch<'_>) -> Result<(), Stuck> {
-    let mut cluster = Cluster::found()?;
-    cluster.carry_out(&world.setup())?;
+    let mut cluster = Cluster::new()?;
+    cluster.perform(&world.setup())?;
     for (at, event) in &world.events {
-        cluster.pass_until(*at, &mut |cluster| watch.look(cluster))?;
-        watch.look(&mut cluster);
-        watch.happens(*at, event);
-        cluster.carry_out(&[world.deed(event)])?;
-        watch.look(&mut cluster);
+        cluster.advance_to(*at, &mut |cluster| watch.check(cluster))?;
+        watch.check(&mut cluster);
+        watch.record(*at, event);
+        cluster.perform(&[world.action(event)])?;
+        watch.check(&mut cluster);
     }
     while let Some(until) = watch.settles_at().filter(|until| *until > cluster.now()) {
-        cluster.pass_until(until, &mut |cluster| watch.look(cluster))?;
-        watch.look(&mut cluster);
+        cluster.advance_to(until, &mut |cluster| watch.check(cluster))?;
+        watch.check(&mut cluster);
     }
     Ok(())
 }

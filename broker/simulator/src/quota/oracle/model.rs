@@ -13,7 +13,7 @@ use mete_model::{
 
 use crate::scenario::{ScenarioAction, Work};
 
-/// GPUs, CPUs and GiB of memory. Each kind brings those after it along.
+/// GPUs, CPUs and GiB of memory. A guarantee of one kind implies those after it.
 pub(super) type Amounts = [u64; 3];
 
 pub(super) const GPU: usize = 0;
@@ -29,7 +29,7 @@ const UNITS: Amounts = [1000, 1000, 1 << 30];
 
 #[derive(Clone, Debug)]
 pub(super) struct Node {
-    pub(super) has: Amounts,
+    pub(super) capacity: Amounts,
     pub(super) rack: usize,
     pub(super) tainted: bool,
 }
@@ -107,7 +107,7 @@ impl World {
         (0..self.roles.len()).filter(move |child| self.roles[*child].parent == role)
     }
 
-    /// What is set, or the children's sum.
+    /// The configured guarantee, or the children's sum.
     pub(super) fn guarantee(&self, role: usize, kind: usize) -> u64 {
         let sum = || {
             self.children(Some(role))
@@ -138,7 +138,7 @@ impl World {
 
     /// The nodes and roles.
     pub(super) fn setup(&self) -> Vec<ScenarioAction> {
-        let mut deeds: Vec<ScenarioAction> = self.nodes.iter().enumerate().map(join).collect();
+        let mut actions: Vec<ScenarioAction> = self.nodes.iter().enumerate().map(join).collect();
         let roles = self.roles.iter();
         let patches = roles
             .clone()
@@ -149,15 +149,15 @@ impl World {
             patch.insist = Some(if insists { Insist::On } else { Insist::Off });
             extras.roles.insert(name(&role.path), patch);
         }
-        deeds.push(ScenarioAction::RolesWithExtras {
+        actions.push(ScenarioAction::RolesWithExtras {
             roles: patches.collect(),
             root: RootPatch::default(),
             extras,
         });
-        deeds
+        actions
     }
 
-    pub(super) fn deed(&self, event: &Event) -> ScenarioAction {
+    pub(super) fn action(&self, event: &Event) -> ScenarioAction {
         match *event {
             Event::Submit(job) => ScenarioAction::Claim(Box::new(self.work(job))),
             Event::FinishOne(job) => ScenarioAction::Finish(claim_id(job), 1),
@@ -229,9 +229,9 @@ impl Role {
 
 impl Job {
     fn constraints(&self) -> Constraints {
-        let spread = |label: &str, most| {
+        let spread = |label: &str, max| {
             let label = label.to_owned();
-            Some(Spread { label, most })
+            Some(Spread { label, most: max })
         };
         let together = (self.layout == Layout::OneRack).then(|| name::<Together>("rack"));
         Constraints {
@@ -247,8 +247,8 @@ impl Job {
                 .collect(),
             together: together.into_iter().collect(),
             spread: match self.layout {
-                Layout::PerNode(most) => spread("node", most),
-                Layout::PerRack(most) => spread("rack", most),
+                Layout::PerNode(max) => spread("node", max),
+                Layout::PerRack(max) => spread("rack", max),
                 Layout::Anywhere | Layout::OneRack => None,
             },
             ..Constraints::default()
@@ -272,7 +272,7 @@ pub(super) fn index(name: &str) -> usize {
 }
 
 fn join((number, node): (usize, &Node)) -> ScenarioAction {
-    let devices: Vec<Device> = (0..node.has[GPU])
+    let devices: Vec<Device> = (0..node.capacity[GPU])
         .map(|gpu| Device {
             id: name(&format!("gpu-{gpu}")),
             class: name("gpu"),
@@ -292,8 +292,8 @@ fn join((number, node): (usize, &Node)) -> ScenarioAction {
     );
     let inventory = Inventory {
         total: Resources {
-            cpu: MilliCpu(node.has[CPU] * UNITS[CPU]),
-            memory: Bytes(node.has[MEMORY] * UNITS[MEMORY]),
+            cpu: MilliCpu(node.capacity[CPU] * UNITS[CPU]),
+            memory: Bytes(node.capacity[MEMORY] * UNITS[MEMORY]),
             devices: shares.collect(),
             ..Resources::default()
         },

@@ -3,38 +3,42 @@
 use mete_model::quota::Cause;
 
 use super::model::{World, all_kinds};
-use super::observe::{Notice, Seen, Task, Usage};
+use super::observe::{Notice, Observation, Task, Usage};
 
-/// What is wrong with a ticket, given the cluster just before it and just after.
-pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2]) -> Option<String> {
+/// A ticket's violation, if any, given the cluster just before and after it opened.
+pub(super) fn fault(
+    world: &World,
+    notice: &Notice,
+    [earlier, observed]: [&Observation; 2],
+) -> Option<String> {
     let job = &world.jobs[notice.job];
     if notice.grace < world.roles[job.role].grace {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
-    let victims: Vec<Task> = [notice.victims.as_slice(), &notice.gone].concat();
-    let newer = seen.notices.iter().filter(|it| it.id > notice.id);
+    let victims: Vec<Task> = [notice.victims.as_slice(), &notice.preempted].concat();
+    let newer = observed.notices.iter().filter(|it| it.id > notice.id);
     let newer = newer.flat_map(|it| &it.victims);
-    let after = Usage::of(world, seen.staying.iter().chain(newer));
+    let after = Usage::of(world, observed.staying.iter().chain(newer));
     let before = after.with(world, &victims, []);
 
-    // Only what is short for certain: also if everything under notice had already left.
+    // A kind counts as short only if it would be even after all tasks under notice had left.
     let is_short = |kind: usize| {
         let now = Usage::of(
             world,
-            seen.staying.iter().chain(&victims).chain(&notice.slots),
+            observed.staying.iter().chain(&victims).chain(&notice.slots),
         );
         let then = Usage::of(world, earlier.staying.iter().chain(&notice.slots));
         let overfills =
             |node| now.overfills(world, node, kind) && then.overfills(world, node, kind);
         world.is_guaranteed(kind) && notice.slots.iter().any(|slot| overfills(slot.node))
     };
-    let is_by_right = matches!(notice.cause, Cause::R1 | Cause::R1L);
-    let stays = Usage::of(
+    let is_by_guarantee = matches!(notice.cause, Cause::R1 | Cause::R1L);
+    let stable = Usage::of(
         world,
         earlier
             .staying
             .iter()
-            .filter(|it| seen.staying.contains(it)),
+            .filter(|it| observed.staying.contains(it)),
     );
     let owns = |role: usize, kind: usize| {
         let used = |usage: &Usage| {
@@ -42,7 +46,7 @@ pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2])
                 .with(world, &notice.slots, [])
                 .committed(world, Some(role), kind)
         };
-        job.task[kind] > 0 && used(&stays).min(used(&after)) <= world.guarantee(role, kind)
+        job.task[kind] > 0 && used(&stable).min(used(&after)) <= world.guarantee(role, kind)
     };
 
     for victim in &victims {
@@ -51,8 +55,9 @@ pub(super) fn fault(world: &World, notice: &Notice, [earlier, seen]: [&Seen; 2])
         let outside = world
             .path(job.role)
             .take_while(|it| !world.is_under(victim.role, *it));
-        let is_owned = |kind: usize| is_by_right && outside.clone().any(|role| owns(role, kind));
-        if is_by_right && !all_kinds().any(is_owned) {
+        let is_owned =
+            |kind: usize| is_by_guarantee && outside.clone().any(|role| owns(role, kind));
+        if is_by_guarantee && !all_kinds().any(is_owned) {
             return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
         let may_lose = |kind: usize| {

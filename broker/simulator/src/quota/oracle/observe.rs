@@ -20,17 +20,17 @@ pub(super) struct Notice {
     pub(super) cause: Cause,
     pub(super) job: usize,
     pub(super) grace: Span,
-    /// Tasks that it still makes room for.
+    /// The tasks that it still frees capacity for.
     pub(super) slots: Vec<Task>,
-    /// Those that have not ended.
+    /// The live victims.
     pub(super) victims: Vec<Task>,
-    /// Those that have ended for it.
-    pub(super) gone: Vec<Task>,
+    /// The victims that it has ended.
+    pub(super) preempted: Vec<Task>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
-    /// Tasks that nobody has asked to end.
+pub(super) struct Observation {
+    /// Tasks that are neither victims nor being killed.
     pub(super) staying: Vec<Task>,
     /// Tasks that are being killed, and are in no ticket.
     pub(super) stopping: Vec<Task>,
@@ -53,11 +53,11 @@ fn killed_by(run: &Run) -> Option<TicketId> {
 
 pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
     let job = index(ticket.claimant.as_ref()?.claim.as_str());
-    let victims = |is_meant: fn(VictimEnd) -> bool| {
+    let victims = |is_selected: fn(VictimEnd) -> bool| {
         let victims = ticket
             .victims()
             .map(|(_, it)| it)
-            .filter(|it| is_meant(it.end));
+            .filter(|it| is_selected(it.end));
         let runs = victims.filter_map(|it| {
             let live = state.run(it.framework, &it.run);
             live.or_else(|| state.past_run(it.framework, &it.run))
@@ -67,9 +67,9 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
         own.filter_map(|run| task(state, run)).collect()
     };
     let mut slots = Vec::new();
-    for place in &ticket.places {
-        let node = index(&state.agent(place.agent)?.node_name);
-        slots.extend(place.slots.iter().map(|_| Task { job, node }));
+    for placement in &ticket.places {
+        let node = index(&state.agent(placement.agent)?.node_name);
+        slots.extend(placement.slots.iter().map(|_| Task { job, node }));
     }
     Some(Notice {
         id: ticket.id,
@@ -78,13 +78,13 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
         grace: ticket.deadline.since(ticket.opened),
         slots,
         victims: victims(|end| end == VictimEnd::Live),
-        gone: victims(VictimEnd::is_reclaimed),
+        preempted: victims(VictimEnd::is_reclaimed),
     })
 }
 
-impl Seen {
+impl Observation {
     pub(super) fn of(world: &World, state: &State) -> Self {
-        let mut seen = Self {
+        let mut observed = Self {
             notices: state
                 .open_tickets()
                 .filter_map(|it| notice(state, it))
@@ -96,17 +96,17 @@ impl Seen {
             let named_by = state.ticket_of_run(run.framework, &run.id).map(|it| it.id);
             match &run.kill {
                 Some(_) if named_by.is_none() || named_by != killed_by(run) => {
-                    seen.stopping.extend(task(state, run))
+                    observed.stopping.extend(task(state, run))
                 }
-                None if named_by.is_none() => seen.staying.extend(task(state, run)),
+                None if named_by.is_none() => observed.staying.extend(task(state, run)),
                 Some(_) | None => {}
             }
         }
-        seen.staying.sort_unstable();
+        observed.staying.sort_unstable();
         for record in state.frameworks().flat_map(|it| state.claims(it.id)) {
-            seen.waiting[index(record.claim.id.as_str())] = record.remaining();
+            observed.waiting[index(record.claim.id.as_str())] = record.remaining();
         }
-        seen
+        observed
     }
 
     /// Every task that holds resources.
@@ -121,7 +121,7 @@ impl Seen {
     }
 }
 
-/// What some tasks use.
+/// The resource usage of a set of tasks.
 #[derive(Clone, Debug)]
 pub(super) struct Usage {
     /// By role, without its children.
@@ -141,7 +141,7 @@ impl Usage {
         empty.with(world, tasks, [])
     }
 
-    /// The same with more tasks, and without some.
+    /// A copy with some tasks added and others removed.
     pub(super) fn with<'a>(
         &self,
         world: &World,
@@ -150,12 +150,12 @@ impl Usage {
     ) -> Self {
         let mut usage = self.clone();
         let more = more.into_iter().map(|task| (task, true));
-        for (task, comes) in more.chain(less.into_iter().map(|task| (task, false))) {
+        for (task, is_added) in more.chain(less.into_iter().map(|task| (task, false))) {
             let job = &world.jobs[task.job];
             for sums in [&mut usage.own[job.role], &mut usage.nodes[task.node]] {
                 for kind in all_kinds() {
                     let amount = job.task[kind];
-                    sums[kind] = if comes {
+                    sums[kind] = if is_added {
                         sums[kind] + amount
                     } else {
                         sums[kind] - amount
@@ -172,7 +172,7 @@ impl Usage {
         let job = &world.jobs[task.job];
         let shared = world
             .path(job.role)
-            .find(|above| world.is_under(role, *above));
+            .find(|ancestor| world.is_under(role, *ancestor));
         for kind in all_kinds() {
             self.own[job.role][kind] -= job.task[kind];
             shared.map_or(&mut self.unowned, |it| &mut self.own[it])[kind] += job.task[kind];
@@ -190,6 +190,6 @@ impl Usage {
 
     /// Whether a node is short of a kind.
     pub(super) fn overfills(&self, world: &World, node: usize, kind: usize) -> bool {
-        self.nodes[node][kind] > world.nodes[node].has[kind]
+        self.nodes[node][kind] > world.nodes[node].capacity[kind]
     }
 }

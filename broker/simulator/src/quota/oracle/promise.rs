@@ -1,9 +1,9 @@
 //! Decides by brute force whether the documented quota rules entitle a waiting job to start.
 
 use super::model::{Amounts, Job, Layout, World, all_kinds};
-use super::observe::{Seen, Task, Usage};
+use super::observe::{Observation, Task, Usage};
 
-/// How a job could start: where, and at whose cost.
+/// A placement and victims with which a job could start.
 #[derive(Clone, Debug)]
 pub(super) struct Witness {
     pub(super) tasks: Vec<Task>,
@@ -11,18 +11,18 @@ pub(super) struct Witness {
 }
 
 /// The cluster as one waiting job finds it.
-struct Question<'a> {
+struct Query<'a> {
     world: &'a World,
     job: &'a Job,
     /// The job's own tasks.
     members: Vec<Task>,
-    /// What the job's own tickets make room for.
+    /// The tasks that the job's own tickets free capacity for.
     slots: Vec<Task>,
     /// Possible victims, sorted.
     staying: Vec<Task>,
-    /// What counts against nodes, limits, reserves and the job's own guarantees.
+    /// The usage that counts against nodes, limits, reserves and the job's own guarantees.
     occupied: Usage,
-    /// What counts against the guarantees of victims.
+    /// The usage that counts against the guarantees of victims.
     charged: Usage,
     capacity: Amounts,
 }
@@ -40,14 +40,21 @@ struct Contest<'a> {
 ///
 /// The tickets of other jobs keep their deadlines, so the job must be owed its start at each stage
 /// of those.
-pub(super) fn witness(world: &World, seen: &Seen, number: usize) -> Option<Witness> {
-    let search = |stage| search(&Question::new(world, seen, number, stage), seen, number);
-    let is_alone = seen.stopping.is_empty() && seen.notices.iter().all(|it| it.job == number);
+pub(super) fn witness(world: &World, observed: &Observation, number: usize) -> Option<Witness> {
+    let search = |stage| {
+        search(
+            &Query::new(world, observed, number, stage),
+            observed,
+            number,
+        )
+    };
+    let is_alone =
+        observed.stopping.is_empty() && observed.notices.iter().all(|it| it.job == number);
     let holds = |_: &Witness| is_alone || search(Stage::Both).and(search(Stage::After)).is_some();
     search(Stage::Before).filter(holds)
 }
 
-/// Who holds the room that the tickets of other jobs are about.
+/// Which side holds the capacity that other jobs' tickets transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The victims.
@@ -58,11 +65,11 @@ enum Stage {
     After,
 }
 
-fn search(question: &Question<'_>, seen: &Seen, number: usize) -> Option<Witness> {
-    let world = question.world;
-    let running = u32::try_from(question.members.len()).unwrap_or(u32::MAX);
-    let next = question.job.min.saturating_sub(running).max(1);
-    if seen.waiting[number] < next {
+fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Witness> {
+    let world = query.world;
+    let running = u32::try_from(query.members.len()).unwrap_or(u32::MAX);
+    let next = query.job.min.saturating_sub(running).max(1);
+    if observed.waiting[number] < next {
         return None;
     }
     let mut placements = vec![Vec::new()];
@@ -71,55 +78,59 @@ fn search(question: &Question<'_>, seen: &Seen, number: usize) -> Option<Witness
             let nodes = tasks.last().map_or(0, |last| last.node)..world.nodes.len();
             nodes.map(|node| [tasks.as_slice(), &[Task { job: number, node }]].concat())
         });
-        placements = longer.filter(|tasks| question.is_allowed(tasks)).collect();
+        placements = longer.filter(|tasks| query.is_allowed(tasks)).collect();
     }
     let mut idle = placements.iter();
-    let idle = idle.find(|it| question.short(it, &[]) == [false; 3] && !question.is_used_up(it));
+    let idle = idle.find(|it| query.short(it, &[]) == [false; 3] && !query.is_used_up(it));
     let idle = idle.map(|tasks| (tasks, Vec::new()));
     let reclaimed = || {
         placements
             .iter()
-            .find_map(|it| Some((it, question.victims(it)?)))
+            .find_map(|it| Some((it, query.victims(it)?)))
     };
     let (tasks, victims) = idle.or_else(reclaimed)?;
     let tasks = tasks.clone();
     Some(Witness { tasks, victims })
 }
 
-impl<'a> Question<'a> {
-    fn new(world: &'a World, seen: &Seen, number: usize, stage: Stage) -> Self {
-        let (own, others): (Vec<_>, Vec<_>) = seen.notices.iter().partition(|it| it.job == number);
-        let mut staying = seen.staying.clone();
+impl<'a> Query<'a> {
+    fn new(world: &'a World, observed: &Observation, number: usize, stage: Stage) -> Self {
+        let (own, others): (Vec<_>, Vec<_>) =
+            observed.notices.iter().partition(|it| it.job == number);
+        let mut staying = observed.staying.clone();
         staying.extend(own.iter().flat_map(|notice| &notice.victims));
         staying.sort_unstable();
         let promised = others.iter().flat_map(|notice| &notice.slots);
         let charged = Usage::of(world, &staying);
         let leaving = others.iter().flat_map(|notice| &notice.victims);
         let leaving = leaving
-            .chain(&seen.stopping)
+            .chain(&observed.stopping)
             .filter(|_| stage != Stage::After);
         let promised = promised.filter(|_| stage != Stage::Before);
         let mut occupied = charged.with(world, promised.clone().chain(leaving.clone()), []);
         for task in promised.chain(leaving).filter(|_| stage == Stage::Both) {
             occupied.lift(world, *task, world.jobs[number].role);
         }
-        // Free room on a tainted node counts only while a waiting job tolerates it.
-        let mut jobs = world.jobs.iter().zip(&seen.waiting);
+        // Free capacity on a tainted node counts only while a waiting job tolerates it.
+        let mut jobs = world.jobs.iter().zip(&observed.waiting);
         let is_tolerated = jobs.any(|(job, waiting)| job.tolerates && *waiting > 0);
         let mut capacity = [0; 3];
         for (node, used) in world
             .nodes
             .iter()
-            .zip(&Usage::of(world, &seen.running()).nodes)
+            .zip(&Usage::of(world, &observed.running()).nodes)
         {
             let counts = if node.tainted && !is_tolerated {
                 used
             } else {
-                &node.has
+                &node.capacity
             };
             all_kinds().for_each(|kind| capacity[kind] += counts[kind]);
         }
-        let members = seen.running().into_iter().filter(|task| task.job == number);
+        let members = observed
+            .running()
+            .into_iter()
+            .filter(|task| task.job == number);
         Self {
             world,
             job: &world.jobs[number],
@@ -145,8 +156,8 @@ impl<'a> Question<'a> {
             let is_laid_out = match job.layout {
                 Layout::Anywhere => true,
                 Layout::OneRack => in_rack == all().count(),
-                Layout::PerNode(most) => on_node <= most as usize,
-                Layout::PerRack(most) => in_rack <= most as usize,
+                Layout::PerNode(max) => on_node <= max as usize,
+                Layout::PerRack(max) => in_rack <= max as usize,
             };
             is_laid_out
                 && job.rack.is_none_or(|it| it == node.rack)
@@ -154,24 +165,24 @@ impl<'a> Question<'a> {
         })
     }
 
-    /// The kinds that tasks lack after some victims have gone: on a node, under a limit, or beside
+    /// The kinds that tasks lack after some victims have ended: on a node, under a limit, or after
     /// the reserves.
     fn short(&self, tasks: &[Task], victims: &[Task]) -> [bool; 3] {
         let (world, before) = (self.world, &self.occupied);
         let after = before.with(world, tasks, victims);
         [0, 1, 2].map(|kind| {
-            let passes = |role, bound: u64| {
+            let exceeds = |role, bound: u64| {
                 after.committed(world, role, kind) > bound.max(before.committed(world, role, kind))
             };
             let is_limited = |role: usize| {
-                world.roles[role].limit[kind].is_some_and(|limit| passes(Some(role), limit))
+                world.roles[role].limit[kind].is_some_and(|limit| exceeds(Some(role), limit))
             };
             self.job.task[kind] > 0
                 && (tasks
                     .iter()
                     .any(|task| after.overfills(world, task.node, kind))
                     || world.path(self.job.role).any(is_limited)
-                    || passes(None, self.capacity[kind]))
+                    || exceeds(None, self.capacity[kind]))
         })
     }
 
@@ -183,12 +194,12 @@ impl<'a> Question<'a> {
         let after = self
             .occupied
             .with(world, self.slots.iter().chain(tasks), []);
-        let passes = |role: usize, kind: usize| {
+        let exceeds = |role: usize, kind: usize| {
             let limit = world.roles[role].limit[kind].filter(|_| self.job.task[kind] > 0);
             limit.is_some_and(|limit| after.committed(world, Some(role), kind) > limit)
         };
         let mut path = world.path(self.job.role);
-        is_elsewhere && path.any(|role| all_kinds().any(|kind| passes(role, kind)))
+        is_elsewhere && path.any(|role| all_kinds().any(|kind| exceeds(role, kind)))
     }
 
     /// Victims that some guarantee on the job's path entitles these tasks to.
@@ -201,8 +212,10 @@ impl<'a> Question<'a> {
                     && after.committed(world, Some(scope), kind) <= world.guarantee(scope, kind)
             };
             let comes_with = |kind: usize, lead: usize| {
-                let mut nodes = tasks.iter().map(|task| world.nodes[task.node].has);
-                nodes.all(|has| job.task[kind] * has[lead] <= job.task[lead] * has[kind])
+                let mut nodes = tasks.iter().map(|task| world.nodes[task.node].capacity);
+                nodes.all(|capacity| {
+                    job.task[kind] * capacity[lead] <= job.task[lead] * capacity[kind]
+                })
             };
             let is_due = |kind| owns(kind) || (0..kind).any(|it| owns(it) && comes_with(kind, it));
             let mut kinds = all_kinds().filter(|kind| short[*kind]);
@@ -267,7 +280,7 @@ impl<'a> Question<'a> {
         let mut kinds: Vec<usize> = held.clone().filter(|kind| is_unowned(*kind)).collect();
         let owned: Vec<usize> = held.clone().filter(|kind| contest.owned[*kind]).collect();
         if owned.is_empty() {
-            // What came with a kind that the victim owns yields only to its own owner.
+            // A kind implied by one that the victim owns yields only to its own owner.
             kinds.extend(held.filter(|lead| (lead + 1..all_kinds().end).any(is_unowned)));
         } else if !after.is_some_and(|after| owned.iter().any(|kind| exceeds(after, *kind, 0))) {
             let borrowed = owned
@@ -294,10 +307,10 @@ impl<'a> Question<'a> {
         let after = before.with(world, contest.tasks, victims);
         // Within a family that borrows, the siblings pay.
         let grows = |role: usize, kind: usize| {
-            let most = before
+            let max = before
                 .committed(world, Some(role), kind)
                 .max(world.guarantee(role, kind));
-            contest.owned[kind] && after.committed(world, Some(role), kind) > most
+            contest.owned[kind] && after.committed(world, Some(role), kind) > max
         };
         if world
             .path(contest.scope)
@@ -334,7 +347,8 @@ impl<'a> Question<'a> {
             || all_kinds().all(|kind| self.loss(&lost, None, kind) <= gain(kind))
     }
 
-    /// What owners at or below a role lose. What a parent loses with its children counts once.
+    /// The loss of guarantees in a role's subtree. A loss shared by a parent and its children
+    /// counts once.
     fn loss(&self, lost: &[Amounts], role: Option<usize>, kind: usize) -> u64 {
         let children = self.world.children(role);
         let below: u64 = children

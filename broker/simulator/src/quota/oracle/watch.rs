@@ -6,10 +6,10 @@ use mete_state::{State, Ticket};
 
 use super::model::{CPU, Event, GPU, Layout, MEMORY, World, all_kinds};
 use super::notice::fault;
-use super::observe::{Seen, Task, Usage, notice};
+use super::observe::{Observation, Task, Usage, notice};
 use super::promise::{Witness, witness};
 use crate::Violation;
-use crate::quota::Tried;
+use crate::quota::SeedResult;
 use crate::scenario::Cluster;
 
 /// Allowed on top of the grace: a second for tasks to stop, and three rounds.
@@ -24,10 +24,10 @@ const MAX_SETBACKS: u32 = 4;
 #[derive(Debug)]
 pub(super) struct Watch<'a> {
     world: &'a World,
-    tried: Tried,
-    with_story: bool,
+    result: SeedResult,
+    with_trace: bool,
     revision: u64,
-    seen: Seen,
+    observed: Observation,
     last_ticket: TicketId,
     /// By job: since when it is owed a start, and one way to give it.
     owed: Vec<Option<(Span, Witness)>>,
@@ -45,13 +45,13 @@ pub(super) struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    pub(super) fn new(world: &'a World, with_story: bool) -> Self {
+    pub(super) fn new(world: &'a World, with_trace: bool) -> Self {
         let mut watch = Self {
             world,
-            tried: Tried::default(),
-            with_story,
+            result: SeedResult::default(),
+            with_trace,
             revision: 0,
-            seen: Seen::default(),
+            observed: Observation::default(),
             last_ticket: TicketId(0),
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
@@ -68,27 +68,27 @@ impl<'a> Watch<'a> {
         watch
     }
 
-    pub(super) fn finish(self) -> Tried {
-        self.tried
+    pub(super) fn finish(self) -> SeedResult {
+        self.result
     }
 
     pub(super) fn violated(&mut self, checker: &'static str, detail: String) {
-        self.tried.violations.push(Violation { checker, detail });
+        self.result.violations.push(Violation { checker, detail });
     }
 
     fn log(&mut self, line: impl FnOnce() -> String) {
-        if self.with_story {
-            self.tried.story.push(line());
+        if self.with_trace {
+            self.result.trace.push(line());
         }
     }
 
-    pub(super) fn happens(&mut self, at: Span, event: &Event) {
+    pub(super) fn record(&mut self, at: Span, event: &Event) {
         let jobs = &self.world.jobs;
         self.log(|| match event {
             Event::Submit(job) => format!("{at} {event:?} {:?}", jobs[*job]),
             Event::FinishOne(_) | Event::Cancel(_) => format!("{at} {event:?}"),
         });
-        // Room that a job frees itself can spare its victims, and then its grace starts again.
+        // Capacity that a job frees itself can spare its victims, and then its grace starts again.
         if let Event::FinishOne(job) = event {
             self.owed[*job] = self.owed[*job].take().map(|(_, witness)| (at, witness));
         }
@@ -99,18 +99,18 @@ impl<'a> Watch<'a> {
 
     /// Until when the cluster must be watched at least; `None` after a violation.
     pub(super) fn settles_at(&self) -> Option<Span> {
-        let is_busy = !self.seen.notices.is_empty() || self.owed.iter().any(Option::is_some);
+        let is_busy = !self.observed.notices.is_empty() || self.owed.iter().any(Option::is_some);
         let quiet = if is_busy {
             Span::minutes(1)
         } else {
             self.world.quiet
         };
         let until = Span(self.last_change.0 + quiet.0);
-        self.tried.violations.is_empty().then_some(until)
+        self.result.violations.is_empty().then_some(until)
     }
 
-    pub(super) fn look(&mut self, cluster: &mut Cluster) {
-        if !self.tried.violations.is_empty() {
+    pub(super) fn check(&mut self, cluster: &mut Cluster) {
+        if !self.result.violations.is_empty() {
             return;
         }
         let at = cluster.now();
@@ -151,60 +151,64 @@ impl<'a> Watch<'a> {
     }
 
     fn changed(&mut self, state: &State, at: Span) {
-        let (world, seen) = (self.world, Seen::of(self.world, state));
+        let (world, observed) = (self.world, Observation::of(self.world, state));
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
         for notice in new.into_iter().filter_map(|ticket| notice(state, ticket)) {
             self.last_ticket = self.last_ticket.max(notice.id);
-            self.tried.tickets += 1;
+            self.result.tickets += 1;
             self.tickets += 1;
             if self.tickets > MAX_TICKETS {
                 self.violated("rest", "preemption does not stop".to_owned());
             }
             self.log(|| format!("{at}   {notice:?}"));
-            for victim in notice.victims.iter().chain(&notice.gone) {
+            for victim in notice.victims.iter().chain(&notice.preempted) {
                 let (has_won, count) = &mut self.setbacks[victim.job];
                 *count += u32::from(std::mem::take(has_won));
             }
             self.setbacks[notice.job].0 = true;
             self.counts_on_stopping = true;
-            let freed = Usage::of(world, notice.victims.iter().chain(&notice.gone)).nodes;
+            let freed = Usage::of(world, notice.victims.iter().chain(&notice.preempted)).nodes;
             let needed = Usage::of(world, &notice.slots).nodes;
             let mut nodes = freed.iter().zip(&needed);
             self.has_surplus[notice.job] |= nodes.any(|(freed, need)| freed[CPU] > need[CPU]);
-            if let Some(fault) = fault(world, &notice, [&self.seen, &seen]) {
+            if let Some(fault) = fault(world, &notice, [&self.observed, &observed]) {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
         }
-        self.tried.reclaimed = tickets().map(Ticket::reclaimed).sum();
-        self.counts_on_stopping &= !seen.stopping.is_empty();
-        if seen == self.seen {
+        self.result.reclaimed = tickets().map(Ticket::reclaimed).sum();
+        self.counts_on_stopping &= !observed.stopping.is_empty();
+        if observed == self.observed {
             return;
         }
         self.log(|| {
-            let open: Vec<_> = seen
+            let open: Vec<_> = observed
                 .notices
                 .iter()
                 .map(|it| (it.id.0, it.slots.len()))
                 .collect();
-            let tasks: Vec<_> = seen.running().iter().map(|it| (it.job, it.node)).collect();
+            let tasks: Vec<_> = observed
+                .running()
+                .iter()
+                .map(|it| (it.job, it.node))
+                .collect();
             format!(
                 "{at}   running {tasks:?}, waiting {:?}, tickets {open:?}",
-                seen.waiting
+                observed.waiting
             )
         });
         self.last_change = at;
-        self.check_bounds(&seen);
+        self.check_bounds(&observed);
         for job in 0..world.jobs.len() {
-            self.update_debt(job, &seen, at);
+            self.update_debt(job, &observed, at);
         }
-        self.seen = seen;
+        self.observed = observed;
     }
 
     /// Limits hold, and reserves stay idle: in the cluster and under each limit.
-    fn check_bounds(&mut self, seen: &Seen) {
-        let (world, usage) = (self.world, Usage::of(self.world, &seen.running()));
-        let ending = seen.stopping.iter().filter(|_| self.counts_on_stopping);
+    fn check_bounds(&mut self, observed: &Observation) {
+        let (world, usage) = (self.world, Usage::of(self.world, &observed.running()));
+        let ending = observed.stopping.iter().filter(|_| self.counts_on_stopping);
         let remaining = usage.with(world, [], ending);
         let is_tolerated = world.jobs.iter().any(|job| job.tolerates);
         let nodes = world
@@ -212,7 +216,7 @@ impl<'a> Watch<'a> {
             .iter()
             .filter(|node| is_tolerated || !node.tainted);
         for kind in all_kinds() {
-            let capacity = nodes.clone().map(|node| node.has[kind]).sum();
+            let capacity = nodes.clone().map(|node| node.capacity[kind]).sum();
             if remaining.committed(world, None, kind) > capacity {
                 self.violated(
                     "reserve",
@@ -238,28 +242,31 @@ impl<'a> Watch<'a> {
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
     /// the start itself can: with several kinds, a gang, a layout or a victim that freed too much.
-    fn update_debt(&mut self, job: usize, seen: &Seen, at: Span) {
-        let tasks = |seen: &Seen, own: bool| {
-            let staying = seen
+    fn update_debt(&mut self, job: usize, observed: &Observation, at: Span) {
+        let tasks = |observed: &Observation, own: bool| {
+            let staying = observed
                 .staying
                 .iter()
                 .filter(move |task| (task.job == job) == own);
             staying.copied().collect::<Vec<Task>>()
         };
-        let others = |seen: &Seen| {
-            let notices = seen.notices.iter().filter(|notice| notice.job != job);
-            (notices.cloned().collect::<Vec<_>>(), seen.stopping.clone())
+        let others = |observed: &Observation| {
+            let notices = observed.notices.iter().filter(|notice| notice.job != job);
+            (
+                notices.cloned().collect::<Vec<_>>(),
+                observed.stopping.clone(),
+            )
         };
         let count = |tasks: &[Task], task: &Task| tasks.iter().filter(|it| *it == task).count();
-        let (before, now) = (tasks(&self.seen, false), tasks(seen, false));
+        let (before, now) = (tasks(&self.observed, false), tasks(observed, false));
         if now.iter().any(|it| count(&now, it) > count(&before, it))
-            || others(seen) != others(&self.seen)
+            || others(observed) != others(&self.observed)
         {
             self.disturbed[job] = at;
         }
-        let witness = witness(self.world, seen, job);
+        let witness = witness(self.world, observed, job);
         let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
-        if tasks(seen, true) != tasks(&self.seen, true) {
+        if tasks(observed, true) != tasks(&self.observed, true) {
             let own = &self.world.jobs[job];
             let needs_ticket = witness.as_ref().is_some_and(|it| !it.victims.is_empty());
             let is_plain = own.min == 1
@@ -268,10 +275,11 @@ impl<'a> Watch<'a> {
                 && own.task[GPU] + own.task[MEMORY] == 0;
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
-        self.has_surplus[job] &= seen.notices.iter().any(|it| it.job == job);
+        self.has_surplus[job] &= observed.notices.iter().any(|it| it.job == job);
         // A gang that loses its running tasks needs a new ticket.
-        let members = |seen: &Seen| seen.running().iter().filter(|it| it.job == job).count();
-        if self.world.jobs[job].min > 1 && members(seen) < members(&self.seen) {
+        let members =
+            |observed: &Observation| observed.running().iter().filter(|it| it.job == job).count();
+        if self.world.jobs[job].min > 1 && members(observed) < members(&self.observed) {
             since = at;
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;

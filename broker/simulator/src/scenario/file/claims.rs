@@ -47,7 +47,7 @@ const KEYS: [&str; 24] = [
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    deeds: &mut Vec<ScenarioAction>,
+    actions: &mut Vec<ScenarioAction>,
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "claims")?) {
         let id = match ClaimId::new(name) {
@@ -62,7 +62,7 @@ pub(super) fn read_all(
             continue;
         };
         match read(reader, table, id.clone()) {
-            Ok(work) => deeds.push(ScenarioAction::Claim(Box::new(work))),
+            Ok(work) => actions.push(ScenarioAction::Claim(Box::new(work))),
             Err(fault) => reader.reject(value, format!("claim '{name}' {fault}")),
         }
         reader.new_claim(&id);

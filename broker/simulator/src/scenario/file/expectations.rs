@@ -28,36 +28,36 @@ const KEYS: [&str; 9] = [
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    wanted: &mut Vec<Expectation>,
+    expectations: &mut Vec<Expectation>,
 ) -> Result<(), String> {
     let table = value.get_ref().as_table();
     let table = table.ok_or("expected a table, such as [expect]")?;
     reader.keys(table, &KEYS, |reader, key, value| {
-        let word = match key {
+        let metric = match key {
             "target" => RoleMetric::Target,
             "used" => RoleMetric::Used,
             "borrowed" => RoleMetric::Borrowed,
             "lent" => RoleMetric::Lent,
             "refused" => {
-                let what = Condition::Refused(code(value)?);
-                wanted.push(reader.wanted(value, what));
+                let condition = Condition::Refused(code(value)?);
+                expectations.push(reader.expectation(value, condition));
                 return Ok(true);
             }
             "reclaimed" => {
                 for (rule, tasks) in reclaimed(value)? {
-                    wanted.push(reader.wanted(value, Condition::Reclaimed(rule, tasks)));
+                    expectations.push(reader.expectation(value, Condition::Reclaimed(rule, tasks)));
                 }
                 return Ok(true);
             }
             "running" | "waiting" | "notices" => {
                 for (name, value) in in_order(named(value, key)?) {
                     let claim = reader.known_claim(name)?;
-                    let what = match key {
+                    let condition = match key {
                         "running" => Condition::Running(claim, tasks(value)?),
-                        "notices" => Condition::Asked(claim, tasks(value)?),
+                        "notices" => Condition::UnderNotice(claim, tasks(value)?),
                         _ => Condition::Waiting(claim, reason(value)?),
                     };
-                    wanted.push(reader.wanted(value, what));
+                    expectations.push(reader.expectation(value, condition));
                 }
                 return Ok(true);
             }
@@ -68,8 +68,8 @@ pub(super) fn read_all(
             let role = reader.known_role(name)?;
             for (kind, amount) in amounts(value)? {
                 let amount = amount.unwrap_or(0);
-                let what = Condition::Number(word, role.clone(), kind, amount);
-                wanted.push(reader.wanted(value, what));
+                let condition = Condition::Number(metric, role.clone(), kind, amount);
+                expectations.push(reader.expectation(value, condition));
             }
         }
         Ok(true)
@@ -112,8 +112,11 @@ fn reason(value: &Value<'_>) -> Result<Option<Code>, String> {
 }
 
 impl Reader<'_> {
-    fn wanted(&self, value: &Value<'_>, what: Condition) -> Expectation {
+    fn expectation(&self, value: &Value<'_>, condition: Condition) -> Expectation {
         let line = self.mistakes.line(value.span().start);
-        Expectation { line, what }
+        Expectation {
+            line,
+            what: condition,
+        }
     }
 }

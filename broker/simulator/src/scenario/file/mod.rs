@@ -61,15 +61,15 @@ pub fn read(text: &str) -> Result<File, Vec<String>> {
 #[must_use]
 pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
     let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
-    for deed in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
-        if let ScenarioAction::Join { inventory, .. } = deed {
+    for action in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
+        if let ScenarioAction::Join { inventory, .. } = action {
             let total = Charge::of(&inventory.total);
             known.extend(total.iter().map(|(kind, _)| kind.to_string()));
         } else if let ScenarioAction::RolesWithExtras {
             roles,
             root,
             extras,
-        } = deed
+        } = action
         {
             known.extend(root.counted.keys().map(ToString::to_string));
             changes.extend(write_tree_change(roles, root, extras).0);
@@ -145,14 +145,14 @@ impl Reader<'_> {
 
     fn moment(&mut self, table: &DeTable<'_>, is_first: bool) {
         let mut at = Span::ZERO;
-        let mut deeds = StepActions::default();
+        let mut actions = StepActions::default();
         let mut wanted = Vec::new();
         let mut has_time = is_first;
         // Nodes and roles first, since a claim may precede the role that it names.
         self.keys(table, &[], |reader, key, value| {
             match key {
-                "nodes" => node::read_all(reader, value, &mut deeds.nodes)?,
-                "roles" => reader.roles(value, &mut deeds.roles)?,
+                "nodes" => node::read_all(reader, value, &mut actions.nodes)?,
+                "roles" => reader.roles(value, &mut actions.roles)?,
                 _ => {}
             }
             Ok(true)
@@ -168,27 +168,27 @@ impl Reader<'_> {
                     at = time(value)?;
                     reader.in_time(at)?;
                 }
-                ("root", _) => roles_file::root(value, &mut deeds.roles)?,
-                ("claims", _) => claims::read_all(reader, value, &mut deeds.claims)?,
-                ("finish", _) => reader.finish(value, &mut deeds.others)?,
+                ("root", _) => roles_file::root(value, &mut actions.roles)?,
+                ("claims", _) => claims::read_all(reader, value, &mut actions.claims)?,
+                ("finish", _) => reader.finish(value, &mut actions.others)?,
                 ("withdraw", _) => {
                     let claims = reader.known_claims(value)?;
-                    deeds
+                    actions
                         .others
                         .extend(claims.into_iter().map(ScenarioAction::Withdraw));
                 }
                 ("stop", _) => {
                     let claims = reader.known_claims(value)?;
-                    deeds
+                    actions
                         .others
                         .extend(claims.into_iter().map(ScenarioAction::Stop));
                 }
-                ("lose", _) => deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Lose),
+                ("lose", _) => actions.for_nodes(reader.known_nodes(value)?, ScenarioAction::Lose),
                 ("return", _) => {
-                    deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Return)
+                    actions.for_nodes(reader.known_nodes(value)?, ScenarioAction::Return)
                 }
                 ("remove", _) => {
-                    deeds.for_nodes(reader.known_nodes(value)?, ScenarioAction::Remove)
+                    actions.for_nodes(reader.known_nodes(value)?, ScenarioAction::Remove)
                 }
                 ("expect", _) => expectations::read_all(reader, value, &mut wanted)?,
                 _ => return Ok(false),
@@ -201,8 +201,11 @@ impl Reader<'_> {
                 "this step has no time; add one, such as at = \"10s\"",
             );
         }
-        let deeds = deeds.in_order();
-        self.file.scenario.moments.push(Moment { at, deeds });
+        let actions = actions.in_order();
+        self.file
+            .scenario
+            .moments
+            .push(Moment { at, deeds: actions });
         self.file.wanted.push(wanted);
     }
 
@@ -228,12 +231,16 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn finish(&mut self, value: &Value<'_>, deeds: &mut Vec<ScenarioAction>) -> Result<(), String> {
+    fn finish(
+        &mut self,
+        value: &Value<'_>,
+        actions: &mut Vec<ScenarioAction>,
+    ) -> Result<(), String> {
         let table = named(value, "finish")?;
         for (name, value) in in_order(table) {
             let claim = self.known_claim(name)?;
             let tasks = values::some(&plain(value.get_ref())?)?;
-            deeds.push(ScenarioAction::Finish(claim, tasks));
+            actions.push(ScenarioAction::Finish(claim, tasks));
         }
         Ok(())
     }
@@ -294,7 +301,7 @@ impl Reader<'_> {
     }
 }
 
-/// What a moment does, by kind.
+/// A step's actions, by kind.
 #[derive(Debug, Default)]
 struct StepActions {
     nodes: Vec<ScenarioAction>,
@@ -311,18 +318,18 @@ impl StepActions {
     /// Nodes come first, since guarantees depend on their capacity. Claims come last, so that they
     /// see the step's other changes.
     fn in_order(self) -> Vec<ScenarioAction> {
-        let mut deeds = self.nodes;
+        let mut actions = self.nodes;
         if self.roles != Change::default() {
             let (roles, root, extras) = self.roles.into_parts(&BTreeMap::new());
-            deeds.push(ScenarioAction::RolesWithExtras {
+            actions.push(ScenarioAction::RolesWithExtras {
                 roles,
                 root,
                 extras,
             });
         }
-        deeds.extend(self.others);
-        deeds.extend(self.claims);
-        deeds
+        actions.extend(self.others);
+        actions.extend(self.claims);
+        actions
     }
 }
 

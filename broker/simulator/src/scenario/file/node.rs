@@ -58,7 +58,7 @@ impl Totals {
     }
 }
 
-/// What all nodes of one name have.
+/// The settings of a group of nodes.
 #[derive(Debug, Default)]
 struct Node {
     count: Option<u32>,
@@ -74,7 +74,7 @@ struct Node {
 pub(super) fn read_all(
     reader: &mut Reader<'_>,
     value: &Value<'_>,
-    deeds: &mut Vec<ScenarioAction>,
+    actions: &mut Vec<ScenarioAction>,
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "nodes")?) {
         let Some(table) = value.get_ref().as_table() else {
@@ -98,7 +98,7 @@ pub(super) fn read_all(
             reader.reject(value, fault);
             continue;
         }
-        deeds.extend(names.into_iter().map(|name| ScenarioAction::Join {
+        actions.extend(names.into_iter().map(|name| ScenarioAction::Join {
             inventory: Box::new(node.inventory(&name)),
             node: name,
         }));

@@ -8,9 +8,9 @@ use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{Command, Verdict};
 
 /// The framework and incarnation that this command removed for its failover timeout, if any.
-pub(crate) fn expired(done: &AppliedCommand) -> Option<(FrameworkId, u64)> {
-    let outcome = done.result.as_ref().ok()?;
-    match (&done.command, &outcome.verdict) {
+pub(crate) fn expired(applied: &AppliedCommand) -> Option<(FrameworkId, u64)> {
+    let outcome = applied.result.as_ref().ok()?;
+    match (&applied.command, &outcome.verdict) {
         (
             Command::ExpireFramework {
                 framework,
@@ -37,9 +37,9 @@ pub(crate) struct Expiries {
 
 impl Expiries {
     /// Processes the next command and returns a violation, if any.
-    pub(crate) fn follow(&mut self, done: &AppliedCommand) -> Option<String> {
-        let outcome = done.result.as_ref().ok()?;
-        match (&done.command, &outcome.verdict) {
+    pub(crate) fn follow(&mut self, applied: &AppliedCommand) -> Option<String> {
+        let outcome = applied.result.as_ref().ok()?;
+        match (&applied.command, &outcome.verdict) {
             (
                 Command::Subscribe(subscribe),
                 Verdict::Subscribed {
@@ -48,12 +48,12 @@ impl Expiries {
                     ..
                 },
             ) => {
-                let facts = FrameworkRecord {
+                let record = FrameworkRecord {
                     timeout: subscribe.settings.failover_timeout,
                     incarnation: *incarnation,
                     away: None,
                 };
-                self.frameworks.insert(*framework, facts);
+                self.frameworks.insert(*framework, record);
             }
             (
                 Command::Disconnect {
@@ -62,22 +62,22 @@ impl Expiries {
                 },
                 _,
             ) => {
-                let facts = self.frameworks.entry(*framework).or_default();
-                if facts.incarnation == *incarnation {
-                    facts.away.get_or_insert(done.at);
+                let record = self.frameworks.entry(*framework).or_default();
+                if record.incarnation == *incarnation {
+                    record.away.get_or_insert(applied.at);
                 }
             }
             _ => {}
         }
-        let (framework, _) = expired(done)?;
-        let facts = self.frameworks.remove(&framework).unwrap_or_default();
-        let end = facts.timeout.zip(facts.away);
+        let (framework, _) = expired(applied)?;
+        let record = self.frameworks.remove(&framework).unwrap_or_default();
+        let end = record.timeout.zip(record.away);
         let end = end.map(|(timeout, away)| away.after(timeout));
-        let in_time = end.is_some_and(|end| end <= done.at);
+        let in_time = end.is_some_and(|end| end <= applied.at);
         (!in_time).then(|| {
             format!(
-                "index {} expires framework {framework} too early, at {}; the log shows {facts:?}",
-                done.revision, done.at.0
+                "index {} expires framework {framework} too early, at {}; the log shows {record:?}",
+                applied.revision, applied.at.0
             )
         })
     }
@@ -89,7 +89,7 @@ mod tests {
     use mete_state::Outcome;
     use mete_state::command::{FrameworkSettings, Subscribe};
 
-    fn done(revision: u64, at: u64, command: Command, verdict: Verdict) -> AppliedCommand {
+    fn applied(revision: u64, at: u64, command: Command, verdict: Verdict) -> AppliedCommand {
         let outcome = Outcome {
             verdict,
             ..Outcome::default()
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_back_or_not_away_for_long_enough_must_not_end() {
+    fn detects_early_expiry() {
         let framework = FrameworkId(uuid::Uuid::from_u128(1));
         let subscribed = |at| {
             let subscribe = Subscribe {
@@ -121,29 +121,29 @@ mod tests {
                 incarnation: 1,
                 known: true,
             };
-            done(1, at, Command::Subscribe(subscribe), verdict)
+            applied(1, at, Command::Subscribe(subscribe), verdict)
         };
         let left = |at| {
             let command = Command::Disconnect {
                 framework,
                 incarnation: 1,
             };
-            done(2, at, command, Verdict::Done)
+            applied(2, at, command, Verdict::Done)
         };
         let ended = |at| {
             let command = Command::ExpireFramework {
                 framework,
                 incarnation: 1,
             };
-            done(3, at, command, Verdict::TornDown(Vec::new()))
+            applied(3, at, command, Verdict::TornDown(Vec::new()))
         };
-        let found = |history: &[AppliedCommand]| {
+        let violations = |history: &[AppliedCommand]| {
             let mut expiries = Expiries::default();
-            history.iter().find_map(|done| expiries.follow(done))
+            history.iter().find_map(|applied| expiries.follow(applied))
         };
-        assert_eq!(found(&[subscribed(0), left(10), ended(110)]), None);
-        assert!(found(&[subscribed(0), left(10), ended(109)]).is_some());
-        assert!(found(&[subscribed(0), left(10), subscribed(50), ended(500)]).is_some());
-        assert!(found(&[subscribed(0), ended(500)]).is_some());
+        assert_eq!(violations(&[subscribed(0), left(10), ended(110)]), None);
+        assert!(violations(&[subscribed(0), left(10), ended(109)]).is_some());
+        assert!(violations(&[subscribed(0), left(10), subscribed(50), ended(500)]).is_some());
+        assert!(violations(&[subscribed(0), ended(500)]).is_some());
     }
 }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_an_older_process_begins_after_the_newer_ones_answer_is_wrong() {
+    fn detects_calls_started_after_fencing() {
         let mut fencing = Fencing::default();
         fencing.subscribed(0, 1, 10);
         fencing.subscribed(0, 2, 100);

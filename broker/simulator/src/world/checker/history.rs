@@ -29,9 +29,9 @@ pub(crate) struct History {
 
 impl History {
     /// Records a replica's applied command or digest, and returns a violation, if any.
-    pub(crate) fn told(&mut self, node: u64, told: ReplicaReport) -> Option<String> {
-        match told {
-            ReplicaReport::Applied(done) => self.applied(node, *done),
+    pub(crate) fn record(&mut self, node: u64, report: ReplicaReport) -> Option<String> {
+        match report {
+            ReplicaReport::Applied(applied) => self.applied(node, *applied),
             ReplicaReport::Digest { revision, digest } => {
                 let (first, by) = *self.digests.entry(revision).or_insert((digest, node));
                 (first != digest).then(|| {
@@ -44,31 +44,31 @@ impl History {
         }
     }
 
-    fn applied(&mut self, node: u64, done: AppliedCommand) -> Option<String> {
-        let index = done.revision;
+    fn applied(&mut self, node: u64, applied: AppliedCommand) -> Option<String> {
+        let index = applied.revision;
         let Some((first, by)) = self.by_index.get(&index) else {
-            self.by_index.insert(index, (done, node));
+            self.by_index.insert(index, (applied, node));
             return None;
         };
-        let same = first.command == done.command && first.result == done.result;
+        let same = first.command == applied.command && first.result == applied.result;
         (!same).then(|| {
             format!(
                 "at index {index}, master {node} applied {:?} with result {:?}, but master {by} \
                  applied {:?} with result {:?}",
-                done.command, done.result, first.command, first.result
+                applied.command, applied.result, first.command, first.result
             )
         })
     }
 
-    /// A replica leads this term.
+    /// Records a term's leader, and returns a violation if it has two.
     pub(crate) fn leads(&mut self, node: u64, term: u64) -> Option<String> {
         let first = *self.leaders.entry(term).or_insert(node);
         (first != node).then(|| format!("masters {first} and {node} both lead term {term}"))
     }
 
-    /// A call was answered as done at this revision.
+    /// Records that a call was acknowledged at this revision.
     ///
-    /// The verdict counts where it says whether something has changed.
+    /// The verdict is used to decide whether the call changed the state.
     pub(crate) fn acknowledged(
         &mut self,
         call: CallName,
@@ -95,7 +95,7 @@ impl History {
         self.by_index.len()
     }
 
-    /// Frameworks that ended because they were away for too long.
+    /// Frameworks whose failover timeout expired.
     pub(crate) fn expired(&self) -> usize {
         let applied = self.by_index.values();
         applied
@@ -105,63 +105,70 @@ impl History {
 
     /// Tickets that were opened, and runs that were evicted for them.
     pub(crate) fn reclaimed(&self) -> (usize, usize) {
-        let done = || self.by_index.values().map(|(done, _)| done);
-        let opened = done()
-            .filter(|done| matches!(done.command, Command::OpenTicket(_)) && done.result.is_ok());
-        let evicted = done().map(|done| tickets::evicted(done).len());
+        let applied = || self.by_index.values().map(|(applied, _)| applied);
+        let opened = applied().filter(|applied| {
+            matches!(applied.command, Command::OpenTicket(_)) && applied.result.is_ok()
+        });
+        let evicted = applied().map(|applied| tickets::evicted(applied).len());
         (opened.count(), evicted.sum())
     }
 
-    /// The final checks. `state` is the leader's state and `founded` the initial one.
-    pub(crate) fn finish(&self, mut founded: State, state: &State) -> Vec<String> {
-        let mut found = self.calls();
+    /// The final checks. `state` is the leader's state and `replayed` the initial one.
+    pub(crate) fn finish(&self, mut replayed: State, state: &State) -> Vec<String> {
+        let mut violations = self.calls();
         let mut expiries = expiry::Expiries::default();
         let mut tickets = tickets::Tickets::default();
-        for (index, (done, _)) in &self.by_index {
+        for (index, (applied, _)) in &self.by_index {
             if *index > state.revision() {
-                found.push(format!(
+                violations.push(format!(
                     "index {index} was applied, but the cluster's final revision is {}",
                     state.revision()
                 ));
                 break;
             }
             let stamped = Stamped {
-                at: done.at,
-                command: done.command.clone(),
+                at: applied.at,
+                command: applied.command.clone(),
             };
-            if let Command::Launch(launch) = &done.command {
-                found.extend(ledger::unlawful(&founded, launch, &done.result));
+            if let Command::Launch(launch) = &applied.command {
+                violations.extend(ledger::launch_violations(
+                    &replayed,
+                    launch,
+                    &applied.result,
+                ));
             }
-            found.extend(expiries.follow(done));
-            let result = founded.apply(*index, &stamped);
-            found.extend(tickets.follow(&founded));
-            if result != done.result {
-                found.push(format!(
+            violations.extend(expiries.follow(applied));
+            let result = replayed.apply(*index, &stamped);
+            violations.extend(tickets.follow(&replayed));
+            if result != applied.result {
+                violations.push(format!(
                     "on replay, index {index} gives {result:?}; it originally gave {:?}",
-                    done.result
+                    applied.result
                 ));
                 break;
             }
         }
-        if found.is_empty() && founded.digest() != state.digest() {
-            found.push(format!(
+        if violations.is_empty() && replayed.digest() != state.digest() {
+            violations.push(format!(
                 "replaying the log to index {} does not reproduce the leader's state at {}",
-                founded.revision(),
+                replayed.revision(),
                 state.revision()
             ));
         }
-        found
+        violations
     }
 
     /// Checks that numbered calls take effect at most once and in order, and that acknowledged ones
     /// did take effect.
     fn calls(&self) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         let mut effects: BTreeMap<CallName, u64> = BTreeMap::new();
         let mut last_call: BTreeMap<(FrameworkId, u64), u64> = BTreeMap::new();
         let mut newest: BTreeMap<FrameworkId, (u64, u64)> = BTreeMap::new();
-        for (index, (done, _)) in &self.by_index {
-            let Ok(outcome) = &done.result else { continue };
+        for (index, (applied, _)) in &self.by_index {
+            let Ok(outcome) = &applied.result else {
+                continue;
+            };
             if let Verdict::Subscribed {
                 framework,
                 incarnation,
@@ -170,26 +177,26 @@ impl History {
             {
                 newest.insert(*framework, (*incarnation, *index));
             }
-            let Some(caller) = done.command.caller() else {
+            let Some(caller) = applied.command.caller() else {
                 continue;
             };
             if let Some((incarnation, since)) = newest.get(&caller.framework)
                 && caller.incarnation < *incarnation
             {
-                found.push(format!(
+                violations.push(format!(
                     "index {index} is a call of incarnation {}, superseded by {incarnation} at \
                      {since}",
                     caller.incarnation
                 ));
             }
-            // A call that was logged again gives what it gave first, at its first index.
+            // A call that was logged again returns its first verdict and index.
             if caller.call == 0 || outcome.revision != *index {
                 continue;
             }
             let process = (caller.framework, caller.incarnation);
             let last = last_call.entry(process).or_default();
             if caller.call < *last {
-                found.push(format!(
+                violations.push(format!(
                     "index {index} applies call {} of {process:?} out of order, after call {last}",
                     caller.call
                 ));
@@ -197,7 +204,7 @@ impl History {
             *last = (*last).max(caller.call);
             let name = (Some(caller.framework), caller.incarnation, caller.call);
             if let Some(first) = effects.insert(name, *index) {
-                found.push(format!(
+                violations.push(format!(
                     "call {name:?} was applied twice, at indexes {first} and {index}"
                 ));
             }
@@ -205,20 +212,20 @@ impl History {
         for (name, revision, changed) in &self.acknowledged {
             let has_number = name.2 != 0;
             if *changed && has_number && effects.get(name) != Some(revision) {
-                found.push(format!(
+                violations.push(format!(
                     "call {name:?} was acknowledged at index {revision}, but applied at {:?}",
                     effects.get(name)
                 ));
             }
         }
-        found
+        violations
     }
 
     pub(crate) fn digest(&self, digest: &mut Digest) {
-        for (index, (done, node)) in &self.by_index {
+        for (index, (applied, node)) in &self.by_index {
             digest.add(*index);
             digest.add(*node);
-            digest.add(done.at.0);
+            digest.add(applied.at.0);
         }
         for (revision, (hash, _)) in &self.digests {
             digest.add(*revision);

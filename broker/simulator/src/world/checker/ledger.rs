@@ -12,10 +12,10 @@ use mete_model::{ClaimId, Code, Inventory, Resources};
 use mete_state::command::Launch;
 use mete_state::{AgentCondition, Outcome, Rejection, State, Verdict};
 
-/// Which runs have begun, and where.
+/// The machine on which each run started.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    begun: BTreeMap<RunKey, usize>,
+    machines: BTreeMap<RunKey, usize>,
 }
 
 impl Ledger {
@@ -28,9 +28,9 @@ impl Ledger {
         inventory: &Inventory,
         others: impl Iterator<Item = (&'a RunKey, &'a Resources, bool)>,
     ) -> Vec<String> {
-        let mut found = Vec::new();
-        if let Some(before) = self.begun.insert(key.clone(), agent) {
-            found.push(format!(
+        let mut violations = Vec::new();
+        if let Some(before) = self.machines.insert(key.clone(), agent) {
+            violations.push(format!(
                 "{key} starts on machine {agent}, but already started on {before}"
             ));
         }
@@ -38,7 +38,7 @@ impl Ledger {
         for (other, held, is_ending) in others {
             let cores = held.cores.intersection(&resources.cores);
             if !cores.is_empty() {
-                found.push(format!(
+                violations.push(format!(
                     "cores {cores} of machine {agent} are held by {other} and given to {key}"
                 ));
             }
@@ -46,7 +46,7 @@ impl Ledger {
                 let theirs = held.devices.iter().filter(|it| it.id == share.id);
                 let milli: u32 = theirs.map(|it| it.milli).sum();
                 if milli + share.milli > 1000 {
-                    found.push(format!(
+                    violations.push(format!(
                         "device {} of machine {agent} is held by {other} and given to {key}",
                         share.id
                     ));
@@ -62,21 +62,21 @@ impl Ledger {
         let total = &inventory.total;
         let over = sum.cpu > total.cpu || sum.memory > total.memory || sum.disk > total.disk;
         if over && inventory.topology_epoch == 1 {
-            found.push(format!(
+            violations.push(format!(
                 "starting {key} overcommits machine {agent}: {sum:?} held of {total:?}"
             ));
         }
-        found
+        violations
     }
 
     /// Runs that began anywhere.
     pub(crate) fn runs(&self) -> usize {
-        self.begun.len()
+        self.machines.len()
     }
 }
 
 /// Returns the reasons why a granted launch should have been refused, given the state before it.
-pub(crate) fn unlawful(
+pub(crate) fn launch_violations(
     before: &State,
     launch: &Launch,
     result: &Result<Outcome, Rejection>,
@@ -90,7 +90,7 @@ pub(crate) fn unlawful(
         return Vec::new();
     };
     if *revision <= before.revision() {
-        // A call that was logged again: judged at its first index.
+        // A repeated call was already checked at its first index.
         return Vec::new();
     }
     let (agent, framework) = (launch.agent, launch.caller.framework);
@@ -100,24 +100,24 @@ pub(crate) fn unlawful(
     let mut left = before.free(agent).cloned().unwrap_or_default();
     let mut licences = before.counted_free();
     let mut used: BTreeMap<&ClaimId, u32> = BTreeMap::new();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (task, verdict) in launch.tasks.iter().zip(verdicts) {
         if verdict.code != Code::Ok {
             continue;
         }
         let run = &task.run;
         if !is_ready {
-            found.push(format!(
+            violations.push(format!(
                 "{run} was granted on agent {agent}, which is not ready"
             ));
         }
         if let Err(shortage) = left.subtract(&task.resources) {
-            found.push(format!("{run} was granted on agent {agent}: {shortage}"));
+            violations.push(format!("{run} was granted on agent {agent}: {shortage}"));
         }
         let taken = &task.resources.counted;
         if let Some((name, want, have)) = licences.shortage(taken) {
             let name = name.as_str();
-            found.push(format!(
+            violations.push(format!(
                 "{run} was granted {want} licences of {name}, and {have} were free"
             ));
         }
@@ -126,12 +126,12 @@ pub(crate) fn unlawful(
             let used = used.entry(id).or_default();
             let claim = before.claim(framework, id);
             if claim.is_none_or(|claim| claim.remaining() <= *used) {
-                found.push(format!(
+                violations.push(format!(
                     "{run} was granted beyond what claim '{id}' asks for"
                 ));
             }
             *used += 1;
         }
     }
-    found
+    violations
 }

@@ -13,28 +13,28 @@ use crate::random::Digest;
 /// A framework and one of its keys, by position.
 pub(crate) type Key = (usize, usize);
 
-/// States looked at for one key before the search is given up.
+/// The maximum number of states searched per key.
 const MAX_STATES: usize = 200_000;
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
-    /// With the revision that must be there, or whatever is there.
+    /// Conditional on a revision, if one is given.
     Write {
         expected: Option<u64>,
     },
     Delete,
 }
 
-/// How it came out.
+/// An operation's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Value and revision, or nothing there.
+    /// The value and revision, or `None` if the key is absent.
     Read(Option<(u64, u64)>),
     /// At this revision.
     Written(u64),
-    /// Something else was there than expected.
+    /// The revision was not the expected one.
     Conflict,
 }
 
@@ -48,7 +48,7 @@ struct Operation {
     completed: Option<(Time, Outcome)>,
 }
 
-/// Everything that was done to the stores.
+/// The history of all store operations.
 #[derive(Debug, Default)]
 pub(crate) struct Linear {
     operations: Vec<Operation>,
@@ -62,7 +62,7 @@ impl Linear {
         self.last_value
     }
 
-    /// An operation begins; a write has the value that was taken last.
+    /// Records an invocation. A write uses the latest [`Self::next_value`].
     pub(crate) fn invoked(&mut self, key: Key, kind: Kind, at: Time) -> usize {
         let is_write = matches!(kind, Kind::Write { .. });
         self.operations.push(Operation {
@@ -86,7 +86,7 @@ impl Linear {
         }
     }
 
-    /// The last try was refused; one before it may have been done all the same.
+    /// A refusal leaves the operation open, since an earlier attempt may have taken effect.
     pub(crate) fn refused(&mut self, _operation: usize, _at: Time) {}
 
     /// How many operations were answered.
@@ -95,7 +95,7 @@ impl Linear {
         answered.count()
     }
 
-    /// Looks for an order of each key's operations.
+    /// Searches for a linearization of each key's operations.
     pub(crate) fn finish(&self) -> Vec<String> {
         let mut by_key: BTreeMap<Key, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
@@ -103,7 +103,7 @@ impl Linear {
         }
         let wrong = by_key
             .into_iter()
-            .filter(|(_, operations)| !has_order(operations));
+            .filter(|(_, operations)| !is_linearizable(operations));
         wrong
             .map(|((framework, key), operations)| {
                 format!(
@@ -130,7 +130,7 @@ struct Search<'a> {
     seen: BTreeSet<(Vec<u64>, u64)>,
 }
 
-fn has_order(operations: &[&Operation]) -> bool {
+fn is_linearizable(operations: &[&Operation]) -> bool {
     let mut values = BTreeMap::new();
     let mut observed = BTreeSet::new();
     for operation in operations {
@@ -172,15 +172,15 @@ impl Search<'_> {
     fn run(&mut self) -> bool {
         let words = self.operations.len().div_ceil(64);
         let mut waiting = vec![(vec![0_u64; words], 0_u64)];
-        while let Some((done, value)) = waiting.pop() {
+        while let Some((applied, value)) = waiting.pop() {
             if self.seen.len() >= MAX_STATES {
                 // The search is inconclusive, which is not a violation.
                 return true;
             }
-            if !self.seen.insert((done.clone(), value)) {
+            if !self.seen.insert((applied.clone(), value)) {
                 continue;
             }
-            let open = |at: &usize| done[at / 64] & (1 << (at % 64)) == 0;
+            let open = |at: &usize| applied[at / 64] & (1 << (at % 64)) == 0;
             let left: Vec<usize> = (0..self.operations.len()).filter(open).collect();
             let ends = left.iter().filter_map(|at| self.operations[*at].completed);
             let Some(first_end) = ends.map(|(at, _)| at).min() else {
@@ -192,19 +192,18 @@ impl Search<'_> {
                     continue;
                 }
                 if let Some(next) = self.effects(operation, value) {
-                    let mut done = done.clone();
-                    done[at / 64] |= 1 << (at % 64);
-                    waiting.push((done, next));
+                    let mut applied = applied.clone();
+                    applied[at / 64] |= 1 << (at % 64);
+                    waiting.push((applied, next));
                 }
             }
         }
         false
     }
 
-    /// What is there after the operation, for each way that it may have gone.
+    /// The value after the operation; `None` if it cannot take effect on this value.
     fn effects(&self, operation: &Operation, value: u64) -> Option<u64> {
-        let expected_is_here =
-            |revision: u64| value != 0 && self.values.get(&revision) == Some(&value);
+        let is_current = |revision: u64| value != 0 && self.values.get(&revision) == Some(&value);
         match (
             operation.kind,
             operation.completed.map(|(_, outcome)| outcome),
@@ -221,13 +220,13 @@ impl Search<'_> {
                     expected: Some(expected),
                 },
                 Some(Outcome::Written(_)) | None,
-            ) => expected_is_here(expected).then_some(operation.value),
+            ) => is_current(expected).then_some(operation.value),
             (
                 Kind::Write {
                     expected: Some(expected),
                 },
                 Some(Outcome::Conflict),
-            ) => (!expected_is_here(expected)).then_some(value),
+            ) => (!is_current(expected)).then_some(value),
             (Kind::Delete, Some(Outcome::Written(_) | Outcome::Conflict) | None) => Some(0),
             (Kind::Read, _) | (Kind::Write { .. } | Kind::Delete, Some(_)) => None,
         }
@@ -238,7 +237,7 @@ impl Search<'_> {
 mod tests {
     use super::*;
 
-    /// What, the value, when it was called, and how it was answered.
+    /// The kind, value, invocation time and response.
     type Line = (Kind, u64, Time, Option<(Time, Outcome)>);
 
     fn history(operations: &[Line]) -> bool {
@@ -252,7 +251,7 @@ mod tests {
                 completed: *completed,
             })
             .collect();
-        has_order(&operations.iter().collect::<Vec<_>>())
+        is_linearizable(&operations.iter().collect::<Vec<_>>())
     }
 
     const WRITE: Kind = Kind::Write { expected: None };
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_begins_after_a_write_was_answered_sees_it() {
+    fn detects_stale_read() {
         assert!(history(&[
             (WRITE, 1, 0, wrote(10, 5)),
             (Kind::Read, 0, 11, read(12, 1, 5)),
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_that_overlap_may_take_effect_in_either_order() {
+    fn overlapping_writes_take_either_order() {
         let both = [(WRITE, 1, 0, wrote(10, 5)), (WRITE, 2, 0, wrote(10, 6))];
         for (value, revision) in [(1, 5), (2, 6)] {
             let mut all = both.to_vec();
@@ -289,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_answered_may_have_happened_but_not_twice() {
+    fn unanswered_write_applies_at_most_once() {
         let open = (WRITE, 1, 0, None);
         assert!(history(&[open, (Kind::Read, 0, 5, read(6, 1, 5))]));
         assert!(history(&[
@@ -305,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conditional_write_needs_what_it_expects() {
+    fn conditional_write_needs_expected_revision() {
         let expected = Kind::Write { expected: Some(5) };
         let first = (WRITE, 1, 0, wrote(10, 5));
         assert!(history(&[first, (expected, 2, 11, wrote(12, 6))]));

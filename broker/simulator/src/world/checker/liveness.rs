@@ -6,7 +6,7 @@ use mete_model::{RunId, TaskPhase};
 use mete_state::{DesiredMembership, State};
 
 use crate::event_queue::{MILLISECOND, SECOND};
-use crate::network::COPY_WITHIN;
+use crate::network::MAX_DUPLICATE_DELAY_MS;
 use crate::world::World;
 use crate::world::agents::ProcessState;
 use crate::world::masters::address;
@@ -19,13 +19,13 @@ impl World {
     pub(crate) fn recover(&mut self) {
         let end = self.now() + Self::recovery_timeout();
         let mut unmet = vec!["the recovery check never ran".to_owned()];
-        while self.checkers.found.is_empty() && !unmet.is_empty() && self.now() < end {
+        while self.checkers.violations.is_empty() && !unmet.is_empty() && self.now() < end {
             let next = self.now() + 200 * MILLISECOND;
             self.run_until(next);
             self.close_clients();
             unmet = self.unmet();
         }
-        if !self.checkers.found.is_empty() {
+        if !self.checkers.violations.is_empty() {
             return;
         }
         if !unmet.is_empty() {
@@ -34,14 +34,14 @@ impl World {
             self.violated("liveness", detail);
             return;
         }
-        self.say(|| "the cluster has recovered".to_owned());
-        self.hiccup();
-        if self.checkers.found.is_empty() {
-            self.last_look();
+        self.log(|| "the cluster has recovered".to_owned());
+        self.check_follower_pause();
+        if self.checkers.violations.is_empty() {
+            self.final_checks();
         }
     }
 
-    /// The newest process of each framework asks for its last task.
+    /// Makes the newest process of each framework request its final task.
     fn close_clients(&mut self) {
         let now = self.now();
         for framework in 0..self.plan.frameworks {
@@ -54,24 +54,24 @@ impl World {
             };
             if !closing {
                 self.close_client(client);
-                self.operator.note_close(framework, now);
+                self.operator.record_close(framework, now);
                 continue;
             }
-            self.sweep(client, &keep);
+            self.kill_other_runs(client, &keep);
             let runs = self.clients.get(client).map(|it| &it.runs);
             let waits = keep
                 .iter()
                 .all(|run| runs.is_none_or(|runs| !runs.contains_key(run)));
             if waits && now > self.operator.closed_at(framework) + RETRY_INTERVAL {
-                self.operator.note_close(framework, now);
-                self.ask_last(client);
+                self.operator.record_close(framework, now);
+                self.request_final_task(client);
             }
         }
     }
 
     fn newest_client(&self, framework: usize) -> Option<usize> {
-        let mine = self.clients.iter().enumerate();
-        let ready = mine.filter(|(_, it)| it.framework == framework && it.alive && it.ready);
+        let clients = self.clients.iter().enumerate();
+        let ready = clients.filter(|(_, it)| it.framework == framework && it.alive && it.ready);
         let newest = ready.max_by_key(|(_, it)| it.incarnation);
         newest.map(|(client, _)| client)
     }
@@ -82,7 +82,7 @@ impl World {
             return Vec::new();
         };
         let runs = process.runs.iter().filter(|(run, _)| process.is_last(run));
-        // One is enough; the one that is furthest.
+        // One is enough, so take the most advanced.
         let furthest = runs.max_by_key(|(_, seen)| seen.phase.min(TaskPhase::Running));
         furthest.map(|(run, _)| run.clone()).into_iter().collect()
     }
@@ -115,9 +115,9 @@ impl World {
             }
         }
         match self.leader() {
-            None => unmet.push(format!("no master leads: {}", self.standings())),
+            None => unmet.push(format!("no master leads: {}", self.replica_statuses())),
             Some(leader) => {
-                self.unmet_seats(leader, &mut unmet);
+                self.unmet_membership(leader, &mut unmet);
                 self.unmet_runs(leader, &mut unmet);
             }
         }
@@ -125,33 +125,34 @@ impl World {
     }
 
     /// How the Raft membership differs from the desired one, according to this leader.
-    pub(crate) fn unsettled_seats(&self, leader: u64) -> Option<String> {
+    pub(crate) fn membership_mismatch(&self, leader: u64) -> Option<String> {
         let running = self.masters.get(&leader)?.running.as_ref()?;
         let members = running.master.replica().members();
-        let seats = |seat: DesiredMembership| {
+        let nodes_with = |membership: DesiredMembership| {
             running.master.read_state(|state| {
-                let masters = state.masters().filter(|master| master.seat == seat);
+                let masters = state.masters().filter(|master| master.seat == membership);
                 masters.map(|master| master.node).collect::<Vec<u64>>()
             })
         };
-        let wished = (
-            seats(DesiredMembership::Voter),
-            seats(DesiredMembership::Learner),
+        let desired = (
+            nodes_with(DesiredMembership::Voter),
+            nodes_with(DesiredMembership::Learner),
         );
-        let is = (members.voters.clone(), members.learners.clone());
-        let settled =
-            !members.changing && wished == is && seats(DesiredMembership::Leaving).is_empty();
-        (!settled).then(|| format!("the Raft members are {is:?}, but should be {wished:?}"))
+        let actual = (members.voters.clone(), members.learners.clone());
+        let settled = !members.changing
+            && desired == actual
+            && nodes_with(DesiredMembership::Leaving).is_empty();
+        (!settled).then(|| format!("the Raft members are {actual:?}, but should be {desired:?}"))
     }
 
     /// Each replica's status, for a message.
-    fn standings(&self) -> String {
+    fn replica_statuses(&self) -> String {
         let running = self.masters.iter().filter_map(|(node, process)| {
             let replica = process.running.as_ref()?.master.replica();
-            let standing = replica.standing();
+            let status = replica.standing();
             let (first, last) = (replica.applied_index(), replica.last_index());
             let members = replica.members();
-            let (role, term) = (standing.role, standing.term);
+            let (role, term) = (status.role, status.term);
             Some(format!(
                 "master {node} is {role:?} in term {term}, applied {first} of {last}, {members:?}"
             ))
@@ -159,11 +160,11 @@ impl World {
         running.collect::<Vec<String>>().join(", ")
     }
 
-    fn unmet_seats(&self, leader: u64, unmet: &mut Vec<String>) {
+    fn unmet_membership(&self, leader: u64, unmet: &mut Vec<String>) {
         let Some(running) = self.masters.get(&leader).and_then(|it| it.running.as_ref()) else {
             return;
         };
-        unmet.extend(self.unsettled_seats(leader));
+        unmet.extend(self.membership_mismatch(leader));
         let replica = running.master.replica();
         let members = replica.members();
         let index = replica.applied_index();
@@ -211,14 +212,14 @@ impl World {
     }
 
     /// Pauses a follower briefly. It must not start an election, and the leader must not change.
-    fn hiccup(&mut self) {
-        // A late copy of an operator's call may still give the leadership to another one.
-        self.run_until(self.now() + (COPY_WITHIN + 500) * MILLISECOND);
+    fn check_follower_pause(&mut self) {
+        // A late duplicate of an operator's call may still transfer the leadership.
+        self.run_until(self.now() + (MAX_DUPLICATE_DELAY_MS + 500) * MILLISECOND);
         let Some(leader) = self.leader() else { return };
         let term = |world: &mut Self| {
             let running = world.running(leader)?;
-            let standing = running.master.replica().standing();
-            standing.ready.then_some(standing.term)
+            let status = running.master.replica().standing();
+            status.ready.then_some(status.term)
         };
         let before = term(self);
         let members = self.running(leader).map(|running| {
@@ -231,17 +232,19 @@ impl World {
             return;
         };
         if let Some(running) = self.running(node) {
-            running.stood = false;
+            running.was_candidate = false;
         }
-        let until = self.now() + self.some_time(800, 1_600);
+        let until = self.now() + self.random_delay(800, 1_600);
         self.pause_master(node, until);
         self.run_until(until + 500 * MILLISECOND);
-        let stood = self.running(node).is_some_and(|running| running.stood);
-        if stood {
+        let was_candidate = self
+            .running(node)
+            .is_some_and(|running| running.was_candidate);
+        if was_candidate {
             let detail = format!("master {node} started an election after a short pause");
             self.violated("liveness", detail);
         }
-        if self.checkers.found.is_empty() && term(self) != before {
+        if self.checkers.violations.is_empty() && term(self) != before {
             let detail =
                 format!("master {leader} lost its leadership because master {node} paused");
             self.violated("liveness", detail);
@@ -249,25 +252,25 @@ impl World {
     }
 
     /// Checks the invariants of every replica's state.
-    pub(crate) fn look(&mut self) {
-        let mut found = Vec::new();
+    pub(crate) fn check_invariants(&mut self) {
+        let mut violations = Vec::new();
         for (node, process) in &self.masters {
             let Some(running) = &process.running else {
                 continue;
             };
             running.master.read_state(|state| {
                 for violation in mete_state::invariants::check(state) {
-                    found.push(format!("master {node}: {violation}"));
+                    violations.push(format!("master {node}: {violation}"));
                 }
             });
         }
-        for detail in found {
+        for detail in violations {
             self.violated("ledger", detail);
         }
     }
 
-    fn last_look(&mut self) {
-        self.look();
+    fn final_checks(&mut self) {
+        self.check_invariants();
         let Some(leader) = self.leader() else {
             self.violated("liveness", "no master leads at the end".to_owned());
             return;
@@ -278,8 +281,8 @@ impl World {
         let state = running.master.read_state(State::clone);
         let founders: Vec<u64> = (1..=self.plan.masters).collect();
         let founders = founders.into_iter().map(|node| (node, address(node)));
-        let founded = State::founded(&founders.collect());
-        for detail in self.checkers.history.finish(founded, &state) {
+        let initial = State::founded(&founders.collect());
+        for detail in self.checkers.history.finish(initial, &state) {
             self.violated("history", detail);
         }
         for detail in self.checkers.status.finish(&state) {

@@ -15,10 +15,10 @@ pub(crate) mod tickets;
 use crate::Violation;
 use crate::random::Digest;
 
-/// All of them, and what they found.
+/// All checkers, and the violations that they found.
 #[derive(Debug, Default)]
 pub(crate) struct Checkers {
-    pub(crate) found: Vec<Violation>,
+    pub(crate) violations: Vec<Violation>,
     pub(crate) history: history::History,
     pub(crate) ledger: ledger::Ledger,
     pub(crate) status: status::Statuses,
@@ -32,7 +32,7 @@ impl Checkers {
         self.history.digest(digest);
         self.status.digest(digest);
         self.linear.digest(digest);
-        for violation in &self.found {
+        for violation in &self.violations {
             digest.add_bytes(violation.detail.as_bytes());
         }
     }

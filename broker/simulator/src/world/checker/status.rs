@@ -16,8 +16,8 @@ use crate::world::workload::named;
 
 #[derive(Debug, Default)]
 struct RunRecord {
-    told: BTreeMap<u64, TaskPhase>,
-    kill_asked: bool,
+    delivered: BTreeMap<u64, TaskPhase>,
+    kill_requested: bool,
     excused: bool,
     launched: bool,
 }
@@ -26,28 +26,28 @@ struct RunRecord {
 #[derive(Debug, Default)]
 pub(crate) struct Statuses {
     runs: BTreeMap<(FrameworkId, RunId), RunRecord>,
-    /// Up to where each process knows each run.
+    /// The highest sequence number that each process has seen of each run.
     known: BTreeMap<(usize, FrameworkId, RunId), u64>,
     machines_failed: usize,
     machines_changed: BTreeSet<usize>,
 }
 
 impl Statuses {
-    fn facts(&mut self, framework: FrameworkId, run: &RunId) -> &mut RunRecord {
+    fn record(&mut self, framework: FrameworkId, run: &RunId) -> &mut RunRecord {
         self.runs.entry((framework, run.clone())).or_default()
     }
 
-    pub(crate) fn kill_asked(&mut self, framework: FrameworkId, run: &RunId) {
-        self.facts(framework, run).kill_asked = true;
+    pub(crate) fn kill_requested(&mut self, framework: FrameworkId, run: &RunId) {
+        self.record(framework, run).kill_requested = true;
     }
 
     pub(crate) fn launched(&mut self, framework: FrameworkId, run: &RunId) {
-        self.facts(framework, run).launched = true;
+        self.record(framework, run).launched = true;
     }
 
     /// The run's machine has failed: any end is explained.
     pub(crate) fn excuse(&mut self, key: &RunKey) {
-        self.facts(key.framework, &key.run).excused = true;
+        self.record(key.framework, &key.run).excused = true;
     }
 
     pub(crate) fn machine_failed(&mut self, _agent: usize, _at: Time) {
@@ -58,15 +58,21 @@ impl Statuses {
         self.machines_changed.insert(agent);
     }
 
-    /// A snapshot says that the framework has acknowledged the run up to here.
-    pub(crate) fn shown(&mut self, client: usize, framework: FrameworkId, run: &RunId, to: u64) {
+    /// Records from a snapshot that the run's statuses are acknowledged up to `to`.
+    pub(crate) fn on_snapshot(
+        &mut self,
+        client: usize,
+        framework: FrameworkId,
+        run: &RunId,
+        to: u64,
+    ) {
         let known = self.known.entry((client, framework, run.clone()));
         let known = known.or_default();
         *known = (*known).max(to);
     }
 
     /// Checks a status that a framework's process received.
-    pub(crate) fn told(
+    pub(crate) fn on_status(
         &mut self,
         client: usize,
         framework: FrameworkId,
@@ -74,40 +80,40 @@ impl Statuses {
     ) -> Vec<String> {
         let (sequence, phase) = (status.sequence, status.phase);
         let name = named(framework, &status.run);
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         let known = self.known.entry((client, framework, status.run.clone()));
         let known = known.or_default();
         if sequence > *known + 1 && !status.coalesced {
-            found.push(format!(
+            violations.push(format!(
                 "client {client} received status {sequence} of {name}, but had only seen {known}"
             ));
         }
         *known = (*known).max(sequence);
         let failed = self.machines_failed > 0;
         let changed = !self.machines_changed.is_empty();
-        let facts = self.facts(framework, &status.run);
-        if let Some(first) = facts.told.insert(sequence, phase)
+        let record = self.record(framework, &status.run);
+        if let Some(first) = record.delivered.insert(sequence, phase)
             && first != phase
         {
-            found.push(format!(
+            violations.push(format!(
                 "status {sequence} of {name} was delivered first as {first}, then as {phase}"
             ));
         }
-        let before = facts.told.range(..sequence).next_back();
-        // A run that is being killed shows as finishing whatever its agent says meanwhile, so one
-        // phase may come twice.
-        let is_back = |earlier: TaskPhase| {
+        let before = record.delivered.range(..sequence).next_back();
+        // A run that is being killed shows as finishing whatever its agent reports meanwhile, so
+        // one phase may occur twice.
+        let is_invalid = |earlier: TaskPhase| {
             !earlier.may_become(phase) && (earlier != phase || phase.is_terminal())
         };
-        if let Some((at, earlier)) = before.filter(|(_, earlier)| is_back(**earlier)) {
-            found.push(format!(
+        if let Some((at, earlier)) = before.filter(|(_, earlier)| is_invalid(**earlier)) {
+            violations.push(format!(
                 "{name} made an invalid transition from {earlier} (status {at}) to {phase} \
                  (status {sequence})"
             ));
         }
         let explained = match phase {
-            TaskPhase::Killed => facts.kill_asked || facts.excused || failed,
-            TaskPhase::Lost | TaskPhase::Failed => facts.excused || failed,
+            TaskPhase::Killed => record.kill_requested || record.excused || failed,
+            TaskPhase::Lost | TaskPhase::Failed => record.excused || failed,
             TaskPhase::Refused => changed || failed,
             TaskPhase::Staging
             | TaskPhase::Starting
@@ -117,18 +123,18 @@ impl Statuses {
         };
         if !explained {
             let reason = status.reason.map_or("without a reason", Code::as_str);
-            found.push(format!(
+            violations.push(format!(
                 "{name} is {phase} ({reason}: {}), but no kill or fault explains that",
                 status.message
             ));
         }
-        found
+        violations
     }
 
     /// The final check: every framework has received the outcomes in the leader's state.
     pub(crate) fn finish(&self, state: &State) -> Vec<String> {
-        let mut found = Vec::new();
-        for ((framework, run), facts) in &self.runs {
+        let mut violations = Vec::new();
+        for ((framework, run), record) in &self.runs {
             // An expired framework receives no further statuses.
             if state.framework(*framework).is_none() {
                 continue;
@@ -143,28 +149,28 @@ impl Statuses {
                 (None, None, None) => None,
             };
             let Some(phase) = end else {
-                if facts.launched {
-                    found.push(format!(
+                if record.launched {
+                    violations.push(format!(
                         "{name} was launched, but the state has no record of it"
                     ));
                 }
                 continue;
             };
-            let last = facts.told.last_key_value().map(|(_, phase)| *phase);
+            let last = record.delivered.last_key_value().map(|(_, phase)| *phase);
             if phase.is_terminal() && last != Some(phase) {
-                found.push(format!(
+                violations.push(format!(
                     "{name} is {phase}, but the last delivered phase is {last:?}"
                 ));
             }
         }
-        found
+        violations
     }
 
     pub(crate) fn digest(&self, digest: &mut Digest) {
-        for ((framework, run), facts) in &self.runs {
+        for ((framework, run), record) in &self.runs {
             digest.add_bytes(framework.0.as_bytes());
             digest.add_bytes(run.task.as_str().as_bytes());
-            for (sequence, phase) in &facts.told {
+            for (sequence, phase) in &record.delivered {
                 digest.add(*sequence);
                 digest.add_bytes(phase.word().as_bytes());
             }

@@ -22,8 +22,8 @@ pub(crate) struct Tickets {
 }
 
 /// The runs that this command evicted.
-pub(crate) fn evicted(done: &AppliedCommand) -> Vec<(FrameworkId, RunId)> {
-    let changes = match (&done.command, &done.result) {
+pub(crate) fn evicted(applied: &AppliedCommand) -> Vec<(FrameworkId, RunId)> {
+    let changes = match (&applied.command, &applied.result) {
         (Command::EvictTicket { .. }, Ok(outcome)) => outcome.changes.as_slice(),
         _ => &[],
     };
@@ -40,12 +40,12 @@ pub(crate) fn evicted(done: &AppliedCommand) -> Vec<(FrameworkId, RunId)> {
 impl Tickets {
     /// Checks the state after the next command and returns a violation, if any.
     pub(crate) fn follow(&mut self, state: &State) -> Option<String> {
-        let facts = |ticket: &Ticket| TicketTimes {
+        let times = |ticket: &Ticket| TicketTimes {
             deadline: ticket.deadline,
             evicted: ticket.evicted,
         };
         let open = state.open_tickets();
-        self.compare(open.map(|ticket| (ticket.id, facts(ticket))).collect())
+        self.compare(open.map(|ticket| (ticket.id, times(ticket))).collect())
     }
 
     fn compare(&mut self, now: BTreeMap<TicketId, TicketTimes>) -> Option<String> {
@@ -72,20 +72,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_that_comes_earlier_and_a_second_eviction_are_found() {
-        let found = |history: &[(u64, Option<u64>)]| {
+    fn detects_invalid_deadline_or_eviction() {
+        let violations = |history: &[(u64, Option<u64>)]| {
             let mut tickets = Tickets::default();
             history.iter().find_map(|(deadline, evicted)| {
-                let facts = TicketTimes {
+                let times = TicketTimes {
                     deadline: Timestamp(*deadline),
                     evicted: evicted.map(Timestamp),
                 };
-                tickets.compare(BTreeMap::from([(TicketId(1), facts)]))
+                tickets.compare(BTreeMap::from([(TicketId(1), times)]))
             })
         };
-        assert_eq!(found(&[(10, None), (12, None), (12, Some(12))]), None);
-        assert!(found(&[(10, None), (9, None)]).is_some());
-        assert!(found(&[(10, None), (10, Some(9))]).is_some());
-        assert!(found(&[(10, Some(10)), (10, Some(11))]).is_some());
+        assert_eq!(violations(&[(10, None), (12, None), (12, Some(12))]), None);
+        assert!(violations(&[(10, None), (9, None)]).is_some());
+        assert!(violations(&[(10, None), (10, Some(9))]).is_some());
+        assert!(violations(&[(10, Some(10)), (10, Some(11))]).is_some());
     }
 }
