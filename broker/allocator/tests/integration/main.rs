@@ -2,8 +2,8 @@
 
 mod support;
 
+mod gangs;
 mod layout;
-mod places;
 mod properties;
 mod reclaim;
 mod rounds;

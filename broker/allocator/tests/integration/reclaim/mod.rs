@@ -3,7 +3,7 @@
 
 mod cases;
 mod closed;
+mod examples;
 mod licences;
 mod properties;
-mod rows;
 mod world;

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cases;
+mod examples;
 mod order;
 mod properties;
-mod rows;
 mod tree;
