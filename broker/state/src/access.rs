@@ -1,10 +1,6 @@
 //! A secure cluster's members, tokens and grants. The state machine stores them as opaque records
 //! with compare-and-swap; the master's `security` module gives them their meaning.
 
-use std::ops::Bound;
-
-use crate::state::State;
-
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessRecord {
@@ -29,22 +25,4 @@ pub struct AccessWrite {
 #[must_use]
 pub fn member_key(kind: &str, name: &str) -> String {
     format!("member/{kind}/{name}")
-}
-
-impl State {
-    /// A record's value; empty if there is none.
-    #[must_use]
-    pub fn access(&self, key: &str) -> &[u8] {
-        self.access.get(key).map_or(&[], Vec::as_slice)
-    }
-
-    /// The records under `prefix` whose keys come after `after`, in order.
-    pub fn access_under<'a>(
-        &'a self,
-        prefix: &'a str,
-        after: &'a str,
-    ) -> impl Iterator<Item = (&'a String, &'a Vec<u8>)> {
-        let from = self.access.range_from(Bound::Excluded(after.max(prefix)));
-        from.take_while(move |(key, _)| key.starts_with(prefix))
-    }
 }

@@ -12,11 +12,9 @@ use std::sync::Arc;
 use mete_model::task::USER_LABEL;
 use mete_model::{Code, Resources, RolePath, Span, Status, TaskPhase, Timestamp};
 
-use crate::ACCOUNTING_LEVEL;
 use crate::cow_map::CowMap;
-use crate::limits::{DEFAULT_USAGE_RETENTION, MAX_NAME_LEN, USAGE_BUCKETS};
+use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
 use crate::record::{Restored, Run};
-use crate::state::State;
 
 const HOUR: Span = Span::minutes(60);
 const DAY: Span = Span::days(1);
@@ -128,7 +126,7 @@ pub struct UsageReport<'a> {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounting {
-    /// `None` below [`ACCOUNTING_LEVEL`], where nothing is recorded.
+    /// `None` below [`crate::ACCOUNTING_LEVEL`], where nothing is recorded.
     pub(crate) window: Option<UsageWindow>,
     /// What each account held at the start of the window.
     opening: CowMap<Account, Amounts>,
@@ -200,7 +198,7 @@ impl Accounting {
     }
 
     /// Enforces the retention and the size limit. Precision is given up before history is.
-    fn trim(&mut self, now: Timestamp) {
+    pub(crate) fn trim(&mut self, now: Timestamp) {
         if let Some(window) = self.window {
             let expired = floor(Timestamp(now.0.saturating_sub(window.retention.0)), DAY);
             if expired > window.since {
@@ -238,6 +236,41 @@ impl Accounting {
         }
     }
 
+    /// Usage during `period`, with live runs counted until `now`. `None` if recording has not
+    /// begun.
+    pub(crate) fn report(
+        &self,
+        period: Range<Timestamp>,
+        now: Timestamp,
+    ) -> Option<UsageReport<'_>> {
+        let window = self.window?;
+        let first = window.bucket(period.start);
+        let end = if period.end < now {
+            window.bucket(period.end)
+        } else {
+            now
+        };
+        let limit = |at: Timestamp| at.min(now).max(window.since);
+        let period = limit(first)..limit(end.max(first));
+        let mut accounts = BTreeMap::<_, Amounts>::new();
+        let entries = self.entries();
+        for (bucket, account, changes) in entries.take_while(|(at, ..)| *at < Some(end)) {
+            let sum = accounts.entry(account).or_default();
+            if bucket < Some(first) {
+                sum.add_scaled(changes.net, period.end.since(period.start).0.into());
+            } else {
+                sum.add_scaled(changes.net, period.end.0.into());
+                sum.add_scaled(changes.weighted, -1);
+            }
+        }
+        accounts.retain(|_, sum| *sum != Amounts::default());
+        Some(UsageReport {
+            window,
+            period,
+            accounts,
+        })
+    }
+
     /// Oldest first.
     fn entries(&self) -> impl Iterator<Item = (Option<Timestamp>, &Account, Changes)> {
         let weighted = Amounts::default();
@@ -267,56 +300,4 @@ fn pop_before(
         .0
         .clone();
     buckets.remove(&key).map(|changes| (key, changes))
-}
-
-impl State {
-    /// Runs after every command. Starts recording once all masters can, and trims the records.
-    pub(crate) fn maintain_accounting(&mut self) {
-        let now = self.meta.clock;
-        if self.accounting.window.is_none() && self.meta.level >= ACCOUNTING_LEVEL {
-            self.accounting.window = Some(UsageWindow {
-                retention: DEFAULT_USAGE_RETENTION,
-                since: now,
-                hourly_since: Timestamp(0),
-                backup: None,
-            });
-            let runs = self.runs.values().flat_map(CowMap::values);
-            for run in runs.filter(|run| !run.phase.is_terminal()) {
-                self.accounting.start(run, now);
-            }
-        }
-        self.accounting.trim(now);
-    }
-
-    /// Usage during `period`, with live runs counted until `now`. `None` if recording has not begun.
-    #[must_use]
-    pub fn usage(&self, period: Range<Timestamp>, now: Timestamp) -> Option<UsageReport<'_>> {
-        let window = self.accounting.window?;
-        let first = window.bucket(period.start);
-        let now = now.max(self.meta.clock);
-        let end = if period.end < now {
-            window.bucket(period.end)
-        } else {
-            now
-        };
-        let limit = |at: Timestamp| at.min(now).max(window.since);
-        let period = limit(first)..limit(end.max(first));
-        let mut accounts = BTreeMap::<_, Amounts>::new();
-        let entries = self.accounting.entries();
-        for (bucket, account, changes) in entries.take_while(|(at, ..)| *at < Some(end)) {
-            let sum = accounts.entry(account).or_default();
-            if bucket < Some(first) {
-                sum.add_scaled(changes.net, period.end.since(period.start).0.into());
-            } else {
-                sum.add_scaled(changes.net, period.end.0.into());
-                sum.add_scaled(changes.weighted, -1);
-            }
-        }
-        accounts.retain(|_, sum| *sum != Amounts::default());
-        Some(UsageReport {
-            window,
-            period,
-            accounts,
-        })
-    }
 }

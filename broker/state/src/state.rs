@@ -2,6 +2,7 @@
 //! everything that changes it.
 
 use std::collections::BTreeMap;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use mete_model::quota::{Band, Charge, RoleExtras, RootQuota};
@@ -10,7 +11,7 @@ use mete_model::{
     Timestamp,
 };
 
-use crate::accounting::Accounting;
+use crate::accounting::{Accounting, UsageReport};
 use crate::command::DesiredMembership;
 use crate::cow_map::CowMap;
 use crate::edits::{Edits, RoleEdit};
@@ -202,7 +203,7 @@ impl State {
     }
 
     /// The agents starting at `from`.
-    pub fn agents_from(&self, from: std::ops::Bound<AgentId>) -> impl Iterator<Item = &Agent> {
+    pub fn agents_from(&self, from: Bound<AgentId>) -> impl Iterator<Item = &Agent> {
         let agents = self.agents.range_from(from.as_ref());
         agents.map(|(_, agent)| agent)
     }
@@ -403,7 +404,7 @@ impl State {
     pub fn claims_from(
         &self,
         framework: FrameworkId,
-        from: std::ops::Bound<ClaimId>,
+        from: Bound<ClaimId>,
     ) -> impl Iterator<Item = &ClaimRecord> {
         let claims = self.claims.get(&framework).into_iter();
         claims
@@ -449,7 +450,7 @@ impl State {
     pub fn runs_from(
         &self,
         framework: FrameworkId,
-        from: std::ops::Bound<RunId>,
+        from: Bound<RunId>,
     ) -> impl Iterator<Item = &Run> {
         let runs = self.runs.get(&framework).into_iter();
         runs.flat_map(move |runs| runs.range_from(from.as_ref()))
@@ -490,7 +491,7 @@ impl State {
     pub fn history_from(
         &self,
         framework: FrameworkId,
-        from: std::ops::Bound<RunId>,
+        from: Bound<RunId>,
     ) -> impl Iterator<Item = &Run> {
         self.history.of_from(framework, from)
     }
@@ -505,6 +506,31 @@ impl State {
     #[must_use]
     pub fn ended_run(&self, framework: FrameworkId, run: &RunId) -> Option<&EndedRun> {
         self.history.name(framework, run)
+    }
+
+    // Access records and usage.
+
+    /// A record's value; empty if there is none.
+    #[must_use]
+    pub fn access(&self, key: &str) -> &[u8] {
+        self.access.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// The records under `prefix` whose keys come after `after`, in order.
+    pub fn access_under<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a Vec<u8>)> {
+        let from = self.access.range_from(Bound::Excluded(after.max(prefix)));
+        from.take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    /// Usage during `period`, with live runs counted until `now`. `None` if recording has not
+    /// begun.
+    #[must_use]
+    pub fn usage(&self, period: Range<Timestamp>, now: Timestamp) -> Option<UsageReport<'_>> {
+        self.accounting.report(period, now.max(self.meta.clock))
     }
 
     // Stores.
@@ -522,7 +548,6 @@ impl State {
         prefix: &'a [u8],
         after: Option<&[u8]>,
     ) -> impl Iterator<Item = &'a StoreRecord> {
-        use std::ops::Bound;
         let from = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             Some(_) | None => Bound::Included(prefix),

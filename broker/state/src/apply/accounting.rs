@@ -1,12 +1,14 @@
-//! Sets how long usage records are kept.
+//! Starts usage recording, and sets and enforces the retention of its records.
 
-use mete_model::Span;
+use mete_model::{Span, Timestamp};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters};
 use crate::ACCOUNTING_LEVEL;
+use crate::accounting::UsageWindow;
+use crate::cow_map::CowMap;
 use crate::effect::Verdict;
-use crate::limits::USAGE_RETENTION_DAYS;
+use crate::limits::{DEFAULT_USAGE_RETENTION, USAGE_RETENTION_DAYS};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
@@ -39,5 +41,25 @@ impl Plan for SetRetention {
             window.retention = self.0;
         }
         Verdict::Done
+    }
+}
+
+impl State {
+    /// Runs after every command. Starts recording once all masters can, and trims the records.
+    pub(crate) fn maintain_accounting(&mut self) {
+        let now = self.meta.clock;
+        if self.accounting.window.is_none() && self.meta.level >= ACCOUNTING_LEVEL {
+            self.accounting.window = Some(UsageWindow {
+                retention: DEFAULT_USAGE_RETENTION,
+                since: now,
+                hourly_since: Timestamp(0),
+                backup: None,
+            });
+            let runs = self.runs.values().flat_map(CowMap::values);
+            for run in runs.filter(|run| !run.phase.is_terminal()) {
+                self.accounting.start(run, now);
+            }
+        }
+        self.accounting.trim(now);
     }
 }
