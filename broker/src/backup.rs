@@ -183,7 +183,7 @@ impl StateCopy {
     pub fn of(master: &Master) -> Self {
         let replica = master.replica();
         let (image, at) = replica.copy();
-        let (identity, status) = (replica.identity(), replica.standing());
+        let (identity, status) = (replica.identity(), replica.status());
         let now = master.now();
         let last_contact = status
             .leader
@@ -486,7 +486,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
     };
     let term = head.term.saturating_add(RESTORE_TERMS);
     let settings = || Settings::new(directory);
-    let mut store = SledStore::found(settings(), founded.cluster.into_bytes(), founded.node)?;
+    let mut store = SledStore::bootstrap(settings(), founded.cluster.into_bytes(), founded.node)?;
     let machine = StateMachine::of(state);
     bootstrap_from(&mut store, &machine, founded.node, (founded.index, term))?;
     drop((store, machine));

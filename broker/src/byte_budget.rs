@@ -156,7 +156,9 @@ impl FrameworkAction {
                 .len()
                 .saturating_add(size.resources.devices.len())
                 .saturating_mul(OVERHEAD_BYTES),
-            Self::AnswerReclaim { said: answer, .. } => match answer {
+            Self::AnswerReclaim {
+                response: answer, ..
+            } => match answer {
                 AnswerKind::Accept(runs) => runs.len().saturating_mul(64),
                 AnswerKind::Counter(agents) => agents.len().saturating_mul(16),
                 AnswerKind::Decline(reason) => reason.len(),

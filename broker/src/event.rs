@@ -212,7 +212,7 @@ pub struct PeerIdentity {
     /// The highest level its release knows.
     pub level: u32,
     /// The random id of its store; 0 if unknown.
-    pub birth: u64,
+    pub store_id: u64,
 }
 
 /// The health that a master reports to its peers.

@@ -230,7 +230,7 @@ impl Master {
         self.count_turn(events.len());
         let floor = self.read_state(mete_state::State::clock);
         let now = self.clock.now(wall, monotonic, floor);
-        self.update_leadership(self.replica.standing(), now);
+        self.update_leadership(self.replica.status(), now);
         self.take_events(events, now);
         self.on_time(now);
         self.maintain_membership(now);
@@ -279,7 +279,7 @@ impl Master {
         if let Some(leader) = self.leader.take() {
             self.outputs.extend(leader.end(Leader {
                 address: String::new(),
-                term: self.replica.standing().term,
+                term: self.replica.status().term,
             }));
         }
         for (_, event, _) in self.held.drain(..) {
@@ -343,7 +343,7 @@ impl Master {
     /// The leader's node id and term; `None` if it is silent or its address is unknown.
     #[must_use]
     pub fn leader_and_term(&self) -> Option<(u64, u64)> {
-        let status = self.replica.standing();
+        let status = self.replica.status();
         let own_id = self.replica.identity().node;
         let now = self.now().monotonic;
         let is_reachable = |node: &u64| match &self.leader {
@@ -372,7 +372,7 @@ impl Master {
     /// A redirect to the leader, if another master leads. A silent leader may be dead, so callers
     /// wait for the election instead.
     fn redirect_to_leader(&self, now: Now) -> Option<Refusal> {
-        let status = self.replica.standing();
+        let status = self.replica.status();
         let node = status.leader?;
         let is_other = node != self.replica.identity().node;
         let is_reachable = is_other && self.peers.has_recent_contact(node, now.monotonic);

@@ -245,7 +245,7 @@ impl MembershipView<'_> {
     fn is_leaving(&self, node: u64) -> bool {
         let mut masters = self.masters.iter();
         masters.any(|master| {
-            let leaving = master.node == node && master.seat == DesiredMembership::Leaving;
+            let leaving = master.node == node && master.membership == DesiredMembership::Leaving;
             leaving || (master.replaces == node && self.members.voters.contains(&master.node))
         })
     }
@@ -279,7 +279,7 @@ fn step_of(view: &MembershipView<'_>, master: &Master) -> Option<Step> {
         let safe = !votes || view.acknowledged(node, master.revision).holds();
         return safe.then_some(Step::Change(Change::Remove(node)));
     }
-    if votes || master.seat != DesiredMembership::Voter || !view.is_ready(node) {
+    if votes || master.membership != DesiredMembership::Voter || !view.is_ready(node) {
         return None;
     }
     let replaces = Some(master.replaces).filter(|other| members.voters.contains(other));
@@ -333,9 +333,9 @@ pub fn corrections(
             Command::SetMaster(SetMaster {
                 node: report.node,
                 address: Some(report.address.to_owned()),
-                seat: is_new.then_some(DesiredMembership::Voter),
+                membership: is_new.then_some(DesiredMembership::Voter),
                 replaces: None,
-                birth: None,
+                store_id: None,
                 actor: format!("master {}", report.node),
             })
         })
@@ -344,7 +344,7 @@ pub fn corrections(
     // holds nothing may still start over (`repeated_join`), and a single master has no peer to
     // check it.
     let record_store_id = |report: &MemberReport<'_>| {
-        let unknown = record(report.node).is_some_and(|record| record.birth == 0);
+        let unknown = record(report.node).is_some_and(|record| record.store_id == 0);
         let votes = view.members.voters.contains(&report.node);
         let has_log = votes || view.peer(report.node).is_some_and(|peer| peer.matched > 0);
         let others = !view.members.is_alone(view.leader);
@@ -352,9 +352,9 @@ pub fn corrections(
             Command::SetMaster(SetMaster {
                 node: report.node,
                 address: None,
-                seat: None,
+                membership: None,
                 replaces: None,
-                birth: Some(report.store_id),
+                store_id: Some(report.store_id),
                 actor: format!("master {}", report.node),
             })
         })

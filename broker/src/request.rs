@@ -123,7 +123,7 @@ pub enum FrameworkAction {
         /// The ticket.
         ticket: TicketId,
         /// The answer.
-        said: AnswerKind,
+        response: AnswerKind,
     },
     /// Statuses that have been handled.
     Acknowledge {

@@ -129,7 +129,7 @@ impl Opened {
                 address: self.master.advertised().to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 level: self.master.level(),
-                birth: identity.birth,
+                store_id: identity.store_id,
             })),
             health: Arc::default(),
         };
@@ -175,11 +175,11 @@ pub fn open_on(
 ///
 /// # Errors
 /// [`RunError`]: `STATE_DIRECTORY` if the directory is in use.
-pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
+pub fn bootstrap(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
     config.check()?;
     let cluster = cluster.unwrap_or_else(|| RandomIds.uuid());
     if let Storage::Directory { path, .. } = &config.storage {
-        let store = SledStore::found(Settings::new(path), cluster.into_bytes(), config.node)?;
+        let store = SledStore::bootstrap(Settings::new(path), cluster.into_bytes(), config.node)?;
         // Opening writes the first snapshot, which records the membership.
         let opened = open_on(config, Box::new(store), Box::new(RandomIds))?;
         opened.close()?;
@@ -195,7 +195,11 @@ pub fn found(config: &Config, cluster: Option<Uuid>) -> Result<Uuid, RunError> {
 /// [`RunError`]: `STATE_DIRECTORY` if the directory is in use.
 pub fn join(path: &Path, cluster: Uuid, node: u64) -> Result<(), RunError> {
     let settings = || Settings::new(path);
-    drop(SledStore::found(settings(), cluster.into_bytes(), node)?);
+    drop(SledStore::bootstrap(
+        settings(),
+        cluster.into_bytes(),
+        node,
+    )?);
     drop(SledStore::open(settings())?);
     Ok(())
 }
@@ -215,12 +219,20 @@ fn open_store(config: &Config) -> Result<Box<dyn LogStore>, RunError> {
     match &config.storage {
         Storage::Memory => {
             let disk = MemoryDisk::new();
-            Ok(Box::new(MemoryStore::found(&disk, cluster, config.node)?))
+            Ok(Box::new(MemoryStore::bootstrap(
+                &disk,
+                cluster,
+                config.node,
+            )?))
         }
         Storage::Directory { path, found } => {
             let settings = Settings::new(path);
             if *found && !SledStore::exists(path)? {
-                return Ok(Box::new(SledStore::found(settings, cluster, config.node)?));
+                return Ok(Box::new(SledStore::bootstrap(
+                    settings,
+                    cluster,
+                    config.node,
+                )?));
             }
             Ok(Box::new(SledStore::open(settings)?))
         }

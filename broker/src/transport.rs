@@ -77,7 +77,7 @@ impl PeerContext {
             address: local.address.clone(),
             version: local.version.clone(),
             level: local.level,
-            birth: local.birth,
+            birth: local.store_id,
         }
     }
 }

@@ -229,7 +229,7 @@ impl Isolation {
     }
 
     /// Keeps this process's threads off exclusive cores, from the next grant on.
-    pub fn place_own_threads(&self) {
+    pub fn manage_own_threads(&self) {
         let _already_set = self.own_threads.set(OwnThreads::new());
     }
 

@@ -182,7 +182,7 @@ pub(super) fn ephemeral_step(
     group: &ContainerGroup,
     container: &Container,
 ) -> Result<ContainerStep, String> {
-    let mut launch = Launch::usual(run.clone(), Vec::new(), Path::new(""));
+    let mut launch = Launch::with_defaults(run.clone(), Vec::new(), Path::new(""));
     launch.limits = pod_cgroup(spec).1;
     launch.containers = Some(Arc::new(group.clone()));
     let cores = launch.limits.cores.clone();

@@ -206,7 +206,7 @@ pub fn discover(roots: &Roots, state_directory: &Path) -> Result<Inventory, Disc
 ///
 /// # Errors
 /// As [`discover`].
-pub fn look_at(files: &Files) -> Result<Inventory, DiscoverError> {
+pub fn describe_hardware(files: &Files) -> Result<Inventory, DiscoverError> {
     hardware(files, None, None)
 }
 

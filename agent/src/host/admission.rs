@@ -242,7 +242,7 @@ mod tests {
             .admitted
             .expect("secure");
 
-        let mut process = Launch::usual(run_name(&start.key), Vec::new(), Path::new(""));
+        let mut process = Launch::with_defaults(run_name(&start.key), Vec::new(), Path::new(""));
         process.environment = ["METE_MASTER", RUN_VARIABLE]
             .map(|it| (it.to_owned(), "x".to_owned()))
             .into();

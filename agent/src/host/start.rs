@@ -442,7 +442,7 @@ fn isolation(config: &Config, instance: &Instance, agent: Uuid) -> Isolation {
     let (procfs, name) = (&config.roots.procfs, cgroups::name(&instance.name, agent));
     let isolation = Isolation::probe(procfs, chosen, &name, limits(&config.part));
     isolation.manage_interrupts(interrupts(config, instance));
-    isolation.place_own_threads();
+    isolation.manage_own_threads();
     reserve_caches(config);
     isolation
 }

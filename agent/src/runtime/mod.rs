@@ -171,7 +171,7 @@ pub struct Launch {
 impl Launch {
     /// A launch with default settings that starts at once and keeps its files below `own`.
     #[must_use]
-    pub fn usual(run: RunName, command: Vec<String>, own: &Path) -> Self {
+    pub fn with_defaults(run: RunName, command: Vec<String>, own: &Path) -> Self {
         Self {
             reference: run.as_str().into(),
             volumes: own.join("volumes").join(run.as_str()),

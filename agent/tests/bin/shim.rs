@@ -223,6 +223,6 @@ fn launch(directory: &std::path::Path, number: usize, script: &str) -> Launch {
         reference: number.to_string().into_bytes(),
         working_directory: directory.join("work"),
         log_directory: directory.join("logs").join(number.to_string()),
-        ..Launch::usual(run, command, directory)
+        ..Launch::with_defaults(run, command, directory)
     }
 }

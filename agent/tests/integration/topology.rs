@@ -12,7 +12,7 @@ use mete_agent::config::Config;
 use mete_agent::cpu_list::parse_list;
 use mete_agent::discover::files::Files;
 use mete_agent::discover::part::Part;
-use mete_agent::discover::{Roots, look_at};
+use mete_agent::discover::{Roots, describe_hardware};
 use mete_agent::host::offered;
 use mete_model::topology::{Core, CoreKind};
 use mete_model::{
@@ -106,7 +106,7 @@ impl Machine {
     }
 
     fn discover(&self) -> mete_agent::discover::Inventory {
-        look_at(&Files::below(&self.roots())).expect("a machine")
+        describe_hardware(&Files::below(&self.roots())).expect("a machine")
     }
 
     fn offered(&self) -> Inventory {
@@ -403,12 +403,12 @@ fn capture_round_trips() {
     for (name, description) in MACHINES {
         let machine = Machine::new(description);
         let files = Files::below(&machine.roots()).remembering();
-        let seen = look_at(&files).expect("a machine");
+        let seen = describe_hardware(&files).expect("a machine");
         let captured = files.into_seen();
         let has = |name: &str| captured.keys().any(|known| known.contains(name));
         assert!(!has("hostname") && !has("boot_id"), "nothing private");
         assert_eq!(
-            look_at(&Files::captured(captured)).expect(name),
+            describe_hardware(&Files::captured(captured)).expect(name),
             seen,
             "{name}"
         );

@@ -30,12 +30,12 @@ pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
     let bundles = fill.examined.iter().filter(|examined| examined.bundle);
     let bundles = bundles.map(|examined| (examined.framework, examined.id.clone()));
     let bundles = bundles.collect();
-    let holes = fill.backfill_windows();
+    let backfill_windows = fill.backfill_windows();
     let placements = placements(&mut fill, &takers, base);
     Round {
         placements,
         bundles,
-        holes,
+        backfill_windows,
         waiting,
         unfinished: fill.unfinished,
         agents_examined: fill.scratch.agents_examined,

@@ -16,7 +16,7 @@ use crate::view::{Requester, View};
 
 /// A task that a framework would start without an offer.
 #[derive(Clone, Copy, Debug)]
-pub struct Taking<'a> {
+pub struct DirectRequest<'a> {
     /// The framework.
     pub framework: FrameworkId,
     /// The role to charge.
@@ -86,7 +86,7 @@ impl Direct {
     ///
     /// # Errors
     /// Why the resources are withheld.
-    pub fn take(&mut self, view: &View, taking: Taking<'_>) -> Result<Pass, Withheld> {
+    pub fn take(&mut self, view: &View, taking: DirectRequest<'_>) -> Result<Pass, Withheld> {
         if let Some(short) = self.counted_shortage(view, taking.charge) {
             return Err(Withheld::Short(short));
         }

@@ -77,7 +77,7 @@ pub mod unavailable;
 pub mod view;
 
 pub use allocate::allocate;
-pub use direct::{Direct, Taking, Withheld};
+pub use direct::{Direct, DirectRequest, Withheld};
 pub use explain::{Explanation, NodeGroup, explain};
 pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};

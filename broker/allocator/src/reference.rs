@@ -318,7 +318,7 @@ pub fn scenario_in_tree(
     for number in 0..roles.max(1) {
         let weight_milli = u32::try_from(rng.below(4)).unwrap_or(0);
         let weight_milli = weight_milli.saturating_add(1).saturating_mul(1000);
-        let weight = RoleView::weighing(weight_milli);
+        let weight = RoleView::with_weight(weight_milli);
         view.patch(Change::Role(role(number), Some(weight)));
     }
     let tasks = u64::from(agents).saturating_mul(4);
@@ -463,7 +463,7 @@ fn framework_in(role: &RolePath) -> FrameworkView {
         held: BTreeMap::new(),
         offered: Charge::default(),
         cap_halvings: 0,
-        doubts: 0,
+        penalties: 0,
     }
 }
 

@@ -144,7 +144,7 @@ pub struct Round {
     /// Claims whose placements start together or not at all.
     pub bundles: BTreeSet<(FrameworkId, ClaimId)>,
     /// The backfill window of claims that were placed for less than their expected runtime.
-    pub holes: BTreeMap<(FrameworkId, ClaimId), Span>,
+    pub backfill_windows: BTreeMap<(FrameworkId, ClaimId), Span>,
     /// One for each examined claim that still waits.
     pub waiting: Vec<Waiting>,
     /// The limits ended it: call again with `Dirty::all`.

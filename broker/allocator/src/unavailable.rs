@@ -42,7 +42,7 @@ fn refine_disconnected(view: &View, waiting: &mut [Waiting]) {
         let has_node = cache.entry((shape, terms)).or_insert_with(|| {
             view.agents().any(|(id, agent)| {
                 budget = budget.saturating_sub(1);
-                budget == 0 || agent.schedulable && room_when_empty(view, shape, terms, id) > 0
+                budget == 0 || agent.schedulable && tasks_when_empty(view, shape, terms, id) > 0
             })
         });
         if !*has_node {
@@ -81,7 +81,7 @@ fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
         };
         let would_start = cache.entry((shape, terms)).or_insert_with(|| {
             agents.iter().any(|(id, _)| {
-                tasks = tasks.saturating_add(room_when_empty(view, shape, terms, *id).into());
+                tasks = tasks.saturating_add(tasks_when_empty(view, shape, terms, *id).into());
                 budget = budget.saturating_sub(1);
                 budget == 0 || tasks >= u64::from(terms.min.max(1))
             })
@@ -94,7 +94,7 @@ fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
 
 /// How many tasks an agent could run if it were empty and ready, up to the gang's minimum.
 #[must_use]
-pub fn room_when_empty(view: &View, shape: &Shape, terms: &ClaimTerms, id: AgentId) -> u32 {
+pub fn tasks_when_empty(view: &View, shape: &Shape, terms: &ClaimTerms, id: AgentId) -> u32 {
     let Some(agent) = view.agent(id).filter(|_| view.admits(terms, id)) else {
         return 0;
     };

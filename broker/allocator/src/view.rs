@@ -71,7 +71,7 @@ pub struct FrameworkView {
     /// How often the offer cap is halved, once per consecutive expiry.
     pub cap_halvings: u32,
     /// Penalties for unused earmarks. Each halves the waiting demand that counts towards targets.
-    pub doubts: u32,
+    pub penalties: u32,
 }
 
 /// One role.
@@ -84,7 +84,7 @@ pub struct RoleView {
 impl RoleView {
     /// A role that owns nothing and has this weight, in thousandths.
     #[must_use]
-    pub fn weighing(weight_milli: u32) -> Self {
+    pub fn with_weight(weight_milli: u32) -> Self {
         let quota = RoleQuota {
             weight_milli,
             ..RoleQuota::default()

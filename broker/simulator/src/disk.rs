@@ -155,16 +155,16 @@ impl LogStore for BrokenStore {
         self.inner.space_low()
     }
 
-    fn room_for(&mut self, bytes: u64) -> bool {
-        self.inner.room_for(bytes)
+    fn has_space_for(&mut self, bytes: u64) -> bool {
+        self.inner.has_space_for(bytes)
     }
 
     fn disk_bytes(&self) -> u64 {
         self.inner.disk_bytes()
     }
 
-    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
-        self.inner.tidy()
+    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
+        self.inner.compact()
     }
 
     fn close(&mut self) -> Result<(), Fault> {

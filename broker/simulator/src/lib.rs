@@ -83,7 +83,7 @@ pub struct Stats {
     /// Virtual milliseconds.
     pub milliseconds: u64,
     /// Events processed.
-    pub happenings: u64,
+    pub events: u64,
     /// Commands that the log agreed on.
     pub commands: usize,
     /// Terms that had a leader.
@@ -155,7 +155,7 @@ fn simulate(seed: u64, options: &Options, trace: Trace) -> Report {
         tickets,
         evicted,
         milliseconds: world.now() / event_queue::MILLISECOND,
-        happenings: world.events_processed,
+        events: world.events_processed,
         commands: world.checkers.history.commands(),
         terms: world.checkers.history.terms(),
         runs: world.checkers.ledger.runs(),

@@ -366,7 +366,7 @@ impl World {
     /// The ready leader with the highest term.
     pub(crate) fn leader(&self) -> Option<u64> {
         let leading = self.masters.iter().filter_map(|(node, process)| {
-            let status = process.running.as_ref()?.master.replica().standing();
+            let status = process.running.as_ref()?.master.replica().status();
             status.ready.then_some((status.term, *node))
         });
         leading.max().map(|(_, node)| node)

@@ -46,7 +46,7 @@ struct LoopStatus {
 
 impl LoopStatus {
     fn of(master: &Master) -> Self {
-        let status = master.replica().standing();
+        let status = master.replica().status();
         let mut offered = Charge::default();
         let leader = master.leader();
         for (_, charge) in leader
@@ -359,7 +359,7 @@ pub async fn raft(handle: &Handle) -> Result<wire::GetRaftResponse, ReadError> {
 
 fn masters(master: &Master) -> wire::GetRaftResponse {
     let replica = master.replica();
-    let (status, identity) = (replica.standing(), replica.identity());
+    let (status, identity) = (replica.status(), replica.identity());
     let members = replica.members();
     let records: BTreeMap<u64, mete_state::Master> = master.read_state(|state| {
         let records = state.masters().cloned();
@@ -398,7 +398,7 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
             voter: members.voters.contains(&id),
             last_contact_ms: if is_self { Some(0) } else { last_contact_ms },
             wish: record
-                .map_or("", |record| membership_name(record.seat))
+                .map_or("", |record| membership_name(record.membership))
                 .to_owned(),
             replaces: record.map_or(0, |record| record.replaces),
             receives_snapshot: peer.is_some_and(|peer| peer.in_snapshot),
@@ -440,8 +440,8 @@ fn address_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> 
 
 fn role_of(id: u64, master: &Master, record: Option<&mete_state::Master>) -> &'static str {
     let (replica, members) = (master.replica(), master.replica().members());
-    let status = replica.standing();
-    let leaving = record.is_some_and(|record| record.seat == DesiredMembership::Leaving);
+    let status = replica.status();
+    let leaving = record.is_some_and(|record| record.membership == DesiredMembership::Leaving);
     if status.leader == Some(id) {
         "leader"
     } else if leaving {

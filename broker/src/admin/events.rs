@@ -239,7 +239,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::RemoveRole { path, .. } => vec![EventKind::RoleRemoved(path.clone(), actor())],
         Command::AddMaster(add) => masters_set(outcome, &add.actor, state),
         // Recording a store id is not an event.
-        Command::SetMaster(set) if set.birth.is_some() => Vec::new(),
+        Command::SetMaster(set) if set.store_id.is_some() => Vec::new(),
         Command::SetMaster(set) => masters_set(outcome, &set.actor, state),
         Command::RemoveMaster { node, .. } => vec![EventKind::MasterRemoved(*node, actor())],
         Command::MarkReplaceable { agent } => {
@@ -282,7 +282,7 @@ fn masters_set(outcome: &Outcome, actor: &str, state: &State) -> Vec<EventKind> 
             return None;
         };
         let master = state.master(*node)?;
-        let (address, desired) = (master.address.as_str().into(), master.seat);
+        let (address, desired) = (master.address.as_str().into(), master.membership);
         Some(EventKind::MasterSet(*node, address, desired, actor.into()))
     };
     outcome.changes.iter().filter_map(set).collect()

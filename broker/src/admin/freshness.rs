@@ -8,7 +8,7 @@ use crate::master::Master;
 pub(super) fn of(master: &Master) -> wire::Freshness {
     let replica = master.replica();
     let is_leader = master.leader().is_some();
-    let leader = replica.standing().leader;
+    let leader = replica.status().leader;
     let last_contact = leader.and_then(|leader| master.last_contact_at(leader));
     wire::Freshness {
         leads: is_leader,

@@ -405,7 +405,7 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, capacity: usi
         let runs: Box<dyn Iterator<Item = &Run> + '_> = match agent {
             Some(agent) => Box::new(
                 state
-                    .names_on(agent)
+                    .run_ids_on(agent)
                     .filter(move |(of, id)| *of == framework && Some(id) > from.as_ref())
                     .filter_map(move |(_, id)| state.run(framework, id)),
             ),

@@ -61,7 +61,7 @@ impl<'a> RoleSums<'a> {
 #[must_use]
 pub fn node(state: &State, agent: &Agent) -> wire::Node {
     let inventory = &agent.inventory;
-    let tasks = state.names_on(agent.id).count();
+    let tasks = state.run_ids_on(agent.id).count();
     let to_drain = agent.drain().map(|_| state.left_to_drain(agent.id).count());
     let exempt = to_drain.map_or(0, |to_drain| tasks.saturating_sub(to_drain));
     wire::Node {

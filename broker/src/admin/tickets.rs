@@ -19,7 +19,7 @@ pub(super) fn newest_first(state: &State) -> impl Iterator<Item = &Ticket> {
 pub(super) fn row(state: &State, ticket: &Ticket) -> wire::Ticket {
     let claimant = ticket.claimant.as_ref();
     let answers = ticket.answers.iter().map(|answer| {
-        let text = match &answer.said {
+        let text = match &answer.response {
             AnswerKind::Accept(runs) if runs.is_empty() => "accepts".to_owned(),
             AnswerKind::Accept(runs) => format!("chose {} tasks as victims", runs.len()),
             AnswerKind::Counter(_) => "proposed other nodes".to_owned(),

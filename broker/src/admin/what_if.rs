@@ -360,7 +360,7 @@ mod tests {
             held: BTreeMap::new(),
             offered: Charge::default(),
             cap_halvings: 0,
-            doubts: 0,
+            penalties: 0,
         };
         let mut view = View::new();
         view.patch(Change::Framework(known, Some(framework)));

@@ -68,7 +68,7 @@ fn membership() -> Vec<u8> {
     config.masters = [(1, "a:1"), (2, "b:1"), (3, "c:1")]
         .map(|(node, address)| (node, address.to_owned()))
         .into();
-    crate::server::found(&config, None).expect("founded");
+    crate::server::bootstrap(&config, None).expect("founded");
     let store = SledStore::open(Settings::new(directory.path())).expect("founded");
     let opened = crate::server::open_on(&config, Box::new(store), Box::new(RandomIds));
     let opened = opened.expect("a store that was founded");
@@ -263,8 +263,8 @@ fn restore_starts_new_single_master_cluster() {
     let opened = crate::server::open_on(&config, Box::new(store), Box::new(RandomIds));
     let opened = opened.expect("a state that can be read");
     let replica = opened.replica();
-    assert!(replica.standing().ready, "alone, it leads");
-    assert!(replica.standing().term > RESTORE_TERMS);
+    assert!(replica.status().ready, "alone, it leads");
+    assert!(replica.status().term > RESTORE_TERMS);
     assert!(replica.applied_index() >= founded.index);
     assert_eq!(replica.members().voters, [4]);
     let state = opened.handle().shared_state();

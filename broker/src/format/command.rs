@@ -217,7 +217,7 @@ fn put(command: &Command) -> Stored {
         Command::AnswerReclaim {
             caller,
             ticket,
-            said: answer,
+            response: answer,
         } => Stored::AnswerReclaim(stored::StoredAnswerReclaim {
             caller: put_caller(caller),
             ticket: ticket.0,
@@ -307,7 +307,7 @@ fn put(command: &Command) -> Stored {
 fn put_add_master(add: &AddMaster) -> stored::StoredAddMaster {
     stored::StoredAddMaster {
         address: add.address.clone(),
-        seat: put_membership(add.seat),
+        seat: put_membership(add.membership),
         replaces: add.replaces,
         above: add.above,
         actor: add.actor.clone(),
@@ -318,9 +318,9 @@ fn put_set_master(set: &SetMaster) -> stored::StoredSetMaster {
     stored::StoredSetMaster {
         node: set.node,
         address: set.address.clone(),
-        seat: set.seat.map(put_membership),
+        seat: set.membership.map(put_membership),
         replaces: set.replaces,
-        birth: set.birth,
+        birth: set.store_id,
         actor: set.actor.clone(),
     }
 }
@@ -514,7 +514,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
         Stored::AnswerReclaim(answer) => Command::AnswerReclaim {
             caller: caller(answer.caller, faults)?,
             ticket: TicketId(answer.ticket),
-            said: read_answer(answer.said, root("said"), faults)?,
+            response: read_answer(answer.said, root("said"), faults)?,
         },
         Stored::RecordTimeLimit(record) => Command::RecordTimeLimit {
             caller: caller(record.caller, faults)?,
@@ -609,7 +609,7 @@ fn read_change_roles(
 fn read_add_master(add: stored::StoredAddMaster, faults: &mut Faults) -> Option<AddMaster> {
     Some(AddMaster {
         address: add.address,
-        seat: membership(add.seat, At::root("seat"), faults)?,
+        membership: membership(add.seat, At::root("seat"), faults)?,
         replaces: add.replaces,
         above: add.above,
         actor: add.actor,
@@ -624,9 +624,9 @@ fn read_set_master(set: stored::StoredSetMaster, faults: &mut Faults) -> Option<
     Some(SetMaster {
         node: set.node,
         address: set.address,
-        seat: desired,
+        membership: desired,
         replaces: set.replaces,
-        birth: set.birth,
+        store_id: set.birth,
         actor: set.actor,
     })
 }

@@ -100,11 +100,11 @@ fn read_part(
         Stored::Master(master) => Part::Master(Master {
             node: master.node,
             address: master.address,
-            seat: membership(master.seat, at.field("seat"), faults)?,
+            membership: membership(master.seat, at.field("seat"), faults)?,
             replaces: master.replaces,
             added: Timestamp(master.added_ms),
             revision: master.revision,
-            birth: master.birth,
+            store_id: master.birth,
         }),
         Stored::Role(role) => Part::Role(Role {
             path: read_role(&role.path, at.field("path"), faults)?,

@@ -46,11 +46,11 @@ pub(super) fn put_part(
         Part::Master(master) => Stored::Master(stored::SnapshotMaster {
             node: master.node,
             address: master.address.clone(),
-            seat: put_membership(master.seat),
+            seat: put_membership(master.membership),
             replaces: master.replaces,
             added_ms: master.added.0,
             revision: master.revision,
-            birth: master.birth,
+            birth: master.store_id,
         }),
         Part::Role(role) => Stored::Role(stored::SnapshotRole {
             path: role.path.as_str().to_owned(),

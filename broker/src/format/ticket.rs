@@ -192,7 +192,7 @@ pub(super) fn put_ticket(ticket: &Ticket) -> stored::SnapshotTicket {
     let answers = ticket.answers.iter().map(|answer| stored::SnapshotAnswer {
         framework: put_uuid(answer.framework.0),
         at_ms: answer.at.0,
-        said: Some(put_answer(&answer.said)),
+        said: Some(put_answer(&answer.response)),
     });
     stored::SnapshotTicket {
         id: ticket.id.0,
@@ -205,7 +205,7 @@ pub(super) fn put_ticket(ticket: &Ticket) -> stored::SnapshotTicket {
         deadline_ms: ticket.deadline.0,
         kill_grace_ms: ticket.kill_grace.0,
         evicted_ms: ticket.evicted.map(|at| at.0),
-        kept_until_ms: ticket.kept_until.map(|at| at.0),
+        kept_until_ms: ticket.earmarked_until.map(|at| at.0),
         ended_ms: ticket.ended.map(|at| at.0),
         launched: ticket.launched,
         targets: ticket.targets,
@@ -244,7 +244,7 @@ pub(super) fn read_ticket(
             Some(Answer {
                 framework: framework(&answer.framework, at.field("framework"), faults)?,
                 at: Timestamp(answer.at_ms),
-                said: read_answer(answer.said, at.field("said"), faults)?,
+                response: read_answer(answer.said, at.field("said"), faults)?,
             })
         },
     )?;
@@ -259,7 +259,7 @@ pub(super) fn read_ticket(
         deadline: Timestamp(ticket.deadline_ms),
         kill_grace: Span(ticket.kill_grace_ms),
         evicted: ticket.evicted_ms.map(Timestamp),
-        kept_until: ticket.kept_until_ms.map(Timestamp),
+        earmarked_until: ticket.kept_until_ms.map(Timestamp),
         ended: ticket.ended_ms.map(Timestamp),
         launched: ticket.launched,
         targets: ticket.targets,

@@ -183,22 +183,22 @@ impl Dispatched {
                 run: Some(write_run_ref(*framework, run)),
                 sequence: *sequence,
             }),
-            Effect::TellStatus {
+            Effect::NotifyStatus {
                 framework,
                 run,
                 sequence,
             } => self.status(state, revision, *framework, run, *sequence),
-            Effect::TellAgent {
+            Effect::NotifyAgent {
                 framework,
                 agent,
                 condition,
             } => self.agent_changed(state, revision, *framework, *agent, *condition),
-            Effect::TellReplaceable {
+            Effect::NotifyReplaceable {
                 framework,
                 agent,
                 run,
             } => self.replaceable(state, revision, *framework, *agent, run),
-            Effect::TellTicket { framework, ticket } => {
+            Effect::NotifyTicket { framework, ticket } => {
                 self.reclaim(state, revision, *framework, *ticket);
             }
             Effect::Fence {

@@ -335,7 +335,7 @@ fn asks_for_its_own(offers: &Offers, state: &State, (framework, id): &ClaimKey) 
 /// Whether the role's quota is reserved for earlier claims.
 fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
     let view = offers.view();
-    let mut with_first = view.kept_before(record.framework, &record.claim.id);
+    let mut with_first = view.reserved_before(record.framework, &record.claim.id);
     if with_first.is_zero() {
         return false;
     }

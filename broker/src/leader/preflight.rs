@@ -75,11 +75,11 @@ pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
         FrameworkAction::Resize { run, size } => Command::Resize { caller, run, size },
         FrameworkAction::AnswerReclaim {
             ticket,
-            said: answer,
+            response: answer,
         } => Command::AnswerReclaim {
             caller,
             ticket,
-            said: answer,
+            response: answer,
         },
         FrameworkAction::Acknowledge { items } => Command::Acknowledge { caller, items },
         FrameworkAction::WriteStore { puts, deletes } => Command::WriteStore {

@@ -421,14 +421,14 @@ impl Master {
             node: peer.node,
             address: &peer.address,
             level: peer.level,
-            store_id: peer.birth,
+            store_id: peer.store_id,
         });
         let identity = self.replica.identity();
         let local = MemberReport {
             node: identity.node,
             address: &self.advertised,
             level: self.level,
-            store_id: identity.birth,
+            store_id: identity.store_id,
         };
         others.chain([local]).collect()
     }
@@ -474,7 +474,7 @@ impl Master {
             return self.added_before(&add.address, add.replaces);
         }
         if let Command::SetMaster(set) = &**command
-            && set.seat == Some(DesiredMembership::Leaving)
+            && set.membership == Some(DesiredMembership::Leaving)
             && let Err(why) =
                 self.read_membership(|view| reconfiguration::may_leave(view, set.node))
         {
@@ -653,7 +653,7 @@ mod tests {
             address: address.to_owned(),
             version: String::new(),
             level: 0,
-            birth: 0,
+            store_id: 0,
         }
     }
 

@@ -10,11 +10,11 @@ fn master(node: u64, desired: DesiredMembership, replaces: u64) -> Master {
     Master {
         node,
         address: format!("m{node}:7443"),
-        seat: desired,
+        membership: desired,
         replaces,
         added: Timestamp::default(),
         revision: 0,
-        birth: 0,
+        store_id: 0,
     }
 }
 
@@ -212,7 +212,7 @@ fn rejoin_requires_empty_log() {
 #[test]
 fn corrections_update_addresses_and_level() {
     let mut masters = voters(&[2, 3]);
-    masters[0].seat = DesiredMembership::Leaving;
+    masters[0].membership = DesiredMembership::Leaving;
     let all = members(&[1, 2], &[3]);
     let cluster = view(&masters, &all, &[]);
     let report = |node, address, level| MemberReport {
@@ -225,9 +225,9 @@ fn corrections_update_addresses_and_level() {
         Command::SetMaster(SetMaster {
             node,
             address: Some(address.to_owned()),
-            seat: desired,
+            membership: desired,
             replaces: None,
-            birth: None,
+            store_id: None,
             actor: format!("master {node}"),
         })
     };
@@ -252,7 +252,7 @@ fn corrections_update_addresses_and_level() {
 #[test]
 fn store_id_is_recorded_once() {
     let mut masters = voters(&[1, 2, 3, 4]);
-    masters[1].birth = 22;
+    masters[1].store_id = 22;
     let with_log = Peer {
         matched: 7,
         ..ready(3)
@@ -279,9 +279,9 @@ fn store_id_is_recorded_once() {
         Command::SetMaster(SetMaster {
             node,
             address: None,
-            seat: None,
+            membership: None,
             replaces: None,
-            birth: Some(store_id),
+            store_id: Some(store_id),
             actor: format!("master {node}"),
         })
     };
@@ -528,7 +528,7 @@ proptest! {
         model.run()?;
         for master in &model.masters {
             let votes = model.members.voters.contains(&master.node);
-            match master.seat {
+            match master.membership {
                 // The last voter always stays.
                 DesiredMembership::Leaving => {
                     prop_assert_eq!(&model.members.voters, &vec![master.node]);

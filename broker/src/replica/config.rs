@@ -11,12 +11,12 @@ pub struct Timers {
     /// Ticks between the leader's heartbeats.
     pub heartbeat_ticks: usize,
     /// Election timeout of the first rank.
-    pub first_stand_ticks: usize,
+    pub first_campaign_ticks: usize,
     /// Added to the timeout for each further rank, so that two voters never campaign at once.
-    pub stand_step_ticks: usize,
+    pub campaign_step_ticks: usize,
     /// Number of timeouts that the raft crate randomly picks from within a rank. The simulator sets
     /// 1 to stay deterministic.
-    pub stand_draws: usize,
+    pub campaign_draws: usize,
 }
 
 impl Timers {
@@ -26,9 +26,9 @@ impl Timers {
         Self {
             election_ticks: 25,
             heartbeat_ticks: 5,
-            first_stand_ticks: 27,
-            stand_step_ticks: 5,
-            stand_draws: 2,
+            first_campaign_ticks: 27,
+            campaign_step_ticks: 5,
+            campaign_draws: 2,
         }
     }
 
@@ -38,9 +38,9 @@ impl Timers {
         Self {
             election_ticks: 20,
             heartbeat_ticks: 4,
-            first_stand_ticks: 22,
-            stand_step_ticks: 5,
-            stand_draws: 2,
+            first_campaign_ticks: 22,
+            campaign_step_ticks: 5,
+            campaign_draws: 2,
         }
     }
 
@@ -57,7 +57,7 @@ impl Timers {
             return Err(("heartbeat_ticks", fault));
         }
         let min = self.election_ticks.saturating_add(2);
-        if self.first_stand_ticks < min {
+        if self.first_campaign_ticks < min {
             let fault = format!("must be at least election_ticks + 2 ({min})");
             return Err(("first_stand_ticks", fault));
         }
@@ -67,8 +67,8 @@ impl Timers {
     /// The half-open range of election timeouts for a rank, in ticks.
     #[must_use]
     pub const fn election_range(&self, rank: usize) -> (usize, usize) {
-        let from = self.first_stand_ticks + rank * self.stand_step_ticks;
-        (from, from + self.stand_draws)
+        let from = self.first_campaign_ticks + rank * self.campaign_step_ticks;
+        (from, from + self.campaign_draws)
     }
 
     /// Maps the raft crate's random timeout, drawn over all ranks, into this rank's range.
@@ -78,7 +78,7 @@ impl Timers {
         if from <= drawn && drawn < to {
             drawn
         } else {
-            from + drawn % self.stand_draws
+            from + drawn % self.campaign_draws
         }
     }
 }

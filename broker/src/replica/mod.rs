@@ -220,7 +220,7 @@ impl<M: Machine> Replica<M> {
         if bytes == 0 {
             return true;
         }
-        let fits = self.store.room_for(bytes);
+        let fits = self.store.has_space_for(bytes);
         self.takes_no_entries = !fits;
         fits
     }
@@ -353,10 +353,10 @@ impl<M: Machine> Replica<M> {
         self.begin_snapshot();
         if self.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
             // Recreates the disk reserve once there is enough space.
-            self.store.room_for(0);
+            self.store.has_space_for(0);
         }
         if self.compaction_backoff.is_retry_due(self.ticks) {
-            self.tidy()?;
+            self.compact()?;
         }
         Ok(())
     }
@@ -409,11 +409,11 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Compacts the store, unless it is backing off after a failure.
-    fn tidy(&mut self) -> Result<(), Fault> {
+    fn compact(&mut self) -> Result<(), Fault> {
         if self.compaction_backoff.is_waiting(self.ticks) {
             return Ok(());
         }
-        match self.store.tidy()? {
+        match self.store.compact()? {
             None => self.compaction_backoff.done(COMPACTION),
             Some(error) => self
                 .compaction_backoff
@@ -441,7 +441,7 @@ impl<M: Machine> Replica<M> {
         }
         self.store.trim(first_retained)?;
         self.node.mut_store().trim(first_retained);
-        self.tidy()
+        self.compact()
     }
 
     /// Keeps the election timeout within this node's rank, to avoid split votes. The raft crate
@@ -500,7 +500,7 @@ impl<M: Machine> Replica<M> {
 
     /// Role, leader and term as they are now.
     #[must_use]
-    pub fn standing(&self) -> RaftStatus {
+    pub fn status(&self) -> RaftStatus {
         self.status
     }
 

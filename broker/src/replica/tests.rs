@@ -26,7 +26,7 @@ fn as_strs(lines: &[String]) -> Vec<&str> {
 #[test]
 fn single_replica_leads_after_open() {
     let net = Net::new(&[7]);
-    let status = net.replicas[&7].standing();
+    let status = net.replicas[&7].status();
 
     assert_eq!(
         (status.role, status.leader, status.ready),
@@ -72,7 +72,7 @@ fn crash_preserves_answered_commands() {
 fn skipped_flushes_lose_commands() {
     let mut net = Net::new(&[7]);
     net.disks[&7].set_faults(FaultPlan {
-        flushes_lie: true,
+        skip_flushes: true,
         ..FaultPlan::default()
     });
     net.propose(7, &["precious"]);
@@ -100,7 +100,7 @@ fn three_replicas_elect_and_replicate() {
     let leaders = net
         .replicas
         .values()
-        .filter(|replica| replica.standing().role == Role::Leader);
+        .filter(|replica| replica.status().role == Role::Leader);
     assert_eq!(leaders.count(), 1);
     assert!(
         tokens
@@ -117,7 +117,7 @@ fn follower_redirects_proposal() {
 
     let tokens = net.propose(follower, &["not here"]);
 
-    let term = net.replicas[&leader].standing().term;
+    let term = net.replicas[&leader].status().term;
     let expected = (
         tokens[0],
         NotLogged::NotLeader {
@@ -138,7 +138,7 @@ fn isolated_leader_reports_unknown() {
         net.leader().is_some_and(|leader| leader != old)
     });
     net.run_until("the old one steps down", |net| {
-        net.replicas[&old].standing().role != Role::Leader
+        net.replicas[&old].status().role != Role::Leader
     });
     assert_eq!(net.answers.unknown, lost);
 
@@ -303,7 +303,7 @@ fn removed_leader_steps_down() {
     // More proposals are in flight when the removal applies.
     net.propose(leader, &["beside"]);
     net.settle();
-    assert_ne!(net.replicas[&leader].standing().role, Role::Leader);
+    assert_ne!(net.replicas[&leader].status().role, Role::Leader);
 
     net.isolated.insert(leader);
     let transferee = net.elect();
@@ -412,7 +412,7 @@ fn only_oversized_command_is_refused() {
 #[test]
 fn disk_failure_is_fault() {
     let disk = MemoryDisk::new();
-    let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
+    let store = MemoryStore::bootstrap(&disk, CLUSTER, 7).expect("an empty disk");
     let opened = Replica::open(config(&[7]), Box::new(store), TestMachine::default());
     let mut replica = opened.expect("a new replica opens");
     let (_, flushes) = disk.operations();
@@ -443,7 +443,7 @@ fn disk_failure_is_fault() {
 
 #[test]
 fn only_founders_bootstrap() {
-    let store = MemoryStore::found(&MemoryDisk::new(), CLUSTER, 9).expect("an empty disk");
+    let store = MemoryStore::bootstrap(&MemoryDisk::new(), CLUSTER, 9).expect("an empty disk");
 
     let opened = Replica::open(config(&[1, 2, 3]), Box::new(store), TestMachine::default());
 
@@ -460,7 +460,7 @@ fn corrupt_or_foreign_frames_are_refused() {
     let before: BTreeMap<u64, _> = net
         .replicas
         .iter()
-        .map(|(node, replica)| (*node, replica.standing()))
+        .map(|(node, replica)| (*node, replica.status()))
         .collect();
     let frames = [Vec::new(), vec![0; 40], vec![1; 9_000_000]];
 
@@ -473,7 +473,7 @@ fn corrupt_or_foreign_frames_are_refused() {
     }
 
     assert_eq!(net.answers.frames_refused.len(), 3);
-    assert_eq!(net.replicas[&1].standing(), before[&1]);
+    assert_eq!(net.replicas[&1].status(), before[&1]);
 }
 
 /// One step of a fault schedule.
@@ -561,7 +561,7 @@ proptest! {
 fn large_entries_keep_log_bounded() {
     const ENTRY: usize = 1 << 20;
     let disk = MemoryDisk::new();
-    let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
+    let store = MemoryStore::bootstrap(&disk, CLUSTER, 7).expect("an empty disk");
     // The shipped numbers of entries, a tenth of the shipped bytes.
     let settings = Config {
         encoding: Encoding::Inline,

@@ -591,7 +591,7 @@ impl AdminService for Admin {
         let desired = if request.learner { Learner } else { Voter };
         let command = Command::AddMaster(AddMaster {
             address: request.address,
-            seat: desired,
+            membership: desired,
             replaces: request.replaces,
             // The event loop, which knows the Raft members, fills this in.
             above: 0,

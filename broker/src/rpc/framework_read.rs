@@ -432,7 +432,7 @@ pub(super) fn answer_reclaim(
     };
     Some(FrameworkAction::AnswerReclaim {
         ticket: ticket.ok()?,
-        said: answer,
+        response: answer,
     })
 }
 

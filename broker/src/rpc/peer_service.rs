@@ -67,7 +67,7 @@ impl Peers {
             address: hello.address,
             version: hello.version,
             level: hello.level,
-            birth: hello.birth,
+            store_id: hello.birth,
         })
     }
 
@@ -103,7 +103,7 @@ impl Peers {
     /// acknowledgements.
     fn check_store_id(&self, hello: &wire::PeerHello) -> Result<(), Status> {
         let from = hello.from;
-        if self.handle.state().is_another_life(from, hello.birth) {
+        if self.handle.state().is_other_store(from, hello.birth) {
             return Err(status::refuse(
                 Code::MasterRemoved,
                 format!(

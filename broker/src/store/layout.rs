@@ -363,7 +363,7 @@ impl Reserve {
 
     /// Whether entries of this size fit, with space left for votes. Releases the reserve if they
     /// need it, and recreates it when there is enough space.
-    pub fn room_for(&mut self, bytes: u64) -> bool {
+    pub fn has_space_for(&mut self, bytes: u64) -> bool {
         let Some(dir) = self.path.parent().map(Path::to_owned) else {
             return true;
         };

@@ -29,20 +29,20 @@ pub struct FaultPlan {
     /// These flushes (counted from 1) fail; what was written may or may not be durable.
     pub fail_flushes: Vec<u64>,
     /// Flushes succeed without making anything durable, which a power-cut test must detect.
-    pub flushes_lie: bool,
+    pub skip_flushes: bool,
     /// The disk reports that it is nearly full.
     pub space_low: bool,
     /// It has no space for entries of another master.
-    pub no_room: bool,
+    pub no_space: bool,
     /// Snapshots cannot be written: the disk has space for the log only.
     pub no_snapshots: bool,
     /// The reported duration of each flush.
     pub flush_time: Duration,
     /// Snapshots are called complete before they are durable: a crash loses them.
-    pub snapshots_lie: bool,
+    pub skip_snapshot_syncs: bool,
     /// The step at which power is lost, counted from 1. Writes, flushes, and the pieces,
     /// completions and deletions of snapshots are steps. Nothing takes effect from then on.
-    pub gone_at: Option<u64>,
+    pub power_loss_at: Option<u64>,
 }
 
 /// An atomic write that is not flushed yet.
@@ -61,7 +61,7 @@ struct Disk {
 
 impl Disk {
     fn is_gone(&self) -> bool {
-        self.faults.gone_at.is_some_and(|at| self.steps >= at)
+        self.faults.power_loss_at.is_some_and(|at| self.steps >= at)
     }
 
     /// Counts a step. False once power is lost.
@@ -105,7 +105,7 @@ impl MemoryDisk {
         (disk.writes, disk.flushes)
     }
 
-    /// Steps so far, as [`FaultPlan::gone_at`] counts them.
+    /// Steps so far, as [`FaultPlan::power_loss_at`] counts them.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.lock().steps
@@ -234,7 +234,7 @@ impl KeyValueStore for MemoryDisk {
         if disk.faults.fail_flushes.contains(&disk.flushes) {
             return Err(self.fault("injected flush failure".to_owned()));
         }
-        if !disk.faults.flushes_lie {
+        if !disk.faults.skip_flushes {
             for write in std::mem::take(&mut disk.unflushed) {
                 apply(&mut disk.durable, write);
             }
@@ -293,15 +293,15 @@ impl MemoryStore {
     ///
     /// # Errors
     /// As [`MemoryStore::open`]; [`OpenError::Exists`] if the disk has a store.
-    pub fn found(disk: &MemoryDisk, cluster: ClusterId, node: u64) -> Result<Self, OpenError> {
-        Self::found_born(disk, cluster, node, 0)
+    pub fn bootstrap(disk: &MemoryDisk, cluster: ClusterId, node: u64) -> Result<Self, OpenError> {
+        Self::bootstrap_with_id(disk, cluster, node, 0)
     }
 
-    /// Like [`MemoryStore::found`], with a store id that distinguishes stores of the same node.
+    /// Like [`MemoryStore::bootstrap`], with a store id that distinguishes stores of the same node.
     ///
     /// # Errors
-    /// As [`MemoryStore::found`].
-    pub fn found_born(
+    /// As [`MemoryStore::bootstrap`].
+    pub fn bootstrap_with_id(
         disk: &MemoryDisk,
         cluster: ClusterId,
         node: u64,
@@ -319,7 +319,7 @@ impl MemoryStore {
             cluster,
             node,
             incarnation: 0,
-            birth: store_id,
+            store_id,
         };
         record_log::write_identity(disk, &identity)
             .and_then(|()| disk.flush(0))
@@ -452,8 +452,8 @@ impl LogStore for MemoryStore {
         self.disk.lock().faults.space_low
     }
 
-    fn room_for(&mut self, _bytes: u64) -> bool {
-        !self.disk.lock().faults.no_room
+    fn has_space_for(&mut self, _bytes: u64) -> bool {
+        !self.disk.lock().faults.no_space
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -466,7 +466,7 @@ impl LogStore for MemoryStore {
         records.chain(snapshots).map(|bytes| bytes as u64).sum()
     }
 
-    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
+    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         Ok(None)
     }
 
@@ -523,7 +523,7 @@ impl SnapshotWriter for MemoryWriter {
         let stored = Stored {
             at: at.clone(),
             content: Arc::new(content),
-            is_durable: !disk.faults.snapshots_lie,
+            is_durable: !disk.faults.skip_snapshot_syncs,
         };
         disk.snapshots.insert(file.clone(), stored);
         Ok(Manifest {

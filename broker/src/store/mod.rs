@@ -105,7 +105,7 @@ pub struct Identity {
     pub incarnation: u64,
     /// A random id drawn when the store was created, which distinguishes stores with the same node
     /// id. 0 in stores that predate it.
-    pub birth: u64,
+    pub store_id: u64,
 }
 
 /// The live snapshot, as the log's own records name it.
@@ -214,7 +214,7 @@ pub trait LogStore: Send + std::fmt::Debug {
 
     /// Whether entries of this size fit on the disk. Releases the reserve if needed, and recreates
     /// it when there is enough space. Cheap.
-    fn room_for(&mut self, bytes: u64) -> bool;
+    fn has_space_for(&mut self, bytes: u64) -> bool;
 
     /// The disk usage of the log and the snapshot, without the reserve. Cheap: it reads the sizes
     /// of a few files.
@@ -225,7 +225,7 @@ pub trait LogStore: Send + std::fmt::Debug {
     ///
     /// # Errors
     /// [`Fault`] if the log itself cannot be written or reads back corrupt.
-    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault>;
+    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault>;
 
     /// Flushes what was written lazily and marks the log's end as flushed, before a graceful end.
     fn close(&mut self) -> Result<(), Fault>;

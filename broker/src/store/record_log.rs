@@ -272,7 +272,7 @@ pub(super) fn write_identity(keys: &impl KeyValueStore, identity: &Identity) -> 
         cluster,
         node,
         incarnation,
-        birth: store_id,
+        store_id,
     } = identity;
     if *store_id != 0 {
         keys.insert(
@@ -344,7 +344,7 @@ impl Contents {
             cluster,
             node,
             incarnation,
-            birth: store_id,
+            store_id,
         };
         Ok(Self {
             identity,

@@ -91,7 +91,7 @@ impl SledStore {
     ///
     /// # Errors
     /// [`OpenError::Exists`] if one is there, [`OpenError::Foreign`], [`OpenError::Io`] and so on.
-    pub fn found(settings: Settings, cluster: ClusterId, node: u64) -> Result<Self, OpenError> {
+    pub fn bootstrap(settings: Settings, cluster: ClusterId, node: u64) -> Result<Self, OpenError> {
         let dir = settings.dir.clone();
         if layout::inspect(&dir)? != Found::Nothing {
             let Identity { cluster, node, .. } = Self::open(settings)?.identity();
@@ -112,7 +112,7 @@ impl SledStore {
             cluster,
             node,
             incarnation: 0,
-            birth: rand::random_range(1..=u64::MAX),
+            store_id: rand::random_range(1..=u64::MAX),
         };
         record_log::write_identity(&generation, &identity)
             .and_then(|()| generation.flush_sled())
@@ -431,7 +431,7 @@ impl LogStore for SledStore {
     fn append(&mut self, entries: &[Entry], hard: &HardState) -> Result<(), Fault> {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
         // Raft has already accepted these entries, so they are written even if space is short.
-        self.reserve.room_for(bytes as u64);
+        self.reserve.has_space_for(bytes as u64);
         let started = Instant::now();
         self.log.append(entries, hard)?;
         self.note_flushed()?;
@@ -520,15 +520,15 @@ impl LogStore for SledStore {
         self.reserve.space_low()
     }
 
-    fn room_for(&mut self, bytes: u64) -> bool {
-        self.reserve.room_for(bytes)
+    fn has_space_for(&mut self, bytes: u64) -> bool {
+        self.reserve.has_space_for(bytes)
     }
 
     fn disk_bytes(&self) -> u64 {
         layout::used_bytes(&self.settings.dir)
     }
 
-    fn tidy(&mut self) -> Result<Option<MaintenanceError>, Fault> {
+    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
         let live = self.log.chunks.bytes();
         let limit = live.saturating_mul(self.settings.rotate_above_live_factor);
         if self.log.keys.file_bytes() > limit.max(self.settings.rotate_above_bytes) {

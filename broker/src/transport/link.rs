@@ -234,7 +234,7 @@ mod tests {
                 address: String::new(),
                 version: String::new(),
                 level: 1,
-                birth: 1,
+                store_id: 1,
             })),
             health: Arc::default(),
         };

@@ -228,7 +228,7 @@ pub enum Command {
         /// The ticket.
         ticket: TicketId,
         /// The answer.
-        said: AnswerKind,
+        response: AnswerKind,
     },
     /// Evicts a ticket's remaining victims after its deadline, once.
     EvictTicket {
@@ -351,7 +351,7 @@ pub struct AddMaster {
     /// `host:port`. Only the master that it replaces may have the same.
     pub address: String,
     /// Its desired Raft membership.
-    pub seat: DesiredMembership,
+    pub membership: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// The new node id is above this and all earlier ids.
@@ -368,11 +368,11 @@ pub struct SetMaster {
     /// `host:port`, unique among masters.
     pub address: Option<String>,
     /// Its desired Raft membership.
-    pub seat: Option<DesiredMembership>,
+    pub membership: Option<DesiredMembership>,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: Option<u64>,
     /// The identity of its store. It can be set only once.
-    pub birth: Option<u64>,
+    pub store_id: Option<u64>,
     /// The requester.
     pub actor: String,
 }
@@ -384,9 +384,9 @@ impl SetMaster {
         Self {
             node,
             address: None,
-            seat: Some(membership),
+            membership: Some(membership),
             replaces: None,
-            birth: None,
+            store_id: None,
             actor,
         }
     }

@@ -28,7 +28,7 @@ impl State {
 
     /// The amounts that open tickets hold for their claims, oldest ticket first.
     #[must_use]
-    pub fn counted_kept(&self) -> Vec<(&Ticket, Counts)> {
+    pub fn counted_earmarked(&self) -> Vec<(&Ticket, Counts)> {
         let mut earmarked = Vec::new();
         if self.tickets.open.is_empty() {
             return earmarked;
@@ -80,7 +80,7 @@ impl State {
         others.subtract(&self.counted_of_live(ticket));
         let mut free = self.counted_total();
         free.subtract(&others);
-        let earmarked = self.counted_kept().into_iter();
+        let earmarked = self.counted_earmarked().into_iter();
         for (_, earmarked) in earmarked.filter(|(of, _)| of.id < ticket.id) {
             free.subtract(&earmarked);
         }
@@ -90,7 +90,7 @@ impl State {
     /// The free amounts that no ticket in the state holds.
     pub(crate) fn counted_available(&self) -> Counts {
         let mut free = self.counted_free();
-        for (_, earmarked) in self.counted_kept() {
+        for (_, earmarked) in self.counted_earmarked() {
             free.subtract(&earmarked);
         }
         free

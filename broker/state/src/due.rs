@@ -123,7 +123,7 @@ impl State {
                 if tickets::awaits_eviction(ticket) {
                     Some(ticket.deadline)
                 } else {
-                    ticket.kept_until
+                    ticket.earmarked_until
                 }
             }
             Timer::Tombstone(id) => {

@@ -164,7 +164,7 @@ pub enum Effect {
         sequence: u64,
     },
     /// A status the framework has not acknowledged.
-    TellStatus {
+    NotifyStatus {
         /// The framework.
         framework: FrameworkId,
         /// The run.
@@ -173,7 +173,7 @@ pub enum Effect {
         sequence: u64,
     },
     /// An agent that holds runs of the framework has changed.
-    TellAgent {
+    NotifyAgent {
         /// The framework.
         framework: FrameworkId,
         /// The agent.
@@ -182,7 +182,7 @@ pub enum Effect {
         condition: AgentCondition,
     },
     /// A run of the framework may be replaced: its agent is unreachable for too long.
-    TellReplaceable {
+    NotifyReplaceable {
         /// The framework.
         framework: FrameworkId,
         /// The agent.
@@ -191,7 +191,7 @@ pub enum Effect {
         run: RunId,
     },
     /// A ticket preempts runs of the framework, or has spared some.
-    TellTicket {
+    NotifyTicket {
         /// The framework.
         framework: FrameworkId,
         /// The ticket, whose victims are in the state.

@@ -192,7 +192,7 @@ fn tickets(state: &State, violations: &mut Violations) {
     });
     for agent in state.agents() {
         let mut free = state.free(agent.id).cloned().unwrap_or_default();
-        for (ticket, earmarked) in state.kept_on(agent.id) {
+        for (ticket, earmarked) in state.earmarked_on(agent.id) {
             violations.expect(free.subtract(&earmarked).is_ok(), "I12", || {
                 format!(
                     "{} holds resources that are not free on agent {}",

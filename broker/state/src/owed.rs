@@ -35,22 +35,25 @@ impl State {
         let lost = agents.into_iter().filter_map(|id| self.agent(id));
         owed.extend(
             lost.filter(|agent| agent.condition != AgentCondition::Ready)
-                .map(|agent| Effect::TellAgent {
+                .map(|agent| Effect::NotifyAgent {
                     framework,
                     agent: agent.id,
                     condition: agent.condition,
                 }),
         );
-        owed.extend(self.runs(framework).filter_map(|run| self.owed_leave(run)));
+        owed.extend(
+            self.runs(framework)
+                .filter_map(|run| self.owed_replaceable(run)),
+        );
         let tickets = self.tickets_against(framework).into_iter();
-        owed.extend(tickets.map(|ticket| Effect::TellTicket { framework, ticket }));
+        owed.extend(tickets.map(|ticket| Effect::NotifyTicket { framework, ticket }));
         owed
     }
 
-    /// The `TellReplaceable` effect, if the run is replaceable.
+    /// The `NotifyReplaceable` effect, if the run is replaceable.
     #[must_use]
-    pub fn owed_leave(&self, run: &Run) -> Option<Effect> {
-        self.is_replaceable(run).then(|| Effect::TellReplaceable {
+    pub fn owed_replaceable(&self, run: &Run) -> Option<Effect> {
+        self.is_replaceable(run).then(|| Effect::NotifyReplaceable {
             framework: run.framework,
             agent: run.agent,
             run: run.id.clone(),
@@ -60,7 +63,7 @@ impl State {
     /// Frameworks with live runs on the agent, torn-down ones left out.
     pub(crate) fn frameworks_on(&self, agent: AgentId) -> Vec<FrameworkId> {
         let mut frameworks: Vec<FrameworkId> = self
-            .names_on(agent)
+            .run_ids_on(agent)
             .map(|(framework, _)| *framework)
             .filter(|framework| self.frameworks.contains_key(framework))
             .collect();
@@ -72,7 +75,7 @@ impl State {
 
 /// Statuses of a run that its framework has not acknowledged, in order.
 pub fn owed_statuses(run: &Run) -> impl Iterator<Item = Effect> + '_ {
-    run.unacknowledged().map(|status| Effect::TellStatus {
+    run.unacknowledged().map(|status| Effect::NotifyStatus {
         framework: run.framework,
         run: run.id.clone(),
         sequence: status.sequence,

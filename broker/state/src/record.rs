@@ -92,7 +92,7 @@ pub struct Master {
     /// Where the others and clients dial it, `host:port`.
     pub address: String,
     /// Its desired Raft membership.
-    pub seat: DesiredMembership,
+    pub membership: DesiredMembership,
     /// The master that leaves in the same step in which this one becomes a voter; 0 = none.
     pub replaces: u64,
     /// When it was added.
@@ -101,17 +101,17 @@ pub struct Master {
     pub revision: u64,
     /// The identity of the store that holds its votes and log. A process with another store cannot
     /// act as this member. 0 = not known yet.
-    pub birth: u64,
+    pub store_id: u64,
 }
 
 impl Hash for Master {
     /// What did not exist in the first releases counts only where it is set: the state of an old
     /// one keeps its digest.
     fn hash<H: Hasher>(&self, hash: &mut H) {
-        (self.node, &self.address, self.seat, self.replaces).hash(hash);
+        (self.node, &self.address, self.membership, self.replaces).hash(hash);
         (self.added, self.revision).hash(hash);
-        if self.birth != 0 {
-            self.birth.hash(hash);
+        if self.store_id != 0 {
+            self.store_id.hash(hash);
         }
     }
 }

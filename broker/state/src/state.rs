@@ -140,11 +140,11 @@ impl State {
                 Master {
                     node: *node,
                     address: address.clone(),
-                    seat: DesiredMembership::Voter,
+                    membership: DesiredMembership::Voter,
                     replaces: 0,
                     added: Timestamp::default(),
                     revision: 0,
-                    birth: 0,
+                    store_id: 0,
                 },
             );
             state.meta.last_master = state.meta.last_master.max(*node);
@@ -172,8 +172,8 @@ impl State {
     /// Whether `store_id` differs from the store identity recorded for this node id. Such a process
     /// has lost that member's Raft votes and log.
     #[must_use]
-    pub fn is_another_life(&self, node: u64, store_id: u64) -> bool {
-        let known = self.masters.get(&node).map_or(0, |master| master.birth);
+    pub fn is_other_store(&self, node: u64, store_id: u64) -> bool {
+        let known = self.masters.get(&node).map_or(0, |master| master.store_id);
         known != 0 && store_id != 0 && known != store_id
     }
 
@@ -234,7 +234,7 @@ impl State {
 
     /// A claim's live tasks per agent. `None` unless it has gang, affinity or spread terms.
     #[must_use]
-    pub fn places_of(
+    pub fn members_by_agent(
         &self,
         framework: FrameworkId,
         claim: &ClaimId,
@@ -245,7 +245,10 @@ impl State {
     /// How many live tasks such a claim has.
     #[must_use]
     pub fn members(&self, framework: FrameworkId, claim: &ClaimId) -> u32 {
-        let by_agent = self.places_of(framework, claim).into_iter().flatten();
+        let by_agent = self
+            .members_by_agent(framework, claim)
+            .into_iter()
+            .flatten();
         by_agent.fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
@@ -268,12 +271,12 @@ impl State {
 
     /// Runs on an agent whose phase is not terminal, by framework and run.
     pub fn runs_on(&self, agent: AgentId) -> impl Iterator<Item = &Run> {
-        let names = self.names_on(agent);
+        let names = self.run_ids_on(agent);
         names.filter_map(|(framework, run)| self.run(*framework, run))
     }
 
     /// The ids of an agent's live runs, without looking up each record.
-    pub fn names_on(&self, agent: AgentId) -> impl Iterator<Item = &(FrameworkId, RunId)> {
+    pub fn run_ids_on(&self, agent: AgentId) -> impl Iterator<Item = &(FrameworkId, RunId)> {
         let names = self.ledger.holdings(agent).map(|holdings| &holdings.runs);
         names.into_iter().flatten()
     }

@@ -37,7 +37,7 @@ pub struct Ticket {
     /// When the rest was evicted; that happens once.
     pub evicted: Option<Timestamp>,
     /// When the held capacity is released. Set in phase `Earmarked`.
-    pub kept_until: Option<Timestamp>,
+    pub earmarked_until: Option<Timestamp>,
     /// When it was closed.
     pub ended: Option<Timestamp>,
     /// Tasks of the claim that were launched while it was open.
@@ -149,7 +149,7 @@ pub struct Answer {
     /// When.
     pub at: Timestamp,
     /// The content.
-    pub said: AnswerKind,
+    pub response: AnswerKind,
 }
 
 /// The content of an answer to a ticket.

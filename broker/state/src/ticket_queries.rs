@@ -82,7 +82,7 @@ impl State {
     /// The free resources that open tickets have earmarked on an agent, oldest ticket first. Only
     /// their claims may use them.
     #[must_use]
-    pub fn kept_on(&self, agent: AgentId) -> Vec<(&Ticket, Resources)> {
+    pub fn earmarked_on(&self, agent: AgentId) -> Vec<(&Ticket, Resources)> {
         let mut earmarked = Vec::new();
         if !self.tickets.index.by_agent.contains_key(&agent) {
             return earmarked;
@@ -105,7 +105,7 @@ impl State {
     /// An agent's free resources that no other ticket has earmarked.
     pub(crate) fn available_to(&self, ticket: TicketId, agent: AgentId) -> Resources {
         let mut free = self.free(agent).cloned().unwrap_or_default();
-        for (other, earmarked) in self.kept_on(agent) {
+        for (other, earmarked) in self.earmarked_on(agent) {
             if other.id != ticket {
                 free.saturating_subtract(&earmarked);
             }
@@ -117,7 +117,7 @@ impl State {
     #[must_use]
     pub fn available(&self, agent: AgentId) -> Option<Resources> {
         let mut free = self.free(agent)?.clone();
-        for (_, earmarked) in self.kept_on(agent) {
+        for (_, earmarked) in self.earmarked_on(agent) {
             free.saturating_subtract(&earmarked);
         }
         Some(free)
@@ -154,13 +154,13 @@ impl State {
         let wanted = ticket.places.iter().filter(|it| !it.slots.is_empty());
         let mut counted = Counts::NONE;
         if !ticket.counted_need().is_empty() {
-            let mut earmarked = self.counted_kept().into_iter();
+            let mut earmarked = self.counted_earmarked().into_iter();
             let earmarked = earmarked.find(|(of, _)| of.id == ticket.id);
             counted = earmarked.map_or(Counts::NONE, |(_, earmarked)| earmarked);
         }
         let (ready, waiting): (Vec<&Place>, Vec<&Place>) = wanted.partition(|placement| {
             let need = placement.need();
-            let mut earmarked = self.kept_on(placement.agent).into_iter();
+            let mut earmarked = self.earmarked_on(placement.agent).into_iter();
             let has_capacity =
                 earmarked.any(|(of, earmarked)| of.id == ticket.id && earmarked.contains(&need));
             let is_ready = has_capacity && counted.shortage(&need.counted).is_none();
@@ -181,7 +181,7 @@ impl State {
     /// The fewest slots with which a ticket is still useful: what its gang lacks, less the slots of
     /// older tickets.
     #[must_use]
-    pub fn least_slots(&self, ticket: &Ticket) -> usize {
+    pub fn min_slots(&self, ticket: &Ticket) -> usize {
         let Some(Claimant { framework, claim }) = &ticket.claimant else {
             return 0;
         };

@@ -65,7 +65,7 @@ fn child_appends_until_killed() {
 #[test]
 fn acknowledged_entries_survive_sigkill() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(SledStore::found(settings(dir.path()), [9; 16], 1).expect("an empty directory"));
+    drop(SledStore::bootstrap(settings(dir.path()), [9; 16], 1).expect("an empty directory"));
     let rounds = if std::env::var("METE_LONG").is_ok_and(|value| value != "0") {
         100
     } else {

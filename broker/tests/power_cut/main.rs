@@ -213,7 +213,7 @@ fn append_costs_one_sync() {
         journal_bytes: Settings::new(root.path()).journal_bytes,
         ..settings(root.path())
     };
-    let found = SledStore::found(settings, workload::CLUSTER, 1);
+    let found = SledStore::bootstrap(settings, workload::CLUSTER, 1);
     let mut store = found.expect("an empty directory");
     let hard = HardState {
         term: 1,

@@ -63,7 +63,7 @@ pub(crate) enum Profile {
 
 /// Runs about 220 operations below `root`, and returns the promised state after each.
 pub(crate) fn run(root: &Path, seed: u64, profile: Profile) -> Vec<Promised> {
-    let found = SledStore::found(settings(root), CLUSTER, 1).expect("an empty directory");
+    let found = SledStore::bootstrap(settings(root), CLUSTER, 1).expect("an empty directory");
     let (promised, history) = (Promised::default(), Vec::new());
     let mut workload = Workload {
         store: found,
@@ -220,7 +220,7 @@ impl Workload {
         self.promised.first_retained = self.promised.first_retained.max(first_retained);
         self.done();
         if profile == Profile::Restarting {
-            self.store.tidy().expect("room on the disk");
+            self.store.compact().expect("room on the disk");
             self.done();
         }
     }
@@ -273,7 +273,7 @@ pub(crate) fn check_image(
         let opened = if exists {
             SledStore::open(settings)
         } else {
-            SledStore::found(settings, CLUSTER, 1)
+            SledStore::bootstrap(settings, CLUSTER, 1)
         };
         return opened
             .map(drop)

@@ -63,7 +63,7 @@ pub struct Config {
     /// The cluster's DNS domain; empty means `cluster.local`.
     pub cluster_domain: String,
     /// Maximum number of pods per node.
-    pub most_pods: u32,
+    pub max_pods: u32,
     /// The unsafe sysctls that pods on virtual nodes may set: names, or `PREFIX*`.
     pub allowed_sysctls: Vec<String>,
 }
@@ -89,7 +89,7 @@ impl Config {
             extender_tls: None,
             cluster_dns: Vec::new(),
             cluster_domain: String::new(),
-            most_pods: 110,
+            max_pods: 110,
             allowed_sysctls: Vec::new(),
         }
     }

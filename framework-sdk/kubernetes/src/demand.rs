@@ -121,7 +121,7 @@ fn desired_claims(backend: &dyn Backend, only: Option<&str>) -> BTreeMap<String,
         return BTreeMap::new();
     };
     let nodes = watched.nodes();
-    let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.most_pods);
+    let cluster = Cluster::new(&nodes, &pods, watched.namespaces(), shared.config.max_pods);
     let cluster = backend.scope(cluster);
     let binding = shared.grants.binding();
     let claims = groups.into_iter().filter_map(|(id, (request, uids))| {

@@ -118,7 +118,10 @@ fn renewal_uses_granted_lifetime(stage: &Stage) {
         let gatherer = Gatherer::new(config.client().await.expect("a client"));
         gatherer.gather(&pod, &BTreeMap::new()).await
     }));
-    let long = objects.tokens.iter().find(|it| it.0.good_for == 86_400);
+    let long = objects
+        .tokens
+        .iter()
+        .find(|it| it.0.lifetime_seconds == 86_400);
     let left = long.expect("a token").1.renew_at - Instant::now();
     assert!((90..=96).contains(&(left.as_secs() / 60)), "{left:?}");
 }

@@ -110,7 +110,7 @@ impl Node {
                 ..Limits::default()
             },
             containers: Some(Arc::new(group)),
-            ..Launch::usual(run, Vec::new(), &self.directory)
+            ..Launch::with_defaults(run, Vec::new(), &self.directory)
         }
     }
 

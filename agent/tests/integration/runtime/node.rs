@@ -111,7 +111,7 @@ impl Node {
                 ..Limits::default()
             },
             tmp: Some(self.directory.join("tmp").join(task)),
-            ..Launch::usual(named(&self.directory, task), command, &self.directory)
+            ..Launch::with_defaults(named(&self.directory, task), command, &self.directory)
         }
     }
 

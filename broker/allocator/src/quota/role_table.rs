@@ -362,7 +362,7 @@ impl RoleTable {
         let runs = runnable(view);
         let queues = view.queues.iter().flat_map(|(framework, queues)| {
             let known = view.frameworks.get(framework);
-            let penalties = known.map_or(0, |framework| framework.view.doubts);
+            let penalties = known.map_or(0, |framework| framework.view.penalties);
             queues.iter().map(move |queue| (queue, penalties))
         });
         for (queue, penalties) in queues.filter(|(queue, _)| queue.served) {

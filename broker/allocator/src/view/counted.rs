@@ -44,7 +44,7 @@ impl View {
 
     /// The claims that need counted resources, to re-examine when some become free.
     #[must_use]
-    pub fn wanting_pieces(&self) -> Vec<(FrameworkId, ClaimId)> {
+    pub fn claims_with_counted(&self) -> Vec<(FrameworkId, ClaimId)> {
         let mut claims = Vec::new();
         if self.counted.total.is_empty() {
             return claims;

@@ -422,7 +422,7 @@ impl View {
 
     /// The quota that reservations ahead of a claim hold in its role.
     #[must_use]
-    pub fn kept_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
+    pub fn reserved_before(&self, framework: FrameworkId, id: &ClaimId) -> Charge {
         let claim = self.claim(framework, id);
         let reserved = claim.map(|claim| {
             let requester = Requester {

@@ -206,7 +206,7 @@ impl Script {
             held,
             offered,
             cap_halvings: number(&mut args, "halvings", 0)?,
-            doubts: number(&mut args, "doubts", 0)?,
+            penalties: number(&mut args, "doubts", 0)?,
         };
         args.reject_next().map_err(|error| error.to_string())?;
         self.view.patch(Change::Framework(id, Some(framework)));
@@ -490,8 +490,10 @@ impl Runner for Script {
             "role" => {
                 let role = RolePath::new(args.next_pos().ok_or("which role?")?)?;
                 let weight_milli = number(&mut args, "weight", 1000)?;
-                self.view
-                    .patch(Change::Role(role, Some(RoleView::weighing(weight_milli))));
+                self.view.patch(Change::Role(
+                    role,
+                    Some(RoleView::with_weight(weight_milli)),
+                ));
                 Ok(String::new())
             }
             other => Err(format!("no command {other}").into()),

@@ -41,7 +41,7 @@ pub(crate) fn framework_in(role: &RolePath) -> FrameworkView {
         held: BTreeMap::new(),
         offered: Charge::default(),
         cap_halvings: 0,
-        doubts: 0,
+        penalties: 0,
     }
 }
 

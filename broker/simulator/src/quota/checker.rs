@@ -187,7 +187,7 @@ impl<'a> Checker<'a> {
             .collect();
         let free = state.agents().map(|agent| {
             let free = state.free(agent.id).map_or(MilliCpu::ZERO, |free| free.cpu);
-            let earmarked = state.kept_on(agent.id).into_iter();
+            let earmarked = state.earmarked_on(agent.id).into_iter();
             let earmarked: Vec<String> = earmarked
                 .map(|(ticket, earmarked)| format!("{} keeps {}", ticket.id, earmarked.cpu))
                 .collect();

@@ -58,7 +58,7 @@ fn play(plan: &Plan, broken: Option<Broken>, checker: &mut Checker<'_>) -> Resul
         cluster.advance_to(moment.at, &mut |cluster| checker.check(cluster))?;
         // Check after each action, except that consecutive claims are declared together.
         let is_claim = |action: &ScenarioAction| matches!(action, ScenarioAction::Claim(_));
-        for actions in moment.deeds.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
+        for actions in moment.actions.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
             checker.record(actions, cluster.now());
             cluster.perform(actions)?;
             checker.check(&mut cluster);

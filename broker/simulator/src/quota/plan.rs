@@ -53,12 +53,12 @@ impl Plan {
         for _ in 0..rng.between(2, 8) {
             let actions = (0..rng.between(1, 3)).flat_map(|_| script.action(&plan, rng));
             let actions = actions.collect();
-            plan.moments.push(Moment { at, deeds: actions });
+            plan.moments.push(Moment { at, actions });
             at = Span(at.0.saturating_add(rng.between(200, 70_000)));
         }
         plan.moments.push(Moment {
             at,
-            deeds: script.end(),
+            actions: script.end(),
         });
         plan.until = Span(at.0.saturating_add(QUIET_PERIOD.0));
         plan
@@ -75,7 +75,7 @@ impl Plan {
         });
         let setup = Moment {
             at: Span::ZERO,
-            deeds: setup,
+            actions: setup,
         };
         let mut moments = vec![setup];
         moments.extend(self.moments.iter().cloned());

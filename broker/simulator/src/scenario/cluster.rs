@@ -81,7 +81,7 @@ impl Cluster {
         let disk = MemoryDisk::new();
         let failed = |error: String| Stuck::Master(error);
         let store =
-            MemoryStore::found(&disk, CLUSTER, 1).map_err(|error| failed(error.to_string()))?;
+            MemoryStore::bootstrap(&disk, CLUSTER, 1).map_err(|error| failed(error.to_string()))?;
         let mut config = Config::single(Storage::Memory);
         config.replica = replica::Config {
             encoding: Encoding::Inline,

@@ -22,7 +22,7 @@ pub struct Moment {
     /// Since the beginning.
     pub at: Span,
     /// In order. Consecutive claims are declared together, so none is earlier than another.
-    pub deeds: Vec<ScenarioAction>,
+    pub actions: Vec<ScenarioAction>,
 }
 
 /// One action in a scenario.

@@ -62,7 +62,7 @@ pub fn play(scenario: &Scenario, mut on_step: impl FnMut(Step)) -> Result<(), St
         cluster.advance_to(moment.at, &mut |cluster| {
             report_changes(cluster, &mut on_step)
         })?;
-        cluster.perform(&moment.deeds)?;
+        cluster.perform(&moment.actions)?;
         on_step(cluster.observe(Some(number)));
     }
     cluster.advance_to(scenario.until, &mut |cluster| {

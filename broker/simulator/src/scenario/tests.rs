@@ -39,7 +39,7 @@ fn work(name: &str, of: &str, count: u32, runs: Span) -> ScenarioAction {
 fn played(moments: Vec<(u64, Vec<ScenarioAction>)>, until: u64) -> Vec<Step> {
     let moments = moments.into_iter().map(|(at, actions)| Moment {
         at: Span::seconds(at),
-        deeds: actions,
+        actions,
     });
     let scenario = Scenario {
         moments: moments.collect(),

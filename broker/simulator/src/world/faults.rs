@@ -125,7 +125,7 @@ impl World {
                     0 => process.faults.fail_writes = vec![writes + draw],
                     1 => process.faults.fail_flushes = vec![flushes + draw],
                     // Also in the middle of a snapshot, or between it and its record.
-                    _ => process.faults.gone_at = Some(process.disk.steps() + draw),
+                    _ => process.faults.power_loss_at = Some(process.disk.steps() + draw),
                 }
                 process.disk.set_faults(process.faults.clone());
             }
@@ -141,7 +141,7 @@ impl World {
             FaultKind::DiskFull => {
                 process.faults.space_low = true;
                 process.faults.no_snapshots = true;
-                process.faults.no_room = until.is_multiple_of(2);
+                process.faults.no_space = until.is_multiple_of(2);
                 process.disk.set_faults(process.faults.clone());
                 self.queue
                     .after(until, SimEvent::Fault(Fault::FreeDiskSpace { node }));
@@ -222,7 +222,7 @@ impl World {
             running.is_some_and(|running| {
                 running
                     .master
-                    .read_state(|state| state.is_another_life(node, u64::MAX))
+                    .read_state(|state| state.is_other_store(node, u64::MAX))
             })
         })
     }
@@ -434,7 +434,7 @@ impl World {
                 if let Some(process) = self.masters.get_mut(&node) {
                     process.faults.space_low = false;
                     process.faults.no_snapshots = false;
-                    process.faults.no_room = false;
+                    process.faults.no_space = false;
                     process.disk.set_faults(process.faults.clone());
                 }
             }
@@ -488,8 +488,8 @@ impl World {
         let lies = self.variant == Some(Variant::AcknowledgeBeforeDurable);
         for (node, process) in &mut self.masters {
             process.faults = FaultPlan {
-                flushes_lie: lies,
-                snapshots_lie: process.faults.snapshots_lie,
+                skip_flushes: lies,
+                skip_snapshot_syncs: process.faults.skip_snapshot_syncs,
                 ..FaultPlan::default()
             };
             process.disk.set_faults(process.faults.clone());

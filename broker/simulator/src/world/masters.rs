@@ -70,8 +70,8 @@ impl MasterProcess {
 
     /// Makes the disk fake its flushes if this variant requires it.
     fn with_variant(mut self, variant: Option<Variant>) -> Self {
-        self.faults.flushes_lie = variant == Some(Variant::AcknowledgeBeforeDurable);
-        self.faults.snapshots_lie = variant == Some(Variant::SnapshotBeforeDurable);
+        self.faults.skip_flushes = variant == Some(Variant::AcknowledgeBeforeDurable);
+        self.faults.skip_snapshot_syncs = variant == Some(Variant::SnapshotBeforeDurable);
         self.disk.set_faults(self.faults.clone());
         self
     }
@@ -238,7 +238,7 @@ impl World {
             flush: rng.between(100, 900),
             level,
         };
-        if let Err(error) = MemoryStore::found_born(&process.disk, CLUSTER, node, store_id) {
+        if let Err(error) = MemoryStore::bootstrap_with_id(&process.disk, CLUSTER, node, store_id) {
             self.violated(
                 "store",
                 format!("cannot create the store of master {node}: {error}"),
@@ -317,7 +317,7 @@ impl World {
         };
         process.faults.fail_writes.clear();
         process.faults.fail_flushes.clear();
-        process.faults.gone_at = None;
+        process.faults.power_loss_at = None;
         process.disk.set_faults(process.faults.clone());
         let Some(dead) = process.running.take() else {
             return;
@@ -470,7 +470,7 @@ impl World {
         let busy = flush * flushes;
         let outgoing = std::mem::take(&mut running.sent.lock().outgoing);
         running.blocked_until = running.blocked_until.max(now + busy);
-        running.was_candidate |= running.master.replica().standing().role == Role::Candidate;
+        running.was_candidate |= running.master.replica().status().role == Role::Candidate;
         for (outgoing, flushed) in outgoing {
             let at = now + flush * flushed.saturating_sub(before);
             let event = SimEvent::PeerSend {
@@ -609,7 +609,7 @@ impl World {
             return;
         };
         let reports = std::mem::take(&mut *running.reports.lock());
-        let status = running.master.replica().standing();
+        let status = running.master.replica().status();
         let (role, term) = (status.role, status.term);
         let has_changed = std::mem::replace(&mut running.logged_role, (role, term)) != (role, term);
         if has_changed {

@@ -120,7 +120,7 @@ impl World {
     fn action_of(&mut self, goal: OperatorGoal, leader: u64) -> Option<Request> {
         let running = self.running(leader)?;
         let (voters, last) = running.master.read_state(|state| {
-            let voters = state.masters().filter(|master| master.seat == Voter);
+            let voters = state.masters().filter(|master| master.membership == Voter);
             (
                 voters.map(|it| it.node).collect::<Vec<_>>(),
                 state.last_master(),
@@ -138,7 +138,7 @@ impl World {
         let add = |membership, replaces| {
             Command::AddMaster(AddMaster {
                 address: address(next),
-                seat: membership,
+                membership,
                 replaces,
                 above: 0,
                 actor: actor(),
@@ -251,7 +251,7 @@ impl World {
             return;
         };
         let named: Vec<u64> = running.master.read_state(|state| {
-            let masters = state.masters().filter(|it| it.seat != Leaving);
+            let masters = state.masters().filter(|it| it.membership != Leaving);
             masters.map(|master| master.node).collect()
         });
         for node in named {

@@ -219,7 +219,7 @@ impl World {
         let Some(running) = self.running(by) else {
             return false;
         };
-        let rejects = |state: &State| state.has_left(node) || state.is_another_life(node, store_id);
+        let rejects = |state: &State| state.has_left(node) || state.is_other_store(node, store_id);
         running.master.read_state(rejects)
     }
 
@@ -249,7 +249,7 @@ impl World {
             address: address(node),
             version: format!("0.{level}"),
             level,
-            birth: self
+            store_id: self
                 .masters
                 .get(&node)
                 .map_or(0, |process| process.store_id),

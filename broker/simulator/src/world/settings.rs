@@ -10,9 +10,9 @@ use crate::world::timing;
 pub(crate) fn settings(node: u64, process: &MasterProcess, (later, step): (u64, usize)) -> Config {
     let timers = Timers {
         // The Raft library's own randomness is not seeded, so leave it only one choice.
-        first_stand_ticks: 27 + usize::try_from(later).unwrap_or(0),
-        stand_step_ticks: step,
-        stand_draws: 1,
+        first_campaign_ticks: 27 + usize::try_from(later).unwrap_or(0),
+        campaign_step_ticks: step,
+        campaign_draws: 1,
         ..Timers::shipped()
     };
     let known = process.founders.iter();

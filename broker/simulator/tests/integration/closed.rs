@@ -86,7 +86,7 @@ fn closed(seed: u64) -> Closed {
     });
     let mut moments = vec![Moment {
         at: Span::ZERO,
-        deeds: begin,
+        actions: begin,
     }];
     let mut sizes = BTreeMap::new();
     let claims = rng.between(3, 7);
@@ -99,7 +99,7 @@ fn closed(seed: u64) -> Closed {
         sizes.insert(id.clone(), size);
         moments.push(Moment {
             at: Span::seconds(10 * (number + 1)),
-            deeds: vec![work(
+            actions: vec![work(
                 id,
                 role(rng.between(0, count - 1)),
                 (size, tasks, min),

@@ -123,7 +123,7 @@ fn play_load(capacity: u64) {
         moments: moments
             .map(|(at, actions)| Moment {
                 at: Span(at),
-                deeds: actions,
+                actions,
             })
             .collect(),
         until: Span(ARRIVAL_PERIOD * 2),

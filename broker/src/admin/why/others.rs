@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::unavailable::room_when_empty;
+use mete_allocator::unavailable::tasks_when_empty;
 use mete_model::resources::Shortage;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Timestamp};
 use mete_proto::explain::v1 as wire;
@@ -406,7 +406,7 @@ pub(super) fn unavailable_nodes(
     claim: &mete_model::Claim,
     now: Timestamp,
 ) -> Vec<wire::Reason> {
-    let could_run = |id| room_when_empty(leader.view(), &claim.shape, &claim.terms, id) > 0;
+    let could_run = |id| tasks_when_empty(leader.view(), &claim.shape, &claim.terms, id) > 0;
     let listed = state.agents().flat_map(|agent| {
         obstacles(agent, leader, now)
             .into_iter()

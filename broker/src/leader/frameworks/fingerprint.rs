@@ -30,7 +30,7 @@ pub(super) fn of(action: &Action) -> Option<u64> {
         Action::Resize { run, size } => (run, size).hash(hasher),
         Action::AnswerReclaim {
             ticket,
-            said: answer,
+            response: answer,
         } => (ticket, answer).hash(hasher),
         Action::WriteStore { puts, deletes } => {
             puts.len().hash(hasher);

@@ -15,7 +15,7 @@ impl NoticeSource {
     pub(super) fn new(state: &State, framework: FrameworkId, revision: u64) -> Option<Self> {
         let mut dispatched = Dispatched::default();
         for ticket in state.tickets_against(framework) {
-            dispatched.add(state, revision, &Effect::TellTicket { framework, ticket });
+            dispatched.add(state, revision, &Effect::NotifyTicket { framework, ticket });
         }
         Some(Self(dispatched.frameworks.remove(&framework)?.into_iter()))
     }

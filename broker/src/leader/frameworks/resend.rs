@@ -109,7 +109,7 @@ impl ResendSource {
             self.lost |= !is_ready;
             let is_normal = is_ready && agent.deactivation().is_none();
             if !is_normal || has_changed && !self.returning.is_awaited(id) {
-                effects.push(Effect::TellAgent {
+                effects.push(Effect::NotifyAgent {
                     framework: self.framework,
                     agent: id,
                     condition: agent.condition,
@@ -132,7 +132,7 @@ impl ResendSource {
             .take(ITEMS_PER_STEP);
         for run in runs {
             last = Some(run.id.clone());
-            effects.extend(self.part.owed_leave(run));
+            effects.extend(self.part.owed_replaceable(run));
         }
         self.enqueue(&effects);
         last.map_or(Next::Nothing, |last| {

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::{Bound, Direct, Short, Taking, Withheld};
+use mete_allocator::{Bound, Direct, DirectRequest, Short, Withheld};
 use mete_model::quota::Charge;
 use mete_model::task::ADOPTED;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
@@ -391,7 +391,7 @@ impl Offers {
             let record = claim.and_then(|claim| cx.state.claim(framework, claim));
             let terms = record.map(|record| &*record.claim.terms);
             let left = left.entry(agent).or_default();
-            let taking = Taking {
+            let taking = DirectRequest {
                 framework,
                 role: &grant.role,
                 claim: claim.zip(terms),

@@ -163,7 +163,7 @@ impl Offers {
             self.maybe_served(*framework, claim, state);
         }
         for (framework, offers) in by_framework {
-            self.send_offers(framework, (&offers, &round.holes), cx);
+            self.send_offers(framework, (&offers, &round.backfill_windows), cx);
         }
         let free = self.cache.view().free();
         unavailable::refine(self.cache.view(), &mut round.waiting);
@@ -186,7 +186,7 @@ impl Offers {
     pub(super) fn send_offers(
         &mut self,
         framework: FrameworkId,
-        (ids, holes): (&[OfferId], &BTreeMap<(FrameworkId, ClaimId), Span>),
+        (ids, backfill_windows): (&[OfferId], &BTreeMap<(FrameworkId, ClaimId), Span>),
         cx: Context<'_>,
     ) {
         let mut event: Vec<WireOffer> = Vec::new();
@@ -214,7 +214,7 @@ impl Offers {
                 .offer
                 .claim
                 .clone()
-                .and_then(|claim| holes.get(&(framework, claim)));
+                .and_then(|claim| backfill_windows.get(&(framework, claim)));
             offer.longest_ms = hole.map(|hole| hole.0);
             if describes {
                 offer.slot_groups = slots::describe(&booked.offer, cx.state, &mut budget);

@@ -248,7 +248,7 @@ impl ViewCache {
         let is_more = before.free.shortage(&now.free).is_some() || before.total != now.total;
         self.view.patch(Patch::Counted(now));
         if is_more {
-            self.view.wanting_pieces()
+            self.view.claims_with_counted()
         } else {
             Vec::new()
         }
@@ -397,7 +397,7 @@ fn counted_view(sources: ViewSources<'_>) -> CountedView {
     }
     let mut free = sources.state.counted_free();
     free.subtract(&sources.book.counted);
-    for (ticket, mut earmarked) in sources.state.counted_kept() {
+    for (ticket, mut earmarked) in sources.state.counted_earmarked() {
         for place in &ticket.places {
             if let Some(offered) = (sources.offered_of_ticket)(ticket.id, place.agent) {
                 earmarked.subtract(&offered.counted);
@@ -444,7 +444,7 @@ pub(super) fn for_offers<'a>(
     offered_of_ticket: &dyn Fn(TicketId, AgentId) -> Option<&'a Resources>,
 ) -> Resources {
     let mut free = state.free(agent).cloned().unwrap_or_default();
-    for (ticket, mut earmarked) in state.kept_on(agent) {
+    for (ticket, mut earmarked) in state.earmarked_on(agent) {
         if let Some(offered) = offered_of_ticket(ticket.id, agent) {
             earmarked.saturating_subtract(offered);
         }
@@ -476,7 +476,7 @@ fn framework_view(sources: ViewSources<'_>, id: FrameworkId) -> Option<Framework
         held,
         offered,
         cap_halvings: sources.book.halvings(id),
-        doubts: (sources.penalty_of)(id),
+        penalties: (sources.penalty_of)(id),
     })
 }
 
@@ -536,7 +536,7 @@ fn members(
         return BTreeMap::new();
     }
     let mut members = sources.book.slots_by_agent(framework, id);
-    let live = sources.state.places_of(framework, id);
+    let live = sources.state.members_by_agent(framework, id);
     for (agent, tasks) in live.into_iter().flatten() {
         let sum = members.entry(*agent).or_default();
         *sum = sum.saturating_add(*tasks);

@@ -85,7 +85,7 @@ fn beyond_limits(state: &State) -> Vec<Command> {
             over.subtract(&slot);
             keep = keep.saturating_sub(1);
         }
-        let keep = if keep < state.least_slots(ticket) {
+        let keep = if keep < state.min_slots(ticket) {
             0
         } else {
             keep

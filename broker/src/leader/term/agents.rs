@@ -129,12 +129,12 @@ impl LeaderTerm {
     fn notify_ready(&mut self, agent: AgentId, state: &State, now: Now) {
         let condition = AgentCondition::Ready;
         let mut frameworks: Vec<FrameworkId> =
-            state.names_on(agent).map(|(name, _)| *name).collect();
+            state.run_ids_on(agent).map(|(name, _)| *name).collect();
         // Runs are sorted by framework, so duplicates are adjacent.
         frameworks.dedup();
         let mut dispatched = Dispatched::default();
         for framework in frameworks {
-            let effect = Effect::TellAgent {
+            let effect = Effect::NotifyAgent {
                 framework,
                 agent,
                 condition,

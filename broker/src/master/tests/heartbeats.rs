@@ -8,7 +8,7 @@ fn long_interval_does_not_lose_leader() {
         let timers = &mut config.replica.timers;
         timers.heartbeat_ticks = 30;
         timers.election_ticks = 100;
-        timers.first_stand_ticks = 102;
+        timers.first_campaign_ticks = 102;
     });
     let leader = trio.leader().expect("one leads");
     let follower = if leader == 1 { 2 } else { 1 };

@@ -11,7 +11,7 @@ fn add_waits_for_leaders_own_record() {
     let add = || {
         Command::AddMaster(AddMaster {
             address: "second:7443".to_owned(),
-            seat: DesiredMembership::Voter,
+            membership: DesiredMembership::Voter,
             replaces: 0,
             above: 0,
             actor: actor(),

@@ -328,7 +328,7 @@ fn unknown_role_is_denied() {
 fn unissued_incarnation_is_invalid() {
     let mut world = World::new();
     assert!(
-        world.master.replica().standing().ready,
+        world.master.replica().status().ready,
         "a master that is alone leads at once"
     );
     let framework = world.framework("f", &["a"]);

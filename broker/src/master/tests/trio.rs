@@ -128,7 +128,7 @@ impl Trio {
 
     /// Whether this master is campaigning.
     pub(super) fn is_campaigning(&self, node: u64) -> bool {
-        self.master(node).replica().standing().role == replica::Role::Candidate
+        self.master(node).replica().status().role == replica::Role::Candidate
     }
 
     /// Delivers an event to a master.
@@ -301,13 +301,13 @@ fn identity(node: u64) -> PeerIdentity {
         address: address(node),
         version: String::new(),
         level: mete_state::LEVEL,
-        birth: 0,
+        store_id: 0,
     }
 }
 
 fn start(node: u64, tune: fn(&mut Config)) -> Node {
     let disk = MemoryDisk::new();
-    let store = MemoryStore::found(&disk, [7; 16], node).unwrap();
+    let store = MemoryStore::bootstrap(&disk, [7; 16], node).unwrap();
     let mut config = Config {
         node,
         founders: NODES.to_vec(),

@@ -145,7 +145,7 @@ impl World {
     /// A new master before its first step.
     pub(super) fn unsettled() -> Self {
         let disk = MemoryDisk::new();
-        let store = MemoryStore::found(&disk, [7; 16], 1).unwrap();
+        let store = MemoryStore::bootstrap(&disk, [7; 16], 1).unwrap();
         Self {
             master: open(Box::new(store), 0, |_| ()).unwrap(),
             disk,

@@ -65,7 +65,7 @@ fn leader_exit_triggers_immediate_election() {
 #[test]
 fn false_exit_notice_is_harmless() {
     let (mut net, leader) = Net::settled();
-    let term = net.replicas[&leader].standing().term;
+    let term = net.replicas[&leader].status().term;
     let other = if leader == 1 { 2 } else { 1 };
 
     for _ in 0..50 {
@@ -78,6 +78,6 @@ fn false_exit_notice_is_harmless() {
         net.settle();
     }
 
-    let status = net.replicas[&leader].standing();
+    let status = net.replicas[&leader].status();
     assert_eq!((status.role, status.term), (Role::Leader, term));
 }

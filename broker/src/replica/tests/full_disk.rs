@@ -48,7 +48,7 @@ fn live(replica: &Replica<TestMachine>) -> u64 {
 #[test]
 fn failed_snapshot_retries_with_backoff() {
     let disk = MemoryDisk::new();
-    let store = MemoryStore::found(&disk, CLUSTER, 7).expect("an empty disk");
+    let store = MemoryStore::bootstrap(&disk, CLUSTER, 7).expect("an empty disk");
     let mut replica = open(Box::new(store), Encoding::Inline);
     disk.set_faults(FaultPlan {
         no_snapshots: true,
@@ -94,7 +94,7 @@ fn log_survives_failed_maintenance() {
         rotate_above_live_factor: 1,
         ..Settings::new(&disk.path().join("store"))
     };
-    let store = SledStore::found(settings.clone(), CLUSTER, 7).expect("an empty disk");
+    let store = SledStore::bootstrap(settings.clone(), CLUSTER, 7).expect("an empty disk");
     let mut replica = open(Box::new(store), Encoding::Thread);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     let until = |replica: &mut Replica<TestMachine>,
@@ -138,7 +138,7 @@ fn log_survives_failed_maintenance() {
     until(&mut replica, &|replica| {
         live(replica) > before && replica.maintenance_failures().is_empty()
     });
-    assert_eq!(replica.standing().role, Role::Leader);
+    assert_eq!(replica.status().role, Role::Leader);
     let lines = replica.machine().lines.len();
     replica.close().expect("room");
     let reopened = SledStore::open(settings).expect("a sound store");

@@ -167,7 +167,7 @@ impl Net {
 
     pub(super) fn start_new(&mut self, node: u64, founders: &[u64]) {
         let disk = MemoryDisk::new();
-        let store = MemoryStore::found(&disk, CLUSTER, node).expect("an empty disk");
+        let store = MemoryStore::bootstrap(&disk, CLUSTER, node).expect("an empty disk");
         let replica = Replica::open(config(founders), Box::new(store), TestMachine::default());
         self.disks.insert(node, disk);
         self.replicas
@@ -369,12 +369,12 @@ impl Net {
     /// The leader that is ready, not isolated, and of the highest term.
     pub(super) fn leader(&self) -> Option<u64> {
         let ready = self.replicas.iter().filter(|(node, replica)| {
-            replica.standing().role == Role::Leader
-                && replica.standing().ready
+            replica.status().role == Role::Leader
+                && replica.status().ready
                 && !self.isolated.contains(*node)
         });
         ready
-            .max_by_key(|(_, replica)| replica.standing().term)
+            .max_by_key(|(_, replica)| replica.status().term)
             .map(|(node, _)| *node)
     }
 

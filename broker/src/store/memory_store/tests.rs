@@ -11,7 +11,7 @@ const CLUSTER: ClusterId = [5; 16];
 
 fn open(disk: &MemoryDisk) -> Result<MemoryStore, OpenError> {
     if disk.keys().is_empty() {
-        MemoryStore::found(disk, CLUSTER, 1)
+        MemoryStore::bootstrap(disk, CLUSTER, 1)
     } else {
         MemoryStore::open(disk)
     }
@@ -73,7 +73,7 @@ proptest! {
         }
         store.close().expect("a sound disk");
         let before = MemoryStore::open(&disk).expect("it opens").take_loaded().expect("new");
-        disk.set_faults(FaultPlan { flushes_lie: true, ..FaultPlan::default() });
+        disk.set_faults(FaultPlan { skip_flushes: true, ..FaultPlan::default() });
         model.action(&mut store, &last);
         drop(store);
         disk.crash(surviving);
@@ -235,7 +235,7 @@ fn only_torn_write_is_truncated() {
     for (size, more) in [(10, 7..=7), (20_000, 10..=12)] {
         let intact = three_appends(size);
         let skip_flushes = FaultPlan {
-            flushes_lie: true,
+            skip_flushes: true,
             ..FaultPlan::default()
         };
         let length = size * 3 + 200;
@@ -271,9 +271,9 @@ fn snapshot_is_atomic_under_power_loss() {
         let disk = three_appends(10);
         let mut store = MemoryStore::open(&disk).expect("it opens");
         snapshot(&mut store, 3).expect("there is power");
-        let gone_at = Some(disk.steps() + after);
+        let power_loss_at = Some(disk.steps() + after);
         disk.set_faults(FaultPlan {
-            gone_at,
+            power_loss_at,
             ..FaultPlan::default()
         });
         let done = snapshot(&mut store, 6);

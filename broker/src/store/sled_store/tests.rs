@@ -42,7 +42,7 @@ fn open_once(dir: &Path) -> Result<SledStore, OpenError> {
     if SledStore::exists(&settings.dir)? {
         SledStore::open(settings)
     } else {
-        SledStore::found(settings, CLUSTER, 1)
+        SledStore::bootstrap(settings, CLUSTER, 1)
     }
 }
 
@@ -139,7 +139,7 @@ fn rotation_shrinks_file_and_keeps_content() {
             let manifest = writer.finish(0).expect("room");
             store.publish_snapshot(&manifest).expect("room");
             store.trim(last - 49).expect("room");
-            assert!(store.tidy().expect("room").is_none());
+            assert!(store.compact().expect("room").is_none());
         }
     }
     assert!(
@@ -147,7 +147,7 @@ fn rotation_shrinks_file_and_keeps_content() {
         "{} of {largest}",
         store.file_bytes()
     );
-    let (incarnation, store_id) = (store.identity().incarnation, store.identity().birth);
+    let (incarnation, store_id) = (store.identity().incarnation, store.identity().store_id);
     assert_ne!(store_id, 0);
     drop(store);
 
@@ -163,12 +163,12 @@ fn rotation_shrinks_file_and_keeps_content() {
     assert_eq!(found, expected);
     assert_eq!(loaded.identity.incarnation, incarnation + 1);
     assert_eq!(
-        loaded.identity.birth, store_id,
+        loaded.identity.store_id, store_id,
         "also in another generation"
     );
     let other = tempfile::tempdir().expect("a temporary directory");
     let other = open(other.path()).expect("an empty directory");
-    assert_ne!(other.identity().birth, store_id, "another store");
+    assert_ne!(other.identity().store_id, store_id, "another store");
     let generations = fs::read_dir(dir.path().join("store"))
         .expect("it is there")
         .filter(|entry| {
@@ -215,7 +215,7 @@ fn bootstrap_reports_existing_store() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path()).expect("an empty directory"));
 
-    let text = error_message(SledStore::found(settings(dir.path()), [1; 16], 9));
+    let text = error_message(SledStore::bootstrap(settings(dir.path()), [1; 16], 9));
 
     assert!(
         text.contains("a store of cluster 736c6564") && text.contains("node 1"),
@@ -383,7 +383,7 @@ fn full_disk_reports_needed_bytes() {
         ..settings(dir.path())
     };
 
-    let text = error_message(SledStore::found(greedy, CLUSTER, 1));
+    let text = error_message(SledStore::bootstrap(greedy, CLUSTER, 1));
 
     assert!(text.contains("are needed to start and compact"), "{text}");
 }
@@ -414,16 +414,16 @@ fn released_reserve_is_recreated() {
     first.settle(dir.path()).expect("there is plenty");
     assert!(exists());
     disk.take_all_but(100 << 10, "filler");
-    assert!(first.room_for(0) && !exists());
+    assert!(first.has_space_for(0) && !exists());
 
     let mut second = reserve();
     second
         .settle(dir.path())
         .expect("what it gave up is enough");
-    assert!(second.room_for(0) && !exists());
+    assert!(second.has_space_for(0) && !exists());
     disk.give_back("filler");
 
-    assert!(second.room_for(0) && exists());
+    assert!(second.has_space_for(0) && exists());
 }
 
 #[test]

@@ -352,7 +352,7 @@ fn notify_frameworks(
     condition: AgentCondition,
 ) {
     for framework in state.frameworks_on(agent) {
-        ctx.owe(Effect::TellAgent {
+        ctx.owe(Effect::NotifyAgent {
             framework,
             agent,
             condition,
@@ -468,7 +468,7 @@ impl Plan for Remove {
         state.ledger.set_total(id, &Resources::default());
         super::percent::refresh(state, ctx);
         for framework in frameworks {
-            ctx.owe(Effect::TellAgent {
+            ctx.owe(Effect::NotifyAgent {
                 framework,
                 agent: id,
                 condition: AgentCondition::Gone,

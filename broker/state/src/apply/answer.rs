@@ -399,7 +399,7 @@ impl Plan for Answering {
         ticket.answers.push(Answer {
             framework,
             at: ctx.at,
-            said: self.kind,
+            response: self.kind,
         });
         ticket.revision = ctx.revision;
         reconcile_ticket(state, ctx, &mut ticket);

@@ -124,7 +124,7 @@ impl State {
         // Frameworks with runs there may want to move them.
         let frameworks: Vec<FrameworkId> = self.frameworks_on(id);
         for framework in frameworks {
-            ctx.owe(Effect::TellAgent {
+            ctx.owe(Effect::NotifyAgent {
                 framework,
                 agent: id,
                 condition,

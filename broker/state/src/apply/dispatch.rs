@@ -71,8 +71,8 @@ macro_rules! plan {
             Command::RecordTimeLimit { caller, runs, limit, labels } =>
                 time_limit::record($state, *caller, runs, *limit, labels)?,
             Command::Resize { caller, run, size } => resize::resize($state, *caller, run, size)?,
-            Command::AnswerReclaim { caller, ticket, said } =>
-                answer::answer($state, caller.framework, *ticket, said)?,
+            Command::AnswerReclaim { caller, ticket, response } =>
+                answer::answer($state, caller.framework, *ticket, response)?,
             Command::EvictTicket { ticket } => tickets::evict($state, $at, *ticket),
             Command::ExpireTicket { ticket } => tickets::expire($state, $at, *ticket),
             Command::CancelTicket { ticket, keep, reason, actor } =>

@@ -114,7 +114,7 @@ impl Plan for DrainChange {
         agent.revision = ctx.revision;
         ctx.changed(Change::Agent(id));
         for framework in state.frameworks_on(id) {
-            ctx.owe(Effect::TellAgent {
+            ctx.owe(Effect::NotifyAgent {
                 framework,
                 agent: id,
                 condition,
@@ -173,7 +173,7 @@ pub(crate) fn cover(state: &mut State, ctx: &mut ApplyContext) {
                 deadline: drain.deadline.max(ctx.at),
                 kill_grace: drain.kill_grace,
                 evicted: None,
-                kept_until: None,
+                earmarked_until: None,
                 ended: None,
                 launched: 0,
                 targets: 0,

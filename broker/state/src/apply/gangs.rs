@@ -111,7 +111,10 @@ pub(crate) fn stranded_members(
     let broken: BTreeMap<(FrameworkId, &ClaimId), u32> = broken.collect();
     let mut left = Vec::new();
     for ((framework, claim), min) in broken {
-        let agents = state.places_of(framework, claim).into_iter().flatten();
+        let agents = state
+            .members_by_agent(framework, claim)
+            .into_iter()
+            .flatten();
         let members = agents.flat_map(|(agent, _)| state.runs_on(*agent));
         let stay = members.filter(|run| {
             let is_member = run.framework == framework && run.claim.as_ref() == Some(claim);

@@ -28,7 +28,10 @@ pub(crate) fn ready(state: &State, ctx: &mut ApplyContext, framework: FrameworkI
         ctx.owed(state.owed_gate(run));
         return;
     }
-    let agents = state.places_of(framework, claim).into_iter().flatten();
+    let agents = state
+        .members_by_agent(framework, claim)
+        .into_iter()
+        .flatten();
     // A claim without gang, affinity or spread terms has no member list.
     let agents = agents.map(|(agent, _)| *agent).chain([run.agent]);
     let agents: BTreeSet<AgentId> = agents.collect();

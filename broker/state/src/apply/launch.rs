@@ -512,7 +512,7 @@ impl Sums {
 /// The resources that tickets have earmarked on the agent for the framework's claims.
 fn earmarked<'a>(state: &'a State, launch: &Launch) -> BTreeMap<&'a ClaimId, Resources> {
     let mut own: BTreeMap<&ClaimId, Resources> = BTreeMap::new();
-    for (ticket, earmarked) in state.kept_on(launch.agent) {
+    for (ticket, earmarked) in state.earmarked_on(launch.agent) {
         if let Some(claimant) = &ticket.claimant
             && claimant.framework == launch.caller.framework
         {

@@ -50,11 +50,11 @@ impl Plan for Add<'_> {
             Master {
                 node,
                 address: add.address.clone(),
-                seat: add.seat,
+                membership: add.membership,
                 replaces: add.replaces,
                 added: ctx.at,
                 revision: ctx.revision,
-                birth: 0,
+                store_id: 0,
             },
         );
         state.meta.last_master = node;
@@ -106,25 +106,25 @@ pub(crate) fn set(state: &State, set: &SetMaster) -> Result<Set, Rejection> {
     let mut master = before.clone().unwrap_or(Master {
         node,
         address: String::new(),
-        seat: DesiredMembership::Voter,
+        membership: DesiredMembership::Voter,
         replaces: 0,
         added: state.meta.clock,
         revision: state.meta.revision,
-        birth: 0,
+        store_id: 0,
     });
     if let Some(address) = &set.address {
         master.address.clone_from(address);
     }
-    master.seat = set.seat.unwrap_or(master.seat);
+    master.membership = set.membership.unwrap_or(master.membership);
     master.replaces = set.replaces.unwrap_or(master.replaces);
-    if let Some(store_id) = set.birth.filter(|store_id| *store_id != 0) {
-        if state.is_another_life(node, store_id) {
+    if let Some(store_id) = set.store_id.filter(|store_id| *store_id != 0) {
+        if state.is_other_store(node, store_id) {
             return Err(Rejection::new(
                 Code::InUse,
                 format!("master {node} is registered with a different store"),
             ));
         }
-        master.birth = store_id;
+        master.store_id = store_id;
     }
     if before
         .as_ref()

@@ -82,7 +82,7 @@ pub(crate) fn notify(state: &State, ctx: &mut ApplyContext, framework: Framework
         return;
     };
     if state.frameworks.contains_key(&framework) && state.is_replaceable(run) {
-        ctx.owe(Effect::TellReplaceable {
+        ctx.owe(Effect::NotifyReplaceable {
             framework,
             agent: run.agent,
             run: id.clone(),

@@ -59,7 +59,7 @@ pub(crate) fn record(
         acknowledge(state, ctx, framework, &id, sequence);
         state.refresh_timer(Timer::Tombstone(framework));
     } else {
-        ctx.owe(Effect::TellStatus {
+        ctx.owe(Effect::NotifyStatus {
             framework,
             run: id,
             sequence,

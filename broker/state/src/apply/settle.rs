@@ -373,7 +373,7 @@ fn advance_phase(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
                 // Capacity for the other sets may become free only at the deadline.
                 from = from.max(ticket.deadline.after(ticket.kill_grace));
             }
-            ticket.kept_until = Some(from.after(EARMARK));
+            ticket.earmarked_until = Some(from.after(EARMARK));
         }
         return;
     }
@@ -427,7 +427,7 @@ pub(crate) fn finish(
     let added = new.difference(&old).map(|(framework, _)| *framework);
     let concerned: BTreeSet<FrameworkId> = spared.chain(added).collect();
     for framework in concerned {
-        ctx.owe(Effect::TellTicket {
+        ctx.owe(Effect::NotifyTicket {
             framework,
             ticket: id,
         });

@@ -190,7 +190,7 @@ impl Plan for Open<'_> {
             deadline: open.deadline.max(ctx.at),
             kill_grace: open.kill_grace,
             evicted: None,
-            kept_until: None,
+            earmarked_until: None,
             ended: None,
             launched: 0,
             targets: open.targets,
@@ -227,7 +227,7 @@ pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticke
     let notified = notified.filter(|victim| is_running(victim.framework, &victim.run));
     let frameworks: BTreeSet<FrameworkId> = notified.map(|victim| victim.framework).collect();
     for framework in frameworks {
-        ctx.owe(Effect::TellTicket {
+        ctx.owe(Effect::NotifyTicket {
             framework,
             ticket: id,
         });
@@ -336,7 +336,7 @@ pub(crate) fn expire(
     id: TicketId,
 ) -> TicketChange<'static> {
     let ticket = state.tickets.open.get(&id);
-    let until = ticket.and_then(|ticket| ticket.kept_until);
+    let until = ticket.and_then(|ticket| ticket.earmarked_until);
     TicketChange {
         ticket: id,
         transition: until
@@ -368,7 +368,7 @@ pub(crate) fn cancel<'a>(
         _ if ticket.phase.is_over() => None,
         0 => Some(Transition::Cancelled(reason)),
         // A gang's ticket cannot shrink below its minimum.
-        _ => (keep < ticket.slots() && keep >= state.least_slots(ticket))
+        _ => (keep < ticket.slots() && keep >= state.min_slots(ticket))
             .then_some(Transition::Smaller(keep)),
     };
     Ok(TicketChange {

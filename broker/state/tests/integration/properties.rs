@@ -169,8 +169,14 @@ fn reached(cluster: &Cluster, result: &Result<Outcome, Rejection>, seen: &mut BT
     }
     let claims = cluster.state.frameworks();
     let mut claims = claims.flat_map(|of| cluster.state.claims(of.id));
-    let agents =
-        |of: &ClaimRecord| Some(cluster.state.places_of(of.framework, &of.claim.id)?.len());
+    let agents = |of: &ClaimRecord| {
+        Some(
+            cluster
+                .state
+                .members_by_agent(of.framework, &of.claim.id)?
+                .len(),
+        )
+    };
     if claims.any(|record| record.claim.terms.is_gang() && agents(record) > Some(1)) {
         seen.insert("a gang on two agents".to_owned());
     }
@@ -364,7 +370,7 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
             let record = report(agent, framework, ended);
             cluster.step(record).expect("a known agent's status");
         }
-        Effect::TellStatus {
+        Effect::NotifyStatus {
             framework,
             run,
             sequence,
@@ -384,7 +390,7 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
                 if items[0].code == Code::Ok);
             assert!(taken, "{outcome:?}");
         }
-        Effect::TellTicket { framework, ticket } => {
+        Effect::NotifyTicket { framework, ticket } => {
             let known = cluster.state.ticket(ticket).expect("it is owed");
             let own = known.live().filter(|(_, it)| it.framework == framework);
             let runs = own.map(|(_, victim)| victim.run.clone()).collect();
@@ -399,8 +405,8 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
         }
         Effect::DiscardTask { .. }
         | Effect::ForgetStatuses { .. }
-        | Effect::TellAgent { .. }
-        | Effect::TellReplaceable { .. }
+        | Effect::NotifyAgent { .. }
+        | Effect::NotifyReplaceable { .. }
         | Effect::Fence { .. }
         | Effect::EndStreams { .. } => panic!("not owed for long: {effect:?}"),
     }

@@ -43,7 +43,7 @@ fn initial_cluster() -> Cluster {
     pass(set_role("a"));
     pass(Command::AddMaster(AddMaster {
         address: "m:1".to_owned(),
-        seat: DesiredMembership::Voter,
+        membership: DesiredMembership::Voter,
         replaces: 0,
         above: 0,
         actor: String::new(),

@@ -97,7 +97,7 @@ fn write_old_directory(corpus: &Path) {
         reserve_bytes: 0,
         ..Settings::new(&dir.path().join("store"))
     };
-    let mut store = SledStore::found(settings.clone(), CLUSTER, 3).unwrap();
+    let mut store = SledStore::bootstrap(settings.clone(), CLUSTER, 3).unwrap();
     let mut writer = store
         .snapshot_writer(&old_position(), Origin::Received)
         .unwrap();

@@ -191,7 +191,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         },
         Command::AddMaster(AddMaster {
             address: rng.text(),
-            seat: membership(rng),
+            membership: membership(rng),
             replaces: rng.upto(9),
             above: rng.next_u64(),
             actor: rng.text(),
@@ -199,9 +199,9 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         Command::SetMaster(SetMaster {
             node: rng.next_u64(),
             address: rng.maybe(Generator::text),
-            seat: rng.maybe(membership),
+            membership: rng.maybe(membership),
             replaces: rng.maybe(|rng| rng.upto(9)),
-            birth: rng.maybe(Generator::next_u64),
+            store_id: rng.maybe(Generator::next_u64),
             actor: rng.text(),
         }),
         Command::RemoveMaster {
@@ -261,7 +261,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         Command::AnswerReclaim {
             caller: caller(rng),
             ticket: TicketId(rng.next_u64()),
-            said: answer_kind(rng),
+            response: answer_kind(rng),
         },
         Command::EvictTicket {
             ticket: TicketId(rng.next_u64()),
@@ -346,7 +346,7 @@ fn ticket(rng: &mut Generator) -> Ticket {
         deadline: time(rng),
         kill_grace: rng.long(),
         evicted: rng.maybe(time),
-        kept_until: rng.maybe(time),
+        earmarked_until: rng.maybe(time),
         ended: rng.maybe(time),
         launched: rng.small(0, 9),
         targets: rng.next_u64(),
@@ -354,7 +354,7 @@ fn ticket(rng: &mut Generator) -> Ticket {
         answers: rng.list(3, |rng| Answer {
             framework: rng.framework(),
             at: time(rng),
-            said: answer_kind(rng),
+            response: answer_kind(rng),
         }),
         reason: rng.text(),
         revision: rng.next_u64(),
@@ -523,11 +523,11 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
         Part::Master(Master {
             node: rng.next_u64(),
             address: rng.text(),
-            seat: membership(rng),
+            membership: membership(rng),
             replaces: rng.upto(9),
             added: time(rng),
             revision: rng.next_u64(),
-            birth: rng.next_u64(),
+            store_id: rng.next_u64(),
         }),
         Part::Role(Role {
             path: rng.role(),

@@ -78,7 +78,7 @@ impl World {
             config.node = *node;
             config.founders = nodes.to_vec();
             config.masters = world.addresses.clone();
-            server::found(&config, Some(world.cluster)).unwrap();
+            server::bootstrap(&config, Some(world.cluster)).unwrap();
         }
         for (node, bound) in listeners {
             world.start_on(node, bound).await;

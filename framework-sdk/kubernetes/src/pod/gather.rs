@@ -133,7 +133,7 @@ impl Gatherer {
             spec: Some(TokenRequestSpec {
                 audiences: (!token_spec.audience.is_empty())
                     .then(|| vec![token_spec.audience.clone()]),
-                expiration_seconds: Some(token_spec.good_for),
+                expiration_seconds: Some(token_spec.lifetime_seconds),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),
                     kind: Some("Pod".to_owned()),
@@ -153,7 +153,7 @@ impl Gatherer {
         // The API server may shorten the lifetime, and returns it in the response's spec. Unlike
         // the expiry time, that is immune to clock skew.
         let granted = response.spec.and_then(|spec| spec.expiration_seconds);
-        let granted = u64::try_from(granted.unwrap_or(token_spec.good_for)).unwrap_or(0);
+        let granted = u64::try_from(granted.unwrap_or(token_spec.lifetime_seconds)).unwrap_or(0);
         Ok(Token {
             text: response.status.and_then(|it| it.token).unwrap_or_default(),
             renew_at: requested + (Duration::from_secs(granted) / 5 * 4).min(MAX_TOKEN_AGE),

@@ -21,7 +21,7 @@ pub struct TokenSpec {
     /// Its audience; empty means the API server.
     pub audience: String,
     /// Its lifetime in seconds.
-    pub good_for: i64,
+    pub lifetime_seconds: i64,
 }
 
 /// A token that the API server has issued.
@@ -123,7 +123,7 @@ pub(super) fn token_spec(
 ) -> TokenSpec {
     TokenSpec {
         audience: token.audience.clone().unwrap_or_default(),
-        good_for: token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS),
+        lifetime_seconds: token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS),
     }
 }
 

@@ -157,7 +157,7 @@ async fn adopt_nodes(shared: &Shared, synced: &mut BTreeMap<String, SyncedNode>)
                 let release = env!("CARGO_PKG_VERSION");
                 return NodeDefaults {
                     dns: Vec::new(),
-                    max_pods: shared.config.most_pods,
+                    max_pods: shared.config.max_pods,
                     version: format!("{}{VERSION_MARK}{release}", plain.unwrap_or("v0.0.0")),
                 };
             }

@@ -123,7 +123,7 @@ pub(crate) fn framework(bytes: &[u8; 8]) -> FrameworkView {
         held: BTreeMap::from([(role(bytes[5]), charge(bytes[6]))]),
         offered: charge(bytes[6] / 2 % 4),
         cap_halvings: u32::from(bytes[7] % 3),
-        doubts: 0,
+        penalties: 0,
     }
 }
 
@@ -141,7 +141,7 @@ pub(crate) fn change(bytes: &[u8; 8]) -> Change {
             let weight_milli = [0, 1000, 2000, 3500][usize::from(bytes[3] % 4)];
             Change::Role(
                 role(bytes[2]),
-                (!removes).then_some(RoleView::weighing(weight_milli)),
+                (!removes).then_some(RoleView::with_weight(weight_milli)),
             )
         }
         7..=10 => {

@@ -71,7 +71,7 @@ fn improve(view: &mut View, bytes: &[u8; 8]) -> Dirty {
             let mut counted = view.counted().clone();
             counted.free = counted.total.clone();
             view.patch(Change::Counted(counted));
-            dirty.claims = view.wanting_pieces();
+            dirty.claims = view.claims_with_counted();
         }
         0 => {
             for at in 0..=u32::from(bytes[2] % 2) {
@@ -240,7 +240,7 @@ fn contest(claims: &[(u8, u8, u8, u8)], weights: [u8; 3], frameworks: u8) -> Vie
         let weight_milli = [0, 1000, 2000, 4000][usize::from(weight % 4)];
         view.patch(Change::Role(
             role(at),
-            Some(RoleView::weighing(weight_milli)),
+            Some(RoleView::with_weight(weight_milli)),
         ));
     }
     for at in 0..frameworks {

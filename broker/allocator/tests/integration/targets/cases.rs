@@ -47,9 +47,9 @@ fn unused_share_is_lent_at_once() {
     let pair = |b| [role("a", 0).owns(5).holds(10), role("b", b).owns(5)];
     assert_eq!(divided(10, &pair(0)), [10, 0]);
     assert_eq!(divided(10, &pair(5)), [5, 5]);
-    let weighing = |weight| [role("a", 100).weighs(weight), role("b", 100)];
-    assert_eq!(divided(100, &weighing(1000)), [50, 50]);
-    assert_eq!(divided(100, &weighing(3000)), [75, 25]);
+    let with_weight = |weight| [role("a", 100).weighs(weight), role("b", 100)];
+    assert_eq!(divided(100, &with_weight(1000)), [50, 50]);
+    assert_eq!(divided(100, &with_weight(3000)), [75, 25]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id};
-use mete_allocator::{Change, Direct, Pass, Round, Taking, View, Waiting};
+use mete_allocator::{Change, Direct, DirectRequest, Pass, Round, View, Waiting};
 use mete_model::quota::{Band, Kind};
 use mete_model::{
     Bytes, ClaimId, ClaimTerms, Code, MilliCpu, Resources, RolePath, Shape, Span, Terms,
@@ -289,7 +289,7 @@ proptest! {
             let claim = view.claim(framework_id(at), &ClaimId::new("claim").unwrap());
             let id = ClaimId::new("claim").unwrap();
             let take = |terms| {
-                let taking = Taking {
+                let taking = DirectRequest {
                     framework: framework_id(at),
                     role: &path,
                     claim: terms,
@@ -310,7 +310,7 @@ proptest! {
         let idle_reserve: u64 = targets.roles.values().map(|role| role.kept.get(&Kind::Cpu)).sum();
         let mut direct = Direct::of(&view);
         let guest = RolePath::new("guest").unwrap();
-        let taking = Taking {
+        let taking = DirectRequest {
             framework: framework_id(0),
             role: &guest,
             claim: None,

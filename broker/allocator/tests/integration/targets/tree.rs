@@ -131,7 +131,7 @@ pub(crate) fn cluster(amount: u64, classes: &[(&str, u32)], roles: &[Role]) -> V
         view.patch(Change::Role(path.clone(), Some(RoleView { quota })));
         let framework = FrameworkView {
             held: BTreeMap::from([(path.clone(), charge(&role.kind, role.held))]),
-            doubts: role.penalties,
+            penalties: role.penalties,
             ..framework_in(&path)
         };
         view.patch(Change::Framework(framework_id(at), Some(framework)));

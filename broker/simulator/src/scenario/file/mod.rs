@@ -61,7 +61,7 @@ pub fn read(text: &str) -> Result<File, Vec<String>> {
 #[must_use]
 pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
     let (mut known, mut changes) = (warnings::Kinds::new(), Vec::new());
-    for action in scenario.moments.iter().flat_map(|moment| &moment.deeds) {
+    for action in scenario.moments.iter().flat_map(|moment| &moment.actions) {
         if let ScenarioAction::Join { inventory, .. } = action {
             let total = Charge::of(&inventory.total);
             known.extend(total.iter().map(|(kind, _)| kind.to_string()));
@@ -202,10 +202,7 @@ impl Reader<'_> {
             );
         }
         let actions = actions.in_order();
-        self.file
-            .scenario
-            .moments
-            .push(Moment { at, deeds: actions });
+        self.file.scenario.moments.push(Moment { at, actions });
         self.file.wanted.push(wanted);
     }
 

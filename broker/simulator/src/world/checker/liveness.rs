@@ -130,7 +130,9 @@ impl World {
         let members = running.master.replica().members();
         let nodes_with = |membership: DesiredMembership| {
             running.master.read_state(|state| {
-                let masters = state.masters().filter(|master| master.seat == membership);
+                let masters = state
+                    .masters()
+                    .filter(|master| master.membership == membership);
                 masters.map(|master| master.node).collect::<Vec<u64>>()
             })
         };
@@ -149,7 +151,7 @@ impl World {
     fn replica_statuses(&self) -> String {
         let running = self.masters.iter().filter_map(|(node, process)| {
             let replica = process.running.as_ref()?.master.replica();
-            let status = replica.standing();
+            let status = replica.status();
             let (first, last) = (replica.applied_index(), replica.last_index());
             let members = replica.members();
             let (role, term) = (status.role, status.term);
@@ -218,7 +220,7 @@ impl World {
         let Some(leader) = self.leader() else { return };
         let term = |world: &mut Self| {
             let running = world.running(leader)?;
-            let status = running.master.replica().standing();
+            let status = running.master.replica().status();
             status.ready.then_some(status.term)
         };
         let before = term(self);

@@ -45,7 +45,7 @@ pub(crate) fn show_ticket(state: &State, id: TicketId) -> String {
     };
     let (cause, phase) = (ticket.cause, ticket.phase.word());
     let mut out = format!("{cause} {phase} until {}", ticket.deadline.0);
-    if let Some(until) = ticket.kept_until {
+    if let Some(until) = ticket.earmarked_until {
         write!(out, " kept until {}", until.0).unwrap();
     }
     if !ticket.reason.is_empty() {

@@ -264,7 +264,7 @@ impl Script {
             "answer-reclaim" => Command::AnswerReclaim {
                 caller: self.caller(args),
                 ticket: args.words[1].parse().unwrap(),
-                said: answer_kind(args),
+                response: answer_kind(args),
             },
             "evict-ticket" => Command::EvictTicket {
                 ticket: args.words[0].parse().unwrap(),
@@ -290,7 +290,7 @@ impl Script {
             },
             "add-master" => Command::AddMaster(AddMaster {
                 address: args.words[0].clone(),
-                seat: membership(args).unwrap_or(DesiredMembership::Voter),
+                membership: membership(args).unwrap_or(DesiredMembership::Voter),
                 replaces: args.number("replaces", 0),
                 above: args.number("above", 0),
                 actor: actor(),
@@ -298,9 +298,9 @@ impl Script {
             "set-master" => Command::SetMaster(SetMaster {
                 node: args.words[0].parse().unwrap(),
                 address: args.get("address").map(str::to_owned),
-                seat: membership(args),
+                membership: membership(args),
                 replaces: args.get("replaces").map(|text| text.parse().unwrap()),
-                birth: args.get("birth").map(|text| text.parse().unwrap()),
+                store_id: args.get("birth").map(|text| text.parse().unwrap()),
                 actor: actor(),
             }),
             "remove-master" => Command::RemoveMaster {
@@ -448,8 +448,8 @@ impl Script {
     }
 
     fn show_master(master: &Master) -> String {
-        let (node, address, membership) = (master.node, &master.address, master.seat);
-        let store_id = Some(master.birth).filter(|store_id| *store_id != 0);
+        let (node, address, membership) = (master.node, &master.address, master.membership);
+        let store_id = Some(master.store_id).filter(|store_id| *store_id != 0);
         let store_id = store_id.map_or(String::new(), |store_id| format!(" birth {store_id}"));
         format!(
             "{node} {address} {membership:?} replaces {}{store_id}",

@@ -401,7 +401,7 @@ fn operator_command(state: &State, step: &Step) -> Option<Command> {
             above,
         } => Command::AddMaster(AddMaster {
             address: format!("m{address}:7443"),
-            seat: DesiredMembership::Voter,
+            membership: DesiredMembership::Voter,
             replaces: u64::from(replaces),
             above: u64::from(above),
             actor,
@@ -415,7 +415,7 @@ fn operator_command(state: &State, step: &Step) -> Option<Command> {
             node: u64::from(node),
             // The last of each range leaves it as it is.
             address: (address < 6).then(|| format!("m{address}:7443")),
-            seat: [
+            membership: [
                 DesiredMembership::Learner,
                 DesiredMembership::Voter,
                 DesiredMembership::Leaving,
@@ -423,7 +423,7 @@ fn operator_command(state: &State, step: &Step) -> Option<Command> {
             .get(usize::from(membership))
             .copied(),
             replaces: (replaces < 6).then_some(u64::from(replaces)),
-            birth: (replaces > 3).then_some(u64::from(address)),
+            store_id: (replaces > 3).then_some(u64::from(address)),
             actor,
         }),
         Step::RemoveMaster(node) => Command::RemoveMaster {

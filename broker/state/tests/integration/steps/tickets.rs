@@ -25,7 +25,7 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
             Command::AnswerReclaim {
                 caller,
                 ticket: against.next().unwrap_or(TicketId(1)),
-                said: match answer {
+                response: match answer {
                     0 => AnswerKind::Decline(Code::Busy.to_string()),
                     1 => AnswerKind::Accept(Vec::new()),
                     2 | 3 => {
