@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use mete_proto::access::v1::MemberKind;
 use mete_proto::dial::{Dial, Dialing, SharedDial, TcpDial, endpoint};
 use mete_proto::gathered::Gathered;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 use tonic::codegen::{BoxFuture, Service, StdError};
-
-use crate::security::wire::MemberKind;
-use crate::security::{Credentials, Io, pki};
 
 /// The time to get credentials, perhaps through a slow name service, and for the handshake.
 const TLS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -23,20 +22,22 @@ const TLS_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Dialer {
     tcp: TcpDial,
     is_peer: bool,
-    credentials: Option<Credentials>,
+    credentials: Option<Arc<dyn ClientTls>>,
 }
 
-impl Default for Dialer {
-    /// A dialer with [`Credentials::of_process`].
-    fn default() -> Self {
-        Self::new(Credentials::of_process())
-    }
+pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+/// The client's side of mutual TLS. The layer above supplies it, because renewing a certificate
+/// takes a connection of its own.
+#[tonic::async_trait]
+pub(crate) trait ClientTls: std::fmt::Debug + Send + Sync {
+    /// A connector with the current certificate, and the name that `server` must prove.
+    async fn connector(&self, server: MemberKind) -> std::io::Result<(TlsConnector, String)>;
 }
 
 impl Dialer {
-    /// A dialer that presents `credentials`, or speaks plaintext.
-    #[must_use]
-    pub fn new(credentials: Option<Credentials>) -> Self {
+    pub(crate) fn with_tls(credentials: Option<Arc<dyn ClientTls>>) -> Self {
         Self {
             tcp: TcpDial::default(),
             is_peer: false,
@@ -112,7 +113,7 @@ impl Opener {
             credentials,
         } = self.dialer;
         let tls = match credentials {
-            Some(credentials) => Some(credentials.connector().await?),
+            Some(credentials) => Some(credentials.connector(self.server).await?),
             None => None,
         };
         let mut connector = HttpConnector::new();
@@ -124,8 +125,8 @@ impl Opener {
             stream.write_all(crate::peer::GREETING).await?;
         }
         let mut io: Box<dyn Io> = Box::new(stream);
-        if let Some(tls) = tls {
-            let handshake = tls.connect(pki::server_name(self.server).try_into()?, io);
+        if let Some((tls, server_name)) = tls {
+            let handshake = tls.connect(server_name.try_into()?, io);
             let done = tokio::time::timeout(tcp.answer_timeout, handshake).await;
             let done = done.map_err(|_| "the TLS handshake timed out")?;
             io = Box::new(done.map_err(|error| {

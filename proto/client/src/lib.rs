@@ -11,7 +11,6 @@
 
 pub mod address;
 pub mod admin;
-mod caller;
 mod connector;
 mod dial;
 pub mod metrics;
@@ -20,8 +19,10 @@ pub mod peer;
 pub mod quota;
 pub mod security;
 mod server;
+mod status;
 
-pub use caller::Caller;
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
 pub use dial::{Dialer, connect, dialer, root_cause};
 pub use server::{Server, incoming};
+
+pub use crate::security::caller::Caller;

@@ -1,7 +1,7 @@
 //! The metrics that every daemon has: call durations, refusals and its certificate's expiry.
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use mete_common::metrics::{Histogram, Samples, start_timer};
@@ -10,14 +10,13 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::{Code, Status};
 
+use crate::security::caller::REFUSALS;
 use crate::security::{Credentials, rules};
 
 static RPC_DURATION: Histogram = Histogram::latency(
     "rpc_duration_seconds",
     "Time until a call was answered or its stream opened",
 );
-
-pub(crate) static REFUSALS: AtomicU64 = AtomicU64::new(0);
 
 /// Reports the security metrics of this process. Call it on a blocking thread of the runtime.
 pub fn collect(samples: &mut Samples) {

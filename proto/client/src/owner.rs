@@ -60,7 +60,7 @@ pub(crate) fn admit(connection: Option<(SocketAddr, SocketAddr)>) -> Result<(), 
             (tonic::Code::PermissionDenied, Code::Denied, text)
         }
     };
-    Err(crate::caller::refusal(status, code, text))
+    Err(crate::status::refusal(status, code, text))
 }
 
 /// The owner of the local socket that is bound to `from` and connected to `to`.

@@ -239,7 +239,8 @@ impl BenchFramework {
 /// Configures a framework in role `dev`, and enrols it if the cluster is secure.
 pub(super) async fn session_config(masters: &Masters, name: &str) -> Outcome<SessionConfig> {
     let home = masters.home.join(name);
-    let credentials = security::enrol(masters, MemberKind::Framework, name, &home).await?;
+    let credentials =
+        security::enrol(&masters.client(), MemberKind::Framework, name, &home).await?;
     let mut config = SessionConfig::new(masters.addresses.clone(), name, "dev");
     config.dial = Dialer::new(credentials).shared();
     Ok(config)
@@ -256,4 +257,27 @@ fn wall_ms() -> u64 {
 fn late(what: &str) -> BenchError {
     let sentence = format!("timed out after {}s waiting for {what}", TIMEOUT.as_secs());
     BenchError::new(Code::TimedOut, sentence)
+}
+
+/// Milliseconds from declaring this claim to its first offer. Nothing is left of it.
+///
+/// # Errors
+/// `TIMED_OUT`, or the session has ended.
+pub(crate) async fn offer_time(subject: &mut BenchFramework, claim: &str) -> Outcome<f64> {
+    let one = Claim::cpu_milli(100).memory_mib(64).count(1);
+    time_to_offer(subject, claim, one).await
+}
+
+pub(crate) async fn time_to_offer(
+    subject: &mut BenchFramework,
+    claim: &str,
+    wanted: Claim,
+) -> Outcome<f64> {
+    let began = Instant::now();
+    subject.want(claim, wanted).await?;
+    let offers = subject.first_offer(claim).await?;
+    let took = began.elapsed().as_secs_f64() * 1000.0;
+    drop(offers);
+    subject.withdraw(claim).await?;
+    Ok(took)
 }

@@ -27,6 +27,7 @@ use super::masters::{Fakes, Masters};
 use super::tabs::Tabs;
 use super::{Figures, ScratchDir, decimal, percentile, readers, scraper, security};
 use crate::error::{BenchError, Outcome};
+use crate::framework::{offer_time, time_to_offer};
 
 /// Claims made one after another to time demand → offer.
 const PROBES: usize = 200;
@@ -249,15 +250,6 @@ async fn probe(subject: &mut BenchFramework, times: usize) -> Outcome<Vec<f64>> 
     Ok(all)
 }
 
-/// Milliseconds from declaring this claim to its first offer. Nothing is left of it.
-///
-/// # Errors
-/// `TIMED_OUT`, or the session has ended.
-pub(super) async fn offer_time(subject: &mut BenchFramework, claim: &str) -> Outcome<f64> {
-    let one = Claim::cpu_milli(100).memory_mib(64).count(1);
-    time_to_offer(subject, claim, one).await
-}
-
 /// Milliseconds from declaring a claim for tasks that start together to its whole bundle.
 async fn bundles(subject: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> {
     let mut all = Vec::with_capacity(BUNDLES);
@@ -267,16 +259,6 @@ async fn bundles(subject: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> 
         all.push(time_to_offer(subject, &format!("gang-{number}"), gang).await?);
     }
     Ok(all)
-}
-
-async fn time_to_offer(subject: &mut BenchFramework, claim: &str, wanted: Claim) -> Outcome<f64> {
-    let began = Instant::now();
-    subject.want(claim, wanted).await?;
-    let offers = subject.first_offer(claim).await?;
-    let took = began.elapsed().as_secs_f64() * 1000.0;
-    drop(offers);
-    subject.withdraw(claim).await?;
-    Ok(took)
 }
 
 /// One part of a start's time.
@@ -331,7 +313,8 @@ impl RealAgent {
         let program = std::env::current_exe().map_err(failed)?;
         std::fs::create_dir_all(home).map_err(failed)?;
         let state = home.join("agent");
-        let credentials = security::enrol(&site.masters, MemberKind::Agent, "real", &state).await?;
+        let credentials =
+            security::enrol(&site.masters.client(), MemberKind::Agent, "real", &state).await?;
         let log = home.join("agent.log");
         let says = std::fs::File::create(&log).map_err(failed)?;
         let child = Command::new(program)

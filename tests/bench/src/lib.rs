@@ -9,6 +9,8 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::pin::Pin;
 
+pub use commands::{Bench, Report, run};
+pub use error::{BenchError, Outcome};
 use mete_model::Code;
 use serde_json::{Map, Value};
 use tokio::net::TcpListener;
@@ -20,7 +22,7 @@ pub mod churn;
 mod commands;
 pub mod commit;
 pub mod control_plane;
-mod error;
+pub mod error;
 pub mod failover;
 mod framework;
 pub mod kubernetes;
@@ -38,9 +40,6 @@ pub mod sessions;
 pub mod sharing;
 pub mod snapshot;
 mod tabs;
-
-pub use commands::{Bench, Report, run};
-pub use error::{BenchError, Outcome};
 
 /// Completes when the user interrupts the process.
 pub type Stop = Pin<Box<dyn Future<Output = ()>>>;

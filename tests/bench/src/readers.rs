@@ -22,10 +22,10 @@ use tokio::time::MissedTickBehavior;
 use self::clients::{READ_EVERY, Readers};
 use self::heartbeats::Heartbeats;
 use super::framework::BenchFramework;
-use super::launches::offer_time;
 use super::masters::Masters;
 use super::{Figures, decimal, percentile};
 use crate::error::Outcome;
+use crate::framework::offer_time;
 
 /// Number of alternating phases with and without readers, which evens out drift in the machine's
 /// speed.

@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 
 use mete_broker::security::directory;
+use mete_client::admin::Cluster;
 use mete_client::security::pki::Authority;
 use mete_client::security::wire::{MemberKind, Profile};
 use mete_client::security::{Credentials, join};
 use mete_model::Code;
 
 use crate::error::{BenchError, Outcome};
-use crate::masters::Masters;
 
 /// Creates a CA below `home`. The masters that this process then starts are secure.
 pub(super) fn enable(home: &Path) -> Outcome {
@@ -41,7 +41,7 @@ pub(super) fn install(master: &Path) -> Outcome {
 
 /// A new member's credentials; `None` without `--secure`.
 pub(super) async fn enrol(
-    masters: &Masters,
+    cluster: &Cluster,
     kind: MemberKind,
     name: &str,
     state_directory: &Path,
@@ -56,8 +56,7 @@ pub(super) async fn enrol(
         privileged: kind == MemberKind::Framework,
         ..Profile::default()
     };
-    let cluster = masters.client();
-    let joined = Box::pin(join::enrol(&cluster, profile, state_directory)).await;
+    let joined = Box::pin(join::enrol(cluster, profile, state_directory)).await;
     joined
         .map(Some)
         .map_err(|error| BenchError::new(Code::Internal, format!("cannot enrol {name}: {error}")))

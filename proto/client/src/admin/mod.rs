@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_proto::access::v1::MemberKind;
 use mete_proto::access::v1::access_service_client::AccessServiceClient;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
@@ -25,9 +26,11 @@ use tonic::{Response, Status};
 
 pub use self::error::Error;
 use self::retry::{CallKind, Retry};
-use crate::security::CLUSTER_PRINCIPAL;
-use crate::security::wire::MemberKind;
 use crate::{Connector, Dialer, RetryHint, RetryPolicy, dialer};
+
+/// The principal of enrolled frameworks, and of all frameworks in an open cluster. So a framework
+/// keeps its tasks and its store when the cluster is secured.
+pub const CLUSTER_PRINCIPAL: &str = "local";
 
 /// The label of a framework whose service address has an API other than the batch API.
 pub const SERVES_LABEL: &str = "serves";

@@ -15,7 +15,7 @@ use tonic::{Response, Status};
 use tonic_types::StatusExt as _;
 
 use super::{Cluster, Error, admin};
-use crate::caller::refusal;
+use crate::status::refusal;
 use crate::{Connector, Failure, root_cause};
 
 /// How long to keep retrying; many times the longest election.

@@ -18,6 +18,7 @@ use super::limits::{Class, Slot};
 use super::rights::{RightsExt as _, kind_word};
 use super::wire::{MemberKind, Rights, Subject};
 use super::{Guard, now, review, subject};
+use crate::dial::Io;
 
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
@@ -25,9 +26,6 @@ const TLS_HANDSHAKE: u8 = 22;
 const UNKNOWN_LIFETIME: Duration = Duration::from_secs(20);
 /// The time in which a refusal reaches the client before its connection is closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
-
-pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// What a connection's handshake proved, and the client's latest rights.
 #[derive(Debug)]

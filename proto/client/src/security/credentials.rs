@@ -12,10 +12,11 @@ use parking_lot::Mutex;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::pki::{self, Authority};
-use super::wire::{Bundle, RenewRequest, Rights, Subject, WhoAmIRequest};
+use super::wire::{Bundle, MemberKind, RenewRequest, Rights, Subject, WhoAmIRequest};
 use super::{files, local, now, subject, tls};
 use crate::Dialer;
 use crate::admin::{self, Cluster, access};
+use crate::dial::ClientTls;
 
 /// Connections wait for a renewal, so it is short.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
@@ -194,10 +195,6 @@ impl Credentials {
         Ok(describe(&self.current().await?.bundle)?.1.end)
     }
 
-    pub(crate) async fn connector(&self) -> io::Result<TlsConnector> {
-        Ok(self.current().await?.connector.clone())
-    }
-
     pub(super) async fn acceptor(&self) -> io::Result<TlsAcceptor> {
         let acceptor = self.current().await?.acceptor.clone();
         acceptor.ok_or_else(|| io::Error::other("a server needs a certificate"))
@@ -283,4 +280,27 @@ impl Credentials {
 fn describe(bundle: &Bundle) -> io::Result<(Subject, Range<u64>)> {
     let read = subject::read(&tls::certificates(&bundle.certificate)?);
     read.ok_or_else(|| io::Error::other("cert.pem is missing, or is not a mete certificate"))
+}
+
+#[tonic::async_trait]
+impl ClientTls for Credentials {
+    async fn connector(&self, server: MemberKind) -> io::Result<(TlsConnector, String)> {
+        let connector = self.current().await?.connector.clone();
+        Ok((connector, pki::server_name(server)))
+    }
+}
+
+impl Dialer {
+    /// A dialer that presents `credentials`, or speaks plaintext.
+    #[must_use]
+    pub fn new(credentials: Option<Credentials>) -> Self {
+        Self::with_tls(credentials.map(|it| Arc::new(it) as Arc<dyn ClientTls>))
+    }
+}
+
+impl Default for Dialer {
+    /// A dialer with [`Credentials::of_process`].
+    fn default() -> Self {
+        Self::new(Credentials::of_process())
+    }
 }

@@ -15,13 +15,14 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::service::Routes;
 
 use super::audit::AuditLog;
-use super::connection::{Connection, Io, Session};
+use super::connection::{Connection, Session};
 use super::limits::Limits;
 use super::review::AskMasters;
 use super::rules::{self, Audit, Rule};
 use super::wire::MemberKind;
 use super::{Credentials, Reviewer};
-use crate::caller::refusal;
+use crate::dial::Io;
+use crate::status::refusal;
 use crate::{Caller, admin};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

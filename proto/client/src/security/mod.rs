@@ -7,6 +7,7 @@
 //!   [`rules`]. Handlers check the object of a call with [`crate::Caller`].
 
 mod audit;
+pub(crate) mod caller;
 mod connection;
 mod credentials;
 mod discovery;
@@ -25,7 +26,7 @@ mod token;
 
 use std::time::{Duration, SystemTime};
 
-pub(crate) use connection::{Connection, Io, Session};
+pub(crate) use connection::{Connection, Session};
 pub use credentials::Credentials;
 pub use discovery::{CREDENTIALS_VARIABLE, RUN_VARIABLE, default_home};
 pub use guard::Guard;
@@ -33,6 +34,8 @@ pub(crate) use guard::Guarded;
 pub use mete_proto::access::v1 as wire;
 pub use review::Reviewer;
 pub use token::JoinToken;
+
+pub use crate::admin::CLUSTER_PRINCIPAL;
 
 /// The launch label by which the masters tell an agent what a run may do. Frameworks cannot set it.
 /// Without it, a run must belong to a non-system user and have no privileges.
@@ -44,10 +47,6 @@ pub const TRUST_PRIVILEGED: &str = "privileged";
 
 /// The variable with a process task's umask, in octal.
 pub const UMASK_VARIABLE: &str = "METE_UMASK";
-
-/// The principal of enrolled frameworks, and of all frameworks in an open cluster. So a framework
-/// keeps its tasks and its store when the cluster is secured.
-pub const CLUSTER_PRINCIPAL: &str = "local";
 
 /// The time since the Unix epoch.
 #[must_use]

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::Credentials;
 use super::wire::{ReviewRequest, Rights, Subject};
 use crate::admin::{Cluster, access};
-use crate::caller::refusal;
+use crate::status::refusal;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// There may be thousands of connected tasks, and their processes end with them.

@@ -1,17 +1,18 @@
 //! The sender of a request, and the checks that handlers make on the object of a call.
 
-use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use mete_model::Code;
 use mete_proto::types::v1::Verdict;
 use parking_lot::Mutex;
 use tonic::{Request, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
+use tonic_types::StatusExt as _;
 
 use crate::security::Session;
 use crate::security::rights::RightsExt as _;
 use crate::security::wire::{Rank, Rights, Subject};
+use crate::status::refusal;
 
 /// The sender of a request. The default is a caller in an open cluster, who passes every check.
 #[derive(Clone, Debug, Default)]
@@ -26,12 +27,6 @@ struct Verified {
     detail: Mutex<String>,
     /// Set if the call succeeded but none of its items did.
     failure: Mutex<Option<Code>>,
-}
-
-/// A status with a reason code.
-pub(crate) fn refusal(status: tonic::Code, code: Code, text: String) -> Status {
-    let details = ErrorDetails::with_error_info(code.as_str(), "mete", HashMap::new());
-    Status::with_error_details(status, text, details)
 }
 
 impl Caller {
@@ -102,7 +97,7 @@ impl Caller {
             Some((session, _)) => session.identity(),
             None => self.rights().unwrap_or_default().identity.clone(),
         };
-        crate::metrics::REFUSALS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        crate::security::caller::REFUSALS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let text = format!("{identity} may not {action}: {why}");
         if let Some((session, verified)) = self.session() {
             session.audit(&verified.call, Code::Denied.as_str(), &text);
@@ -141,3 +136,5 @@ impl Caller {
         }
     }
 }
+
+pub(crate) static REFUSALS: AtomicU64 = AtomicU64::new(0);
