@@ -7,6 +7,7 @@
 use std::process::ExitCode;
 
 use mete_batch::slurm::step;
+use mete_batch::step_helper;
 use mete_bench::node::neighbour;
 use mete_bench::readers::clients;
 
@@ -29,7 +30,7 @@ fn main() -> ExitCode {
             let code = mete_agent::subprocess::main(arguments);
             return ExitCode::from(u8::try_from(code).unwrap_or(error::exit::FAILED));
         }
-        Some(step::ARGUMENT) => return step::main(arguments),
+        Some(step_helper::ARGUMENT) => return step::main(arguments),
         // The same holds for the benchmarks' helper processes.
         Some(neighbour::WORK) => return neighbour::work(arguments),
         Some(clients::READ) => return clients::main(arguments),

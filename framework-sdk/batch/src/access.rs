@@ -10,7 +10,8 @@ use mete_sdk::model::text::is_printable;
 use tonic::Status;
 
 use crate::job::{Job, Ownership};
-use crate::queue::{Alteration, Queue, Refused};
+use crate::queue::{Alteration, Queue};
+use crate::refused::Refused;
 
 /// The masters' limit for a task's user name.
 const MAX_USER_BYTES: usize = 128;

@@ -21,7 +21,7 @@ use self::inventory::Inventory;
 use self::layout::{Basis, Layout};
 use self::request::Request;
 use crate::job::{Job, run_id};
-use crate::queue::Refused;
+use crate::refused::Refused;
 
 const FIELD: &str = "spec.slurm";
 

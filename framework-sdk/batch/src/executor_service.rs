@@ -16,7 +16,8 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::job::run_id;
-use crate::service::{self, Api};
+use crate::refused;
+use crate::service::Api;
 use crate::shared::{Command, ExecutorEvent, Shared};
 
 /// A stream that is silent for this long is closed.
@@ -79,8 +80,8 @@ impl ExecutorService for Executors {
         let sent = commands
             .send(Command::Executor(run.clone(), stream, attached))
             .await;
-        sent.map_err(|_closed| service::stopping())?;
-        answer.await.map_err(|_closed| service::stopping())??;
+        sent.map_err(|_closed| refused::stopping())?;
+        answer.await.map_err(|_closed| refused::stopping())??;
         tokio::spawn(async move {
             while let Ok(Ok(Some(message))) =
                 tokio::time::timeout(HEARTBEAT_TIMEOUT, incoming.message()).await

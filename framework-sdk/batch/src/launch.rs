@@ -14,7 +14,7 @@ use crate::allocation::inventory::Inventory;
 use crate::allocation::variables::{self, Variables};
 use crate::allocation::{self, COMPANION_MARGIN_MS};
 use crate::job::{Job, run_id};
-use crate::slurm::pattern::Names;
+use crate::pattern::Names;
 use crate::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
 use crate::{argv, launcher};
 
@@ -193,7 +193,7 @@ impl LaunchTemplate {
         if let Some((name, pattern)) = self
             .spec
             .environment
-            .get_key_value(crate::slurm::script::INPUT)
+            .get_key_value(crate::step_helper::INPUT)
         {
             set(name, names.fill(pattern));
         }

@@ -17,22 +17,27 @@ mod element;
 mod event_loop;
 pub mod executor;
 mod executor_service;
+pub mod hostlist;
 mod input;
 mod job;
 mod launch;
 mod launcher;
 mod metrics;
+mod pattern;
 mod query;
 pub mod queue;
 mod records;
 mod redact;
+mod refused;
+mod registration;
 mod retry;
-mod roles;
+pub mod roles;
 mod service;
 mod shared;
 mod signals;
 pub mod slurm;
 pub mod standby;
+pub mod step_helper;
 pub mod submit;
 mod task_records;
 mod task_spec;
@@ -227,7 +232,7 @@ where
             Some(_) = watchdog.join_next() => Err(Error::Closed),
             result = shell.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
-            never = Box::pin(shared.roles.maintain(&shared)) => match never {},
+            never = Box::pin(shared.maintain_roles()) => match never {},
             never = maintaining => match never {},
         };
         // Close the stream to the master, because nothing reads it any more.

@@ -10,8 +10,9 @@ use prost::Message as _;
 use crate::allocation::Totals;
 use crate::element::{Element, State};
 use crate::job::Job;
-use crate::queue::{Queue, Refused};
+use crate::queue::Queue;
 use crate::redact;
+use crate::refused::Refused;
 
 /// A page ends after this size. That also bounds how long the queue stays locked.
 const PAGE_BYTES: usize = 1 << 20;

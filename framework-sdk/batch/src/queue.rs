@@ -34,23 +34,23 @@ mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use alter::Alteration;
+pub(crate) use conditions::{resolve, would_block};
+pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
+pub(crate) use reclaim::ReclaimAnswer;
+pub(crate) use sessions::Order;
+pub use unreachable::LostNodes;
+pub(crate) use warnings::{Signal, user_signals};
 
 use crate::allocation::split_run;
 use crate::input::Input;
 use crate::job::{Job, Ownership};
 pub(crate) use crate::launch::Start;
 use crate::records;
-pub(crate) use alter::Alteration;
-pub(crate) use conditions::{resolve, would_block};
-pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
-pub(crate) use reclaim::ReclaimAnswer;
-pub(crate) use sessions::Order;
-pub use unreachable::LostNodes;
-pub(crate) use warnings::Signal;
-pub(crate) use warnings::user_signals;
+use crate::refused::Refused;
 
 /// Maximum number of jobs, including ended ones.
 pub(crate) const MAX_JOBS: usize = 10_000;
@@ -64,34 +64,6 @@ const MAX_RETRIES: u32 = 100;
 
 /// Running elements of a job whose layout is planned. Each has claims, and the broker limits those.
 const MAX_ALLOCATIONS: u32 = 1_000;
-
-/// A rejected request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refused {
-    pub code: Code,
-    /// Lower-case sentence.
-    pub detail: String,
-    /// The field at fault, for `INVALID`.
-    pub field: &'static str,
-}
-
-impl Refused {
-    pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
-        Self {
-            code,
-            detail: detail.into(),
-            field: "",
-        }
-    }
-
-    pub(crate) fn field(field: &'static str, detail: impl Into<String>) -> Self {
-        Self {
-            code: Code::Invalid,
-            detail: detail.into(),
-            field,
-        }
-    }
-}
 
 fn check_full_name(name: &str) -> Result<(), Refused> {
     if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {

@@ -5,28 +5,28 @@
 //! subscribed role cannot be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use mete_client::admin::{Cluster, name_of};
 use mete_client::security::rights::is_within;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
-use mete_sdk::Code;
-use tokio::sync::{Mutex, oneshot};
+use mete_sdk::{Code, Session};
+use mete_client::security::wire::Profile;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::queue::Refused;
-use crate::shared::{Command, Shared};
-use crate::{Config, standby};
+use crate::refused::Refused;
+use crate::{Config, registration};
 
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Each partition in a job's list may take a request to the masters.
 const MAX_PARTITIONS: usize = 64;
 
 /// How long a role stays subscribed after its last use.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which roles jobs may use besides those of the session, and their Slurm names.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +50,8 @@ pub(crate) struct Roles {
     cluster: Option<Cluster>,
     /// The other subscribed roles, and when each was last used.
     added: Mutex<BTreeMap<String, Instant>>,
+    /// What the framework is enrolled as. It is fetched on first use and is fixed for a key.
+    pub(crate) profile: OnceLock<Profile>,
 }
 
 impl Roles {
@@ -65,20 +67,21 @@ impl Roles {
         Self {
             fixed,
             settings: config.roles.clone(),
-            cluster: config.roles.all.then(|| standby::client(config)),
+            cluster: config.roles.all.then(|| registration::client(config)),
             added: Mutex::new(added),
+            profile: OnceLock::new(),
         }
     }
 
     /// The roles that jobs may use.
-    async fn served(&self, shared: &Shared) -> Result<Vec<String>, Refused> {
+    async fn served(&self) -> Result<Vec<String>, Refused> {
         let Some(cluster) = &self.cluster else {
             return Ok(self.fixed.clone());
         };
         let listed = Box::pin(cluster.list(Kind::Role, Filter::default())).await;
         let (_, roles) = listed
             .map_err(|error| Refused::new(Code::NoLeader, format!("cannot list roles: {error}")))?;
-        let enrolled = shared.profile.get().map_or(&[][..], |it| &it.roles);
+        let enrolled = self.profile.get().map_or(&[][..], |it| &it.roles);
         let others = roles.into_iter().filter_map(name_of).filter(|role| {
             let is_enrolled = enrolled.is_empty() || enrolled.iter().any(|it| is_within(role, it));
             is_enrolled && role != "/" && !self.fixed.contains(role)
@@ -86,9 +89,9 @@ impl Roles {
         Ok(self.fixed.iter().cloned().chain(others).collect())
     }
 
-    async fn serves(&self, shared: &Shared, role: &String) -> Result<bool, Refused> {
+    pub(crate) async fn serves(&self, role: &String) -> Result<bool, Refused> {
         let is_subscribed = self.fixed.contains(role) || self.added.lock().await.contains_key(role);
-        Ok(is_subscribed || self.served(shared).await?.contains(role))
+        Ok(is_subscribed || self.served().await?.contains(role))
     }
 
     fn default_partition(&self) -> Option<&String> {
@@ -98,8 +101,8 @@ impl Roles {
             .or(self.fixed.first())
     }
 
-    pub(crate) async fn partitions(&self, shared: &Shared) -> Result<PartitionsResponse, Refused> {
-        let served = self.served(shared).await?;
+    pub(crate) async fn partitions(&self) -> Result<PartitionsResponse, Refused> {
+        let served = self.served().await?;
         let list = |table: &BTreeMap<String, String>| -> Vec<Partition> {
             let unlisted = served.iter().filter(|role| !table.contains_key(*role));
             let listed = table.iter().filter(|(_, role)| served.contains(role));
@@ -121,7 +124,7 @@ impl Roles {
     /// Fills in the job's role: that of its account, else that of its first partition, else the
     /// default. A job that names its role, or that waits for nodes as mete's own jobs do, only
     /// records Slurm's names.
-    pub(crate) async fn assign(&self, shared: &Shared, spec: &mut JobSpec) -> Result<(), Refused> {
+    pub(crate) async fn assign(&self, spec: &mut JobSpec) -> Result<(), Refused> {
         if !spec.in_session.is_empty() {
             return Ok(());
         }
@@ -138,8 +141,8 @@ impl Roles {
             }
             for name in slurm.partition.clone().rsplit(',') {
                 let (table, what) = (&self.settings.partitions, "partition name");
-                if !table.contains_key(name) && !self.serves(shared, &String::from(name)).await? {
-                    let known = self.partitions(shared).await?.partitions;
+                if !table.contains_key(name) && !self.serves(&String::from(name)).await? {
+                    let known = self.partitions().await?.partitions;
                     let known: Vec<String> = known.into_iter().map(|it| it.name).collect();
                     let detail = format!(
                         "Invalid {what} specified: '{name}' is not one of {}. An operator can add \
@@ -148,17 +151,17 @@ impl Roles {
                     );
                     return Err(Refused::field("spec.role", detail));
                 }
-                spec.role = self.look_up(shared, table, name, what).await?;
+                spec.role = self.look_up(table, name, what).await?;
                 name.clone_into(&mut slurm.partition);
             }
             if !slurm.account.is_empty() {
                 let what = "account or account/partition combination";
                 let table = &self.settings.accounts;
-                spec.role = self.look_up(shared, table, &slurm.account, what).await?;
+                spec.role = self.look_up(table, &slurm.account, what).await?;
             }
         } else if spec.role.is_empty() {
             spec.role = self.fixed.first().cloned().unwrap_or_default();
-        } else if !self.serves(shared, &spec.role).await? {
+        } else if !self.serves(&spec.role).await? {
             return Err(Refused::field("spec.role", self.not_served(&spec.role)));
         }
         Ok(())
@@ -166,13 +169,12 @@ impl Roles {
 
     async fn look_up(
         &self,
-        shared: &Shared,
         table: &BTreeMap<String, String>,
         name: &str,
         what: &str,
     ) -> Result<String, Refused> {
         let role = table.get(name).map_or(name, String::as_str).to_owned();
-        if self.serves(shared, &role).await? {
+        if self.serves(&role).await? {
             return Ok(role);
         }
         let detail = format!("Invalid {what} specified: {}", self.not_served(&role));
@@ -194,71 +196,48 @@ impl Roles {
         )
     }
 
-    /// Makes sure that the framework can make claims in a served role.
-    pub(crate) async fn subscribe(&self, shared: &Shared, role: &String) -> Result<(), Refused> {
+    /// Makes sure that the framework can make claims in a served role. Returns whether it was added.
+    pub(crate) async fn subscribe(
+        &self,
+        session: &Session,
+        role: &String,
+    ) -> Result<bool, Refused> {
         if !self.settings.all || self.fixed.contains(role) {
-            return Ok(());
+            return Ok(false);
         }
         let mut added = self.added.lock().await;
         if !added.contains_key(role) {
-            self.update(shared, added.keys().chain([role]).collect())
+            self.update(session, added.keys().chain([role]).collect())
                 .await?;
-            // Wakes the loop, which then retries the claims of a requeued job.
-            drop(
-                shared
-                    .commands()
-                    .try_send(Command::Ping(oneshot::channel().0)),
-            );
         }
-        added.insert(role.clone(), Instant::now());
-        Ok(())
+        Ok(added.insert(role.clone(), Instant::now()).is_none())
     }
 
-    async fn update(&self, shared: &Shared, added: Vec<&String>) -> Result<(), Refused> {
+    async fn update(&self, session: &Session, added: Vec<&String>) -> Result<(), Refused> {
         let all: Vec<&str> = self.fixed.iter().chain(added).map(String::as_str).collect();
-        let updated = Box::pin(shared.session.update_roles(&all)).await;
+        let updated = Box::pin(session.update_roles(&all)).await;
         updated.map_err(|error| {
             let detail = format!("the batch framework cannot change its roles: {error}");
             Refused::new(error.code().unwrap_or(Code::Internal), detail)
         })
     }
 
-    /// Subscribes to the roles of requeued jobs, and unsubscribes from idle roles.
-    pub(crate) async fn maintain(&self, shared: &Shared) -> Infallible {
-        if !self.settings.all {
-            return std::future::pending().await;
-        }
-        drop(
-            shared
-                .ready
-                .subscribe()
-                .wait_for(|is_loaded| *is_loaded)
-                .await,
-        );
-        loop {
-            if let Err(refused) = self.reconcile(shared).await {
-                tracing::warn!(error = refused.detail, "cannot update roles; will retry");
-                sleep(IDLE_TIMEOUT).await;
-            }
-            sleep(RECONCILE_INTERVAL).await;
-        }
+    /// Whether the subscription changes with the roles that jobs use.
+    pub(crate) fn is_dynamic(&self) -> bool {
+        self.settings.all
     }
 
-    async fn reconcile(&self, shared: &Shared) -> Result<(), Refused> {
-        let used: BTreeSet<String> = shared.read(|queue| {
-            let live = queue.jobs().filter(|job| !job.is_over());
-            live.map(|job| job.spec.role.clone()).collect()
-        });
-        for role in &used {
-            if self.serves(shared, role).await? {
-                self.subscribe(shared, role).await?;
-            }
-        }
+    /// Unsubscribes from the roles that have been idle for a while.
+    pub(crate) async fn release_idle(
+        &self,
+        session: &Session,
+        used: &BTreeSet<String>,
+    ) -> Result<(), Refused> {
         let mut added = self.added.lock().await;
         let count = added.len();
         added.retain(|role, last_used| used.contains(role) || last_used.elapsed() < IDLE_TIMEOUT);
         if added.len() < count {
-            self.update(shared, added.keys().collect()).await?;
+            self.update(session, added.keys().collect()).await?;
         }
         Ok(())
     }
@@ -267,9 +246,9 @@ impl Roles {
 /// Reads the roles that the previous process was subscribed to. Subscribing without them would
 /// withdraw their claims.
 pub(crate) async fn recall(config: &mut Config) {
-    let mut cluster = standby::client(config);
+    let mut cluster = registration::client(config);
     loop {
-        match standby::find(&mut cluster, config).await {
+        match registration::find(&mut cluster, config).await {
             Ok(found) => {
                 config.previous_roles = found.map(|it| it.roles).unwrap_or_default();
                 return;

@@ -1,7 +1,6 @@
 //! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
 //! the event loop and answered once they are stored.
 
-use std::collections::HashMap;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -18,19 +17,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic_types::StatusExt;
 
 use crate::access::{refuse_system_account, require_owner};
-use crate::demand;
 use crate::input::Input;
 use crate::job::Job;
-use crate::queue::{Alteration, Queue, Refused, resolve, user_signals, would_block};
-use crate::redact;
+use crate::queue::{Alteration, Queue, resolve, user_signals, would_block};
+use crate::refused::{Refused, error_info, stopping};
 use crate::shared::{Command, Shared};
-use crate::signals;
-use crate::task_records;
-use crate::time_limit;
 use crate::watch::watch_job;
+use crate::{demand, redact, signals, task_records, time_limit};
 
 /// Maximum size of a gRPC message.
 pub(crate) const MAX_BYTES: usize = 4 << 20;
@@ -129,21 +125,11 @@ impl From<Refused> for Status {
     }
 }
 
-fn error_info(code: Code) -> ErrorDetails {
-    ErrorDetails::with_error_info(code.as_str(), "mete", HashMap::new())
-}
-
 /// Truncates an error message. It travels in headers, which clients limit, and may quote a name of
 /// any length.
 fn cut(text: &str) -> &str {
     text.get(..text.floor_char_boundary(MAX_ERROR_BYTES))
         .unwrap_or(text)
-}
-
-pub(crate) fn stopping() -> Status {
-    let details = error_info(Code::FrameworkAway);
-    let detail = "the batch framework is stopping; try again";
-    Status::with_error_details(tonic::Code::Unavailable, detail, details)
 }
 
 impl Api {
@@ -174,13 +160,15 @@ impl Api {
 
     /// In a secure cluster, asks the masters once which users the framework may run tasks as.
     async fn load_profile(&self) -> Result<(), Refused> {
-        if let (Some(credentials), None) = (&self.shared.credentials, self.shared.profile.get()) {
+        if let (Some(credentials), None) =
+            (&self.shared.credentials, self.shared.roles.profile.get())
+        {
             let rights = Box::pin(credentials.rights()).await.map_err(|error| {
                 let detail = format!("the batch framework cannot read its own rights: {error}");
                 Refused::new(Code::NoLeader, detail)
             })?;
             let profile = rights.daemon.unwrap_or_default();
-            self.shared.profile.get_or_init(|| profile);
+            self.shared.roles.profile.get_or_init(|| profile);
         }
         Ok(())
     }
@@ -299,16 +287,13 @@ impl BatchService for Api {
             spec.user.clone_from(&rights.user);
         }
         describe(&caller, request.dry_run, || spec.name.clone());
-        self.shared.roles.assign(&self.shared, &mut spec).await?;
+        self.shared.roles.assign(&mut spec).await?;
         crate::allocation::admit(&self.shared.inventory, &mut spec).await?;
         let spec = self.complete(spec, &input)?;
         self.shared
             .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
-        refuse_system_account(&caller, self.shared.profile.get(), &spec.user).await?;
-        self.shared
-            .roles
-            .subscribe(&self.shared, &spec.role)
-            .await?;
+        refuse_system_account(&caller, self.shared.roles.profile.get(), &spec.user).await?;
+        self.shared.subscribe(&spec.role).await?;
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| resolve(queue.table(), &mut job))?;
@@ -469,9 +454,7 @@ impl BatchService for Api {
         _request: Request<wire::PartitionsRequest>,
     ) -> Result<Response<wire::PartitionsResponse>, Status> {
         self.load_profile().await?;
-        Ok(Response::new(
-            self.shared.roles.partitions(&self.shared).await?,
-        ))
+        Ok(Response::new(self.shared.roles.partitions().await?))
     }
 
     type WatchStream = Watching;

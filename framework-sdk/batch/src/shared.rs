@@ -1,22 +1,25 @@
 //! The state that the event loop shares with the gRPC services: the locked queue and the channel
 //! that carries commands to the loop.
 
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use mete_client::Caller;
 use mete_client::security::Credentials;
-use mete_client::security::wire::Profile;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Connection, RunId, Session};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
 
 use crate::access::Access;
 use crate::allocation::inventory::Inventory;
 use crate::input::Input;
-use crate::queue::{Alteration, Queue, Refused};
-use crate::roles::Roles;
+use crate::queue::{Alteration, Queue};
+use crate::refused::Refused;
+use crate::roles::{IDLE_TIMEOUT, RECONCILE_INTERVAL, Roles};
 
 /// Capacity of the event loop's command channel.
 const MAX_CALLS: usize = 1024;
@@ -78,8 +81,6 @@ pub(crate) struct Shared {
     pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
     /// Set in a secure cluster.
     pub(crate) credentials: Option<Credentials>,
-    /// What the framework is enrolled as. It is fetched on first use and is fixed for a key.
-    pub(crate) profile: OnceLock<Profile>,
 }
 
 impl Shared {
@@ -102,7 +103,6 @@ impl Shared {
             clock,
             changing_time_limit: tokio::sync::Mutex::default(),
             credentials,
-            profile: OnceLock::new(),
         };
         (Arc::new(shared), receiver)
     }
@@ -119,7 +119,7 @@ impl Shared {
     pub(crate) fn access<'a>(&'a self, caller: &'a Caller, queue: &'a Queue) -> Access<'a> {
         Access {
             caller,
-            profile: self.profile.get(),
+            profile: self.roles.profile.get(),
             queue,
         }
     }
@@ -151,6 +151,48 @@ impl Shared {
         let revision = self.read(Queue::revision);
         self.changed
             .send_if_modified(|seen| std::mem::replace(seen, revision) != revision);
+    }
+
+    /// Makes sure that the framework can make claims in a served role.
+    pub(crate) async fn subscribe(&self, role: &String) -> Result<(), Refused> {
+        if self.roles.subscribe(&self.session, role).await? {
+            // Wakes the loop, which then retries the claims of a requeued job.
+            drop(self.commands.try_send(Command::Ping(oneshot::channel().0)));
+        }
+        Ok(())
+    }
+
+    /// Subscribes to the roles of requeued jobs, and unsubscribes from idle roles.
+    pub(crate) async fn maintain_roles(&self) -> Infallible {
+        if !self.roles.is_dynamic() {
+            return std::future::pending().await;
+        }
+        drop(
+            self.ready
+                .subscribe()
+                .wait_for(|is_loaded| *is_loaded)
+                .await,
+        );
+        loop {
+            if let Err(refused) = self.reconcile_roles().await {
+                tracing::warn!(error = refused.detail, "cannot update roles; will retry");
+                sleep(IDLE_TIMEOUT).await;
+            }
+            sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    async fn reconcile_roles(&self) -> Result<(), Refused> {
+        let used: BTreeSet<String> = self.read(|queue| {
+            let live = queue.jobs().filter(|job| !job.is_over());
+            live.map(|job| job.spec.role.clone()).collect()
+        });
+        for role in &used {
+            if self.roles.serves(role).await? {
+                self.subscribe(role).await?;
+            }
+        }
+        self.roles.release_idle(&self.session, &used).await
     }
 
     /// A sender of commands to the event loop.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use mete_sdk::{Code, Error, Session};
 use tokio::task::JoinSet;
 
-use crate::queue::{Refused, Signal};
-use crate::slurm::step::{self, Link, Target};
+use crate::queue::Signal;
+use crate::refused::Refused;
+use crate::step_helper::{self, Target};
 
 /// Maximum number of concurrent deliveries.
 const MAX_CONCURRENT: usize = 32;
@@ -87,8 +88,7 @@ async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     let framework = session.framework_id().ok_or(Error::Closed)?;
     let node = session.node(&signal.node_address);
     if let Target::Steps(which) = signal.target {
-        let link = Link::remote(&node, &framework, &signal.run).await?;
-        return step::signal(link, which, signal.number).await;
+        return step_helper::signal(&node, &framework, &signal.run, which, signal.number).await;
     }
     let mut open = node.attach(&framework, &signal.run, "").await?;
     open.input.signal(signal.number).await?;

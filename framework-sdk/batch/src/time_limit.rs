@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::allocation::COMPANION_MARGIN_MS;
 use crate::launch::TIME_LIMIT_LABEL;
-use crate::queue::Refused;
+use crate::refused::Refused;
 use crate::shared::{Command, Shared};
 
 /// Runs in one call to the masters, and so the most calls to agents at a time.

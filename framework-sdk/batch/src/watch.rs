@@ -136,7 +136,7 @@ pub(crate) async fn watch_job(
         }
         tokio::select! {
             Ok(()) = changes.changed() => {}
-            () = shared.closed() => return drop(sender.send(Err(crate::service::stopping())).await),
+            () = shared.closed() => return drop(sender.send(Err(crate::refused::stopping())).await),
         }
     }
 }

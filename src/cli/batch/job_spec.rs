@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mete_batch::slurm::submit;
 use mete_batch::submit::flags::JobFlags;
-use mete_batch::submit::slurm::Roles;
-use mete_batch::submit::{Fault, SubmitError, Submitter, job, script};
+use mete_batch::submit::{Fault, Roles, SubmitError, Submitter, job};
 use mete_client::security::{Credentials, UMASK_VARIABLE};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
@@ -17,6 +17,7 @@ use crate::output::{View, note, out_bytes, view};
 use crate::text_file;
 
 const SUBMITTER: Submitter = Submitter {
+    apply_sbatch: submit::apply,
     allocations: true,
     slurm_roles,
     warn: note,
@@ -79,7 +80,7 @@ fn umask() -> Option<String> {
 /// `USAGE` if the script has no `#SBATCH` line.
 pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     let text = text_file::read(path, "script")?;
-    let Some(theirs) = script::translate(path, &text, SUBMITTER)? else {
+    let Some(theirs) = submit::translate(path, &text, SUBMITTER)? else {
         let sentence = format!("{} has no line that begins with #SBATCH", path.display());
         return Err(CliError::new(Code::Usage, sentence));
     };
@@ -91,7 +92,7 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
         let lost = theirs.environment_lines().1.join(", ");
         notes.push(format!("the converted script does not set {lost}"));
     }
-    let script = script::converted(&text, &theirs);
+    let script = submit::converted(&text, &theirs);
     let item = ConvertedView::new(path.display().to_string(), &script, notes);
     let style = globals.style();
     if style.format.is_machine() || !style.fields.is_empty() {

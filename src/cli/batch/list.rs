@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use mete_batch::slurm::hostlist;
+use mete_batch::hostlist;
 use mete_batch::submit::job;
 use mete_client::admin::access;
 use mete_client::security::Credentials;

@@ -5,9 +5,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use mete_batch::slurm::options::{Environment, Options};
+use mete_batch::slurm::options::Options;
 use mete_batch::slurm::request;
 use mete_batch::slurm::step::{HOLD, Link, Settings};
+use mete_batch::submit::export::Environment;
 use mete_batch::submit::job::name_after;
 use mete_model::Code;
 use mete_proto::batch::v1::JobState;

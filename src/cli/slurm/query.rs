@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mete_batch::hostlist;
 use mete_batch::slurm::getopt::Parsed;
 use mete_batch::slurm::status::CLUSTER;
 use mete_batch::slurm::status::job::{self, RUNNING, Row};
 use mete_batch::slurm::status::node::Group;
 use mete_batch::slurm::status::select::Filter;
-use mete_batch::slurm::{hostlist, step, time};
+use mete_batch::slurm::{step, time};
 use mete_model::Code;
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{JobRow, JobState, PartitionsRequest, PartitionsResponse};

@@ -3,7 +3,8 @@
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 
-use mete_batch::slurm::options::{self, Command, Environment};
+use mete_batch::slurm::options::Command;
+use mete_batch::submit::export::{self, Environment};
 use mete_batch::submit::rules::signal_number;
 use mete_proto::exec::STEPS;
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,7 +19,7 @@ use crate::globals::Globals;
 use crate::output::note;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let mut environment = options::environment();
+    let mut environment = export::environment();
     let (options, mut command) = match srun::parse(Command::Salloc, words, &environment)? {
         Ok(parsed) => parsed,
         Err(code) => return Ok(code),

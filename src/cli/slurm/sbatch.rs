@@ -1,8 +1,10 @@
 //! `sbatch`: submits a batch script.
 
+use mete_batch::hostlist;
 use mete_batch::slurm::options::{self, Command, Options};
 use mete_batch::slurm::script::Script;
-use mete_batch::slurm::{hostlist, time};
+use mete_batch::slurm::time;
+use mete_batch::submit::export;
 use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
@@ -21,7 +23,7 @@ use crate::output::{note, out};
 const BAD_OPTION: u8 = 255;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let environment = options::environment();
+    let environment = export::environment();
     let (mut options, operands) = match Options::parse(Command::Sbatch, words, &environment) {
         Ok(parsed) => parsed,
         Err(errors) => return Ok(bad_options(&errors)),

@@ -1,7 +1,7 @@
 //! `sinfo`: lists partitions and the states of their nodes.
 
+use mete_batch::hostlist;
 use mete_batch::slurm::getopt::{Parsed, flag, value};
-use mete_batch::slurm::hostlist;
 use mete_batch::slurm::status::format;
 use mete_batch::slurm::status::node::{NODE, TOPOLOGY_FIELDS, lines, retain_states};
 

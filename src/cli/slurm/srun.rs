@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mete_batch::slurm::mpi;
-use mete_batch::slurm::options::{self, Command, Environment, Options};
+use mete_batch::slurm::options::{self, Command, Options};
 use mete_batch::slurm::step::{Link, Settings, Step, local_node};
+use mete_batch::submit::export::{self, Environment};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::sync::OnceCell;
 
@@ -77,7 +78,7 @@ pub(super) fn parse(
 }
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let mut environment = options::environment();
+    let mut environment = export::environment();
     let (options, command) = match parse(Command::Srun, words, &environment)? {
         Ok(parsed) => parsed,
         Err(code) => return Ok(code),

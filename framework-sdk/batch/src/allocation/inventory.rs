@@ -8,7 +8,8 @@ use std::time::Duration;
 use mete_client::Dialer;
 use mete_client::admin::Cluster;
 use mete_client::security::Credentials;
-use mete_proto::admin::v1::{self as admin, Filter, Kind, object::Object};
+use mete_proto::admin::v1::object::Object;
+use mete_proto::admin::v1::{self as admin, Filter, Kind};
 use mete_proto::convert::{At, read_device, read_resources, whole};
 use mete_sdk::model::constraints::NODE;
 use mete_sdk::model::{Device, Resources};
@@ -16,8 +17,8 @@ use mete_sdk::{Code, Connection, Session, Slot};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::queue::Refused;
-use crate::slurm::hostlist::sort_key;
+use crate::hostlist::sort_key;
+use crate::refused::Refused;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -6,7 +6,7 @@ use mete_proto::types::v1 as types;
 use mete_sdk::model::{Bytes, ClassPath, Constraints, DeviceWant, MilliCpu, Shape};
 
 use super::{FIELD, Totals};
-use crate::queue::Refused;
+use crate::refused::Refused;
 
 /// An allocation must fit in one accept.
 const MAX_NODES: u32 = 10_000;

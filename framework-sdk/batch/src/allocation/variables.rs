@@ -4,9 +4,9 @@
 use mete_proto::batch::v1::{AllocatedNode, SlurmRequest};
 
 use super::request;
+use crate::hostlist::compress;
 use crate::job::Job;
-use crate::slurm::hostlist::compress;
-use crate::slurm::pattern::Names;
+use crate::pattern::Names;
 
 pub(crate) type Variables = Vec<(&'static str, Option<String>)>;
 
@@ -86,7 +86,7 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_TASK_PID", None),
             ("SLURM_JOB_GPUS", None),
             (
-                crate::slurm::step::IMPLICIT_GPUS,
+                crate::step_helper::IMPLICIT_GPUS,
                 positive(
                     given.exclusive
                         && (given.gpus | given.gpus_per_node | given.gpus_per_task) == 0,

@@ -23,9 +23,9 @@ use crate::allocation::node_of;
 use crate::allocation::request::Request;
 use crate::demand;
 use crate::element::Attempt;
+use crate::hostlist::sort_key;
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
-use crate::slurm::hostlist::sort_key;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 

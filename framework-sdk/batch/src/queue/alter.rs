@@ -6,10 +6,11 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Reason, RunId};
 
-use super::{MAX_RETRIES, Queue, Refused, conditions, end_rules, gang, unreachable};
+use super::{MAX_RETRIES, Queue, conditions, end_rules, gang, unreachable};
 use crate::element::State;
 use crate::job::Job;
 use crate::records;
+use crate::refused::Refused;
 use crate::retry::Next;
 
 /// An element's attempt count must fit in one byte.

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
-use super::Refused;
 use super::table::JobTable;
 use crate::dependency::{After, Condition, Dependency};
 use crate::element::{Element, State};
 use crate::job::{Blocked, Job, Ownership};
+use crate::refused::Refused;
 
 /// The dependency index and the jobs that need evaluation.
 #[derive(Debug, Default)]

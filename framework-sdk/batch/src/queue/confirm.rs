@@ -5,8 +5,9 @@
 use mete_proto::batch::v1 as wire;
 use mete_sdk::Code;
 
-use super::{Queue, Refused};
+use super::Queue;
 use crate::job::Ownership;
+use crate::refused::Refused;
 
 /// Variables that describe the submitter's account.
 const ACCOUNT_VARIABLES: [&str; 3] = ["USER", "LOGNAME", "HOME"];

@@ -6,9 +6,9 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::signal::number_of;
 use mete_sdk::{Code, Exit, TaskPhase};
 
-use super::Refused;
 use crate::element::State;
 use crate::job::{self, Job};
+use crate::refused::Refused;
 use crate::retry::{self, AttemptHistory, End, Next};
 
 const MAX_RULES: usize = 300;

@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 use mete_sdk::RunId;
 use mete_sdk::model::{Span, Timestamp};
 
-use super::Refused;
 use super::outbox::Outbox;
 use super::table::JobTable;
 use crate::job::Job;
+use crate::refused::Refused;
 
 /// A gang must fit in one accept.
 const MAX_GANG_SIZE: usize = 10_000;

@@ -3,9 +3,9 @@
 
 use mete_proto::batch::v1 as wire;
 
-use super::Refused;
 use super::sessions::MAX_EXECUTORS;
 use crate::job::Job;
+use crate::refused::Refused;
 
 /// The executor's own overhead in memory and threads.
 const OWN_MEMORY: u64 = 32 << 20;

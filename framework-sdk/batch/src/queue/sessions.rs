@@ -11,17 +11,17 @@ mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) use executors::framework_status;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, RunId};
 
-use super::Refused;
 use super::outbox::Outbox;
 use super::table::JobTable;
 use crate::element::State;
 use crate::input::Input;
 use crate::job::Job;
-pub(super) use executors::framework_status;
+use crate::refused::Refused;
 
 /// Executors that a session may start in its life; its job has an element for each.
 const MAX_STARTS: u32 = 10_000;

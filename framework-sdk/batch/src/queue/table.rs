@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use mete_sdk::{Code, RunId};
 
-use super::Refused;
 use crate::array::read_indices;
 use crate::job::{Job, Ownership};
+use crate::refused::Refused;
 
 /// Maximum number of jobs with one name that a lookup examines.
 const MAX_SAME_NAME: usize = 10_000;

@@ -7,10 +7,11 @@ use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
 
 use super::reuse::configures_executor;
 use super::sessions::{Upkeep, framework_status};
-use super::{Order, Queue, Refused, Start};
+use super::{Order, Queue, Start};
 use crate::element::{Attempt, State};
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
+use crate::refused::Refused;
 use crate::task_spec::TIME_LIMIT;
 
 impl Queue {

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use mete_sdk::model::Span;
 use mete_sdk::{Code, TaskPhase, TaskUpdate};
 
-use super::Refused;
 use crate::element::State;
 use crate::job::Job;
+use crate::refused::Refused;
 use crate::retry::{End, Next};
 
 /// What happens to jobs on a node that stays unreachable.

@@ -7,15 +7,15 @@ use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
-use super::Refused;
 use super::dirty::DirtyRecords;
 use super::table::JobTable;
 use crate::argv::has_steps;
 use crate::element::{Attempt, State};
 use crate::job::Job;
 use crate::launch::LAUNCHED_LABEL;
+use crate::refused::Refused;
 use crate::retry::End;
-use crate::slurm::step::Target;
+use crate::step_helper::Target;
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;

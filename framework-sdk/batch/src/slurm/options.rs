@@ -1,29 +1,19 @@
 //! Collects the options of `sbatch`, `srun` or `salloc`. The command line overrides input
 //! variables, which override a script's directives. Within one source, the last value wins.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use super::getopt::{Item, Opt, Parser, Takes};
 use super::table::{self, Commands, HETEROGENEOUS, Rule, TABLE};
 use super::{inputs, values};
+use crate::submit::directives::Directive;
+use crate::submit::export::Environment;
 
 /// Groups of options that exclude each other.
 pub(super) const EXCLUSIVE: [&[&str]; 2] = [
     &["mem", "mem-per-cpu", "mem-per-gpu"],
     &["cpus-per-task", "cpus-per-gpu"],
 ];
-
-/// Environment variables by name.
-pub type Environment = BTreeMap<String, String>;
-
-/// This process's variables, except those that are not UTF-8.
-#[must_use]
-pub fn environment() -> Environment {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect()
-}
 
 /// A command that requests resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -307,4 +297,19 @@ pub fn help(command: Command) -> String {
         "Usage: {usage}\n\nOptions with Slurm's meaning:{honoured}\n\n\
          Ignored with a note:{ignored}\n\nRefused:{refused}\n"
     )
+}
+
+/// Adds `#SBATCH` lines to `options`. Returns notes on those that do not count, and errors.
+pub fn apply_directives(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<String>) {
+    let notes = found.iter().filter(|it| it.late).map(|it| {
+        format!(
+            "line {}: #SBATCH is ignored when it is indented or follows the first command, as in \
+             Slurm; move it to the top if it should apply",
+            it.line
+        )
+    });
+    let errors = found
+        .iter()
+        .flat_map(|it| options.read_line(it.line, &it.words));
+    (notes.collect(), errors.collect())
 }

@@ -6,9 +6,10 @@ use mete_sdk::model::Span;
 use mete_sdk::model::device::WHOLE;
 
 use super::job_option::{self, JobOption};
-use super::options::{Command, EXCLUSIVE, Environment, Given, Options};
+use super::options::{Command, EXCLUSIVE, Given, Options};
 use super::table::Rule;
-use super::{export, inputs, values};
+use super::{inputs, values};
+use crate::submit::export::{self, Environment};
 use crate::submit::job::{apply, keep_name_whole, user};
 use crate::submit::rules::{SignalAhead, signal_number};
 

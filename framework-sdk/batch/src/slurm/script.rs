@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use mete_proto::batch::v1::JobSpec;
 
-use super::directives;
-use super::options::{Environment, Options};
+use super::options::Options;
 use super::{request, values};
+use crate::slurm::options;
+use crate::step_helper::INPUT;
+use crate::submit::directives;
+use crate::submit::export::Environment;
 use crate::submit::job::name_after;
 
 mod propagate;
-
-/// The variable from which the agent takes the path of the script's stdin.
-pub(crate) const INPUT: &str = "METE_STDIN_FILE";
 
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
@@ -62,7 +62,7 @@ impl Script {
     ) -> Result<(JobSpec, Vec<String>), String> {
         let header = if options.has("wrap") { "" } else { &self.text };
         let (mut notes, errors) =
-            directives::apply(&directives::directives(header, "#SBATCH")?, options);
+            options::apply_directives(&directives::directives(header, "#SBATCH")?, options);
         if !errors.is_empty() {
             return Err(errors.join("\n"));
         }

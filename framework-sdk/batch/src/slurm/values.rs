@@ -3,7 +3,7 @@
 use jiff::civil::Date;
 use mete_sdk::model::Bytes;
 
-use super::hostlist;
+use crate::hostlist;
 use crate::submit::moments::Moment;
 
 /// Ten years.

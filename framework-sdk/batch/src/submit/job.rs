@@ -14,7 +14,7 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
 use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules};
-use crate::slurm::{export, options};
+use crate::submit::export;
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 
@@ -73,7 +73,7 @@ fn build(
             .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec);
-    super::slurm::apply_overrides(&mut spec)?;
+    crate::submit::overrides::apply_overrides(&mut spec)?;
     spec.containers.iter().try_for_each(image::check_shm_size)?;
     fill_defaults(&mut spec);
     add_submitter_context(flags, &mut spec)?;
@@ -189,7 +189,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
 /// Adds the submitter's variables that `spec` does not set, except those that select devices or
 /// describe the submitter's own job.
 pub(super) fn export_all(spec: &mut JobSpec) {
-    let all = options::environment();
+    let all = export::environment();
     let is_in_job = all.contains_key("SLURM_JOB_ID");
     for (name, value) in export::listed(None, &all).unwrap_or_default() {
         if !(name.ends_with("_VISIBLE_DEVICES") || (is_in_job && name.starts_with("SLURM"))) {
@@ -403,29 +403,6 @@ mod tests {
         assert_eq!(spec.name, "my_tool");
         assert!(spec.environment.is_empty(), "{:?}", spec.environment);
         assert!(spec.working_directory.is_empty());
-    }
-
-    #[test]
-    fn lenient_drops_the_allocation_only_if_the_flags_exclude_it() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("job.sh");
-        let flags = JobFlags {
-            lenient: true,
-            ..JobFlags::default()
-        };
-        for (option, is_allocation) in [
-            ("--cores 4", true),
-            ("--cores 3", false),
-            ("--cpus 0.5", false),
-            ("--gpus 0.5", false),
-            ("--gang 2", false),
-            ("--image busybox", false),
-        ] {
-            let text = format!("#!/bin/sh\n#SBATCH -n 2\n#BATCH {option}\nsrun true\n");
-            std::fs::write(&path, text).expect("written");
-            let spec = spec(&flags, Some(&path), Vec::new(), SUBMITTER).expect(option);
-            assert_eq!(spec.slurm.is_some(), is_allocation, "{option}");
-        }
     }
 
     #[test]

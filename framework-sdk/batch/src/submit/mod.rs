@@ -4,20 +4,24 @@
 //! [`job::spec`] is the entry point. Flags override the file. Nothing here contacts a cluster or
 //! prints; the caller sends the result and reports warnings and errors.
 
+pub mod directives;
+pub mod export;
 pub mod flags;
 mod gpus;
 mod image;
 pub mod job;
 pub mod job_file;
 pub mod moments;
+pub mod overrides;
 pub mod rules;
 pub mod script;
-pub mod slurm;
 pub mod values;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mete_common::text_file::{self, ReadError};
+use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 /// Why a job cannot be built.
@@ -49,7 +53,9 @@ pub enum Fault {
 pub type Outcome<T = ()> = Result<T, SubmitError>;
 
 impl SubmitError {
-    fn new(code: Code, message: impl Into<String>) -> Self {
+    /// An error in the job's flags or files.
+    #[must_use]
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
             message: message.into(),
@@ -63,12 +69,16 @@ impl SubmitError {
         Self::new(Code::Usage, text_file::toml_error(path, text, error))
     }
 
-    fn fact(mut self, fact: impl Into<String>) -> Self {
+    /// Adds a detail.
+    #[must_use]
+    pub fn fact(mut self, fact: impl Into<String>) -> Self {
         self.facts.push(fact.into());
         self
     }
 
-    fn next(mut self, command: impl Into<String>, what: impl Into<String>) -> Self {
+    /// Adds a suggested command.
+    #[must_use]
+    pub fn next(mut self, command: impl Into<String>, what: impl Into<String>) -> Self {
         self.next.push((command.into(), what.into()));
         self
     }
@@ -86,8 +96,11 @@ impl From<ReadError> for SubmitError {
 /// What reading a script with `#SBATCH` lines needs from the caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Submitter {
+    /// Applies the `#SBATCH` lines to a job, and returns whether there are any. The other arguments
+    /// are those of [`script::read`]. `mete-slurm` implements it.
+    pub apply_sbatch: fn(&Path, &str, bool, Self, &mut JobSpec) -> Outcome<bool>,
     /// Loads the roles of Slurm's partitions, accounts and QOS names. Called only for such a script.
-    pub slurm_roles: fn() -> Outcome<slurm::Roles>,
+    pub slurm_roles: fn() -> Outcome<Roles>,
     /// Reports a line that is ignored or behaves differently than in Slurm.
     pub warn: fn(&str),
     /// A script may become a Slurm allocation. Otherwise, what needs one counts as unsupported.
@@ -96,8 +109,9 @@ pub struct Submitter {
 
 #[cfg(test)]
 const SUBMITTER: Submitter = Submitter {
+    apply_sbatch: |_, _, _, _, _| Ok(false),
     allocations: true,
-    slurm_roles: || Ok(slurm::Roles::new()),
+    slurm_roles: || Ok(Roles::new()),
     warn: |_| {},
 };
 
@@ -111,3 +125,6 @@ fn absolute(directory: &Path) -> Outcome<PathBuf> {
         )
     })
 }
+
+/// Maps Slurm partition, account and QOS names to roles.
+pub type Roles = BTreeMap<String, String>;

@@ -1,5 +1,5 @@
 //! Parses job scripts with directives in comments, `#BATCH` for mete's flags and `#SBATCH` for
-//! Slurm's options, and rewrites the latter as the former.
+//! Slurm's options, which the [`Submitter`] translates.
 
 use std::path::Path;
 
@@ -8,11 +8,8 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 use super::flags::JobFlags;
-use super::{Outcome, SubmitError, Submitter, absolute, job, slurm};
-use crate::slurm::directives::{directives, foreign};
-
-/// How many more unsupported lines an error lists after the first.
-const MAX_LISTED_LINES: usize = 3;
+use super::{Outcome, SubmitError, Submitter, absolute, job};
+use crate::submit::directives::{directives, foreign};
 
 /// The flags of a directive.
 #[derive(Debug, Parser)]
@@ -59,25 +56,9 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
                      script with Unix line endings";
         return Err(faulty(fault.to_owned()));
     }
-    let theirs = translate(path, text, submitter)?;
-    if let Some(theirs) = &theirs {
-        report(path, theirs, lenient, submitter.warn)?;
-        if let Some(whole) = theirs.job.clone() {
-            spec = JobSpec {
-                script: spec.script,
-                command: spec.command,
-                ..whole
-            };
-            if spec.name.is_empty() {
-                job::name_after(&mut spec, stem);
-            }
-        } else {
-            let flags = theirs
-                .job_flags()
-                .map_err(|fault| faulty(format!("#SBATCH: {fault}")))?;
-            spec.environment.extend(theirs.environment.clone());
-            take(&flags, &mut spec)?;
-        }
+    let has_sbatch = (submitter.apply_sbatch)(path, text, lenient, submitter, &mut spec)?;
+    if spec.name.is_empty() {
+        job::name_after(&mut spec, stem);
     }
     let warn =
         |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
@@ -94,7 +75,7 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
                 format!("line {line}: #BATCH must be unindented and come before the first command");
             return Err(faulty(fault));
         }
-        if theirs.is_some() {
+        if has_sbatch {
             warn(
                 line,
                 "#BATCH applies here, but is a comment to sbatch; write ## to disable it",
@@ -111,7 +92,7 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
 }
 
 /// Applies one directive's flags to the spec.
-fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
+pub fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     job::apply(flags, spec);
     if flags.name.is_some() {
         job::keep_name_whole(spec);
@@ -133,109 +114,13 @@ pub(super) fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, Str
     Ok(lines.job)
 }
 
-/// Translates the `#SBATCH` lines, if there are any.
-///
-/// # Errors
-/// A quote is not closed, or the roles cannot be loaded.
-pub fn translate(
-    path: &Path,
-    text: &str,
-    submitter: Submitter,
-) -> Outcome<Option<slurm::Translated>> {
-    let found = directives(text, "#SBATCH")
-        .map_err(|fault| SubmitError::new(Code::Usage, format!("{}, {fault}", path.display())))?;
-    if found.is_empty() {
-        return Ok(None);
-    }
-    let roles = (submitter.slurm_roles)()?;
-    Ok(Some(slurm::translate(
-        text,
-        &found,
-        &roles,
-        submitter.allocations,
-    )))
-}
-
-/// Reports the translation's notes, and fails on unsupported lines unless `lenient`.
-fn report(path: &Path, theirs: &slurm::Translated, lenient: bool, warn: fn(&str)) -> Outcome {
-    for said in &theirs.notes {
-        warn(&format!("{}, {said}", path.display()));
-    }
-    let Some((first, others)) = theirs.refused.split_first() else {
-        return Ok(());
-    };
-    if lenient {
-        for said in &theirs.refused {
-            warn(&format!(
-                "{}, {said} (ignored because of --lenient)",
-                path.display()
-            ));
-        }
-        return Ok(());
-    }
-    let sentence = format!("{}, {first}", path.display());
-    let mut error = SubmitError::new(Code::Unsupported, sentence);
-    for said in others.iter().take(MAX_LISTED_LINES) {
-        error = error.fact(said.clone());
-    }
-    if others.len() > MAX_LISTED_LINES {
-        let more = others.len().saturating_sub(MAX_LISTED_LINES);
-        error = error.fact(format!("and {more} more: mete batch convert shows them"));
-    }
-    let command = format!("mete submit --lenient {}", path.display());
-    Err(error.next(command, "ignore these lines"))
-}
-
-/// Puts all `#BATCH` lines at the position of the first `#SBATCH` line. A script that they cannot
-/// express is left as it is.
-#[must_use]
-pub fn converted(text: &str, theirs: &slurm::Translated) -> String {
-    if theirs.job.is_some() {
-        return text.to_owned();
-    }
-    let mut script = String::new();
-    let mut open = true;
-    for line in text.lines() {
-        if !line.starts_with("#SBATCH") {
-            script += &format!("{line}\n");
-        } else if std::mem::take(&mut open) {
-            for flag in theirs.lines().chain(theirs.environment_lines().0) {
-                let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
-                script += &format!("#BATCH {}\n", words.join(" "));
-            }
-        }
-    }
-    script
-}
-
-fn quoted(word: &str) -> String {
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_=.,:/%@+".contains(letter);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::submit::SUBMITTER;
 
     fn read_text(text: &str) -> Outcome<JobSpec> {
         read(Path::new("/srv/run-it.sh"), text, false, SUBMITTER)
-    }
-
-    #[test]
-    fn an_indented_directive_is_not_read_as_with_slurm_and_that_is_said() {
-        let text = "#!/bin/sh\n  #SBATCH --array=0-3\necho\n";
-        assert_eq!(read_text(text).expect("a job").array, "");
-        let found = directives(text, "#SBATCH").expect("closed quotes");
-        let notes = slurm::translate(text, &found, &BTreeMap::new(), true).notes;
-        let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("indented");
-        assert!(notes.iter().any(is_said), "{notes:?}");
     }
 
     #[test]
@@ -254,19 +139,6 @@ mod tests {
             (spec.command, spec.script.as_str()),
             (vec!["run-it.sh".to_owned()], text)
         );
-    }
-
-    #[test]
-    fn a_name_that_does_not_fit_the_id_is_kept_whole() {
-        let (fits, long) = ("n".repeat(64), "n".repeat(65));
-        for (given, name, full_name) in [
-            (fits.as_str(), fits.as_str(), ""),
-            (&long, &fits, &long),
-            ("lr=0.1 b", "lr-0.1-b", "lr=0.1 b"),
-        ] {
-            let spec = read_text(&format!("#!/bin/sh\n#SBATCH -J '{given}'\n")).expect("a job");
-            assert_eq!((&*spec.name, &*spec.full_name), (name, full_name));
-        }
     }
 
     #[test]

@@ -314,7 +314,7 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
         run,
         node_address: String::new(),
         number: 10,
-        target: crate::slurm::step::Target::Main,
+        target: crate::step_helper::Target::Main,
     };
     for moment in [Timestamp(8_000), limit] {
         queue.tick(moment);

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use mete_batch::hostlist;
 use mete_batch::slurm::status::format::records;
 use mete_batch::slurm::status::job_fields::{JOB, JOB_RECORD, STEP, STEP_RECORD};
 use mete_batch::slurm::status::node::{Group, NODE, NODE_RECORD, PARTITION_RECORD};
 use mete_batch::slurm::status::select::{Filter, JobId};
 use mete_batch::slurm::status::{CLUSTER, MAX_ARRAY_SIZE, MAX_JOB_COUNT, MIN_JOB_AGE_SECONDS};
-use mete_batch::slurm::{VERSION, hostlist, time};
+use mete_batch::slurm::{VERSION, time};
 
 use super::keyword;
 use crate::cli::slurm::{query, usage};

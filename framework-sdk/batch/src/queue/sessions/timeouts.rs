@@ -4,8 +4,8 @@ use mete_sdk::{Code, Reason, RunId};
 
 use super::{Executor, Order, Sessions};
 use crate::job::Job;
-use crate::queue::Refused;
 use crate::queue::table::JobTable;
+use crate::refused::Refused;
 
 impl Sessions {
     /// The executors of an array that reuses grants.

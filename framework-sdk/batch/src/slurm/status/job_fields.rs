@@ -12,8 +12,9 @@ use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
 use super::format::{Field, field, number, optional, size, text};
 use super::job::Row;
 use crate::dependency::{Condition, Dependency};
-use crate::slurm::pattern::Names;
-use crate::slurm::{hostlist, time, values};
+use crate::hostlist;
+use crate::pattern::Names;
+use crate::slurm::{time, values};
 
 /// The fields of a job.
 #[rustfmt::skip]

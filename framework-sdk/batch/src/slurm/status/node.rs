@@ -10,7 +10,8 @@ use mete_sdk::model::CpuSet;
 
 use super::format::Value::{self, Missing, Ranked};
 use super::format::{Field, Table, field, optional, size, text};
-use crate::slurm::{hostlist, time};
+use crate::hostlist;
+use crate::slurm::time;
 
 /// The letters of the fields that need [`Node::topology`].
 pub const TOPOLOGY_FIELDS: &str = "zXYZ";

@@ -7,8 +7,8 @@ use mete_proto::batch::v1::QueryRequest;
 
 use super::job::{COMPLETING, Job, PENDING, RUNNING, Row, STATES, State, ranges};
 use crate::array::Array;
+use crate::hostlist;
 use crate::slurm::getopt::Parsed;
-use crate::slurm::hostlist;
 
 /// Valid in a filter, although no job here is ever in them.
 const UNUSED_STATES: &str = "SUSPENDED S BOOT_FAIL BF CONFIGURING CF RESIZING RS RESV_DEL_HOLD RD \

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::join;
 use super::placement::Share;
-use crate::slurm::options::Environment;
+use crate::submit::export::Environment;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Rule {

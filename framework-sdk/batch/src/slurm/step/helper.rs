@@ -14,8 +14,9 @@ use super::placement::{self, ALLOCATION, Demand};
 use super::registry::{Registry, Reservation};
 use super::streams::{reader, writer};
 use super::tasks::{Tasks, signal_descendants};
-use super::wire::{self, Event, Reply, Request, Sender};
-use crate::slurm::options::environment;
+use super::wire::{Event, Reply, Request};
+use crate::step_helper::{self, Sender};
+use crate::submit::export::environment;
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,7 +61,7 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
     let replies = Sender::new(writer(io::stdout().as_fd().try_clone_to_owned()?)?);
     let (received, mut requests) = mpsc::channel(1);
     tokio::spawn(async move {
-        while let Ok(frame) = wire::receive::<Request>(&mut stdin).await
+        while let Ok(frame) = step_helper::receive::<Request>(&mut stdin).await
             && received.send(frame).await.is_ok()
         {}
     });

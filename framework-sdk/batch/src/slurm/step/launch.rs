@@ -16,9 +16,10 @@ use super::settings::Settings;
 use super::streams::{open_input, open_output};
 use super::tasks::LIMITS;
 use super::wire::{Endpoint, Launch, Reply, Request, Task, WindowSize};
-use crate::slurm::options::Environment;
-use crate::slurm::pattern::Names;
-use crate::slurm::{export, hostlist, mpi};
+use crate::hostlist;
+use crate::pattern::Names;
+use crate::slurm::mpi;
+use crate::submit::export::{self, Environment};
 
 /// A step that has its resources.
 #[derive(Debug)]

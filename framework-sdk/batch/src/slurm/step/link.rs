@@ -1,19 +1,16 @@
 //! A connection to a helper, which is a child process or an exec command on another node.
 
-use std::fmt;
-use std::io;
 use std::process::Stdio;
+use std::{fmt, io};
 
 use mete_proto::exec::STEP_HELPER;
 use mete_sdk::RunId;
 use mete_sdk::node::{Exec, NodeClient, Session, SessionEvent};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 
-use super::ARGUMENT;
-use super::wire::{self, CHUNK_BYTES, Reply, Request, Sender};
-use crate::slurm::options::Environment;
-
-pub(super) const UNEXPECTED: &str = "unexpected reply from the step helper";
+use super::wire::{Reply, Request};
+use crate::step_helper::{self, ARGUMENT, CHUNK_BYTES, Sender, UNEXPECTED};
+use crate::submit::export::Environment;
 
 /// A running helper. Dropping the link ends the helper and its tasks.
 pub struct Link {
@@ -54,47 +51,18 @@ impl Link {
     /// # Errors
     /// As [`NodeClient::exec`].
     pub async fn remote(node: &NodeClient, framework: &str, run: &RunId) -> mete_sdk::Result<Self> {
-        let exec = Exec {
-            command: vec![STEP_HELPER.to_owned(), ARGUMENT.to_owned()],
-            stdin: true,
-            ..Exec::default()
-        };
-        let Session {
-            input, mut output, ..
-        } = node.exec(framework, run, exec).await?;
-        let (requests, mut outgoing) = duplex(4 * CHUNK_BYTES);
-        let (replies, mut incoming) = duplex(4 * CHUNK_BYTES);
-        tokio::spawn(async move {
-            let mut bytes = Vec::with_capacity(CHUNK_BYTES);
-            while let Ok(1..) = outgoing.read_buf(&mut bytes).await
-                && input.stdin(&bytes).await.is_ok()
-            {
-                bytes.clear();
-            }
-        });
-        tokio::spawn(async move {
-            while let Ok(Some(event)) = output.next().await {
-                match event {
-                    SessionEvent::Stdout(bytes) if incoming.write_all(&bytes).await.is_ok() => {}
-                    SessionEvent::Stderr(_) => {}
-                    SessionEvent::Stdout(_) | SessionEvent::Ended { .. } => break,
-                }
-            }
-        });
+        let (requests, replies) = step_helper::start(node, framework, run).await?;
         Ok(Self {
-            requests: Sender::new(requests),
+            requests,
             replies: Box::new(replies),
         })
     }
 
     pub(super) async fn receive(&mut self) -> Result<(Reply, Vec<u8>), String> {
-        match wire::receive(&mut self.replies).await {
+        match step_helper::receive(&mut self.replies).await {
             Ok((Reply::Failed(message), _)) => Err(message),
             Ok(reply) => Ok(reply),
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err("step lost: out of memory, killed or disconnected".to_owned())
-            }
-            Err(error) => Err(format!("{UNEXPECTED}: {error}")),
+            Err(error) => Err(step_helper::describe(&error)),
         }
     }
 

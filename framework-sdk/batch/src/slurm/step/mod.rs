@@ -28,7 +28,6 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use control::list;
-pub(crate) use control::{Target, signal};
 pub use launch::Step;
 pub use link::Link;
 use mete_proto::exec::STEP_HELPER;
@@ -36,11 +35,7 @@ pub use placement::{ALLOCATION, local_node};
 pub use registry::StepInfo;
 pub use settings::Settings;
 
-/// The first argument that makes the mete binary call [`main`].
-pub const ARGUMENT: &str = "__step";
-
-/// The variable that marks a job that has its GPUs only through `--exclusive`.
-pub(crate) const IMPLICIT_GPUS: &str = "METE_IMPLICIT_GPUS";
+use crate::step_helper::ARGUMENT;
 
 /// The command of a job that only holds its resources for `salloc` or `srun`.
 pub const HOLD: [&str; 3] = [STEP_HELPER, ARGUMENT, "hold"];

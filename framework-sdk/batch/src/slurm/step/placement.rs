@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use mete_proto::exec::STEPS;
 use serde::{Deserialize, Serialize};
 
-use crate::slurm::options::Environment;
+use crate::submit::export::Environment;
 
 /// The variable that lists a job's nodes as `NODE:CPUS:MEMORY_MIB:GPUS,…`.
 pub const ALLOCATION: &str = "METE_ALLOCATION";

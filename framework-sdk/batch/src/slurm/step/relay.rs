@@ -12,8 +12,9 @@ use rustix::termios::tcgetpgrp;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-use super::link::{Link, UNEXPECTED};
-use super::wire::{CHUNK_BYTES, Event, Reply, Request, Sender};
+use super::link::Link;
+use super::wire::{Event, Reply, Request};
+use crate::step_helper::{CHUNK_BYTES, Sender, UNEXPECTED};
 
 const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

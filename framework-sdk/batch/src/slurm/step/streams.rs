@@ -15,7 +15,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::strerror;
-use super::wire::{CHUNK_BYTES, Endpoint, Event, Launch, Reply, Sender, Task, WINDOW, WindowSize};
+use super::wire::{Endpoint, Event, Launch, Reply, Task, WINDOW, WindowSize};
+use crate::step_helper::{CHUNK_BYTES, Sender};
 
 /// How far a task may lag in reading stdin before it holds up the others. They share the chunks.
 const MAX_UNREAD_CHUNKS: usize = 256;

@@ -12,9 +12,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::launch::{Step, window_size};
 use super::link::Link;
-use super::wire::{Endpoint, Event, Exit, Request, Sender, WINDOW};
+use super::wire::{Endpoint, Event, Exit, Request, WINDOW};
 use super::{join, now_ms, relay};
 use crate::slurm::{mpi, time};
+use crate::step_helper::Sender;
 
 /// The time between SIGTERM and SIGKILL, and the longest wait for a node after that.
 const KILL_WAIT: Duration = Duration::from_secs(30);

@@ -15,10 +15,11 @@ use rustix::thread::sched_setaffinity;
 
 use super::binding::is_gpu_variable;
 use super::streams::Streams;
-use super::wire::{Event, Exit, Launch, Reply, Sender, Task};
+use super::wire::{Event, Exit, Launch, Reply, Task};
 use super::{exec, strerror};
 use crate::slurm::mpi;
-use crate::slurm::options::{Environment, environment};
+use crate::step_helper::Sender;
+use crate::submit::export::{Environment, environment};
 
 /// The resource limits that tasks take from `srun`.
 pub(super) const LIMITS: [Resource; 4] = [
@@ -86,7 +87,11 @@ impl Tasks {
             .stdin(stdin)
             .stdout(stdout)
             .stderr(stderr.try_clone()?);
-        if !launch.binding.selects_gpus && launch.environment.contains_key(super::IMPLICIT_GPUS) {
+        if !launch.binding.selects_gpus
+            && launch
+                .environment
+                .contains_key(crate::step_helper::IMPLICIT_GPUS)
+        {
             // Slurm does not list unrequested GPUs. A selection that the script made stays.
             command
                 .env_remove("SLURM_GPUS_ON_NODE")

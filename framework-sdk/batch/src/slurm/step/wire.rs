@@ -1,28 +1,17 @@
-//! The messages between `srun` and its helpers. A frame has two parts, each after its length as a
-//! big-endian u32: a JSON message, and raw bytes of input or output.
+//! The messages between `srun` and its helpers. The batch framework's `step_helper` frames them,
+//! and has its own definition of `SignalSteps` and its replies.
 
-use std::io;
-
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binding::Binding;
 use super::placement::{Demand, Share};
 use super::registry::StepInfo;
 use crate::slurm::mpi;
-use crate::slurm::options::Environment;
-
-const MAX_PART_BYTES: u32 = 1 << 30;
-
-/// Input and output have their own flow control, and a task causes only a few other messages.
-const MAX_QUEUED_FRAMES: usize = 1 << 20;
+use crate::submit::export::Environment;
 
 /// How many chunks of input or output may be in flight per node.
 pub(super) const WINDOW: usize = 8;
-
-pub(super) const CHUNK_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
@@ -143,57 +132,4 @@ pub(super) enum Endpoint {
     Null,
     Srun,
     File(String),
-}
-
-/// Queues frames in order, without blocking.
-#[derive(Clone, Debug)]
-pub(super) struct Sender(mpsc::Sender<(Vec<u8>, Option<OwnedSemaphorePermit>)>);
-
-impl Sender {
-    /// The stream closes when the last clone is dropped.
-    pub(super) fn new(mut stream: impl AsyncWrite + Send + Unpin + 'static) -> Self {
-        let (sender, mut frames) = mpsc::channel::<(Vec<u8>, _)>(MAX_QUEUED_FRAMES);
-        tokio::spawn(async move {
-            while let Some((frame, _permit)) = frames.recv().await
-                && stream.write_all(&frame).await.is_ok()
-            {}
-        });
-        Self(sender)
-    }
-
-    pub(super) fn send(&self, message: &impl Serialize) {
-        self.send_bytes(message, &[], None);
-    }
-
-    /// Holds `permit` until the frame is written. The reading side notices a lost peer.
-    pub(super) fn send_bytes(
-        &self,
-        message: &impl Serialize,
-        bytes: &[u8],
-        permit: Option<OwnedSemaphorePermit>,
-    ) {
-        let json = serde_json::to_vec(message).unwrap_or_default();
-        let mut frame = Vec::with_capacity(8 + json.len() + bytes.len());
-        for part in [json.as_slice(), bytes] {
-            frame.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
-            frame.extend_from_slice(part);
-        }
-        drop(self.0.try_send((frame, permit)));
-    }
-}
-
-/// Reads one frame. Not cancel-safe.
-pub(super) async fn receive<T: DeserializeOwned>(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> io::Result<(T, Vec<u8>)> {
-    let (mut json, mut bytes) = (Vec::new(), Vec::new());
-    for part in [&mut json, &mut bytes] {
-        let length = stream.read_u32().await?;
-        if length > MAX_PART_BYTES {
-            return Err(io::Error::other("oversized message"));
-        }
-        part.resize(length as usize, 0);
-        stream.read_exact(part).await?;
-    }
-    Ok((serde_json::from_slice(&json)?, bytes))
 }

@@ -1,7 +1,5 @@
 //! Finds the directives in the comments of a job script.
 
-use super::options::Options;
-
 /// One `#BATCH` or `#SBATCH` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Directive {
@@ -70,21 +68,6 @@ fn split(text: &str, is_slurm: bool) -> Result<Vec<String>, String> {
     }
     words.extend(word);
     Ok(words)
-}
-
-/// Adds `#SBATCH` lines to `options`. Returns notes on those that do not count, and errors.
-pub fn apply(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<String>) {
-    let notes = found.iter().filter(|it| it.late).map(|it| {
-        format!(
-            "line {}: #SBATCH is ignored when it is indented or follows the first command, as in \
-             Slurm; move it to the top if it should apply",
-            it.line
-        )
-    });
-    let errors = found
-        .iter()
-        .flat_map(|it| options.read_line(it.line, &it.words));
-    (notes.collect(), errors.collect())
 }
 
 /// The number and marker of the first line that Slurm would translate but mete does not.

@@ -5,8 +5,9 @@ use mete_proto::batch::v1::SlurmRequest;
 use mete_sdk::model::Bytes;
 
 use crate::slurm::job_option::JobOption;
-use crate::slurm::options::Environment;
 use crate::slurm::request::Request;
+use crate::submit::export::Environment;
+use crate::submit::overrides::per_node;
 
 /// The options and Slurm's variables, or `None` if only the framework can lay the request out.
 pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)> {
@@ -123,13 +124,5 @@ fn with_flags_only(slurm: &SlurmRequest) -> SlurmRequest {
         tasks_per_gpu: 0,
         min_cpus_per_node: 0,
         ..slurm.clone()
-    }
-}
-
-/// `4`, or `4(x2)` for two nodes.
-pub(super) fn per_node(count: u64, nodes: u64) -> String {
-    match nodes {
-        0 | 1 => count.to_string(),
-        nodes => format!("{count}(x{nodes})"),
     }
 }

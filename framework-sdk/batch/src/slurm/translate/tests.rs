@@ -7,10 +7,22 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 use super::{Translated, translate};
-use crate::slurm::directives::directives;
+use crate::submit::directives::directives;
 use crate::submit::flags::JobFlags;
+use crate::submit::job::{self, spec};
 use crate::submit::script::{is_script, parse, read};
-use crate::submit::{SUBMITTER, job};
+use crate::submit::{Outcome, Submitter};
+
+const SUBMITTER: Submitter = Submitter {
+    apply_sbatch: crate::slurm::submit::apply,
+    allocations: true,
+    slurm_roles: || Ok(BTreeMap::new()),
+    warn: |_| {},
+};
+
+fn read_text(text: &str) -> Outcome<JobSpec> {
+    read("/srv/run-it.sh".as_ref(), text, false, SUBMITTER)
+}
 
 /// The script after `#!/bin/bash`, the expected flags, and the noted and rejected line numbers.
 /// No flags mean that the job carries its Slurm request.
@@ -335,7 +347,7 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
 fn repeated_constraints_and_licences_add_up() {
     let text = "#SBATCH -C avx -x n1 -L ansys\n#SBATCH -C ib -x n2 -L matlab\n";
     let found = directives(text, "#SBATCH").expect("directives");
-    let done = translate(text, &found, &super::Roles::new(), true);
+    let done = translate(text, &found, &crate::submit::Roles::new(), true);
     let words: String = done.lines().flatten().collect();
     for value in ["avx", "n1", "ansys", "ib", "n2", "matlab"] {
         assert!(words.contains(value), "{words}");
@@ -380,4 +392,50 @@ fn lenient_gives_up_the_allocation_for_flags_that_exclude_one() {
     let shape = build("--lenient --cpus=0.5").expect("a job").shape;
     let amounts = shape.map(|it| (it.cpu_milli, it.memory_bytes));
     assert_eq!(amounts, Some((500, 64 << 20)));
+}
+
+#[test]
+fn lenient_drops_the_allocation_only_if_the_flags_exclude_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("job.sh");
+    let flags = JobFlags {
+        lenient: true,
+        ..JobFlags::default()
+    };
+    for (option, is_allocation) in [
+        ("--cores 4", true),
+        ("--cores 3", false),
+        ("--cpus 0.5", false),
+        ("--gpus 0.5", false),
+        ("--gang 2", false),
+        ("--image busybox", false),
+    ] {
+        let text = format!("#!/bin/sh\n#SBATCH -n 2\n#BATCH {option}\nsrun true\n");
+        std::fs::write(&path, text).expect("written");
+        let spec = spec(&flags, Some(&path), Vec::new(), SUBMITTER).expect(option);
+        assert_eq!(spec.slurm.is_some(), is_allocation, "{option}");
+    }
+}
+
+#[test]
+fn an_indented_directive_is_not_read_as_with_slurm_and_that_is_said() {
+    let text = "#!/bin/sh\n  #SBATCH --array=0-3\necho\n";
+    assert_eq!(read_text(text).expect("a job").array, "");
+    let found = directives(text, "#SBATCH").expect("closed quotes");
+    let notes = crate::slurm::translate::translate(text, &found, &BTreeMap::new(), true).notes;
+    let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("indented");
+    assert!(notes.iter().any(is_said), "{notes:?}");
+}
+
+#[test]
+fn a_name_that_does_not_fit_the_id_is_kept_whole() {
+    let (fits, long) = ("n".repeat(64), "n".repeat(65));
+    for (given, name, full_name) in [
+        (fits.as_str(), fits.as_str(), ""),
+        (&long, &fits, &long),
+        ("lr=0.1 b", "lr-0.1-b", "lr=0.1 b"),
+    ] {
+        let spec = read_text(&format!("#!/bin/sh\n#SBATCH -J '{given}'\n")).expect("a job");
+        assert_eq!((&*spec.name, &*spec.full_name), (name, full_name));
+    }
 }

@@ -1,6 +1,6 @@
 //! Selects the variables that `--export` and `--export-file` pass on.
 
-use super::options::Environment;
+use std::collections::BTreeMap;
 
 /// The variables that `--export` selects; by default all. Slurm's own are always included.
 ///
@@ -65,6 +65,17 @@ fn is_inherited(name: &str, value: &str, all: &Environment) -> bool {
         || name.starts_with("METE_")
         || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
         || launcher_files.any(|path| value.starts_with(path.as_str())))
+}
+
+/// Environment variables by name.
+pub type Environment = BTreeMap<String, String>;
+
+/// This process's variables, except those that are not UTF-8.
+#[must_use]
+pub fn environment() -> Environment {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use mete_sdk::model::Code;
 use mete_sdk::model::device::WHOLE;
 use prost::Message;
 
-use super::layout::per_node;
 use crate::array::read_indices;
 use crate::submit::{Outcome, SubmitError};
 
@@ -103,4 +102,12 @@ fn update_variables(spec: &mut JobSpec) -> Option<()> {
             .and_modify(|it| *it = value);
     }
     Some(())
+}
+
+/// `4`, or `4(x2)` for two nodes.
+pub(crate) fn per_node(count: u64, nodes: u64) -> String {
+    match nodes {
+        0 | 1 => count.to_string(),
+        nodes => format!("{count}(x{nodes})"),
+    }
 }

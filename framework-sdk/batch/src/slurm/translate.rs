@@ -3,26 +3,20 @@
 //! A script that mete's own flags can express becomes an ordinary job or gang, which every release
 //! runs. Any other, and one that calls Slurm's commands, carries its Slurm request.
 
-use std::collections::BTreeMap;
-
 use mete_proto::batch::v1::JobSpec;
 
-pub(super) use self::overrides::apply_overrides;
-use super::flags::JobFlags;
-use crate::slurm::directives::{self, Directive};
-use crate::slurm::export;
 use crate::slurm::job_option::{self, JobOption};
-use crate::slurm::options::{Command, Environment, Options, environment};
+use crate::slurm::options::{self, Command, Options};
 use crate::slurm::request::Request;
 use crate::slurm::values::is_gpu_model;
+use crate::submit::Roles;
+use crate::submit::directives::Directive;
+use crate::submit::export::{self, Environment, environment};
+use crate::submit::flags::JobFlags;
 
 mod layout;
-mod overrides;
 #[cfg(test)]
 mod tests;
-
-/// Maps Slurm partition, account and QOS names to roles.
-pub type Roles = BTreeMap<String, String>;
 
 /// The result of translating a script.
 #[derive(Clone, Debug, Default)]
@@ -148,7 +142,7 @@ impl Translated {
 pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bool) -> Translated {
     let (mut done, mut options) = (Translated::default(), Options::new(Command::Sbatch));
     options.repeatable = &["constraint", "exclude", "licenses"];
-    (done.notes, done.refused) = directives::apply(found, &mut options);
+    (done.notes, done.refused) = options::apply_directives(found, &mut options);
     done.notes.extend(options.notes());
     for given in &options.given {
         let (list, verdict) = match given.name {
