@@ -1,25 +1,21 @@
 //! The `mete` binary. [`cli`] parses the command line and holds the client commands, [`daemon`] runs
 //! the long-lived processes and [`config`] holds their settings.
 //!
-//! They share [`globals`], [`client`], [`values`], [`text_file`], [`output`] and [`error`]. A module
-//! imports only those that are named after it here.
+//! A module imports only those that are named after it here, and [`values`]. Errors, output and
+//! cluster queries come from [`mete_cli`].
 
 use std::process::ExitCode;
 
-use mete_batch::slurm::step;
 use mete_batch::step_helper;
 use mete_bench::node::neighbour;
 use mete_bench::readers::clients;
+use mete_cli::error;
+use mete_slurm::step;
 
 pub mod allocator;
 pub mod cli;
-pub mod client;
 pub mod config;
 pub mod daemon;
-pub mod error;
-pub mod globals;
-pub mod output;
-pub mod text_file;
 pub mod values;
 
 fn main() -> ExitCode {

@@ -4,6 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueHint::DirPath;
 use clap::{ArgGroup, Args, Subcommand};
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::view::Time;
+use mete_cli::output::{Table, View, display, view};
 use mete_client::admin::access;
 use mete_client::security::rights::{RANKS, kind_named, kind_word, options, rank_word};
 use mete_client::security::wire::change_access_request::Change;
@@ -14,11 +19,6 @@ use mete_client::security::wire::{
 use mete_client::security::{Credentials, files};
 use mete_model::Code;
 
-use super::support::client::Client;
-use super::support::confirm::confirm;
-use crate::error::{CliError, Outcome};
-use crate::output::view::Time;
-use crate::output::{Table, View, display, view};
 use crate::values;
 
 /// `access …`.

@@ -3,18 +3,18 @@
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::view::Time;
+use mete_cli::output::{Table, View, display, view};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::accounting_service_client::AccountingServiceClient;
 use mete_proto::admin::v1::{
     GetUsageRequest, GetUsageResponse, SetUsageRetentionRequest, UsageRow,
 };
 
-use super::support::client::Client;
-use super::support::confirm::confirm;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::view::Time;
-use crate::output::{Table, View, display, view};
 use crate::values;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use mete_cli::client::{completions, node};
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::globals::Globals;
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::{FromField, non_empty, non_zero};
+use mete_cli::output::{Style, Table, View, display, view};
 use mete_proto::node::v1::{LedgerRequest, LedgerResponse, LedgerRun};
 use mete_proto::types::v1::Run;
 
-use super::support::client::Client;
-use crate::client::{completions, node};
 use crate::config::agent::Agent;
 use crate::config::flags::Flags;
-use crate::error::Outcome;
-use crate::globals::Globals;
-use crate::output::shared::ResourcesView;
-use crate::output::view::{FromField, non_empty, non_zero};
-use crate::output::{Style, Table, View, display, view};
 use crate::values;
 
 /// `agent …`.
@@ -55,7 +55,7 @@ pub struct AgentShow {
 pub async fn show(globals: &Globals, flags: AgentShow) -> Outcome {
     let address = match &flags.node {
         Some(name) => {
-            super::node::get(&Client::new(globals)?, name)
+            mete_cli::nodes::get(&Client::new(globals)?, name)
                 .await?
                 .1
                 .node_address

@@ -1,12 +1,12 @@
 //! `mete bench`: runs a benchmark of `mete-bench` and prints its report.
 
 use mete_bench::sharing::queue::Comparison;
-use mete_bench::{Bench, Figures, Report};
+use mete_bench::{Bench, Report};
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{print_figures, shown};
+use mete_cli::output::{Listing, Style, Table};
+use mete_cli::signals::stop_signal;
 use serde_json::Value;
-
-use crate::daemon::stop_signal;
-use crate::error::Outcome;
-use crate::output::{Format, Listing, Style, Table, print_checked};
 
 /// Runs the benchmark.
 ///
@@ -17,26 +17,6 @@ pub async fn run(bench: Bench, style: &Style) -> Outcome {
         Report::Figures(kind, figures) => print_figures(figures, kind, style),
         Report::Policies(comparison) => policies(comparison).print(style),
     }
-}
-
-/// Prints one figure per line, or one JSON object of this `kind`.
-pub(super) fn print_figures(figures: Figures, kind: &'static str, style: &Style) -> Outcome {
-    let figures = figures.into_map();
-    let widest = figures.keys().map(String::len).max().unwrap_or(0);
-    let lines: Vec<String> = figures
-        .iter()
-        .map(|(name, value)| format!("{name:<widest$}  {}", shown(value)))
-        .collect();
-    let text = lines.join("\n");
-    let style = Style {
-        format: if style.format == Format::Wide {
-            Format::Table
-        } else {
-            style.format
-        },
-        ..style.clone()
-    };
-    print_checked(&style, kind, None, Value::Object(figures), &text, "")
 }
 
 fn policies(comparison: Comparison) -> Listing {
@@ -51,10 +31,4 @@ fn policies(comparison: Comparison) -> Listing {
         .column("never_ran", cell("never_ran"))
         .footer(comparison.footer)
         .finish(None)
-}
-
-fn shown(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -7,6 +7,12 @@
 
 use std::path::Path;
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::progress::Progress;
+use mete_cli::output::view::{Time, to_json};
+use mete_cli::output::{View, display, note, view};
+use mete_cli::{health, masters, objects};
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, GetStatusResponse, Kind, Object};
 use serde::Serialize;
@@ -15,12 +21,7 @@ use serde_json::{Value, json};
 use super::quota::views::RoleView;
 use super::status::StatusView;
 use super::support::atomic_file::{Output, Target};
-use super::support::client::Client;
-use super::{admin, events, framework, node, offer, quota, snapshot, status, task, ticket};
-use crate::error::{CliError, Outcome};
-use crate::output::progress::Progress;
-use crate::output::view::{Time, to_json};
-use crate::output::{View, display, note, view};
+use super::{admin, events, framework, node, offer, snapshot, task, ticket};
 
 /// The bundle's format identifier.
 const SCHEMA: &str = "mete.bundle/v1";
@@ -55,7 +56,7 @@ view! {
 /// No master answers; the file cannot be written.
 pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     let target = Target::new(file, force, "mete admin debug bundle")?;
-    let status = status::fetch(client).await?;
+    let status = health::fetch(client).await?;
     let mut progress = Progress::new(client.globals.progress, target.name(), "Ctrl-C to cancel");
     let mut lines = Lines {
         out: target.begin()?,
@@ -65,7 +66,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
     };
     let written = tokio::select! {
         written = gather(client, &status, &mut lines, &mut progress) => written,
-        () = crate::daemon::stop_signal(), if !target.is_stdout() => {
+        () = mete_cli::signals::stop_signal(), if !target.is_stdout() => {
             Err(snapshot::interrupted(&target))
         }
     };
@@ -141,11 +142,11 @@ async fn gather(
     });
     lines.put("bundle", head)?;
     lines.put("status", StatusView::new(status))?;
-    let raft = admin::raft(client).await;
+    let raft = masters::raft(client).await;
     if let Ok(raft) = &raft {
-        for (master, own) in admin::local_statuses(raft).await {
+        for (master, own) in masters::local_statuses(raft).await {
             let own = own.map(|own| vec![StatusView::new(&own)]);
-            lines.put_all(&format!("status of {}", admin::name(master.id)), own)?;
+            lines.put_all(&format!("status of {}", masters::name(master.id)), own)?;
         }
     }
     lines.put_all(
@@ -188,7 +189,7 @@ fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
         Kind::Offer => offer::listing(revision, objects).into_items(),
         Kind::EndedOffer => offer::over(revision, objects).into_items(),
         Kind::Role => {
-            let roles = objects.into_iter().filter_map(quota::role_of);
+            let roles = objects.into_iter().filter_map(objects::role_of);
             roles.map(|role| to_json(&RoleView::new(&role))).collect()
         }
         Kind::Task | Kind::Unspecified => {

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use clap::ValueHint::FilePath;
+use mete_cli::client::context::{self, ClientConfig, config_path, flag_or_variable};
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::{Style, Table, View, display, out, view};
+use mete_cli::text_file::{self, Mistakes, refusal};
 use mete_model::{Code, RolePath};
 use toml::de::{DeTable, DeValue};
 
-use crate::client::context::{self, ClientConfig, config_path, flag_or_variable};
 use crate::config::{DAEMONS, Known, Shown};
-use crate::error::{CliError, Outcome, exit};
-use crate::globals::Globals;
-use crate::output::{Style, Table, View, display, out, view};
-use crate::text_file::{self, Mistakes, refusal};
 
 /// `config …`.
 #[derive(Clone, Debug, Subcommand)]

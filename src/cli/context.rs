@@ -1,13 +1,12 @@
 //! `mete context`: manages the named clusters in the user's configuration file.
 
 use clap::Subcommand;
+use mete_cli::client::completions;
+use mete_cli::client::context::{ClientConfig, Context, config_path, flag_or_variable};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::{Listing, Table, View, nearest, view};
 use mete_model::Code;
-
-use crate::client::completions;
-use crate::client::context::{ClientConfig, Context, config_path, flag_or_variable};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{Listing, Table, View, nearest, view};
 
 /// `context …`.
 #[derive(Clone, Debug, Subcommand)]

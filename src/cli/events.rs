@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::objects::watch_events;
+use mete_cli::output::view::{Time, non_zero};
+use mete_cli::output::{Format, Listing, Table, note, out, reader_is_gone, view};
 use mete_model::Code;
 use mete_proto::events::v1::{Event, WatchRequest};
 use serde_json::Value;
 
-use super::support::client::Client;
-use crate::client::events;
-use crate::error::{CliError, Outcome};
-use crate::output::view::{Time, non_zero};
-use crate::output::{Format, Listing, Table, note, out, reader_is_gone, view};
 use crate::values::{self, Since};
 
 /// How far back to list without `--since` or `--follow`.
@@ -124,16 +124,8 @@ fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     (revision > newest).then(|| said + waits)
 }
 
-pub(crate) async fn open(
-    client: &Client,
-    request: WatchRequest,
-) -> Outcome<tonic::Streaming<Event>> {
-    let call = |channel| async move { events(channel).watch(request).await };
-    client.cluster.read(call).await
-}
-
 async fn copy(client: &Client, request: &WatchRequest, printer: &mut Printer<'_>) -> Outcome {
-    let mut stream = open(client, *request).await?;
+    let mut stream = watch_events(client, *request).await?;
     while let Some(event) = stream.message().await? {
         printer.take(event)?;
         if reader_is_gone() {
@@ -199,7 +191,7 @@ pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<V
         since_ms_ago: Some(back_ms),
         ..WatchRequest::default()
     };
-    let mut stream = open(client, request).await?;
+    let mut stream = watch_events(client, request).await?;
     let mut latest = VecDeque::new();
     while let Some(event) = stream.message().await? {
         if latest.len() >= most {
@@ -242,10 +234,11 @@ fn listing(events: &[Event], revision: u64) -> Listing {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::client::Cluster;
+    use mete_cli::globals::Globals;
+    use mete_cli::output::Style;
+
     use super::*;
-    use crate::client::Cluster;
-    use crate::globals::Globals;
-    use crate::output::Style;
 
     #[test]
     fn a_revision_that_is_not_reached_yet_is_said() {
@@ -272,7 +265,7 @@ mod tests {
         let client = Client {
             cluster: Cluster::new(Vec::new(), RECONNECT_DELAY),
             style: Style::default(),
-            chosen: crate::client::context::SelectedCluster::default(),
+            chosen: mete_cli::client::context::SelectedCluster::default(),
             globals: Globals::default(),
         };
         let mut printer = Printer {

@@ -3,6 +3,15 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::objects::framework_of;
+use mete_cli::output::shared::{ResourcesView, ShapeView};
+use mete_cli::output::view::{Time, non_empty};
+use mete_cli::output::{Listing, Table, View, display, view};
 use mete_model::quota::Band;
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
@@ -14,15 +23,7 @@ use mete_proto::convert::{At, read_terms, whole};
 use mete_proto::types::v1::{Claim, ClaimStatus};
 
 use super::framework_test::{self, FrameworkTest};
-use super::support::client::Client;
-use super::support::confirm::confirm;
 use super::support::watch;
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::shared::{ResourcesView, ShapeView};
-use crate::output::view::{Time, non_empty};
-use crate::output::{Listing, Table, View, display, view};
 
 /// `framework …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -165,16 +166,9 @@ view! {
     }
 }
 
-pub(super) fn of(object: Object) -> Option<Framework> {
-    let Content::Framework(framework) = object.object? else {
-        return None;
-    };
-    Some(framework)
-}
-
 /// Frameworks as a listing.
 pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
-    let mut frameworks: Vec<Framework> = objects.into_iter().filter_map(of).collect();
+    let mut frameworks: Vec<Framework> = objects.into_iter().filter_map(framework_of).collect();
     frameworks
         .sort_by_cached_key(|it| (display::natural(&it.name), it.state_since_ms, it.id.clone()));
     let cpu = |it: &Framework| it.granted.as_ref().map_or(0, |granted| granted.cpu_milli);
@@ -256,13 +250,14 @@ fn offers(framework: &Framework) -> String {
 
 async fn target(client: &Client, name: &str) -> Outcome<Framework> {
     let object = client.cluster.target(Kind::Framework, name).await?;
-    of(object).ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))
+    framework_of(object)
+        .ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))
 }
 
 async fn show(client: &Client, name: &str) -> Outcome {
     let (revision, object) = client.cluster.get(Kind::Framework, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no framework '{name}'"));
-    let framework = of(object).ok_or_else(missing)?;
+    let framework = framework_of(object).ok_or_else(missing)?;
     let filter = Filter {
         framework: framework.id.clone(),
         ..Filter::default()
@@ -387,7 +382,7 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
         }
     }
     if !suppressed.is_empty() && !answer.persists {
-        crate::output::note(
+        mete_cli::output::note(
             "warning: until all masters are upgraded, restarting the framework lifts this",
         );
     }
@@ -434,10 +429,10 @@ async fn remove(client: &Client, name: &str) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
     use mete_proto::types::v1 as types;
 
     use super::*;
-    use crate::output::Style;
 
     #[test]
     fn a_framework_row_says_what_it_holds_and_waits_for() {

@@ -6,15 +6,14 @@ use std::num::NonZeroUsize;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, ValueEnum};
 use futures_util::{StreamExt as _, stream};
+use mete_cli::error::{CliError, Outcome, exit_of};
+use mete_cli::globals::Globals;
+use mete_cli::output::progress::Progress;
+use mete_cli::output::{Table, note, view};
+use mete_cli::signals::stop_signal;
 use mete_model::{Code, RolePath, Span};
 use mete_testing::conformance::{Expect, Program, SCRIPTS, Script, Verdict};
 use tokio::sync::watch;
-
-use crate::daemon::stop_signal;
-use crate::error::{CliError, Outcome, exit_of};
-use crate::globals::Globals;
-use crate::output::progress::Progress;
-use crate::output::{Table, note, view};
 
 /// The exit code after Ctrl-C or SIGTERM.
 const INTERRUPTED: u8 = 130;

@@ -1,12 +1,12 @@
 //! `mete help`: prints command help, the embedded reason-code pages and the output schema.
 
 use clap::Args;
+use mete_cli::client::completions;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{Listing, Style, Table, nearest, out, view};
 use mete_model::Code;
 
 use super::Cli;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Style, Table, nearest, out, view};
 
 macro_rules! pages {
     ($($code:ident)*) => {

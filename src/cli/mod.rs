@@ -12,21 +12,22 @@ use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mete_bench::Bench;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::{
+    Color, Format, Style, View, close_frame, note, open_frame, reader_is_gone, show_error, stderr,
+    view,
+};
 use mete_model::Code;
+use mete_slurm::commands;
 use tokio::runtime::Builder;
 
 use self::batch::Batch;
-use self::support::client::Client;
 use self::support::guard::{applies, guard, hide_unused, is_repeated};
 use self::support::usage;
 use crate::config::sources::load;
 use crate::daemon::{self, demo, dev, join, kube, login, master, service};
-use crate::error::{CliError, Outcome, exit};
-use crate::globals::Globals;
-use crate::output::{
-    Color, Format, Style, View, close_frame, note, open_frame, reader_is_gone, show_error, stderr,
-    view,
-};
 
 pub mod access;
 pub mod accounting;
@@ -54,7 +55,6 @@ pub mod secure_check;
 pub mod sessions;
 pub mod shell;
 pub mod simulate;
-pub mod slurm;
 pub mod snapshot;
 pub mod status;
 #[cfg(test)]
@@ -64,7 +64,6 @@ pub mod task;
 pub mod ticket;
 pub mod token;
 pub mod top;
-pub mod ui;
 pub mod upgrade;
 pub mod why;
 
@@ -116,7 +115,7 @@ impl Cli {
         I: IntoIterator<Item = T>,
         T: Into<OsString>,
     {
-        let words = slurm::normalize(words.into_iter().map(Into::into).collect());
+        let words = commands::normalize(words.into_iter().map(Into::into).collect());
         let words = with_numbers(words.into_iter());
         let mut matches = Self::command()
             .try_get_matches_from(&words)
@@ -168,13 +167,13 @@ pub enum Command {
     /// Run or install Slurm's commands: sbatch, srun, squeue and others
     #[command(subcommand)]
     #[command(after_help = "Examples:\n  mete slurm link ~/.local/bin\n  mete slurm sbatch job.sh")]
-    Slurm(slurm::Command),
+    Slurm(commands::Command),
     /// Show a summary of the cluster
     Status,
     /// Show a live view of roles, nodes and waiting claims
     Top(top::Top),
     /// Show quota, nodes and jobs in a browser
-    Ui(ui::Ui),
+    Ui(mete_ui::Ui),
     /// Explain the state of a job, task, pod, framework, node, role or claim
     Why(why::Why),
     /// List or follow cluster events
@@ -398,7 +397,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
         Command::Top(flags) => top::run(&client()?, &flags).await.map(done),
-        Command::Ui(flags) => ui::run(client()?, &flags).await.map(done),
+        Command::Ui(flags) => mete_ui::run(client()?, &flags).await.map(done),
         Command::Why(flags) => why::run(&client()?, flags).await.map(done),
         Command::Events(flags) => events::run(&client()?, flags).await.map(done),
         Command::Node(command) => node::run(globals, command).await.map(done),
@@ -423,7 +422,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Submit(flags) => jobs(globals, Batch::Submit(flags)).await,
         Command::Ps(flags) => jobs(globals, Batch::List(flags)).await,
         Command::Logs(flags) => jobs(globals, Batch::Logs(flags)).await,
-        Command::Slurm(command) => Box::pin(slurm::run(globals, command)).await,
+        Command::Slurm(command) => Box::pin(commands::run(globals, command)).await,
         Command::Context(command) => context::run(globals, command).map(done),
         Command::Config(command) => config::run(globals, command).map(done),
         Command::Completion(flags) => shell::completion(&flags.shell).map(done),
@@ -432,10 +431,10 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Version => version(&globals.style()).map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
-        Command::Dev(flags) => Box::pin(dev::run(flags, ui::start_embedded))
+        Command::Dev(flags) => Box::pin(dev::run(flags, mete_ui::start_embedded))
             .await
             .map(done),
-        Command::Demo(flags) => Box::pin(demo::run(flags, ui::start_embedded))
+        Command::Demo(flags) => Box::pin(demo::run(flags, mete_ui::start_embedded))
             .await
             .map(done),
         Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),

@@ -12,24 +12,21 @@ use std::path::PathBuf;
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
-use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Content;
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::nodes::{not_found, of};
+use mete_cli::output::{View, view};
 use mete_proto::admin::v1::{
-    DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, Node, Object, ReactivateNodeRequest,
-    RemoveNodeRequest,
+    DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, ReactivateNodeRequest, RemoveNodeRequest,
 };
 
 use self::drain::NodeDrain;
 use self::fit::NodeFit;
 use self::machine::MachineSource;
-pub use self::show::device_faults;
-use super::support::client::Client;
-use super::support::confirm::confirm;
 use super::support::watch;
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{View, view};
 use crate::values::{self, once};
 
 /// `node …`.
@@ -126,24 +123,6 @@ async fn list(client: &Client, flags: NodeList) -> Outcome {
 /// The labels that a filter asks for.
 pub fn labels(given: Vec<(String, String)>) -> Outcome<BTreeMap<String, String>> {
     once(given).map_err(|fault| CliError::flag("--label", fault))
-}
-
-/// Returns the node in an object of the admin API.
-pub fn of(object: Object) -> Option<Node> {
-    let Content::Node(node) = object.object? else {
-        return None;
-    };
-    Some(node)
-}
-
-/// Fetches a node by name or unique prefix, with the revision that it was read at.
-pub(super) async fn get(client: &Client, name: &str) -> Outcome<(u64, Node)> {
-    let (revision, object) = client.cluster.get(Kind::Node, name).await?;
-    Ok((revision, of(object).ok_or_else(|| not_found(name))?))
-}
-
-fn not_found(name: &str) -> CliError {
-    CliError::new(Code::NotFound, format!("no node '{name}'"))
 }
 
 view! {

@@ -1,19 +1,19 @@
 //! `mete offer`: lists, shows and rescinds offers.
 
 use clap::{Args, Subcommand};
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::Time;
+use mete_cli::output::{Listing, Table, View, display, view};
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object, OfferRow, RescindOffersRequest};
 use mete_proto::types::v1::Resources;
 
 use super::framework;
-use super::support::client::Client;
 use super::support::{verdicts, watch};
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::output::shared::ResourcesView;
-use crate::output::view::Time;
-use crate::output::{Listing, Table, View, display, view};
 
 /// Frameworks that hold offers longer than this on average are named in the footer.
 const LONG_HOLD_MS: u64 = 1_000;
@@ -289,10 +289,10 @@ async fn rescind(client: &Client, offers: Vec<String>) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
     use mete_proto::admin::v1::{Framework, OfferCounts};
 
     use super::*;
-    use crate::output::Style;
 
     #[test]
     fn an_offer_says_how_long_it_stands() {

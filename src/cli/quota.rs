@@ -18,21 +18,21 @@ use std::path::PathBuf;
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm_protected;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::objects::{self, role_of};
+use mete_cli::output::{View, view};
 use mete_model::quota::Kind as Counted;
 use mete_model::{Code, MilliCpu, RolePath};
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, Object, RemoveRoleRequest, Role};
+use mete_proto::admin::v1::{ChangeRolesRequest, Filter, Kind, RemoveRoleRequest};
 use mete_proto::types::v1 as types;
 
 use self::change::{Change, RoleFlags};
 use self::history::QuotaHistory;
 use self::plan::QuotaPlan;
-use super::support::client::Client;
-use super::support::confirm::confirm_protected;
 use super::support::watch;
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::output::{View, view};
 use crate::values;
 
 /// `quota …`.
@@ -137,26 +137,12 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
     }
 }
 
-/// Returns the role in an object of the admin API.
-pub(super) fn role_of(object: Object) -> Option<Role> {
-    let Content::Role(role) = object.object? else {
-        return None;
-    };
-    Some(role)
-}
-
 /// The revision, and the settings of all roles by path.
 async fn list_roles(client: &Client) -> Outcome<(u64, BTreeMap<String, types::RoleQuota>)> {
     let (revision, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
     let roles = objects.into_iter().filter_map(role_of);
     let roles = roles.map(|role| (role.path, role.quota.unwrap_or_default()));
     Ok((revision, roles.collect()))
-}
-
-/// The root's row, which only the leader has.
-pub(super) async fn root_row(client: &Client) -> Outcome<Role> {
-    let (_, object) = client.cluster.get(Kind::Role, tree::ROOT).await?;
-    Ok(role_of(object).unwrap_or_default())
 }
 
 /// `None` if the setting is inherited.
@@ -204,7 +190,7 @@ view! {
 async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let QuotaSet { role: path, flags } = change;
     let mut text = "the root".to_owned();
-    if path != tree::ROOT {
+    if path != objects::ROOT {
         RolePath::new(&path).map_err(|bad| CliError::new(Code::Invalid, bad.to_string()))?;
         text = format!("role {path}");
     }

@@ -5,20 +5,19 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::output::View;
+use mete_cli::output::view::SCHEMA;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use crate::output::View;
-use crate::output::view::SCHEMA;
-
 /// Everything that commands print. Views inside of these are found by following their fields.
 const VIEWS: &[fn(&mut Builder)] = &[
-    line::<crate::error::ErrorLine>,
-    line::<crate::output::shared::ProgressLine>,
+    line::<mete_cli::error::ErrorLine>,
+    line::<mete_cli::output::shared::ProgressLine>,
     line::<super::support::watch::Removed>,
-    item::<crate::output::checks::CheckView>,
+    item::<mete_cli::output::checks::CheckView>,
     item::<crate::daemon::backup::SnapshotRestoredView>,
     item::<crate::daemon::backup::SnapshotView>,
     item::<crate::daemon::kube::ManifestsView>,
@@ -91,7 +90,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::top::TopView>,
     item::<super::why::WhyView>,
     line::<crate::daemon::dev::DevReady>,
-    line::<super::support::logs::LogLineView>,
+    line::<mete_cli::logs::LogLineView>,
 ];
 
 /// Documents that are printed without an envelope.

@@ -5,18 +5,17 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{View, display, note, view};
+use mete_cli::{objects, tasks};
 use mete_client::admin::SERVES_LABEL;
 use mete_client::security::Credentials;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{Filter, Framework, Kind, SetFrameworkRequest, Task};
 use mete_proto::exec::Exec;
 use mete_state::ACCESS_LEVEL;
-
-use super::support::client::Client;
-use super::{framework, task};
-use crate::client::admin;
-use crate::error::{CliError, Outcome};
-use crate::output::{View, display, note, view};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,17 +56,17 @@ pub async fn run(client: &Client, flags: PrepareSecure) -> Outcome {
             .cluster
             .list(Kind::Framework, Filter::default())
             .await?;
-        let all = objects.into_iter().filter_map(framework::of);
+        let all = objects.into_iter().filter_map(objects::framework_of);
         let all: Vec<Framework> = all.filter(|it| it.state != "torn_down").collect();
         let batch: Vec<&Framework> = all.iter().filter(|it| is_batch(it)).collect();
         // A restart lifts the suppression, and a launch may be in flight when it takes effect.
         let is_settled = dry_run || !suppress(client, &batch).await?;
         let filter = Filter {
-            states: task::LIVE.map(str::to_owned).into(),
+            states: tasks::LIVE.map(str::to_owned).into(),
             ..Filter::default()
         };
         let (revision, objects) = client.cluster.list(Kind::Task, filter).await?;
-        let tasks: Vec<Task> = objects.into_iter().filter_map(task::of).collect();
+        let tasks: Vec<Task> = objects.into_iter().filter_map(tasks::of).collect();
         let waiting = plaintext_jobs(&batch, &tasks);
         if dry_run || (is_settled && waiting.is_empty()) {
             let names: Vec<String> = batch.iter().map(|it| it.name.clone()).collect();
@@ -103,7 +102,7 @@ async fn check_cluster(client: &Client) -> Outcome {
             "the cluster is already secure",
         ));
     }
-    let level = super::admin::raft(client).await?.level;
+    let level = mete_cli::masters::raft(client).await?.level;
     if level < ACCESS_LEVEL {
         let sentence = format!(
             "the cluster's feature level is {level}, but securing it needs {ACCESS_LEVEL}; \

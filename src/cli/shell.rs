@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap_complete::env::Shells;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{note, out_bytes};
 use mete_model::Code;
 
 use super::Cli;
-use crate::error::{CliError, Outcome};
-use crate::output::{note, out_bytes};
 
 /// `completion`.
 #[derive(Clone, Debug, Args)]

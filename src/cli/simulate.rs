@@ -4,15 +4,13 @@ use std::io::IsTerminal;
 use std::time::Instant;
 
 use clap::Args;
-use mete_bench::{Figures, decimal};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::figures::{Figures, decimal, print_figures};
+use mete_cli::output::progress::{Mode, Progress};
+use mete_cli::output::{Format, note, out};
 use mete_model::Code;
 use mete_simulator::{Options, Report, run};
-
-use crate::cli::bench::print_figures;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::progress::{Mode, Progress};
-use crate::output::{Format, note, out};
 
 /// How many further failed seeds the error lists.
 const MAX_LISTED_FAILURES: usize = 5;

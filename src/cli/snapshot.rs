@@ -7,6 +7,14 @@ use std::time::Duration;
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::progress::Progress;
+use mete_cli::output::view::Time;
+use mete_cli::output::{View, note, view};
+use mete_cli::signals::stop_signal;
 use mete_client::admin::access;
 use mete_client::security::Credentials;
 use mete_client::security::pki::Authority;
@@ -18,15 +26,7 @@ use mete_proto::freshness::leader_heard;
 use tonic::Streaming;
 
 use super::support::atomic_file::{Output, Target};
-use super::support::client::Client;
-use crate::client::admin;
 use crate::daemon::backup::{self, SnapshotRestore, checksum, digest};
-use crate::daemon::stop_signal;
-use crate::error::{CliError, Outcome, exit};
-use crate::globals::Globals;
-use crate::output::progress::Progress;
-use crate::output::view::Time;
-use crate::output::{View, note, view};
 
 /// The command line to use in suggestions.
 const SAVE: &str = "mete admin snapshot save";

@@ -1,26 +1,16 @@
 //! `mete status`: a summary of the masters, nodes, resources and tasks.
 
-mod problems;
-
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::health::{MAX_NAMED_NODES, with_problems};
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::Time;
+use mete_cli::output::{View, display, view};
 use mete_client::security::Credentials;
-use mete_model::{Bytes, Code, MilliCpu};
-use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
-
-use super::support::client::Client;
-use crate::client::{Cluster, admin};
-use crate::error::Outcome;
-use crate::output::shared::ResourcesView;
-use crate::output::view::Time;
-use crate::output::{View, display, view};
-
-/// How long to wait for the leader before falling back to any master's local state.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum number of unavailable nodes listed by name.
-const MAX_NAMED_NODES: usize = 5;
+use mete_model::{Bytes, MilliCpu};
+use mete_proto::admin::v1::GetStatusResponse;
 
 /// Runs the command.
 ///
@@ -30,33 +20,6 @@ pub async fn run(client: &Client) -> Outcome {
     let (status, away) = with_problems(client).await?;
     let (text, problem) = (text(&status, &away), problem(&status));
     StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
-}
-
-/// The status with warnings about nodes and frameworks, and the unavailable nodes.
-pub(super) async fn with_problems(
-    client: &Client,
-) -> Outcome<(GetStatusResponse, Vec<(String, String, u64)>)> {
-    let mut status = fetch(client).await?;
-    let mut away = Vec::new();
-    // Only the leader's answer has this time.
-    if status.leader_since_ms > 0 {
-        let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
-        let mut nodes = Vec::new();
-        if client.globals.check || status.nodes.iter().any(is_away) {
-            let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
-            nodes.extend(objects.into_iter().filter_map(super::node::of));
-        }
-        status
-            .warnings
-            .extend(problems::find(client, &nodes).await?);
-        nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
-        away.extend(
-            nodes
-                .into_iter()
-                .map(|node| (node.name, node.state, node.state_since_ms)),
-        );
-    }
-    Ok((status, away))
 }
 
 view! {
@@ -81,29 +44,6 @@ view! {
         warnings: Vec<String>,
         secure: bool = Credentials::of_process().is_some(),
     }
-}
-
-/// The leader's status or, without a leader, any master's local status with a warning.
-///
-/// # Errors
-/// A call fails or is refused.
-pub async fn fetch(client: &Client) -> Outcome<GetStatusResponse> {
-    let within = client.cluster.within(LEADER_TIMEOUT);
-    match ask(&within, client.globals.local).await {
-        // After a timeout, another master may still answer.
-        Err(error) if error.is(Code::NoLeader) || error.is(Code::TimedOut) => {
-            ask(&client.cluster, true).await
-        }
-        status => status,
-    }
-}
-
-async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
-    let call = |channel| async move {
-        let request = GetStatusRequest { local };
-        admin(channel).get_status(request).await
-    };
-    cluster.read(call).await
 }
 
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.

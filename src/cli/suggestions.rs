@@ -9,9 +9,13 @@ use super::support::guard::guard;
 
 /// Directories, and whether every `mete …` literal in them is a suggestion. Elsewhere it is one
 /// if it follows one of the `MARKERS`.
-const SOURCES: [(&str, bool); 4] = [
+const SOURCES: [(&str, bool); 8] = [
     ("broker/src/admin", true),
     ("framework-sdk/batch/src/submit", false),
+    ("broker/ui/src", false),
+    ("framework-sdk/cli/src", false),
+    ("framework-sdk/local-kubernetes/src", false),
+    ("framework-sdk/slurm/src", false),
     ("src", false),
     ("tests/bench/src", false),
 ];

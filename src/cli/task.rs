@@ -4,8 +4,17 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::confirm::{confirm, confirm_protected};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::logs::{self, CopyOptions, Reading, Source};
+use mete_cli::output::shared::{ResourcesView, UsageView, exit_code, exit_signal};
+use mete_cli::output::view::Time;
+use mete_cli::output::{Listing, Table, View, display, note, view};
+use mete_cli::tasks::{LIVE, find, of, reference, run_name};
 use mete_model::{Bytes, Code, MilliCpu, Span};
-use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
 use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::types::v1 as types;
@@ -14,24 +23,12 @@ use super::sessions::attach::TaskAttach;
 use super::sessions::copy::TaskCopy;
 use super::sessions::exec::TaskExec;
 use super::sessions::forward::TaskForward;
-use super::support::client::Client;
-use super::support::confirm::{confirm, confirm_protected};
-use super::support::logs::{self, CopyOptions, Reading, Source};
 use super::support::{verdicts, watch};
 use super::{framework, node, sessions};
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::shared::{ResourcesView, UsageView, exit_code, exit_signal};
-use crate::output::view::Time;
-use crate::output::{Listing, Table, View, display, note, view};
 use crate::values;
 
 /// Maximum number of tasks per kill request.
 const KILLS_AT_ONCE: usize = 4_096;
-
-/// Phases of tasks that have not ended.
-pub(super) const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing"];
 
 /// `task …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -162,13 +159,6 @@ pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
     Source::new(&label, Some(&reference(&task)), &task.node_address)
 }
 
-pub(super) fn reference(task: &Task) -> types::RunRef {
-    types::RunRef {
-        framework_id: task.framework_id.clone(),
-        run: task.run.clone(),
-    }
-}
-
 async fn list(client: &Client, flags: TaskList) -> Outcome {
     let filter = Filter {
         states: flags.states,
@@ -179,13 +169,6 @@ async fn list(client: &Client, flags: TaskList) -> Outcome {
         ..Filter::default()
     };
     watch::show(client, Kind::Task, filter, listing).await
-}
-
-pub(super) fn of(object: Object) -> Option<Task> {
-    let Content::Task(task) = object.object? else {
-        return None;
-    };
-    Some(task)
 }
 
 view! {
@@ -269,11 +252,6 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         .finish(revision)
 }
 
-/// `task#attempt`.
-pub(super) fn run_name(task: &Task) -> String {
-    display::run(&task.run.clone().unwrap_or_default())
-}
-
 /// The task's policy for an unreachable node.
 fn policy(task: &Task) -> String {
     let mut parts = vec![match task.replace_after_ms {
@@ -331,12 +309,6 @@ fn problem(task: &Task) -> String {
             format!("is {phase}")
         }
     }
-}
-
-pub(super) async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
-    let (revision, object) = client.cluster.get(Kind::Task, name).await?;
-    let missing = || CliError::new(Code::NotFound, format!("no task '{name}'"));
-    Ok((revision, of(object).ok_or_else(missing)?))
 }
 
 async fn target(client: &Client, name: &str) -> Outcome<Task> {
@@ -476,10 +448,11 @@ async fn follow(client: &Client, flags: TaskLogs) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
+    use mete_proto::admin::v1::object::Object as Content;
     use serde_json::Value;
 
     use super::*;
-    use crate::output::Style;
 
     fn task() -> Task {
         Task {

@@ -1,24 +1,20 @@
 //! `mete ticket`: lists, shows and cancels preemptions.
 
 use clap::Subcommand;
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::Time;
+use mete_cli::output::{Listing, Table, View, display, view};
+use mete_cli::tickets::{OPEN, beneficiary, of, phase, rule};
 use mete_model::Code;
-use mete_model::quota::Cause;
-use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{
     CancelTicketRequest, Filter, Kind, Object, Ticket, TicketPlace, TicketVictim,
 };
 use mete_proto::types::v1::Resources;
 
-use super::support::client::Client;
 use super::support::watch;
-use crate::client::admin;
-use crate::error::{CliError, Outcome};
-use crate::output::shared::ResourcesView;
-use crate::output::view::Time;
-use crate::output::{Listing, Table, View, display, view};
-
-/// The phases of a ticket that has not ended.
-pub(crate) const OPEN: [&str; 4] = ["planned", "notified", "releasing", "earmarked"];
 
 /// `ticket …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -117,13 +113,6 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         .finish(revision)
 }
 
-pub(crate) fn of(object: Object) -> Option<Ticket> {
-    let Content::Ticket(ticket) = object.object? else {
-        return None;
-    };
-    Some(ticket)
-}
-
 fn is_over(ticket: &Ticket) -> bool {
     matches!(ticket.phase.as_str(), "consumed" | "cancelled" | "expired")
 }
@@ -140,24 +129,6 @@ fn tally(ticket: &Ticket) -> String {
     format!("{}/{all}", all - left)
 }
 
-/// The rule's name and code; only the code if a newer master has sent an unknown one.
-pub(crate) fn rule(ticket: &Ticket) -> String {
-    if ticket.cause == Cause::Limit.as_str() && ticket.role.is_empty() {
-        return format!("overcommitted node ({})", ticket.cause);
-    }
-    let cause = ticket.cause.parse();
-    cause.map_or_else(|_| ticket.cause.clone(), Cause::label)
-}
-
-pub(crate) fn beneficiary(ticket: &Ticket) -> String {
-    match (ticket.claim.as_str(), ticket.cause.as_str()) {
-        ("", "DRAIN") => "a drained node".to_owned(),
-        ("", _) if ticket.role.is_empty() => "a node's pods".to_owned(),
-        ("", _) => "a limit".to_owned(),
-        (claim, _) => format!("{}/{claim}", ticket.framework),
-    }
-}
-
 /// `in 12s`, or `now` when it has passed; empty if the ticket has ended.
 fn deadline(ticket: &Ticket) -> String {
     match ticket.deadline_ms.saturating_sub(display::now().0) {
@@ -172,20 +143,6 @@ async fn show(client: &Client, name: &str) -> Outcome {
     let missing = || CliError::new(Code::NotFound, format!("no ticket '{name}'"));
     let ticket = of(object).ok_or_else(missing)?;
     TicketView::new(&ticket).print(&client.style, revision, &sheet(&ticket))
-}
-
-pub(crate) fn phase(ticket: &Ticket) -> String {
-    let meaning = match ticket.phase.as_str() {
-        "planned" => "the victims' frameworks have not been notified yet",
-        "notified" => "the victims may run until the deadline",
-        "releasing" => "the victims are stopping",
-        "earmarked" => "the resources are free and held for the claim",
-        "consumed" if ticket.claim.is_empty() => "all victims have ended",
-        "consumed" => "the claim has received the resources",
-        "expired" => "the claim did not use the resources in time",
-        _ => return ticket.phase.clone(),
-    };
-    format!("{}: {meaning}", ticket.phase)
 }
 
 fn sheet(ticket: &Ticket) -> String {

@@ -1,6 +1,10 @@
 //! `mete token`: creates, lists and removes join tokens.
 
 use clap::{Args, Subcommand};
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::output::view::Time;
+use mete_cli::output::{Table, View, display, note, view};
 use mete_client::security::join::create_token;
 use mete_client::security::rights::{KINDS, kind_word, options};
 use mete_client::security::wire::change_access_request::Change;
@@ -8,10 +12,6 @@ use mete_client::security::wire::{MemberKind, Profile, Token};
 use mete_model::Span;
 
 use super::access::{ProfileView, change, fetch};
-use super::support::client::Client;
-use crate::error::Outcome;
-use crate::output::view::Time;
-use crate::output::{Table, View, display, note, view};
 use crate::values;
 
 /// `token …`.
@@ -119,7 +119,7 @@ async fn create(client: &Client, flags: Create) -> Outcome {
     let token = create_token(&client.cluster, profile, flags.ttl.into(), flags.uses).await?;
     let (id, text) = (format!("{:.12}", token.id()), token.to_string());
     // The secret is shown only once, so `-q` must print it instead of the id.
-    let name = if client.style.format == crate::output::Format::Name {
+    let name = if client.style.format == mete_cli::output::Format::Name {
         &text
     } else {
         &id

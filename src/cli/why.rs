@@ -1,43 +1,18 @@
 //! `mete why`: prints the leader's explanation of an object's state, main reason first. For jobs
 //! and pods it adds what only their framework knows.
 
-mod pod;
-
-use clap::{Args, ValueEnum};
+use clap::Args;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::explain::{Kind, amount_text, answered};
+use mete_cli::output::view::Time;
+use mete_cli::output::{View, display, view};
 use mete_model::Code;
-use mete_proto::batch::v1::{JobRow, JobState};
-use mete_proto::explain::v1::{
-    Amount, ExplainRequest, ExplainResponse, Help, NodeGroup, Reason, Subject,
-};
-
-use super::batch;
-use super::support::client::Client;
-use crate::client::{completions, explain};
-use crate::error::Outcome;
-use crate::output::view::Time;
-use crate::output::{View, display, view};
+use mete_proto::explain::v1::{Amount, ExplainResponse, Help, NodeGroup, Reason};
 
 /// Maximum number of nodes named per group.
 const MAX_NAMED_NODES: usize = 8;
-
-/// The kind of object that `why` explains.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
-    /// A batch job
-    Job,
-    /// A task
-    Task,
-    /// A Kubernetes pod, as NAMESPACE/NAME or NAME
-    Pod,
-    /// A framework
-    Framework,
-    /// A node
-    Node,
-    /// A role
-    Role,
-    /// A claim, as FRAMEWORK/CLAIM
-    Claim,
-}
 
 /// `why`.
 #[derive(Clone, Debug, Args)]
@@ -83,7 +58,7 @@ view! {
 
 /// Runs the command.
 pub async fn run(client: &Client, why: Why) -> Outcome {
-    let answer = answered(client, &why).await?;
+    let answer = answered(client, why.subject, &why.name, why.nodes).await?;
     let text = text(&answer, why.nodes);
     let item = WhyView::new(&answer, &why.name);
     item.print_checked(&client.style, answer.revision, &text, &problem(&answer))
@@ -91,132 +66,10 @@ pub async fn run(client: &Client, why: Why) -> Outcome {
 
 /// The explanation as text, for `mete top`.
 pub async fn told(client: &Client, why: &Why) -> Outcome<String> {
-    Ok(text(&answered(client, why).await?, why.nodes))
-}
-
-pub(crate) async fn answered(client: &Client, why: &Why) -> Outcome<ExplainResponse> {
-    let subject = match why.subject {
-        Kind::Pod => return pod::answered(client, &why.name, why.nodes).await,
-        Kind::Job => Subject::Job,
-        Kind::Task => Subject::Task,
-        Kind::Framework => Subject::Framework,
-        Kind::Node => Subject::Node,
-        Kind::Role => Subject::Role,
-        Kind::Claim => Subject::Claim,
-    };
-    let mut answer = asked(client, subject, why).await?;
-    let first = answer.reasons.first();
-    let nothing = first.is_some_and(|first| first.code == Code::NothingWaits.as_str());
-    if subject == Subject::Job && nothing {
-        // The master sees only claims. The batch framework knows what a job is holding back; for
-        // another framework's job the lookup fails and adds nothing.
-        if let Ok((row, spec, elements)) = batch::show::get(client, &why.name).await {
-            if elements.iter().any(|it| it.state() == JobState::Pending) {
-                answer.reasons.splice(0..0, held_back(&row));
-                answer.helps.splice(0..0, unblock(&row));
-            }
-            explain_failure(&mut answer, &row);
-            batch::unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
-        }
-    }
-    Ok(answer)
-}
-
-/// Says that a job has failed. The master knows only that it has no waiting tasks.
-fn explain_failure(answer: &mut ExplainResponse, row: &JobRow) {
-    let (JobState::Failed, Some(first)) = (row.state(), answer.reasons.first_mut()) else {
-        return;
-    };
-    first.detail = format!("job {} has failed", row.job);
-    let steps = [
-        ("see the exit codes", "batch show"),
-        ("read its output", "logs"),
-    ];
-    let helps = steps.map(|(text, command)| Help {
-        who: "change".to_owned(),
-        text: text.to_owned(),
-        command: format!("mete {command} {}", row.job),
-    });
-    answer.helps = helps.into();
-}
-
-/// A reason without amounts.
-pub(super) fn reason(code: &str, layer: &str, detail: String) -> Reason {
-    Reason {
-        code: code.to_owned(),
-        layer: layer.to_owned(),
-        detail,
-        ..Reason::default()
-    }
-}
-
-/// Why a job has pending elements without a claim: a hold, a dependency, a begin time or its
-/// throttle.
-#[must_use]
-pub fn held_back(row: &JobRow) -> Option<Reason> {
-    if !row.waits.is_empty() && row.pending > 0 {
-        return Some(reason(&row.waits, "framework", row.waits_detail.clone()));
-    }
-    let (waiting, most) = (row.pending, row.throttle);
-    if most == 0 || waiting == 0 || row.running < most {
-        return None;
-    }
-    let verb = if waiting == 1 { "waits" } else { "wait" };
-    let run = if most == 1 { "runs" } else { "run" };
-    let detail = format!("{waiting} {verb}: at most {most} {run} at a time");
-    Some(reason(Code::Throttled.as_str(), "framework", detail))
-}
-
-/// The command that lifts the setting which holds the job back.
-fn unblock(row: &JobRow) -> Option<Help> {
-    let (job, code) = (&row.job, held_back(row)?.code.parse::<Code>().ok()?);
-    let (text, change) = if code == Code::Held {
-        ("release it", "release")
-    } else if code == Code::BeginTime {
-        ("let it begin now", "set --begin now")
-    } else if code == Code::Throttled {
-        ("remove its throttle", "set --throttle 0")
-    } else {
-        ("drop its dependency", "set --dependency ''")
-    };
-    Some(Help {
-        who: "change".to_owned(),
-        text: text.to_owned(),
-        command: format!("mete batch {change} {job}"),
-    })
-}
-
-/// The job that owns the claim: the session for a session's job, otherwise the job itself.
-#[must_use]
-pub fn claimant(row: &JobRow) -> &str {
-    if row.in_session.is_empty() {
-        &row.job
-    } else {
-        &row.in_session
-    }
-}
-
-async fn asked(client: &Client, subject: Subject, why: &Why) -> Outcome<ExplainResponse> {
-    match ask(client, subject, &why.name, why.nodes).await {
-        // The master knows whole names only; the batch framework knows what a prefix means.
-        Err(error) if subject == Subject::Job && error.is(Code::NotFound) => {
-            let (row, _, _) = batch::show::get(client, &why.name).await?;
-            // A job that is held back entirely has no claim at the master.
-            if let Some(held) = held_back(&row) {
-                return Ok(ExplainResponse {
-                    helps: unblock(&row).into_iter().collect(),
-                    title: row.job,
-                    state: "waiting".to_owned(),
-                    reasons: vec![held],
-                    ..ExplainResponse::default()
-                });
-            }
-            ask(client, subject, claimant(&row), why.nodes)
-                .await
-                .map_err(|_| error)
-        }
-        answer => answer,
-    }
+    Ok(text(
+        &answered(client, why.subject, &why.name, why.nodes).await?,
+        why.nodes,
+    ))
 }
 
 /// States that fail `--check`.
@@ -244,22 +97,6 @@ fn problem(answer: &ExplainResponse) -> String {
     } else {
         String::new()
     }
-}
-
-/// Asks the leader.
-pub async fn ask(
-    client: &Client,
-    subject: Subject,
-    name: &str,
-    nodes: bool,
-) -> Outcome<ExplainResponse> {
-    let request = ExplainRequest {
-        subject: subject.into(),
-        name: name.to_owned(),
-        nodes,
-    };
-    let call = |channel| async { explain(channel).explain(request.clone()).await };
-    client.cluster.read(call).await
 }
 
 fn text(answer: &ExplainResponse, nodes: bool) -> String {
@@ -313,26 +150,6 @@ fn reasons(answer: &ExplainResponse) -> String {
     text
 }
 
-/// `cpu want 8, have 2, short by 6`.
-pub(crate) fn amount_text(amount: &Amount) -> String {
-    let kind = &amount.kind;
-    let (want, have) = (shown(kind, amount.want), shown(kind, amount.have));
-    let text = format!("{kind} want {want}, have {have}");
-    match amount.short_by {
-        0 => text,
-        short_by => format!("{text}, short by {}", shown(kind, short_by)),
-    }
-}
-
-/// An amount in the unit that its kind implies: thousandths of a core, bytes, or a number.
-fn shown(kind: &str, amount: u64) -> String {
-    match kind {
-        "cpu" => mete_model::MilliCpu(amount).to_string(),
-        "mem" | "disk" => mete_model::Bytes(amount).to_string(),
-        _ => amount.to_string(),
-    }
-}
-
 fn funnel(answer: &ExplainResponse) -> String {
     let mut text = format!("\n{} nodes\n", answer.nodes_total);
     let width = widest(answer.nodes.iter().map(|it| &it.code));
@@ -372,6 +189,9 @@ pub fn helps_text(helps: &[Help]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::jobs::reasons::held_back;
+    use mete_proto::batch::v1::JobRow;
+
     use super::*;
 
     fn answer() -> ExplainResponse {
@@ -451,12 +271,6 @@ mod tests {
             None,
             "the master is asked for one"
         );
-    }
-
-    #[test]
-    fn amounts_are_shown_in_the_unit_of_their_kind() {
-        let shown = ["cpu", "mem", "disk", "cores", "dev/gpu/a100"].map(|kind| shown(kind, 2048));
-        assert_eq!(shown, ["2.048", "2 KiB", "2 KiB", "2048", "2048"]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use mete_agent::config::{Config, permitted};
 use mete_agent::device::{self, Classes, Part as DevicePart, check_resource};
 use mete_agent::discover::part::Part;
+use mete_cli::error::{CliError, Outcome};
 use mete_client::security::Credentials;
 use mete_model::quota::CountedName;
 use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
@@ -16,7 +17,6 @@ use super::kinds::{
     SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
-use crate::error::{CliError, Outcome};
 use crate::values::Share;
 
 type Setting = super::Setting<Agent>;

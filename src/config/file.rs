@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use mete_cli::text_file::{Mistakes, line_of, plain};
 use toml::de::{DeTable, DeValue};
 
 use super::{Daemon, Form, Setting, listener_at};
-use crate::text_file::{Mistakes, line_of, plain};
 
 /// Keys that a file has set, each with its line.
 pub type Lines = BTreeMap<&'static str, usize>;

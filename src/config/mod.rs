@@ -13,12 +13,12 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
 use mete_client::security::Credentials;
 use mete_model::Code;
 
 use self::kinds::Kind;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
 use crate::values;
 
 pub mod agent;

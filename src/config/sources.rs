@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use mete_cli::client::context;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::nearest;
+use mete_cli::text_file::{self, refusal};
 use mete_client::security::Credentials;
 use mete_client::security::wire::MemberKind;
 use mete_model::Code;
@@ -12,11 +17,6 @@ use toml::de::DeValue;
 
 use super::flags::Flags;
 use super::{CliForm, Daemon, Form, Setting, Shown, file, listener_towards};
-use crate::client::context;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::nearest;
-use crate::text_file::{self, refusal};
 
 /// Where the files of all daemons are.
 const DIRECTORY: &str = "/etc/mete";

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
+use mete_cli::signals::stop_signal;
 use mete_client::security::wire::MemberKind;
 use tokio::sync::watch;
 
-use super::{address_of, announced, bind, publish, stop_signal, with_published};
+use super::{address_of, announced, bind, publish, with_published};
 use crate::config::agent::Agent;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 
 /// Runs an agent until SIGINT or SIGTERM. Its tasks keep running.
 ///

@@ -7,7 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
 use mete_broker::backup::{self, Backup, BackupError, Founded, Head};
-use mete_broker::security::{directory::install, records};
+use mete_broker::security::directory::install;
+use mete_broker::security::records;
+use mete_cli::client::Cluster;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::view::Time;
+use mete_cli::output::{Style, View, display, note, view};
 use mete_client::security::Credentials;
 use mete_client::security::pki::Authority;
 use mete_model::{Bytes, Code};
@@ -15,10 +20,6 @@ use uuid::Uuid;
 
 use super::master::from_run;
 use super::{make_directory, secure};
-use crate::client::Cluster;
-use crate::error::{CliError, Outcome};
-use crate::output::view::Time;
-use crate::output::{Style, View, display, note, view};
 use crate::values;
 
 /// Timeout for probing whether a master of the old cluster is still running.

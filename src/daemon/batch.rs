@@ -3,17 +3,18 @@
 use std::pin::pin;
 
 use mete_batch::standby::stand_by;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
+use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_client::security::wire::MemberKind;
 use mete_model::Code;
 use mete_sdk::Error;
 use tokio::net::TcpListener;
 
-use super::{address_of, announced, bind, publish, stop_signal, with_published};
+use super::{address_of, announced, bind, publish, with_published};
 use crate::config::batch::Batch;
 use crate::config::listener_at;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 
 /// Runs the batch framework until SIGINT or SIGTERM. Its tasks keep running.
 ///

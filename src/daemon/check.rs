@@ -5,6 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_agent::host::check as host;
+use mete_cli::client::{Cluster, admin};
+use mete_cli::error::{Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::Style;
+use mete_cli::output::checks::{Check, Found, any_fails, listing};
 use mete_client::address::publish;
 use mete_client::{connect, root_cause};
 use mete_model::{Code, Span};
@@ -16,14 +21,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::bind;
-use crate::client::{Cluster, admin};
 use crate::config::agent::Agent;
 use crate::config::flags::Flags;
 use crate::config::sources::{load, load_local};
-use crate::error::{Outcome, exit};
-use crate::globals::Globals;
-use crate::output::Style;
-use crate::output::checks::{Check, Found, any_fails, listing};
 
 /// How long a master may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::ValueHint::DirPath;
+use mete_cli::client::{Cluster, admin, explain, node};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{display, note, out};
+use mete_cli::signals::stop_signal;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Task};
@@ -21,10 +25,7 @@ use mete_sdk::{Claim, PoolHandle, TaskSpec};
 use mete_service::{Config, Service};
 
 use super::dev::{DevCluster, Settings, StartPage};
-use super::{batch, leftovers, stop_signal};
-use crate::client::{Cluster, admin, explain, node};
-use crate::error::{CliError, Outcome};
-use crate::output::{display, note, out};
+use super::{batch, leftovers};
 use crate::values;
 
 /// The service's task count before and after it scales up.

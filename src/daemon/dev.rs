@@ -17,6 +17,11 @@ use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_agent::runtime::view::View;
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
+use mete_cli::client::context::{ClientConfig, Context, config_path};
+use mete_cli::client::{Cluster, admin};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{note, out, view};
+use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Profile};
 use mete_model::task::FakeTask;
@@ -32,11 +37,7 @@ use super::dev_security::{self, enrol};
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
-use super::{address_of, bind, machine, make_directory, publish, stop_signal};
-use crate::client::context::{ClientConfig, Context, config_path};
-use crate::client::{Cluster, admin};
-use crate::error::{CliError, Outcome};
-use crate::output::{note, out, view};
+use super::{address_of, bind, machine, make_directory, publish};
 use crate::values;
 
 /// Timeout for the cluster to become ready.

@@ -4,13 +4,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use mete_broker::security::directory;
+use mete_cli::client::Cluster;
+use mete_cli::error::Outcome;
 use mete_client::security::pki::Authority;
 use mete_client::security::wire::Profile;
 use mete_client::security::{Credentials, join};
 
 use super::secure::failed;
-use crate::client::Cluster;
-use crate::error::Outcome;
 
 pub(super) fn prepare(home: &Path, is_temporary: bool) -> Outcome {
     let master = home.join("master");

@@ -7,6 +7,9 @@ use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
 use mete_broker::security::directory;
 use mete_broker::store::SledStore;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{Style, View, note, stderr, view};
+use mete_cli::text_file;
 use mete_client::security::join::Invitation;
 use mete_client::security::rights::{KINDS, kind_word};
 use mete_client::security::wire::MemberKind;
@@ -19,9 +22,7 @@ use crate::config::agent::Agent;
 use crate::config::flags::Flags;
 use crate::config::master::DEFAULT_PORT;
 use crate::config::sources::load_local;
-use crate::error::{CliError, Outcome};
-use crate::output::{Style, View, note, stderr, view};
-use crate::{text_file, values};
+use crate::values;
 
 /// `join`.
 #[derive(Clone, Debug, Args)]

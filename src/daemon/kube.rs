@@ -8,19 +8,20 @@ mod sidecar;
 use std::time::Duration;
 
 use clap::Subcommand;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::{Style, note};
+use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Rights};
 use mete_model::Code;
 
 pub(crate) use self::manifests::ManifestsView;
+use super::bind;
 use super::service::with_role_hint;
-use super::{bind, stop_signal};
 use crate::config::flags::Flags;
 use crate::config::kube::Kube;
 use crate::config::sources::{load, load_local};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{Style, note};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);

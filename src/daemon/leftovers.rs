@@ -17,10 +17,9 @@ use mete_agent::discover::{Roots, discover};
 use mete_agent::host::remove_groups;
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
 use mete_agent::runtime::{FoundRun, FoundState, Runtime, RuntimeEvent, Stop};
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use uuid::Uuid;
-
-use crate::error::{CliError, Outcome};
 
 /// Name prefix of the temporary directories.
 const NAME: &str = "mete-dev-";

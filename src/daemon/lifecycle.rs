@@ -6,12 +6,12 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
+use mete_cli::error::Outcome;
 use mete_common::metrics;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use super::{address_of, bind_flag, endpoints, raise_file_limit};
-use crate::error::Outcome;
 
 /// A daemon that waits for another counts as started after this time, or `systemctl start` of the
 /// first of three masters would fail.

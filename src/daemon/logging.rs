@@ -2,13 +2,12 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{log_notes, stderr};
 use mete_model::Code;
 use tracing::Metadata;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
-
-use crate::error::{CliError, Outcome};
-use crate::output::{log_notes, stderr};
 
 /// Starts the log: text on a terminal, JSON otherwise. `with_events` adds cluster events to the
 /// default level. `METE_LOG` overrides the level, and `METE_LOG_FORMAT` the format.

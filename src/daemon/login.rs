@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use clap::ValueHint::DirPath;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
 use mete_client::security::local::{self, Socket};
 use mete_client::security::wire::MemberKind;
 use mete_client::security::{Credentials, default_home};
 use mete_model::Code;
 
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 use crate::values;
 
 /// How soon the host's users learn of a new master.
@@ -53,6 +53,6 @@ async fn serve(host: Credentials) -> Outcome {
         never = socket.serve(&host, Arc::new(|uid, _| local::person(uid))) => match never {},
         never = socket.keep_published(&host) => match never {},
         never = host.maintain(REFRESH_INTERVAL) => match never {},
-        () = super::stop_signal() => Ok(()),
+        () = mete_cli::signals::stop_signal() => Ok(()),
     }
 }

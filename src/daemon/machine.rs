@@ -7,10 +7,10 @@ use std::path::Path;
 use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, discover};
 use mete_agent::fake;
+use mete_cli::error::{CliError, Outcome};
 use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
 
 use super::fake_size::FakeSize;
-use crate::error::{CliError, Outcome};
 
 /// The most memory that is reserved for the host.
 const RESERVED: u64 = 1 << 30;

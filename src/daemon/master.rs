@@ -9,19 +9,20 @@ use clap::{Args, Subcommand};
 use mete_broker::config::Config;
 use mete_broker::error::RunError;
 use mete_broker::server::Listeners;
+use mete_cli::client::{Cluster, admin};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::view::Ordered;
+use mete_cli::output::{Style, View, note, view};
+use mete_cli::signals::stop_signal;
 use mete_model::Code;
 use mete_proto::admin::v1::AddMasterRequest;
 use uuid::Uuid;
 
 use super::secure::{self, MasterSecure};
-use super::{address_of, announced, bind, stop_signal};
-use crate::client::{Cluster, admin};
+use super::{address_of, announced, bind};
 use crate::config::flags::Flags;
 use crate::config::master::Master;
 use crate::config::sources::load_local;
-use crate::error::{CliError, Outcome};
-use crate::output::view::Ordered;
-use crate::output::{Style, View, note, view};
 use crate::values;
 
 /// Timeout for the request to join a cluster.

@@ -5,6 +5,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+pub use lifecycle::supervised;
+pub use logging::start_log;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
 use mete_client::security::Credentials;
 use mete_client::security::rights::kind_word;
 use mete_client::security::wire::MemberKind;
@@ -13,8 +17,6 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 
 use crate::config::listener_at;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 
 pub mod agent;
 pub mod backup;
@@ -36,9 +38,6 @@ pub mod master;
 pub mod secure;
 pub mod service;
 pub mod teardown;
-
-pub use lifecycle::supervised;
-pub use logging::start_log;
 
 /// Binds a listener, which must be on loopback unless `insecure` is set or the daemon is secure.
 ///
@@ -175,20 +174,6 @@ async fn serves(address: &str) {
             }
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Waits for Ctrl-C or SIGTERM.
-pub async fn stop_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = match signal(SignalKind::terminate()) {
-        Ok(terminate) => terminate,
-        // Without it only Ctrl-C is left.
-        Err(_) => return drop(tokio::signal::ctrl_c().await),
-    };
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
     }
 }
 

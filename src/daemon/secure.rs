@@ -9,6 +9,10 @@ use clap::ValueHint::{DirPath, FilePath};
 use clap::{ArgGroup, Args};
 use mete_broker::security::directory;
 use mete_broker::store::SledStore;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::view::Ordered;
+use mete_cli::output::{Style, View, note, view};
+use mete_cli::text_file;
 use mete_client::address::{interfaces, wildcard_port};
 use mete_client::security::Credentials;
 use mete_client::security::pki::Authority;
@@ -18,10 +22,7 @@ use mete_model::Code;
 use crate::config::master::{DEFAULT_PORT, Master};
 use crate::config::sources::Resolved;
 use crate::config::{listener_at, listener_towards};
-use crate::error::{CliError, Outcome};
-use crate::output::view::Ordered;
-use crate::output::{Style, View, note, view};
-use crate::{text_file, values};
+use crate::values;
 
 /// `master secure`.
 #[derive(Clone, Debug, Args)]

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use mete_cli::client::{Cluster, preflight};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
+use mete_cli::signals::stop_signal;
 use mete_model::Code;
 use mete_model::quota::Band;
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::{Claim, ClaimTerms, Shape};
 
 use super::batch::{from_sdk, is_restored};
-use super::stop_signal;
-use crate::client::{Cluster, preflight};
 use crate::config::flags::Flags;
 use crate::config::service::Service;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 
 /// The framework starts without the check of its band if no leader answers in this time.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mete_cli::client::{Cluster, admin};
+use mete_cli::error::Outcome;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, RemoveFrameworkRequest};
 use mete_proto::types::v1::RunRef;
-
-use crate::client::{Cluster, admin};
-use crate::error::Outcome;
 
 /// Timeout for the whole teardown.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(8);

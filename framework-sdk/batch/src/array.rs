@@ -1,20 +1,23 @@
 //! Parses Slurm-style array specs: `0-99`, `0-99:2` or `1,3,7`, with an optional `%8` throttle.
 
-pub(crate) const MAX_ELEMENTS: usize = 1_000_000;
+/// Maximum number of elements in an array.
+pub const MAX_ELEMENTS: usize = 1_000_000;
 
 pub(crate) const MAX_INDEX: u32 = 9_999_999;
 
+/// A parsed array spec.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Array {
+pub struct Array {
     /// Sorted, unique and not empty.
     pub indices: Vec<u32>,
     /// Maximum number of elements that run at a time; 0 for no limit.
     pub throttle: u32,
 }
 
+/// Why an array spec is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}; use ranges such as 0-99, 0-99:2 or 1,3,7, and append %8 to run 8 at a time")]
-pub(crate) struct BadArray(String);
+pub struct BadArray(String);
 
 impl std::str::FromStr for Array {
     type Err = BadArray;

@@ -10,7 +10,7 @@ const MAX_CONDITIONS: usize = 1_000;
 
 /// The state that the other job must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum After {
+pub enum After {
     /// It has started, or ended without running.
     Begun,
     /// It has ended.
@@ -38,8 +38,9 @@ impl After {
     }
 }
 
+/// One condition of a dependency.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Condition {
+pub enum Condition {
     /// A condition on another job.
     Job {
         /// The state that it must reach.
@@ -57,19 +58,20 @@ pub(crate) enum Condition {
 
 /// What a job waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Dependency {
+pub struct Dependency {
     /// In the order in which they were written.
     pub conditions: Vec<Condition>,
     /// Any one condition suffices; otherwise all must hold.
     pub any: bool,
 }
 
+/// Why a dependency is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0}; use afterok:JOB, after, afterany, afternotok, aftercorr or singleton, joined by \
      ',' (all) or '?' (any)"
 )]
-pub(crate) struct BadDependency(pub(crate) String);
+pub struct BadDependency(pub(crate) String);
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

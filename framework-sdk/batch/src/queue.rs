@@ -53,7 +53,7 @@ use crate::records;
 use crate::refused::Refused;
 
 /// Maximum number of jobs, including ended ones.
-pub(crate) const MAX_JOBS: usize = 10_000;
+pub const MAX_JOBS: usize = 10_000;
 
 /// How long an ended job is kept, in milliseconds.
 const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use mete_sdk::Code;
 use tonic::Status;
-use tonic_types::ErrorDetails;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// A rejected request.
 #[derive(Clone, Debug, PartialEq, Eq)]

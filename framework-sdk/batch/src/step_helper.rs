@@ -9,31 +9,30 @@ use std::io;
 use mete_proto::exec::STEP_HELPER;
 use mete_sdk::node::{Exec, NodeClient, Session, SessionEvent};
 use mete_sdk::{Code, Error, Reason, RunId};
-use serde::Deserialize;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde::de::IgnoredAny;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 /// The variable from which the agent takes the path of the script's stdin.
-pub(crate) const INPUT: &str = "METE_STDIN_FILE";
+pub const INPUT: &str = "METE_STDIN_FILE";
 
-/// The first argument that makes the mete binary call [`main`].
+/// The first argument that makes the mete binary run the helper.
 pub const ARGUMENT: &str = "__step";
 
 /// The variable that marks a job that has its GPUs only through `--exclusive`.
-pub(crate) const IMPLICIT_GPUS: &str = "METE_IMPLICIT_GPUS";
+pub const IMPLICIT_GPUS: &str = "METE_IMPLICIT_GPUS";
 
-pub(crate) const UNEXPECTED: &str = "unexpected reply from the step helper";
+/// The error for a reply that does not match the request.
+pub const UNEXPECTED: &str = "unexpected reply from the step helper";
 
 const MAX_PART_BYTES: u32 = 1 << 30;
 
 /// Input and output have their own flow control, and a task causes only a few other messages.
 const MAX_QUEUED_FRAMES: usize = 1 << 20;
 
-pub(crate) const CHUNK_BYTES: usize = 16 << 10;
+/// The size of one chunk of input or output.
+pub const CHUNK_BYTES: usize = 16 << 10;
 
 /// Which processes of a job get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +44,11 @@ pub(crate) enum Target {
 
 /// Queues frames in order, without blocking.
 #[derive(Clone, Debug)]
-pub(crate) struct Sender(mpsc::Sender<(Vec<u8>, Option<OwnedSemaphorePermit>)>);
+pub struct Sender(mpsc::Sender<(Vec<u8>, Option<OwnedSemaphorePermit>)>);
 
 impl Sender {
     /// The stream closes when the last clone is dropped.
-    pub(crate) fn new(mut stream: impl AsyncWrite + Send + Unpin + 'static) -> Self {
+    pub fn new(mut stream: impl AsyncWrite + Send + Unpin + 'static) -> Self {
         let (sender, mut frames) = mpsc::channel::<(Vec<u8>, _)>(MAX_QUEUED_FRAMES);
         tokio::spawn(async move {
             while let Some((frame, _permit)) = frames.recv().await
@@ -59,12 +58,13 @@ impl Sender {
         Self(sender)
     }
 
-    pub(crate) fn send(&self, message: &impl Serialize) {
+    /// Queues a message without bytes.
+    pub fn send(&self, message: &impl Serialize) {
         self.send_bytes(message, &[], None);
     }
 
     /// Holds `permit` until the frame is written. The reading side notices a lost peer.
-    pub(crate) fn send_bytes(
+    pub fn send_bytes(
         &self,
         message: &impl Serialize,
         bytes: &[u8],
@@ -81,7 +81,7 @@ impl Sender {
 }
 
 /// Reads one frame. Not cancel-safe.
-pub(crate) async fn receive<T: DeserializeOwned>(
+pub async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<(T, Vec<u8>)> {
     let (mut json, mut bytes) = (Vec::new(), Vec::new());

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use mete_model::Code;
 use tonic::Status;
-use tonic_types::ErrorDetails;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// A status with a reason code.
 pub(crate) fn refusal(status: tonic::Code, code: Code, text: String) -> Status {

@@ -3,14 +3,14 @@
 use clap::Args;
 use mete_batch::submit::moments::Moment;
 use mete_batch::submit::rules;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm_protected;
+use mete_cli::error::{CliError, Outcome};
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
 
-use crate::cli::support::client::Client;
-use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::verdicts;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
 
 /// `hold`, `requeue`.
 #[derive(Clone, Debug, Args)]

@@ -1,16 +1,15 @@
 //! `mete batch cancel`: cancels jobs or array elements.
 
 use clap::Args;
-use mete_proto::batch::v1::{CancelRequest, JobState};
-use mete_proto::types::v1::Verdict;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm_protected;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{self};
+use mete_cli::output::note;
+use mete_proto::batch::v1::JobState;
 
-use super::list;
-use crate::cli::support::client::Client;
-use crate::cli::support::confirm::confirm_protected;
 use crate::cli::support::verdicts;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 use crate::values;
 
 /// `cancel`.
@@ -33,7 +32,7 @@ pub struct Cancel {
 pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String>) -> Outcome {
     if let Some(user) = &user {
         let states = [JobState::Pending, JobState::Running].map(i32::from);
-        let jobs = list::fetch(client, user, &states).await?;
+        let jobs = jobs::fetch(client, user, &states).await?;
         names.extend(jobs.into_iter().map(|row| row.job));
         if names.is_empty() {
             note(&format!("{user} has no pending or running jobs"));
@@ -44,7 +43,7 @@ pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String
         .iter()
         .map(|job| format!("job {job} will be cancelled"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
-    let results = send(client, names.clone(), client.globals.dry_run).await?;
+    let results = jobs::cancel(client, names.clone(), client.globals.dry_run).await?;
     // A job that ended after it was listed is not an error.
     let (names, results): (Vec<_>, Vec<_>) = std::iter::zip(names, results)
         .filter(|(_, verdict)| user.is_none() || verdict.code != "ALREADY_TERMINAL")
@@ -53,21 +52,12 @@ pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String
     verdicts::show(client, "CancelledJobs", &names, &results, word, 0)
 }
 
-pub(crate) async fn send(
-    client: &Client,
-    jobs: Vec<String>,
-    dry_run: bool,
-) -> Outcome<Vec<Verdict>> {
-    let request = CancelRequest { jobs, dry_run };
-    let answer = client
-        .cluster
-        .ask_batch(|mut batch| async move { batch.cancel(request).await });
-    Ok(answer.await?.jobs)
-}
-
 /// Cancels one job and prints nothing: for a Ctrl-C in `run`.
 pub async fn cancel_quietly(client: &Client, job: &str) -> Outcome {
-    match send(client, vec![job.to_owned()], false).await?.first() {
+    match jobs::cancel(client, vec![job.to_owned()], false)
+        .await?
+        .first()
+    {
         // A job that has already ended is not an error.
         Some(verdict) if verdict.code != "OK" && verdict.code != "ALREADY_TERMINAL" => {
             Err(CliError::from_verdict(&verdict.code, &verdict.detail))

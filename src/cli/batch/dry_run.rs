@@ -1,30 +1,17 @@
 //! Prints the leader's forecast of whether and where a job starts, or why it waits: in full for
 //! `submit --dry-run`, and as a warning for a submitted job that cannot run.
 
+use mete_cli::command::Client;
+use mete_cli::error::{Outcome, exit};
+use mete_cli::jobs::reasons;
+use mete_cli::jobs::submission::forecast;
+use mete_cli::output::{View, note};
 use mete_model::Code;
 use mete_proto::batch::v1::SubmitResponse;
-use mete_proto::explain::v1::{ClaimPreview, Outlook, PreviewRequest, PreviewResponse};
+use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
 use super::submit::{SubmittedView, noun};
-use crate::cli::support::client::Client;
 use crate::cli::why;
-use crate::client::explain;
-use crate::error::{Outcome, exit};
-use crate::output::{View, note};
-
-pub(crate) async fn forecast(
-    client: &Client,
-    answer: &SubmitResponse,
-    skip_preemption: bool,
-) -> Outcome<PreviewResponse> {
-    let request = PreviewRequest {
-        framework: answer.framework_id.clone(),
-        claims: answer.claim.iter().cloned().collect(),
-        skip_preemption,
-    };
-    let call = |channel| async { explain(channel).preview(request.clone()).await };
-    client.cluster.read(call).await
-}
 
 /// Warns if a submitted job would not fit even an idle cluster. Without a forecast it is silent.
 pub async fn warn_if_infeasible(client: &Client, answer: &SubmitResponse) {
@@ -71,7 +58,7 @@ fn with_conditions(preview: ClaimPreview, answer: &SubmitResponse) -> ClaimPrevi
     ClaimPreview {
         outlook: outlook.into(),
         count: preview.count,
-        reason: Some(why::reason(&answer.waits, "framework", detail)),
+        reason: Some(reasons::reason(&answer.waits, "framework", detail)),
         ..ClaimPreview::default()
     }
 }

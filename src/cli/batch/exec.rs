@@ -2,17 +2,16 @@
 
 use clap::Args;
 use mete_broker::admin::find::abbreviates;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{self, label, source};
+use mete_cli::logs::{Source, refresh_source};
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 
-use super::logs::{label, source};
-use super::{list, show};
 use crate::cli::sessions;
 use crate::cli::sessions::exec::{EXEC_HELP, ExecOptions};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::{Source, refresh_source};
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
 
 /// Maximum number of elements listed in an error.
 const MAX_LISTED_ELEMENTS: usize = 8;
@@ -46,7 +45,7 @@ pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
 
 /// Finds the one running element that `job` names. Several matches are an error.
 async fn place(client: &Client, job: &str) -> Outcome<Source> {
-    let (row, spec, elements) = show::get(client, job).await?;
+    let (row, spec, elements) = jobs::get(client, job).await?;
     let given = job.split_once('/').map_or(job, |(name, _)| name);
     if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
         let sentence = format!(
@@ -55,7 +54,7 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
         );
         return Err(CliError::new(Code::Ambiguous, sentence));
     }
-    show::require_owner(&row, "run commands in it")?;
+    jobs::require_owner(&row, "run commands in it")?;
     if !row.in_session.is_empty() {
         let error = CliError::new(Code::Unsupported, format!("{job} runs inside executors"));
         return Err(error.next(
@@ -89,7 +88,7 @@ fn none_runs(row: &JobRow) -> CliError {
     let sentence = format!(
         "{} is {}: none of its elements is running",
         row.job,
-        list::state_name(row.state())
+        jobs::state_name(row.state())
     );
     if row.ended_ms != 0 {
         return CliError::new(Code::AlreadyTerminal, sentence)

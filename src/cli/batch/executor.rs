@@ -1,11 +1,10 @@
 //! `mete batch executor`: runs a session's executor against the selected cluster.
 
 use mete_batch::executor::{self, Connect, Executor, ExecutorError};
+use mete_cli::client::Cluster;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::signals::stop_signal;
 use mete_model::Code;
-
-use crate::client::Cluster;
-use crate::daemon::stop_signal;
-use crate::error::{CliError, Outcome};
 
 /// Runs the executor and returns its exit code: 125 outside a session's task, and 1 if the program
 /// fails repeatedly.

@@ -4,12 +4,11 @@
 //! signal, 126 and 127 if the command could not be executed, 125 if mete failed before it started,
 //! and otherwise 1.
 
+use mete_cli::error::exit;
+use mete_cli::jobs::state_name;
+use mete_cli::output::shared::{exit_code, exit_signal};
+use mete_cli::output::view;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
-
-use super::list::state_name;
-use crate::error::exit;
-use crate::output::shared::{exit_code, exit_signal};
-use crate::output::view;
 
 /// The exit code after Ctrl-C: 128 + SIGINT.
 pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;

@@ -3,20 +3,20 @@
 //! Terminal output has prompts and redraws that a line-based log cannot carry, so this attaches to
 //! the task itself. It falls back to the log only if the task has already ended.
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::watch::JobWatch;
+use mete_cli::jobs::{no_job, source};
+use mete_cli::logs::{CopyOptions, Reading, Source, copy};
+use mete_cli::output::note;
+use mete_cli::output::progress::Progress;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec};
 
 use super::exit_code::{self, INTERRUPTED};
-use super::logs::{launch_failure, source};
+use super::logs::launch_failure;
 use super::run::say_ending;
-use super::show::no_job;
-use super::watch::JobWatch;
 use crate::cli::sessions::attach::{AttachEnd, converse};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::{CopyOptions, Reading, Source, copy};
-use crate::error::{CliError, Outcome};
-use crate::output::note;
-use crate::output::progress::Progress;
 
 /// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {

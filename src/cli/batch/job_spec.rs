@@ -3,18 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mete_batch::slurm::submit;
 use mete_batch::submit::flags::JobFlags;
 use mete_batch::submit::{Fault, Roles, SubmitError, Submitter, job};
-use mete_client::security::{Credentials, UMASK_VARIABLE};
+use mete_cli::client::context::{ClientConfig, config_path};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::jobs::submission::add_umask;
+use mete_cli::output::{View, note, out_bytes, view};
+use mete_cli::text_file;
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
-
-use crate::client::context::{ClientConfig, config_path};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{View, note, out_bytes, view};
-use crate::text_file;
+use mete_slurm::submit;
 
 const SUBMITTER: Submitter = Submitter {
     apply_sbatch: submit::apply,
@@ -56,22 +55,6 @@ pub(super) fn build(
     let mut spec = job::spec(flags, file, command, SUBMITTER)?;
     add_umask(&mut spec);
     Ok(spec)
-}
-
-/// Gives the job its submitter's umask in a secure cluster.
-pub(crate) fn add_umask(spec: &mut JobSpec) {
-    // In an open cluster, a strict umask would hide the agent's files from their submitter.
-    if Credentials::of_process().is_some()
-        && let Some(umask) = umask()
-    {
-        spec.environment.insert(UMASK_VARIABLE.to_owned(), umask);
-    }
-}
-
-fn umask() -> Option<String> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|it| it.strip_prefix("Umask:"))?;
-    Some(value.trim().to_owned())
 }
 
 /// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.

@@ -1,26 +1,14 @@
 //! `mete batch list`: lists jobs, newest first, with the reason why each pending job waits.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use mete_batch::hostlist;
-use mete_batch::submit::job;
-use mete_client::admin::access;
-use mete_client::security::Credentials;
-use mete_client::security::wire::WhoAmIRequest;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{Waits, command, exit, fetch, has_exit, own_user, reasons, state_name, waits};
+use mete_cli::output::view::{Time, non_zero};
+use mete_cli::output::{Format, Listing, Table, display, nearest, view};
 use mete_model::Code;
-use mete_proto::admin::v1::object::Object as Content;
-use mete_proto::admin::v1::{Filter, Kind, Object};
-use mete_proto::batch::v1::{JobRow, JobState, ListRequest};
-
-use crate::cli::support::client::Client;
-use crate::cli::why;
-use crate::error::{CliError, Outcome};
-use crate::output::view::{Time, non_zero};
-use crate::output::{Format, Listing, Table, display, nearest, view};
-
-/// The claim label that holds the job's id.
-const LABEL: &str = "job";
+use mete_proto::batch::v1::{JobRow, JobState};
 
 const MAX_NODES_WIDTH: usize = 32;
 
@@ -110,102 +98,12 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         Waits::new()
     });
     waits.extend(jobs.iter().filter_map(|job| {
-        let held = why::held_back(job)?;
+        let held = reasons::held_back(job)?;
         Some((job.job.clone(), (held.code, held.detail)))
     }));
     let mut listing = listing(&jobs, &waits, client.style.format == Format::Wide);
     listing.warnings = warnings;
     listing.print(&client.style)
-}
-
-/// Fetches all pages. An empty user or list of states matches every job.
-pub(crate) async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
-    let mut jobs = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let request = ListRequest {
-            user: user.to_owned(),
-            states: states.to_vec(),
-            page_token,
-            page_size: 0,
-        };
-        let page = client
-            .cluster
-            .ask_batch(|mut batch| async move { batch.list(request).await });
-        let page = page.await?;
-        jobs.extend(page.jobs);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(jobs);
-        }
-    }
-}
-
-/// The user whom the caller's jobs belong to.
-pub(crate) async fn own_user(client: &Client) -> Outcome<String> {
-    if Credentials::of_process().is_none() {
-        return Ok(job::user());
-    }
-    let call = |channel| async move { access(channel).who_am_i(WhoAmIRequest {}).await };
-    let answer = client.cluster.read(call).await?;
-    Ok(answer.rights.unwrap_or_default().user)
-}
-
-/// A job's command line, or a placeholder for another user's.
-pub(crate) fn command(row: &JobRow) -> String {
-    if row.redacted {
-        "(hidden)".to_owned()
-    } else {
-        row.command.join(" ")
-    }
-}
-
-/// Why jobs wait, by name: `(code, detail)`.
-pub(crate) type Waits = BTreeMap<String, (String, String)>;
-
-/// Fetches the leader's waiting reason for every pending job in one request.
-pub(crate) async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
-    waits_of(client, jobs, |job| job.state() == JobState::Pending).await
-}
-
-/// The same for the jobs that match `which`.
-pub(crate) async fn waits_of(
-    client: &Client,
-    jobs: &[JobRow],
-    which: fn(&JobRow) -> bool,
-) -> Outcome<Waits> {
-    let mut waiting = jobs.iter().filter(|job| which(job));
-    let mut filter = Filter {
-        states: vec!["waiting".to_owned()],
-        ..Filter::default()
-    };
-    match (waiting.next(), waiting.next()) {
-        (None, _) => return Ok(Waits::new()),
-        (Some(only), None) => {
-            filter.labels = BTreeMap::from([(LABEL.to_owned(), why::claimant(only).to_owned())]);
-        }
-        (Some(_), Some(_)) => {}
-    }
-    let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
-    let mut waits: Waits = claims.into_iter().filter_map(reason).collect();
-    for job in jobs.iter().filter(|job| which(job)) {
-        // A job that was just submitted or requeued may have no claim or decision yet.
-        let reason = waits.get(why::claimant(job)).cloned().unwrap_or_else(|| {
-            let detail = "the leader has not evaluated the job's claim yet";
-            (Code::NotDecided.to_string(), detail.to_owned())
-        });
-        waits.insert(job.job.clone(), reason);
-    }
-    Ok(waits)
-}
-
-/// The job that a claim belongs to, and its waiting reason.
-fn reason(object: Object) -> Option<(String, (String, String))> {
-    let Some(Content::Claim(row)) = object.object else {
-        return None;
-    };
-    let job = row.status?.claim?.labels.remove(LABEL)?;
-    (!row.reason.is_empty()).then_some((job, (row.reason, row.reason_detail)))
 }
 
 fn state(word: &str) -> Outcome<i32> {
@@ -221,12 +119,6 @@ fn state(word: &str) -> Outcome<i32> {
         CliError::new(Code::Usage, format!("unknown job state '{word}'{near}"))
             .fact(format!("valid states: {}", known.join(", "))),
     )
-}
-
-/// The name of a state in tables and JSON.
-#[must_use]
-pub fn state_name(state: JobState) -> String {
-    display::bare(state.as_str_name(), "JOB_STATE_")
 }
 
 fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
@@ -280,22 +172,6 @@ pub(super) fn done(row: &JobRow) -> u32 {
     finished.saturating_add(row.cancelled)
 }
 
-/// Whether the job has an exit code: it has ended, and its command ran.
-fn has_exit(row: &JobRow) -> bool {
-    let some = row.exit_code != 0 || row.exit_signal != 0;
-    row.ended_ms != 0 && (some || row.state() == JobState::Completed)
-}
-
-/// `7`, `9:11`, or nothing where there is no code.
-#[must_use]
-pub fn exit(row: &JobRow) -> String {
-    match (has_exit(row), row.exit_signal) {
-        (false, _) => String::new(),
-        (true, 0) => row.exit_code.to_string(),
-        (true, signal) => format!("{}:{signal}", row.exit_code),
-    }
-}
-
 /// Describes an unhealthy state; empty if the job is running, completed or cancelled.
 #[must_use]
 pub fn problem(state: JobState, reason: &str) -> String {
@@ -312,8 +188,9 @@ pub fn problem(state: JobState, reason: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
+
     use super::*;
-    use crate::output::Style;
 
     #[test]
     fn a_list_shows_state_progress_and_exit() {

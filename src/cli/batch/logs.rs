@@ -4,16 +4,17 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use clap::Args;
+use mete_cli::client::{Cluster, completions};
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{self, label, source, unreachable};
+use mete_cli::logs::{CopyOptions, Reading, Source, copy, print_end};
+use mete_cli::output::note;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow};
 use tokio::task::JoinSet;
 
-use super::{exit_code, session, show, unreachable};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::{CopyOptions, Reading, Source, copy, print_end};
-use crate::client::{Cluster, completions};
-use crate::error::{CliError, Outcome};
-use crate::output::note;
+use super::{exit_code, session, show};
 
 /// Maximum number of logs read concurrently; the rest are queued.
 pub const MAX_CONCURRENT_LOGS: usize = 128;
@@ -41,7 +42,7 @@ async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome
     if !with_exit_code {
         return Ok(0);
     }
-    let (row, _, _) = show::get(client, job).await?;
+    let (row, _, _) = jobs::get(client, job).await?;
     Ok(exit_code::of_row(&row).code)
 }
 
@@ -50,9 +51,9 @@ async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome
 /// # Errors
 /// The request failed; `NOT_FOUND` if no element has run.
 pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
-    let job = show::details(client, &flags.job).await?;
+    let job = jobs::details(client, &flags.job).await?;
     let (row, spec, elements) = (job.row, job.spec, job.elements);
-    show::require_owner(&row, "read its output")?;
+    jobs::require_owner(&row, "read its output")?;
     if spec.reuse > 0 {
         // Elements that reuse grants write into the logs of their executors.
         let job = row.in_session;
@@ -126,33 +127,6 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     final_code(client, &flags.job, flags.exit_code).await
 }
 
-/// An element's display name: `JOB/INDEX` in an array, otherwise the job's id.
-#[must_use]
-pub fn label(row: &JobRow, element: &Element) -> String {
-    if row.array {
-        format!("{}/{}", row.job, element.index)
-    } else {
-        row.job.clone()
-    }
-}
-
-/// The log of an element's latest attempt, or of the one before.
-///
-/// # Errors
-/// `NOT_FOUND` if there is no previous attempt; otherwise as [`Source::new`].
-pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
-    let mut reference = element.run.clone();
-    let label = label(row, element);
-    if previous && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut()) {
-        if run.attempt <= 1 {
-            let sentence = format!("{label} has no previous attempt");
-            return Err(CliError::new(Code::NotFound, sentence));
-        }
-        run.attempt = run.attempt.saturating_sub(1);
-    }
-    Source::new(&label, reference.as_ref(), &element.node_address)
-}
-
 /// A line to print in place of the log of an element that could not be started.
 #[must_use]
 pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
@@ -163,7 +137,7 @@ pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
 }
 
 async fn nothing(client: &Client, row: &JobRow) -> CliError {
-    let state = super::list::state_name(row.state());
+    let state = mete_cli::jobs::state_name(row.state());
     let mut error = CliError::new(
         Code::NotFound,
         format!("{} is {state}; it has no log", row.job),

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::logs::Source;
+use mete_cli::output::note;
 use mete_model::Code;
-
-use crate::cli::support::logs::Source;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 
 /// Every loss is reported at once, but only an element's last attempt makes the command fail: a
 /// later attempt writes the output again.

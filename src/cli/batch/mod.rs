@@ -21,12 +21,13 @@ pub mod session;
 pub mod show;
 pub mod stats;
 pub mod submit;
-pub mod unreachable;
 pub mod wait;
-pub mod watch;
 
 use clap::Subcommand;
 use mete_batch::executor::Executor;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
 
 use self::alter::{Jobs, Release, Set, Signal};
 use self::cancel::Cancel;
@@ -40,10 +41,7 @@ use self::session::Session;
 use self::show::Show;
 use self::submit::Submit;
 use self::wait::Wait;
-use super::support::client::Client;
 use crate::config::flags::Flags;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
 
 /// `batch …`.
 #[derive(Clone, Debug, Subcommand)]

@@ -2,15 +2,14 @@
 //! of the same job, inside that element's cgroup. The command ends with the element.
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{self, source};
 use mete_model::Code;
 
 use super::exec::is_running;
-use super::logs::source;
-use super::show;
 use crate::cli::sessions;
 use crate::cli::sessions::exec::ExecOptions;
-use crate::cli::support::client::Client;
-use crate::error::{CliError, Outcome};
 
 /// The ssh options that take a value.
 const WITH_VALUE: &str = "bcDeFiJLlmOopQRSWw";
@@ -74,7 +73,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
         ))
     })?;
     // Fetch only one element, because this runs once per rank of a possibly large job.
-    let (row, _, elements) = show::get(client, &format!("{job}/{rank}"))
+    let (row, _, elements) = jobs::get(client, &format!("{job}/{rank}"))
         .await
         .map_err(CliError::with_mete_exit_code)?;
     let Some(place) = elements.iter().find(is_running) else {

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use clap::Args;
 use mete_batch::submit::flags::JobFlags;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::jobs::watch::JobWatch;
+use mete_cli::jobs::{self, label, source, state_name, submission, unreachable};
+use mete_cli::logs::{self, CopyOptions, Reading, Source, Target};
+use mete_cli::output::progress::Progress;
+use mete_cli::output::{View, note};
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::exit_code::{self, ExitSource, INTERRUPTED, JobEndView, JobExit};
-use super::list::state_name;
-use super::logs::{LogCopier, Logs, label, launch_failure, source};
+use super::logs::{LogCopier, Logs, launch_failure};
 use super::missing_output::MissingOutput;
-use super::watch::JobWatch;
-use super::{cancel, dry_run, interactive, job_spec, show, submit, unreachable};
+use super::{cancel, dry_run, interactive, job_spec, show};
 use crate::cli::sessions::attach::send_input;
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::{self, CopyOptions, Reading, Source, Target};
-use crate::client::completions;
-use crate::error::{CliError, Outcome, exit};
-use crate::output::progress::Progress;
-use crate::output::{View, note};
 
 /// How often the waiting reason of a pending job is fetched.
 const REASON_INTERVAL: Duration = Duration::from_secs(3);
@@ -78,7 +78,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
     let ours = |error: CliError| error.exit(exit::METE_FAILED);
     let tried = client.globals.dry_run;
-    let answer = submit::send(client, spec, tried).await.map_err(ours)?;
+    let answer = submission::send(client, spec, tried).await.map_err(ours)?;
     if tried {
         return dry_run::print(client, &answer).await;
     }
@@ -232,7 +232,7 @@ impl<'a> JobFollower<'a> {
                 _ = tokio::signal::ctrl_c() => return Ok(None),
             }
         }
-        let row = self.row.clone().ok_or_else(|| show::no_job(&self.job))?;
+        let row = self.row.clone().ok_or_else(|| jobs::no_job(&self.job))?;
         let ending = match &self.element {
             Some(element) if !row.array => exit_code::of_element(element),
             Some(_) | None => exit_code::of_row(&row),

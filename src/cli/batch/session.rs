@@ -8,17 +8,18 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use mete_batch::submit::flags::{JobFlags, Needs};
 use mete_batch::submit::{job, rules};
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{self, submission};
+use mete_cli::output::{note, out};
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;
 
 use super::list::{self, List};
 use super::logs::Logs;
-use super::{alter, cancel, exit_code, job_spec, show, submit};
-use crate::cli::support::client::Client;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::{note, out};
+use super::{alter, cancel, exit_code, job_spec, submit};
 use crate::values;
 
 /// How often `-f` polls for new answers.
@@ -107,7 +108,7 @@ pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
 
 async fn start(client: &Client, flags: StartSession) -> Outcome {
     let spec = spec(flags)?;
-    let answer = submit::send(client, spec, client.globals.dry_run).await?;
+    let answer = submission::send(client, spec, client.globals.dry_run).await?;
     let name = &answer.job;
     if client.globals.dry_run {
         note("the session would be started");
@@ -231,7 +232,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
         }
         page_token = page.next_page_token;
     }
-    let (row, _, _) = show::get(client, &row.job).await?;
+    let (row, _, _) = jobs::get(client, &row.job).await?;
     if row.failed > 0 {
         let job = &row.job;
         note(&format!(

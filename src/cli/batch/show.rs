@@ -3,22 +3,20 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use mete_model::{Bytes, Code};
-use mete_proto::batch::v1::{
-    Element, GetRequest, JobRow, JobSpec, JobState, OutputFiles, PastAttempt,
-};
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::explain;
+use mete_cli::jobs::{JobDetails, details, reasons, sheet, state_name};
+use mete_cli::output::display::{self, band_name};
+use mete_cli::output::shared::{ShapeView, UsageView, exit_code, exit_signal};
+use mete_cli::output::view::{Time, non_empty};
+use mete_cli::output::{Listing, Table, View, view};
+use mete_model::Bytes;
+use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState, PastAttempt};
 use mete_proto::explain::v1::Subject;
 
-use super::list::{self, JobSummary, state_name};
-use super::unreachable;
-use crate::cli::support::client::Client;
-use crate::cli::why;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::display::{self, band_name};
-use crate::output::shared::{ShapeView, UsageView, exit_code, exit_signal};
-use crate::output::view::{Time, non_empty};
-use crate::output::{Listing, Table, View, view};
+use super::list::{self, JobSummary};
 
 /// Maximum number of elements in text output; JSON has all.
 const MAX_SHOWN: usize = 20;
@@ -105,144 +103,19 @@ pub async fn show(client: &Client, name: &str) -> Outcome {
     JobInFullView::new(&job, reason).print_checked(&client.style, None, &text, &problem)
 }
 
-pub(super) fn no_job(name: &str) -> CliError {
-    CliError::new(Code::NotFound, format!("no job '{name}'"))
-}
-
-/// Refuses `action` on another user's job, also one that has no agent to refuse it yet.
-pub(crate) fn require_owner(row: &JobRow, action: &str) -> Outcome {
-    if !row.redacted {
-        return Ok(());
-    }
-    let (job, user) = (&row.job, &row.user);
-    let sentence = format!("{job} belongs to '{user}'; only its owner or an admin may {action}");
-    Err(CliError::new(Code::Denied, sentence))
-}
-
-/// A job with its elements and earlier attempts.
-#[derive(Clone, Debug)]
-pub struct JobDetails {
-    /// The summary.
-    pub row: JobRow,
-    /// As submitted.
-    pub spec: JobSpec,
-    /// All elements.
-    pub elements: Vec<Element>,
-    /// Attempts that were followed by another.
-    pub past: Vec<PastAttempt>,
-    /// The paths of the output files, if there is one element and it was launched.
-    pub files: Option<OutputFiles>,
-}
-
-/// A job and all its elements.
-pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
-    let details = details(client, name).await?;
-    Ok((details.row, details.spec, details.elements))
-}
-
-/// Like [`get`], but includes earlier attempts.
-pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
-    let (mut elements, mut past) = (Vec::new(), Vec::new());
-    let mut page_token = String::new();
-    loop {
-        let request = GetRequest {
-            job: name.to_owned(),
-            page_token,
-            page_size: 0,
-        };
-        let page = client
-            .cluster
-            .ask_batch(|mut batch| async move { batch.get(request).await });
-        let page = page.await?;
-        elements.extend(page.elements);
-        past.extend(page.past);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(JobDetails {
-                row: page.row.ok_or_else(|| no_job(name))?,
-                spec: page.spec.unwrap_or_default(),
-                files: page.files.filter(|_| elements.len() == 1),
-                elements,
-                past,
-            });
-        }
-    }
-}
-
 /// The main reason why a job waits; `None` if it does not wait or the leader cannot be asked.
 pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     if row.pending == 0 || row.ended_ms != 0 {
         return None;
     }
-    let first = match why::held_back(row) {
+    let first = match reasons::held_back(row) {
         Some(held) => held,
         None => {
-            let answer = why::ask(client, Subject::Job, why::claimant(row), false).await;
+            let answer = explain::ask(client, Subject::Job, reasons::claimant(row), false).await;
             answer.ok()?.reasons.into_iter().next()?
         }
     };
     Some(format!("{}: {}", first.code, first.detail))
-}
-
-fn ceilings(spec: &JobSpec) -> String {
-    let (cpu, pids) = (spec.cpu_limit_milli, spec.pids_limit);
-    let cpu = (cpu > 0).then(|| format!("{} cpu", mete_model::MilliCpu(cpu)));
-    let pids = (pids > 0).then(|| format!("{pids} processes, or the node's limit"));
-    cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
-}
-
-/// The size line of a job: its array spec, or a session's range of executors.
-fn breadth(spec: &JobSpec) -> (&'static str, String) {
-    let Some(session) = spec.session else {
-        return ("array", spec.array.clone());
-    };
-    let mut range = format!("{} to {}", session.min, session.max);
-    if session.closing {
-        range += ", until its tasks are done";
-    }
-    ("executors", range)
-}
-
-/// The job's settings and progress, as names and values.
-pub(crate) fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
-    let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
-    let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms);
-    let counts = format!(
-        "{} pending, {} running, {} completed, {} failed, {} cancelled",
-        row.pending, row.running, row.completed, row.failed, row.cancelled
-    );
-    let limit = if spec.time_limit_ms == 0 {
-        String::new()
-    } else if spec.time_min_ms > 0 {
-        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);
-        format!("{limit}, at least {least}")
-    } else {
-        display::span(spec.time_limit_ms)
-    };
-    vec![
-        ("job", row.job.clone()),
-        ("state", state_name(row.state())),
-        ("reason", row.reason.clone()),
-        ("warning", warning.unwrap_or_default()),
-        ("exit", list::exit(row)),
-        ("user", row.user.clone()),
-        ("role", row.role.clone()),
-        ("band", band_name(spec.band()).to_owned()),
-        ("command", list::command(row)),
-        ("directory", spec.working_directory.clone()),
-        if row.in_session.is_empty() {
-            ("requests", display::shape_text(&spec.shape))
-        } else {
-            ("runs in", row.in_session.clone())
-        },
-        ("at most", ceilings(spec)),
-        breadth(spec),
-        ("elements", if row.array { counts } else { String::new() }),
-        ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
-        ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
-        ("limit", limit),
-        ("output", spec.files.clone().unwrap_or_default().output),
-    ]
 }
 
 fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<String> {
@@ -384,7 +257,7 @@ mod tests {
         element.details_dropped = true;
         let item = view::to_json(&ElementView::new(&element));
         assert_eq!(item["details_dropped"], true);
-        let style = crate::output::Style::default();
+        let style = mete_cli::output::Style::default();
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");
         assert!(table.contains("details discarded"), "{table}");

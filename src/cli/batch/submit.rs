@@ -5,19 +5,17 @@ use std::time::Duration;
 
 use clap::Args;
 use mete_batch::submit::flags::JobFlags;
-use mete_model::Code;
-use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
+use mete_cli::client::completions;
+use mete_cli::client::preflight::check_claim;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::jobs::submission::{needs_trial, send_with};
+use mete_cli::output::{View, display, note, out, view};
+use mete_proto::batch::v1::SubmitResponse;
 use mete_proto::explain::v1::{ClaimPreview, NodeTasks};
-use tokio::time::Instant;
 
-use super::watch::RETRY_INTERVAL;
 use super::{dry_run, job_spec, session, wait};
-use crate::cli::support::client::Client;
 use crate::cli::why::{AdviceView, ReasonView};
-use crate::client::completions;
-use crate::client::preflight::check_claim;
-use crate::error::{CliError, Outcome};
-use crate::output::{View, display, note, out, view};
 
 /// How long a submitted job's warnings may delay the command.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,88 +132,4 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     note(&format!("  mete why job {job}"));
     note(&format!("  mete batch cancel {job}"));
     Ok(0)
-}
-
-/// Submits a job, retrying under one idempotency key so that it is created at most once.
-///
-/// # Errors
-/// The framework rejected the job or did not answer.
-pub async fn send(client: &Client, spec: JobSpec, dry_run: bool) -> Outcome<SubmitResponse> {
-    send_with(client, spec, Vec::new(), dry_run).await
-}
-
-/// Whether the leader checks the job against its role's quota before it is submitted.
-fn needs_trial(spec: &JobSpec) -> bool {
-    spec.gang || spec.band != 0
-}
-
-async fn send_with(
-    client: &Client,
-    spec: JobSpec,
-    input: Vec<u8>,
-    dry_run: bool,
-) -> Outcome<SubmitResponse> {
-    if dry_run || needs_trial(&spec) {
-        let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
-        if let Some(claim) = &trial.claim {
-            if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {
-                let sentence = "the batch framework is too old for --band; upgrade it";
-                return Err(CliError::new(Code::Unsupported, sentence));
-            }
-            check_claim(&client.cluster, claim).await?;
-        }
-        if dry_run {
-            return Ok(trial);
-        }
-    }
-    Box::pin(call(client, spec, input, false)).await
-}
-
-async fn call(
-    client: &Client,
-    spec: JobSpec,
-    input: Vec<u8>,
-    dry_run: bool,
-) -> Outcome<SubmitResponse> {
-    let is_slurm = spec.slurm.is_some();
-    let request = SubmitRequest {
-        spec: Some(spec),
-        key: uuid::Uuid::new_v4().to_string(),
-        dry_run,
-        input: input.into(),
-    };
-    // Fail at once if there is no framework; retry only when a response may have been lost.
-    let mut batch = Ok(client.cluster.batch().await?);
-    let (begun, limit) = (Instant::now(), client.cluster.timeout());
-    let mut is_doubtful = false;
-    loop {
-        let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
-        let error: CliError = match tokio::time::timeout(limit / 2, sent).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) => error,
-            Err(_late) => {
-                let sentence = format!("the batch framework has not answered within {limit:?}");
-                CliError::new(Code::TimedOut, sentence)
-            }
-        };
-        // Older releases see a Slurm request as a job without a shape.
-        if is_slurm && error.is(Code::Invalid) && error.message == "must be given" {
-            let sentence = "the batch framework is too old for Slurm jobs; upgrade it";
-            return Err(CliError::new(Code::Unsupported, sentence));
-        }
-        if !error.is_transient() && !error.is(Code::TimedOut) {
-            return Err(error);
-        }
-        is_doubtful |= !dry_run && !error.is(Code::Busy);
-        if begun.elapsed() >= limit {
-            if !is_doubtful {
-                return Err(error);
-            }
-            return Err(error
-                .fact("the job may have been accepted anyway")
-                .next("mete ps", "check whether it was"));
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-        batch = client.cluster.batch().await;
-    }
 }

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::watch::JobWatch;
+use mete_cli::jobs::{self, state_name};
+use mete_cli::output::progress::Progress;
+use mete_cli::output::{Table, note};
 use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::exit_code::{self, INTERRUPTED, JobEndView};
-use super::list::{done, state_name};
+use super::list::done;
 use super::show;
-use super::watch::JobWatch;
-use crate::cli::support::client::Client;
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::output::progress::Progress;
-use crate::output::{Table, note};
 
 /// What `wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -153,7 +154,7 @@ async fn one(
                 }
             }
         }
-        last.ok_or_else(|| show::no_job(job))
+        last.ok_or_else(|| jobs::no_job(job))
     };
     let Some(deadline) = deadline else {
         return waiting.await;

@@ -10,12 +10,12 @@ use mete_agent::discover::files::{Captured, Files};
 use mete_agent::discover::pci::{PciDevice, PciKind};
 use mete_agent::discover::{Roots, look_at};
 use mete_agent::host::offered;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::{View, note, view};
 use mete_model::{ClassPath, Code, CpuSet, Device, DeviceId, Inventory};
 
 use crate::cli::support::atomic_file::Target;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{View, note, view};
 
 /// Size limit per file. The kernel's hardware files are only a few bytes long.
 const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::progress::Progress;
+use mete_cli::output::{View, display, note};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{DrainNodeRequest, DrainNodeResponse, Kind, Node};
 
 use super::NodeDrainedView;
-use crate::cli::support::client::Client;
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome};
-use crate::output::progress::Progress;
-use crate::output::{View, display, note};
 
 const DEFAULT_DEADLINE: Span = Span::seconds(600);
 const DEFAULT_GRACE: Span = Span::seconds(10);
@@ -104,7 +104,7 @@ async fn drain_to_join(client: &Client, flags: &NodeDrain) -> Outcome<Option<(u6
     }
     // Refuse the same prefixes as a new drain does.
     client.cluster.target(Kind::Node, &flags.node).await?;
-    let found = Some(super::get(client, &flags.node).await?);
+    let found = Some(mete_cli::nodes::get(client, &flags.node).await?);
     // A cordon's drain would leave the pods.
     let found = found.filter(|(_, it)| it.drain_deadline_ms.is_some() && !it.drained_by_cordon);
     if found.is_some() && flags.grace.is_some() {
@@ -123,7 +123,7 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
     let mut key = name.to_owned();
     let mut answered = Instant::now();
     loop {
-        let (revision, node) = match super::get(client, &key).await {
+        let (revision, node) = match mete_cli::nodes::get(client, &key).await {
             Err(error) if error.is(Code::Unreachable) && answered.elapsed() < OUTAGE_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;

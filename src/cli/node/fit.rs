@@ -1,16 +1,17 @@
 //! `mete node fit`: runs the placement algorithm for one task shape on one machine.
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::shared::ShareView;
+use mete_cli::output::{View, display, view};
+use mete_cli::topology::Machine;
 use mete_model::{
     Align, Bytes, ClassPath, DeviceShare, DeviceWant, Layout, Level, MilliCpu, Miss, Resources,
     Shape, fit_on,
 };
 
-use super::machine::{Machine, MachineSource};
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::shared::ShareView;
-use crate::output::{View, display, view};
+use super::machine::{self, MachineSource};
 use crate::values::{self, DeviceCount};
 
 /// `node fit`.
@@ -62,7 +63,7 @@ fn level(text: &str) -> Result<Level, String> {
 /// There is no such node or machine; `CHECK_FAILED` with `--check` if it does not fit.
 pub(super) async fn run(globals: &Globals, flags: &NodeFit) -> Outcome {
     let shape = shape(flags)?;
-    let machine = Machine::load(globals, &flags.source).await?;
+    let machine = machine::load(globals, &flags.source).await?;
     let found = fit_on(&shape, &machine.free, Some(&machine.topology));
     let when_empty = fit_on(&shape, &machine.total, Some(&machine.topology)).is_ok();
     let (text, problem) = match &found {

@@ -4,18 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::ValueHint::AnyPath;
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::tasks::{self, LIVE};
+use mete_cli::topology::Machine;
 use mete_model::device::WHOLE;
-use mete_model::topology::Core;
-use mete_model::{Bytes, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources, Topology};
-use mete_proto::admin::v1::{Filter, Kind, Node, Task};
-use mete_proto::convert::{At, Faults, read_resources, read_topology};
+use mete_model::{Bytes, CpuSet, DeviceId, DeviceShare, MilliCpu, NodeMemory, Resources};
+use mete_proto::admin::v1::{Filter, Kind, Task};
 
-use crate::cli::support::client::Client;
-use crate::cli::task::{self, LIVE};
-use crate::client::completions;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::display;
 use crate::values;
 
 /// Selects the machine to inspect.
@@ -82,144 +80,87 @@ fn granted(text: &str) -> Result<Granted, String> {
     read().ok_or_else(|| form.to_owned())
 }
 
-/// A machine's topology and resources.
-#[derive(Debug)]
-pub(crate) struct Machine {
-    pub(super) name: String,
-    /// The revision at which it was read, for a cluster node.
-    pub(super) revision: Option<u64>,
-    pub(crate) total: Resources,
-    pub(crate) free: Resources,
-    pub(crate) topology: Topology,
-    /// Tasks and their exclusive CPUs.
-    pub(crate) owners: Vec<(String, CpuSet)>,
-}
-
-impl Machine {
-    /// Loads the machine and subtracts the `--granted` resources.
-    ///
-    /// # Errors
-    /// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
-    pub(super) async fn load(globals: &Globals, source: &MachineSource) -> Outcome<Self> {
-        let mut machine = match &source.node {
-            Some(name) => Self::node(&Client::new(globals)?, name).await?,
-            None => Self::files(source)?,
-        };
-        for granted in &source.granted {
-            let taken = machine.resources(granted)?;
-            machine.free.subtract(&taken).map_err(|short| {
-                let fault = format!("not enough free resources on {}: {short}", machine.name);
-                CliError::flag("--granted", fault)
-            })?;
-        }
-        Ok(machine)
-    }
-
-    fn files(source: &MachineSource) -> Outcome<Self> {
-        let inventory = super::capture::read(&source.sysroot, source.reserved.as_ref())?;
-        let topology = inventory.topology.as_deref().cloned();
-        Ok(Self {
-            name: source.sysroot.display().to_string(),
-            revision: None,
-            free: inventory.total.clone(),
-            topology: topology.unwrap_or_default(),
-            total: inventory.total,
-            owners: Vec::new(),
-        })
-    }
-
-    async fn node(client: &Client, name: &str) -> Outcome<Self> {
-        let (revision, node) = super::get(client, name).await?;
-        let filter = Filter {
-            node: node.name.clone(),
-            states: LIVE.map(str::to_owned).into(),
-            ..Filter::default()
-        };
-        let (_, tasks) = client.cluster.list(Kind::Task, filter).await?;
-        let tasks: Vec<Task> = tasks.into_iter().filter_map(task::of).collect();
-        Ok(Self {
-            revision: Some(revision),
-            ..Self::of_node(node, &tasks)
-        })
-    }
-
-    /// A cluster node with its live tasks.
-    pub(crate) fn of_node(node: Node, tasks: &[Task]) -> Self {
-        let mut faults = Faults::default();
-        let mut resources = |resources, field| {
-            let read = read_resources(resources, At::root(field), &mut faults);
-            read.unwrap_or_default()
-        };
-        let total = resources(node.total, "total");
-        let mut free = total.clone();
-        free.saturating_subtract(&resources(node.granted, "granted"));
-        let topology = read_topology(node.topology, At::root("topology"), &mut faults).flatten();
-        let topology =
-            topology.map_or_else(|| flat_topology(&total.cores), |known| (*known).clone());
-        Self {
-            name: node.name,
-            revision: None,
-            total,
-            free,
-            topology,
-            owners: tasks.iter().filter_map(owner).collect(),
-        }
-    }
-
-    fn resources(&self, granted: &Granted) -> Outcome<Resources> {
-        let mut taken = Resources::default();
-        match granted {
-            Granted::Cpus(cpus) => {
-                taken.cores = cpus.clone();
-                taken.cpu = MilliCpu(u64::from(cpus.len()).saturating_mul(1000));
-            }
-            Granted::Device(id) => {
-                let mut devices = self.total.devices.iter();
-                let class = devices
-                    .find(|device| device.id == *id)
-                    .map(|found| &found.class);
-                let missing = || format!("{} has no device {id}", self.name);
-                let class = class.ok_or_else(|| CliError::flag("--granted", missing()))?;
-                taken.devices.push(DeviceShare {
-                    id: id.clone(),
-                    class: class.clone(),
-                    milli: WHOLE,
-                });
-            }
-            Granted::Memory(memory) => taken.memory = *memory,
-            Granted::Local(of, amount) => {
-                if !self.topology.nodes.iter().any(|node| node.id == of.node) {
-                    let missing = format!("{} has no NUMA node {}", self.name, of.node);
-                    return Err(CliError::flag("--granted", missing));
-                }
-                if of.page.is_none() {
-                    taken.memory = Bytes(*amount);
-                }
-                // A machine with one NUMA node does not track memory per node.
-                if of.page.is_some() || self.topology.nodes.len() > 1 {
-                    taken.local = [(*of, *amount)].into_iter().collect();
-                }
-            }
-        }
-        Ok(taken)
-    }
-}
-
-/// A flat topology for a node that reports none, such as a simulated one.
-fn flat_topology(cores: &CpuSet) -> Topology {
-    let core = |cpu| Core {
-        threads: [cpu].into_iter().collect(),
-        core: cpu,
-        ..Core::default()
+/// Loads the machine and subtracts the `--granted` resources.
+///
+/// # Errors
+/// The node or machine does not exist; `USAGE` if a `--granted` resource is not available.
+pub(super) async fn load(globals: &Globals, source: &MachineSource) -> Outcome<Machine> {
+    let mut machine = match &source.node {
+        Some(name) => from_cluster(&Client::new(globals)?, name).await?,
+        None => from_files(source)?,
     };
-    Topology {
-        cores: cores.iter().map(core).collect(),
-        ..Topology::default()
+    for granted in &source.granted {
+        let taken = granted_resources(&machine, granted)?;
+        machine.free.subtract(&taken).map_err(|short| {
+            let fault = format!("not enough free resources on {}: {short}", machine.name);
+            CliError::flag("--granted", fault)
+        })?;
     }
+    Ok(machine)
 }
 
-fn owner(task: &Task) -> Option<(String, CpuSet)> {
-    let cores: CpuSet = task.resources.as_ref()?.cores.parse().ok()?;
-    let run = display::run(task.run.as_ref()?);
-    (!cores.is_empty()).then_some((run, cores))
+fn from_files(source: &MachineSource) -> Outcome<Machine> {
+    let inventory = super::capture::read(&source.sysroot, source.reserved.as_ref())?;
+    let topology = inventory.topology.as_deref().cloned();
+    Ok(Machine {
+        name: source.sysroot.display().to_string(),
+        revision: None,
+        free: inventory.total.clone(),
+        topology: topology.unwrap_or_default(),
+        total: inventory.total,
+        owners: Vec::new(),
+    })
+}
+
+async fn from_cluster(client: &Client, name: &str) -> Outcome<Machine> {
+    let (revision, node) = mete_cli::nodes::get(client, name).await?;
+    let filter = Filter {
+        node: node.name.clone(),
+        states: LIVE.map(str::to_owned).into(),
+        ..Filter::default()
+    };
+    let (_, tasks) = client.cluster.list(Kind::Task, filter).await?;
+    let tasks: Vec<Task> = tasks.into_iter().filter_map(tasks::of).collect();
+    Ok(Machine {
+        revision: Some(revision),
+        ..Machine::of_node(node, &tasks)
+    })
+}
+
+fn granted_resources(machine: &Machine, granted: &Granted) -> Outcome<Resources> {
+    let mut taken = Resources::default();
+    match granted {
+        Granted::Cpus(cpus) => {
+            taken.cores = cpus.clone();
+            taken.cpu = MilliCpu(u64::from(cpus.len()).saturating_mul(1000));
+        }
+        Granted::Device(id) => {
+            let mut devices = machine.total.devices.iter();
+            let class = devices
+                .find(|device| device.id == *id)
+                .map(|found| &found.class);
+            let missing = || format!("{} has no device {id}", machine.name);
+            let class = class.ok_or_else(|| CliError::flag("--granted", missing()))?;
+            taken.devices.push(DeviceShare {
+                id: id.clone(),
+                class: class.clone(),
+                milli: WHOLE,
+            });
+        }
+        Granted::Memory(memory) => taken.memory = *memory,
+        Granted::Local(of, amount) => {
+            if !machine.topology.nodes.iter().any(|node| node.id == of.node) {
+                let missing = format!("{} has no NUMA node {}", machine.name, of.node);
+                return Err(CliError::flag("--granted", missing));
+            }
+            if of.page.is_none() {
+                taken.memory = Bytes(*amount);
+            }
+            // A machine with one NUMA node does not track memory per node.
+            if of.page.is_some() || machine.topology.nodes.len() > 1 {
+                taken.local = [(*of, *amount)].into_iter().collect();
+            }
+        }
+    }
+    Ok(taken)
 }

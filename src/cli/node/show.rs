@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::nodes::{device_faults, get, of};
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::Time;
+use mete_cli::output::{Listing, Table, View, display, view};
 use mete_proto::admin::v1::{Deactivation, Filter, Kind, Node, Object};
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
-use super::{get, of};
-use crate::cli::support::client::Client;
 use crate::cli::task;
-use crate::error::Outcome;
-use crate::output::shared::ResourcesView;
-use crate::output::view::Time;
-use crate::output::{Listing, Table, View, display, view};
 
 view! {
     struct NodeView(node: &Node) as "NodeList" {
@@ -126,15 +126,6 @@ fn problem(node: &Node) -> String {
         "ready" => device_faults(node).unwrap_or_default(),
         state => format!("is {state} for {}", display::ago(node.state_since_ms)),
     }
-}
-
-/// Describes the devices that report a fault, as the predicate of a sentence about the node.
-pub fn device_faults(node: &Node) -> Option<String> {
-    let unhealthy = node.devices.iter().filter(|it| !it.healthy);
-    let mut faults = unhealthy.filter_map(|it| Some((&it.id, it.attributes.get("fault")?)));
-    let (id, fault) = faults.next()?;
-    let count = display::count(faults.count() + 1, "failed device");
-    Some(format!("has {count}; {id}: {fault}"))
 }
 
 /// Formats one resource as `granted/total`.
@@ -270,10 +261,10 @@ fn no_new_work(node: &Node) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
     use mete_proto::admin::v1::object::Object as Content;
 
     use super::*;
-    use crate::output::Style;
 
     fn node(name: &str, state: &str) -> Object {
         let resources = |cpu_milli, memory_bytes, cores: &str| {

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::error::Outcome;
+use mete_cli::globals::Globals;
+use mete_cli::output::display::count;
+use mete_cli::output::{Format, View, view};
+use mete_cli::topology::{Machine, States, state};
 use mete_model::topology::{BlockDevice, Core, CoreKind, Level, Node};
 use mete_model::{Bytes, CpuSet, DeviceShare, NodeMemory};
 
-use super::machine::{Machine, MachineSource};
-use crate::error::Outcome;
-use crate::globals::Globals;
-use crate::output::display::count;
-use crate::output::{Format, View, view};
+use super::machine::{self, MachineSource};
 
 /// Columns that the cores of one NUMA node may take.
 const WIDTH: usize = 84;
@@ -19,7 +20,7 @@ const WIDTH: usize = 84;
 /// # Errors
 /// There is no such node or machine.
 pub(super) async fn run(globals: &Globals, source: &MachineSource) -> Outcome {
-    let machine = Machine::load(globals, source).await?;
+    let machine = machine::load(globals, source).await?;
     let style = globals.style();
     let states = States::of(&machine);
     let mut text = diagram(&machine, &states);
@@ -27,53 +28,6 @@ pub(super) async fn run(globals: &Globals, source: &MachineSource) -> Outcome {
         text += &core_table(&machine);
     }
     NodeTopologyView::new(&machine, &states).print(&style, machine.revision, &text)
-}
-
-/// A partition of a machine's CPUs by state.
-pub(crate) struct States {
-    /// Granted exclusively to tasks.
-    granted: CpuSet,
-    /// The shared pool, from which exclusive CPUs are also taken.
-    shared: CpuSet,
-    /// Available for exclusive grants only.
-    isolated: CpuSet,
-    reserved: CpuSet,
-    offline: CpuSet,
-}
-
-impl States {
-    pub(crate) fn of(machine: &Machine) -> Self {
-        let topology = &machine.topology;
-        let cores = topology.cores.iter();
-        let online: CpuSet = cores.flat_map(|core| core.threads.iter()).collect();
-        let granted = machine.total.cores.difference(&machine.free.cores);
-        let others = online.difference(&granted).difference(&topology.reserved);
-        let isolated = others.intersection(&topology.isolated());
-        Self {
-            shared: others.difference(&isolated),
-            isolated,
-            granted,
-            reserved: topology.reserved.clone(),
-            offline: topology.offline.clone(),
-        }
-    }
-
-    /// Each set with its symbol and name.
-    pub(crate) fn all(&self) -> [(char, &'static str, &CpuSet); 5] {
-        [
-            ('#', "granted", &self.granted),
-            ('.', "shared", &self.shared),
-            ('i', "isolated", &self.isolated),
-            ('x', "reserved", &self.reserved),
-            ('-', "offline", &self.offline),
-        ]
-    }
-
-    fn sign(&self, cpu: u32) -> char {
-        let mut all = self.all().into_iter();
-        let found = all.find(|(_, _, cpus)| cpus.contains(cpu));
-        found.map_or('?', |(sign, ..)| sign)
-    }
 }
 
 fn diagram(machine: &Machine, states: &States) -> String {
@@ -186,17 +140,6 @@ fn node_details(machine: &Machine, node: u32) -> String {
 
 fn device_line(machine: &Machine, device: &DeviceShare) -> String {
     format!("{} {} {}", device.class, device.id, state(machine, device))
-}
-
-pub(crate) fn state(machine: &Machine, device: &DeviceShare) -> &'static str {
-    let aside = machine.free.counters.aside();
-    match machine.free.devices.iter().find(|it| it.id == device.id) {
-        Some(free) if free.milli == device.milli => "free",
-        Some(_) => "shared",
-        // A partition of it is granted, or the device that it is a partition of.
-        None if aside.iter().any(|it| it.id == device.id) => "excluded",
-        None => "granted",
-    }
 }
 
 /// Describes NUMA nodes without CPUs, such as GPU memory, and devices with no known NUMA node.

@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::objects::{ROOT, root_row};
 pub use mete_client::quota::{Change, RoleChange, Setting, amount_of};
 use mete_common::values::{self, QuotaEntry};
 use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy, RolePatch};
@@ -11,11 +15,7 @@ use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::write_tree_change;
 use mete_proto::types::v1 as types;
 
-use super::tree::ROOT;
-use super::{list_roles, root_row, warnings};
-use crate::cli::support::client::Client;
-use crate::client::admin;
-use crate::error::{CliError, Outcome};
+use super::{list_roles, warnings};
 
 /// The settings of a role or of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]

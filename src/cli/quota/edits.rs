@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_cli::output::display;
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::RoleEdit;
@@ -11,7 +12,6 @@ use serde_json::Value;
 use super::change::{Setting, amount_of};
 use super::views::settings;
 use super::{insist_of, with_percent};
-use crate::output::display;
 
 /// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
 #[must_use]

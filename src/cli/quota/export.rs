@@ -2,6 +2,10 @@
 //!
 //! Values are exact, unlike those in tables, and defaults are left out.
 
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::objects::root_row;
+use mete_cli::output::{View, view};
 use mete_model::MilliCpu;
 use mete_model::quota::{Kind, RoleQuota};
 use mete_proto::convert::write_role_quota;
@@ -10,10 +14,7 @@ use serde_json::Value;
 
 use super::change::{Setting, amount_of};
 use super::views::settings;
-use super::{insist_of, list_roles, root_row, warnings};
-use crate::cli::support::client::Client;
-use crate::error::Outcome;
-use crate::output::{View, view};
+use super::{insist_of, list_roles, warnings};
 use crate::values::quota_kind;
 
 const SIZE_UNITS: [(&str, u64); 5] = [

@@ -1,15 +1,15 @@
 //! `mete quota history`: who changed what, and when.
 
 use clap::Args;
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::output::view::Time;
+use mete_cli::output::{Table, display, view};
 use mete_proto::admin::v1::{GetRoleHistoryRequest, GetRoleHistoryResponse, RoleChanged, RoleEdit};
 
 use super::edits;
 use super::views::RoleEditView;
-use crate::cli::support::client::Client;
-use crate::client::{admin, completions};
-use crate::error::Outcome;
-use crate::output::view::Time;
-use crate::output::{Table, display, view};
 
 /// `quota history`.
 #[derive(Clone, Debug, Args)]

@@ -8,6 +8,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::ValueHint::FilePath;
+use mete_cli::client::{admin, completions};
+use mete_cli::command::Client;
+use mete_cli::confirm::confirm_protected;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::output::display::{self, count};
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::Time;
+use mete_cli::output::{View, view};
 use mete_model::Code;
 use mete_proto::admin::v1::{
     ApplyPlanRequest, PlanRolesRequest, PlannedReclaim, PlannedTasks, RoleEdit, RoleOutlook,
@@ -18,14 +26,6 @@ use mete_proto::types::v1 as types;
 use super::change::RoleFlags;
 use super::edits;
 use super::views::{RoleEditView, RoleNumbersView};
-use crate::cli::support::client::Client;
-use crate::cli::support::confirm::confirm_protected;
-use crate::client::{admin, completions};
-use crate::error::{CliError, Outcome, exit};
-use crate::output::display::count;
-use crate::output::shared::ResourcesView;
-use crate::output::view::Time;
-use crate::output::{View, display, view};
 
 /// Maximum lines per section in text output; JSON output has all.
 const MAX_SECTION_LINES: usize = 20;

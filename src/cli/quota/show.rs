@@ -1,5 +1,9 @@
 //! `mete quota show`: a role's settings, usage per kind, claims and last change.
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::objects::{ROOT, role_of, root_row};
+use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_model::{Code, MilliCpu};
 use mete_proto::admin::v1::{Filter, Kind, Object, Role};
 use mete_proto::types::v1 as types;
@@ -7,13 +11,10 @@ use serde_json::Value;
 
 use super::change::Setting;
 use super::history::last_change;
-use super::tree::{ROOT, by_kind, problem};
+use super::tree::{by_kind, problem};
 use super::views::{RoleQuotaView, RoleView};
-use super::{insist_of, promised, role_of, root_row, warnings};
+use super::{insist_of, promised, warnings};
 use crate::cli::framework;
-use crate::cli::support::client::Client;
-use crate::error::{CliError, Outcome};
-use crate::output::{Listing, Table, View, display, note, view};
 
 view! {
     struct RoleInFullView(role: &Role, claims: Listing) as "Role" {

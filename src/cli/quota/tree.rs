@@ -2,17 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_cli::objects::{ROOT, role_of};
+use mete_cli::output::{Listing, Table, display};
 use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{Object, Role, RoleNumbers};
 
 use super::change::{Setting, amount_of};
 use super::views::RoleView;
-use super::{promised, role_of, warnings};
-use crate::output::{Listing, Table, display};
-
-/// What the root of the tree is called.
-pub const ROOT: &str = "/";
+use super::{promised, warnings};
 
 /// Maximum number of lenders named in a row.
 const MAX_LENDERS: usize = 3;
@@ -224,11 +222,11 @@ fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use mete_cli::output::Style;
     use mete_proto::admin::v1::object::Object as Content;
     use mete_proto::types::v1 as types;
 
     use super::*;
-    use crate::output::Style;
 
     fn role(path: &str) -> Role {
         Role {

@@ -1,13 +1,13 @@
 //! Views of roles and of changes to their settings, shared by the `quota` subcommands.
 
+use mete_cli::output::shared::ResourcesView;
+use mete_cli::output::view::{Counts, Time, non_empty, to_json};
+use mete_cli::output::{display, view};
 use mete_proto::admin::v1::{Role, RoleEdit, RoleNumbers, RoleTicket};
 use mete_proto::types::v1::{Amount, ReclaimPolicy, RoleQuota};
 use serde_json::Value;
 
 use super::{edits, insist_of};
-use crate::output::shared::ResourcesView;
-use crate::output::view::{Counts, Time, non_empty, to_json};
-use crate::output::{display, view};
 
 view! {
     struct RoleView(role: &Role) as "RoleList"

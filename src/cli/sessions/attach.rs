@@ -2,15 +2,15 @@
 //! too.
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::logs::Source;
+use mete_cli::output::note;
+use mete_cli::sessions::relay::{RelayOptions, SessionEnd, code, feed, relay};
+use mete_cli::sessions::{open, terminal};
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
 
-use super::relay::{RelayOptions, SessionEnd, code, feed, relay};
-use super::{open, terminal};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::Source;
-use crate::error::{CliError, Outcome};
-use crate::output::note;
 use crate::values;
 
 /// SIGINT.

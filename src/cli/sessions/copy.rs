@@ -4,19 +4,19 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::logs::Source;
+use mete_cli::output::{View, note, out_bytes, reader_is_gone, view};
+use mete_cli::sessions::relay::code;
+use mete_cli::sessions::{open, refused, terminal};
 use mete_common::archive::{Destination, pack, split};
 use mete_model::{Code, Exit};
 use mete_sdk::node::{Exec, SessionEvent};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::relay::code;
-use super::{open, refused, terminal};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::Source;
 use crate::cli::task::place;
-use crate::error::{CliError, Outcome};
-use crate::output::{View, note, out_bytes, reader_is_gone, view};
 use crate::values;
 
 /// Chunks buffered between the local files and the session.
@@ -257,7 +257,7 @@ impl Tar<'_> {
         );
         let mut error = CliError::new(Code::File, sentence);
         error.facts = lines.take(3).map(str::to_owned).collect();
-        Err(error.exit(crate::error::exit::FAILED))
+        Err(error.exit(mete_cli::error::exit::FAILED))
     }
 
     /// Runs a command and returns its exit status, its stderr and the bytes transferred.

@@ -1,16 +1,16 @@
 //! `mete task exec` and `mete batch exec`: run an additional command in a running task.
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::logs::Source;
+use mete_cli::output::{View, view};
+use mete_cli::sessions::relay::{RelayOptions, SessionEnd, code, relay};
+use mete_cli::sessions::{open, terminal};
 use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
 
-use super::relay::{RelayOptions, SessionEnd, code, relay};
-use super::{open, terminal};
 use crate::cli::batch::exit_code::not_executed;
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::Source;
-use crate::error::{CliError, Outcome, exit};
-use crate::output::{View, view};
 use crate::values;
 
 /// Options shared by `task exec` and `batch exec`.

@@ -5,16 +5,16 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use clap::Args;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::logs::Source;
+use mete_cli::output::{Table, note, view};
+use mete_cli::sessions::{agent, refused};
 use mete_model::Code;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{agent, refused};
-use crate::cli::support::client::Client;
-use crate::cli::support::logs::Source;
-use crate::error::{CliError, Outcome};
-use crate::output::{Table, note, view};
 use crate::values::{self, PortPair};
 
 /// Maximum concurrent connections; further ones wait.
@@ -108,7 +108,7 @@ impl Forwarding {
         while let Ok(room) = Arc::clone(&self.room).acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 // Too many open files, most likely: some will close.
-                tokio::time::sleep(super::RETRY_INTERVAL).await;
+                tokio::time::sleep(mete_cli::sessions::RETRY_INTERVAL).await;
                 continue;
             };
             let all = self.clone();

@@ -5,10 +5,9 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use tempfile::{NamedTempFile, TempPath};
-
-use crate::error::{CliError, Outcome};
 
 /// An output file or stdout.
 #[derive(Debug)]

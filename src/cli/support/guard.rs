@@ -4,12 +4,12 @@
 //! decides which of them a command's help shows, and where `--check`, `--watch`, `--local` and
 //! `--dry-run` are refused. The other flags are harmless and accepted everywhere.
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::Format;
 use mete_model::Code;
 
 use crate::cli::node::Command as Node;
 use crate::cli::{Cli, Command};
-use crate::error::{CliError, Outcome};
-use crate::output::Format;
 
 /// A bit set of the constants below.
 type FlagSet = u16;

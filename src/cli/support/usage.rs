@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command, CommandFactory};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::out;
 use mete_model::Code;
 
 use super::guard::applies;
 use crate::cli::Cli;
-use crate::error::{CliError, Outcome};
-use crate::output::out;
 
 /// Command names that users may guess, and the commands that they probably mean.
 const SUGGESTIONS: [(&str, &[&str]); 5] = [

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{Table, note, view};
 use mete_proto::types::v1::Verdict;
-
-use super::client::Client;
-use crate::error::{CliError, Outcome};
-use crate::output::{Table, note, view};
 
 view! {
     struct VerdictView(verdict: &Verdict, name: &str, dry_run: bool)

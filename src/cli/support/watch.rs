@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::objects::ROOT;
+use mete_cli::output::{CLEAR, Format, Listing, note, out, out_bytes, reader_is_gone, view};
 use mete_model::Span;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{
@@ -11,12 +16,6 @@ use mete_proto::admin::v1::{
     WatchRolesResponse,
 };
 use tonic::{Status, Streaming};
-
-use super::client::Client;
-use crate::cli::quota::tree::ROOT;
-use crate::client::admin;
-use crate::error::Outcome;
-use crate::output::{CLEAR, Format, Listing, note, out, out_bytes, reader_is_gone, view};
 
 /// Delay before reopening a broken stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -29,7 +28,7 @@ view! {
 /// Shows the rows of a kind that pass the filter; with `--watch` until Ctrl-C.
 ///
 /// # Errors
-/// As [`crate::client::Cluster::list`]; a broken watch is opened again, a refused one is an error.
+/// As [`mete_cli::client::Cluster::list`]; a broken watch is opened again, a refused one is an error.
 pub async fn show(
     client: &Client,
     kind: Kind,
@@ -74,7 +73,7 @@ pub async fn show(
             Err(error) => Some(error),
         };
         if let Some(error) = broken {
-            let error: crate::error::CliError = error;
+            let error: mete_cli::error::CliError = error;
             if !error.is_transient() {
                 return Err(error);
             }

@@ -1,12 +1,13 @@
 //! Renders the panes of `mete top` as ASCII text.
 
+use mete_cli::claims::Waiting;
+use mete_cli::output::display;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{GetStatusResponse, Node, Role, RoleNumbers};
 use mete_proto::types::v1 as types;
 
-use super::{Frame, Waiting};
+use super::Frame;
 use crate::cli::quota::bar;
-use crate::output::display;
 
 /// Cells per line of the node map in plain output.
 const STRIP: usize = 60;

@@ -4,6 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::explain::Kind;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::Layout;
 use ratatui::style::Style;
@@ -14,9 +17,7 @@ use tokio::sync::mpsc;
 
 use super::draw::{self, Line, Pane, Subject};
 use super::{Frame, fetch};
-use crate::cli::support::client::Client;
-use crate::cli::why::{self, Kind, Why};
-use crate::error::{CliError, Outcome};
+use crate::cli::why::{self, Why};
 
 /// Capacity of the queue of terminal events.
 const MAX_QUEUED_EVENTS: usize = 64;

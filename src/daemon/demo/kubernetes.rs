@@ -10,11 +10,15 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mete_agent::cri::Socket;
-use mete_bench::control_plane::containers::{self, Containers, IMAGE};
-use mete_bench::control_plane::control::ControlPlane;
-use mete_bench::control_plane::programs::Programs;
-use mete_bench::control_plane::{ScratchDir, own_address};
+use mete_cli::client::Cluster;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
+use mete_cli::signals::stop_signal;
 use mete_kubernetes::{Config, Interface};
+use mete_local_kubernetes::containers::{self, Containers, IMAGE};
+use mete_local_kubernetes::control::ControlPlane;
+use mete_local_kubernetes::programs::Programs;
+use mete_local_kubernetes::{ScratchDir, own_address};
 use mete_model::Code;
 use serde_json::json;
 use tokio::process::Command;
@@ -23,11 +27,8 @@ use super::lending::{
     GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, submit, until_used,
 };
 use super::{CALL_TIMEOUT, say, until};
-use crate::client::Cluster;
 use crate::daemon::dev::{DevCluster, Settings};
-use crate::daemon::{bind, leftovers, stop_signal};
-use crate::error::{CliError, Outcome};
-use crate::output::note;
+use crate::daemon::{bind, leftovers};
 
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use mete_cli::client::{Cluster, admin};
+use mete_cli::error::{CliError, Outcome};
 use mete_model::quota::{Kind as Amount, RolePatch};
 use mete_model::{Code, MilliCpu, Span};
 use mete_proto::admin::v1::object::Object as Row;
@@ -15,9 +17,7 @@ use mete_proto::types::v1::{RoleChange, Shape};
 use mete_sdk::{Claim, PoolHandle, TaskSpec, Wanted};
 
 use super::{say, until};
-use crate::client::{Cluster, admin};
 use crate::daemon::batch;
-use crate::error::{CliError, Outcome};
 
 /// The smallest node is divided into this many equal slots, whatever its size.
 const SLOTS_PER_NODE: u64 = 10;

@@ -6,6 +6,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_cli::client::Cluster;
+use mete_cli::error::Outcome;
+use mete_cli::output::{display, note};
+use mete_cli::signals::stop_signal;
 use mete_model::quota::RolePatch;
 use mete_model::topology::{Core, Node};
 use mete_model::{Bytes, Inventory, NodeMemory, Span, Topology};
@@ -13,11 +17,8 @@ use mete_proto::batch::v1::{Conditions, JobSpec};
 use mete_proto::types::v1::{Constraints, DeviceWant, Shape};
 
 use super::{CALL_TIMEOUT, lending, say, submit_spec};
-use crate::client::Cluster;
 use crate::daemon::dev::{DevCluster, Settings, StartPage};
-use crate::daemon::{leftovers, machine, stop_signal};
-use crate::error::Outcome;
-use crate::output::{display, note};
+use crate::daemon::{leftovers, machine};
 use crate::values;
 
 /// Each team's guarantee and limit.

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
+use mete_cli::client::{Cluster, context};
+use mete_cli::error::{Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::checks::{Check, Found, any_fails, listing};
+use mete_cli::output::{Style, note};
 use mete_kubernetes::Mode;
 use mete_kubernetes::check::{self, Finding, Verdict};
 use mete_kubernetes::manifests::Installed;
 
 use super::manifests::merge;
 use super::{advised, require_privileged, token_command};
-use crate::client::{Cluster, context};
 use crate::config::Daemon as _;
 use crate::config::flags::Flags;
 use crate::config::kube::Kube;
 use crate::config::sources::{Origin, Resolved, load_local};
-use crate::error::{Outcome, exit};
-use crate::globals::Globals;
-use crate::output::checks::{Check, Found, any_fails, listing};
-use crate::output::{Style, note};
 
 const MASTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long enough for the probe pod to preempt a task.

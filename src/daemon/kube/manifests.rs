@@ -5,6 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use mete_cli::client::context;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::{Style, View, note, view};
+use mete_cli::text_file;
 use mete_client::security::{Credentials, JoinToken};
 use mete_kubernetes::Mode;
 use mete_kubernetes::manifests::{self, Admission, Installed, Workload};
@@ -13,15 +18,10 @@ use schemars::JsonSchema;
 use serde_json::Value;
 
 use super::{advised, token_command};
-use crate::client::context;
 use crate::config::Daemon as _;
 use crate::config::flags::Flags;
 use crate::config::kube::Kube;
 use crate::config::sources::Resolved;
-use crate::error::{CliError, Outcome};
-use crate::globals::Globals;
-use crate::output::{Style, View, note, view};
-use crate::text_file;
 
 /// `kube manifests`.
 #[derive(Clone, Debug, Args)]

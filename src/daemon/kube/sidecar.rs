@@ -4,6 +4,9 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
+use mete_cli::signals::stop_signal;
 use mete_client::admin::Cluster;
 use mete_client::security::Credentials;
 use mete_client::security::rights::is_within;
@@ -18,9 +21,7 @@ use super::{
     wait_for_rights,
 };
 use crate::config::kube::Kube;
-use crate::daemon::{bind, stop_signal};
-use crate::error::{CliError, Outcome};
-use crate::output::note;
+use crate::daemon::bind;
 
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 

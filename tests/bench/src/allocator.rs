@@ -5,9 +5,10 @@ use std::time::Instant;
 
 use clap::Args;
 use mete_allocator::{Dirty, Limits, Round, View, allocate, reference, targets};
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{Figures, decimal};
 
-use super::{Figures, decimal, percentile, resident_mib};
-use crate::error::Outcome;
+use super::{percentile, resident_mib};
 
 /// Tasks that the naive allocator places; its total time is extrapolated from these.
 const SAMPLE: usize = 20;

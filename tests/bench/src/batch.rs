@@ -12,6 +12,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_model::task::FakeTask;
@@ -21,8 +23,7 @@ use mete_proto::types::v1 as wire;
 use tokio::process::{Child, Command};
 
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, decimal, float};
-use crate::error::{BenchError, Outcome};
+use super::{ScratchDir, float};
 
 const MAX_TASKS: u32 = 1_000_000;
 
@@ -170,14 +171,14 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
             .unwrap_or_default();
         if row.failed > 0 {
             let sentence = format!("{} tasks failed: {}", row.failed, row.reason);
-            return Err(BenchError::new(Code::Internal, sentence));
+            return Err(CliError::new(Code::Internal, sentence));
         }
         if row.completed > done {
             (done, moved) = (row.completed, Instant::now());
         } else if moved.elapsed() > STALL_TIMEOUT {
             let sentence =
                 format!("no task has ended for {STALL_TIMEOUT:?}; {done} have completed");
-            return Err(BenchError::new(Code::TimedOut, sentence));
+            return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
     Ok((
@@ -216,7 +217,7 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
 /// The path of this binary is unknown.
 pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
     let program = std::env::current_exe()
-        .map_err(|error| BenchError::io("cannot find the mete binary", &error))?;
+        .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
     let mut command = Command::new(program);
     command.envs(masters.environment());
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
@@ -233,7 +234,7 @@ pub(super) fn started(command: &mut Command) -> Outcome<Child> {
     let quiet = quiet.stderr(Stdio::null()).kill_on_drop(true);
     quiet
         .spawn()
-        .map_err(|error| BenchError::io("cannot start a daemon", &error))
+        .map_err(|error| CliError::io("cannot start a daemon", &error))
 }
 
 /// Waits until an agent is there.
@@ -262,7 +263,7 @@ async fn until(
             return Ok(());
         }
         if begun.elapsed() > READY_TIMEOUT {
-            return Err(BenchError::new(Code::TimedOut, sentence));
+            return Err(CliError::new(Code::TimedOut, sentence));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -275,9 +276,9 @@ async fn xargs(tasks: u32) -> Outcome<f64> {
     let script = format!("seq {tasks} | xargs -P {cores} -n 1 true");
     let begun = Instant::now();
     let status = Command::new("sh").args(["-c", &script]).status().await;
-    let status = status.map_err(|error| BenchError::io("cannot start xargs", &error))?;
+    let status = status.map_err(|error| CliError::io("cannot start xargs", &error))?;
     if !status.success() {
-        return Err(BenchError::new(Code::Internal, format!("xargs: {status}")));
+        return Err(CliError::new(Code::Internal, format!("xargs: {status}")));
     }
     Ok(float(tasks.into()) / begun.elapsed().as_secs_f64())
 }

@@ -8,13 +8,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::Figures;
 use mete_model::task::FakeTask;
 
 use super::commit::{Commit, MeteClients, PAYLOAD};
 use super::failover::load;
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, usage};
-use crate::error::Outcome;
+use super::{ScratchDir, usage};
 
 /// `bench churn`.
 #[derive(Clone, Copy, Debug, Args)]

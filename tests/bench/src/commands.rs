@@ -3,14 +3,15 @@
 use std::pin::Pin;
 
 use clap::Subcommand;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::Figures;
 use mete_client::security::Credentials;
 
 use super::node::{self, neighbour};
 use super::{
-    Figures, Stop, allocator, batch, churn, commit, failover, kubernetes, launches, reclaim,
-    recover, replay, sessions, sharing, snapshot,
+    Stop, allocator, batch, churn, commit, failover, kubernetes, launches, reclaim, recover,
+    replay, sessions, sharing, snapshot,
 };
-use crate::error::Outcome;
 
 /// `bench …`.
 #[derive(Clone, Debug, Subcommand)]

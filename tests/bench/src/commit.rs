@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 use mete_sdk::store::{Store, Write};
 use mete_sdk::{Events, Session, SessionConfig};
@@ -23,8 +25,7 @@ use tonic::transport::Channel;
 
 use self::etcd::Etcd;
 use super::masters::Masters;
-use super::{Figures, ScratchDir, cpu_seconds_of, decimal, float, percentile, usage};
-use crate::error::{BenchError, Outcome};
+use super::{ScratchDir, cpu_seconds_of, float, percentile, usage};
 
 /// Bytes of one write.
 pub(super) const PAYLOAD: usize = 256;
@@ -163,12 +164,12 @@ where
                 latencies.push(sent.elapsed().as_secs_f64() * 1000.0);
                 count += 1;
             }
-            Ok::<_, BenchError>(latencies)
+            Ok::<_, CliError>(latencies)
         });
     }
     let mut round = Round::default();
     while let Some(done) = running.join_next().await {
-        let done = done.map_err(|error| BenchError::new(Code::Internal, error.to_string()));
+        let done = done.map_err(|error| CliError::new(Code::Internal, error.to_string()));
         round.latencies.append(&mut done??);
     }
     let writes = u32::try_from(round.latencies.len()).unwrap_or(u32::MAX);
@@ -184,15 +185,15 @@ fn connections(clients: u32) -> usize {
 async fn dial(address: &str) -> Outcome<Channel> {
     let channel = mete_client::connect(address).await;
     channel.map_err(|error| {
-        BenchError::new(
+        CliError::new(
             Code::Unreachable,
             format!("cannot connect to {address}: {error}"),
         )
     })
 }
 
-fn failed(error: &impl std::fmt::Display) -> BenchError {
-    BenchError::new(Code::Internal, format!("a write failed: {error}"))
+fn failed(error: &impl std::fmt::Display) -> CliError {
+    CliError::new(Code::Internal, format!("a write failed: {error}"))
 }
 
 /// Clients of our masters: each connection is a framework that writes into its own store.

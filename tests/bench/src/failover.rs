@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 use mete_model::task::FakeTask;
 use mete_sdk::store::Write;
@@ -21,8 +23,7 @@ use parking_lot::Mutex;
 
 use super::framework::{BenchFramework, session_config};
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, decimal, percentile, security, usage};
-use crate::error::{BenchError, Outcome};
+use super::{ScratchDir, percentile, security, usage};
 
 /// Tasks that run through all rounds.
 const STANDING: u32 = 200;
@@ -232,5 +233,5 @@ impl Writer {
 }
 
 fn joined<T>(joined: Result<Outcome<T>, tokio::task::JoinError>) -> Outcome<T> {
-    joined.map_err(|error| BenchError::new(Code::Internal, error.to_string()))?
+    joined.map_err(|error| CliError::new(Code::Internal, error.to_string()))?
 }

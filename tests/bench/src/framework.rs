@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::{CliError, Outcome};
 use mete_client::Dialer;
 use mete_client::security::wire::MemberKind;
 use mete_model::{Code, RunId, TaskId, TaskPhase};
@@ -11,7 +12,6 @@ use mete_sdk::{
     Claim, Event, Events, Launch, Offer, Offers, Refuse, Session, SessionConfig, TaskSpec,
 };
 
-use crate::error::{BenchError, Outcome};
 use crate::masters::Masters;
 use crate::security;
 
@@ -74,7 +74,7 @@ impl BenchFramework {
         self.session
             .want(claim, wanted)
             .await
-            .map_err(BenchError::from)
+            .map_err(CliError::from)
     }
 
     /// Takes a claim back.
@@ -82,10 +82,7 @@ impl BenchFramework {
     /// # Errors
     /// The master rejected the request.
     pub(super) async fn withdraw(&self, claim: &str) -> Outcome {
-        self.session
-            .withdraw([claim])
-            .await
-            .map_err(BenchError::from)
+        self.session.withdraw([claim]).await.map_err(CliError::from)
     }
 
     async fn next_event(&mut self, what: &str) -> Outcome<Event> {
@@ -93,7 +90,7 @@ impl BenchFramework {
         match next.map_err(|_late| late(what))? {
             Some(Event::Closed(error)) => Err(error.into()),
             Some(event) => Ok(event),
-            None => Err(BenchError::new(Code::Internal, "the session has ended")),
+            None => Err(CliError::new(Code::Internal, "the session has ended")),
         }
     }
 
@@ -129,7 +126,7 @@ impl BenchFramework {
         while let Some(slot) = offers.take(claim) {
             self.next = self.next.saturating_add(1);
             let task = TaskId::new(&format!("{}-{}", spec.name, self.next))
-                .map_err(|error| BenchError::new(Code::Internal, error.to_string()))?;
+                .map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
             let run = RunId::new(task, 1);
             self.sent.insert(run.clone(), now);
             offers.launch_as(slot, Launch::new(run, std::sync::Arc::clone(&shared)));
@@ -232,7 +229,7 @@ impl BenchFramework {
     /// # Errors
     /// The session has ended.
     pub(super) async fn teardown(self) -> Outcome {
-        self.session.teardown().await.map_err(BenchError::from)
+        self.session.teardown().await.map_err(CliError::from)
     }
 }
 
@@ -254,9 +251,9 @@ fn wall_ms() -> u64 {
     mete_agent::fake::wall_clock().0
 }
 
-fn late(what: &str) -> BenchError {
+fn late(what: &str) -> CliError {
     let sentence = format!("timed out after {}s waiting for {what}", TIMEOUT.as_secs());
-    BenchError::new(Code::TimedOut, sentence)
+    CliError::new(Code::TimedOut, sentence)
 }
 
 /// Milliseconds from declaring this claim to its first offer. Nothing is left of it.

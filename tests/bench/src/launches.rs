@@ -15,6 +15,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_client::admin::Cluster;
 use mete_client::security::wire::MemberKind;
 use mete_model::Code;
@@ -25,8 +27,7 @@ use tokio::process::{Child, Command};
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
 use super::tabs::Tabs;
-use super::{Figures, ScratchDir, decimal, percentile, readers, scraper, security};
-use crate::error::{BenchError, Outcome};
+use super::{ScratchDir, percentile, readers, scraper, security};
 use crate::framework::{offer_time, time_to_offer};
 
 /// Claims made one after another to time demand → offer.
@@ -308,7 +309,7 @@ impl RealAgent {
     /// Starts it and waits until the master counts it beside so many simulated ones.
     async fn start(site: &Site, home: &Path, simulated: u32) -> Outcome<Self> {
         let failed = |error: std::io::Error| {
-            BenchError::new(Code::File, format!("cannot start the real agent: {error}"))
+            CliError::new(Code::File, format!("cannot start the real agent: {error}"))
         };
         let program = std::env::current_exe().map_err(failed)?;
         std::fs::create_dir_all(home).map_err(failed)?;
@@ -358,7 +359,7 @@ impl RealAgent {
             if ended.is_some() || Instant::now() >= deadline {
                 let said = std::fs::read_to_string(&log).unwrap_or_default();
                 let sentence = "the benchmark's real agent did not register";
-                return Err(BenchError::new(Code::TimedOut, sentence).fact(said.trim()));
+                return Err(CliError::new(Code::TimedOut, sentence).fact(said.trim()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -1,5 +1,4 @@
-//! The benchmarks of `mete bench`, each with a baseline where one exists, and a throwaway
-//! Kubernetes cluster ([`control_plane`]) that `mete demo` uses too.
+//! The benchmarks of `mete bench`, each with a baseline where one exists.
 //!
 //! A benchmark returns its results and the conditions of the run, and the binary prints them. None
 //! passes or fails on its numbers. Masters and other daemons run as child processes of the current
@@ -9,10 +8,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-pub use commands::{Bench, Report, run};
-pub use error::{BenchError, Outcome};
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
@@ -21,8 +19,6 @@ pub mod batch;
 pub mod churn;
 mod commands;
 pub mod commit;
-pub mod control_plane;
-pub mod error;
 pub mod failover;
 mod framework;
 pub mod kubernetes;
@@ -41,31 +37,10 @@ pub mod sharing;
 pub mod snapshot;
 mod tabs;
 
+pub use commands::{Bench, Report, run};
+
 /// Completes when the user interrupts the process.
 pub type Stop = Pin<Box<dyn Future<Output = ()>>>;
-
-/// The named results of one benchmark.
-#[derive(Clone, Debug, Default)]
-pub struct Figures(Map<String, Value>);
-
-impl Figures {
-    /// Adds a figure.
-    pub fn put(&mut self, name: &str, value: impl Into<Value>) {
-        self.0.insert(name.to_owned(), value.into());
-    }
-
-    /// A figure, for checks.
-    #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Value> {
-        self.0.get(name)
-    }
-
-    /// All figures, in the order in which they were added.
-    #[must_use]
-    pub fn into_map(self) -> Map<String, Value> {
-        self.0
-    }
-}
 
 /// A benchmark's temporary directory, removed when dropped.
 #[derive(Debug)]
@@ -82,7 +57,7 @@ impl ScratchDir {
         let name = format!("mete-bench-{id:.12}");
         let path = folder.join(name);
         let failed = |error: std::io::Error| {
-            BenchError::new(
+            CliError::new(
                 Code::File,
                 format!("cannot create {}: {error}", path.display()),
             )
@@ -97,12 +72,6 @@ impl Drop for ScratchDir {
         // What is left of it is in a temporary directory.
         let _ = std::fs::remove_dir_all(&self.0);
     }
-}
-
-/// Rounds a measurement to two decimals.
-#[must_use]
-pub fn decimal(value: f64) -> Value {
-    Value::from((value * 100.0).round() / 100.0)
 }
 
 /// A count, to calculate with.
@@ -173,17 +142,15 @@ fn memory_of(pid: u32, what: &str) -> u64 {
 
 /// A usage error for an invalid argument.
 #[must_use]
-pub fn usage(sentence: impl Into<String>) -> BenchError {
-    BenchError::new(Code::Usage, sentence)
+pub fn usage(sentence: impl Into<String>) -> CliError {
+    CliError::new(Code::Usage, sentence)
 }
 
 /// Binds a free port on loopback.
 async fn bind_loopback() -> Outcome<TcpListener> {
     let address = "127.0.0.1:0";
     let bound = TcpListener::bind(address).await;
-    bound.map_err(|error| {
-        BenchError::new(Code::File, format!("cannot listen on {address}: {error}"))
-    })
+    bound.map_err(|error| CliError::new(Code::File, format!("cannot listen on {address}: {error}")))
 }
 
 /// Prints a progress line on stderr.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
+use mete_cli::error::{CliError, Outcome};
 use mete_client::admin::{Cluster, admin};
 use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_model::task::FakeTask;
@@ -20,7 +21,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::error::{BenchError, Outcome};
 use crate::{bind_loopback, security};
 
 /// Timeout for any wait.
@@ -55,7 +55,7 @@ impl Masters {
             let address = listener.local_addr();
             addresses.push(
                 address
-                    .map_err(|error| BenchError::io("cannot find a free port", &error))?
+                    .map_err(|error| CliError::io("cannot find a free port", &error))?
                     .to_string(),
             );
             held.push(listener);
@@ -74,10 +74,10 @@ impl Masters {
             let all = masters.addresses.join(",");
             arguments.extend(["--masters", &all]);
             let done = masters.command("init", at)?.args(arguments).output().await;
-            let done = done.map_err(|error| BenchError::io("mete master init", &error))?;
+            let done = done.map_err(|error| CliError::io("mete master init", &error))?;
             if !done.status.success() {
                 let said = String::from_utf8_lossy(&done.stderr).into_owned();
-                return Err(BenchError::new(Code::Internal, said));
+                return Err(CliError::new(Code::Internal, said));
             }
         }
         for at in 0..count {
@@ -102,7 +102,7 @@ impl Masters {
 
     fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
         let own = std::env::current_exe()
-            .map_err(|error| BenchError::io("cannot find the mete binary", &error))?;
+            .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
         let mut command = Command::new(own);
         command
             .args(["master", verb, "--state-dir"])
@@ -125,7 +125,7 @@ impl Masters {
         command.args(self.metrics.get(at).map(|it| format!("--metrics={it}")));
         let child = command
             .spawn()
-            .map_err(|error| BenchError::io("mete master start", &error))?;
+            .map_err(|error| CliError::io("mete master start", &error))?;
         if let Some(place) = self.children.get_mut(at) {
             *place = Some(child);
         }
@@ -139,7 +139,7 @@ impl Masters {
     pub(super) async fn kill(&mut self, at: usize) -> Outcome {
         if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
             let killed = child.kill().await;
-            killed.map_err(|error| BenchError::io("cannot kill a master", &error))?;
+            killed.map_err(|error| CliError::io("cannot kill a master", &error))?;
         }
         Ok(())
     }
@@ -201,7 +201,7 @@ impl Masters {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let sentence = "the masters did not form a healthy cluster in time";
-        Err(BenchError::new(Code::TimedOut, sentence))
+        Err(CliError::new(Code::TimedOut, sentence))
     }
 
     /// Like [`Self::start`], and creates the role that the benchmark runs in.
@@ -285,9 +285,8 @@ impl Fakes {
         has: fn(u32) -> Inventory,
     ) -> Outcome<Self> {
         let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
-        let runtime = Runtime::new().map_err(|error| {
-            BenchError::io("cannot start the simulated agents' runtime", &error)
-        })?;
+        let runtime = Runtime::new()
+            .map_err(|error| CliError::io("cannot start the simulated agents' runtime", &error))?;
         let mut running = JoinSet::new();
         for number in 1..=count {
             let agent = FakeAgent {
@@ -338,6 +337,6 @@ impl Fakes {
             tokio::time::sleep(pause).await;
         }
         let sentence = format!("{count} simulated agents did not register in time");
-        Err(BenchError::new(Code::TimedOut, sentence))
+        Err(CliError::new(Code::TimedOut, sentence))
     }
 }

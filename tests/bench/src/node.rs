@@ -10,11 +10,12 @@
 use std::time::Instant;
 
 use clap::Args;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{Figures, decimal};
 
 use self::local::{LocalNode, ms};
 use self::oci::Oci;
-use super::{Figures, decimal, percentile};
-use crate::error::Outcome;
+use super::percentile;
 
 mod bare;
 mod fit;

@@ -13,6 +13,8 @@ mod heartbeats;
 
 use std::time::{Duration, Instant};
 
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{Figures, decimal};
 use mete_client::admin::Cluster;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -23,8 +25,7 @@ use self::clients::{READ_EVERY, Readers};
 use self::heartbeats::Heartbeats;
 use super::framework::BenchFramework;
 use super::masters::Masters;
-use super::{Figures, decimal, percentile};
-use crate::error::Outcome;
+use super::percentile;
 use crate::framework::offer_time;
 
 /// Number of alternating phases with and without readers, which evens out drift in the machine's

@@ -5,10 +5,11 @@ use std::time::Instant;
 
 use clap::Args;
 use mete_allocator::reclaim::{Claimant, Plan, Planner, Problem, Rules, reference};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 
-use super::{Figures, decimal, percentile};
-use crate::error::{BenchError, Outcome};
+use super::percentile;
 
 /// Gang members that the naive planner places; its total time is extrapolated from these.
 const SAMPLE: u32 = 64;
@@ -57,7 +58,7 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
         planning.push(began.elapsed().as_secs_f64() * 1000.0);
         plan = found.map_err(|why| {
             let sentence = format!("the gang does not fit: {why:?}; increase --agents");
-            BenchError::new(Code::Usage, sentence)
+            CliError::new(Code::Usage, sentence)
         })?;
 
         let problem = Problem {

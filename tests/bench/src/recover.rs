@@ -5,14 +5,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::task::FakeTask;
 use mete_sdk::Claim;
 
 use super::failover::{may_lose_one, standing};
 use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
-use super::{Figures, ScratchDir, cpu_seconds_of, decimal, usage};
-use crate::error::Outcome;
+use super::{ScratchDir, cpu_seconds_of, usage};
 
 /// `bench recover`.
 #[derive(Clone, Copy, Debug, Args)]

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use mete_cli::error::{CliError, Outcome};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::error::{BenchError, Outcome};
 
 /// Runs `work` while scraping `addresses`. Returns its result and the number of scrapes.
 pub(super) async fn during<T>(
@@ -19,7 +18,7 @@ pub(super) async fn during<T>(
             ticks.tick().await;
             for address in addresses {
                 if let Err(error) = scrape(address).await {
-                    return BenchError::io("cannot scrape a master", &error);
+                    return CliError::io("cannot scrape a master", &error);
                 }
                 scrapes += 1;
             }

@@ -4,20 +4,19 @@
 use std::path::{Path, PathBuf};
 
 use mete_broker::security::directory;
+use mete_cli::error::{CliError, Outcome};
 use mete_client::admin::Cluster;
 use mete_client::security::pki::Authority;
 use mete_client::security::wire::{MemberKind, Profile};
 use mete_client::security::{Credentials, join};
 use mete_model::Code;
 
-use crate::error::{BenchError, Outcome};
-
 /// Creates a CA below `home`. The masters that this process then starts are secure.
 pub(super) fn enable(home: &Path) -> Outcome {
     let own = home.join("admin");
     Authority::generate()
         .and_then(|it| directory::install(&own, &it))
-        .map_err(|error| BenchError::file("secure", &own, &error))?;
+        .map_err(|error| CliError::file("secure", &own, &error))?;
     Credentials::set_for_process(Some(Credentials::in_directory(&own)));
     Ok(())
 }
@@ -29,7 +28,7 @@ pub(super) fn own_directory() -> Option<PathBuf> {
 
 /// Gives the CA, if there is one, to an initialized master.
 pub(super) fn install(master: &Path) -> Outcome {
-    let failed = |error: std::io::Error| BenchError::file("secure", master, &error);
+    let failed = |error: std::io::Error| CliError::file("secure", master, &error);
     let own = own_directory();
     if let Some(home) = own.as_deref().and_then(Path::parent)
         && let Some(authority) = directory::authority(home).map_err(failed)?
@@ -59,5 +58,5 @@ pub(super) async fn enrol(
     let joined = Box::pin(join::enrol(cluster, profile, state_directory)).await;
     joined
         .map(Some)
-        .map_err(|error| BenchError::new(Code::Internal, format!("cannot enrol {name}: {error}")))
+        .map_err(|error| CliError::new(Code::Internal, format!("cannot enrol {name}: {error}")))
 }

@@ -7,6 +7,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Row;
@@ -18,8 +20,7 @@ use tonic::transport::Channel;
 
 use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, remove_agent, started, until_ready};
 use super::masters::Masters;
-use super::{Figures, ScratchDir, decimal, float, rate};
-use crate::error::{BenchError, Outcome};
+use super::{ScratchDir, float, rate};
 
 /// Programs at a time, together as large as the node.
 const AT_ONCE: u32 = 8;
@@ -198,7 +199,7 @@ impl Site {
             } else if row.failed > 0 || moved.elapsed() > STALL_TIMEOUT {
                 let sentence =
                     format!("{job} failed or stalled after {done} tasks: {}", row.reason);
-                return Err(BenchError::new(Code::Internal, sentence));
+                return Err(CliError::new(Code::Internal, sentence));
             }
             if !has_come && done >= self.tasks / 4 {
                 has_come = true;

@@ -12,6 +12,8 @@ use mete_agent::fake;
 use mete_broker::backup::{self, Head};
 use mete_broker::machine::StateImage;
 use mete_broker::store::Applied;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::{
     AgentId, Bytes, Code, FrameworkId, MilliCpu, NodeKey, Resources, RolePath, RunId, Status,
     StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
@@ -20,8 +22,7 @@ use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Sub
 use mete_state::{Caller, Command, Stamped, State};
 use uuid::Uuid;
 
-use super::{Figures, decimal, resident_mib, usage};
-use crate::error::{BenchError, Outcome};
+use super::{resident_mib, usage};
 
 /// Tasks of one agent; one command launches, ends or acknowledges all of them.
 const TASKS_OF_AN_AGENT: u32 = 20;
@@ -156,8 +157,8 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-fn defect(what: impl std::fmt::Display) -> BenchError {
-    BenchError::new(Code::Internal, format!("{what} (this is a bug in mete)"))
+fn defect(what: impl std::fmt::Display) -> CliError {
+    CliError::new(Code::Internal, format!("{what} (this is a bug in mete)"))
 }
 
 /// A state full of running tasks.

@@ -6,13 +6,14 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
-use crate::error::{BenchError, Outcome};
 use crate::masters::Masters;
-use crate::{Figures, decimal, scraper};
+use crate::scraper;
 
 /// The views that need no batch framework, each with a text that appears once it has loaded.
 const VIEWS: [(&str, &str); 4] = [
@@ -123,6 +124,6 @@ impl Tabs {
     }
 }
 
-fn failed(error: io::Error) -> BenchError {
-    BenchError::io("cannot read the web page", &error)
+fn failed(error: io::Error) -> CliError {
+    CliError::io("cannot read the web page", &error)
 }

@@ -14,7 +14,7 @@ pub fn select(export: Option<&str>, all: &Environment) -> Result<Environment, St
 }
 
 /// Only the variables that `--export` names. Later items override earlier ones.
-pub(crate) fn listed(export: Option<&str>, all: &Environment) -> Result<Environment, String> {
+pub fn listed(export: Option<&str>, all: &Environment) -> Result<Environment, String> {
     let mut selected = Environment::new();
     for item in items(export) {
         if item.eq_ignore_ascii_case("ALL") {
@@ -32,7 +32,7 @@ pub(crate) fn listed(export: Option<&str>, all: &Environment) -> Result<Environm
 }
 
 /// Splits at commas outside quotes. The quotes stay, as they do in Slurm.
-pub(crate) fn items(export: Option<&str>) -> impl Iterator<Item = &str> {
+pub fn items(export: Option<&str>) -> impl Iterator<Item = &str> {
     let mut quote = None;
     export.unwrap_or("ALL").split(move |letter| {
         match (quote, letter) {
@@ -45,7 +45,7 @@ pub(crate) fn items(export: Option<&str>) -> impl Iterator<Item = &str> {
 }
 
 /// Reads NUL-separated assignments from a path or a file descriptor's number.
-pub(super) fn from_file(name: &str) -> Result<Environment, String> {
+pub fn from_file(name: &str) -> Result<Environment, String> {
     let path = name
         .parse()
         .map_or_else(|_| name.to_owned(), |fd: u32| format!("/dev/fd/{fd}"));

@@ -105,7 +105,7 @@ fn update_variables(spec: &mut JobSpec) -> Option<()> {
 }
 
 /// `4`, or `4(x2)` for two nodes.
-pub(crate) fn per_node(count: u64, nodes: u64) -> String {
+pub fn per_node(count: u64, nodes: u64) -> String {
     match nodes {
         0 | 1 => count.to_string(),
         nodes => format!("{count}(x{nodes})"),

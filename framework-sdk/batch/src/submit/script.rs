@@ -105,7 +105,8 @@ pub fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     Ok(())
 }
 
-pub(super) fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
+/// Parses the words of one `#BATCH` line.
+pub fn parse(words: impl Iterator<Item = String>) -> Result<JobFlags, String> {
     let lines = DirectiveFlags::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();

@@ -7,7 +7,6 @@ use mete_model::Code;
 use mete_proto::types::v1::Verdict;
 use parking_lot::Mutex;
 use tonic::{Request, Status};
-use tonic_types::StatusExt as _;
 
 use crate::security::Session;
 use crate::security::rights::RightsExt as _;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
 use mete_model::quota::{AmountsPatch, Kind as Counted};
 use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::PlanRolesRequest;
@@ -9,8 +11,6 @@ use mete_proto::admin::v1::PlanRolesRequest;
 use super::QuotaPlan;
 use crate::cli::quota::change::{self, Change, RoleChange, RoleFlags, Setting};
 use crate::cli::quota::list_roles;
-use crate::cli::support::client::Client;
-use crate::error::{CliError, Outcome};
 use crate::values::{self, QuotaEntry, QuotaValue};
 
 /// The current guarantees by role and kind; unset kinds are absent.

@@ -5,13 +5,13 @@ pub(crate) mod render;
 
 use std::path::Path;
 
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::{Format, Style, out};
+use mete_cli::text_file::{self, refusal};
 use mete_model::Code;
 use mete_simulator::scenario::{Step, expectation, file, play};
 
 use crate::cli::quota::change::Change;
-use crate::error::{CliError, Outcome};
-use crate::output::{Format, Style, out};
-use crate::text_file::{self, refusal};
 
 /// Runs a scenario and prints every step.
 ///

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 
 use mete_broker::leader::numbers::Numbers;
+use mete_cli::error::Outcome;
+use mete_cli::output::view::{Counts, Ordered};
+use mete_cli::output::{Format, Listing, Style, Table, view};
 use mete_model::quota::Kind;
 use mete_model::{RolePath, Span};
 use mete_simulator::scenario::expectation::when;
 use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 use serde_json::Value;
-
-use crate::error::Outcome;
-use crate::output::view::{Counts, Ordered};
-use crate::output::{Format, Listing, Style, Table, view};
 
 /// Prints all steps: in a table one line per role and step, otherwise one item per step.
 pub(super) fn print(steps: &[Step], warnings: Vec<String>, style: &Style) -> Outcome {

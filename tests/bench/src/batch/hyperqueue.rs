@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use tokio::process::Command;
 
-use crate::error::{BenchError, Outcome};
 use crate::float;
 
 /// Tasks per second; `None` unless the `python3` on `PATH` has the package.
@@ -41,11 +41,11 @@ async fn rate_with(home: &Path, tasks: u32, slots: usize) -> Outcome<f64> {
         .kill_on_drop(true)
         .output()
         .await
-        .map_err(|error| BenchError::io("cannot start unshare", &error))?;
+        .map_err(|error| CliError::io("cannot start unshare", &error))?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     let Some(seconds) = stdout.lines().last().and_then(|it| it.parse::<f64>().ok()) else {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(BenchError::new(
+        return Err(CliError::new(
             Code::Internal,
             format!("HyperQueue: {}", stderr.trim()),
         ));

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::{CliError, Outcome};
+use mete_local_kubernetes::free_port;
 use mete_model::Code;
 use tokio::process::{Child, Command};
 
 use super::super::float;
-use crate::control_plane::free_port;
-use crate::error::{BenchError, Outcome};
 
 /// Timeout for the node to become idle, and for the next task to end.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
     let slurm = Slurm::start(&home.join("slurm")).await?;
     let script = slurm.folder.join("task.sh");
     std::fs::write(&script, SCRIPT)
-        .map_err(|error| BenchError::io("cannot write the job script", &error))?;
+        .map_err(|error| CliError::io("cannot write the job script", &error))?;
     let script = script.display().to_string();
     let array = format!("--array=0-{}", tasks.saturating_sub(1));
     let begun = Instant::now();
@@ -51,7 +51,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
             (left, moved) = (now, Instant::now());
         } else if moved.elapsed() > TIMEOUT {
             let sentence = format!("Slurm makes no progress: {left} tasks are left");
-            return Err(BenchError::new(Code::TimedOut, sentence));
+            return Err(CliError::new(Code::TimedOut, sentence));
         }
     }
     Ok(Some(float(tasks.into()) / begun.elapsed().as_secs_f64()))
@@ -68,15 +68,15 @@ impl Slurm {
         let (state, spool) = (folder.join("state"), folder.join("spool"));
         for folder in [&state, &spool] {
             std::fs::create_dir_all(folder)
-                .map_err(|error| BenchError::io("cannot create a directory", &error))?;
+                .map_err(|error| CliError::io("cannot create a directory", &error))?;
         }
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-        let host = host.map_err(|error| BenchError::io("cannot read the host name", &error))?;
+        let host = host.map_err(|error| CliError::io("cannot read the host name", &error))?;
         let (control, node) = (free_port()?, free_port()?);
         let text = settings(folder, host.trim(), (control, node));
         let path = folder.join("slurm.conf");
         std::fs::write(&path, text)
-            .map_err(|error| BenchError::io("cannot write slurm.conf", &error))?;
+            .map_err(|error| CliError::io("cannot write slurm.conf", &error))?;
         let daemon = |name: &str, more: &[&str]| {
             let mut command = Command::new(name);
             command.arg("-D").arg("-f").arg(&path).args(more);
@@ -85,7 +85,7 @@ impl Slurm {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
             let child = command.kill_on_drop(true).spawn();
-            child.map_err(|error| BenchError::io(name, &error))
+            child.map_err(|error| CliError::io(name, &error))
         };
         let daemons = [
             daemon("slurmctld", &[])?,
@@ -104,7 +104,7 @@ impl Slurm {
         {
             if begun.elapsed() > TIMEOUT {
                 let sentence = "the Slurm node did not become idle";
-                return Err(BenchError::new(Code::TimedOut, sentence));
+                return Err(CliError::new(Code::TimedOut, sentence));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -117,15 +117,12 @@ impl Slurm {
             .env("SLURM_CONF", self.folder.join("slurm.conf"))
             .output()
             .await;
-        let answer = asked.map_err(|error| BenchError::io(program, &error))?;
+        let answer = asked.map_err(|error| CliError::io(program, &error))?;
         if answer.status.success() {
             return Ok(String::from_utf8_lossy(&answer.stdout).into_owned());
         }
         let said = String::from_utf8_lossy(&answer.stderr).trim().to_owned();
-        Err(BenchError::new(
-            Code::Internal,
-            format!("{program}: {said}"),
-        ))
+        Err(CliError::new(Code::Internal, format!("{program}: {said}")))
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use tokio::process::{Child, Command};
 use tonic::Status;
@@ -12,7 +13,6 @@ use tonic::transport::Channel;
 
 use super::dial;
 use crate::bind_loopback;
-use crate::error::{BenchError, Outcome};
 use crate::raw_call::raw_call;
 
 /// Longest time until the members have a leader.
@@ -116,7 +116,7 @@ impl Etcd {
                 .stderr(Stdio::null())
                 .kill_on_drop(true)
                 .spawn();
-            let failed = |error| BenchError::new(Code::File, format!("cannot start etcd: {error}"));
+            let failed = |error| CliError::new(Code::File, format!("cannot start etcd: {error}"));
             members.push(member.map_err(failed)?);
         }
         let addresses = for_clients.iter().map(|port| format!("127.0.0.1:{port}"));
@@ -155,9 +155,6 @@ impl Etcd {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(BenchError::new(
-            Code::TimedOut,
-            "etcd did not elect a leader",
-        ))
+        Err(CliError::new(Code::TimedOut, "etcd did not elect a leader"))
     }
 }

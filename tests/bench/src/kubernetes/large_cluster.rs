@@ -14,6 +14,12 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mete_agent::fake;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
+use mete_local_kubernetes::control::ControlPlane;
+use mete_local_kubernetes::process::LoggedProcess;
+use mete_local_kubernetes::programs::Programs;
+use mete_local_kubernetes::{ScratchDir, free_port};
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, container};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -24,13 +30,8 @@ use uuid::Uuid;
 use super::Kubernetes;
 use super::mete_node::framework;
 use super::pods::list_of;
-use crate::control_plane::control::ControlPlane;
-use crate::control_plane::process::LoggedProcess;
-use crate::control_plane::programs::Programs;
-use crate::control_plane::{ScratchDir, free_port};
-use crate::error::{BenchError, Outcome};
 use crate::masters::{Fakes, Masters};
-use crate::{Figures, Stop, decimal, float, note, percentile, resident_mib_of, usage};
+use crate::{Stop, float, note, percentile, resident_mib_of, usage};
 
 /// A scheduler without an extender sends all its bindings at once. With many more than these, a
 /// small API server times out on all of them and never recovers.
@@ -66,7 +67,7 @@ pub(super) async fn run(nodes: u32, size: &Kubernetes, stop: Stop) -> Outcome<Fi
     let home = ScratchDir::make()?;
     tokio::select! {
         measured = Box::pin(measure(programs, home.path(), (nodes, size))) => measured,
-        () = stop => Err(BenchError::new(Code::TimedOut, "stopped")),
+        () = stop => Err(CliError::new(Code::TimedOut, "stopped")),
     }
 }
 
@@ -149,7 +150,7 @@ impl Site<'_> {
                     format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
                 return Err(self
                     .framework
-                    .with_log(BenchError::new(Code::TimedOut, sentence)));
+                    .with_log(CliError::new(Code::TimedOut, sentence)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -248,7 +249,7 @@ impl<'a> Turn<'a> {
                 .await
                 .map_err(|_late| {
                     let sentence = format!("some pods are not {step:?} after {TIMEOUT:?}");
-                    BenchError::new(Code::TimedOut, sentence)
+                    CliError::new(Code::TimedOut, sentence)
                 })??;
             if self.past.contains_key(&step) {
                 first.get_or_insert_with(Instant::now);
@@ -348,8 +349,7 @@ fn watch(plane: &ControlPlane, what: &[&str], columns: &str) -> Outcome<Watch> {
         &columns,
     ];
     let watch = plane.command(&[&watch[..], what].concat()).spawn();
-    let mut process =
-        watch.map_err(|error| BenchError::new(Code::ExecFailed, error.to_string()))?;
+    let mut process = watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))?;
     Ok(Watch {
         lines: process.stdout.take().map(|it| BufReader::new(it).lines()),
         _process: process,

@@ -6,16 +6,16 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mete_agent::discover::separate::{remove_runtime_directory_of, runtime_directory_of};
+use mete_cli::error::{CliError, Outcome};
+use mete_local_kubernetes::containers::Containers;
+use mete_local_kubernetes::control::ControlPlane;
+use mete_local_kubernetes::kubelet::Kubelet;
+use mete_local_kubernetes::own_address;
+use mete_local_kubernetes::process::LoggedProcess;
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, Kind, Object, object};
 use mete_proto::{kubelet, virtual_pod};
 
-use crate::control_plane::containers::Containers;
-use crate::control_plane::control::ControlPlane;
-use crate::control_plane::kubelet::Kubelet;
-use crate::control_plane::own_address;
-use crate::control_plane::process::LoggedProcess;
-use crate::error::{BenchError, Outcome};
 use crate::masters::Masters;
 
 /// The role that pods are charged to.
@@ -64,7 +64,7 @@ pub(super) fn framework(
 }
 
 fn own_program() -> Outcome<PathBuf> {
-    std::env::current_exe().map_err(|error| BenchError::new(Code::File, error.to_string()))
+    std::env::current_exe().map_err(|error| CliError::new(Code::File, error.to_string()))
 }
 
 impl MeteNode {
@@ -84,7 +84,7 @@ impl MeteNode {
         let state = home.join("agent");
         let records = Records(home.to_owned());
         let runs = runtime_directory_of(home);
-        let runs = runs.map_err(|error| BenchError::file("make", home, &error))?;
+        let runs = runs.map_err(|error| CliError::file("make", home, &error))?;
         let all = masters.addresses.join(",");
         let mut agent = Command::new(own_program()?);
         agent.envs(masters.environment());
@@ -153,7 +153,7 @@ impl MeteNode {
             .any(&is_it)
         {
             if begun.elapsed() > TIMEOUT {
-                let error = BenchError::new(Code::TimedOut, format!("the masters have no {what}"));
+                let error = CliError::new(Code::TimedOut, format!("the masters have no {what}"));
                 return Err(self.agent.with_log(error));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -11,18 +11,19 @@
 use std::path::Path;
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
+use mete_local_kubernetes::containers::{self, Containers, IMAGE};
+use mete_local_kubernetes::control::ControlPlane;
+use mete_local_kubernetes::kubelet::{self, Kubelet};
+use mete_local_kubernetes::programs::Programs;
+use mete_local_kubernetes::{ScratchDir, free_port};
 use mete_model::Code;
 
 use self::mete_node::MeteNode;
 use self::pods::{Load, Measured};
 use super::node::pods::Crictl;
-use super::{Figures, decimal, percentile, usage};
-use crate::control_plane::containers::{self, Containers, IMAGE};
-use crate::control_plane::control::ControlPlane;
-use crate::control_plane::kubelet::{self, Kubelet};
-use crate::control_plane::programs::Programs;
-use crate::control_plane::{ScratchDir, free_port};
-use crate::error::{BenchError, Outcome};
+use super::{percentile, usage};
 use crate::{Stop, note};
 
 mod large_cluster;
@@ -88,7 +89,7 @@ pub async fn run(size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
     let home = ScratchDir::make()?;
     tokio::select! {
         measured = Box::pin(measure(programs, home.path(), size)) => measured,
-        () = stop => Err(BenchError::new(Code::TimedOut, "stopped")),
+        () = stop => Err(CliError::new(Code::TimedOut, "stopped")),
     }
 }
 

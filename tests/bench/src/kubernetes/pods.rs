@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::{CliError, Outcome};
+use mete_local_kubernetes::containers::IMAGE;
+use mete_local_kubernetes::control::ControlPlane;
 use mete_model::Code;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -12,9 +15,6 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::mete_node::MeteNode;
-use crate::control_plane::containers::IMAGE;
-use crate::control_plane::control::ControlPlane;
-use crate::error::{BenchError, Outcome};
 use crate::float;
 
 /// For all pods of a load to run, or to be gone.
@@ -63,7 +63,7 @@ impl Load<'_> {
         let mut watch = plane.command(&[&watch[..], &["-o", COLUMNS]].concat());
         let watch = watch.spawn();
         let mut watch =
-            watch.map_err(|error| BenchError::new(Code::ExecFailed, error.to_string()))?;
+            watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))?;
         let (create, pods) = (["create", "-f", "-"], self.pods(&mark).to_string());
         let (watched, made) = tokio::join!(
             timeout(TIMEOUT, self.watch(&mut watch)),
@@ -77,7 +77,7 @@ impl Load<'_> {
                 self.node,
                 TIMEOUT.as_secs()
             );
-            Err(BenchError::new(Code::TimedOut, sentence))
+            Err(CliError::new(Code::TimedOut, sentence))
         });
         let _gone = watch.kill().await;
         if let (Some(mete), Ok(_)) = (self.mete, &measured) {
@@ -92,7 +92,7 @@ impl Load<'_> {
     }
 
     async fn watch(self, watch: &mut Child) -> Outcome<Measured> {
-        let ended = || BenchError::new(Code::ExecFailed, "the watch of pods has ended");
+        let ended = || CliError::new(Code::ExecFailed, "the watch of pods has ended");
         let lines = watch.stdout.take().ok_or_else(ended)?;
         let mut lines = BufReader::new(lines).lines();
         let mut all: BTreeMap<String, Seen> = BTreeMap::new();
@@ -120,7 +120,7 @@ impl Load<'_> {
                 }
                 "Failed" | "Succeeded" => {
                     let sentence = format!("benchmark pod {name} ended unexpectedly: {phase}");
-                    return Err(BenchError::new(Code::ExecFailed, sentence));
+                    return Err(CliError::new(Code::ExecFailed, sentence));
                 }
                 _ => {}
             }

@@ -3,10 +3,10 @@
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 
 use super::local::ms;
-use crate::error::{BenchError, Outcome};
 
 /// A command that prints one word and exits. It uses busybox if available, so that a container
 /// needs only that file.
@@ -52,8 +52,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Outcome<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|error| BenchError::new(Code::Internal, error.to_string()))?;
+    let done = done.map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
     done.map_err(|error| {
-        BenchError::new(Code::ExecFailed, format!("cannot start a process: {error}"))
+        CliError::new(Code::ExecFailed, format!("cannot start a process: {error}"))
     })
 }

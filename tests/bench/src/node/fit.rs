@@ -4,6 +4,7 @@
 
 use std::time::Instant;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::device::WHOLE;
 use mete_model::text::BadText;
 use mete_model::topology::{Core, Node};
@@ -12,7 +13,6 @@ use mete_model::{
     Resources, Shape, Topology, fit_on,
 };
 
-use crate::error::{BenchError, Outcome};
 use crate::percentile;
 
 const SMALL_PAGES: Bytes = Bytes(2 << 20);
@@ -91,8 +91,8 @@ pub(super) fn slowest_us() -> Outcome<f64> {
     Ok(slowest)
 }
 
-fn internal(error: impl std::fmt::Display) -> BenchError {
-    BenchError::new(
+fn internal(error: impl std::fmt::Display) -> CliError {
+    CliError::new(
         Code::Internal,
         format!("cannot place a task on a simulated machine: {error}"),
     )

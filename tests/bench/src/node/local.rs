@@ -9,14 +9,15 @@ use mete_agent::cgroup::{Controller, EnforcementLevel, Isolation, Limits, PartLi
 use mete_agent::checkpoint::{Checkpoint, Entry};
 use mete_agent::discover::part;
 use mete_agent::runtime::process::{ProcessConfig, ProcessRuntime};
-use mete_agent::runtime::view::{self, View};
-use mete_agent::runtime::{Ended, Ending, Events, Launch, RunName, Runtime, RuntimeEvent};
+use mete_agent::runtime::view::View;
+use mete_agent::runtime::{Ended, Ending, Events, Launch, RunName, Runtime, RuntimeEvent, view};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::Figures;
 use mete_model::Code;
 use mete_proto::internal::v1::CheckpointRun;
 use uuid::Uuid;
 
-use crate::error::{BenchError, Outcome};
-use crate::{Figures, ScratchDir};
+use crate::ScratchDir;
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -76,9 +77,9 @@ pub(super) async fn with_one(
     Ok(figures)
 }
 
-fn failed(what: &str, path: &Path, error: &std::io::Error) -> BenchError {
+fn failed(what: &str, path: &Path, error: &std::io::Error) -> CliError {
     let code = Code::StateDirectory;
-    BenchError::new(code, format!("{what} {}: {error}", path.display()))
+    CliError::new(code, format!("{what} {}: {error}", path.display()))
 }
 
 impl LocalNode {
@@ -90,7 +91,7 @@ impl LocalNode {
         config.own_view = view::enforcement(View::Own).level == EnforcementLevel::Enforced;
         let handle = tokio::runtime::Handle::current();
         let (runtime, events) = ProcessRuntime::new(config, Arc::clone(&isolation), handle)
-            .map_err(|error| BenchError::new(Code::File, error.to_string()))?;
+            .map_err(|error| CliError::new(Code::File, error.to_string()))?;
         Ok(Self {
             home: home.to_owned(),
             runtime,
@@ -131,7 +132,7 @@ impl LocalNode {
             })
             .collect();
         let Some(mut checkpoint) = self.checkpoint.take() else {
-            return Err(BenchError::new(
+            return Err(CliError::new(
                 Code::Internal,
                 "the checkpoint was lost in an earlier failed write",
             ));
@@ -143,7 +144,7 @@ impl LocalNode {
         });
         let (took, checkpoint, result) = written
             .await
-            .map_err(|error| BenchError::new(Code::Internal, error.to_string()))?;
+            .map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
         self.checkpoint = Some(checkpoint);
         result.map_err(|error| failed("cannot write a checkpoint in", &self.home, &error))?;
         Ok(took)
@@ -179,7 +180,7 @@ impl LocalNode {
         }
         if to_start > 0 {
             let sentence = format!("{to_start} tasks never reported their start");
-            return Err(BenchError::new(Code::Internal, sentence));
+            return Err(CliError::new(Code::Internal, sentence));
         }
         Ok(took)
     }
@@ -194,7 +195,7 @@ impl LocalNode {
                 "timed out after {}s waiting for a task event",
                 TIMEOUT.as_secs()
             );
-            BenchError::new(Code::TimedOut, sentence)
+            CliError::new(Code::TimedOut, sentence)
         };
         let event = tokio::time::timeout(TIMEOUT, self.events.recv()).await;
         event.ok().flatten().ok_or_else(late)
@@ -207,5 +208,5 @@ pub(super) fn ended_well(ended: &Ended) -> Outcome {
         return Ok(());
     }
     let sentence = format!("a benchmark task ended unexpectedly: {ended:?}");
-    Err(BenchError::new(Code::Internal, sentence))
+    Err(CliError::new(Code::Internal, sentence))
 }

@@ -13,11 +13,12 @@ use clap::Args;
 use mete_agent::cgroup::Limits;
 use mete_agent::discover::{Roots, discover};
 use mete_agent::runtime::{Launch, Runtime, RuntimeEvent, Stop};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 
 use super::local::{self, LocalNode, ended_well, ms};
-use crate::error::{BenchError, Outcome};
-use crate::{Figures, decimal, percentile, usage};
+use crate::{percentile, usage};
 
 /// The first argument that makes this binary run as one of the two tasks.
 pub const WORK: &str = "__work";
@@ -50,7 +51,7 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
         return Err(usage("--rounds must be between 1 and 1000"));
     }
     let machine = discover(&Roots::default(), &std::env::temp_dir());
-    let machine = machine.map_err(|error| BenchError::new(Code::File, error.to_string()))?;
+    let machine = machine.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     // Take the last core, since the host's own work tends to run on the first.
     let own = machine.cores.last().map(|core| core.siblings.clone());
     let own = own.unwrap_or_default();
@@ -121,7 +122,7 @@ async fn measure(side: &mut LocalNode, rounds: u32, own: &[u32], busy: usize) ->
 
 fn launch(side: &LocalNode, name: &str, words: &[&str]) -> Outcome<Launch> {
     let program = std::env::current_exe();
-    let program = program.map_err(|error| BenchError::new(Code::File, error.to_string()))?;
+    let program = program.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     let mut command = vec![program.to_string_lossy().into_owned(), WORK.to_owned()];
     command.extend(words.iter().map(|word| (*word).to_owned()));
     Ok(side.launch(name, &command))
@@ -148,7 +149,7 @@ async fn pinned(side: &mut LocalNode, name: &str, own: &[u32]) -> Outcome<(Vec<f
     }
     let text = std::fs::read_to_string(&noted);
     let text = text.map_err(|error| {
-        BenchError::new(
+        CliError::new(
             Code::File,
             format!("cannot read {}: {error}", noted.display()),
         )

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
+use mete_cli::error::Outcome;
 use serde_json::json;
 
 use super::bare::blocking;
 use super::local::{MEMORY, ms};
-use crate::error::Outcome;
 
 /// Maximum length of a reason in the results.
 const MAX_REASON_LEN: usize = 120;

@@ -9,6 +9,8 @@ use std::time::Instant;
 use mete_agent::cri::{CriConfig, CriRuntime, Socket};
 use mete_agent::runtime::contact::ContactFile;
 use mete_agent::runtime::{Runtime, RuntimeEvent, Stop};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::container::PullImage;
 use mete_model::{Code, Container, ContainerGroup};
 use serde_json::json;
@@ -17,8 +19,6 @@ use uuid::Uuid;
 
 use super::bare::blocking;
 use super::local::{LocalNode, ms};
-use crate::error::{BenchError, Outcome};
-use crate::{Figures, decimal};
 
 /// The levels of concurrency that are measured.
 const AT_ONCE: [u32; 3] = [1, 4, 16];
@@ -97,7 +97,7 @@ impl AgentRuntime {
         let isolation = Arc::clone(&side.isolation);
         let events = side.runtime.sender();
         let runtime = CriRuntime::new(config, isolation, events, Handle::current())
-            .map_err(|error| BenchError::new(Code::File, error.to_string()))?;
+            .map_err(|error| CliError::new(Code::File, error.to_string()))?;
         let container = Container {
             name: "main".to_owned(),
             image: image.to_owned(),
@@ -128,7 +128,7 @@ impl AgentRuntime {
                 RuntimeEvent::Started { .. } => to_start -= 1,
                 RuntimeEvent::Ended { ended, .. } => {
                     let sentence = format!("a benchmark container ended unexpectedly: {ended:?}");
-                    return Err(BenchError::new(Code::ExecFailed, sentence));
+                    return Err(CliError::new(Code::ExecFailed, sentence));
                 }
                 RuntimeEvent::Prepared { .. }
                 | RuntimeEvent::Stopping { .. }

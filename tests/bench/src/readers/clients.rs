@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_client::admin::Cluster;
 use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_model::Code;
@@ -15,7 +16,6 @@ use mete_proto::admin::v1::{Kind, ListRequest};
 use tokio::process::{Child, Command};
 use tokio::time::MissedTickBehavior;
 
-use crate::error::{BenchError, Outcome};
 use crate::raw_call::raw_call;
 use crate::security::own_directory;
 
@@ -52,8 +52,8 @@ struct Page {
 /// The process.
 pub(super) struct Readers(Child);
 
-fn failed(error: &dyn std::fmt::Display) -> BenchError {
-    BenchError::new(
+fn failed(error: &dyn std::fmt::Display) -> CliError {
+    CliError::new(
         Code::ExecFailed,
         format!("the readers' process failed: {error}"),
     )

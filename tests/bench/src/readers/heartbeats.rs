@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mete_cli::error::Outcome;
 use mete_client::admin::Cluster;
 use mete_proto::framework::v1::event::Event as Told;
 use mete_proto::framework::v1::framework_service_client::FrameworkServiceClient;
@@ -10,8 +11,6 @@ use mete_proto::framework::v1::{Event, SubscribeRequest};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::Streaming;
-
-use crate::error::Outcome;
 
 /// This many frameworks, started at this interval, receive 50 heartbeats a second in total.
 const FRAMEWORKS: u32 = 150;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::{RunId, Span, TaskId, TaskPhase};
 use mete_sdk::{Event, Events, Launch, Offers, Refuse, Session, SessionConfig, TaskSpec};
 use mete_testing::TestBroker;
@@ -12,7 +13,6 @@ use mete_testing::broker::ADDRESS;
 use parking_lot::Mutex;
 
 use super::trace::Pod;
-use crate::error::{BenchError, Outcome};
 
 /// Statuses taken in one turn.
 const MAX_UPDATES: usize = 4096;
@@ -66,10 +66,7 @@ impl ReplayFramework {
             lives.extend(pods.iter().map(|pod| (pod.name.clone(), life)));
         }
         let claims = pods.iter().map(|pod| (pod.name.as_str(), pod.claim()));
-        self.session
-            .want_all(claims)
-            .await
-            .map_err(BenchError::from)
+        self.session.want_all(claims).await.map_err(CliError::from)
     }
 
     /// Launches that were committed.

@@ -14,6 +14,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
@@ -25,8 +27,7 @@ use tonic::transport::Channel;
 use self::baseline::{FreeCapacity, Policy, fragmentation, told};
 use self::framework::ReplayFramework;
 use self::trace::{Node, Pod};
-use super::{Figures, decimal, float, rate};
-use crate::error::{BenchError, Outcome};
+use super::{float, rate};
 
 /// Pods declared together in `fill`: one step.
 const STEP: usize = 16;
@@ -92,8 +93,8 @@ pub fn run(flags: &Replay) -> Outcome<Figures> {
         .unwrap_or_else(|_panic| Err(internal("the replay panicked")))
 }
 
-fn internal(what: impl Into<String>) -> BenchError {
-    BenchError::new(Code::Internal, what)
+fn internal(what: impl Into<String>) -> CliError {
+    CliError::new(Code::Internal, what)
 }
 
 async fn play(flags: &Replay) -> Outcome<Figures> {

@@ -6,9 +6,8 @@ use std::path::Path;
 use std::str::FromStr;
 
 use csv::{ReaderBuilder, StringRecord, Trim};
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
-
-use crate::error::{BenchError, Outcome};
 
 /// The header may follow a title, but must be among this many rows.
 const MAX_HEADER_ROW: usize = 10;
@@ -71,8 +70,8 @@ pub(super) fn read<T>(
     parse: impl Fn(&Row<'_>) -> Result<T, String>,
 ) -> Outcome<Vec<T>> {
     let invalid =
-        |what: &dyn Display| BenchError::new(Code::Usage, format!("{}{what}", path.display()));
-    let bytes = std::fs::read(path).map_err(|error| BenchError::file("read", path, &error))?;
+        |what: &dyn Display| CliError::new(Code::Usage, format!("{}{what}", path.display()));
+    let bytes = std::fs::read(path).map_err(|error| CliError::file("read", path, &error))?;
     if bytes.contains(&0) {
         return Err(invalid(&" is UTF-16 or binary; save it as CSV in UTF-8"));
     }

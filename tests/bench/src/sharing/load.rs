@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use mete_agent::fake;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::quota::{Kind, RolePatch};
 use mete_model::task::FakeTask;
 use mete_model::{Bytes, Inventory, MilliCpu, RolePath, Span};
@@ -17,12 +19,11 @@ use mete_sdk::{Claim, Runner};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
+use super::super::ScratchDir;
 use super::super::masters::{Fakes, Masters, START_DELAY};
-use super::super::{Figures, ScratchDir, decimal};
 use super::Sharing;
 use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
 use super::framework::RoleFramework;
-use crate::error::Outcome;
 
 const PARENTS: usize = 5;
 

@@ -14,9 +14,8 @@ mod trace;
 use std::path::PathBuf;
 
 use clap::Args;
-
-use super::Figures;
-use crate::error::Outcome;
+use mete_cli::error::Outcome;
+use mete_cli::output::figures::Figures;
 
 /// `bench tenants`.
 #[derive(Clone, Debug, Args)]

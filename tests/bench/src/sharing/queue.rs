@@ -7,15 +7,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::decimal;
 use mete_model::{Code, Span};
 use mete_simulator::scenario::play;
 use serde_json::{Value, json};
 
-use super::super::{decimal, float, percentile, usage};
+use super::super::{float, percentile, usage};
 use super::baseline::{Job, Policy, Ran, schedule};
 use super::swf::{self, Trace};
 use super::trace::{Seen, last_end, scenario};
-use crate::error::{BenchError, Outcome};
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;
@@ -87,7 +88,7 @@ fn own(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Ran>>> {
     let mut seen = Seen::new(trace.jobs.len());
     let scenario = scenario(trace, processors, &[processors], until, Some(Span::ZERO));
     play(&scenario, |step| seen.look(&step))
-        .map_err(|stuck| BenchError::new(Code::Internal, stuck.to_string()))?;
+        .map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
     Ok(seen.ran(&trace.jobs))
 }
 

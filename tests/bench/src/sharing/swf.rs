@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 
 use super::baseline::Job;
-use crate::error::{BenchError, Outcome};
 
 /// Numbers on a line.
 const COLUMNS: usize = 18;
@@ -58,7 +58,7 @@ impl Trace {
 /// The file cannot be read, a line is not of this format, or nothing ran.
 pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
     let text =
-        std::fs::read_to_string(path).map_err(|error| BenchError::file("read", path, &error))?;
+        std::fs::read_to_string(path).map_err(|error| CliError::file("read", path, &error))?;
     let mut trace = Trace::default();
     let mut known: BTreeMap<u64, usize> = BTreeMap::new();
     let lines = text.lines().enumerate();
@@ -99,7 +99,7 @@ pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
     }
     if trace.jobs.is_empty() {
         let sentence = format!("{} has no job that ran", path.display());
-        return Err(BenchError::new(Code::Usage, sentence));
+        return Err(CliError::new(Code::Usage, sentence));
     }
     trace.jobs.sort_by_key(|job| job.at);
     Ok(trace)
@@ -119,9 +119,9 @@ impl Line<'_> {
         Err(self.fault(&format!("{} numbers, expected {COLUMNS}", self.cells.len())))
     }
 
-    fn fault(&self, what: &str) -> BenchError {
+    fn fault(&self, what: &str) -> CliError {
         let sentence = format!("{}, line {}: {what}", self.path.display(), self.at);
-        BenchError::new(Code::Usage, sentence)
+        CliError::new(Code::Usage, sentence)
             .fact("expected the Standard Workload Format: 18 numbers for each job")
     }
 

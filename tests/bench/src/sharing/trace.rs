@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use mete_agent::fake;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::{Figures, decimal};
 use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
 use mete_model::{Bytes, Claim, ClaimId, ClaimTerms, Code, MilliCpu, RolePath, Shape, Span, Terms};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 use serde_json::{Value, json};
 
-use super::super::{Figures, decimal};
 use super::baseline::{Job, Policy, Ran, Summary, schedule, summary};
 use super::swf::{self, Trace};
-use crate::error::{BenchError, Outcome};
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;
@@ -46,7 +46,7 @@ pub(super) fn run(path: &Path) -> Outcome<Figures> {
     let mut seen = Seen::new(trace.jobs.len());
     let scenario = scenario(&trace, processors, &owned, until, None);
     play(&scenario, |step| seen.look(&step))
-        .map_err(|stuck| BenchError::new(Code::Internal, stuck.to_string()))?;
+        .map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
     let own = summary(&trace.jobs, &owned, &seen.ran(&trace.jobs));
 
     let mut figures = Figures::default();
@@ -251,7 +251,7 @@ mod tests {
         let figures = run(&path).expect("figures");
 
         let again = run(&path).expect("figures");
-        assert_eq!(figures.0, again.0);
+        assert_eq!(figures.clone().into_map(), again.into_map());
         let of = |name: &str, figure: &str| figures.get(name).map(|all| all[figure].clone());
         assert_eq!(figures.get("evicted_jobs"), Some(&json!(1)));
         for name in ["mete", "fifo", "first_fit", "fair_share"] {

@@ -78,6 +78,32 @@ const SIMULATED: &[&str] = &[
     "mete-broker",
     "mete-agent",
 ];
+const CLI: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-common",
+    "mete-client",
+    "mete-sdk",
+    "mete-batch",
+    "mete-kubernetes",
+];
+const FRONT_END: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-common",
+    "mete-client",
+    "mete-sdk",
+    "mete-batch",
+    "mete-cli",
+];
+const LOCAL_KUBERNETES: &[&str] = &[
+    "mete-model",
+    "mete-common",
+    "mete-client",
+    "mete-agent",
+    "mete-kubernetes",
+    "mete-cli",
+];
 const BENCH: &[&str] = &[
     "mete-model",
     "mete-proto",
@@ -90,7 +116,8 @@ const BENCH: &[&str] = &[
     "mete-sdk",
     "mete-testing",
     "mete-simulator",
-    "mete-kubernetes",
+    "mete-cli",
+    "mete-local-kubernetes",
 ];
 const BINARY: &[&str] = &[
     "mete-model",
@@ -107,6 +134,10 @@ const BINARY: &[&str] = &[
     "mete-batch",
     "mete-service",
     "mete-kubernetes",
+    "mete-cli",
+    "mete-slurm",
+    "mete-ui",
+    "mete-local-kubernetes",
 ];
 
 const RULES: &[Rule] = &[
@@ -132,6 +163,10 @@ const RULES: &[Rule] = &[
     rule("mete-kubernetes", FRAMEWORK, TESTING, CORE_ONLY),
     rule("mete-testing", TEST_BROKER, &[], CORE_ONLY),
     rule("mete-simulator", SIMULATED, TEST_SUPPORT, &["rand"]),
+    rule("mete-cli", CLI, &[], CORE_ONLY),
+    rule("mete-slurm", FRONT_END, &[], CORE_ONLY),
+    rule("mete-ui", FRONT_END, &[], CORE_ONLY),
+    rule("mete-local-kubernetes", LOCAL_KUBERNETES, &[], CORE_ONLY),
     rule("mete-bench", BENCH, &[], CORE_ONLY),
     rule("mete", BINARY, TEST_SUPPORT, CORE_ONLY),
     Rule {

@@ -1,0 +1,92 @@
+//! Reads the log of one attempt from the agent that ran it.
+
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::logs::{Source, from_sdk, state_of};
+use mete_cli::{jobs, tasks};
+use mete_model::Code;
+use mete_proto::batch::v1::{Element, JobRow, JobState};
+use mete_sdk::node::{LogChunk, LogOptions, NodeClient};
+
+use super::{MAX_BYTES, Part, TAIL_LINES, no_attempt, plain_text};
+use crate::query::Query;
+
+/// The reason with which agents end a read of a live run. They send no phase.
+const STILL_RUNNING: &str = "end of log so far";
+
+pub(super) async fn read(
+    client: &Client,
+    job: &JobRow,
+    element: &Element,
+    query: &Query,
+) -> Outcome<Part> {
+    let attempt = query.get("attempt").parse().unwrap_or(element.attempt);
+    // The agent may not know yet of an attempt that was just launched.
+    let is_live = attempt == element.attempt && element.state() == JobState::Running;
+    let reading = async {
+        copy(
+            &locate(client, job, element, attempt).await?,
+            query.get("position"),
+        )
+        .await
+    };
+    match reading.await {
+        Err(error) if error.is(Code::NotFound) && !is_live => Ok(Part::last(&error.message)),
+        result => result,
+    }
+}
+
+async fn locate(client: &Client, job: &JobRow, element: &Element, attempt: u32) -> Outcome<Source> {
+    if attempt == element.attempt && !element.node_address.is_empty() {
+        return jobs::source(job, element, false);
+    }
+    // Only the masters know where an earlier attempt ran.
+    let reference = element.run.clone().ok_or_else(no_attempt)?;
+    let (framework, run) = (reference.framework_id, reference.run.unwrap_or_default());
+    let name = format!("{framework}/{}#{attempt}", run.task);
+    let (_, run) = tasks::find(client, &name).await?;
+    Source::new(
+        &tasks::run_name(&run),
+        Some(&tasks::reference(&run)),
+        &run.node_address,
+    )
+}
+
+async fn copy(source: &Source, position: &str) -> Outcome<Part> {
+    let resume: Vec<u8> = serde_json::from_str(position).unwrap_or_default();
+    let options = LogOptions {
+        tail_lines: resume.is_empty().then_some(TAIL_LINES),
+        resume,
+        ..LogOptions::default()
+    };
+    let node = NodeClient::new(mete_client::dialer(), &source.node_address);
+    let mut logs = node.logs(&source.framework_id, &source.run, options);
+    let (mut part, mut bytes, mut skipped) = (Part::default(), Vec::new(), 0);
+    let began = std::time::Instant::now();
+    while let Some(chunk) = logs.next().await.map_err(|it| from_sdk(source, &it))? {
+        match chunk {
+            LogChunk::Preparing(preparing) => part.note = state_of(&preparing),
+            LogChunk::Lines(lines) => {
+                for line in lines {
+                    bytes.extend(
+                        line.text
+                            .into_iter()
+                            .chain((!line.partial).then_some(b'\n')),
+                    );
+                }
+                skipped += bytes.drain(..bytes.len().saturating_sub(MAX_BYTES)).len();
+            }
+            LogChunk::End(end) => part.ended = end.reason != STILL_RUNNING,
+        }
+        // The job may write faster than this reads.
+        if skipped > 0 && began.elapsed().as_secs() > 0 {
+            break;
+        }
+    }
+    if let Some(why) = logs.incomplete() {
+        part.note = format!("The log is incomplete: {why}");
+    }
+    part.text = plain_text(&bytes, skipped as u64);
+    part.position = serde_json::to_string(logs.position()).unwrap_or_default();
+    Ok(part)
+}

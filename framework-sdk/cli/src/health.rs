@@ -1,0 +1,68 @@
+//! Fetches the cluster's status and its problems.
+
+mod problems;
+
+use std::time::Duration;
+
+use mete_model::Code;
+use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
+
+use crate::client::{Cluster, admin};
+use crate::command::Client;
+use crate::error::Outcome;
+
+/// How long to wait for the leader before falling back to any master's local state.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of unavailable nodes listed by name.
+pub const MAX_NAMED_NODES: usize = 5;
+
+/// The status with warnings about nodes and frameworks, and the unavailable nodes.
+pub async fn with_problems(
+    client: &Client,
+) -> Outcome<(GetStatusResponse, Vec<(String, String, u64)>)> {
+    let mut status = fetch(client).await?;
+    let mut away = Vec::new();
+    // Only the leader's answer has this time.
+    if status.leader_since_ms > 0 {
+        let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
+        let mut nodes = Vec::new();
+        if client.globals.check || status.nodes.iter().any(is_away) {
+            let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
+            nodes.extend(objects.into_iter().filter_map(crate::nodes::of));
+        }
+        status
+            .warnings
+            .extend(problems::find(client, &nodes).await?);
+        nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
+        away.extend(
+            nodes
+                .into_iter()
+                .map(|node| (node.name, node.state, node.state_since_ms)),
+        );
+    }
+    Ok((status, away))
+}
+
+/// The leader's status or, without a leader, any master's local status with a warning.
+///
+/// # Errors
+/// A call fails or is refused.
+pub async fn fetch(client: &Client) -> Outcome<GetStatusResponse> {
+    let within = client.cluster.within(LEADER_TIMEOUT);
+    match ask(&within, client.globals.local).await {
+        // After a timeout, another master may still answer.
+        Err(error) if error.is(Code::NoLeader) || error.is(Code::TimedOut) => {
+            ask(&client.cluster, true).await
+        }
+        status => status,
+    }
+}
+
+async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
+    let call = |channel| async move {
+        let request = GetStatusRequest { local };
+        admin(channel).get_status(request).await
+    };
+    cluster.read(call).await
+}

@@ -1,0 +1,308 @@
+//! Fetches, describes and cancels batch jobs.
+
+pub mod reasons;
+pub mod sizing;
+pub mod submission;
+pub mod unreachable;
+pub mod watch;
+
+use std::collections::BTreeMap;
+
+use mete_batch::submit::job;
+use mete_client::admin::access;
+use mete_client::security::Credentials;
+use mete_client::security::wire::WhoAmIRequest;
+use mete_model::Code;
+use mete_proto::admin::v1::object::Object as Content;
+use mete_proto::admin::v1::{Filter, Kind, Object};
+use mete_proto::batch::v1::{
+    CancelRequest, Element, GetRequest, JobRow, JobSpec, JobState, ListRequest, OutputFiles,
+    PastAttempt,
+};
+use mete_proto::types::v1::Verdict;
+
+use crate::command::Client;
+use crate::error::{CliError, Outcome};
+use crate::logs::Source;
+use crate::output::display::{self, band_name};
+
+/// The claim label that holds the job's id.
+const LABEL: &str = "job";
+
+/// Cancels jobs, and returns a verdict for each.
+pub async fn cancel(client: &Client, jobs: Vec<String>, dry_run: bool) -> Outcome<Vec<Verdict>> {
+    let request = CancelRequest { jobs, dry_run };
+    let answer = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.cancel(request).await });
+    Ok(answer.await?.jobs)
+}
+
+/// Fetches all pages. An empty user or list of states matches every job.
+pub async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
+    let mut jobs = Vec::new();
+    let mut page_token = String::new();
+    loop {
+        let request = ListRequest {
+            user: user.to_owned(),
+            states: states.to_vec(),
+            page_token,
+            page_size: 0,
+        };
+        let page = client
+            .cluster
+            .ask_batch(|mut batch| async move { batch.list(request).await });
+        let page = page.await?;
+        jobs.extend(page.jobs);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(jobs);
+        }
+    }
+}
+
+/// The user whom the caller's jobs belong to.
+pub async fn own_user(client: &Client) -> Outcome<String> {
+    if Credentials::of_process().is_none() {
+        return Ok(job::user());
+    }
+    let call = |channel| async move { access(channel).who_am_i(WhoAmIRequest {}).await };
+    let answer = client.cluster.read(call).await?;
+    Ok(answer.rights.unwrap_or_default().user)
+}
+
+/// A job's command line, or a placeholder for another user's.
+pub fn command(row: &JobRow) -> String {
+    if row.redacted {
+        "(hidden)".to_owned()
+    } else {
+        row.command.join(" ")
+    }
+}
+
+/// Why jobs wait, by name: `(code, detail)`.
+pub type Waits = BTreeMap<String, (String, String)>;
+
+/// Fetches the leader's waiting reason for every pending job in one request.
+pub async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
+    waits_of(client, jobs, |job| job.state() == JobState::Pending).await
+}
+
+/// The same for the jobs that match `which`.
+pub async fn waits_of(
+    client: &Client,
+    jobs: &[JobRow],
+    which: fn(&JobRow) -> bool,
+) -> Outcome<Waits> {
+    let mut waiting = jobs.iter().filter(|job| which(job));
+    let mut filter = Filter {
+        states: vec!["waiting".to_owned()],
+        ..Filter::default()
+    };
+    match (waiting.next(), waiting.next()) {
+        (None, _) => return Ok(Waits::new()),
+        (Some(only), None) => {
+            filter.labels =
+                BTreeMap::from([(LABEL.to_owned(), reasons::claimant(only).to_owned())]);
+        }
+        (Some(_), Some(_)) => {}
+    }
+    let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
+    let mut waits: Waits = claims.into_iter().filter_map(claim_reason).collect();
+    for job in jobs.iter().filter(|job| which(job)) {
+        // A job that was just submitted or requeued may have no claim or decision yet.
+        let reason = waits
+            .get(reasons::claimant(job))
+            .cloned()
+            .unwrap_or_else(|| {
+                let detail = "the leader has not evaluated the job's claim yet";
+                (Code::NotDecided.to_string(), detail.to_owned())
+            });
+        waits.insert(job.job.clone(), reason);
+    }
+    Ok(waits)
+}
+
+/// The job that a claim belongs to, and its waiting reason.
+fn claim_reason(object: Object) -> Option<(String, (String, String))> {
+    let Some(Content::Claim(row)) = object.object else {
+        return None;
+    };
+    let job = row.status?.claim?.labels.remove(LABEL)?;
+    (!row.reason.is_empty()).then_some((job, (row.reason, row.reason_detail)))
+}
+
+/// The name of a state in tables and JSON.
+#[must_use]
+pub fn state_name(state: JobState) -> String {
+    display::bare(state.as_str_name(), "JOB_STATE_")
+}
+
+/// Whether the job has an exit code: it has ended, and its command ran.
+pub fn has_exit(row: &JobRow) -> bool {
+    let some = row.exit_code != 0 || row.exit_signal != 0;
+    row.ended_ms != 0 && (some || row.state() == JobState::Completed)
+}
+
+/// `7`, `9:11`, or nothing where there is no code.
+#[must_use]
+pub fn exit(row: &JobRow) -> String {
+    match (has_exit(row), row.exit_signal) {
+        (false, _) => String::new(),
+        (true, 0) => row.exit_code.to_string(),
+        (true, signal) => format!("{}:{signal}", row.exit_code),
+    }
+}
+
+/// An element's display name: `JOB/INDEX` in an array, otherwise the job's id.
+#[must_use]
+pub fn label(row: &JobRow, element: &Element) -> String {
+    if row.array {
+        format!("{}/{}", row.job, element.index)
+    } else {
+        row.job.clone()
+    }
+}
+
+/// The log of an element's latest attempt, or of the one before.
+///
+/// # Errors
+/// `NOT_FOUND` if there is no previous attempt; otherwise as [`Source::new`].
+pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
+    let mut reference = element.run.clone();
+    let label = label(row, element);
+    if previous && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut()) {
+        if run.attempt <= 1 {
+            let sentence = format!("{label} has no previous attempt");
+            return Err(CliError::new(Code::NotFound, sentence));
+        }
+        run.attempt = run.attempt.saturating_sub(1);
+    }
+    Source::new(&label, reference.as_ref(), &element.node_address)
+}
+
+/// The error for an unknown job.
+pub fn no_job(name: &str) -> CliError {
+    CliError::new(Code::NotFound, format!("no job '{name}'"))
+}
+
+/// Refuses `action` on another user's job, also one that has no agent to refuse it yet.
+pub fn require_owner(row: &JobRow, action: &str) -> Outcome {
+    if !row.redacted {
+        return Ok(());
+    }
+    let (job, user) = (&row.job, &row.user);
+    let sentence = format!("{job} belongs to '{user}'; only its owner or an admin may {action}");
+    Err(CliError::new(Code::Denied, sentence))
+}
+
+/// A job with its elements and earlier attempts.
+#[derive(Clone, Debug)]
+pub struct JobDetails {
+    /// The summary.
+    pub row: JobRow,
+    /// As submitted.
+    pub spec: JobSpec,
+    /// All elements.
+    pub elements: Vec<Element>,
+    /// Attempts that were followed by another.
+    pub past: Vec<PastAttempt>,
+    /// The paths of the output files, if there is one element and it was launched.
+    pub files: Option<OutputFiles>,
+}
+
+/// A job and all its elements.
+pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
+    let details = details(client, name).await?;
+    Ok((details.row, details.spec, details.elements))
+}
+
+/// Like [`get`], but includes earlier attempts.
+pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
+    let (mut elements, mut past) = (Vec::new(), Vec::new());
+    let mut page_token = String::new();
+    loop {
+        let request = GetRequest {
+            job: name.to_owned(),
+            page_token,
+            page_size: 0,
+        };
+        let page = client
+            .cluster
+            .ask_batch(|mut batch| async move { batch.get(request).await });
+        let page = page.await?;
+        elements.extend(page.elements);
+        past.extend(page.past);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(JobDetails {
+                row: page.row.ok_or_else(|| no_job(name))?,
+                spec: page.spec.unwrap_or_default(),
+                files: page.files.filter(|_| elements.len() == 1),
+                elements,
+                past,
+            });
+        }
+    }
+}
+
+fn ceilings(spec: &JobSpec) -> String {
+    let (cpu, pids) = (spec.cpu_limit_milli, spec.pids_limit);
+    let cpu = (cpu > 0).then(|| format!("{} cpu", mete_model::MilliCpu(cpu)));
+    let pids = (pids > 0).then(|| format!("{pids} processes, or the node's limit"));
+    cpu.into_iter().chain(pids).collect::<Vec<_>>().join(", ")
+}
+
+/// The size line of a job: its array spec, or a session's range of executors.
+fn breadth(spec: &JobSpec) -> (&'static str, String) {
+    let Some(session) = spec.session else {
+        return ("array", spec.array.clone());
+    };
+    let mut range = format!("{} to {}", session.min, session.max);
+    if session.closing {
+        range += ", until its tasks are done";
+    }
+    ("executors", range)
+}
+
+/// The job's settings and progress, as names and values.
+pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
+    let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
+    let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms);
+    let counts = format!(
+        "{} pending, {} running, {} completed, {} failed, {} cancelled",
+        row.pending, row.running, row.completed, row.failed, row.cancelled
+    );
+    let limit = if spec.time_limit_ms == 0 {
+        String::new()
+    } else if spec.time_min_ms > 0 {
+        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);
+        format!("{limit}, at least {least}")
+    } else {
+        display::span(spec.time_limit_ms)
+    };
+    vec![
+        ("job", row.job.clone()),
+        ("state", state_name(row.state())),
+        ("reason", row.reason.clone()),
+        ("warning", warning.unwrap_or_default()),
+        ("exit", exit(row)),
+        ("user", row.user.clone()),
+        ("role", row.role.clone()),
+        ("band", band_name(spec.band()).to_owned()),
+        ("command", command(row)),
+        ("directory", spec.working_directory.clone()),
+        if row.in_session.is_empty() {
+            ("requests", display::shape_text(&spec.shape))
+        } else {
+            ("runs in", row.in_session.clone())
+        },
+        ("at most", ceilings(spec)),
+        breadth(spec),
+        ("elements", if row.array { counts } else { String::new() }),
+        ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
+        ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
+        ("limit", limit),
+        ("output", spec.files.clone().unwrap_or_default().output),
+    ]
+}

@@ -1,0 +1,41 @@
+//! Fetches and names tasks.
+
+use mete_model::Code;
+use mete_proto::admin::v1::object::Object as Content;
+use mete_proto::admin::v1::{Kind, Object, Task};
+use mete_proto::types::v1 as types;
+
+use crate::command::Client;
+use crate::error::{CliError, Outcome};
+use crate::output::display;
+
+/// Phases of tasks that have not ended.
+pub const LIVE: [&str; 4] = ["staging", "starting", "running", "finishing"];
+
+/// The task's run, as requests name it.
+pub fn reference(task: &Task) -> types::RunRef {
+    types::RunRef {
+        framework_id: task.framework_id.clone(),
+        run: task.run.clone(),
+    }
+}
+
+/// Returns the task in an object of the admin API.
+pub fn of(object: Object) -> Option<Task> {
+    let Content::Task(task) = object.object? else {
+        return None;
+    };
+    Some(task)
+}
+
+/// `task#attempt`.
+pub fn run_name(task: &Task) -> String {
+    display::run(&task.run.clone().unwrap_or_default())
+}
+
+/// Fetches a task by name, with the revision that it was read at.
+pub async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
+    let (revision, object) = client.cluster.get(Kind::Task, name).await?;
+    let missing = || CliError::new(Code::NotFound, format!("no task '{name}'"));
+    Ok((revision, of(object).ok_or_else(missing)?))
+}

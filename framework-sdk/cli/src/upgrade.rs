@@ -1,0 +1,455 @@
+//! The checks of a rolling upgrade: whether a master can be stopped, and whether the cluster has
+//! recovered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
+
+use crate::command::Client;
+use crate::error::{CliError, Outcome};
+use crate::masters::{self, can_lose, local_statuses, name, raft};
+use crate::objects;
+use crate::output::checks::{Check, Found};
+
+/// Maximum replication lag in entries; some lag is normal under load.
+const MAX_LAG: u64 = 1_000;
+
+const MAX_NAMES: usize = 10;
+
+/// The input of the checks.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterHealth {
+    raft: GetRaftResponse,
+    /// Masters that did not answer a direct request, with the errors.
+    silent: Vec<String>,
+    /// Masters that report their own disk as full or nearly full.
+    low_on_space: BTreeSet<u64>,
+    /// Node counts by release and by state, excluding removed nodes.
+    releases: BTreeMap<String, usize>,
+    states: BTreeMap<String, usize>,
+}
+
+/// Asks every master, and the leader for its nodes. The counts omit the `ignored` nodes.
+pub async fn gather(
+    client: &Client,
+    ignored: &[String],
+) -> Outcome<(u64, ClusterHealth, Vec<Node>)> {
+    let raft = raft(client).await?;
+    let mut health = ClusterHealth::default();
+    for (master, status) in local_statuses(&raft).await {
+        // Only a warning reports this, in older releases too.
+        let is_full =
+            |it: &String| it.starts_with("the disk of this master is") && it.contains(" full");
+        if status
+            .as_ref()
+            .is_ok_and(|it| it.warnings.iter().any(is_full))
+        {
+            health.low_on_space.insert(master.id);
+        }
+        if let Err(CliError { message, .. }) = status {
+            let silent = format!("{} at {}: {message}", name(master.id), master.address);
+            health.silent.push(silent);
+        }
+    }
+    health.raft = raft;
+    let (revision, nodes) = client.cluster.list(Kind::Node, Filter::default()).await?;
+    let nodes = nodes.into_iter().filter_map(crate::nodes::of);
+    let nodes: Vec<Node> = nodes.filter(|it| it.state != "gone").collect();
+    for node in nodes.iter().filter(|it| !ignored.contains(&it.name)) {
+        *health.releases.entry(node.version.clone()).or_default() += 1;
+        *health.states.entry(node.state.clone()).or_default() += 1;
+    }
+    Ok((revision, health, nodes))
+}
+
+/// The checks that must pass before a master is stopped.
+pub fn judge(facts: &ClusterHealth) -> Vec<Check> {
+    vec![
+        leader(&facts.raft),
+        masters(facts),
+        quorum(&facts.raft),
+        disks(facts),
+        members(&facts.raft),
+        lag(&facts.raft),
+        releases(facts),
+        nodes(facts),
+    ]
+}
+
+/// A check with the result `severity` and its fix if `is_bad`; otherwise one that passed.
+fn result(name: &str, is_bad: bool, severity: Found, fact: String, fix: &str) -> Check {
+    if is_bad {
+        Check::new(name, severity, fact, fix)
+    } else {
+        Check::new(name, Found::Ok, fact, "")
+    }
+}
+
+fn leader(raft: &GetRaftResponse) -> Check {
+    let leads = raft.leader != 0 && raft.leader == raft.answered_by;
+    let fact = if leads {
+        format!("{} is the leader, term {}", name(raft.leader), raft.term)
+    } else {
+        "no leader answers".to_owned()
+    };
+    let fix = "wait for an election, then see: mete admin raft status";
+    result("leader", !leads, Found::Fail, fact, fix)
+}
+
+fn masters(facts: &ClusterHealth) -> Check {
+    let (silent, all) = (facts.silent.len(), facts.raft.masters.len());
+    let fact = match silent {
+        0 => format!("all {all} answer"),
+        _ => format!(
+            "{silent} of {all} do not answer: {}",
+            facts.silent.join("; ")
+        ),
+    };
+    let fix = "restart or replace them first";
+    result("masters", silent > 0, Found::Fail, fact, fix)
+}
+
+/// Checks that a majority remains when one master stops.
+fn quorum(raft: &GetRaftResponse) -> Check {
+    let spare = can_lose(raft);
+    let fact = format!(
+        "{} of {} voters answer, {} are needed: {}",
+        raft.answering,
+        raft.voters,
+        raft.needed,
+        if spare > 0 {
+            "one can be stopped"
+        } else {
+            "none can be stopped; running tasks would continue, but no new ones would start"
+        }
+    );
+    let is_full = raft.masters.iter().any(|master| master.takes_no_entries);
+    let fix = if raft.answering < raft.voters {
+        "bring back or replace the masters that do not answer: mete admin raft status"
+    } else if is_full {
+        "free space on the masters whose disks are full"
+    } else {
+        "add masters until there are three: mete master init --join HOST:PORT"
+    };
+    result("quorum", spare == 0, Found::Fail, fact, fix)
+}
+
+/// Checks for full disks. Such a master answers, but cannot lead, and soon cannot commit.
+fn disks(facts: &ClusterHealth) -> Check {
+    let is_full = |it: &&Master| it.takes_no_entries || facts.low_on_space.contains(&it.id);
+    let full = facts.raft.masters.iter().filter(is_full);
+    let full: Vec<String> = full.map(|master| name(master.id)).collect();
+    let fact = if full.is_empty() {
+        "every master has room for the log".to_owned()
+    } else {
+        format!("disk full or nearly full: {}", full.join(", "))
+    };
+    let fix = "free space on those masters first";
+    result("disks", !full.is_empty(), Found::Fail, fact, fix)
+}
+
+fn members(raft: &GetRaftResponse) -> Check {
+    let coming = raft.masters.iter().filter(|master| {
+        master.receives_snapshot
+            || (!master.voter && master.wish == "voter")
+            || master.wish == "leaving"
+    });
+    let mut moving: Vec<String> = coming.map(|master| name(master.id)).collect();
+    if moving.is_empty() && raft.changing {
+        moving.push("a configuration change".to_owned());
+    }
+    let fact = if moving.is_empty() {
+        "no membership change is in progress".to_owned()
+    } else {
+        format!("membership change in progress: {}", moving.join(", "))
+    };
+    let fix = "wait until it finishes: mete admin raft status";
+    result("members", !moving.is_empty(), Found::Fail, fact, fix)
+}
+
+fn lag(raft: &GetRaftResponse) -> Check {
+    let behind = |master: &&Master| master.id != raft.leader;
+    let last = raft.masters.iter().filter(behind).max_by_key(|it| it.lag);
+    let (lag, who) = last.map_or((0, String::new()), |it| (it.lag, name(it.id)));
+    let fact = match lag {
+        0 => "no master is behind".to_owned(),
+        lag => format!("{who} is {lag} entries behind"),
+    };
+    let fix = "wait until it has caught up";
+    result("lag", lag > MAX_LAG, Found::Fail, fact, fix)
+}
+
+/// Parses the major and minor numbers of a version such as `0.4.1`.
+fn release(text: &str) -> Option<(u64, u64)> {
+    let mut parts = text.split(['.', '-', '+']);
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+/// Masters go first, and agents are at most one minor release behind them.
+fn releases(facts: &ClusterHealth) -> Check {
+    let of_masters: BTreeSet<&str> = facts
+        .raft
+        .masters
+        .iter()
+        .map(|master| master.version.as_str())
+        .filter(|version| !version.is_empty())
+        .collect();
+    let agents = facts.releases.iter();
+    let agents: Vec<String> = agents
+        .map(|(version, count)| format!("{version} ({count})"))
+        .collect();
+    let fact = format!(
+        "masters {}; agents {}; level {}",
+        Vec::from_iter(of_masters.iter().copied()).join(", "),
+        if agents.is_empty() {
+            "none".to_owned()
+        } else {
+            agents.join(", ")
+        },
+        facts.raft.level,
+    );
+    let masters: Vec<(u64, u64)> = of_masters.iter().filter_map(|it| release(it)).collect();
+    let agents: Vec<(u64, u64)> = facts.releases.keys().filter_map(|it| release(it)).collect();
+    let (oldest, newest) = (masters.iter().min(), masters.iter().max());
+    let is_ahead = agents.iter().max() > oldest && oldest.is_some();
+    let is_behind = newest.is_some_and(|(major, minor)| {
+        let before = (*major, minor.saturating_sub(1));
+        agents.iter().any(|agent| *agent < before)
+    });
+    if of_masters.len() > 2 {
+        let fix = "upgrade all masters to the same release first";
+        return Check::new("releases", Found::Fail, fact, fix);
+    }
+    if is_behind {
+        let fix = "upgrade the oldest agents first: they may be at most one minor release behind";
+        return Check::new("releases", Found::Fail, fact, fix);
+    }
+    let fix = "upgrade the masters before the agents";
+    result("releases", is_ahead, Found::Warn, fact, fix)
+}
+
+/// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
+fn nodes(facts: &ClusterHealth) -> Check {
+    let away = facts.states.iter().filter(|(state, _)| *state != "ready");
+    let away: Vec<String> = away
+        .map(|(state, count)| format!("{count} {state}"))
+        .collect();
+    let all: usize = facts.states.values().sum();
+    let fact = if away.is_empty() {
+        format!("all {all} are ready")
+    } else {
+        format!("{all} nodes, of which {}", away.join(", "))
+    };
+    let fix = "see which: mete node list";
+    result("nodes", !away.is_empty(), Found::Warn, fact, fix)
+}
+
+/// The checks that pass once the cluster has recovered from a step of an upgrade to `release`.
+pub async fn inspect(
+    client: &Client,
+    ignored: &[String],
+    release: Option<&str>,
+) -> Outcome<Vec<Check>> {
+    let (_, health, mut nodes) = gather(client, ignored).await?;
+    let (_, frameworks) = client
+        .cluster
+        .list(Kind::Framework, Filter::default())
+        .await?;
+    let frameworks: Vec<_> = frameworks
+        .into_iter()
+        .filter_map(objects::framework_of)
+        .collect();
+    let mut unknown = ignored.to_vec();
+    unknown.retain(|name| {
+        nodes.iter().all(|it| it.name != *name) && frameworks.iter().all(|it| it.name != *name)
+    });
+    nodes.retain(|it| !ignored.contains(&it.name));
+    let unhealthy = nodes
+        .iter()
+        .filter_map(|it| Some(format!("{} ({})", it.name, it.problems.first()?)));
+    let raft = &health.raft;
+    let mut quorum = quorum(raft);
+    if raft.answering < raft.voters {
+        quorum.found = Found::Fail;
+    } else if raft.voters < 3 {
+        // Waiting adds no master.
+        quorum.found = Found::Warn;
+    }
+    // An older leader reports only the state, which lags by the heartbeat timeout.
+    let is_down = |state: &str, connected| {
+        connected == Some(false) || ["recovering", "unreachable", "disconnected"].contains(&state)
+    };
+    let down_nodes = nodes.iter().filter(|it| is_down(&it.state, it.connected));
+    let down_frameworks = frameworks
+        .into_iter()
+        .filter(|it| it.state != "torn_down" && !ignored.contains(&it.name))
+        .filter(|it| is_down(&it.state, it.connected));
+    let mut checks = vec![
+        leader(raft),
+        masters(&health),
+        quorum,
+        disks(&health),
+        members(raft),
+        lag(raft),
+        releases(&health),
+        all_are("nodes", "connected", down_nodes.map(|it| it.name.clone())),
+        all_are("node health", "healthy", unhealthy),
+        all_are("frameworks", "connected", down_frameworks.map(|it| it.name)),
+    ];
+    if !unknown.is_empty() {
+        let fact = format!("no node or framework is named {}", unknown.join(", "));
+        checks.push(Check::new(
+            "--ignore",
+            Found::Warn,
+            fact,
+            "give the full name",
+        ));
+    }
+    if let Some(target) = release {
+        let target = target.trim_start_matches('v');
+        let masters = raft
+            .masters
+            .iter()
+            .map(|it| (masters::name(it.id), &it.version));
+        let all = masters.chain(nodes.iter().map(|it| (it.name.clone(), &it.version)));
+        let others = all.filter_map(|(name, version)| (version != target).then_some(name));
+        checks.push(all_are("target", &format!("on {target}"), others));
+    }
+    Ok(checks)
+}
+
+/// A check that fails if there are exceptions, and names the first few.
+fn all_are(name: &str, what: &str, mut exceptions: impl Iterator<Item = String>) -> Check {
+    let named: Vec<String> = exceptions.by_ref().take(MAX_NAMES).collect();
+    let fact = match exceptions.count() {
+        _ if named.is_empty() => format!("all are {what}"),
+        0 => format!("not {what}: {}", named.join(", ")),
+        more => format!("not {what}: {} and {more} more", named.join(", ")),
+    };
+    result(name, !named.is_empty(), Found::Fail, fact, "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn facts() -> ClusterHealth {
+        let master = |id| Master {
+            id,
+            version: "0.4.1".to_owned(),
+            voter: true,
+            wish: "voter".to_owned(),
+            ..Master::default()
+        };
+        ClusterHealth {
+            raft: GetRaftResponse {
+                masters: vec![master(1), master(2), master(3)],
+                leader: 2,
+                answered_by: 2,
+                voters: 3,
+                answering: 3,
+                needed: 2,
+                ..GetRaftResponse::default()
+            },
+            silent: Vec::new(),
+            low_on_space: BTreeSet::new(),
+            releases: BTreeMap::from([("0.3.0".to_owned(), 4)]),
+            states: BTreeMap::from([("ready".to_owned(), 4)]),
+        }
+    }
+
+    /// Names of the checks that are not content, with their word.
+    fn faults(change: impl FnOnce(&mut ClusterHealth)) -> Vec<String> {
+        let mut facts = facts();
+        change(&mut facts);
+        let checks = judge(&facts).into_iter();
+        let faults = checks.filter(|check| check.found != Found::Ok);
+        faults
+            .map(|check| format!("{} {:?}", check.name, check.found))
+            .collect()
+    }
+
+    #[test]
+    fn a_sound_cluster_may_be_rolled_also_in_the_middle_of_it() {
+        assert!(faults(|_| ()).is_empty());
+        let half = faults(|facts| facts.raft.masters[0].version = "0.3.9".to_owned());
+        assert!(half.is_empty(), "{half:?}");
+    }
+
+    #[test]
+    fn each_thing_that_would_make_a_stop_an_outage_fails() {
+        assert_eq!(faults(|it| it.raft.answered_by = 1), ["leader Fail"]);
+        let silent = faults(|it| it.silent.push("m3".to_owned()));
+        assert_eq!(silent, ["masters Fail"]);
+        assert_eq!(faults(|it| it.raft.answering = 2), ["quorum Fail"]);
+        assert_eq!(faults(|it| it.raft.changing = true), ["members Fail"]);
+        let joins = faults(|it| it.raft.masters[2].voter = false);
+        assert_eq!(joins, ["members Fail"]);
+        assert_eq!(faults(|it| it.raft.masters[0].lag = 5_000), ["lag Fail"]);
+        let away = faults(|it| it.states.extend([("unreachable".to_owned(), 1)]));
+        assert_eq!(away, ["nodes Warn"]);
+    }
+
+    #[test]
+    fn a_voter_with_a_full_disk_answers_and_is_not_counted_on() {
+        let full = |it: &mut ClusterHealth| {
+            it.raft.masters[2].takes_no_entries = true;
+            it.raft.masters[2].last_contact_ms = Some(100);
+        };
+        assert_eq!(faults(full), ["quorum Fail", "disks Fail"]);
+
+        let of_five = faults(|it| {
+            full(it);
+            (it.raft.voters, it.raft.answering, it.raft.needed) = (5, 5, 3);
+        });
+        assert_eq!(of_five, ["disks Fail"]);
+    }
+
+    #[test]
+    fn what_is_to_be_done_for_a_majority_fits_what_is_missing() {
+        let fix = |voters, answering, needed, full| {
+            let mut raft = facts().raft;
+            (raft.voters, raft.answering, raft.needed) = (voters, answering, needed);
+            raft.masters[2].takes_no_entries = full;
+            raft.masters[2].last_contact_ms = Some(100);
+            quorum(&raft).fix
+        };
+        assert!(
+            fix(3, 2, 2, false).starts_with("bring back"),
+            "one of three is down"
+        );
+        assert!(
+            fix(2, 1, 2, false).starts_with("bring back"),
+            "one of two is down"
+        );
+        assert!(
+            fix(3, 3, 2, true).starts_with("free space"),
+            "one of three is full"
+        );
+        assert!(
+            fix(2, 2, 2, false).starts_with("add masters"),
+            "two are too few"
+        );
+        assert!(
+            fix(1, 1, 1, false).starts_with("add masters"),
+            "one is too few"
+        );
+        assert_eq!(fix(3, 3, 2, false), "");
+    }
+
+    #[test]
+    fn releases_that_do_not_go_together_are_named() {
+        let agent = |version: &str| {
+            let version = version.to_owned();
+            faults(|it| it.releases.extend([(version, 1)]))
+        };
+        assert!(agent("0.4.0").is_empty());
+        assert_eq!(agent("0.2.7"), ["releases Fail"]);
+        assert_eq!(agent("0.5.0"), ["releases Warn"]);
+        let three = faults(|it| {
+            it.raft.masters[0].version = "0.4.0".to_owned();
+            it.raft.masters[1].version = "0.3.9".to_owned();
+        });
+        assert_eq!(three, ["releases Fail"]);
+    }
+}

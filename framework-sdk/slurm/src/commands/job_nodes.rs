@@ -1,0 +1,127 @@
+//! Finds the runs of a Slurm job, and starts step helpers in them.
+
+use std::time::Duration;
+
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::logs::{Source, refresh_source};
+use mete_cli::{jobs, sessions};
+use mete_model::Code;
+use mete_proto::batch::v1::{Element, JobState};
+use mete_proto::types::v1::RunRef;
+use tokio::time::{Instant, sleep};
+
+use crate::step::Link;
+
+/// How long a step waits for a restarting framework or agent, or for a run that is still starting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct JobNodes<'a> {
+    pub id: String,
+    pub runs: Vec<Source>,
+    client: &'a Client,
+}
+
+impl<'a> JobNodes<'a> {
+    /// Fails with `ALREADY_TERMINAL` if the job has ended.
+    pub(super) async fn find(client: &'a Client, id: &str) -> Outcome<Self> {
+        let failed = |code, why: &str| {
+            CliError::new(
+                code,
+                format!("Unable to confirm allocation for job {id}: {why}"),
+            )
+        };
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let (row, spec, elements) = loop {
+            match Box::pin(jobs::get(client, id)).await {
+                Err(error) if error.is(Code::NotFound) => {
+                    return Err(failed(Code::NotFound, "Invalid job id specified"));
+                }
+                Err(error) if error.is_transient() && Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await
+                }
+                found => break found?,
+            }
+        };
+        if row.redacted {
+            return Err(failed(Code::Usage, "Access/permission denied"));
+        }
+        if !spec.slurm_names || spec.containers.is_some() || !row.in_session.is_empty() {
+            return Err(failed(
+                Code::Unsupported,
+                "it cannot run steps; use mete batch exec",
+            ));
+        }
+        if elements.len() > 1 && !spec.gang {
+            return Err(failed(Code::Ambiguous, "it is an array; name one element"));
+        }
+        match elements.first().map(Element::state) {
+            Some(JobState::Running) => {}
+            Some(JobState::Pending) => {
+                return Err(failed(Code::NotReady, "Job is pending execution"));
+            }
+            _ => {
+                return Err(failed(
+                    Code::AlreadyTerminal,
+                    "Job/step already completing or completed",
+                ));
+            }
+        }
+        let mut runs = Vec::new();
+        for element in elements {
+            if element.nodes.is_empty() {
+                runs.push(Source::new(
+                    &element.node,
+                    element.run.as_ref(),
+                    &element.node_address,
+                )?);
+            }
+            for node in element.nodes {
+                let run = RunRef {
+                    run: node.run,
+                    ..element.run.clone().unwrap_or_default()
+                };
+                runs.push(Source::new(&node.node, Some(&run), &node.node_address)?);
+            }
+        }
+        Ok(Self {
+            id: id.to_owned(),
+            runs,
+            client,
+        })
+    }
+
+    /// Starts a helper on the node at this position.
+    pub(super) async fn connect(&self, node: usize) -> Outcome<Link> {
+        let missing = || {
+            CliError::new(
+                Code::NotFound,
+                format!("job {} has no node {node}", self.id),
+            )
+        };
+        let mut source = self.runs.get(node).ok_or_else(missing)?.clone();
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let agent = sessions::agent(&source);
+            let error =
+                match Box::pin(Link::remote(&agent, &source.framework_id, &source.run)).await {
+                    Ok(link) => return Ok(link),
+                    Err(error) => sessions::refused(&source, &error),
+                };
+            let may_pass = [Code::Busy, Code::NotReady, Code::Unreachable]
+                .into_iter()
+                .any(|it| error.is(it));
+            // The agent may have restarted on another port, or the run may be over.
+            if !may_pass
+                || Instant::now() >= deadline
+                || Box::pin(refresh_source(&self.client.cluster, &mut source))
+                    .await
+                    .is_some()
+            {
+                return Err(error);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Slurm's commands. Each runs as `mete slurm NAME`, or through a link of that name to this binary.
+//!
+//! They parse their own arguments by Slurm's rules, and report errors as Slurm does:
+//! `NAME: error: …` and exit code 1.
+
+mod accounts;
+mod allocation;
+mod job_nodes;
+mod link;
+mod query;
+mod sacct;
+mod salloc;
+mod sbatch;
+mod scancel;
+mod scontrol;
+mod sinfo;
+mod squeue;
+mod srun;
+mod syntax;
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::{Args, Subcommand};
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::{note, out};
+use mete_model::Code;
+
+use crate::NAMES;
+
+/// `slurm …`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Create links named sbatch, srun and so on to this binary
+    #[command(after_help = "Example:\n  mete slurm link ~/.local/bin")]
+    Link(link::Link),
+    /// Submit a batch script
+    #[command(after_help = "Example:\n  mete slurm sbatch -t 10 job.sh")]
+    Sbatch(Words),
+    /// Run parallel tasks, inside a job or as a new one
+    #[command(after_help = "Example:\n  mete slurm srun -n 4 hostname")]
+    Srun(Words),
+    /// Allocate resources while a command runs
+    #[command(after_help = "Example:\n  mete slurm salloc -N 2 bash")]
+    Salloc(Words),
+    /// List pending and running jobs
+    #[command(after_help = "Example:\n  mete slurm squeue --me")]
+    Squeue(Words),
+    /// Cancel or signal jobs
+    #[command(after_help = "Example:\n  mete slurm scancel 41")]
+    Scancel(Words),
+    /// Show the states and usage of current and past jobs
+    #[command(after_help = "Example:\n  mete slurm sacct -j 41")]
+    Sacct(Words),
+    /// List partitions and nodes
+    #[command(after_help = "Example:\n  mete slurm sinfo -N")]
+    Sinfo(Words),
+    /// Show and change jobs
+    #[command(after_help = "Example:\n  mete slurm scontrol show job 41")]
+    Scontrol(Words),
+    /// List accounts and their users
+    #[command(after_help = "Example:\n  mete slurm sacctmgr list account")]
+    Sacctmgr(Words),
+    /// List your accounts
+    #[command(after_help = "Example:\n  mete slurm sshare -U")]
+    Sshare(Words),
+}
+
+/// The unparsed arguments of a Slurm command.
+#[derive(Clone, Debug, Args)]
+pub struct Words {
+    /// Slurm's options and arguments; mete's global options go before `slurm`
+    #[arg(value_name = "ARGS", allow_hyphen_values = true)]
+    words: Vec<String>,
+}
+
+/// Rewrites `sbatch ARGS` and `mete slurm sbatch ARGS` as `mete slurm sbatch -- ARGS`, so that
+/// Slurm's options are not taken for mete's.
+pub fn normalize(mut words: Vec<OsString>) -> Vec<OsString> {
+    let is_name = |word: &OsStr| NAMES.iter().any(|name| word == *name);
+    let program = words.first().and_then(|path| Path::new(path).file_name());
+    if let Some(name) = program.filter(|name| is_name(name)).map(OsStr::to_owned) {
+        words.splice(..1, ["mete".into(), "slurm".into(), name]);
+    }
+    let pairs = words.iter().zip(words.iter().skip(1));
+    let at = pairs
+        .take_while(|(word, _)| *word != "--")
+        .position(|(word, next)| word == "slurm" && is_name(next));
+    if let Some(at) = at {
+        words.insert(at + 2, "--".into());
+    }
+    words
+}
+
+/// Runs a command and returns its exit code.
+///
+/// # Errors
+/// Only from `link`; the others print their own.
+pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
+    let (name, outcome) = match command {
+        Command::Link(flags) => return link::run(&flags).map(|()| 0),
+        Command::Sbatch(it) => ("sbatch", Box::pin(sbatch::run(globals, &it.words)).await),
+        Command::Srun(it) => ("srun", Box::pin(srun::run(globals, &it.words)).await),
+        Command::Salloc(it) => ("salloc", Box::pin(salloc::run(globals, &it.words)).await),
+        Command::Squeue(it) => ("squeue", Box::pin(squeue::run(globals, &it.words)).await),
+        Command::Scancel(it) => ("scancel", Box::pin(scancel::run(globals, &it.words)).await),
+        Command::Sacct(it) => ("sacct", Box::pin(sacct::run(globals, &it.words)).await),
+        Command::Sinfo(it) => ("sinfo", Box::pin(sinfo::run(globals, &it.words)).await),
+        Command::Scontrol(it) => (
+            "scontrol",
+            Box::pin(scontrol::run(globals, &it.words)).await,
+        ),
+        Command::Sacctmgr(it) => (
+            "sacctmgr",
+            Box::pin(accounts::sacctmgr(globals, &it.words)).await,
+        ),
+        Command::Sshare(it) => (
+            "sshare",
+            Box::pin(accounts::sshare(globals, &it.words)).await,
+        ),
+    };
+    Ok(outcome.unwrap_or_else(|error| {
+        report(name, &error);
+        exit::FAILED
+    }))
+}
+
+/// Prints an error of the command `name`, with its details and suggestions.
+fn report(name: &str, error: &CliError) {
+    note(&format!("{name}: error: {}", error.message));
+    for fact in &error.facts {
+        note(&format!("{name}: {fact}"));
+    }
+    for (command, what) in &error.next {
+        note(&format!("{name}: {what}: {command}"));
+    }
+}
+
+/// A mistake in the arguments.
+fn usage(message: impl Into<String>) -> CliError {
+    CliError::new(Code::Usage, message)
+}
+
+/// Answers `--version`. Tools parse this line to choose their options.
+fn version() -> Outcome<u8> {
+    out(&format!("slurm {}\n", crate::VERSION)).map(|()| 0)
+}

@@ -1,0 +1,242 @@
+//! Fetches jobs, steps and nodes for the status commands.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mete_batch::hostlist;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::{own_user, waits};
+use mete_cli::nodes;
+use mete_cli::output::{display, note, out, reader_is_gone};
+use mete_model::Code;
+use mete_proto::admin::v1::{self as admin, Kind, Node};
+use mete_proto::batch::v1::{JobRow, JobState, PartitionsRequest, PartitionsResponse};
+use mete_sdk::node::NodeClient;
+use mete_sdk::{RunId, TaskId};
+use tonic::Status;
+
+use super::usage;
+use crate::getopt::Parsed;
+use crate::status::CLUSTER;
+use crate::status::job::{self, RUNNING, Row};
+use crate::status::node::Group;
+use crate::status::select::Filter;
+use crate::{step, time};
+
+/// As a bound on the end time, selects the jobs that have not ended.
+pub(super) const ACTIVE: u64 = u64::MAX;
+
+/// Scripts search for this text to learn that a job has left the queue.
+pub(super) const INVALID_ID: &str = "Invalid job id specified";
+
+const CONCURRENT_CALLS: usize = 16;
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The filter that the options describe, `--me` included.
+pub(super) async fn filter(client: &Client, options: &Parsed) -> Outcome<Filter> {
+    let mut filter = Filter::read(options).map_err(usage)?;
+    if options.has("me") {
+        filter.users = Some(vec![own_user(client).await?]);
+    }
+    Ok(filter)
+}
+
+/// Limits a filter without users and ids to the caller's jobs, unless the caller is root.
+pub(super) async fn default_to_own_jobs(client: &Client, filter: &mut Filter) -> Outcome {
+    if filter.users.is_none() && filter.id_count() == 0 {
+        let user = own_user(client).await?;
+        filter.users = (user != "root").then(|| vec![user]);
+    }
+    Ok(())
+}
+
+fn explain_old_release(status: Status) -> Status {
+    if status.code() != tonic::Code::Unimplemented {
+        return status;
+    }
+    Status::unimplemented("the batch framework is too old for this command; upgrade it")
+}
+
+pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
+    let call = client.cluster.ask_batch(|mut batch| async move {
+        batch
+            .partitions(PartitionsRequest {})
+            .await
+            .map_err(explain_old_release)
+    });
+    Box::pin(call).await
+}
+
+/// The matching jobs in the order of their ids, without those that ended before `ended_after_ms`.
+pub(super) async fn jobs(
+    client: &Client,
+    filter: &Filter,
+    ended_after_ms: u64,
+) -> Outcome<Vec<Row>> {
+    let mut request = filter.request(ended_after_ms);
+    let call = client.cluster.ask_batch(|mut batch| async move {
+        let mut pages = Vec::new();
+        while pages.is_empty() || !request.page_token.is_empty() {
+            let page = batch
+                .query(request.clone())
+                .await
+                .map_err(explain_old_release)?
+                .into_inner();
+            request.page_token.clone_from(&page.next_page_token);
+            pages.push(page);
+        }
+        let names = batch.partitions(PartitionsRequest {}).await?;
+        Ok(names.map(|names| job::rows(pages, &names)))
+    });
+    let rows = Box::pin(call).await?.into_iter();
+    Ok(rows.filter_map(|row| filter.narrow(row)).collect())
+}
+
+/// Adds the masters' reasons to the rows that wait for resources.
+pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
+    let waiting = rows
+        .iter()
+        .filter(|it| it.is_pending() && it.job.summary.waits.is_empty());
+    let jobs: BTreeMap<_, _> = waiting.map(|it| (it.job.number, &it.job.summary)).collect();
+    // An array waits even while some of its elements run.
+    let as_pending = |job: &JobRow| JobRow {
+        state: JobState::Pending.into(),
+        ..job.clone()
+    };
+    let jobs: Vec<JobRow> = jobs.into_values().map(as_pending).collect();
+    let reasons = Box::pin(waits(client, &jobs)).await?;
+    for row in rows {
+        if let Some((code, _)) = reasons.get(&row.job.summary.job) {
+            row.claim_reason.clone_from(code);
+        }
+    }
+    Ok(())
+}
+
+/// The running steps of these jobs. Only a job's first node knows them.
+pub(super) async fn steps(filter: &Filter, mut jobs: Vec<Row>) -> Vec<Row> {
+    jobs.retain(|it| it.state() == RUNNING);
+    let steps = stream::iter(jobs).map(|job| Box::pin(steps_of(job)));
+    let mut steps = steps.buffered(CONCURRENT_CALLS).concat().await;
+    steps.retain(|it| filter.allows_step(it));
+    steps
+}
+
+async fn steps_of(row: Row) -> Vec<Row> {
+    let reference = row.element.run.clone().unwrap_or_default();
+    let run = reference
+        .run
+        .and_then(|it| Some(RunId::new(TaskId::new(&it.task).ok()?, it.attempt)));
+    let mut steps = Vec::new();
+    if let Some(run) = run.filter(|_| row.job.spec.slurm.is_some() && !row.job.summary.redacted) {
+        let node = NodeClient::new(mete_client::dialer(), &row.element.node_address);
+        let listed = tokio::time::timeout(
+            STEP_TIMEOUT,
+            step::list(&node, &reference.framework_id, &run),
+        );
+        match listed.await.unwrap_or_else(|late| Err(late.to_string())) {
+            Ok(listed) => steps = listed,
+            Err(why) => note(&format!(
+                "warning: cannot list the steps of job {}: {why:?}",
+                row.id()
+            )),
+        }
+    }
+    let steps = steps.into_iter().map(|it| {
+        row.step(
+            &it.id.to_string(),
+            &it.name,
+            it.started_ms,
+            it.tasks,
+            it.nodes,
+        )
+    });
+    steps.chain(row.batch_step()).collect()
+}
+
+/// The nodes in the order of their names: all, or those among `names`.
+pub(super) async fn nodes(
+    client: &Client,
+    names: Option<&[String]>,
+    with_topology: bool,
+) -> Outcome<Vec<Arc<Node>>> {
+    let (_, objects) = Box::pin(client.cluster.list(Kind::Node, admin::Filter::default())).await?;
+    let mut nodes: Vec<Node> = objects.into_iter().filter_map(nodes::of).collect();
+    nodes.retain(|it| it.state != "gone" && names.is_none_or(|names| names.contains(&it.name)));
+    nodes.sort_by(|a, b| hostlist::sort_key(&a.name).cmp(&hostlist::sort_key(&b.name)));
+    let complete = |mut listed: Node| async move {
+        if with_topology {
+            listed.topology = Box::pin(nodes::get(client, &listed.name)).await?.1.topology;
+        }
+        Ok(Arc::new(listed))
+    };
+    stream::iter(nodes)
+        .map(complete)
+        .buffered(CONCURRENT_CALLS)
+        .try_collect()
+        .await
+}
+
+/// The nodes of a host list, all of which must exist.
+pub(super) async fn named_nodes(
+    client: &Client,
+    list: &str,
+    with_topology: bool,
+) -> Outcome<Vec<Arc<Node>>> {
+    let names = hostlist::expand(list).map_err(usage)?;
+    let nodes = nodes(client, Some(&names), with_topology).await?;
+    match names
+        .iter()
+        .find(|name| nodes.iter().all(|it| it.name != **name))
+    {
+        Some(name) => Err(CliError::new(
+            Code::NotFound,
+            format!("Node {name} not found"),
+        )),
+        None if names.is_empty() => Err(usage("host list is empty")),
+        None => Ok(nodes),
+    }
+}
+
+/// Every partition, each with all of `nodes`.
+pub(super) async fn partition_groups(client: &Client, nodes: &[Arc<Node>]) -> Outcome<Vec<Group>> {
+    let all = partitions(client).await?.partitions.into_iter().enumerate();
+    Ok(all
+        .map(|(at, it)| Group {
+            partition: it.name,
+            is_default: at == 0,
+            nodes: nodes.to_vec(),
+        })
+        .collect())
+}
+
+/// Prints a report once, or repeatedly with `--iterate`.
+pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(
+    options: &Parsed,
+    report: impl Fn() -> F,
+) -> Outcome<u8> {
+    let seconds = options.get("iterate").map(|text| {
+        let seconds = text.parse().ok().filter(|it: &u64| *it > 0);
+        seconds.ok_or_else(|| usage(format!("--iterate={text}: expected a number of seconds")))
+    });
+    let seconds = seconds.transpose()?;
+    loop {
+        let report = Box::pin(report()).await?;
+        if !options.has("noheader") && (options.has("long") || seconds.is_some()) {
+            out(&time::strftime("%a %b %d %H:%M:%S %Y\n", display::now().0).unwrap_or_default())?;
+        }
+        if !options.has("noheader") && options.has("clusters") {
+            out(&format!("CLUSTER: {CLUSTER}\n"))?;
+        }
+        out(&report)?;
+        let Some(seconds) = seconds.filter(|_| !reader_is_gone()) else {
+            return Ok(0);
+        };
+        out("\n")?;
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
+}

@@ -1,0 +1,181 @@
+//! `sbatch`: submits a batch script.
+
+use mete_batch::hostlist;
+use mete_batch::submit::export;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::jobs::submission::{self, add_umask, send};
+use mete_cli::jobs::watch::JobWatch;
+use mete_cli::output::{note, out};
+use mete_model::Code;
+use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
+use mete_proto::explain::v1::{ClaimPreview, Outlook};
+
+use super::{usage, version};
+use crate::options::{self, Command, Options};
+use crate::script::Script;
+use crate::time;
+
+/// Slurm's exit code for a mistake in an option.
+const BAD_OPTION: u8 = 255;
+
+pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
+    let environment = export::environment();
+    let (mut options, operands) = match Options::parse(Command::Sbatch, words, &environment) {
+        Ok(parsed) => parsed,
+        Err(errors) => return Ok(bad_options(&errors)),
+    };
+    if options.has("version") {
+        return version();
+    }
+    if options.has("help") || options.has("usage") {
+        return out(&options::help(Command::Sbatch)).map(|()| 0);
+    }
+    let script = Script::load(&options, &operands).map_err(usage)?;
+    let (spec, mut notes) = match script.job(&mut options, &environment) {
+        Ok(job) => job,
+        Err(errors) => return Ok(bad_options(&errors)),
+    };
+    let lost = std::env::vars_os().filter(|(_, value)| value.to_str().is_none());
+    notes.extend(lost.map(|it| format!("{} is not exported: it is not UTF-8", it.0.display())));
+    if options.has("verbose") {
+        let show = |name| format!("{name:20}: {}", options.get(name).unwrap_or_default());
+        notes.extend(options.names().map(show));
+    }
+    let is_quiet = options.has("quiet");
+    for line in notes.iter().filter(|_| !is_quiet) {
+        note(&format!("sbatch: {line}"));
+    }
+    let client = Client::new(globals)?;
+    if options.has("test-only") {
+        return Box::pin(forecast(&client, spec)).await.map(|()| 0);
+    }
+    let answer = Box::pin(submit(&client, spec))
+        .await
+        .map_err(|error| CliError {
+            message: format!("Batch job submission failed: {}", error.message),
+            ..error
+        })?;
+    let id = answer.job.rsplit('-').next().unwrap_or_default();
+    if !is_quiet {
+        let words = if options.has("parsable") {
+            ""
+        } else {
+            "Submitted batch job "
+        };
+        out(&format!("{words}{id}\n"))
+            .map_err(|error| error.fact(format!("job {id} was submitted anyway")))?;
+    }
+    if options.has("wait") {
+        return wait(&client, &answer.job).await;
+    }
+    Ok(0)
+}
+
+fn bad_options(errors: &str) -> u8 {
+    for line in errors.lines() {
+        note(&format!("sbatch: error: {line}"));
+    }
+    BAD_OPTION
+}
+
+/// Submits a job that has a Slurm request.
+pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
+    add_umask(&mut spec);
+    let has_licences = spec
+        .slurm
+        .iter()
+        .flat_map(|it| &it.extra)
+        .any(|it| !it.counted.is_empty());
+    if has_licences
+        || spec
+            .conditions
+            .as_ref()
+            .is_some_and(|it| it.deadline_ms > 0)
+    {
+        Box::pin(trial(client, spec.clone())).await?;
+    }
+    Box::pin(send(client, spec, false)).await
+}
+
+/// A dry run that fails if the job can never start. The framework itself checks only the nodes.
+async fn trial(client: &Client, spec: JobSpec) -> Outcome<(SubmitResponse, ClaimPreview)> {
+    let answer = Box::pin(send(client, spec, true)).await?;
+    let preview = submission::forecast(client, &answer, true)
+        .await?
+        .claims
+        .pop()
+        .unwrap_or_default();
+    if answer.waits == Code::Deadline.as_str() {
+        return Err(CliError::new(Code::Deadline, answer.waits_detail));
+    }
+    if preview.outlook() == Outlook::Never {
+        return Err(CliError::new(
+            Code::Infeasible,
+            preview.reason.unwrap_or_default().detail,
+        ));
+    }
+    Ok((answer, preview))
+}
+
+/// `--test-only`: reports where the job or its first element would start, or why it would wait.
+async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
+    let asked = spec.slurm.clone().unwrap_or_default();
+    if let Some((indices, _throttle)) = spec.array.split_once('%') {
+        spec.array = indices.to_owned();
+    }
+    spec.throttle = u32::from(!spec.array.is_empty());
+    let (answer, preview) = Box::pin(trial(client, spec)).await?;
+    let claim = answer.claim.unwrap_or_default();
+    let shape = claim.shape.clone().unwrap_or_default();
+    let cpus = (u64::from(shape.cores) + shape.cpu_milli / 1000) * u64::from(claim.count);
+    // The claim of an uneven layout is rounded down.
+    let tasks = if asked.overcommit {
+        0
+    } else {
+        u64::from(asked.tasks)
+    };
+    let cpus = cpus.max(tasks * u64::from(asked.cpus_per_task.max(1)));
+    let cluster = &client.cluster;
+    let call =
+        cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
+    let default = call
+        .await?
+        .partitions
+        .into_iter()
+        .next()
+        .unwrap_or_default();
+    let partition = asked
+        .partition
+        .split_terminator(',')
+        .next()
+        .unwrap_or(&default.name);
+    let outlook = if !answer.waits.is_empty() {
+        format!("would wait ({})", answer.waits_detail)
+    } else if let Some(reason) = preview.reason.filter(|_| preview.starting == 0) {
+        format!("would wait ({})", reason.detail)
+    } else {
+        let now = time::timestamp(jiff::Timestamp::now().as_millisecond().unsigned_abs());
+        let nodes: Vec<String> = preview.nodes.into_iter().map(|it| it.node).collect();
+        let nodes = hostlist::compress(&nodes);
+        format!("to start at {now} using {cpus} processors on nodes {nodes}")
+    };
+    note(&format!("sbatch: Job 0 {outlook} in partition {partition}"));
+    Ok(())
+}
+
+/// Returns the highest exit code of the job's scripts, or 1 if it failed without one.
+async fn wait(client: &Client, job: &str) -> Outcome<u8> {
+    let mut watch = JobWatch::new(client, job, false).submitted(true);
+    while let Some(change) = watch.next().await? {
+        if let Some(row) = change.row.filter(|row| row.ended_ms != 0) {
+            let code = u8::try_from(row.exit_code).unwrap_or(exit::FAILED);
+            return Ok(code.max(u8::from(row.state() != JobState::Completed)));
+        }
+    }
+    Err(CliError::new(
+        Code::NotFound,
+        format!("job {job} is no longer in the queue"),
+    ))
+}

@@ -1,0 +1,269 @@
+//! `scontrol hold`, `release`, `requeue` and `update`.
+
+use mete_cli::client::admin;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::output::note;
+use mete_proto::admin::v1::{DeactivateNodeRequest, DrainNodeRequest, ReactivateNodeRequest};
+use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest};
+
+use super::keyword;
+use crate::commands::{query, usage};
+use crate::status::format::escape;
+use crate::status::select::{Filter, JobId, Target};
+use crate::values;
+
+const JOB_KEYS: &str = "JobId TimeLimit JobName Name Comment Dependency StartTime EligibleTime \
+    Deadline Nice ArrayTaskThrottle";
+
+/// The jobs that a command names.
+struct Selection {
+    targets: Vec<Target>,
+    /// An error was reported for one of them.
+    has_failed: bool,
+}
+
+impl Selection {
+    /// Resolves ids, or `JobName=NAME`, and reports the unknown ones.
+    async fn find(client: &Client, list: &str) -> Outcome<Self> {
+        let (key, value) = list.split_once('=').unwrap_or(("JobId", list));
+        let mut filter = Filter::default();
+        let mut ended_after = 0;
+        if keyword(key, "JobId JobName Name")? == "JobId" {
+            let ids = JobId::list(value).map_err(usage)?;
+            if let Some(id) = ids.iter().find(|it| it.step.is_some()) {
+                return Err(usage(format!("{} is a step, not a job", id.text)));
+            }
+            filter = filter.with_ids(&ids);
+        } else {
+            filter.names = Some(vec![value.to_owned()]);
+            ended_after = query::ACTIVE;
+            query::default_to_own_jobs(client, &mut filter).await?;
+        }
+        let (targets, missing) = filter.targets(&query::jobs(client, &filter, ended_after).await?);
+        if targets.is_empty() && missing.is_empty() {
+            return Err(usage(format!("no job is named {value}")));
+        }
+        for id in &missing {
+            report(query::INVALID_ID, id);
+        }
+        Ok(Self {
+            targets,
+            has_failed: !missing.is_empty(),
+        })
+    }
+
+    /// Applies `changes`, or without any requeues the jobs. Returns the exit code.
+    async fn apply(mut self, client: &Client, changes: Option<Changes>) -> Outcome<u8> {
+        if self.targets.is_empty() {
+            return Ok(self.has_failed.into());
+        }
+        let jobs = self.targets.iter().map(|it| it.selector.clone()).collect();
+        let (dry_run, is_requeue) = (client.globals.dry_run, changes.is_none());
+        let call = client.cluster.ask_batch(|mut batch| async move {
+            Ok(if is_requeue {
+                batch
+                    .requeue(RequeueRequest { jobs, dry_run })
+                    .await?
+                    .map(|it| it.jobs)
+            } else {
+                batch
+                    .change(ChangeRequest {
+                        jobs,
+                        changes,
+                        dry_run,
+                    })
+                    .await?
+                    .map(|it| it.jobs)
+            })
+        });
+        for (target, verdict) in self.targets.iter().zip(Box::pin(call).await?) {
+            let why = match verdict.code.as_str() {
+                "OK" => continue,
+                "ALREADY_TERMINAL" => "Job has already finished",
+                "DENIED" => "Access/permission denied",
+                "NOT_READY" if is_requeue && target.job.summary.running == 0 => {
+                    "Job is pending execution"
+                }
+                "INVALID" if !is_requeue && target.selector.contains('/') => {
+                    let (id, array) = (&target.id.text, target.job.number);
+                    note(&format!(
+                        "Cannot change {id}: only the whole array, {array}, can be changed"
+                    ));
+                    self.has_failed = true;
+                    continue;
+                }
+                _ => &verdict.detail,
+            };
+            report(why, &target.id);
+            self.has_failed = true;
+        }
+        Ok(self.has_failed.into())
+    }
+}
+
+fn report(why: &str, id: &JobId) {
+    note(&format!("{} for job {}", escape(why), id.text));
+}
+
+pub(super) async fn hold(client: &Client, words: &[String], held: bool) -> Outcome<u8> {
+    let changes = Changes {
+        held: Some(held),
+        ..Changes::default()
+    };
+    Selection::find(client, &words.join(","))
+        .await?
+        .apply(client, Some(changes))
+        .await
+}
+
+pub(super) async fn requeue(client: &Client, words: &[String]) -> Outcome<u8> {
+    let mut jobs = Selection::find(client, &words.join(",")).await?;
+    jobs.targets.retain(|Target { id, job, .. }| {
+        let why = if job.is_interactive() {
+            "Only batch jobs are accepted or processed"
+        } else if job.spec.ends.as_ref().is_some_and(|it| it.no_requeue) {
+            "Requested operation is presently disabled"
+        } else {
+            return true;
+        };
+        report(why, id);
+        jobs.has_failed = true;
+        false
+    });
+    jobs.apply(client, None).await
+}
+
+pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
+    let is_node = words
+        .iter()
+        .any(|it| keyword(it.split('=').next().unwrap_or_default(), "NodeName").is_ok());
+    let settings = settings(
+        words,
+        if is_node {
+            "NodeName State Reason"
+        } else {
+            JOB_KEYS
+        },
+    )?;
+    let get = |key| {
+        settings
+            .iter()
+            .rfind(|it| it.0 == key)
+            .map(|it| it.1.as_str())
+    };
+    if let Some(nodes) = get("NodeName") {
+        return Box::pin(update_nodes(client, nodes, get("State"), get("Reason")))
+            .await
+            .map(|()| 0);
+    }
+    let ids = get("JobId").ok_or_else(|| usage("update needs JobId or NodeName"))?;
+    let jobs = Selection::find(client, ids).await?;
+    let mut changes = Changes::default();
+    for (key, value) in &settings {
+        set(&mut changes, key, value, &jobs.targets)
+            .map_err(|why| usage(format!("Invalid {key} value: {why}")))?;
+    }
+    if changes == Changes::default() {
+        return Err(usage("No changes specified"));
+    }
+    jobs.apply(client, Some(changes)).await
+}
+
+/// Reads `Key=value`, `Key+=value`, and `job 41` for `JobId=41`.
+fn settings(words: &[String], keys: &'static str) -> Outcome<Vec<(&'static str, String)>> {
+    let (mut settings, mut words) = (Vec::new(), words.iter());
+    while let Some(word) = words.next() {
+        let pair = word
+            .split_once('=')
+            .or_else(|| Some((word.as_str(), words.next()?.as_str())));
+        let (key, value) = pair.ok_or_else(|| usage(format!("{word} needs a value")))?;
+        let (name, sign) = key.split_at(key.trim_end_matches(['+', '-']).len());
+        let name = keyword(name, if sign.is_empty() { keys } else { "TimeLimit" })?;
+        settings.push((name, format!("{sign}{value}")));
+    }
+    Ok(settings)
+}
+
+fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Result<(), String> {
+    match key {
+        "TimeLimit" => changes.time_limit_ms = Some(time_limit(value, targets)?),
+        "JobName" | "Name" => changes.full_name = Some(value.to_owned()),
+        "Comment" => changes.comment = Some(value.to_owned()),
+        "Dependency" => changes.dependency = Some(values::dependency(value)),
+        "StartTime" | "EligibleTime" => changes.begin_ms = Some(values::moment(value)?),
+        "Deadline" => changes.deadline_ms = Some(values::moment(value)?),
+        "Nice" => changes.priority = Some(values::nice(value)?),
+        "ArrayTaskThrottle" => {
+            changes.throttle = Some(value.parse().map_err(|_| "expected a count")?)
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// A limit, or with a sign, a change of the job's present limit.
+fn time_limit(value: &str, targets: &[Target]) -> Result<u64, String> {
+    let Some(amount) = value.strip_prefix(['+', '-']) else {
+        return values::time_limit(value);
+    };
+    let (old, amount) = match targets {
+        [only] if only.job.spec.time_limit_ms > 0 => {
+            (only.job.spec.time_limit_ms, values::time_limit(amount)?)
+        }
+        _ => return Err("+ and - need a single job that has a limit".to_owned()),
+    };
+    let new = if value.starts_with('+') {
+        old.checked_add(amount)
+    } else {
+        old.checked_sub(amount)
+    };
+    new.filter(|it| *it > 0)
+        .ok_or_else(|| "no time would be left".to_owned())
+}
+
+/// Slurm's drain lets running jobs finish, which is mete's deactivation.
+async fn update_nodes(
+    client: &Client,
+    list: &str,
+    state: Option<&str>,
+    reason: Option<&str>,
+) -> Outcome {
+    let state = state.ok_or_else(|| usage("a node update needs State"))?;
+    let reason = match (keyword(state, "DRAIN RESUME UNDRAIN IDLE")?, reason) {
+        ("DRAIN", None) => return Err(usage("State=DRAIN needs a Reason")),
+        ("DRAIN", reason) => reason,
+        _ => None,
+    };
+    let (cluster, dry_run) = (&client.cluster, client.globals.dry_run);
+    for found in query::named_nodes(client, list, false).await? {
+        let node = found.name.clone();
+        if let Some(reason) = reason {
+            let request = DeactivateNodeRequest {
+                node,
+                reason: reason.to_owned(),
+                dry_run,
+            };
+            cluster
+                .call(|it| async { admin(it).deactivate_node(request.clone()).await })
+                .await?;
+            continue;
+        }
+        if found.drain_deadline_ms.is_some() {
+            let request = DrainNodeRequest {
+                node: node.clone(),
+                cancel: true,
+                dry_run,
+                ..DrainNodeRequest::default()
+            };
+            cluster
+                .call(|it| async { admin(it).drain_node(request.clone()).await })
+                .await?;
+        }
+        let request = ReactivateNodeRequest { node, dry_run };
+        cluster
+            .call(|it| async { admin(it).reactivate_node(request.clone()).await })
+            .await?;
+    }
+    Ok(())
+}

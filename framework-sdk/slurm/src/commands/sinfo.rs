@@ -1,0 +1,112 @@
+//! `sinfo`: lists partitions and the states of their nodes.
+
+use mete_batch::hostlist;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::globals::Globals;
+use mete_cli::output::out;
+
+use super::syntax::{Syntax, table};
+use super::{query, usage};
+use crate::getopt::{Parsed, flag, value};
+use crate::status::format;
+use crate::status::node::{NODE, TOPOLOGY_FIELDS, lines, retain_states};
+
+#[rustfmt::skip]
+const SYNTAX: Syntax = Syntax {
+    name: "sinfo",
+    operands: "",
+    options: &[
+        (value("partitions", 'p'), "Only these partitions"),
+        (value("nodes", 'n'), "Only these nodes"),
+        (value("states", 't'), "Only nodes in these states, such as idle,mix"),
+        (flag("dead", 'd'), "Only unreachable nodes"),
+        (flag("responding", 'r'), "Only reachable nodes"),
+        (flag("list-reasons", 'R'), "Show why nodes are unavailable"),
+        (flag("Node", 'N'), "One line per node and partition"),
+        (flag("summarize", 's'), "One line per partition"),
+        (flag("exact", 'e'), "Separate nodes of different sizes"),
+        (flag("long", 'l'), "More columns"),
+        (value("format", 'o'), "Columns by letter, such as '%P %.6D'"),
+        (value("Format", 'O'), "Columns by name, such as NodeList,Gres:30"),
+        (flag("helpformat", ' '), "List the fields"),
+        (flag("helpFormat", ' '), "--helpformat"),
+        (value("sort", 'S'), "Sort by field letters, such as -m"),
+        (flag("noheader", 'h'), "Leave out the header"),
+        (flag("noconvert", ' '), "No effect: sizes are in MiB"),
+        (value("iterate", 'i'), "Repeat at this interval in seconds"),
+        (flag("all", 'a'), "No effect: no partition is hidden"),
+        (flag("hide", ' '), "--all"),
+    ],
+    variables: &[("SINFO_FORMAT", "format"), ("SINFO_SORT", "sort"), ("SINFO_PARTITION", "partitions")],
+};
+
+pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
+    let Some(options) = SYNTAX.parse(words)? else {
+        return Ok(0);
+    };
+    if options.has("helpformat") {
+        return out(&format::help(NODE)).map(|()| 0);
+    }
+    let client = Client::new(globals)?;
+    query::print_report(&options, || report(&client, &options)).await
+}
+
+/// `p` and `n` are the widths of partition and node names.
+fn default_format(options: &Parsed, p: usize, n: usize) -> String {
+    match ["summarize", "Node", "list-reasons", "long"].map(|it| options.has(it)) {
+        [true, ..] => format!("%{p}P %.5a %.10l %.16F %N"),
+        [_, true, _, true] => format!("%{n}N %.6D %.{p}P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E"),
+        [_, true, ..] => format!("%{n}N %.6D %.{p}P %6t"),
+        [.., true, true] => "%20E %12U %19H %6t %N".to_owned(),
+        [.., true, false] => "%20E %9u %19H %N".to_owned(),
+        [.., true] => format!("%{p}P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %N"),
+        [.., false] => format!("%{p}P %.5a %.10l %.6D %.6t %N"),
+    }
+}
+
+async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
+    let with_topology =
+        table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
+    let names = options
+        .get("nodes")
+        .map(hostlist::expand)
+        .transpose()
+        .map_err(usage)?;
+    let mut nodes = query::nodes(client, names.as_deref(), with_topology).await?;
+    if let Some(states) = options
+        .get("states")
+        .or(options.has("list-reasons").then_some("down,drain"))
+    {
+        retain_states(&mut nodes, states).map_err(usage)?;
+    }
+    nodes.retain(|it| {
+        !options.has(if it.state == "unreachable" {
+            "responding"
+        } else {
+            "dead"
+        })
+    });
+    let mut partitions = query::partition_groups(client, &nodes).await?;
+    if let Some(wanted) = options.get("partitions") {
+        partitions.retain(|it| wanted.split(',').any(|name| name == it.partition));
+    }
+    let partition_width = partitions
+        .iter()
+        .map(|it| it.partition.len() + usize::from(it.is_default))
+        .fold(9, usize::max);
+    let node_width = nodes.iter().map(|it| it.name.len() + 1).fold(9, usize::max);
+    let table = table(
+        options,
+        NODE,
+        &default_format(options, partition_width, node_width),
+    )?;
+    let mut lines = lines(
+        &partitions,
+        &table,
+        options.has("exact"),
+        options.has("Node"),
+    );
+    format::sort(NODE, options.get("sort").unwrap_or_default(), &mut lines).map_err(usage)?;
+    Ok(table.render(&lines, !options.has("noheader")))
+}

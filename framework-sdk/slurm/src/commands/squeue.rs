@@ -1,0 +1,128 @@
+//! `squeue`: lists waiting and running jobs, or their steps.
+
+use mete_cli::command::Client;
+use mete_cli::error::{Outcome, exit};
+use mete_cli::globals::Globals;
+use mete_cli::output::{display, note, out};
+
+use super::syntax::{Syntax, table};
+use super::{query, usage};
+use crate::getopt::{Parsed, flag, optional, value};
+use crate::status::job::{PENDING, Row};
+use crate::status::job_fields::{JOB, STEP};
+use crate::status::select::{Filter, JobId, joined};
+use crate::status::{MIN_JOB_AGE_SECONDS, format};
+
+#[rustfmt::skip]
+const SYNTAX: Syntax = Syntax {
+    name: "squeue",
+    operands: "[STEP_ID,...]",
+    options: &[
+        (value("jobs", 'j'), "Only these job ids"),
+        (value("users", 'u'), "Only jobs of these users"),
+        (flag("me", ' '), "Only your jobs"),
+        (value("names", 'n'), "Only jobs with these names"),
+        (value("states", 't'), "Only these states, or `all`; default: PD,R,CG"),
+        (value("partitions", 'p'), "Only these partitions"),
+        (value("accounts", 'A'), "Only these accounts"),
+        (value("qos", 'q'), "Only these QOS names"),
+        (value("nodelist", 'w'), "Only jobs on these nodes"),
+        (value("nodes", 'w'), "--nodelist"),
+        (optional("steps", 's'), "List running steps instead of jobs"),
+        (flag("start", ' '), "List waiting jobs with their begin times"),
+        (flag("array", 'r'), "One line per array element"),
+        (flag("long", 'l'), "Add time limits"),
+        (value("format", 'o'), "Columns by letter, such as '%.9i %T'"),
+        (value("Format", 'O'), "Columns by name, such as JobID:.9,State"),
+        (flag("helpformat", ' '), "List the fields"),
+        (flag("helpFormat", ' '), "--helpformat"),
+        (value("sort", 'S'), "Sort by field letters, such as u,-i"),
+        (flag("noheader", 'h'), "Leave out the header"),
+        (flag("noconvert", ' '), "Print sizes in MiB"),
+        (value("iterate", 'i'), "Repeat at this interval in seconds"),
+        (flag("all", 'a'), "No effect: no partition is hidden"),
+        (flag("hide", ' '), "--all"),
+    ],
+    variables: &[
+        ("SQUEUE_FORMAT", "format"), ("SQUEUE_FORMAT2", "Format"), ("SQUEUE_SORT", "sort"),
+        ("SQUEUE_STATES", "states"), ("SQUEUE_USERS", "users"), ("SQUEUE_NAMES", "names"),
+        ("SQUEUE_PARTITION", "partitions"), ("SQUEUE_ACCOUNT", "accounts"), ("SQUEUE_QOS", "qos"),
+        ("SQUEUE_ARRAY", "array"),
+    ],
+};
+
+pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
+    let Some(mut options) = SYNTAX.parse(words)? else {
+        return Ok(0);
+    };
+    if options.has("helpformat") {
+        return out(&format::help(if options.has("steps") { STEP } else { JOB })).map(|()| 0);
+    }
+    let mut ids = std::mem::take(&mut options.operands);
+    if let Some(word) = ids.first().filter(|_| !options.has("steps")) {
+        return Err(usage(format!("Unrecognized option: {word}")));
+    }
+    ids.extend(joined(&options, "steps").filter(|it| !it.is_empty()));
+    options
+        .options
+        .extend(ids.into_iter().map(|it| ("jobs", it)));
+    let client = Client::new(globals)?;
+    let mut filter = query::filter(&client, &options).await?;
+    if options.has("start") {
+        filter.states.get_or_insert(vec![PENDING]);
+    }
+    match query::print_report(&options, || report(&client, &options, &filter)).await {
+        Err(error) if error.message == query::INVALID_ID => {
+            note(&format!("slurm_load_jobs error: {}", error.message));
+            Ok(exit::FAILED)
+        }
+        other => other,
+    }
+}
+
+async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<String> {
+    let (fields, default, order) = if options.has("steps") {
+        (STEP, "%.15i %.8j %.9P %.8u %.9M %N", "P,i")
+    } else if options.has("start") {
+        (JOB, "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R", "S")
+    } else if options.has("long") {
+        (
+            JOB,
+            "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
+            "P,t,-p",
+        )
+    } else {
+        (JOB, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", "P,t,-p")
+    };
+    let table = table(options, fields, default)?;
+    let ended_after = match filter.states {
+        None => query::ACTIVE,
+        Some(_) if filter.id_count() > 0 || filter.names.is_some() => 0,
+        Some(_) => display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000),
+    };
+    let mut rows = query::jobs(client, filter, ended_after).await?;
+    // A single id is an error if the job does not exist, but not if a filter hides it.
+    if rows.is_empty() && filter.id_count() == 1 {
+        let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).map_err(usage)?;
+        if query::jobs(client, &Filter::default().with_ids(&ids), 0)
+            .await?
+            .is_empty()
+        {
+            return Err(usage(query::INVALID_ID));
+        }
+    }
+    let order = options.get("sort").unwrap_or(order);
+    if options.has("steps") {
+        rows = query::steps(filter, rows).await;
+    } else if table.shows("rR") || order.contains(['r', 'R']) {
+        query::explain(client, &mut rows).await?;
+    }
+    for row in &mut rows {
+        row.unit = options.has("noconvert").then_some('M');
+    }
+    if options.has("array") {
+        rows = rows.into_iter().flat_map(Row::unfold).collect();
+    }
+    format::sort(fields, order, &mut rows).map_err(usage)?;
+    Ok(table.render(&rows, !options.has("noheader")))
+}

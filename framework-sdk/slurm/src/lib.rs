@@ -1,0 +1,24 @@
+//! Slurm's commands, options, job steps and PMI, on top of the batch framework.
+//!
+//! [`commands`] has the entry points. [`submit`] reads `#SBATCH` lines for `mete submit`.
+
+pub mod commands;
+pub mod getopt;
+mod inputs;
+pub(crate) mod job_option;
+pub mod mpi;
+pub mod options;
+pub mod request;
+pub mod script;
+pub mod status;
+pub mod step;
+pub mod submit;
+mod table;
+pub mod time;
+pub mod translate;
+pub mod values;
+
+pub use mete_proto::exec::SLURM_COMMANDS as NAMES;
+
+/// The Slurm release that the commands report, and whose behaviour they follow.
+pub const VERSION: &str = "22.05.8";

@@ -1,0 +1,316 @@
+//! Collects the options of `sbatch`, `srun` or `salloc`. The command line overrides input
+//! variables, which override a script's directives. Within one source, the last value wins.
+
+use std::fmt;
+
+use mete_batch::submit::directives::Directive;
+use mete_batch::submit::export::Environment;
+
+use super::getopt::{Item, Opt, Parser, Takes};
+use super::table::{self, Commands, HETEROGENEOUS, Rule, TABLE};
+use super::{inputs, values};
+
+/// Groups of options that exclude each other.
+pub(super) const EXCLUSIVE: [&[&str]; 2] = [
+    &["mem", "mem-per-cpu", "mem-per-gpu"],
+    &["cpus-per-task", "cpus-per-gpu"],
+];
+
+/// A command that requests resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// `sbatch` and `#SBATCH` lines.
+    Sbatch,
+    /// `srun`.
+    Srun,
+    /// `salloc`.
+    Salloc,
+}
+
+impl Command {
+    pub(super) fn is_in(self, commands: Commands) -> bool {
+        let own = match self {
+            Self::Sbatch => table::SBATCH,
+            Self::Srun => table::SRUN,
+            Self::Salloc => table::SALLOC,
+        };
+        commands & own != 0
+    }
+
+    fn rows(self) -> impl Iterator<Item = (Opt, Rule)> {
+        let own = TABLE.iter().filter(move |row| self.is_in(row.1));
+        own.map(|row| (row.0, row.2))
+    }
+
+    pub(super) fn row(self, name: &str) -> Option<(Opt, Rule)> {
+        self.rows().find(|row| row.0.long == name)
+    }
+}
+
+/// Where an option was given. It is displayed as the prefix of a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Line(usize),
+    Variable(String),
+    CommandLine,
+}
+
+impl Source {
+    fn precedence(&self) -> u8 {
+        match self {
+            Self::Line(_) => 0,
+            Self::Variable(_) => 1,
+            Self::CommandLine => 2,
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Line(line) => write!(f, "line {line}: "),
+            Self::Variable(name) => write!(f, "{name}: "),
+            Self::CommandLine => Ok(()),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Given {
+    pub(crate) name: &'static str,
+    pub(crate) value: String,
+    pub(crate) source: Source,
+    pub(crate) rule: Rule,
+}
+
+/// The effective options of one command, by their long names.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub(super) command: Command,
+    /// In ascending precedence; each name at most once, unless it is `repeatable`.
+    pub(crate) given: Vec<Given>,
+    /// The options whose values add up. Slurm has none.
+    pub(crate) repeatable: &'static [&'static str],
+}
+
+impl Options {
+    pub(crate) fn new(command: Command) -> Self {
+        let given = Vec::new();
+        Self {
+            command,
+            given,
+            repeatable: &[],
+        }
+    }
+
+    /// Reads the input variables and the command line. Also returns the words from the first
+    /// operand on.
+    ///
+    /// # Errors
+    /// An option is unknown, malformed or not supported.
+    pub fn parse(
+        command: Command,
+        words: &[String],
+        environment: &Environment,
+    ) -> Result<(Self, Vec<String>), String> {
+        let mut options = Self::new(command);
+        for (name, variable) in inputs::of(command) {
+            let (Some(value), Some((opt, _))) = (environment.get(&variable), command.row(name))
+            else {
+                continue;
+            };
+            let is_on = value.is_empty()
+                || value.eq_ignore_ascii_case("yes")
+                || value.parse().is_ok_and(|number: i64| number != 0);
+            let value = match opt.takes {
+                Takes::Nothing if is_on => "",
+                Takes::Nothing => continue,
+                Takes::Value if value.is_empty() => continue,
+                Takes::Value | Takes::OptionalValue => value,
+            };
+            options.set(name, value, Source::Variable(variable))?;
+        }
+        let syntax = options.syntax();
+        let mut parser = Parser::new(&syntax, words);
+        while let Some(item) = parser.next() {
+            match item? {
+                Item::Option(name, value) => options.set(name, &value, Source::CommandLine)?,
+                Item::Operand(first) if first == ":" => {
+                    return Err(format!("':' is not supported: {HETEROGENEOUS}"));
+                }
+                Item::Operand(first) => return Ok((options, [&[first], parser.rest()].concat())),
+            }
+        }
+        Ok((options, Vec::new()))
+    }
+
+    /// Reads the words of one `#SBATCH` line, and returns its mistakes.
+    pub(crate) fn read_line(&mut self, line: usize, words: &[String]) -> Vec<String> {
+        let (syntax, source) = (self.syntax(), Source::Line(line));
+        let mistake = |item| match item {
+            Ok(Item::Option(name @ ("wrap" | "help" | "usage" | "version"), _)) => {
+                Some(format!("{source}--{name} is not supported in a script"))
+            }
+            Ok(Item::Option(name, value)) => self.set(name, &value, source.clone()).err(),
+            Ok(Item::Operand(word)) if word == "hetjob" || word == "packjob" => {
+                Some(format!("{source}{word} is not supported: {HETEROGENEOUS}"))
+            }
+            Ok(Item::Operand(word)) => Some(format!(
+                "{source}Invalid directive found in batch script: {word}; quote a value with \
+                 spaces, and put # before a comment"
+            )),
+            Err(error) => Some(format!("{source}{error}")),
+        };
+        Parser::new(&syntax, words).filter_map(mistake).collect()
+    }
+
+    fn syntax(&self) -> Vec<Opt> {
+        self.command.rows().map(|row| row.0).collect()
+    }
+
+    fn set(&mut self, name: &'static str, value: &str, source: Source) -> Result<(), String> {
+        let rule = match self.command.row(name) {
+            None => return Err(format!("{source}unrecognized option '--{name}'")),
+            Some((_, Rule::Alias(other))) => return self.set(other, value, source),
+            Some((_, Rule::Refused(advice))) => {
+                return Err(format!("{source}--{name} is not supported: {advice}"));
+            }
+            Some((_, rule)) => rule,
+        };
+        let rank = source.precedence();
+        let group = EXCLUSIVE.iter().find(|group| group.contains(&name));
+        let is_repeatable = self.repeatable.contains(&name);
+        let competes = |other: &Given| {
+            let is_rival = group.is_some_and(|group| group.contains(&other.name));
+            (other.name == name && !is_repeatable)
+                || (is_rival && other.source.precedence() != rank)
+        };
+        if self
+            .given
+            .iter()
+            .any(|it| competes(it) && it.source.precedence() > rank)
+        {
+            return Ok(());
+        }
+        self.given.retain(|it| !competes(it));
+        let at = self
+            .given
+            .partition_point(|it| it.source.precedence() <= rank);
+        let value = value.to_owned();
+        self.given.insert(
+            at,
+            Given {
+                name,
+                value,
+                source,
+                rule,
+            },
+        );
+        Ok(())
+    }
+
+    fn find(&self, name: &str) -> Option<&Given> {
+        self.given.iter().find(|it| it.name == name)
+    }
+
+    /// An option's value, which is empty if it has none.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.find(name).map(|it| it.value.as_str())
+    }
+
+    /// Whether an option was given.
+    #[must_use]
+    pub fn has(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
+    /// Whether an option was given on the command line.
+    #[must_use]
+    pub fn on_command_line(&self, name: &str) -> bool {
+        self.find(name)
+            .is_some_and(|it| it.source == Source::CommandLine)
+    }
+
+    /// An option's value as a positive number.
+    ///
+    /// # Errors
+    /// It is something else.
+    pub fn count(&self, name: &str) -> Result<Option<u32>, String> {
+        let read = |text| {
+            values::count(text)
+                .map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."))
+        };
+        self.get(name).map(read).transpose()
+    }
+
+    /// The options that were given.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.given.iter().map(|it| it.name)
+    }
+
+    /// Forgets an option.
+    pub fn remove(&mut self, name: &str) {
+        self.given.retain(|it| it.name != name);
+    }
+
+    /// A note for each option that has no effect.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let note = |it: &Given| {
+            let Rule::Noted(why) = it.rule else {
+                return None;
+            };
+            Some(format!("{}--{} is ignored: {why}", it.source, it.name))
+        };
+        self.given.iter().filter_map(note).collect()
+    }
+}
+
+/// The text for `--help`: every option, grouped by what mete does with it.
+#[must_use]
+pub fn help(command: Command) -> String {
+    let usage = match command {
+        Command::Sbatch => "sbatch [OPTIONS] [SCRIPT [ARGS...]]\n\nSubmits a script to mete.",
+        Command::Srun => "srun [OPTIONS] PROGRAM [ARGS...]\n\nRuns parallel tasks on mete.",
+        Command::Salloc => "salloc [OPTIONS] [COMMAND [ARGS...]]\n\nAllocates resources of mete.",
+    };
+    let [mut honoured, mut ignored, mut refused] = [const { String::new() }; 3];
+    for (opt, rule) in command.rows() {
+        let (group, text) = match rule {
+            Rule::Alias(_) => continue,
+            Rule::Noted(text) => (&mut ignored, text),
+            Rule::Refused(text) => (&mut refused, text),
+            Rule::Job(_) | Rule::Echoed | Rule::Own | Rule::Implied => (&mut honoured, ""),
+        };
+        let short = match opt.short {
+            ' ' => String::new(),
+            letter => format!("-{letter},"),
+        };
+        let long = match opt.takes {
+            Takes::Nothing => opt.long.to_owned(),
+            Takes::OptionalValue => format!("{}[=VALUE]", opt.long),
+            Takes::Value => format!("{}=VALUE", opt.long),
+        };
+        *group += format!("\n  {short:3} --{long:26} {text}").trim_end();
+    }
+    format!(
+        "Usage: {usage}\n\nOptions with Slurm's meaning:{honoured}\n\n\
+         Ignored with a note:{ignored}\n\nRefused:{refused}\n"
+    )
+}
+
+/// Adds `#SBATCH` lines to `options`. Returns notes on those that do not count, and errors.
+pub fn apply_directives(found: &[Directive], options: &mut Options) -> (Vec<String>, Vec<String>) {
+    let notes = found.iter().filter(|it| it.late).map(|it| {
+        format!(
+            "line {}: #SBATCH is ignored when it is indented or follows the first command, as in \
+             Slurm; move it to the top if it should apply",
+            it.line
+        )
+    });
+    let errors = found
+        .iter()
+        .flat_map(|it| options.read_line(it.line, &it.words));
+    (notes.collect(), errors.collect())
+}

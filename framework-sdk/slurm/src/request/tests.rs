@@ -1,0 +1,81 @@
+//! Tests of the option table and of the jobs that it produces.
+
+use super::*;
+use crate::table::TABLE;
+
+fn sbatch(directive: &str, variables: &str, arguments: &str) -> Result<JobSpec, String> {
+    let words = |text: &str| {
+        text.split_whitespace()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
+    let environment = export::listed(Some(variables), &Environment::new())?;
+    let (mut options, _) = Options::parse(Command::Sbatch, &words(arguments), &environment)?;
+    assert!(options.read_line(2, &words(directive)).is_empty());
+    job(&options, &environment)
+}
+
+#[test]
+fn the_table_is_sorted_and_has_the_option_of_every_variable() {
+    assert!(TABLE.is_sorted_by_key(|row| row.0.long));
+    for (option, _, rule) in TABLE {
+        if let Rule::Refused(advice) | Rule::Noted(advice) = rule {
+            assert!(advice.contains(' '), "--{} has no advice", option.long);
+        }
+    }
+    for command in [Command::Sbatch, Command::Srun, Command::Salloc] {
+        for (option, variable) in inputs::of(command) {
+            assert!(command.row(option).is_some(), "{variable}");
+        }
+    }
+}
+
+#[test]
+fn a_stronger_source_overrides_related_options() {
+    let directive = "--mem=1G --no-requeue -t 5 -x n1";
+    let spec = sbatch(
+        directive,
+        "SBATCH_MEM_PER_CPU=2",
+        "--requeue -t 0 --exclude=",
+    )
+    .expect("a job");
+    let slurm = spec.slurm.expect("a request");
+    assert_eq!(
+        (slurm.memory_per_node_bytes, slurm.memory_per_cpu_bytes),
+        (None, 2 << 20)
+    );
+    assert_eq!(
+        (spec.ends, spec.constraints, spec.time_limit_ms),
+        (None, None, 0)
+    );
+    assert!(sbatch("--mem=1 --mem-per-cpu=1", "", "").is_err());
+}
+
+#[test]
+fn memory_per_gpu_needs_gpus() {
+    assert!(sbatch("--mem-per-gpu=1G", "", "").is_err());
+    assert!(sbatch("--mem-per-gpu=1G", "", "-G1").is_ok());
+}
+
+#[test]
+fn gres_may_have_several_types() {
+    let spec = sbatch("--gres=gpu:a100:2,gpu:t4,fpga:3", "", "").expect("a job");
+    let slurm = spec.slurm.expect("a request");
+    assert_eq!((&*slurm.gpu_type, slurm.gpus_per_node), ("a100", 2));
+    let others = slurm.extra.expect("devices").devices;
+    let others: Vec<_> = others.iter().map(|it| (&*it.class, it.count)).collect();
+    assert_eq!(others, [("gpu/t4", 1), ("fpga", 3)]);
+}
+
+#[test]
+fn a_feature_is_a_gpu_model_only_in_a_job_with_gpus() {
+    let constraints = |line| {
+        let all = sbatch(line, "", "")
+            .expect("a job")
+            .constraints
+            .expect("constraints");
+        [all.nodes, all.devices].concat()
+    };
+    assert_eq!(constraints("-C a100&ib -G1"), ["ib", "dev/gpu:model=a100"]);
+    assert_eq!(constraints("-C a100"), ["a100"]);
+}

@@ -1,0 +1,20 @@
+//! Presents jobs and nodes in Slurm's terms, for `squeue`, `sacct`, `scancel`, `sinfo` and
+//! `scontrol`. Nothing here calls the cluster.
+
+pub mod format;
+pub mod job;
+pub mod job_fields;
+pub mod node;
+pub mod select;
+
+/// The only cluster name.
+pub const CLUSTER: &str = "mete";
+
+/// How long `squeue --states` lists an ended job that is not asked for by id or name.
+pub const MIN_JOB_AGE_SECONDS: u64 = 300;
+
+/// One more than the highest index of an array that starts at 0.
+pub const MAX_ARRAY_SIZE: usize = mete_batch::array::MAX_ELEMENTS;
+
+/// How many jobs the queue holds.
+pub const MAX_JOB_COUNT: usize = mete_batch::queue::MAX_JOBS;

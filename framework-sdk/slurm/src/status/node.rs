@@ -1,0 +1,381 @@
+//! The node and partition fields of `sinfo` and `scontrol`. Every partition has all nodes, because
+//! it stands for a role.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use mete_batch::hostlist;
+use mete_proto::admin::v1::Node;
+use mete_proto::types::v1::Resources;
+use mete_sdk::model::CpuSet;
+
+use super::format::Value::{self, Missing, Ranked};
+use super::format::{Field, Table, field, optional, size, text};
+use crate::time;
+
+/// The letters of the fields that need [`Node::topology`].
+pub const TOPOLOGY_FIELDS: &str = "zXYZ";
+
+/// Valid in a filter, although no node here is ever in them.
+const UNUSED_STATES: &str = "COMP COMPLETING FAIL FUTR FUTURE MAINT RESV RESERVED PLANNED CLOUD \
+    PERFCTRS NPC POWER_DOWN POWERED_DOWN POWERING_DOWN POWERING_UP REBOOT";
+
+/// A node state's short and long name in `sinfo`, its name in `scontrol`, and the filters that match it.
+type State = (&'static str, &'static str, &'static str, &'static str);
+
+const DOWN: State = ("down*", "down*", "DOWN+NOT_RESPONDING", "DOWN NO_RESPOND");
+const UNKNOWN: State = ("unk", "unknown", "UNKNOWN", "UNK UNKNOWN");
+const DRAINING: State = ("drng", "draining", "MIXED+DRAIN", "DRAIN DRNG DRAINING");
+const DRAINED: State = ("drain", "drained", "IDLE+DRAIN", "DRAIN DRAINED");
+const MIXED: State = ("mix", "mixed", "MIXED", "MIX MIXED ALLOC ALLOCATED");
+const ALLOCATED: State = ("alloc", "allocated", "ALLOCATED", "ALLOC ALLOCATED");
+const IDLE: State = ("idle", "idle", "IDLE", "IDLE");
+
+/// In the order of `sinfo`'s lines.
+const STATES: [State; 7] = [DOWN, UNKNOWN, DRAINING, DRAINED, MIXED, ALLOCATED, IDLE];
+
+fn is_available(node: &Node) -> bool {
+    node.state == "ready" && node.deactivation.is_none()
+}
+
+fn state(node: &Node) -> State {
+    match (node.state.as_str(), is_available(node), node.tasks) {
+        ("unreachable", ..) => DOWN,
+        ("recovering", ..) => UNKNOWN,
+        (_, false, 0) => DRAINED,
+        (_, false, _) => DRAINING,
+        (_, true, 0) => IDLE,
+        _ if used_cpus(node) < cpus(node) => MIXED,
+        _ => ALLOCATED,
+    }
+}
+
+/// Keeps the nodes that are in one of the comma-separated states.
+///
+/// # Errors
+/// A state is unknown.
+pub fn retain_states(nodes: &mut Vec<Arc<Node>>, names: &str) -> Result<(), String> {
+    let has = |list: &str, name: &str| {
+        list.split(' ')
+            .chain(["ALL"])
+            .any(|it| it.eq_ignore_ascii_case(name))
+    };
+    let is_known = |name| has(UNUSED_STATES, name) || STATES.iter().any(|it| has(it.3, name));
+    if let Some(name) = names.split(',').find(|name| !is_known(*name)) {
+        return Err(format!("Bad state string: \"{name}\""));
+    }
+    nodes.retain(|node| names.split(',').any(|name| has(state(node).3, name)));
+    Ok(())
+}
+
+/// The nodes on one line of output.
+#[derive(Clone, Debug)]
+pub struct Group {
+    /// The partition's name.
+    pub partition: String,
+    /// Whether jobs get this partition by default.
+    pub is_default: bool,
+    /// In the order of their names.
+    pub nodes: Vec<Arc<Node>>,
+}
+
+/// Splits partitions into lines whose nodes agree in the fields that `table` shows. Sizes may
+/// differ within a line unless `exact`.
+pub fn lines(
+    partitions: &[Group],
+    table: &Table<'_, Group>,
+    exact: bool,
+    per_node: bool,
+) -> Vec<Group> {
+    let summarized = if exact { "NDCAF" } else { "NDCAFcmdzXYZ" };
+    let mut lines: Vec<Group> = Vec::new();
+    let (mut positions, mut seen) = (BTreeMap::new(), BTreeSet::new());
+    for partition in partitions {
+        let first = lines.len();
+        if partition.nodes.is_empty() && !per_node && table.shows("PR") {
+            lines.push(partition.clone());
+        }
+        for node in &partition.nodes {
+            let line = Group {
+                partition: partition.partition.clone(),
+                is_default: partition.is_default,
+                nodes: vec![Arc::clone(node)],
+            };
+            let at = *positions
+                .entry(table.values_except(summarized, &line))
+                .or_insert(lines.len());
+            let is_new = seen.insert((
+                &node.name,
+                table.shows("PR").then_some(&partition.partition),
+            ));
+            match lines.get_mut(at).filter(|_| !per_node) {
+                Some(earlier) => earlier.nodes.extend(is_new.then(|| Arc::clone(node))),
+                None => lines.push(line),
+            }
+        }
+        if table.shows("tT") {
+            lines[first..].sort_by_key(|line| {
+                STATES
+                    .iter()
+                    .position(|it| line.nodes.first().is_some_and(|node| state(node) == *it))
+            });
+        }
+    }
+    if per_node {
+        lines.sort_by(|a, b| {
+            hostlist::sort_key(&a.nodes[0].name).cmp(&hostlist::sort_key(&b.nodes[0].name))
+        });
+    }
+    lines
+}
+
+/// The fields of a group of nodes. `N/A` is Slurm's word for a figure that is not measured.
+#[rustfmt::skip]
+pub const NODE: &[Field<Group>] = &[
+    field("%P Partition", "PARTITION", "", |it| text(it.partition.clone() + if it.is_default { "*" } else { "" })),
+    field("%R PartitionName", "PARTITION", "", |it| text(&it.partition)),
+    field("%a Available", "AVAIL", "", |_| text("up")),
+    field("%l Time", "TIMELIMIT", "", |_| text("infinite")),
+    field("%L DefaultTime", "DEFAULTTIME", "", |_| text("n/a")),
+    field("%s Size", "JOB_SIZE", "", |_| text("1-infinite")),
+    field("%r Root", "ROOT", "", |_| text("no")),
+    field("%h OverSubscribe", "OVERSUBSCRIBE", "", |_| text("NO")),
+    field("%g Groups", "GROUPS", "", |_| text("all")),
+    field("%B MaxCPUsPerNode", "MAX_CPUS_PER_NODE", "", |_| Value::Unlimited),
+
+    field("%N NodeList", "NODELIST", "", names),
+    field("%n NodeHost", "HOSTNAMES", "", names),
+    field("%o NodeAddr", "NODE_ADDR", "", |it| first(it, address)),
+    field("%v Version", "VERSION", "", |it| first(it, |node| text(&node.version))),
+    field("%D Nodes", "NODES", "", |it| sums(it, &[|_| 1])),
+    field("%A NodeAI", "NODES(A/I)", "", |it| sums(it, &[busy, idle])),
+    field("%F NodeAIOT", "NODES(A/I/O/T)", "", |it| sums(it, &[busy, idle, |node| 1 - busy(node) - idle(node), |_| 1])),
+    field("%t StateCompact", "STATE", "", |it| first(it, |node| text(state(node).0))),
+    field("%T StateLong", "STATE", "", |it| first(it, |node| text(state(node).1))),
+    field("%E Reason", "REASON", "", |it| first(it, |node| text(reason(node).as_deref().unwrap_or("none")))),
+    field("%u %U User UserLong", "USER", "", |it| first(it, actor)),
+    field("%H TimeStamp", "TIMESTAMP", "", |it| first(it, unavailable_since)),
+
+    field("%c CPUs", "CPUS", "", |it| minimum(it, cpus)),
+    field("%C CPUsState", "CPUS(A/I/O/T)", "", |it| sums(it, &[used_cpus, idle_cpus, other_cpus, cpus])),
+    field("%m Memory", "MEMORY", "", |it| minimum(it, |node| amount(&node.total, |it| it.memory_bytes >> 20))),
+    field("AllocMem", "ALLOCMEM", "", |it| minimum(it, |node| amount(&node.granted, |it| it.memory_bytes >> 20))),
+    field("%d Disk", "TMP_DISK", "", |it| minimum(it, |node| amount(&node.total, |it| it.disk_bytes >> 20))),
+    field("%X Sockets", "SOCKETS", "", |it| topology(it, &[0])),
+    field("%Y Cores", "CORES", "", |it| topology(it, &[1])),
+    field("%Z Threads", "THREADS", "", |it| topology(it, &[2])),
+    field("%z SocketCoreThread", "S:C:T", "", |it| topology(it, &[0, 1, 2])),
+    field("%G Gres", "GRES", "", |it| first(it, |node| gres(node, &node.total))),
+    field("GresUsed", "GRES_USED", "", |it| first(it, |node| gres(node, &node.granted))),
+    field("%f Features", "AVAIL_FEATURES", "", |it| first(it, features)),
+    field("%b features_act", "ACTIVE_FEATURES", "", |it| first(it, features)),
+    field("%e FreeMem", "FREE_MEM", "", |_| text("N/A")),
+    field("%O CPUsLoad", "CPU_LOAD", "", |_| text("N/A")),
+    field("%w Weight", "WEIGHT", "", |_| text("N/A")),
+
+    // Only for the records.
+    field("Default", "", "", |it| text(if it.is_default { "YES" } else { "NO" })),
+    field("Flags", "", "", |it| first(it, |node| text(state(node).2))),
+    field("Why", "", "", |it| first(it, |node| reason(node).map_or(Missing, text))),
+    field("UsedCPUs", "", "", |it| sums(it, &[used_cpus])),
+    field("AllCPUs", "", "", |it| sums(it, &[cpus])),
+    field("Total", "", "", |it| tres(it, |node| &node.total, 0)),
+    field("Granted", "", "", |it| tres(it, |node| &node.granted, 0)),
+    field("TotalWithNodes", "", "", |it| tres(it, |node| &node.total, it.nodes.len())),
+];
+
+/// The template of `scontrol show node`.
+pub const NODE_RECORD: &str = "
+    NodeName=$NodeList CoresPerSocket=$Cores
+    CPUAlloc=$UsedCPUs CPUEfctv=$CPUs CPUTot=$CPUs CPULoad=$CPUsLoad
+    AvailableFeatures=$Features
+    ActiveFeatures=$Features
+    Gres=$Gres
+    NodeAddr=$NodeAddr NodeHostName=$NodeHost Version=$Version
+    RealMemory=$Memory AllocMem=$AllocMem FreeMem=$FreeMem Sockets=$Sockets
+    State=$Flags ThreadsPerCore=$Threads TmpDisk=$Disk
+    Partitions=$PartitionName
+    CfgTRES=$Total
+    AllocTRES=$Granted
+    Reason=?Why";
+
+/// The template of `scontrol show partition`.
+pub const PARTITION_RECORD: &str = "
+    PartitionName=$PartitionName
+    AllocNodes=ALL Default=$Default QoS=N/A
+    DefaultTime=NONE
+    MaxNodes=UNLIMITED MaxTime=UNLIMITED MinNodes=0 MaxCPUsPerNode=UNLIMITED
+    Nodes=$NodeList
+    State=UP TotalCPUs=$AllCPUs TotalNodes=$Nodes
+    DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED
+    TRES=$TotalWithNodes";
+
+fn first(group: &Group, value: fn(&Node) -> Value) -> Value {
+    group
+        .nodes
+        .first()
+        .map_or_else(|| text("n/a"), |node| value(node))
+}
+
+fn names(group: &Group) -> Value {
+    let names: Vec<&String> = group.nodes.iter().map(|it| &it.name).collect();
+    text(hostlist::compress(&names))
+}
+
+/// Totals over the nodes, separated by slashes.
+fn sums(group: &Group, counts: &[fn(&Node) -> u64]) -> Value {
+    let sum = |count: &fn(&Node) -> u64| group.nodes.iter().map(|it| count(it)).sum::<u64>();
+    let all: Vec<String> = counts.iter().map(|it| sum(it).to_string()).collect();
+    Ranked(counts.first().map_or(0, sum).into(), 0, all.join("/"))
+}
+
+/// The smallest value, and its text, which ends in `+` if there are larger ones.
+fn at_least(values: impl Iterator<Item = u64>) -> (u64, String) {
+    let values: BTreeSet<u64> = values.collect();
+    let min = values.first().copied().unwrap_or(0);
+    (
+        min,
+        format!("{min}{}", if values.len() > 1 { "+" } else { "" }),
+    )
+}
+
+fn minimum(group: &Group, value: fn(&Node) -> u64) -> Value {
+    let (min, text) = at_least(group.nodes.iter().map(|it| value(it)));
+    Ranked(min.into(), 0, text)
+}
+
+/// Some of: sockets, cores per socket and threads per core.
+fn topology(group: &Group, levels: &[usize]) -> Value {
+    let counts = group.nodes.iter().map(|node| {
+        let cores = &node.topology.as_ref()?.cores;
+        let sockets = cores
+            .iter()
+            .map(|it| it.socket)
+            .collect::<BTreeSet<_>>()
+            .len();
+        let threads = cores
+            .first()?
+            .threads
+            .parse::<CpuSet>()
+            .ok()?
+            .iter()
+            .count();
+        Some([sockets, cores.len() / sockets, threads])
+    });
+    let Some(counts) = counts.collect::<Option<Vec<_>>>() else {
+        return text("N/A");
+    };
+    let levels = levels
+        .iter()
+        .map(|level| at_least(counts.iter().map(|it| it[*level] as u64)).1);
+    text(levels.collect::<Vec<_>>().join(":"))
+}
+
+fn amount(resources: &Option<Resources>, get: fn(&Resources) -> u64) -> u64 {
+    resources.as_ref().map_or(0, get)
+}
+
+fn busy(node: &Node) -> u64 {
+    matches!(state(node), MIXED | ALLOCATED | DRAINING).into()
+}
+
+fn idle(node: &Node) -> u64 {
+    (state(node) == IDLE).into()
+}
+
+fn cpus(node: &Node) -> u64 {
+    amount(&node.total, |it| it.cpu_milli / 1_000)
+}
+
+fn used_cpus(node: &Node) -> u64 {
+    amount(&node.granted, |it| it.cpu_milli.div_ceil(1_000)).min(cpus(node))
+}
+
+fn idle_cpus(node: &Node) -> u64 {
+    if is_available(node) {
+        cpus(node) - used_cpus(node)
+    } else {
+        0
+    }
+}
+
+fn other_cpus(node: &Node) -> u64 {
+    cpus(node) - used_cpus(node) - idle_cpus(node)
+}
+
+fn address(node: &Node) -> Value {
+    optional(
+        node.node_address
+            .rsplit_once(':')
+            .map_or("", |it| it.0.trim_matches(['[', ']'])),
+    )
+}
+
+fn reason(node: &Node) -> Option<String> {
+    (!is_available(node)).then(|| match &node.deactivation {
+        Some(it) if !it.reason.is_empty() => it.reason.clone(),
+        _ if state(node) == DOWN => "Not responding".to_owned(),
+        _ => node.problems.first().unwrap_or(&node.state).clone(),
+    })
+}
+
+fn actor(node: &Node) -> Value {
+    text(node.deactivation.as_ref().map_or("Unknown", |it| &it.actor))
+}
+
+fn unavailable_since(node: &Node) -> Value {
+    let ms = node
+        .deactivation
+        .as_ref()
+        .map_or(node.state_since_ms, |it| it.since_ms);
+    if is_available(node) {
+        text("Unknown")
+    } else {
+        text(time::timestamp(ms))
+    }
+}
+
+/// A feature is the name of a label.
+fn features(node: &Node) -> Value {
+    let names = node
+        .labels
+        .keys()
+        .map(String::as_str)
+        .filter(|it| !it.contains('/') && *it != mete_proto::exec::LABEL);
+    optional(names.collect::<Vec<_>>().join(","))
+}
+
+/// How many devices of each of the node's classes are among `resources`.
+fn gres(node: &Node, resources: &Option<Resources>) -> Value {
+    let classes: BTreeSet<&String> = node.devices.iter().map(|it| &it.class).collect();
+    let counts = classes.into_iter().map(|class| {
+        let devices = resources.iter().flat_map(|it| &it.devices);
+        format!(
+            "{}:{}",
+            class.replace('/', ":"),
+            devices.filter(|it| it.class == *class).count()
+        )
+    });
+    optional(counts.collect::<Vec<_>>().join(","))
+}
+
+fn tres(group: &Group, of: fn(&Node) -> &Option<Resources>, nodes: usize) -> Value {
+    let all = || group.nodes.iter().flat_map(|it| of(it));
+    let gpus = all()
+        .flat_map(|it| &it.devices)
+        .filter(|it| it.class.split('/').next() == Some("gpu"));
+    let mut parts = vec![
+        format!(
+            "cpu={}",
+            all().map(|it| it.cpu_milli.div_ceil(1_000)).sum::<u64>()
+        ),
+        format!(
+            "mem={}",
+            size(all().map(|it| (it.memory_bytes >> 20) << 20).sum(), None)
+        ),
+        format!("node={nodes}"),
+        format!("gres/gpu={}", gpus.count()),
+    ];
+    parts.retain(|it| !it.ends_with("=0"));
+    text(parts.join(","))
+}

@@ -1,0 +1,363 @@
+//! Interprets the options of `srun` for one step.
+
+use std::io::IsTerminal;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mete_proto::batch::v1::SlurmRequest;
+
+use super::binding::{Binding, Rule};
+use super::placement::{Demand, NO_NODES, Node};
+use super::print;
+use crate::options::Options;
+use crate::{mpi, request, values};
+
+/// The daemons of `mpirun`, which start the real tasks and so need all GPUs of their node.
+const MPI_DAEMONS: [&str; 3] = ["orted", "prted", "hydra_pmi_proxy"];
+
+/// A line of a `--multi-prog` file.
+#[derive(Debug)]
+struct Program {
+    ranks: Vec<RangeInclusive<u32>>,
+    words: Vec<String>,
+}
+
+/// The validated options and command of a step.
+#[derive(Debug)]
+pub struct Settings {
+    pub(super) options: Options,
+    pub(super) name: String,
+    pub(super) directory: PathBuf,
+    pub(super) binding: Binding,
+    pub(super) mpi: mpi::Mode,
+    pub(super) time_limit: Option<Duration>,
+    /// How long the other tasks may run after the first has exited.
+    pub(super) wait: Option<Duration>,
+    amounts: SlurmRequest,
+    plane: usize,
+    command: Vec<String>,
+    programs: Option<Vec<Program>>,
+}
+
+impl Settings {
+    /// Checks everything that does not depend on the job.
+    ///
+    /// # Errors
+    /// A message that names the invalid option.
+    pub fn new(mut options: Options, command: Vec<String>) -> Result<Self, String> {
+        let program = command.first().ok_or("No command given to execute.")?;
+        if command.iter().any(|word| word == ":") {
+            return Err(
+                "':' is not supported: use --multi-prog instead of a heterogeneous step".to_owned(),
+            );
+        }
+        let mut name = program.rsplit('/').next().unwrap_or(program).to_owned();
+        // The job's own amounts arrive as variables. A step shares them and reserves none.
+        let inherited = [
+            "mem",
+            "mem-per-cpu",
+            "mem-per-gpu",
+            "gpus",
+            "gpus-per-node",
+            "cpus-per-gpu",
+            "job-name",
+        ];
+        let per_task = ["gpus-per-task", "ntasks-per-gpu", "gpu-bind"].into_iter();
+        for option in per_task
+            .filter(|_| MPI_DAEMONS.contains(&name.as_str()))
+            .chain(inherited)
+        {
+            if !options.on_command_line(option) {
+                options.remove(option);
+            }
+        }
+        if let Some(given) = options.get("job-name") {
+            given.clone_into(&mut name);
+        }
+        let amounts = request::layout(&options)?;
+        let directory = std::path::absolute(options.get("chdir").unwrap_or("."));
+        let time_limit = options.get("time").map(values::time_limit).transpose()?;
+        let wait = number(&options, "wait")?.filter(|it| *it > 0);
+        Ok(Self {
+            name,
+            directory: directory.map_err(|error| format!("invalid working directory: {error}"))?,
+            binding: binding(&options, &amounts)?,
+            mpi: options
+                .get("mpi")
+                .map(str::parse)
+                .transpose()?
+                .unwrap_or_default(),
+            time_limit: time_limit
+                .filter(|ms| *ms > 0)
+                .map(|ms| Duration::from_millis(ms.next_multiple_of(60_000))),
+            wait: wait.map(|seconds| Duration::from_secs(seconds.into())),
+            plane: options.get("distribution").map_or(Ok(0), plane)?,
+            programs: options
+                .has("multi-prog")
+                .then(|| programs(program))
+                .transpose()?,
+            amounts,
+            options,
+            command,
+        })
+    }
+
+    /// How long `--immediate` waits for resources.
+    ///
+    /// # Errors
+    /// Its value is not a number.
+    pub fn immediate(options: &Options) -> Result<Option<Duration>, String> {
+        let seconds = if options.get("immediate") == Some("") {
+            Some(1)
+        } else {
+            number(options, "immediate")?
+        };
+        Ok(seconds
+            .filter(|it| *it > 0)
+            .map(|it| Duration::from_secs(it.into())))
+    }
+
+    /// Whether task 0 gets a terminal, for which the caller's must be in raw mode.
+    #[must_use]
+    pub fn has_terminal(&self) -> bool {
+        self.options.has("pty") && std::io::stdin().is_terminal()
+    }
+
+    pub(super) fn is_on(&self, option: &str) -> bool {
+        self.options.get(option).is_some_and(|value| value != "0")
+    }
+
+    /// Prints a message, unless `--quiet` is set.
+    pub(super) fn info(&self, text: &str) {
+        if !self.options.has("quiet") {
+            self.print(&format!("srun: {text}"));
+        }
+    }
+
+    pub(super) fn print(&self, line: &str) {
+        let end = if self.has_terminal() { "\r\n" } else { "\n" };
+        print(&format!("{line}{end}"));
+    }
+
+    /// The nodes that the step may use, and those that it must use.
+    fn select_nodes(&self, nodes: &[Node]) -> Result<(Vec<usize>, Vec<usize>), String> {
+        let excluded = self
+            .options
+            .get("exclude")
+            .map(values::node_names)
+            .transpose()?
+            .unwrap_or_default();
+        let first = number(&self.options, "relative")?.unwrap_or(0) as usize;
+        let allowed = nodes
+            .iter()
+            .enumerate()
+            .skip(first)
+            .filter(|(_, node)| !excluded.contains(&node.name));
+        let position =
+            |name: &String| Some(allowed.clone().find(|(_, node)| node.name == *name)?.0);
+        let required: Option<Vec<usize>> =
+            self.amounts.required_nodes.iter().map(position).collect();
+        let mut required = required.ok_or(NO_NODES)?;
+        required.sort_unstable();
+        required.dedup();
+        Ok((allowed.map(|(at, _)| at).collect(), required))
+    }
+
+    pub(super) fn demand(&self, nodes: &[Node]) -> Result<Demand, String> {
+        let asked = &self.amounts;
+        let (mut allowed, mut required) = self.select_nodes(nodes)?;
+        let (mut min, mut max) = (allowed.len(), allowed.len());
+        if self.options.on_command_line("nodes") {
+            min = asked.min_nodes as usize;
+            max = max.min(min.max(asked.max_nodes as usize));
+        }
+        if min > nodes.len() {
+            return Err(format!(
+                "Only allocated {} nodes asked for {min}",
+                nodes.len()
+            ));
+        }
+        if min > max || max == 0 {
+            return Err(NO_NODES.to_owned());
+        }
+        let first = allowed.iter().take(max).filter_map(|at| nodes.get(*at));
+        let tasks = self.tasks(&first.collect::<Vec<_>>());
+        if tasks < min {
+            self.info(&format!(
+                "Warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"
+            ));
+        }
+        (min, max) = (min.min(tasks), max.min(tasks));
+        let per_node = asked.tasks_per_node as usize;
+        if self.options.on_command_line("ntasks-per-node") && tasks > per_node * max {
+            self.info(&format!(
+                "Warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \
+                 requested tasks {tasks} with the number of requested nodes {max}. Ignoring \
+                 --ntasks-per-node."
+            ));
+        }
+        if required.len() > max {
+            allowed = std::mem::take(&mut required);
+        } else if self.options.has("relative") && required.is_empty() {
+            allowed.truncate(max);
+        }
+        let [gpus, gpus_per_node, gpus_per_task] =
+            [asked.gpus, asked.gpus_per_node, asked.gpus_per_task].map(|it| it as usize);
+        let all_gpus = gpus.max(gpus_per_node * max).max(gpus_per_task * tasks);
+        let cpus_per_task = match asked.cpus_per_task {
+            0 => (all_gpus.saturating_mul(asked.cpus_per_gpu as usize) / tasks).max(1),
+            given => given as usize,
+        };
+        let mib = |bytes: u64| usize::try_from(bytes >> 20).unwrap_or(usize::MAX);
+        let exact = ["exact", "cpus-per-task", "cpus-per-gpu"]
+            .iter()
+            .any(|it| self.options.has(it));
+        Ok(Demand {
+            min_nodes: min.max(required.len()),
+            max_nodes: max,
+            allowed,
+            required,
+            tasks,
+            cpus_per_task,
+            memory_per_node: mib(asked.memory_per_node_bytes.unwrap_or(0)),
+            memory_per_task: mib(asked.memory_per_cpu_bytes)
+                .saturating_mul(cpus_per_task)
+                .max(mib(asked.memory_per_gpu_bytes).saturating_mul(all_gpus) / tasks),
+            gpus,
+            gpus_per_node,
+            gpus_per_task,
+            exact: (exact || asked.exclusive) && !self.options.has("whole"),
+            overlap: self.is_on("overlap"),
+            overcommit: asked.overcommit,
+            plane: self.plane,
+        })
+    }
+
+    fn tasks(&self, nodes: &[&Node]) -> usize {
+        let asked = &self.amounts;
+        let gpus = match asked.gpus {
+            0 => nodes.iter().map(|node| node.gpus).sum(),
+            given => given as usize,
+        };
+        let filled = nodes
+            .iter()
+            .filter_map(|node| node.cpus.checked_div(asked.cpus_per_task as usize));
+        let counts = [
+            asked.tasks as usize,
+            asked.tasks_per_node as usize * nodes.len(),
+            asked.tasks_per_gpu as usize * gpus,
+            asked.gpus.checked_div(asked.gpus_per_task).unwrap_or(0) as usize,
+        ];
+        let count = counts.into_iter().find(|count| *count > 0);
+        count.unwrap_or_else(|| nodes.len().max(filled.sum()))
+    }
+
+    /// The command of a task. In a `--multi-prog` file, `%t` is its rank and `%o` its offset among
+    /// the ranks of its line.
+    pub(super) fn command(&self, rank: u32) -> Result<Vec<String>, String> {
+        let Some(programs) = &self.programs else {
+            return Ok(self.command.clone());
+        };
+        let mut lines = programs
+            .iter()
+            .filter(|it| it.ranks.iter().any(|range| range.contains(&rank)));
+        let line = lines
+            .next()
+            .ok_or_else(|| format!("--multi-prog has no program for task {rank}"))?;
+        let offset = line
+            .ranks
+            .iter()
+            .cloned()
+            .flatten()
+            .take_while(|it| *it != rank)
+            .count();
+        let fill = |word: &String| {
+            word.replace("%t", &rank.to_string())
+                .replace("%o", &offset.to_string())
+        };
+        Ok(line
+            .words
+            .iter()
+            .map(fill)
+            .chain(self.command.iter().skip(1).cloned())
+            .collect())
+    }
+}
+
+fn number(options: &Options, name: &str) -> Result<Option<u32>, String> {
+    let parse = |text: &str| {
+        text.parse()
+            .map_err(|_| format!("Invalid numeric value \"{text}\" for --{name}."))
+    };
+    options.get(name).map(parse).transpose()
+}
+
+fn plane(distribution: &str) -> Result<usize, String> {
+    let text = distribution.to_lowercase();
+    let plane = match text.split([':', ',']).next().unwrap_or_default() {
+        _ if text.ends_with(",pack") => None,
+        "block" | "*" | "nopack" => Some(0),
+        "cyclic" => Some(1),
+        other => other
+            .strip_prefix("plane=")
+            .and_then(|size| size.parse().ok()),
+    };
+    plane.ok_or_else(|| {
+        format!("--distribution={distribution} is not supported; use block, cyclic or plane=N")
+    })
+}
+
+fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
+    let count = asked.cpus_per_task as usize;
+    let rule = |name| Rule::parse(name, options.get(name).unwrap_or_default(), count.max(1));
+    let cpus = rule("cpu-bind")?;
+    Ok(Binding {
+        is_implied: cpus.is_none(),
+        cpus: cpus.unwrap_or(if count == 0 {
+            Rule::None
+        } else {
+            Rule::Each { tasks: 1, count }
+        }),
+        gpus: rule("gpu-bind")?.unwrap_or(
+            match (asked.gpus_per_task as usize, asked.tasks_per_gpu as usize) {
+                (0, 0) => Rule::None,
+                (0, tasks) => Rule::Each { tasks, count: 1 },
+                (count, _) => Rule::Each { tasks: 1, count },
+            },
+        ),
+        job_gpus: 0,
+        selects_gpus: ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpu-bind"]
+            .iter()
+            .any(|it| options.has(it)),
+    })
+}
+
+fn programs(path: &str) -> Result<Vec<Program>, String> {
+    let text = std::fs::read_to_string(path);
+    let text =
+        text.map_err(|error| format!("cannot read the --multi-prog file {path}: {error}"))?;
+    let range = |text: &str| {
+        if text == "*" {
+            return Some(0..=u32::MAX);
+        }
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.parse().ok()?..=last.parse().ok()?)
+    };
+    let program = |line: &str| {
+        let (ranks, command) = line.split_once(char::is_whitespace)?;
+        Some(Program {
+            ranks: ranks.split(',').map(range).collect::<Option<_>>()?,
+            words: shlex::split(command).filter(|words| !words.is_empty())?,
+        })
+    };
+    text.replace("\\\n", "")
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .map(|line| {
+            program(line)
+                .ok_or_else(|| format!("invalid line in the --multi-prog file {path}: {line}"))
+        })
+        .collect()
+}

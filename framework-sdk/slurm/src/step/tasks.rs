@@ -1,0 +1,263 @@
+//! Starts, signals and reaps the tasks of a step on one node.
+
+#![expect(unsafe_code, reason = "a task is set up between fork and exec")]
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mete_batch::step_helper::Sender;
+use mete_batch::submit::export::{Environment, environment};
+use mete_proto::exec::STEPS;
+use rustix::fs::{Access, Mode, access};
+use rustix::process::{self, Pid, Resource, Rlimit, Signal, WaitOptions};
+use rustix::thread::sched_setaffinity;
+
+use super::binding::is_gpu_variable;
+use super::streams::Streams;
+use super::wire::{Event, Exit, Launch, Reply, Task};
+use super::{exec, strerror};
+use crate::mpi;
+
+/// The resource limits that tasks take from `srun`.
+pub(super) const LIMITS: [Resource; 4] = [
+    Resource::Stack,
+    Resource::Core,
+    Resource::Nofile,
+    Resource::Fsize,
+];
+
+/// Dropping it kills all descendants of this process.
+pub(super) struct Tasks {
+    ranks: HashMap<Pid, u32>,
+    replies: Sender,
+    pub streams: Streams,
+    pub mpi: mpi::Server,
+}
+
+impl Tasks {
+    pub(super) fn start(mut launch: Launch, replies: &Sender) -> io::Result<Self> {
+        process::set_child_subreaper(Some(process::getpid()))?;
+        process::umask(Mode::from_raw_mode(launch.umask));
+        set_limit(Resource::Nofile, None)?;
+        std::env::set_current_dir(&launch.directory).map_err(|error| {
+            io::Error::other(format!(
+                "couldn't chdir to `{}': {}",
+                launch.directory,
+                strerror(&error)
+            ))
+        })?;
+        localize(&mut launch.environment, environment());
+        let hub = replies.clone();
+        let to_hub = move |message| hub.send(&Reply::Event(Event::Mpi(message)));
+        let mut tasks = Self {
+            ranks: HashMap::new(),
+            replies: replies.clone(),
+            streams: Streams::new(replies.clone()),
+            mpi: mpi::Server::start(&launch.mpi, launch.position, to_hub)?,
+        };
+        for (local, task) in launch.tasks.iter().enumerate() {
+            tasks.spawn(&launch, local, task)?;
+        }
+        tasks.streams.start_input();
+        Ok(tasks)
+    }
+
+    fn spawn(&mut self, launch: &Launch, local: usize, task: &Task) -> io::Result<()> {
+        let (program, arguments) = task
+            .command
+            .split_first()
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        let cpus = launch.binding.cpus(&launch.share, local)?;
+        let [stdin, stdout, mut stderr] = self.streams.open(launch, task)?;
+        let mut command = Command::new(find(program, &launch.environment));
+        command
+            .args(arguments)
+            .env_clear()
+            .envs(&launch.environment)
+            .envs(
+                launch
+                    .binding
+                    .gpu_variables(&launch.share, local, &launch.environment)?,
+            )
+            .env("SLURM_PROCID", task.rank.to_string())
+            .env("SLURM_LOCALID", local.to_string())
+            .stdin(stdin)
+            .stdout(stdout)
+            .stderr(stderr.try_clone()?);
+        if !launch.binding.selects_gpus
+            && launch
+                .environment
+                .contains_key(mete_batch::step_helper::IMPLICIT_GPUS)
+        {
+            // Slurm does not list unrequested GPUs. A selection that the script made stays.
+            command
+                .env_remove("SLURM_GPUS_ON_NODE")
+                .env_remove("SLURM_STEP_GPUS");
+            for (name, list) in &launch.environment {
+                if is_gpu_variable(name)
+                    && list.split_terminator(',').count() == launch.binding.job_gpus.max(1)
+                {
+                    command.env_remove(name);
+                }
+            }
+        }
+        let (limits, has_terminal) = (launch.limits.clone(), task.terminal.is_some());
+        let set_up = move || {
+            process::set_parent_process_death_signal(Some(Signal::KILL))?;
+            process::setsid()?;
+            if has_terminal {
+                process::ioctl_tiocsctty(rustix::stdio::stdin())?;
+            }
+            if let Some(cpus) = &cpus {
+                sched_setaffinity(None, cpus)?;
+            }
+            LIMITS
+                .into_iter()
+                .zip(&limits)
+                .try_for_each(|(resource, soft)| set_limit(resource, *soft))
+        };
+        // SAFETY: the closure only makes system calls; it neither allocates nor locks.
+        unsafe { command.pre_exec(set_up) };
+        self.mpi.prepare(task.rank, &mut command)?;
+        match exec::spawn(command) {
+            Ok(child) => {
+                self.ranks.insert(Pid::from_child(&child), task.rank);
+            }
+            Err(error) => {
+                let line = format!(
+                    "slurmstepd: error: execve(): {program:.500}: {}\n",
+                    strerror(&error)
+                );
+                drop(stderr.write_all(line.as_bytes()));
+                self.report(task.rank, Exit::Code(error.raw_os_error().unwrap_or(1)));
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&self, rank: u32, exit: Exit) {
+        self.mpi.exited(rank, exit.code());
+        self.replies
+            .send(&Reply::Event(Event::Exited { rank, exit }));
+    }
+
+    /// Reports ended tasks. After the last one, it kills the processes that they left, unless the
+    /// job is stopping: then those keep their grace period.
+    pub(super) fn reap(&mut self, is_stopping: bool) {
+        loop {
+            match process::wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) => {
+                    if let Some(rank) = self.ranks.remove(&pid) {
+                        let code = Exit::Code(status.exit_status().unwrap_or(1));
+                        self.report(rank, status.terminating_signal().map_or(code, Exit::Signal));
+                    }
+                }
+                Ok(None) if self.ranks.is_empty() && !is_stopping => {
+                    return signal_descendants(Signal::KILL);
+                }
+                Ok(None) => return,
+                Err(_no_children) => return self.streams.finish(),
+            }
+        }
+    }
+
+    /// Signals each task once. Signals that kill, stop or continue also reach their descendants.
+    pub(super) fn signal(&self, number: i32) {
+        if !(1..=64).contains(&number) {
+            return;
+        }
+        // SAFETY: the number is a valid signal, and is only sent to other processes.
+        let signal = unsafe { Signal::from_raw_unchecked(number) };
+        if [Signal::KILL, Signal::STOP, Signal::CONT].contains(&signal) {
+            return signal_descendants(signal);
+        }
+        for pid in self.ranks.keys() {
+            let _gone = process::kill_process(*pid, signal);
+        }
+    }
+}
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        // Orphans become children of this process, so none is left when `wait` fails.
+        while let Ok(reaped) = process::wait(WaitOptions::NOHANG) {
+            if reaped.is_none() {
+                signal_descendants(Signal::KILL);
+                let _any = process::wait(WaitOptions::empty());
+            }
+        }
+    }
+}
+
+/// Sets a soft limit, at most to the hard one. `None` is unlimited.
+fn set_limit(resource: Resource, soft: Option<u64>) -> io::Result<()> {
+    let maximum = process::getrlimit(resource).maximum;
+    let current = soft.into_iter().chain(maximum).min();
+    Ok(process::setrlimit(resource, Rlimit { current, maximum })?)
+}
+
+/// Replaces the variables that describe the run of `srun` with those of this run.
+fn localize(variables: &mut Environment, own: Environment) {
+    let bin = |of: &Environment| {
+        Some(
+            Path::new(of.get(STEPS)?)
+                .with_file_name("bin")
+                .display()
+                .to_string(),
+        )
+    };
+    if let (Some(ours), Some(path)) = (bin(&own), variables.get("PATH").or(own.get("PATH"))) {
+        let mut path =
+            bin(variables).map_or_else(|| path.clone(), |theirs| path.replace(&theirs, &ours));
+        if !path.contains(&ours) {
+            path = format!("{ours}:{path}");
+        }
+        variables.insert("PATH".to_owned(), path);
+    }
+    // The run's own address and credentials select the cluster.
+    variables.remove("METE_CONTEXT");
+    variables.extend(
+        own.into_iter()
+            .filter(|(name, _)| name.starts_with("METE_") || is_gpu_variable(name)),
+    );
+}
+
+/// Looks a program up in `PATH`, and then in the working directory.
+fn find(program: &str, variables: &Environment) -> PathBuf {
+    let path = variables.get("PATH").filter(|_| !program.contains('/'));
+    let directories = path
+        .into_iter()
+        .flat_map(|path| path.split(':').chain(["."]));
+    let mut files = directories.map(|directory| Path::new(directory).join(program));
+    let found = files.find(|file| file.is_file() && access(file, Access::EXEC_OK).is_ok());
+    found.unwrap_or_else(|| {
+        if program.contains('/') {
+            program.into()
+        } else {
+            Path::new(".").join(program)
+        }
+    })
+}
+
+pub(super) fn signal_descendants(signal: Signal) {
+    let parent_and_pid = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let stat = std::fs::read(entry.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let parent = stat.rsplit(')').next()?.split_whitespace().nth(1)?;
+        Some((Pid::from_raw(parent.parse().ok()?)?, pid))
+    };
+    let mut children: HashMap<Pid, Vec<Pid>> = HashMap::new();
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    for (parent, pid) in entries.filter_map(parent_and_pid) {
+        children.entry(parent).or_default().push(pid);
+    }
+    let mut pending = children.remove(&process::getpid()).unwrap_or_default();
+    while let Some(pid) = pending.pop() {
+        let _gone = process::kill_process(pid, signal);
+        pending.extend(children.remove(&pid).unwrap_or_default());
+    }
+}

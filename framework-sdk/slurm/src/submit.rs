@@ -1,0 +1,128 @@
+//! Applies `#SBATCH` lines for `mete submit`, and rewrites them as `#BATCH` lines.
+
+use std::path::Path;
+
+use mete_batch::submit::directives::directives;
+use mete_batch::submit::{Outcome, SubmitError, Submitter, script};
+use mete_proto::batch::v1::JobSpec;
+use mete_sdk::model::Code;
+
+use crate::translate;
+
+/// How many more unsupported lines an error lists after the first.
+const MAX_LISTED_LINES: usize = 3;
+
+/// The implementation of [`Submitter::apply_sbatch`].
+///
+/// # Errors
+/// As [`script::read`].
+pub fn apply(
+    path: &Path,
+    text: &str,
+    lenient: bool,
+    submitter: Submitter,
+    spec: &mut JobSpec,
+) -> Outcome<bool> {
+    let Some(translated) = translate(path, text, submitter)? else {
+        return Ok(false);
+    };
+    report(path, &translated, lenient, submitter.warn)?;
+    if let Some(job) = translated.job {
+        *spec = JobSpec {
+            script: std::mem::take(&mut spec.script),
+            command: std::mem::take(&mut spec.command),
+            ..job
+        };
+    } else {
+        let flags = translated.job_flags().map_err(|fault| {
+            SubmitError::new(Code::Usage, format!("{}, #SBATCH: {fault}", path.display()))
+        })?;
+        spec.environment.extend(translated.environment);
+        script::take(&flags, spec)?;
+    }
+    Ok(true)
+}
+
+/// Translates the `#SBATCH` lines, if there are any.
+///
+/// # Errors
+/// A quote is not closed, or the roles cannot be loaded.
+pub fn translate(
+    path: &Path,
+    text: &str,
+    submitter: Submitter,
+) -> Outcome<Option<translate::Translated>> {
+    let found = directives(text, "#SBATCH")
+        .map_err(|fault| SubmitError::new(Code::Usage, format!("{}, {fault}", path.display())))?;
+    if found.is_empty() {
+        return Ok(None);
+    }
+    let roles = (submitter.slurm_roles)()?;
+    Ok(Some(translate::translate(
+        text,
+        &found,
+        &roles,
+        submitter.allocations,
+    )))
+}
+
+/// Reports the translation's notes, and fails on unsupported lines unless `lenient`.
+fn report(path: &Path, theirs: &translate::Translated, lenient: bool, warn: fn(&str)) -> Outcome {
+    for said in &theirs.notes {
+        warn(&format!("{}, {said}", path.display()));
+    }
+    let Some((first, others)) = theirs.refused.split_first() else {
+        return Ok(());
+    };
+    if lenient {
+        for said in &theirs.refused {
+            warn(&format!(
+                "{}, {said} (ignored because of --lenient)",
+                path.display()
+            ));
+        }
+        return Ok(());
+    }
+    let sentence = format!("{}, {first}", path.display());
+    let mut error = SubmitError::new(Code::Unsupported, sentence);
+    for said in others.iter().take(MAX_LISTED_LINES) {
+        error = error.fact(said.clone());
+    }
+    if others.len() > MAX_LISTED_LINES {
+        let more = others.len().saturating_sub(MAX_LISTED_LINES);
+        error = error.fact(format!("and {more} more: mete batch convert shows them"));
+    }
+    let command = format!("mete submit --lenient {}", path.display());
+    Err(error.next(command, "ignore these lines"))
+}
+
+/// Puts all `#BATCH` lines at the position of the first `#SBATCH` line. A script that they cannot
+/// express is left as it is.
+#[must_use]
+pub fn converted(text: &str, theirs: &translate::Translated) -> String {
+    if theirs.job.is_some() {
+        return text.to_owned();
+    }
+    let mut script = String::new();
+    let mut open = true;
+    for line in text.lines() {
+        if !line.starts_with("#SBATCH") {
+            script += &format!("{line}\n");
+        } else if std::mem::take(&mut open) {
+            for flag in theirs.lines().chain(theirs.environment_lines().0) {
+                let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
+                script += &format!("#BATCH {}\n", words.join(" "));
+            }
+        }
+    }
+    script
+}
+
+fn quoted(word: &str) -> String {
+    let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_=.,:/%@+".contains(letter);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
+}
