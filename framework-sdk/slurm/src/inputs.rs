@@ -1,7 +1,7 @@
 //! The environment variables that set options.
 
-use super::options::Command;
 use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
+use crate::table::Command;
 
 /// Each word is an option, followed by `=VARIABLE` unless that is its name in capitals. The
 /// command's prefix goes before a variable that has none. Later ones win.

@@ -7,45 +7,15 @@ use mete_batch::submit::directives::Directive;
 use mete_batch::submit::export::Environment;
 
 use super::getopt::{Item, Opt, Parser, Takes};
-use super::table::{self, Commands, HETEROGENEOUS, Rule, TABLE};
+use super::table::{HETEROGENEOUS, Rule};
 use super::{inputs, values};
+use crate::table::Command;
 
 /// Groups of options that exclude each other.
 pub(super) const EXCLUSIVE: [&[&str]; 2] = [
     &["mem", "mem-per-cpu", "mem-per-gpu"],
     &["cpus-per-task", "cpus-per-gpu"],
 ];
-
-/// A command that requests resources.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Command {
-    /// `sbatch` and `#SBATCH` lines.
-    Sbatch,
-    /// `srun`.
-    Srun,
-    /// `salloc`.
-    Salloc,
-}
-
-impl Command {
-    pub(super) fn is_in(self, commands: Commands) -> bool {
-        let own = match self {
-            Self::Sbatch => table::SBATCH,
-            Self::Srun => table::SRUN,
-            Self::Salloc => table::SALLOC,
-        };
-        commands & own != 0
-    }
-
-    fn rows(self) -> impl Iterator<Item = (Opt, Rule)> {
-        let own = TABLE.iter().filter(move |row| self.is_in(row.1));
-        own.map(|row| (row.0, row.2))
-    }
-
-    pub(super) fn row(self, name: &str) -> Option<(Opt, Rule)> {
-        self.rows().find(|row| row.0.long == name)
-    }
-}
 
 /// Where an option was given. It is displayed as the prefix of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use mete_batch::submit::job::name_after;
 use mete_proto::batch::v1::JobSpec;
 
 use super::options::Options;
-use super::{request, values};
-use crate::options;
+use super::values;
+use crate::{options, spec};
 
 mod propagate;
 
@@ -73,7 +73,7 @@ impl Script {
                 "line {line}: {mark} is not supported: write #SBATCH lines, or pass --ignore-pbs"
             ));
         }
-        let mut spec = request::job(options, own)?;
+        let mut spec = spec::job(options, own)?;
         spec.environment
             .extend([propagate::variable(options.get("propagate"))?]);
         if let Some(pattern) = options.get("input") {
@@ -83,7 +83,7 @@ impl Script {
         }
         notes.truncate(1);
         notes.extend(options.notes());
-        let asked = request::layout(options)?;
+        let asked = spec::layout(options)?;
         let (tasks, nodes) = (asked.tasks, asked.min_nodes);
         if (1..nodes).contains(&tasks) {
             notes.push(format!(

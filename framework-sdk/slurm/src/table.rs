@@ -232,3 +232,34 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (value("wrap", ' '), SBATCH, Own),
     (optional("x11", ' '), ALL, Refused("mete does not forward X11")),
 ];
+
+/// A command that requests resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// `sbatch` and `#SBATCH` lines.
+    Sbatch,
+    /// `srun`.
+    Srun,
+    /// `salloc`.
+    Salloc,
+}
+
+impl Command {
+    pub(crate) fn is_in(self, commands: Commands) -> bool {
+        let own = match self {
+            Self::Sbatch => SBATCH,
+            Self::Srun => SRUN,
+            Self::Salloc => SALLOC,
+        };
+        commands & own != 0
+    }
+
+    pub(crate) fn rows(self) -> impl Iterator<Item = (Opt, Rule)> {
+        let own = TABLE.iter().filter(move |row| self.is_in(row.1));
+        own.map(|row| (row.0, row.2))
+    }
+
+    pub(crate) fn row(self, name: &str) -> Option<(Opt, Rule)> {
+        self.rows().find(|row| row.0.long == name)
+    }
+}

@@ -10,8 +10,10 @@ use mete_batch::submit::flags::JobFlags;
 use mete_proto::batch::v1::JobSpec;
 
 use crate::job_option::{self, JobOption};
-use crate::options::{self, Command, Options};
+use crate::options::{self, Options};
 use crate::request::Request;
+use crate::spec;
+use crate::table::Command;
 use crate::values::is_gpu_model;
 
 mod layout;
@@ -96,7 +98,7 @@ impl Translated {
     ) -> Result<(), String> {
         request.check_gpu_models()?;
         let Some(uniform) = layout::uniform(&request).filter(|_| !needs_sbatch) else {
-            let mut job = request.spec(options, &environment())?;
+            let mut job = spec::build(request, options, &environment())?;
             job.slurm.get_or_insert_default().wait_for_nodes = true;
             self.job = Some(job);
             return Ok(());
@@ -155,7 +157,7 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bo
             "{source}--{name} is {verdict}, unless you use mete slurm sbatch"
         ));
     }
-    let (mut request, errors) = Request::read(&options);
+    let (mut request, errors) = spec::read(&options);
     done.refused.extend(errors);
     request.options.extend(done.charge(&options, roles));
     // What `--lenient` keeps if the layout fails.

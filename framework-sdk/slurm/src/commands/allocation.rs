@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::job_nodes::JobNodes;
 use super::{sbatch, usage};
 use crate::options::Options;
-use crate::request;
+use crate::spec;
 use crate::step::{HOLD, Link, Settings};
 
 /// A job that starts within this time is not reported as queued.
@@ -45,7 +45,7 @@ impl<'a> Allocation<'a> {
         environment: &Environment,
         command: &[String],
     ) -> Outcome<Self> {
-        let mut spec = request::job(options, environment).map_err(usage)?;
+        let mut spec = spec::job(options, environment).map_err(usage)?;
         let immediate = Settings::immediate(options).map_err(usage)?;
         if spec.name.is_empty() {
             let program = command.first().filter(|_| caller == "srun");

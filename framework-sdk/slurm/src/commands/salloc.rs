@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::allocation::{Allocation, cluster_variable};
 use super::{NAMES, srun, usage};
-use crate::options::Command;
+use crate::table::Command;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut environment = export::environment();

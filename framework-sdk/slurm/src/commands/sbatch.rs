@@ -13,8 +13,9 @@ use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
 use super::{usage, version};
-use crate::options::{self, Command, Options};
+use crate::options::{self, Options};
 use crate::script::Script;
+use crate::table::Command;
 use crate::time;
 
 /// Slurm's exit code for a mistake in an option.

@@ -16,8 +16,9 @@ use super::allocation::Allocation;
 use super::job_nodes::JobNodes;
 use super::{usage, version};
 use crate::mpi;
-use crate::options::{self, Command, Options};
+use crate::options::{self, Options};
 use crate::step::{Link, Settings, Step, local_node};
+use crate::table::Command;
 
 /// Slurm's exit code for a mistake in an option.
 const BAD_OPTION: u8 = 255;

@@ -11,7 +11,7 @@ use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
 use super::print;
 use crate::options::Options;
-use crate::{mpi, request, values};
+use crate::{mpi, spec, values};
 
 /// The daemons of `mpirun`, which start the real tasks and so need all GPUs of their node.
 const MPI_DAEMONS: [&str; 3] = ["orted", "prted", "hydra_pmi_proxy"];
@@ -75,7 +75,7 @@ impl Settings {
         if let Some(given) = options.get("job-name") {
             given.clone_into(&mut name);
         }
-        let amounts = request::layout(&options)?;
+        let amounts = spec::layout(&options)?;
         let directory = std::path::absolute(options.get("chdir").unwrap_or("."));
         let time_limit = options.get("time").map(values::time_limit).transpose()?;
         let wait = number(&options, "wait")?.filter(|it| *it > 0);

@@ -1,0 +1,208 @@
+//! Turns the options of `sbatch`, `srun` or `salloc` into a typed job with Slurm's defaults.
+
+#[cfg(test)]
+mod tests;
+
+use mete_batch::submit::export::{self, Environment};
+use mete_batch::submit::job::{apply, keep_name_whole, user};
+use mete_proto::batch::v1::{JobSpec, SlurmRequest};
+
+use crate::job_option::{self, JobOption};
+use crate::options::{EXCLUSIVE, Given, Options};
+use crate::request::Request;
+use crate::table::{Command, Rule};
+use crate::{inputs, values};
+
+/// The options whose text the job finds in `SLURM_OPTION`.
+const ECHOED: [&str; 7] = [
+    "distribution",
+    "gpu-bind",
+    "gpus",
+    "gpus-per-node",
+    "gpus-per-task",
+    "ntasks-per-core",
+    "threads-per-core",
+];
+
+/// The options whose text the status commands show.
+const RECORDED: [&str; 6] = ["constraint", "exclude", "gres", "licenses", "nice", "wckey"];
+
+/// Stands in for the login environment that Slurm loads when not everything is exported.
+const LOGIN_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "PATH", "SHELL", "USER"];
+
+/// The nodes, tasks and amounts that the options name.
+///
+/// # Errors
+/// A value is invalid.
+pub fn layout(options: &Options) -> Result<SlurmRequest, String> {
+    Ok(strict(options)?.slurm)
+}
+
+/// The job without its command. Its name and output files are set only if an option names them.
+///
+/// # Errors
+/// A value is invalid, or options conflict.
+pub fn job(options: &Options, environment: &Environment) -> Result<JobSpec, String> {
+    for group in EXCLUSIVE {
+        if group.iter().filter(|name| options.has(name)).count() > 1 {
+            return Err(format!("--{} are mutually exclusive", group.join(", --")));
+        }
+    }
+    let mut spec = build(strict(options)?, options, environment)?;
+    for limit in [&mut spec.time_limit_ms, &mut spec.time_min_ms] {
+        *limit = limit.next_multiple_of(60_000);
+    }
+    if let Some(conditions) = &mut spec.conditions {
+        conditions.keep_unmet |= !options.has("kill-on-invalid-dep");
+    }
+    Ok(spec)
+}
+
+/// The job's variables, except those that the framework sets at launch.
+fn variables(options: &Options, own: &Environment) -> Result<Environment, String> {
+    let (export, file) = (options.get("export"), options.get("export-file"));
+    let is = |word: &str| export.is_some_and(|it| it.eq_ignore_ascii_case(word));
+    let mut all = own.clone();
+    all.retain(|name, _| LOGIN_VARIABLES.contains(&name.as_str()) && !is("NIL"));
+    all.extend(export::select(export.or(file.map(|_| "NONE")), own)?);
+    all.extend(file.map(export::from_file).transpose()?.unwrap_or_default());
+    for name in ECHOED {
+        let variable = inputs::variable("SLURM_", name);
+        all.remove(&variable);
+        all.extend(options.get(name).map(|value| (variable, value.to_owned())));
+    }
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
+    let directory = std::env::current_dir().unwrap_or_default();
+    let uid = uzers::get_current_uid().to_string();
+    let gid = uzers::get_current_gid().to_string();
+    let is_batch = options.command == Command::Sbatch;
+    let export = export.filter(|_| is_batch && !is("ALL"));
+    let hint = options
+        .get("hint")
+        .filter(|_| !options.has("ntasks-per-core") && !options.has("threads-per-core"));
+    for (name, value) in [
+        ("ENVIRONMENT", is_batch.then_some("BATCH")),
+        ("SLURM_CLUSTER_NAME", Some("mete")),
+        ("SLURM_EXPORT_ENV", export),
+        ("SLURM_GET_USER_ENV", export.map(|_| "1")),
+        ("SLURM_HINT", hint),
+        ("SLURM_JOB_DEPENDENCY", options.get("dependency")),
+        ("SLURM_JOB_GID", Some(&gid)),
+        ("SLURM_JOB_UID", Some(&uid)),
+        (
+            "SLURM_OPEN_MODE",
+            options.get("open-mode").and_then(|it| it.get(..1)),
+        ),
+        ("SLURM_SUBMIT_DIR", directory.to_str()),
+        ("SLURM_SUBMIT_HOST", Some(&host)),
+        (
+            "SLURM_THREADS_PER_CORE",
+            hint.filter(|it| *it == "nomultithread").map(|_| "1"),
+        ),
+    ] {
+        all.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+    }
+    Ok(all)
+}
+
+/// Parses the valid options, and also returns an error for each of the others.
+pub(crate) fn read(options: &Options) -> (Request, Vec<String>) {
+    let (mut request, mut errors) = (Request::default(), Vec::new());
+    for Given {
+        name,
+        value,
+        source,
+        rule,
+    } in &options.given
+    {
+        if let Rule::Job(parse) = rule
+            && let Err(why) = parse(&mut request, value)
+        {
+            errors.push(format!(
+                "{source}Invalid --{name} specification '{value}': {why}"
+            ));
+        }
+    }
+    (request, errors)
+}
+
+fn strict(options: &Options) -> Result<Request, String> {
+    let (request, errors) = read(options);
+    errors.into_iter().next().map_or(Ok(request), Err)
+}
+
+pub(crate) fn build(
+    mut request: Request,
+    options: &Options,
+    own: &Environment,
+) -> Result<JobSpec, String> {
+    request.check_gpu_models()?;
+    let has_gpus = request.has_gpus();
+    let may_imply_gpus = request.slurm.exclusive || request.slurm.tasks_per_gpu > 0;
+    if request.slurm.memory_per_gpu_bytes > 0 && !has_gpus && !may_imply_gpus {
+        return Err("--mem-per-gpu needs GPUs; add --gpus or --gres".to_owned());
+    }
+    request
+        .options
+        .retain(|it| *it != JobOption::Name(String::new()));
+    for option in &mut request.options {
+        if let JobOption::Constraint(feature) = option
+            && has_gpus
+            && values::is_gpu_model(feature)
+        {
+            *option = JobOption::GpuModels(feature.clone());
+        }
+    }
+    let mut flags = job_option::collect(&request.options)?;
+    let models = flags.needs.gpu_model.take();
+    flags
+        .places
+        .constraint
+        .extend(models.map(|it| it.to_string()));
+    let directory = std::path::absolute(flags.needs.chdir.as_deref().unwrap_or(".".as_ref()))
+        .map_err(|error| format!("cannot find the working directory: {error}"))?;
+    let directory = directory
+        .to_str()
+        .ok_or("the working directory is not UTF-8")?;
+    let mut slurm = request.slurm;
+    let mut spec = JobSpec {
+        shape: slurm.extra.take(),
+        environment: variables(options, own)?,
+        working_directory: directory.to_owned(),
+        user: user(),
+        slurm_names: true,
+        ..JobSpec::default()
+    };
+    apply(&flags, &mut spec);
+    if flags.name.is_some() {
+        keep_name_whole(&mut spec);
+    }
+    if let Some(warning) = &mut spec.warning {
+        warning.steps = request.signals_steps;
+    }
+    if has_gpus || slurm.exclusive {
+        // The submitter's choice of devices would hide those that the job is granted.
+        spec.environment
+            .retain(|name, _| !name.ends_with("_VISIBLE_DEVICES"));
+    }
+    if slurm.tasks > 0 {
+        slurm.min_nodes = slurm.min_nodes.min(slurm.tasks);
+        slurm.max_nodes = slurm.max_nodes.min(slurm.tasks);
+    }
+    if options.has("use-min-nodes") {
+        slurm.max_nodes = 0;
+    }
+    let recorded = options
+        .given
+        .iter()
+        .filter(|it| RECORDED.contains(&it.name));
+    slurm.recorded = recorded
+        .map(|it| (it.name.to_owned(), it.value.clone()))
+        .collect();
+    slurm.extra = spec.shape.take();
+    spec.slurm = Some(slurm);
+    Ok(spec)
+}
