@@ -154,7 +154,7 @@ impl Kube {
         config.context.clone_from(&self.context);
         config.cordon_grace = self.cordon_grace;
         config.allowed_sysctls.clone_from(&self.allowed_sysctls);
-        config.most_pods = self.pods;
+        config.max_pods = self.pods;
         config.cluster_dns.clone_from(&self.dns);
         config.cluster_domain.clone_from(&self.domain);
         config.interface = self.interface().filter(|_| self.mode == Mode::Virtual);

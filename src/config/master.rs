@@ -278,7 +278,7 @@ fn elections() -> Vec<Setting> {
             "Ticks before the first follower starts an election; at least election_ticks + 2",
             COUNT_USIZE,
             4..=20_000,
-            |master| &mut master.broker.replica.timers.first_stand_ticks,
+            |master| &mut master.broker.replica.timers.first_campaign_ticks,
         ),
         Setting::within(
             "raft.stand_step_ticks",
@@ -286,7 +286,7 @@ fn elections() -> Vec<Setting> {
              once",
             COUNT_USIZE,
             3..=1000,
-            |master| &mut master.broker.replica.timers.stand_step_ticks,
+            |master| &mut master.broker.replica.timers.campaign_step_ticks,
         ),
     ]
 }

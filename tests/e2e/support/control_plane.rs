@@ -1,4 +1,4 @@
-//! A blocking interface to [`mete_bench`]'s Kubernetes control plane, which panics on errors and
+//! A blocking interface to [`mete_local_kubernetes`]'s control plane, which panics on errors and
 //! can inject API server faults.
 
 use std::io::Write as _;
@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output};
 
-use mete_bench::control_plane::control::{self, API_SERVER, Options};
-use mete_bench::control_plane::programs::Programs;
+use mete_local_kubernetes::control::{self, API_SERVER, Options};
+use mete_local_kubernetes::programs::Programs;
 use mete_test_support::{reserve, tool};
 use rustix::process::{Pid, Signal, kill_process};
 

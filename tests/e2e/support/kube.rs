@@ -1,6 +1,6 @@
 //! Starts the Kubernetes framework between a control plane and a test cluster's master.
 
-pub(crate) use mete_bench::control_plane::own_address;
+pub(crate) use mete_local_kubernetes::own_address;
 
 use super::control_plane::ControlPlane;
 use super::{Site, free_port};

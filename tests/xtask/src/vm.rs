@@ -51,7 +51,7 @@ pub(crate) fn run() -> Result<Tally> {
         .arg(&e2e)
         .arg(test_binary("mete-agent::integration")?)
         // Its time bound is for real hardware.
-        .args(["--skip", "a_start_costs_little_over_a_bare_one"])
+        .args(["--skip", "start_overhead_is_small"])
         .arg("--test-threads=2")
         .args(AGENT_TESTS)
         .stdout(Stdio::piped())

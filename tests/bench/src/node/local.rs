@@ -59,7 +59,7 @@ pub(super) async fn with_one(
     let records = part::run_directory_in_memory(&part::runtime_directory(), &name);
     let part = PartLimits::default();
     let isolation = Arc::new(Isolation::probe("/proc".as_ref(), None, &name, part));
-    isolation.place_own_threads();
+    isolation.manage_own_threads();
     let measured = match LocalNode::open(&home.0, &records, Arc::clone(&isolation)) {
         Ok(mut side) => measure(&mut side).await,
         Err(error) => Err(error),

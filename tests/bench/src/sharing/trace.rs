@@ -119,12 +119,12 @@ pub(super) fn scenario(
     });
     for (number, job) in trace.jobs.iter().enumerate() {
         let work = work(number, job, &trace.roles[job.role], reserve);
-        let deeds = moments.entry(job.at).or_default();
-        deeds.extend(work.map(|work| ScenarioAction::Claim(Box::new(work))));
+        let actions = moments.entry(job.at).or_default();
+        actions.extend(work.map(|work| ScenarioAction::Claim(Box::new(work))));
     }
-    let moments = moments.into_iter().map(|(at, deeds)| Moment {
+    let moments = moments.into_iter().map(|(at, actions)| Moment {
         at: Span(at),
-        deeds,
+        actions,
     });
     Scenario {
         moments: moments.collect(),
