@@ -1,9 +1,12 @@
-//! Checks which crate may depend on which, from `cargo metadata`. A workspace crate that is not in
+//! Checks which crate may depend on which, and that no crate's top-level modules form a cycle.
+//!
+//! A workspace crate that is not in
 //! the table is an error too. `docs/internals/architecture.md` gives the reasons for the layers.
 
 use anyhow::Result;
 use serde_json::Value;
 
+use super::module_cycles;
 use crate::process::{cargo, output};
 use crate::tally::Tally;
 
@@ -213,9 +216,17 @@ const fn rule(
 
 pub(crate) fn run() -> Result<Tally> {
     let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
-    Ok(Tally::from_failures(check(&serde_json::from_str(
-        &metadata,
-    )?)))
+    let metadata = serde_json::from_str(&metadata)?;
+    let mut failures = check(&metadata);
+    for target in list(&metadata["packages"])
+        .iter()
+        .flat_map(|it| list(&it["targets"]))
+    {
+        if matches!(text(&target["kind"][0]), "lib" | "bin") {
+            failures.extend(module_cycles::find(text(&target["src_path"]).as_ref())?);
+        }
+    }
+    Ok(Tally::from_failures(failures))
 }
 
 fn check(metadata: &Value) -> Vec<String> {
