@@ -2,7 +2,6 @@
 //! it or temporarily because it is flapping.
 
 use std::fmt;
-use std::hash::{Hash, Hasher};
 
 use mete_model::{Span, Timestamp};
 
@@ -14,7 +13,7 @@ pub const BACKOFF_RESET: Span = Span::days(1);
 
 /// An agent's last deactivation, if any. The empty value does not affect hashes, so states from
 /// older releases keep their digest.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Activity(Option<Box<Deactivation>>);
 
 /// Why and for how long an agent gets no new work. Its runs continue.
@@ -32,14 +31,6 @@ pub struct Deactivation {
     pub reason: String,
     /// Consecutive deactivations for flapping.
     pub times: u32,
-}
-
-impl Hash for Activity {
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(deactivation) = &self.0 {
-            deactivation.hash(hash);
-        }
-    }
 }
 
 impl fmt::Display for Deactivation {

@@ -1,11 +1,9 @@
 //! The drain record of an agent whose runs must leave by a deadline.
 
-use std::hash::{Hash, Hasher};
-
 use mete_model::{Span, Timestamp};
 
 /// An agent's drain, if any. The empty value does not affect hashes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Draining(pub(crate) Option<Box<Drain>>);
 
 /// A drain in effect.
@@ -29,14 +27,6 @@ impl Drain {
     #[must_use]
     pub fn is_cordon(&self) -> bool {
         self.actor == Self::CORDON
-    }
-}
-
-impl Hash for Draining {
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(drain) = &self.0 {
-            drain.hash(hash);
-        }
     }
 }
 

@@ -4,8 +4,6 @@
 //! The victims' frameworks are notified and may answer until the deadline. Freed capacity is held
 //! for the claim until it launches or the hold expires.
 
-use std::hash::{Hash, Hasher};
-
 use mete_model::quota::{Cause, Kind, TicketId};
 use mete_model::{
     AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, RunId, Span, Timestamp,
@@ -53,7 +51,7 @@ pub struct Ticket {
 }
 
 /// The kinds in which a ticket frees quota, under a limit or for a reserve, and not only capacity.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct QuotaKinds(pub Vec<Kind>);
 
 impl QuotaKinds {
@@ -64,13 +62,6 @@ impl QuotaKinds {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
-    }
-}
-
-impl Hash for QuotaKinds {
-    /// Adds nothing when empty, so that tickets of an earlier release keep their digest.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        self.0.iter().for_each(|kind| kind.hash(hash));
     }
 }
 

@@ -11,7 +11,6 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -21,7 +20,7 @@ use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
 
 /// Counters and what each device draws on them. The common empty value takes one word and does not
 /// affect hashes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Counters(Option<Arc<Pool>>);
 
@@ -35,14 +34,6 @@ struct Pool {
     draws: Arc<BTreeMap<DeviceId, Counts>>,
     /// Unused devices that draw more than is left, sorted by id.
     aside: Vec<DeviceShare>,
-}
-
-impl Hash for Counters {
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(pool) = &self.0 {
-            pool.hash(hash);
-        }
-    }
 }
 
 /// More is drawn on a counter than is left.

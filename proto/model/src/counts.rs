@@ -2,7 +2,6 @@
 //! per-NUMA-node memory.
 
 use std::collections::BTreeMap;
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -51,7 +50,7 @@ impl<'de> Deserialize<'de> for CountedName {
 
 /// An immutable, shared map of amounts. The empty value allocates nothing and does not affect hashes,
 /// so records without amounts keep their digests.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound(serialize = "K: Serialize", deserialize = "K: Ord + Deserialize<'de>"))]
 pub struct Amounts<K>(
@@ -67,17 +66,6 @@ pub type Counts = Amounts<CountedName>;
 impl<K> Default for Amounts<K> {
     fn default() -> Self {
         Self::NONE
-    }
-}
-
-impl<K: Hash> Hash for Amounts<K> {
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(counts) = &self.0 {
-            counts.hash(hash);
-        }
-        if let Some(ports) = &self.1 {
-            ports.hash(hash);
-        }
     }
 }
 

@@ -4,8 +4,6 @@
 //! node stops the run after a heartbeat timeout, which makes replacing it safe even though the node
 //! cannot be reached.
 
-use std::hash::{Hash, Hasher};
-
 use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
@@ -60,7 +58,7 @@ impl std::str::FromStr for Keep {
 }
 
 /// The policy; the default waits until the agent is back or gone, and keeps the run running.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Partition {
     /// How long the agent must be unreachable before the run may be replaced; `None` = only once
     /// the agent is back or gone.
@@ -69,15 +67,6 @@ pub struct Partition {
     pub keep: Keep,
     /// The node stops the run after this long without contact with a leader; `None` = never.
     pub stop_if_silent: Option<Span>,
-}
-
-impl Hash for Partition {
-    /// The default policy is not hashed, so specs from older releases keep their hash.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if *self != Self::default() {
-            (self.replace_after, self.keep, self.stop_if_silent).hash(hash);
-        }
-    }
 }
 
 /// An invalid field of the policy.

@@ -5,7 +5,6 @@
 //! capacity left after all guarantees.
 
 use std::collections::BTreeMap;
-use std::hash::{Hash, Hasher};
 
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +50,7 @@ impl ReclaimPolicy {
 pub const USUAL_WEIGHT_MILLI: u32 = 1_000;
 
 /// The settings of a role. The default has no guarantee and no limit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RoleQuota {
     /// The amount that the role owns and gets back within `grace`. If unset, it is the sum of the
     /// children's guarantees.
@@ -82,28 +81,6 @@ pub struct RoleQuota {
     pub starve_after: Span,
     /// How many of the role's claims may hold a backfill reservation at once.
     pub reserve_depth: u32,
-}
-
-impl Hash for RoleQuota {
-    /// Newer fields are hashed only when set, so snapshots from older releases keep their digest.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        self.guarantee.hash(hash);
-        self.reserve.hash(hash);
-        self.limit.hash(hash);
-        self.weight_milli.hash(hash);
-        self.tier.hash(hash);
-        self.grace.hash(hash);
-        self.min_runtime.hash(hash);
-        self.reclaim.hash(hash);
-        self.max_band.hash(hash);
-        self.strict_owner.hash(hash);
-        self.limit_delay.hash(hash);
-        self.starve_after.hash(hash);
-        self.reserve_depth.hash(hash);
-        if self.movable {
-            self.movable.hash(hash);
-        }
-    }
 }
 
 impl Default for RoleQuota {
