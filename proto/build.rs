@@ -26,6 +26,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // These traits are public API, and prost omits them once a field is a repeated message.
         .message_attribute(".mete.batch.v1.Element", "#[derive(Eq, Hash)]")
         .message_attribute(".mete.batch.v1.EndedElement", "#[derive(Eq, Hash)]")
+        // Rarely set, and larger than the rest of their messages.
+        .boxed(".mete.types.v1.TaskSpec.details")
+        .boxed(".mete.types.v1.Status.details")
+        .boxed(".mete.internal.v1.StoredStatus.details")
+        .boxed(".mete.admin.v1.Task.details")
+        .boxed(".mete.batch.v1.Element.details")
+        .boxed(".mete.batch.v1.EndedElement.details")
         .include_file("mete.rs")
         .compile_fds(descriptors)?;
     Ok(())

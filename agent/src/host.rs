@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::RUNTIME;
+use mete_model::details::ExecFailure;
 use mete_model::{Code, Exit, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
@@ -362,7 +363,10 @@ impl Host for NodeHost {
         telemetry::task_span(&start.key).in_scope(|| tracing::info!("starting task"));
         if self.collides(&start.key) {
             let text = "another run has the same directory name; choose another task id";
-            return self.fail(start.key, Ending::ExecFailed(text.to_owned()));
+            return self.fail(
+                start.key,
+                Ending::ExecFailed(ExecFailure::NotExecutable, text.to_owned()),
+            );
         }
         if let Err(text) = self.hardware.update_ports(|ports| ports.acquire(&start)) {
             return self.fail(start.key, Ending::PrepareFailed(text));

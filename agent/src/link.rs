@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use mete_client::security::Credentials;
 use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
-use mete_model::{FrameworkId, Inventory, NodeKey, Status};
+use mete_model::{ExtendedStatus, FrameworkId, Inventory, NodeKey};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
 use mete_proto::dial::{Dialing, SharedDial};
@@ -126,7 +126,7 @@ pub enum FromLink {
 #[derive(Debug)]
 pub enum ToLink {
     /// Statuses, in order per run.
-    Statuses(Vec<(FrameworkId, Status)>),
+    Statuses(Vec<(FrameworkId, ExtendedStatus)>),
     /// The machine has changed.
     Inventory(Box<Inventory>),
     /// A heartbeat, with the loop's iteration count.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mete_client::security::{TRUST_LABEL, TRUST_PRIVILEGED};
-use mete_model::TaskSpec;
+use mete_model::details::Trust;
+use mete_model::{ExtendedSpec, legacy};
 use mete_proto::internal::v1::RunOwner;
 use prost::Message;
 
@@ -36,10 +36,8 @@ pub(crate) fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
 
 /// The user who may read and enter a run. Privileged containers have none, because they may run as
 /// root whatever their spec's user is.
-pub(crate) fn owner_name<'a>(spec: &'a TaskSpec, labels: &BTreeMap<String, String>) -> &'a str {
-    let is_privileged = labels
-        .get(TRUST_LABEL)
-        .is_some_and(|it| it == TRUST_PRIVILEGED);
+pub(crate) fn owner_name<'a>(spec: &'a ExtendedSpec, labels: &BTreeMap<String, String>) -> &'a str {
+    let is_privileged = legacy::task::trust(spec, labels) == Some(Trust::Privileged);
     if is_privileged && spec.containers.is_some() {
         ""
     } else {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mete_model::quota::TicketId;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, OfferId, Resources, RolePath, RunId, Size, Span, TaskSpec,
+    AgentId, Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RolePath, RunId, Size, Span,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{AnswerKind, Caller, Command, FieldFault, ItemVerdict, Rejection, Verdict};
@@ -170,7 +170,7 @@ pub struct AcceptLaunch {
     /// What it holds. If this is empty and there is a claim, the leader picks it.
     pub resources: Resources,
     /// How it runs.
-    pub spec: Arc<TaskSpec>,
+    pub spec: Arc<ExtendedSpec>,
     /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides the spec's labels.

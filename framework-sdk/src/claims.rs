@@ -9,9 +9,10 @@ use std::time::Duration;
 use mete_model::constraints::DevicePredicate;
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, CountedName};
+use mete_model::terms::ExtendedTerms;
 use mete_model::{
-    Align, Bytes, ClaimId, ClaimTerms, ClassPath, DeviceWant, Layout, Level, MilliCpu, RolePath,
-    Sets, Shape, Span, Terms,
+    Align, Bytes, ClaimId, ClassPath, DeviceWant, Layout, Level, MilliCpu, RolePath, Sets, Shape,
+    Span, Terms,
 };
 
 use crate::error::{Error, Result};
@@ -33,7 +34,7 @@ pub struct Claim {
     priority: i32,
     labels: BTreeMap<String, String>,
     expected_runtime: Option<Duration>,
-    terms: ClaimTerms,
+    terms: ExtendedTerms,
     /// Unparsed constraints. They are parsed when the claim is declared.
     raw_constraints: Vec<(Kind, String)>,
 }
@@ -69,7 +70,7 @@ impl Claim {
             priority: 0,
             labels: BTreeMap::new(),
             expected_runtime: None,
-            terms: ClaimTerms::default(),
+            terms: ExtendedTerms::default(),
             raw_constraints: Vec::new(),
         }
     }
@@ -381,7 +382,7 @@ impl Claim {
 
     pub(crate) fn terms(&self) -> Result<Terms> {
         let mut terms = self.terms.clone();
-        let constraints = &mut terms.constraints;
+        let constraints = &mut terms.base.constraints;
         for (kind, text) in &self.raw_constraints {
             match kind {
                 Kind::Where => constraints.add(text)?,
@@ -393,13 +394,13 @@ impl Claim {
                     constraints.devices.push(DevicePredicate::gpu_memory(*min)?)
                 }
                 Kind::Set => {
-                    if let Some(sets) = &mut terms.sets {
+                    if let Some(sets) = &mut terms.base.sets {
                         sets.claims.insert(ClaimId::new(text)?);
                     }
                 }
             }
         }
-        Ok(Terms::from(terms))
+        Ok(Terms::new(terms))
     }
 
     /// The shape of one task.
@@ -486,7 +487,7 @@ impl From<&mete_model::Claim> for Claim {
             expected_runtime: claim
                 .expected_runtime
                 .map(|Span(ms)| Duration::from_millis(ms)),
-            terms: (*claim.terms).clone(),
+            terms: claim.terms.extended().clone(),
             raw_constraints: Vec::new(),
         }
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mete_model::task::FakeTask;
 use mete_model::{
-    AgentId, Bytes, ClaimId, Code, Exit, Resources, RolePath, RunId, StatusSource, TaskId,
-    TaskPhase, Timestamp, Usage,
+    AgentId, Bytes, ClaimId, Code, Exit, Extended, Resources, RolePath, RunId, StatusDetails,
+    StatusSource, TaskDetails, TaskId, TaskPhase, Timestamp, Usage,
 };
 
 /// A task's specification and the prefix of its task ids.
@@ -190,6 +190,12 @@ pub struct Launch {
     /// returns, one of the two runs ends with `REPLACED`, as the old run's spec determines.
     pub replaces: Option<RunId>,
 }
+
+/// A launch with its details, which launches can share like a spec.
+pub type ExtendedLaunch = Extended<Launch, Arc<TaskDetails>>;
+
+/// A status update with its details. See [`Session::extend`](crate::Session::extend).
+pub type ExtendedUpdate = Extended<TaskUpdate, StatusDetails>;
 
 impl Launch {
     /// Creates a launch that uses the spec unchanged.

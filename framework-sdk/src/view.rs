@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use mete_model::{ClaimId, Code, RunId, Shape, StatusSource, TaskPhase, Timestamp};
+use mete_model::{ClaimId, Code, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp};
 
 use crate::event::{AgentChanged, Replaceable, Snapshot};
-use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
+use crate::task::{AgentCondition, ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
 use crate::wire::SnapshotRun;
 
 /// How many ended runs are remembered in order to detect late duplicates.
@@ -34,6 +34,8 @@ struct Run {
     received: u64,
     /// Highest sequence whose handler returned.
     handled: u64,
+    /// The details of unhandled statuses, by sequence number.
+    details: BTreeMap<u64, StatusDetails>,
     /// Sent, and not known to be committed yet.
     launching: bool,
     /// A terminal update was received, but may not be delivered yet.
@@ -277,7 +279,7 @@ impl View {
     }
 
     /// Records and classifies a received status, and fills in its claim and agent.
-    pub(crate) fn receive(&mut self, update: &mut TaskUpdate) -> Receipt {
+    pub(crate) fn receive(&mut self, update: &mut ExtendedUpdate) -> Receipt {
         let run = update.run();
         if let Some(last) = self.ended.get(&run) {
             // The run's end was handled, so no further status is delivered.
@@ -305,6 +307,11 @@ impl View {
             return Receipt::Duplicate;
         }
         known.received = update.sequence;
+        if update.details != StatusDetails::default() {
+            known
+                .details
+                .insert(update.sequence, update.details.clone());
+        }
         known.ending = update.phase.is_terminal();
         Receipt::New
     }
@@ -320,6 +327,11 @@ impl View {
         }
     }
 
+    pub(crate) fn details(&self, update: &TaskUpdate) -> Option<StatusDetails> {
+        let run = self.runs.get(&update.run())?;
+        run.details.get(&update.sequence).cloned()
+    }
+
     pub(crate) fn is_handled(&self, run: &RunId, sequence: u64) -> bool {
         match self.runs.get(run) {
             Some(known) => sequence > 0 && sequence <= known.handled,
@@ -330,6 +342,7 @@ impl View {
     pub(crate) fn handled(&mut self, run: &RunId, sequence: u64) {
         if let Some(known) = self.runs.get_mut(run) {
             known.handled = known.handled.max(sequence);
+            known.details.retain(|number, _| *number > sequence);
         }
     }
 
@@ -436,7 +449,7 @@ impl View {
         let mut unhandled = Vec::new();
         for mut update in snapshot.unacknowledged {
             if self.receive(&mut update) == Receipt::New {
-                unhandled.push(update);
+                unhandled.push(update.base);
             }
         }
         unhandled
@@ -472,6 +485,7 @@ impl Run {
             info,
             received: 0,
             handled: 0,
+            details: BTreeMap::new(),
             launching,
             ending: false,
             ended: false,

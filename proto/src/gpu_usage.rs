@@ -1,9 +1,8 @@
-//! A run's GPU usage, as the last clause of its final status message.
-//!
-//! Masters and frameworks of every release store and forward the message, whereas they would drop a
-//! new field. The wording is therefore a stored format and must not change.
+//! The GPU usage in a status message. New programs read [`mete_model::StatusDetails`] instead.
 
 use std::fmt;
+
+use mete_model::{details, legacy};
 
 /// What a run used of its GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,27 +30,19 @@ impl GpuUsage {
     /// Reads the usage from a status message.
     #[must_use]
     pub fn from_message(message: &str) -> Option<Self> {
-        let clause = message.rsplit("; ").next()?;
-        let words = clause.split(|c: char| !c.is_ascii_digit());
-        let numbers: Vec<u64> = words.filter_map(|it| it.parse().ok()).collect();
-        let (percent, &[peak, mean, capacity]) = numbers.split_last_chunk()?;
-        let percent = percent.first_chunk().map(|&[peak, mean]| (peak, mean));
-        Some(Self::new(percent, (peak, mean), capacity)).filter(|it| it.to_string() == clause)
+        let usage = legacy::status::read_gpu_usage(message)?;
+        Some(Self::new(
+            usage.percent,
+            usage.memory_mib,
+            usage.capacity_mib,
+        ))
     }
 }
 
 impl fmt::Display for GpuUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GPU ")?;
-        if let Some((peak, mean)) = self.percent {
-            write!(f, "peak {peak}% (mean {mean}%), ")?;
-        }
-        let (peak, mean) = self.memory_mib;
-        write!(
-            f,
-            "memory peak {peak} (mean {mean}) of {} MiB",
-            self.capacity_mib
-        )
+        let usage = details::GpuUsage::new(self.percent, self.memory_mib, self.capacity_mib);
+        f.write_str(&legacy::status::write_gpu_usage(&usage))
     }
 }
 

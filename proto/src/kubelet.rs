@@ -16,10 +16,6 @@ pub const NRI_LABEL: &str = "kubelet-nri";
 /// The runtime handler that marks a container group as a pod that the kubelet runs.
 pub const HANDLER: &str = mete_model::container::KUBELET_HANDLER;
 
-/// The spec label with the kubelet's UID of the pod, if that is not the task's id: a static pod
-/// and its mirror pod have different UIDs.
-pub const POD_UID: &str = "mete/pod-uid";
-
 /// Whether a spec stands for a pod that the kubelet runs.
 #[must_use]
 pub fn is_pod(spec: &TaskSpec) -> bool {

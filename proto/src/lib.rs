@@ -36,8 +36,6 @@ pub mod kubelet;
 pub mod masters;
 #[cfg(feature = "serve")]
 pub mod standard;
-#[doc(hidden)]
-pub mod virtual_pod;
 
 /// The public protobuf packages. A package's version changes only if old clients would break. A
 /// separately built client can compare these with `protocols` in `mete version -o json` or `mete

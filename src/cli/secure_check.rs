@@ -12,9 +12,8 @@ use mete_cli::output::{View, display, note, view};
 use mete_cli::{objects, tasks};
 use mete_client::admin::SERVES_LABEL;
 use mete_client::security::Credentials;
-use mete_model::{Code, Span};
+use mete_model::{Code, Span, legacy};
 use mete_proto::admin::v1::{Filter, Framework, Kind, SetFrameworkRequest, Task};
-use mete_proto::exec::Exec;
 use mete_state::ACCESS_LEVEL;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,7 +160,7 @@ fn plaintext_jobs(frameworks: &[&Framework], tasks: &[Task]) -> Vec<String> {
 /// Older releases start executors from a shell script, and every launcher has one as remote shell.
 fn plaintext_kind(command: &[String]) -> Option<&'static str> {
     let mentions = |text: &str| command.iter().any(|word| word.contains(text));
-    if Exec::decode(command).is_ok_and(|it| !it.mete.is_empty()) || mentions("batch executor") {
+    if !legacy::argv::read(command).0.mete.is_empty() || mentions("batch executor") {
         return Some("executors");
     }
     mentions("batch remote").then_some("MPI launcher")

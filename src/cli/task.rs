@@ -14,9 +14,10 @@ use mete_cli::output::shared::{ResourcesView, UsageView, exit_code, exit_signal}
 use mete_cli::output::view::Time;
 use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_cli::tasks::{LIVE, find, of, reference, run_name};
+use mete_model::details::GpuUsage;
 use mete_model::{Bytes, Code, MilliCpu, Span};
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
-use mete_proto::gpu_usage::GpuUsage;
+use mete_proto::convert::complete_status_details;
 use mete_proto::types::v1 as types;
 
 use super::sessions::attach::TaskAttach;
@@ -215,7 +216,8 @@ view! {
         replaces: Option<String> = task.replaces.as_ref().map(display::run),
         replaced_by: Option<String> = task.replaced_by.as_ref().map(display::run),
         usage: UsageView,
-        gpu_usage: Option<GpuUsageView> = GpuUsage::from_message(&task.message).as_ref().map(GpuUsageView::new),
+        gpu_usage: Option<GpuUsageView> = complete_status_details(task.details.as_deref(), &task.reason, &task.message)
+            .gpu_usage.as_deref().map(GpuUsageView::new),
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mete_model::{CpuSet, Device, DeviceId, DeviceShare, Inventory, TaskSpec};
+use mete_model::{CpuSet, Device, DeviceId, DeviceShare, ExtendedSpec, Inventory, legacy};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
@@ -27,10 +27,6 @@ use crate::kubelet::podresources::{
 };
 use crate::not_found::if_found;
 use crate::task_dir::run_name;
-
-/// The labels that name a task's pod.
-const POD: &str = "pod";
-const NAMESPACE: &str = "namespace";
 
 /// The service of one agent.
 #[derive(Clone, Debug)]
@@ -132,11 +128,11 @@ impl PodResourcesLister for PodResourcesApi {
 /// Namespace and name, if a task with these labels of its own is a pod.
 pub(super) fn pod_of(
     labels: &BTreeMap<String, String>,
-    spec: &TaskSpec,
+    spec: &ExtendedSpec,
 ) -> Option<(String, String)> {
-    let label = |name: &str| labels.get(name).or_else(|| spec.labels.get(name)).cloned();
-    label(NAMESPACE)
-        .zip(label(POD))
+    let pod = legacy::task::pod(spec, labels);
+    pod.namespace
+        .zip(pod.name)
         .filter(|_| spec.containers.is_some())
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use mete_model::{Code, GrantId, Local, RolePath, Span};
 use mete_proto::convert::{
-    At, Faults, read_phase, read_resources, read_run_ref, read_spec, read_status, whole,
-    write_phase, write_resources, write_run_ref, write_spec, write_status,
+    At, Faults, read_extended_spec, read_extended_status, read_phase, read_resources, read_run_ref,
+    whole, write_extended_spec, write_extended_status, write_phase, write_resources, write_run_ref,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1::RunRef;
@@ -29,7 +29,7 @@ pub fn to_entry(record: &Record) -> Entry {
             Entry::Run(Box::new(run))
         }
         Record::Update { framework, status } => Entry::Update(Box::new(stored::CheckpointUpdate {
-            status: Some(write_status(*framework, status, String::new())),
+            status: Some(write_extended_status(*framework, status, String::new())),
         })),
         Record::Confirmed { key, sequence } => {
             Entry::Acknowledged(stored::CheckpointAcknowledged {
@@ -76,7 +76,7 @@ pub fn describe(start: &StartTask) -> stored::CheckpointRun {
         run: write_key(&start.key),
         grant_id: start.grant.0.to_string(),
         resources: Some(write_resources(&start.resources)),
-        spec: Some(write_spec(&start.spec)),
+        spec: Some(write_extended_spec(&start.spec)),
         environment: start.environment.clone().into_iter().collect(),
         labels: start.labels.clone().into_iter().collect(),
         role: start
@@ -102,7 +102,7 @@ pub fn read_description(run: stored::CheckpointRun) -> Result<StartTask, Faults>
             faults.add(At::root("spec"), "must be given");
             return None;
         };
-        read_spec(spec, At::root("spec"), faults)
+        read_extended_spec(spec, At::root("spec"), faults)
     })?;
     Ok(StartTask {
         key,
@@ -213,7 +213,7 @@ impl Folded {
                 faults.add(At::root("status"), "must be given");
                 return None;
             };
-            read_status(status, At::root("status"), faults)
+            read_extended_status(status, At::root("status"), faults)
         })?;
         let key = RunKey {
             framework,

@@ -1,6 +1,6 @@
 //! The outputs of the agent's state machine.
 
-use mete_model::{Code, FrameworkId, Inventory, Span, Status, TaskPhase};
+use mete_model::{Code, ExtendedStatus, FrameworkId, Inventory, Span, TaskPhase};
 
 use super::RunKey;
 use super::event::StartTask;
@@ -34,7 +34,7 @@ pub enum Action {
     /// Delete the runtime's records of an ended run.
     Release(RunKey),
     /// Send statuses to the leader, in order per run.
-    Send(Vec<(FrameworkId, Status)>),
+    Send(Vec<(FrameworkId, ExtendedStatus)>),
     /// Send the changed inventory to the leader.
     SendInventory(Box<Inventory>),
 }
@@ -56,7 +56,7 @@ pub enum Record {
         /// The framework.
         framework: FrameworkId,
         /// The status.
-        status: Box<Status>,
+        status: Box<ExtendedStatus>,
     },
     /// The masters have acknowledged a run's statuses up to `sequence`.
     Confirmed {

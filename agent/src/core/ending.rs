@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use mete_model::{Bytes, Code, Exit, Span, TaskPhase, Timestamp, Usage};
+use mete_model::details::{ExecFailure, GpuUsage};
+use mete_model::{Bytes, Code, Exit, Span, StatusDetails, TaskPhase, Timestamp, Usage, legacy};
 
 use super::event::StartTask;
 
@@ -14,7 +15,7 @@ pub enum Ending {
     /// This signal killed it.
     Signal(u8),
     /// The command could not be executed.
-    ExecFailed(String),
+    ExecFailed(ExecFailure, String),
     /// Its memory limit is too small to start a process.
     MemoryTooSmall(String),
     /// Something failed before the command ran.
@@ -40,7 +41,7 @@ impl Ending {
         match *self {
             Self::Code(code) => Some(Exit::Code(code)),
             Self::Signal(signal) => Some(Exit::Signal(signal)),
-            Self::ExecFailed(_)
+            Self::ExecFailed(..)
             | Self::MemoryTooSmall(_)
             | Self::PrepareFailed(_)
             | Self::LaunchTimeout(_)
@@ -58,7 +59,7 @@ impl fmt::Display for Ending {
         match self {
             Self::Code(code) => write!(f, "exit code {code}"),
             Self::Signal(signal) => write!(f, "signal {signal}"),
-            Self::ExecFailed(text) | Self::MemoryTooSmall(text) | Self::PrepareFailed(text) => {
+            Self::ExecFailed(_, text) | Self::MemoryTooSmall(text) | Self::PrepareFailed(text) => {
                 f.write_str(text)
             }
             Self::LaunchTimeout(stage) => write!(f, "the launch timed out; stage: {stage}"),
@@ -80,6 +81,8 @@ pub struct RunEnd {
     pub at: Option<Timestamp>,
     /// What it used.
     pub usage: Option<Usage>,
+    /// What it used of its GPUs.
+    pub gpu_usage: Option<Box<GpuUsage>>,
     /// A stop had been asked for before the main process ended.
     pub stop_asked: bool,
     /// The run's time limit caused the stop.
@@ -104,6 +107,7 @@ impl RunEnd {
             ending,
             at: None,
             usage: None,
+            gpu_usage: None,
             stop_asked: false,
             time_limit: false,
             last_time_limit: None,
@@ -121,6 +125,7 @@ pub(super) struct FinalStatus {
     pub(super) reason: Option<Code>,
     pub(super) exit: Option<Exit>,
     pub(super) message: String,
+    pub(super) details: StatusDetails,
 }
 
 /// Computes the final status. `killed` is the reason code of a requested kill.
@@ -148,18 +153,29 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
                 "one of its devices failed, and the task is configured to end when that happens";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
-            // The masters compare this message.
-            (TaskPhase::Killed, Some(reason), "ended as asked".to_owned())
+            (
+                TaskPhase::Killed,
+                Some(reason),
+                legacy::status::KILLED_ON_REQUEST.to_owned(),
+            )
         }
     } else {
         unrequested_end(end, start.resources.memory)
     };
-    let message = match (message.is_empty(), end.note.is_empty()) {
-        (_, true) => message,
-        (true, false) => end.note.clone(),
-        (false, false) => format!("{message}; {}", end.note),
-    };
+    let gpu_usage = end
+        .gpu_usage
+        .as_deref()
+        .map(legacy::status::write_gpu_usage);
+    let mut clauses = vec![message, end.note.clone(), gpu_usage.unwrap_or_default()];
+    clauses.retain(|clause| !clause.is_empty());
+    let message = clauses.join("; ");
+    let mut details = StatusDetails::default();
+    details.gpu_usage.clone_from(&end.gpu_usage);
+    if let (Ending::ExecFailed(failure, _), Some(Code::ExecFailed)) = (&end.ending, reason) {
+        details.exec_failure = Some(*failure);
+    }
     FinalStatus {
+        details,
         phase,
         reason,
         exit: end.ending.exit(),
@@ -173,7 +189,7 @@ fn ended_by_the_kill(end: &RunEnd) -> bool {
         Ending::Code(_) | Ending::Signal(_) => end.stop_asked,
         Ending::NeverStarted
         | Ending::Abandoned
-        | Ending::ExecFailed(_)
+        | Ending::ExecFailed(..)
         | Ending::MemoryTooSmall(_)
         | Ending::PrepareFailed(_)
         | Ending::LaunchTimeout(_)
@@ -210,7 +226,7 @@ fn unrequested_end(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, Str
         Ending::Code(0) => (TaskPhase::Finished, None, String::new()),
         Ending::Code(_) => failed(Code::ExitCode, text),
         Ending::Signal(_) => failed(Code::Signal, text),
-        Ending::ExecFailed(_) => failed(Code::ExecFailed, text),
+        Ending::ExecFailed(..) => failed(Code::ExecFailed, text),
         // This is the task's fault, like any other `OUT_OF_MEMORY`: another node would not help.
         Ending::MemoryTooSmall(_) => failed(Code::OutOfMemory, text),
         Ending::PrepareFailed(_) | Ending::NeverStarted | Ending::Abandoned => {

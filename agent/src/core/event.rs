@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{
-    AgentId, Code, DeviceId, GrantId, Inventory, Resources, RolePath, Span, TaskSpec, Timestamp,
+    AgentId, Code, DeviceId, ExtendedSpec, GrantId, Inventory, Resources, RolePath, Span, Timestamp,
 };
 
 use super::RunKey;
@@ -99,7 +99,7 @@ pub struct StartTask {
     /// What it holds.
     pub resources: Resources,
     /// Its spec.
-    pub spec: Arc<TaskSpec>,
+    pub spec: Arc<ExtendedSpec>,
     /// Overrides of the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides of the spec's labels.

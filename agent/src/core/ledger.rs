@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::resources::Shortage;
-use mete_model::{CpuSet, Resources, TaskPhase, TaskSpec};
+use mete_model::{CpuSet, ExtendedSpec, Resources, TaskPhase};
 
 use super::{AgentCore, RunKey};
 
@@ -18,7 +18,7 @@ pub struct LedgerRow {
     /// What it holds.
     pub resources: Resources,
     /// Its spec.
-    pub spec: Arc<TaskSpec>,
+    pub spec: Arc<ExtendedSpec>,
     /// Overrides of the spec's labels.
     pub labels: BTreeMap<String, String>,
     /// The name of its framework.

@@ -21,7 +21,7 @@ mod updates;
 
 use std::collections::BTreeMap;
 
-use mete_model::{AgentId, FrameworkId, Inventory, RunId, Span, Status, Timestamp};
+use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span, Timestamp};
 
 pub use self::action::{Action, HeldRun, Record};
 pub use self::adopt::{Found, FoundState, RecordedRun};
@@ -194,7 +194,7 @@ impl AgentCore {
     /// Sends what the broker has not confirmed, in order per run.
     fn resend(
         &mut self,
-        wanted: impl Fn(&Status) -> bool,
+        wanted: impl Fn(&ExtendedStatus) -> bool,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {

@@ -1,7 +1,9 @@
 //! The lifecycle of one run, from its start to the acknowledgement of its final status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{Code, Span, Status, StatusSource, TaskPhase, Timestamp, Usage};
+use mete_model::{
+    Code, ExtendedStatus, Span, Status, StatusDetails, StatusSource, TaskPhase, Timestamp, Usage,
+};
 use mete_proto::kubelet::is_pod;
 
 use super::action::{Action, Record};
@@ -106,6 +108,7 @@ pub(super) struct StatusDraft {
     usage: Option<Usage>,
     at: Timestamp,
     pub(super) resized: u64,
+    pub(super) details: StatusDetails,
 }
 
 impl StatusDraft {
@@ -116,6 +119,7 @@ impl StatusDraft {
             message: String::new(),
             exit: None,
             usage: None,
+            details: StatusDetails::default(),
             at,
             resized: 0,
         }
@@ -423,6 +427,7 @@ impl AgentCore {
             message: verdict.message,
             exit: verdict.exit,
             usage: end.usage,
+            details: verdict.details,
             at: end.at.unwrap_or(now),
             resized: 0,
         };
@@ -454,7 +459,7 @@ impl AgentCore {
             return;
         };
         task.phase = draft.phase;
-        let status = task.updates.number(Status {
+        let base = Status {
             run: key.run.clone(),
             sequence: 0,
             phase: draft.phase,
@@ -466,6 +471,10 @@ impl AgentCore {
             usage: draft.usage,
             coalesced: false,
             resized: draft.resized,
+        };
+        let status = task.updates.number(ExtendedStatus {
+            base,
+            details: draft.details,
         });
         actions.push(Action::Record(Record::Update {
             framework: key.framework,

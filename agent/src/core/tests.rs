@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::details::ExecFailure;
 use mete_model::{
-    AgentId, Code, CpuSet, Exit, FrameworkId, Inventory, MilliCpu, Resources, RunId, Span, Status,
-    TaskId, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Code, CpuSet, Exit, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, MilliCpu,
+    Resources, RunId, Span, TaskId, TaskPhase, TaskSpec, Timestamp,
 };
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -35,10 +36,10 @@ fn start_on(task: &str, cores: &str) -> StartTask {
             cores,
             ..Resources::default()
         },
-        spec: Arc::new(TaskSpec {
+        spec: Arc::new(ExtendedSpec::from(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        }),
+        })),
         ..StartTask::bare(key(task))
     }
 }
@@ -113,7 +114,7 @@ fn kill(task: &str, grace: Option<u64>) -> Event {
     })
 }
 
-fn sent(actions: &[Action]) -> Vec<Status> {
+fn sent(actions: &[Action]) -> Vec<ExtendedStatus> {
     let mut statuses = Vec::new();
     for action in actions {
         if let Action::Send(list) = action {
@@ -576,7 +577,7 @@ fn task_and_node_faults_differ() {
         let event = Event::Ended { key: key("a"), end };
         let status = sent(&core.step(event, NOW)).remove(0);
         assert_eq!(status.phase, TaskPhase::Failed);
-        (status.reason, status.message)
+        (status.reason, status.base.message)
     };
     let text = "what happened".to_owned();
     let status_for = |ending: Ending| status_of(RunEnd::bare(ending));
@@ -585,7 +586,7 @@ fn task_and_node_faults_differ() {
         (Some(Code::OutOfMemory), text.clone())
     );
     assert_eq!(
-        status_for(Ending::ExecFailed(text.clone())),
+        status_for(Ending::ExecFailed(ExecFailure::NotFound, text.clone())),
         (Some(Code::ExecFailed), text.clone())
     );
     let prepare = Ending::PrepareFailed(text.clone());

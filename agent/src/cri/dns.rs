@@ -9,7 +9,7 @@ use std::path::Path;
 
 use mete_model::ContainerGroup;
 use mete_model::container::{GroupNetwork, Resolver};
-use mete_proto::virtual_pod::{DNS_CLUSTER, DNS_NODE};
+use mete_model::details::DnsPolicy;
 
 use super::api::DnsConfig;
 
@@ -32,7 +32,7 @@ const MAX_SEARCH_LINE_LEN: usize = 2048;
 /// `policy`. With `None`, the runtime copies the node's file.
 pub(super) fn config(
     group: &ContainerGroup,
-    policy: Option<&str>,
+    policy: Option<DnsPolicy>,
     file: Option<&Path>,
 ) -> Result<Option<DnsConfig>, String> {
     let own = group.resolver.clone().unwrap_or_default();
@@ -43,7 +43,7 @@ pub(super) fn config(
         }
         (None, GroupNetwork::Host) if group.resolver.is_none() => return Ok(None),
         (None, GroupNetwork::Host) => read(RESOLV_CONF),
-        (None, GroupNetwork::Own) if policy == Some(DNS_CLUSTER) => read(RESOLV_CONF),
+        (None, GroupNetwork::Own) if policy == Some(DnsPolicy::Cluster) => read(RESOLV_CONF),
         (None, GroupNetwork::Own) => without_loopback(),
     };
     if let Some(policy) = policy {
@@ -59,10 +59,10 @@ pub(super) fn config(
 }
 
 /// Merges a pod's settings with the node's as the kubelet does.
-fn of_pod(mut own: Resolver, mut node: DnsConfig, policy: &str) -> DnsConfig {
+fn of_pod(mut own: Resolver, mut node: DnsConfig, policy: DnsPolicy) -> DnsConfig {
     let name = |option: &str| option.split(':').next().map(str::to_owned);
     let mut at = own.searches.len().min(CLUSTER_SEARCHES);
-    if policy == DNS_NODE {
+    if policy == DnsPolicy::Node {
         node.options
             .retain(|it| own.options.iter().all(|own| name(own) != name(it)));
         own.servers.splice(..0, node.servers);

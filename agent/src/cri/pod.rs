@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::details::DnsPolicy;
+use mete_model::legacy;
 use mete_proto::internal::v1::CheckpointRun;
-use mete_proto::virtual_pod::{ANNOTATIONS, DNS, NAME, NAMESPACE};
 use prost::Message as _;
 
 use super::api::{PodSandbox, PodSandboxMetadata};
@@ -20,8 +21,7 @@ pub(super) struct Pod {
     /// Its `attempt` is the number after which the run's sandboxes are counted.
     pub(super) metadata: PodSandboxMetadata,
     pub(super) annotations: BTreeMap<String, String>,
-    /// The value of [`DNS`].
-    pub(super) dns: Option<String>,
+    pub(super) dns: Option<DnsPolicy>,
 }
 
 impl Pod {
@@ -32,24 +32,22 @@ impl Pod {
             return None;
         }
         let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-        let (run, label) = (&start.key.run, |key: &str| {
-            start.spec.labels.get(key).cloned()
-        });
-        let annotations = ANNOTATIONS
-            .into_iter()
-            .filter_map(|key| Some((key.to_owned(), label(key)?)));
+        let (run, pod) = (
+            &start.key.run,
+            legacy::task::pod(&start.spec, &start.labels),
+        );
         Some(Self {
             metadata: PodSandboxMetadata {
-                name: label(NAME)?,
-                namespace: label(NAMESPACE)?,
+                name: pod.name?,
+                namespace: pod.namespace?,
                 uid: run.task.to_string(),
                 attempt: run
                     .attempt
                     .saturating_sub(1)
                     .wrapping_mul(SANDBOXES_PER_RUN),
             },
-            annotations: annotations.collect(),
-            dns: label(DNS),
+            annotations: pod.annotations,
+            dns: pod.dns,
         })
     }
 }

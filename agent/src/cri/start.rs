@@ -105,11 +105,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
         confine(&mut group, to).map_err(invalid)?;
     }
     let policy = Pod::of(launch).and_then(|pod| pod.dns);
-    let dns = dns::config(
-        &group,
-        policy.as_deref(),
-        shared.files.resolv_conf.as_deref(),
-    );
+    let dns = dns::config(&group, policy, shared.files.resolv_conf.as_deref());
     let planned = plan(
         &shared.agent,
         &shared.boot_id,
@@ -137,7 +133,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     spec.socket = shared.socket.to_string_lossy().into_owned();
     spec.volume_directory = launch.volumes.to_string_lossy().into_owned();
     spec.contact_file = shared.contact.path().to_string_lossy().into_owned();
-    let written = record.write_spec(&spec);
+    let written = record.write_extended_spec(&spec);
     let written = written.and_then(|()| shared.guard_deadlines(&spec));
     if written.is_err() {
         let _best_effort = shared.isolation.remove_pod(&pod_cgroup);

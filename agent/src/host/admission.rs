@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mete_client::security::local::is_system_user;
-use mete_client::security::{
-    CREDENTIALS_VARIABLE, RUN_VARIABLE, TRUST_LABEL, TRUST_NAMED_USER, TRUST_PRIVILEGED,
-};
+use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
+use mete_model::details::Trust;
+use mete_model::legacy;
 use mete_proto::internal::v1::Confinement;
 
 use crate::core::{RunKey, StartTask};
@@ -50,13 +50,13 @@ pub(super) struct Admitted {
 impl Policy {
     /// Admits a run, or says why not. It may block on the name service.
     pub(super) fn admit(&self, start: &StartTask) -> Result<RunAs, String> {
-        let trust = start.labels.get(TRUST_LABEL).map_or("", String::as_str);
+        let trust = legacy::task::trust(&start.spec, &start.labels);
         let requested = start.spec.user.as_str();
         // Nothing is executed for a kubelet's pod, but its run decides the pod's CPUs.
         if mete_proto::kubelet::is_pod(&start.spec) {
             let refusal =
                 "a kubelet's pod needs a framework that is enrolled as privileged, and no user";
-            return (trust == TRUST_PRIVILEGED && requested.is_empty())
+            return (trust == Some(Trust::Privileged) && requested.is_empty())
                 .then(RunAs::default)
                 .ok_or_else(|| refusal.to_owned());
         }
@@ -81,13 +81,13 @@ impl Policy {
         })
     }
 
-    fn is_privileged(&self, trust: &str) -> bool {
-        self.allow_privileged && trust == TRUST_PRIVILEGED
+    fn is_privileged(&self, trust: Option<Trust>) -> bool {
+        self.allow_privileged && trust == Some(Trust::Privileged)
     }
 
-    fn check(&self, name: &str, uid: Option<u32>, trust: &str) -> Result<(), String> {
+    fn check(&self, name: &str, uid: Option<u32>, trust: Option<Trust>) -> Result<(), String> {
         if !self.is_privileged(trust) {
-            let why = if trust == TRUST_PRIVILEGED {
+            let why = if trust == Some(Trust::Privileged) {
                 "this node's agent was started without --allow-privileged"
             } else {
                 "its framework is not enrolled as privileged"
@@ -98,7 +98,7 @@ impl Policy {
             if uid == Some(0) {
                 return Err(format!("user {name:?} has uid 0, and {why}"));
             }
-            if trust != TRUST_NAMED_USER && uid.is_some_and(is_system_user) {
+            if trust != Some(Trust::NamedUser) && uid.is_some_and(is_system_user) {
                 return Err(format!(
                     "user {name:?} is a system account; an admin must name it in the framework's \
                      run-as list"
@@ -194,17 +194,17 @@ mod tests {
             ("ada", Some(50_000)),
         ];
         for (trust, allow_privileged, expected) in [
-            ("", true, [false, false, false, true]),
-            (TRUST_NAMED_USER, true, [false, false, true, true]),
-            (TRUST_PRIVILEGED, false, [false, false, false, true]),
-            (TRUST_PRIVILEGED, true, [true; 4]),
+            (None, true, [false, false, false, true]),
+            (Some(Trust::NamedUser), true, [false, false, true, true]),
+            (Some(Trust::Privileged), false, [false, false, false, true]),
+            (Some(Trust::Privileged), true, [true; 4]),
         ] {
             let policy = Policy {
                 allow_privileged,
                 ..Policy::default()
             };
             let admitted = users.map(|(name, uid)| policy.check(name, uid, trust).is_ok());
-            assert_eq!(admitted, expected, "{trust} {allow_privileged}");
+            assert_eq!(admitted, expected, "{trust:?} {allow_privileged}");
         }
     }
 
@@ -216,8 +216,8 @@ mod tests {
                 shared,
                 ..Policy::default()
             };
-            assert_eq!(policy.check("ada", Some(50_000), ""), Ok(()));
-            assert_eq!(policy.check("bob", Some(50_001), "").is_ok(), shared);
+            assert_eq!(policy.check("ada", Some(50_000), None), Ok(()));
+            assert_eq!(policy.check("bob", Some(50_001), None).is_ok(), shared);
         }
     }
 
@@ -231,11 +231,11 @@ mod tests {
         let spec = Arc::make_mut(&mut start.spec);
         spec.user = "0".to_owned();
         spec.labels
-            .insert(TRUST_LABEL.to_owned(), TRUST_PRIVILEGED.to_owned());
+            .insert(legacy::task::TRUST.to_owned(), "privileged".to_owned());
         policy.admit(&start).expect_err("a spec's label");
         start
             .labels
-            .insert(TRUST_LABEL.to_owned(), TRUST_PRIVILEGED.to_owned());
+            .insert(legacy::task::TRUST.to_owned(), "privileged".to_owned());
         let admitted = policy
             .admit(&start)
             .expect("trusted")

@@ -9,9 +9,10 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
     let ending = match &ended.ending {
         Ending::Code(code) => core::Ending::Code(*code),
         Ending::Signal(signal) => core::Ending::Signal(u8::try_from(*signal).unwrap_or(u8::MAX)),
-        Ending::ExecFailed { stage, text, .. } => {
-            core::Ending::ExecFailed(format!("{stage} failed: {text}"))
-        }
+        Ending::ExecFailed { stage, errno, text } => core::Ending::ExecFailed(
+            stage.exec_failure(*errno, text),
+            format!("{stage} failed: {text}"),
+        ),
         Ending::MemoryTooSmall { text } => core::Ending::MemoryTooSmall(text.clone()),
         Ending::PrepareFailed { stage, text } => {
             core::Ending::PrepareFailed(format!("cannot {stage}: {text}"))
@@ -47,6 +48,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
             memory_peak: Bytes(ended.stats.memory_peak_bytes),
             wall_ms: Timestamp(ended.ended_ms).since(started).0,
         }),
+        gpu_usage: None,
         stop_asked: ended.stop_asked,
         time_limit: ended.time_limit,
         last_time_limit: (ended.time_limit_ms > 0).then_some(Span(ended.time_limit_ms)),

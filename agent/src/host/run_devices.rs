@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_model::details::ExecFailure;
 use mete_model::task::LAUNCH_TIMEOUT;
 use mete_model::{Code, DeviceId, DeviceShare, GrantId};
 use mete_proto::internal::v1::CheckpointDevices;
@@ -275,10 +276,7 @@ impl RunDevices {
         else {
             return Some(Event::Ended { key, end });
         };
-        if let Some(usage) = hold.usage() {
-            let separator = if end.note.is_empty() { "" } else { "; " };
-            end.note += &format!("{separator}{usage}");
-        }
+        end.gpu_usage = hold.usage().map(Box::new);
         // A pod's devices are cleaned up when the kubelet releases them.
         if let (Some(pod), Some(sharing)) = (hold.pod.get(), self.devices.sharing()) {
             let (uid, to_loop) = (pod.uid.clone(), self.to_loop.clone());
@@ -383,7 +381,12 @@ async fn find_user(
         .await
         .map_err(|_| Ending::LaunchTimeout("looking up its user".to_owned()))?
         .map_err(|error| Ending::PrepareFailed(format!("cannot look up the task's user: {error}")))?
-        .map_err(|error| Ending::ExecFailed(format!("cannot use the task's user: {error}")))
+        .map_err(|error| {
+            Ending::ExecFailed(
+                ExecFailure::NotExecutable,
+                format!("cannot use the task's user: {error}"),
+            )
+        })
 }
 
 /// Allocates a run's devices. Plugin replies are checkpointed before they are used.
@@ -551,7 +554,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use mete_model::device::WHOLE;
-    use mete_model::{ClassPath, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec};
+    use mete_model::{
+        ClassPath, ExtendedSpec, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec,
+    };
     use mete_proto::internal::v1::KnownDevice;
     use tempfile::TempDir;
     use uuid::Uuid;
@@ -588,10 +593,10 @@ mod tests {
                 devices: vec![share],
                 ..Resources::default()
             },
-            spec: Arc::new(TaskSpec {
+            spec: Arc::new(ExtendedSpec::from(TaskSpec {
                 launch_timeout: Some(launch_timeout),
                 ..TaskSpec::default()
-            }),
+            })),
             ..StartTask::bare(RunKey {
                 framework: FrameworkId(Uuid::from_u128(3)),
                 run: RunId::new(TaskId::new("t").expect("a name"), 1),
@@ -635,7 +640,7 @@ mod tests {
             "the lookup is not inline"
         );
         let update = tokio::time::timeout(TIMEOUT, run_devices.next()).await;
-        let Ok(DeviceEvent::Allocated(_, Err(Ending::ExecFailed(text)))) = update else {
+        let Ok(DeviceEvent::Allocated(_, Err(Ending::ExecFailed(_, text)))) = update else {
             panic!("it is not refused: {update:?}");
         };
         assert!(text.contains("mete-no-such-user"), "{text}");

@@ -1,13 +1,12 @@
-//! Turns an encoded command ([`mete_proto::exec`]) into files and a plain argv.
+//! Turns an [`Exec`] into files and a plain argv.
 
 use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::Path;
 
-use mete_proto::exec::{
-    Exec, OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS, TaskFile,
-};
+use mete_model::details::{Exec, TaskFile};
+use mete_proto::exec::{OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS};
 
 use super::Launch;
 use crate::cgroup::{Controller, TaskCgroup};
@@ -16,7 +15,12 @@ use crate::cgroup::{Controller, TaskCgroup};
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
-pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::Result<Launch> {
+pub(super) fn prepare(
+    launch: &Launch,
+    exec: Exec,
+    arguments: &[String],
+    cgroup: &TaskCgroup,
+) -> io::Result<Launch> {
     let mut prepared = launch.clone();
     let files = launch.log_directory.with_file_name("files");
     for file in &exec.files {
@@ -45,7 +49,7 @@ pub(super) fn prepare(launch: &Launch, exec: Exec, cgroup: &TaskCgroup) -> io::R
         command.extend(interpreter(&script.text));
         command.push(write(launch, &directory, script)?);
     }
-    command.extend(exec.arguments);
+    command.extend_from_slice(arguments);
     prepared.command = command;
     Ok(prepared)
 }

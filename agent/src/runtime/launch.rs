@@ -9,7 +9,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use mete_proto::exec::{Exec, Redirect, is_encoded};
+use mete_model::details::Redirect;
+use mete_model::legacy;
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
 
 use super::edits::RDMA_DEVICES;
@@ -176,14 +177,12 @@ fn in_directory(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
-    let (mut prepared, mut redirect) = (None, Redirect::default());
-    if is_encoded(&launch.command) {
-        let decoded = Exec::decode(&launch.command);
-        let decoded = decoded.map_err(|error| LaunchError::NotACommand(error.to_string()))?;
-        redirect = decoded.redirect;
-        prepared =
-            Some(exec::prepare(launch, decoded, cgroup).map_err(at("write the task's script"))?);
-    }
+    let (request, arguments) = legacy::argv::read(&launch.command);
+    let redirect = request.redirect;
+    let prepared = (!request.is_empty()).then(|| exec::prepare(launch, request, arguments, cgroup));
+    let prepared = prepared
+        .transpose()
+        .map_err(at("write the task's script"))?;
     let launch = prepared.as_ref().unwrap_or(launch);
     let mut spec = spec(context, isolation, launch, (cgroup, &held), redirect);
     if context.own_view {

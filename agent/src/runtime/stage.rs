@@ -1,5 +1,8 @@
 //! The step of a launch that is in progress or has failed.
 
+use mete_model::details::ExecFailure;
+use mete_model::legacy;
+
 use std::fmt;
 
 // The shim's steps whose failure is the task's fault. Exit records identify them by these strings,
@@ -27,6 +30,17 @@ pub struct Stage {
 }
 
 impl Stage {
+    /// Classifies a failure of the command in this stage. A container runtime gives no `errno`.
+    #[must_use]
+    pub fn exec_failure(&self, errno: i32, text: &str) -> ExecFailure {
+        match (self.as_str(), errno) {
+            (CHDIR | OPEN_OUTPUT, _) => ExecFailure::Setup,
+            (_, libc::ENOENT) => ExecFailure::NotFound,
+            (_, 0) => legacy::status::read_exec_failure(text),
+            _ => ExecFailure::NotExecutable,
+        }
+    }
+
     pub(crate) fn new(kind: StageKind, description: impl Into<String>) -> Self {
         let description = description.into();
         Self { kind, description }

@@ -7,7 +7,7 @@ use mete_model::{AgentId, ClaimId, Counts, FrameworkId, Resources, RolePath, Run
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
 use mete_proto::convert::{
     write_claim, write_device, write_enforcement, write_exit, write_phase, write_resources,
-    write_run, write_usage,
+    write_run, write_status_details, write_usage,
 };
 use mete_proto::types::v1 as types;
 use mete_state::{Agent, AgentCondition, Change, ClaimRecord, Framework, Role, Run, State};
@@ -280,6 +280,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .map(|agent| agent.inventory.node_address.clone())
             .unwrap_or_default(),
         usage: last.and_then(|status| status.usage).map(write_usage),
+        details: last.and_then(|status| write_status_details(&status.details)),
         grant_id: run.grant.0,
         agent_state: unready_agent
             .map(|agent| condition(agent.condition).to_owned())

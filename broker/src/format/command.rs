@@ -1,7 +1,7 @@
 //! Encodes commands as log entries and decodes them.
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};
+use mete_model::{AgentId, ExtendedStatus, FrameworkId, RunId, Span, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_extras_change, read_inventory, read_phase, read_role,
     read_role_change, read_root_patch, read_run, read_size, write_claim, write_inventory,
@@ -363,7 +363,7 @@ pub(super) fn put_run_ref((framework, run): &(FrameworkId, RunId)) -> stored::St
 
 fn put_statuses(
     agent: AgentId,
-    statuses: &[(FrameworkId, Status)],
+    statuses: &[(FrameworkId, ExtendedStatus)],
 ) -> stored::StoredRecordStatuses {
     let mut message = stored::StoredRecordStatuses {
         agent: put_uuid(agent.0),

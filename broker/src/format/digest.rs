@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use mete_model::TaskSpec;
+use mete_model::ExtendedSpec;
 use mete_proto::internal::v1::SnapshotPart;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
 use mete_proto::types::v1 as wire;
@@ -61,7 +61,7 @@ pub fn knows_digest_version(digest: u64) -> bool {
 /// The specs seen so far, each encoded and hashed once.
 #[derive(Default)]
 struct Specs {
-    positions: Positions<Arc<TaskSpec>>,
+    positions: Positions<Arc<ExtendedSpec>>,
     list: Vec<wire::TaskSpec>,
     hashes: Vec<u64>,
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use mete_model::{Resources, RunId, TaskId};
 use mete_proto::convert::{
-    At, Faults, read_resources, read_role, read_spec, write_resources, write_run, write_spec,
+    At, Faults, read_extended_spec, read_resources, read_role, write_extended_spec,
+    write_resources, write_run,
 };
 use mete_proto::internal::v1 as stored;
 use mete_state::command::{Launch, LaunchTask, LaunchTogether};
@@ -86,7 +87,7 @@ fn put_tasks<'a>(
         if unseen {
             let (position, new) = specs.of(&*task.spec);
             if new {
-                message.specs.push(write_spec(&task.spec));
+                message.specs.push(write_extended_spec(&task.spec));
             }
             positions.push(position);
         }
@@ -125,7 +126,7 @@ pub(super) fn read_launch(launch: stored::StoredLaunch, faults: &mut Faults) -> 
         launch.specs,
         At::root("specs"),
         faults,
-        |spec, at, faults| read_spec(spec, at, faults).map(Arc::new),
+        |spec, at, faults| read_extended_spec(spec, at, faults).map(Arc::new),
     )?;
     let claims = claims(launch.claims, At::root("claims"), faults)?;
     let list = At::root("resources");

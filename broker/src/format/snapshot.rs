@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use mete_model::TaskSpec;
+use mete_model::ExtendedSpec;
 use mete_proto::internal::v1 as stored;
 use mete_state::Part;
 use prost::Message;
@@ -80,7 +80,7 @@ pub fn write_parts(parts: impl Iterator<Item = Part>, out: &mut dyn Write) -> io
 #[derive(Debug, Default)]
 struct Piece {
     message: stored::SnapshotPiece,
-    specs: Positions<Arc<TaskSpec>>,
+    specs: Positions<Arc<ExtendedSpec>>,
     size: usize,
 }
 
@@ -115,7 +115,7 @@ impl Piece {
 pub struct PartsReader<R> {
     source: R,
     ready: std::vec::IntoIter<Part>,
-    specs: HashSet<Arc<TaskSpec>>,
+    specs: HashSet<Arc<ExtendedSpec>>,
     piece: u64,
     found: u64,
     ended: bool,
@@ -191,7 +191,7 @@ impl<R: Read> Iterator for PartsReader<R> {
 
 fn decode_piece(
     bytes: &[u8],
-    interned: &mut HashSet<Arc<TaskSpec>>,
+    interned: &mut HashSet<Arc<ExtendedSpec>>,
 ) -> Result<(Vec<Part>, Option<u64>), FormatError> {
     let piece = stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
         what: WHAT,

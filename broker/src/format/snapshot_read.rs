@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use mete_model::quota::{RoleQuota, RootQuota, TicketId};
-use mete_model::{GrantId, RunId, TaskId, TaskSpec, Timestamp};
+use mete_model::{ExtendedSpec, GrantId, RunId, TaskId, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_claim_id, read_inventory, read_phase, read_resources, read_role,
-    read_role_extras, read_role_patch, read_root_extras, read_root_patch, read_run, read_size,
-    read_spec, read_terms,
+    At, Faults, read_claim, read_claim_id, read_extended_spec, read_inventory, read_phase,
+    read_resources, read_role, read_role_extras, read_role_patch, read_root_extras,
+    read_root_patch, read_run, read_size, read_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -33,12 +33,12 @@ use super::verdict::read_verdict;
 /// Reads all records of a piece, and deduplicates their specs through `interned`.
 pub(super) fn read_piece(
     piece: stored::SnapshotPiece,
-    interned: &mut HashSet<Arc<TaskSpec>>,
+    interned: &mut HashSet<Arc<ExtendedSpec>>,
     faults: &mut Faults,
 ) -> Option<Vec<Part>> {
     let list = At::root("specs");
     let specs = each(piece.specs, list, faults, |spec, at, faults| {
-        Some(shared(read_spec(spec, at, faults)?, interned))
+        Some(shared(read_extended_spec(spec, at, faults)?, interned))
     })?;
     let list = At::root("parts");
     each(piece.parts, list, faults, |part, at, faults| {
@@ -46,7 +46,7 @@ pub(super) fn read_piece(
     })
 }
 
-fn shared(spec: TaskSpec, interned: &mut HashSet<Arc<TaskSpec>>) -> Arc<TaskSpec> {
+fn shared(spec: ExtendedSpec, interned: &mut HashSet<Arc<ExtendedSpec>>) -> Arc<ExtendedSpec> {
     if let Some(same) = interned.get(&spec) {
         return Arc::clone(same);
     }
@@ -73,7 +73,7 @@ fn read_quota(
 
 fn read_part(
     part: stored::SnapshotPart,
-    specs: &[Arc<TaskSpec>],
+    specs: &[Arc<ExtendedSpec>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Part> {
@@ -246,7 +246,7 @@ fn read_claim_record(
 
 fn read_one_run(
     record: stored::SnapshotRun,
-    specs: &[Arc<TaskSpec>],
+    specs: &[Arc<ExtendedSpec>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Run> {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use mete_model::TaskSpec;
+use mete_model::ExtendedSpec;
 use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
 use mete_proto::convert::{
-    write_claim, write_inventory, write_phase, write_resources, write_role_settings,
-    write_root_settings, write_run, write_size, write_spec, write_terms,
+    write_claim, write_extended_spec, write_inventory, write_phase, write_resources,
+    write_role_settings, write_root_settings, write_run, write_size, write_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -28,7 +28,7 @@ use super::verdict::put_verdict;
 /// Stores a record; a spec that is new goes to the end of `list`.
 pub(super) fn put_part(
     part: &Part,
-    specs: &mut Positions<Arc<TaskSpec>>,
+    specs: &mut Positions<Arc<ExtendedSpec>>,
     list: &mut Vec<wire::TaskSpec>,
 ) -> stored::SnapshotPart {
     let part = match part {
@@ -173,12 +173,12 @@ fn put_claim(record: &ClaimRecord) -> stored::SnapshotClaim {
 
 fn put_run(
     run: &Run,
-    specs: &mut Positions<Arc<TaskSpec>>,
+    specs: &mut Positions<Arc<ExtendedSpec>>,
     list: &mut Vec<wire::TaskSpec>,
 ) -> stored::SnapshotRun {
     let (spec, new) = specs.of(Arc::clone(&run.spec));
     if new {
-        list.push(write_spec(&run.spec));
+        list.push(write_extended_spec(&run.spec));
     }
     stored::SnapshotRun {
         framework: put_uuid(run.framework.0),

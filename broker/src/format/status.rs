@@ -1,9 +1,9 @@
 //! The stored form of task statuses. It leaves out the ids that the enclosing message holds.
 
-use mete_model::{RunId, Status, StatusSource, Timestamp};
+use mete_model::{ExtendedStatus, RunId, Status, StatusSource, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_exit, read_phase, read_run, read_usage, write_exit, write_phase, write_run,
-    write_usage,
+    At, Faults, read_exit, read_phase, read_run, read_status_details, read_usage, write_exit,
+    write_phase, write_run, write_status_details, write_usage,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
@@ -11,7 +11,11 @@ use mete_proto::types::v1 as wire;
 use super::read::code;
 
 /// Stores a status. `framework` is an index into the enclosing message's list.
-pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> stored::StoredStatus {
+pub(super) fn put_status(
+    status: &ExtendedStatus,
+    framework: u32,
+    with_run: bool,
+) -> stored::StoredStatus {
     stored::StoredStatus {
         framework,
         run: with_run.then(|| write_run(&status.run)),
@@ -26,6 +30,7 @@ pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> sto
         at_ms: status.at.0,
         exit: status.exit.map(write_exit),
         usage: status.usage.map(write_usage),
+        details: write_status_details(&status.details),
         coalesced: status.coalesced,
         resized: status.resized,
     }
@@ -37,7 +42,7 @@ pub(super) fn read_status(
     outer_run: Option<&RunId>,
     at: At<'_>,
     faults: &mut Faults,
-) -> Option<Status> {
+) -> Option<ExtendedStatus> {
     let run = match outer_run {
         Some(run) => run.clone(),
         None => read_run(status.run, at.field("run"), faults)?,
@@ -47,7 +52,8 @@ pub(super) fn read_status(
     } else {
         Some(code(&status.reason, at.field("reason"), faults)?)
     };
-    Some(Status {
+    let details = read_status_details(status.details.as_deref());
+    let base = Status {
         run,
         sequence: status.sequence,
         phase: read_phase(status.phase, at.field("phase"), faults)?,
@@ -59,7 +65,8 @@ pub(super) fn read_status(
         usage: read_usage(status.usage, at.field("usage"), faults)?,
         coalesced: status.coalesced,
         resized: status.resized,
-    })
+    };
+    Some(ExtendedStatus { base, details })
 }
 
 fn put_source(source: StatusSource) -> i32 {

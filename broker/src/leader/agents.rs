@@ -15,7 +15,7 @@ pub mod replacements;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use mete_model::{AgentId, FrameworkId, Inventory, RunId, Span, Status};
+use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;
@@ -64,7 +64,7 @@ struct Link {
     /// The latest heartbeat that the leader may acknowledge.
     confirmed_progress: u64,
     /// Statuses received but not proposed yet.
-    statuses: Vec<(FrameworkId, Status)>,
+    statuses: Vec<(FrameworkId, ExtendedStatus)>,
     /// Other processes that tried to register with this agent's identity.
     rivals: Rivals,
     unhealthy: Option<health::Unhealthy>,
@@ -334,7 +334,7 @@ impl Agents {
     pub(crate) fn buffer_statuses(
         &mut self,
         link: LinkId,
-        mut statuses: Vec<(FrameworkId, Status)>,
+        mut statuses: Vec<(FrameworkId, ExtendedStatus)>,
         now: Now,
     ) {
         let received = statuses.len();

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use mete_model::device::WHOLE;
 use mete_model::quota::Cause;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, DeviceWant, FrameworkId, MilliCpu, Offer, OfferId, Resources,
-    RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
-    fit_on,
+    AgentId, Claim, ClaimId, Code, DeviceWant, ExtendedSpec, ExtendedStatus, FrameworkId, MilliCpu,
+    Offer, OfferId, Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId,
+    TaskPhase, TaskSpec, Timestamp, fit_on,
 };
 use mete_state::limits::ITEMS_OF_A_CALL;
 use mete_state::{
@@ -89,7 +89,7 @@ struct DryRun {
     /// Index of the last command.
     index: u64,
     launched: u64,
-    spec: Arc<TaskSpec>,
+    spec: Arc<ExtendedSpec>,
     /// Runs that are being killed.
     stopping: BTreeSet<(FrameworkId, RunId)>,
     /// Roles above their limit whose `limit_delay` has been simulated.
@@ -140,10 +140,10 @@ impl DryRun {
             now,
             pause,
             launched: 0,
-            spec: Arc::new(TaskSpec {
+            spec: Arc::new(ExtendedSpec::from(TaskSpec {
                 command: vec!["rehearsed".to_owned()],
                 ..TaskSpec::default()
-            }),
+            })),
             waited_for: BTreeSet::new(),
         })
     }
@@ -352,7 +352,7 @@ impl DryRun {
 
     /// Ends the runs that are being killed, and requests the preempted ones again.
     fn end(&mut self) {
-        let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, Status)>> = BTreeMap::new();
+        let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, ExtendedStatus)>> = BTreeMap::new();
         let mut preempted: BTreeMap<(FrameworkId, ClaimId), (Run, u32)> = BTreeMap::new();
         for (framework, id) in std::mem::take(&mut self.stopping) {
             let run = self.state.run(framework, &id);
@@ -425,8 +425,8 @@ impl DryRun {
     }
 }
 
-fn stopped(run: &Run, at: Timestamp) -> Status {
-    Status {
+fn stopped(run: &Run, at: Timestamp) -> ExtendedStatus {
+    ExtendedStatus::from(Status {
         run: run.id.clone(),
         sequence: run.sequence.saturating_add(1),
         phase: TaskPhase::Killed,
@@ -438,7 +438,7 @@ fn stopped(run: &Run, at: Timestamp) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+    })
 }
 
 /// The shape that would request these resources.

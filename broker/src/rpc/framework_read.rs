@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::TicketId;
-use mete_model::{Counters, Resources, RunId, Span};
+use mete_model::{Counters, Resources, RunId, Span, legacy};
 use mete_proto::convert::{
-    At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_framework,
-    read_labels, read_offer_id, read_resources, read_role, read_roles, read_run, read_size,
-    read_span, read_spec, read_text, whole,
+    At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_extended_spec,
+    read_framework, read_labels, read_offer_id, read_resources, read_role, read_roles, read_run,
+    read_size, read_span, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
@@ -248,10 +248,10 @@ fn launches(
         return None;
     }
     let list = At::root("specs");
-    let specs: Vec<Option<Arc<mete_model::TaskSpec>>> = specs
+    let specs: Vec<Option<Arc<mete_model::ExtendedSpec>>> = specs
         .into_iter()
         .enumerate()
-        .map(|(index, spec)| read_spec(spec, list.index(index), faults).map(Arc::new))
+        .map(|(index, spec)| read_extended_spec(spec, list.index(index), faults).map(Arc::new))
         .collect();
     let list = At::root("launches");
     let mut read = Vec::with_capacity(launches.len());
@@ -264,7 +264,7 @@ fn launches(
 /// Reads one launch; `specs` are those of the accept, as far as they can be read.
 fn launch(
     launch: wire::Launch,
-    specs: &[Option<Arc<mete_model::TaskSpec>>],
+    specs: &[Option<Arc<mete_model::ExtendedSpec>>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<AcceptLaunch> {
@@ -291,7 +291,11 @@ fn launch(
         faults.add(at.field("spec"), fault);
     }
     let environment = read_labels(launch.environment, at.field("environment"), faults);
-    let labels = read_labels(launch.labels, at.field("labels"), faults);
+    let mut labels = launch.labels;
+    if let Some(Some(spec)) = spec {
+        labels.extend(legacy::task::launch_labels(&spec.details));
+    }
+    let labels = read_labels(labels, at.field("labels"), faults);
     let replaces = match launch.replaces {
         None => Some(None),
         old @ Some(_) => read_run(old, at.field("replaces"), faults).map(Some),

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use mete_client::Caller;
+use mete_client::security::CLUSTER_PRINCIPAL;
 use mete_client::security::rights::{RightsExt as _, is_within};
 use mete_client::security::wire::{MemberKind, Profile, Rank, Rights};
-use mete_client::security::{CLUSTER_PRINCIPAL, TRUST_LABEL, TRUST_NAMED_USER, TRUST_PRIVILEGED};
-use mete_model::task::NODE_OVERHEAD;
-use mete_model::{FrameworkId, RolePath, TaskSpec};
+use mete_model::details::Trust;
+use mete_model::{ExtendedSpec, FrameworkId, RolePath, legacy};
 use mete_state::State;
 use tonic::Status;
 
@@ -129,28 +129,46 @@ pub(crate) fn check_action(
             )?;
         }
     } else if let FrameworkAction::RecordTimeLimit { labels, .. } = action
-        && labels.contains_key(TRUST_LABEL)
+        && labels.contains_key(legacy::task::TRUST)
     {
         return Err(caller.deny("change the label mete/trust", "only masters set it"));
     }
     Ok(())
 }
 
-/// `last` holds the last spec without a user and its copy with one, so that launches still share it.
+/// Sets the launch's user and trust. `last` holds the previous spec and its checked copy, so that
+/// launches still share one.
 fn check_launch(
     rights: &Rights,
     launch: &mut AcceptLaunch,
-    last: &mut Option<[Arc<TaskSpec>; 2]>,
+    last: &mut Option<[Arc<ExtendedSpec>; 2]>,
 ) -> Result<(), String> {
-    launch.labels.remove(TRUST_LABEL);
+    let (user, trust) = user_and_trust(rights, launch)?;
+    if user != launch.spec.user || trust != launch.spec.details.trust {
+        last.take_if(|[old, _]| !Arc::ptr_eq(old, &launch.spec));
+        let [_, checked] = last.get_or_insert_with(|| {
+            let mut spec = (*launch.spec).clone();
+            (spec.base.user, spec.details.trust) = (user.to_owned(), trust);
+            [Arc::clone(&launch.spec), Arc::new(spec)]
+        });
+        launch.spec = Arc::clone(checked);
+    }
+    launch.labels.remove(legacy::task::TRUST);
+    launch
+        .labels
+        .extend(legacy::task::launch_labels(&launch.spec.details));
+    Ok(())
+}
+
+fn user_and_trust<'a>(
+    rights: &'a Rights,
+    launch: &'a AcceptLaunch,
+) -> Result<(&'a str, Option<Trust>), String> {
     let daemon = rights.daemon.as_ref();
     if daemon.is_some_and(|it| it.privileged) {
-        launch
-            .labels
-            .insert(TRUST_LABEL.to_owned(), TRUST_PRIVILEGED.to_owned());
-        return Ok(());
+        return Ok((&launch.spec.user, Some(Trust::Privileged)));
     }
-    if launch.labels.contains_key(NODE_OVERHEAD) {
+    if legacy::task::is_node_overhead(&launch.spec, |label| launch.labels.contains_key(label)) {
         return Err(format!(
             "it is labelled as node overhead; {NEEDS_PRIVILEGE}"
         ));
@@ -160,23 +178,15 @@ fn check_launch(
     }
     let users = daemon.map_or(std::slice::from_ref(&rights.user), |it| &it.run_as);
     let is_any = daemon.is_some() && users.iter().any(|it| it == "*");
-    if launch.spec.user.is_empty() {
-        let ([user], false) = (users, is_any) else {
+    let user = match users {
+        _ if !launch.spec.user.is_empty() => &launch.spec.user,
+        [user] if !is_any => user,
+        _ => {
             return Err(format!(
                 "it names no user; {NEEDS_PRIVILEGE} or one --run-as user"
             ));
-        };
-        last.take_if(|[old, _]| !Arc::ptr_eq(old, &launch.spec));
-        let with_user = || {
-            Arc::new(TaskSpec {
-                user: user.clone(),
-                ..(*launch.spec).clone()
-            })
-        };
-        let [_, new] = last.get_or_insert_with(|| [Arc::clone(&launch.spec), with_user()]);
-        launch.spec = Arc::clone(new);
-    }
-    let user = &launch.spec.user;
+        }
+    };
     if is_root(user) {
         return Err(format!("it would run as root; {NEEDS_PRIVILEGE}"));
     }
@@ -186,10 +196,6 @@ fn check_launch(
             users.join(" or ")
         ));
     }
-    if daemon.is_some() && users.contains(user) {
-        launch
-            .labels
-            .insert(TRUST_LABEL.to_owned(), TRUST_NAMED_USER.to_owned());
-    }
-    Ok(())
+    let is_named = daemon.is_some() && users.contains(user);
+    Ok((user, is_named.then_some(Trust::NamedUser)))
 }

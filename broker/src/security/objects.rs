@@ -171,6 +171,7 @@ pub(crate) fn redact<'a>(caller: &Caller, rows: impl IntoIterator<Item = &'a mut
         {
             task.command.clear();
             task.message.clear();
+            task.details = None;
         }
     }
 }

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_client::Caller;
+use mete_client::security::fingerprint;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{
     Grant, JoinRequest, MemberKind, Profile, Rank, Rights, Subject, Token,
 };
-use mete_client::security::{TRUST_LABEL, fingerprint};
 use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
+use mete_model::legacy::task::TRUST;
 use mete_model::quota::{Band, RolePatch};
-use mete_model::{AgentId, Resources, RolePath, TaskSpec, Timestamp};
+use mete_model::{AgentId, ExtendedSpec, Resources, RolePath, TaskSpec, Timestamp};
 use mete_state::{ChangeRoles, Command, Drain, Stamped, State};
 
 use super::{edits, frameworks, objects, records, review};
@@ -164,7 +165,7 @@ fn host_vouches_within_its_kind() {
 }
 
 /// A direct grant of one task that labels itself as privileged.
-fn grant_of(spec: TaskSpec) -> FrameworkAction {
+fn grant_of(spec: ExtendedSpec) -> FrameworkAction {
     FrameworkAction::Grant(request::Grant {
         role: RolePath::new("r").expect("a role"),
         launches: vec![AcceptLaunch {
@@ -174,7 +175,7 @@ fn grant_of(spec: TaskSpec) -> FrameworkAction {
             resources: Resources::default(),
             spec: Arc::new(spec),
             environment: BTreeMap::new(),
-            labels: [(TRUST_LABEL.to_owned(), "privileged".to_owned())].into(),
+            labels: [(TRUST.to_owned(), "privileged".to_owned())].into(),
             replaces: None,
         }],
         each_alone: false,
@@ -195,10 +196,10 @@ fn framework_limits_launch_user_and_trust() {
             daemon,
             ..Rights::default()
         };
-        let mut action = grant_of(TaskSpec {
+        let mut action = grant_of(ExtendedSpec::from(TaskSpec {
             user: user.to_owned(),
             ..TaskSpec::default()
-        });
+        }));
         frameworks::check_action(&Caller::default(), &rights, &mut action).ok()?;
         let FrameworkAction::Grant(grant) = action else {
             return None;
@@ -207,7 +208,7 @@ fn framework_limits_launch_user_and_trust() {
         Some(format!(
             "{} {}",
             spec.user,
-            labels.get(TRUST_LABEL).map_or("-", |it| it)
+            labels.get(TRUST).map_or("-", |it| it)
         ))
     };
     assert_eq!(launch(&["*"], "u1").as_deref(), Some("u1 -"));
@@ -247,10 +248,10 @@ fn pods_and_cordons_need_privilege() {
             handler: KUBELET_HANDLER.to_owned(),
             ..ContainerGroup::default()
         };
-        let mut action = grant_of(TaskSpec {
+        let mut action = grant_of(ExtendedSpec::from(TaskSpec {
             containers: Some(pod.into()),
             ..TaskSpec::default()
-        });
+        }));
         let checked = frameworks::check_action(&caller, &rights, &mut action);
         assert_eq!(checked.is_ok(), privileged);
     }

@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use mete_model::task::USER_LABEL;
-use mete_model::{Code, Resources, RolePath, Span, Status, TaskPhase, Timestamp};
+use mete_model::{Code, ExtendedStatus, Resources, RolePath, Span, TaskPhase, Timestamp, legacy};
 
 use crate::cow_map::CowMap;
 use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
@@ -31,8 +30,8 @@ pub struct Account {
 impl Account {
     /// Reads only fields that never change, so a run's launch and end meet in one account.
     fn of(run: &Run) -> Self {
-        let user = match run.spec.labels.get(USER_LABEL) {
-            Some(label) if run.spec.user.is_empty() => label,
+        let user = match legacy::task::accounting_user(&run.spec) {
+            Some(user) if run.spec.user.is_empty() => user,
             Some(_) | None => &run.spec.user,
         };
         let ends = 0..=user.len().min(MAX_NAME_LEN);
@@ -150,7 +149,7 @@ impl Accounting {
     pub(crate) fn charged_until(
         &self,
         run: &Run,
-        status: &Status,
+        status: &ExtendedStatus,
         restored: Option<Restored>,
         now: Timestamp,
     ) -> Timestamp {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
-    AgentId, Claim, ClaimId, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId, Size,
-    Span, Status, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Claim, ClaimId, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, NodeKey,
+    Resources, RolePath, RunId, Size, Span, TaskPhase, Timestamp,
 };
 
 use crate::access::AccessWrite;
@@ -144,7 +144,7 @@ pub enum Command {
         /// The agent that sent them.
         agent: AgentId,
         /// In order per run.
-        statuses: Vec<(FrameworkId, Status)>,
+        statuses: Vec<(FrameworkId, ExtendedStatus)>,
     },
     /// Statuses that a framework has handled.
     Acknowledge {
@@ -598,7 +598,7 @@ pub struct LaunchTask {
     /// The resources to grant.
     pub resources: Resources,
     /// How it runs; shared among tasks.
-    pub spec: Arc<TaskSpec>,
+    pub spec: Arc<ExtendedSpec>,
     /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides the spec's labels.

@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::container::KUBELET_HANDLER;
-use mete_model::task::ADOPTED;
-use mete_model::{AgentId, Resources, TaskSpec};
+use mete_model::{AgentId, ExtendedSpec, Resources, legacy};
 
 use crate::KUBELET_LEVEL;
 use crate::record::Run;
@@ -16,15 +15,15 @@ use crate::state::State;
 impl State {
     /// Whether a spec stands for a kubelet's pod. Below [`KUBELET_LEVEL`], none does.
     #[must_use]
-    pub fn is_pod(&self, spec: &TaskSpec) -> bool {
+    pub fn is_pod(&self, spec: &ExtendedSpec) -> bool {
         let group = spec.containers.as_deref();
         self.level() >= KUBELET_LEVEL && group.is_some_and(|it| it.handler == KUBELET_HANDLER)
     }
 
-    /// Whether a launch with this spec and these labels is [`ADOPTED`].
+    /// Whether a launch with this spec and these labels is [adopted](mete_model::task::ADOPTED).
     #[must_use]
-    pub fn adopts(&self, spec: &TaskSpec, labels: &BTreeMap<String, String>) -> bool {
-        self.is_pod(spec) && labels.contains_key(ADOPTED)
+    pub fn adopts(&self, spec: &ExtendedSpec, labels: &BTreeMap<String, String>) -> bool {
+        self.is_pod(spec) && legacy::task::is_adopted(spec, labels)
     }
 
     /// Whether a run's growth is granted like an adopted launch. Exclusive cores are assigned by

@@ -54,7 +54,11 @@ mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
+
+/// The level from which the [details](mete_model::details) of tasks and statuses are kept. Below it,
+/// some master cannot read them, so all keep only their older forms.
+pub const DETAILS_LEVEL: u32 = 6;
 
 /// The feature level from which agents offer network ports and claims request them.
 pub const PORTS_LEVEL: u32 = 5;

@@ -3,14 +3,13 @@
 //!
 //! A record's `revision` is the log index of its last change.
 
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use mete_model::quota::{RoleExtras, RoleQuota, RootQuota, TicketId};
-use mete_model::task::{KILL_GRACE, NODE_OVERHEAD};
+use mete_model::task::KILL_GRACE;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, NodeKey, Resources, RolePath,
-    RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp,
+    AgentId, Claim, ClaimId, Code, ExtendedSpec, ExtendedStatus, FrameworkId, GrantId, Inventory,
+    NodeKey, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp, legacy,
 };
 
 use crate::command::{AgentCondition, DesiredMembership, FrameworkSettings};
@@ -21,7 +20,7 @@ use crate::texts::Texts;
 use crate::ticket::Reclaimed;
 
 /// Cluster-wide values: the log position, the clock and id counters.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Meta {
     /// Log index of the last command that was applied.
     pub revision: u64,
@@ -58,34 +57,8 @@ pub struct Restored {
     pub at: Timestamp,
 }
 
-impl Hash for Meta {
-    /// What a later release has added counts only when it is used, so that a snapshot of an earlier
-    /// one keeps its digest.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        (self.revision, self.clock, self.last_grant).hash(hash);
-        if (self.last_master, self.level) != (0, 0) {
-            (self.last_master, self.level).hash(hash);
-        }
-        if let Some(restored) = &self.restored {
-            restored.hash(hash);
-        }
-        if self.last_ticket != TicketId::default() {
-            self.last_ticket.hash(hash);
-        }
-        if self.root != RootQuota::default() {
-            self.root.hash(hash);
-        }
-        if self.root_extras != RoleExtras::default() {
-            self.root_extras.hash(hash);
-        }
-        if self.tree_changed != 0 {
-            self.tree_changed.hash(hash);
-        }
-    }
-}
-
 /// A master's address and desired Raft membership. Only the Raft layer knows its actual membership.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Master {
     /// Its node id, never used again after it has left.
     pub node: u64,
@@ -102,18 +75,6 @@ pub struct Master {
     /// The identity of the store that holds its votes and log. A process with another store cannot
     /// act as this member. 0 = not known yet.
     pub store_id: u64,
-}
-
-impl Hash for Master {
-    /// What did not exist in the first releases counts only where it is set: the state of an old
-    /// one keeps its digest.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        (self.node, &self.address, self.membership, self.replaces).hash(hash);
-        (self.added, self.revision).hash(hash);
-        if self.store_id != 0 {
-            self.store_id.hash(hash);
-        }
-    }
 }
 
 /// A machine.
@@ -265,7 +226,7 @@ pub struct Run {
     /// Its claim's terms at launch.
     pub terms: Terms,
     /// How it runs; one copy for all runs that are the same.
-    pub spec: Arc<TaskSpec>,
+    pub spec: Arc<ExtendedSpec>,
     /// Overrides the spec's environment.
     pub environment: Texts,
     /// Overrides the spec's labels.
@@ -286,7 +247,7 @@ pub struct Run {
     pub acknowledged: u64,
     /// In order: all that are not acknowledged, and of the others those with a reason and the
     /// one that ended it.
-    pub statuses: Vec<Status>,
+    pub statuses: Vec<ExtendedStatus>,
     /// The pending kill request.
     pub kill: Option<Box<Kill>>,
     /// Its links to the run that it replaced and the run that replaced it.
@@ -298,14 +259,14 @@ pub struct Run {
 }
 
 impl Run {
-    /// Whether its framework launched it as [overhead of its node](NODE_OVERHEAD).
+    /// Whether its framework launched it as [overhead of its node](mete_model::task::NODE_OVERHEAD).
     #[must_use]
     pub fn is_overhead(&self) -> bool {
-        self.labels.get(NODE_OVERHEAD).is_some()
+        legacy::task::is_node_overhead(&self.spec, |label| self.labels.get(label).is_some())
     }
 
     /// Statuses that the framework has not acknowledged, in order.
-    pub fn unacknowledged(&self) -> impl Iterator<Item = &Status> {
+    pub fn unacknowledged(&self) -> impl Iterator<Item = &ExtendedStatus> {
         self.statuses
             .iter()
             .filter(|status| status.sequence > self.acknowledged)
@@ -318,7 +279,7 @@ impl Run {
 
     /// The status that ended it.
     #[must_use]
-    pub fn end(&self) -> Option<&Status> {
+    pub fn end(&self) -> Option<&ExtendedStatus> {
         self.statuses
             .last()
             .filter(|status| status.phase.is_terminal())
@@ -337,7 +298,7 @@ impl Run {
 
 /// A run's replacement links, if any. The empty value does not affect hashes, so snapshots from
 /// older releases keep their digest.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replacement(Option<Box<Places>>);
 
 /// The replacement links of a run.
@@ -357,14 +318,6 @@ impl Places {
         replaces: None,
         replaced_by: None,
     };
-}
-
-impl Hash for Replacement {
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(placements) = &self.0 {
-            placements.hash(hash);
-        }
-    }
 }
 
 impl From<Places> for Replacement {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mete_model::quota::{Band, Charge, RoleExtras, RootQuota};
 use mete_model::{
-    AgentId, ClaimId, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId, Status,
+    AgentId, ClaimId, ExtendedStatus, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
     Timestamp,
 };
 
@@ -468,7 +468,12 @@ impl State {
 
     /// One status of a run, if it is still stored.
     #[must_use]
-    pub fn status(&self, framework: FrameworkId, run: &RunId, sequence: u64) -> Option<&Status> {
+    pub fn status(
+        &self,
+        framework: FrameworkId,
+        run: &RunId,
+        sequence: u64,
+    ) -> Option<&ExtendedStatus> {
         let statuses = &self.run(framework, run)?.statuses;
         statuses.iter().find(|status| status.sequence == sequence)
     }

@@ -1,33 +1,29 @@
 //! The argv of a job's elements. Scripts, output files, launchers and executors need the agent's
-//! help ([`mete_proto::exec`]); no shell stands between the agent and the job.
+//! help ([`Exec`]); no shell stands between the agent and the job.
 
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::exec::{Exec, Redirect, TaskFile, is_file_name};
+use mete_sdk::model::details::{Exec, Redirect, TaskFile};
+use mete_sdk::model::legacy;
 
 use crate::job::Job;
 use crate::launcher;
 
-/// What is executed for each element.
-pub(crate) fn command(job: &Job) -> Vec<String> {
+/// What the node prepares for each element, and the command.
+pub(crate) fn command(job: &Job) -> (Exec, Vec<String>) {
     let spec = &job.spec;
     let files = spec.files.clone().unwrap_or_default();
     let (stdout, stderr) = (!files.output.is_empty(), !files.error.is_empty());
-    let mut exec = Exec {
-        redirect: Redirect {
-            stdout,
-            stderr,
-            append: files.append && (stdout || stderr),
-        },
-        arguments: spec.command.clone(),
-        slurm: has_steps(spec),
-        ..Exec::default()
-    };
-    if spec.script_is_file {
+    let mut exec = Exec::default();
+    exec.redirect = Redirect::new(stdout, stderr, files.append && (stdout || stderr));
+    exec.slurm = has_steps(spec);
+    let command = if spec.script_is_file {
         exec.script = Some(script(spec));
-        exec.arguments = spec.command.iter().skip(1).cloned().collect();
-    } else if !spec.script.is_empty() {
-        exec.arguments = inline(spec);
-    }
+        spec.command.iter().skip(1).cloned().collect()
+    } else if spec.script.is_empty() {
+        spec.command.clone()
+    } else {
+        inline(spec)
+    };
     if spec.launcher {
         launcher::add_files(&mut exec, job);
     }
@@ -44,14 +40,12 @@ pub(crate) fn command(job: &Job) -> Vec<String> {
         exec.mete.push("--".to_owned());
         if session.spawns {
             // Each element has its own files, so the executor opens them.
-            let each = Exec {
-                redirect: std::mem::take(&mut exec.redirect),
-                ..Exec::default()
-            };
-            exec.mete.extend(each.encode());
+            let mut each = Exec::default();
+            each.redirect = std::mem::take(&mut exec.redirect);
+            exec.mete.extend(legacy::argv::write(&each, &[]));
         }
     }
-    exec.encode()
+    (exec, command)
 }
 
 /// Whether [`command`] needs an agent with the label [`mete_proto::exec::LABEL`].
@@ -70,11 +64,8 @@ pub(crate) fn has_steps(spec: &JobSpec) -> bool {
 /// The first word of the command names the script.
 fn script(spec: &JobSpec) -> TaskFile {
     let name = spec.command.first().and_then(|it| it.rsplit('/').next());
-    let name = name.filter(|name| is_file_name(name));
-    TaskFile {
-        name: name.unwrap_or("script").to_owned(),
-        text: spec.script.clone(),
-    }
+    let name = name.filter(|name| TaskFile::is_valid_name(name));
+    TaskFile::new(name.unwrap_or("script"), &spec.script)
 }
 
 /// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`,
@@ -100,7 +91,6 @@ fn inline(spec: &JobSpec) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use mete_proto::batch::v1::{OutputFiles, Session};
-    use mete_proto::exec::is_encoded;
     use mete_sdk::model::Timestamp;
 
     use super::*;
@@ -149,8 +139,9 @@ mod tests {
             };
             change(&mut spec);
             let job = Job::new(1, spec, String::new(), Timestamp(0)).expect("a job");
-            assert_eq!(command(&job).join(" "), expected);
-            assert_eq!(needs_exec(&job.spec), is_encoded(&command(&job)));
+            let (exec, command) = command(&job);
+            assert_eq!(legacy::argv::write(&exec, &command).join(" "), expected);
+            assert_eq!(needs_exec(&job.spec), !exec.is_empty());
         }
     }
 }

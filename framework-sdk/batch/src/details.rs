@@ -87,6 +87,7 @@ pub(crate) fn cost(present: &Attempt) -> usize {
         present.node_address.len(),
         present.reason.len(),
         present.message.len(),
+        present.details.gpu_usage.as_ref().map_or(0, |_| FIXED),
         present.nodes.iter().map(|it| FIXED + it.node.len()).sum(),
     ]
     .into_iter()

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mete_proto::batch::v1::AllocatedNode;
-use mete_sdk::model::{Timestamp, Usage};
+use mete_sdk::model::{StatusDetails, Timestamp, Usage};
 use mete_sdk::{Code, Exit};
 
 /// The state of an element. The order of the variants is part of the stored format.
@@ -104,6 +104,7 @@ pub(crate) struct Attempt {
     pub reason: String,
     /// A description of its end.
     pub message: String,
+    pub details: StatusDetails,
     pub usage: Option<Usage>,
     /// A `Running` status was received.
     pub running: bool,

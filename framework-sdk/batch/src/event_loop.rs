@@ -10,8 +10,8 @@ use std::time::Duration;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::{
-    Code, Connected, Error, Event, Events, LaunchVerdict, Offer, Offers, Reason, Refuse, Result,
-    RunId, Session, Slot, TaskUpdate,
+    Code, Connected, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason,
+    Refuse, Result, RunId, Session, Slot,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -242,6 +242,10 @@ impl EventLoop {
             Event::Update(update) => {
                 let mut updates = vec![update];
                 updates.extend(events.ready_updates(MAX_UPDATES));
+                let updates: Vec<_> = updates
+                    .into_iter()
+                    .map(|it| self.session.extend(it))
+                    .collect();
                 self.updates(&updates, turn);
             }
             Event::Closed(error) => return Err(error),
@@ -317,7 +321,7 @@ impl EventLoop {
         Ok(records.map(|record| (record.key, record.value)).collect())
     }
 
-    fn updates(&mut self, updates: &[TaskUpdate], turn: &mut Iteration) {
+    fn updates(&mut self, updates: &[ExtendedUpdate], turn: &mut Iteration) {
         let now = (self.now)();
         self.shared.change(|queue| {
             for update in updates {
@@ -384,7 +388,7 @@ impl EventLoop {
             launched = launched.saturating_add(1);
             let mut launch = plan.launch_in(&start, &slot, (self.now)());
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
-            offers.launch_as(slot, launch);
+            offers.launch_extended(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);

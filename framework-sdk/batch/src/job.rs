@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
 use mete_proto::batch::v1 as wire;
+use mete_proto::convert::write_status_details;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Timestamp, Usage};
 use mete_sdk::{Code, Exit, RunId, TaskId};
@@ -467,6 +468,7 @@ impl Job {
                 .map(wire_exit),
             reason: present.reason,
             message: present.message,
+            details: write_status_details(&present.details),
             started_ms: present.started.0,
             ended_ms: present.ended.0,
             run: known.then(|| types::RunRef {

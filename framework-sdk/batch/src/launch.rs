@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
-use mete_proto::exec::{ERROR, Exec, OUTPUT};
+use mete_proto::exec::{ERROR, OUTPUT};
+use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
-use mete_sdk::{Launch, RunId, Slot};
+use mete_sdk::{ExtendedLaunch, Launch, RunId, Slot};
 
 use crate::allocation::inventory::Inventory;
 use crate::allocation::variables::{self, Variables};
@@ -85,8 +86,9 @@ pub(crate) fn output_paths(job: &Job, element: &Element) -> Option<OutputFiles> 
 #[derive(Debug)]
 pub(crate) struct LaunchTemplate {
     pub(crate) spec: Arc<TaskSpec>,
+    details: Arc<TaskDetails>,
     /// In a job with a launcher, the spec of every rank but the first.
-    idle: Option<Arc<TaskSpec>>,
+    idle: Option<(Arc<TaskSpec>, Arc<TaskDetails>)>,
     number: u64,
     id: String,
     name: String,
@@ -116,20 +118,25 @@ fn assign(environment: &mut BTreeMap<String, String>, variables: Variables) {
     }
 }
 
-/// The command of a run that only holds its node.
-fn idle_command(has_steps: bool) -> Vec<String> {
-    let arguments = launcher::IDLE.map(str::to_owned).to_vec();
-    Exec {
-        arguments,
-        slurm: has_steps,
-        ..Exec::default()
-    }
-    .encode()
+/// The spec and details of a run that only holds its node.
+fn idle(
+    mut spec: TaskSpec,
+    details: &TaskDetails,
+    has_steps: bool,
+) -> (Arc<TaskSpec>, Arc<TaskDetails>) {
+    spec.command = launcher::IDLE.map(str::to_owned).to_vec();
+    let mut details = details.clone();
+    details.exec = Exec::default();
+    details.exec.slurm = has_steps;
+    (Arc::new(spec), Arc::new(details))
 }
 
 impl LaunchTemplate {
     pub(crate) fn of(job: &Job) -> Self {
-        let mut spec = task_spec(job);
+        let ExtendedSpec {
+            base: mut spec,
+            details,
+        } = task_spec(job);
         let (request, node) = (job.spec.slurm.clone(), job.fixed_node());
         let mut slurm = job.spec.slurm_names.then(|| variables::of_job(job));
         if let Some(own) = &mut slurm {
@@ -148,13 +155,11 @@ impl LaunchTemplate {
                 own.push(("SLURM_NTASKS", Some("1".to_owned())));
             }
         }
-        let idle = job.spec.launcher.then(|| TaskSpec {
-            command: idle_command(argv::has_steps(&job.spec)),
-            ..spec.clone()
-        });
+        let idle = || idle(spec.clone(), &details, argv::has_steps(&job.spec));
         Self {
+            idle: job.spec.launcher.then(idle),
             spec: Arc::new(spec),
-            idle: idle.map(Arc::new),
+            details: Arc::new(details),
             number: job.number,
             id: job.name.clone(),
             name: job.full_name().to_owned(),
@@ -168,10 +173,14 @@ impl LaunchTemplate {
     }
 
     /// The launch of one element on a node.
-    pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> Launch {
-        let spec = self.idle.as_ref().filter(|_| start.rank > 0);
-        let spec = Arc::clone(spec.unwrap_or(&self.spec));
-        let mut launch = Launch::new(start.run.clone(), spec);
+    pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> ExtendedLaunch {
+        let idle = self.idle.clone().filter(|_| start.rank > 0);
+        let (spec, details) =
+            idle.unwrap_or_else(|| (Arc::clone(&self.spec), Arc::clone(&self.details)));
+        let mut launch = ExtendedLaunch {
+            base: Launch::new(start.run.clone(), spec),
+            details,
+        };
         let labels = &mut launch.labels;
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
@@ -276,7 +285,7 @@ impl LaunchTemplate {
         slot: &Slot,
         nodes: &[AllocatedNode],
         now: Timestamp,
-    ) -> Vec<Launch> {
+    ) -> Vec<ExtendedLaunch> {
         let mut first = self.launch_in(start, slot, now);
         let shared = variables::of_allocation(self.request.as_ref(), nodes);
         first
@@ -289,18 +298,18 @@ impl LaunchTemplate {
                 .replace_after
                 .get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
         }
-        let idle = Arc::new(TaskSpec {
-            command: idle_command(true),
+        let companion = TaskSpec {
             time_limit: spec.time_limit.map(|it| Span(it.0 + COMPANION_MARGIN_MS)),
             stdin: false,
             terminal: false,
             ..spec.clone()
-        });
+        };
+        let companion = idle(companion, &self.details, true);
         let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
             let mut launch = first.clone();
             if rank > 0 {
-                (launch.run, launch.spec) =
-                    (allocation::run_at(&start.run, rank)?, Arc::clone(&idle));
+                launch.run = allocation::run_at(&start.run, rank)?;
+                (launch.base.spec, launch.details) = companion.clone();
                 launch.environment.remove(STOP_NOTICE);
             }
             let names = Names {
@@ -321,7 +330,7 @@ impl LaunchTemplate {
     }
 
     /// The launch of one element in a slot, which may shorten its time limit.
-    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> Launch {
+    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> ExtendedLaunch {
         let mut launch = self.launch(start, &slot.node, now);
         if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
             let spec = Arc::make_mut(&mut launch.spec);
@@ -358,7 +367,7 @@ mod tests {
         let plan = LaunchTemplate::of(queue.find(&job.name).expect("it is there"));
         let starts = std::iter::from_fn(|| queue.start_next(&job.name, Attempt::default()));
         let launches = starts.map(|start| plan.launch(&start, "n7", Timestamp(5)));
-        launches.map(|launch| launch.environment).collect()
+        launches.map(|launch| launch.base.environment).collect()
     }
 
     fn files(output: &str) -> Option<OutputFiles> {

@@ -4,7 +4,7 @@
 //! Each element appears as a separate host even if several share a node, so that every rank runs in
 //! its own element's cgroup.
 
-use mete_proto::exec::{Exec, TaskFile};
+use mete_sdk::model::details::{Exec, TaskFile};
 
 use crate::job::Job;
 
@@ -56,10 +56,8 @@ pub(crate) fn add_files(exec: &mut Exec, job: &Job) {
         ("hosts.hydra", hosts(":")),
         ("remote", REMOTE.to_owned()),
     ];
-    exec.files.extend(files.map(|(name, text)| TaskFile {
-        name: name.to_owned(),
-        text,
-    }));
+    exec.files
+        .extend(files.map(|(name, text)| TaskFile::new(name, text)));
     let paths = PATHS.map(|(variable, file)| (variable.to_owned(), file.to_owned()));
     exec.paths.extend(paths);
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1 as wire;
+use mete_proto::convert::{read_status_details, write_status_details};
 use mete_sdk::model::{Bytes, Timestamp, Usage};
 use mete_sdk::store::Write;
 use prost::Message;
@@ -299,6 +300,7 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             ended_ms: present.ended.0,
             reason: present.reason.clone(),
             message: present.message.clone(),
+            details: write_status_details(&present.details),
             usage: present.usage.map(wire_usage),
             nodes: nodes.collect(),
         });
@@ -390,6 +392,7 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
             ended: Timestamp(ended.ended_ms),
             reason: ended.reason.clone(),
             message: ended.message.clone(),
+            details: read_status_details(ended.details.as_deref()),
             usage: ended.usage.map(|usage| Usage {
                 cpu_ms: usage.cpu_ms,
                 memory_peak: Bytes(usage.memory_peak_bytes),

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use mete_proto::convert::{At, read_group, read_spec, whole, write_spec};
+use mete_proto::convert::{At, read_group, read_spec, whole, write_extended_spec};
 use mete_proto::types::v1::ContainerGroup;
 use mete_sdk::TaskSpec;
-use mete_sdk::model::TaskSpec as RawTaskSpec;
-use mete_sdk::model::task::USER_LABEL;
+use mete_sdk::model::ExtendedSpec;
 
 use crate::job::{Job, Ownership};
 use crate::{argv, launcher};
@@ -40,7 +39,7 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
             "--signal would be sent as soon as the job starts; raise --time-min".to_owned(),
         );
     }
-    let mut wire = write_spec(&task_spec(job));
+    let mut wire = write_extended_spec(&task_spec(job));
     // Use the containers as submitted, so that all their faults are reported.
     wire.containers = containers(job);
     if wire.containers.is_some() {
@@ -62,8 +61,9 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
     Some(group)
 }
 
-pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
-    let mut spec = TaskSpec::command(&job.spec.name, argv::command(job))
+pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
+    let (exec, command) = argv::command(job);
+    let mut spec = TaskSpec::command(&job.spec.name, command)
         .working_directory(&job.spec.working_directory)
         .cpu_limit_milli(job.spec.cpu_limit_milli)
         .pids_limit(job.spec.pids_limit);
@@ -94,18 +94,19 @@ pub(crate) fn task_spec(job: &Job) -> RawTaskSpec {
         let code = u8::try_from(fake.exit_code).unwrap_or(u8::MAX);
         spec = spec.fake(Duration::from_millis(fake.run_ms), code);
     }
-    let mut run = spec.run;
+    let mut run = ExtendedSpec::from(spec.run);
     if job.ownership == Ownership::Verified {
         run.user.clone_from(&job.spec.user);
     } else if !job.spec.user.is_empty() {
-        run.labels
-            .insert(USER_LABEL.to_owned(), job.spec.user.clone());
+        run.details.accounting_user = Some(job.spec.user.clone());
     }
     if let Some(group) = containers(job) {
         // Invalid containers were rejected at submission.
         let read = whole(|faults| read_group(group, At::root("containers"), faults));
         run.containers = read.ok().map(Box::new);
         run.command.clear();
+    } else {
+        run.details.exec = exec;
     }
     run
 }

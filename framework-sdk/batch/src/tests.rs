@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{AgentCondition, Code, Exit, Resources, RunId, RunInfo, TaskPhase, TaskUpdate};
+use mete_sdk::{
+    AgentCondition, Code, Exit, ExtendedUpdate, Resources, RunId, RunInfo, TaskPhase, TaskUpdate,
+};
 use proptest::prelude::*;
 
 use crate::element::{Attempt, State};
@@ -69,8 +71,13 @@ fn state(queue: &Queue, name: &str) -> wire::JobState {
     queue.find(name).expect("the job").state()
 }
 
-fn ended(run: &RunId, phase: TaskPhase, reason: Option<Code>, exit: Option<Exit>) -> TaskUpdate {
-    TaskUpdate {
+fn ended(
+    run: &RunId,
+    phase: TaskPhase,
+    reason: Option<Code>,
+    exit: Option<Exit>,
+) -> ExtendedUpdate {
+    ExtendedUpdate::from(TaskUpdate {
         task: run.task.clone(),
         attempt: run.attempt,
         sequence: 2,
@@ -84,14 +91,14 @@ fn ended(run: &RunId, phase: TaskPhase, reason: Option<Code>, exit: Option<Exit>
         coalesced: false,
         agent: None,
         claim: None,
-    }
+    })
 }
 
-fn finished(run: &RunId) -> TaskUpdate {
+fn finished(run: &RunId) -> ExtendedUpdate {
     ended(run, TaskPhase::Finished, None, Some(Exit::Code(0)))
 }
 
-fn exited(run: &RunId, code: u8) -> TaskUpdate {
+fn exited(run: &RunId, code: u8) -> ExtendedUpdate {
     let exit = Some(Exit::Code(code));
     match code {
         0 => finished(run),
@@ -99,15 +106,15 @@ fn exited(run: &RunId, code: u8) -> TaskUpdate {
     }
 }
 
-fn began(run: &RunId) -> TaskUpdate {
+fn began(run: &RunId) -> ExtendedUpdate {
     ended(run, TaskPhase::Running, None, None)
 }
 
-fn killed(run: &RunId) -> TaskUpdate {
+fn killed(run: &RunId) -> ExtendedUpdate {
     ended(run, TaskPhase::Killed, Some(Code::KilledByFramework), None)
 }
 
-fn evicted(run: &RunId) -> TaskUpdate {
+fn evicted(run: &RunId) -> ExtendedUpdate {
     ended(run, TaskPhase::Killed, Some(Code::Evicted), None)
 }
 
@@ -289,7 +296,7 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
     let words = spec.command.clone();
     let job = Queue::check(spec, String::new(), 1, NOW).expect("a job");
     crate::task_spec::check_task(&job).expect("a task");
-    let task = crate::task_spec::task_spec(&job);
+    let task = crate::task_spec::task_spec(&job).base;
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);

@@ -262,7 +262,7 @@ async fn start_grant(
         &chosen.devices,
     )?;
     backend.on_reserved(uid_of(pod));
-    send(shared, run, grant.launch(spot, claim, launch));
+    send(shared, run, grant.launch_extended(spot, claim, launch));
     Ok(())
 }
 

@@ -29,12 +29,13 @@ fn launch(id: &str, claim: &str) -> RunInfo {
     }
 }
 
-fn status(id: &str, sequence: u64, phase: TaskPhase) -> TaskUpdate {
+fn status(id: &str, sequence: u64, phase: TaskPhase) -> ExtendedUpdate {
     TaskUpdate {
         sequence,
         phase,
         ..lost_update(&RunInfo::unknown(run(id)))
     }
+    .into()
 }
 
 fn view_with_claim() -> View {

@@ -386,7 +386,7 @@ fn by_links<'a>(
     links: &[[DeviceId; 2]],
     needed: usize,
 ) -> Vec<&'a DeviceShare> {
-    if connected::is_weighted(links) {
+    if crate::legacy::links::is_weighted(links) {
         // For lack of links, they would otherwise be the first choice of a task with one GPU.
         let (instances, whole) = single.into_iter().partition(|it| it.is_mig_instance());
         return [connected::best_first(whole, links, needed), instances].concat();

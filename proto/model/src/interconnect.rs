@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use crate::device::{Device, DeviceId};
+use crate::legacy::links::{self, Link};
 use crate::resources::Inventory;
 use crate::topology::{Node, Topology};
 
@@ -126,8 +127,8 @@ fn weighted(gpus: &[Gpu<'_>], min_weight: usize) -> Vec<[DeviceId; 2]> {
     // A repeated first pair marks the list as weighted.
     let is_flat = pairs.first().is_some_and(|(score, _)| scaled(*score) == 1);
     let times = |score| scaled(score).saturating_mul(if is_flat { 2 } else { 1 });
-    let pairs = pairs.into_iter();
-    pairs
-        .flat_map(|(score, pair)| std::iter::repeat_n(pair, times(score)))
-        .collect()
+    links::write(pairs.iter().map(|(score, pair)| Link {
+        pair,
+        weight: times(*score),
+    }))
 }

@@ -14,11 +14,15 @@ pub mod counters;
 pub mod counts;
 pub mod cpu_set;
 pub mod demand;
+pub mod details;
 pub mod device;
+mod extended;
 pub mod fit;
 pub mod fraction;
 pub mod ids;
 mod interconnect;
+#[doc(hidden)]
+pub mod legacy;
 pub mod offer;
 pub mod partition;
 pub mod ports;
@@ -40,6 +44,9 @@ pub use counters::Counters;
 pub use counts::{Amounts, Counts};
 pub use cpu_set::CpuSet;
 pub use demand::{Claim, Demand, DeviceWant, Shape};
+pub use details::{
+    ClaimDetails, Extended, ExtendedSpec, ExtendedStatus, StatusDetails, TaskDetails,
+};
 pub use device::{ClassPath, Device, DeviceId, DeviceShare};
 pub use fit::{Miss, fit, fit_on};
 pub use ids::{

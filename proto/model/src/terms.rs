@@ -3,13 +3,13 @@
 //! Most claims use the defaults, which [`Terms`] stores without allocating.
 
 use std::collections::BTreeSet;
-use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
 
 use serde::{Deserialize, Serialize};
 
 use crate::constraints::Constraints;
+use crate::extended::Extended;
 use crate::ids::ClaimId;
 use crate::time::Span;
 
@@ -156,40 +156,52 @@ impl ClaimTerms {
     }
 }
 
-static DEFAULT_TERMS: LazyLock<ClaimTerms> = LazyLock::new(ClaimTerms::default);
+/// The terms that [`ClaimTerms`] cannot hold; see [`details`](crate::details).
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ClaimDetails {}
+
+/// The terms of a claim with their details.
+pub type ExtendedTerms = Extended<ClaimTerms, ClaimDetails>;
+
+static DEFAULT_TERMS: LazyLock<ExtendedTerms> = LazyLock::new(ExtendedTerms::default);
 
 /// Terms that are shared by a claim and all that runs for it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Terms(Option<Arc<ClaimTerms>>);
+pub struct Terms(Option<Arc<ExtendedTerms>>);
 
 impl Deref for Terms {
     type Target = ClaimTerms;
 
     fn deref(&self) -> &ClaimTerms {
-        self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
+        &self.extended().base
     }
 }
 
 impl From<ClaimTerms> for Terms {
     fn from(terms: ClaimTerms) -> Self {
-        Self((terms != *DEFAULT_TERMS).then(|| Arc::new(terms)))
+        Self::new(terms.into())
     }
 }
 
 impl Terms {
+    /// Shares these terms and details.
+    #[must_use]
+    pub fn new(terms: ExtendedTerms) -> Self {
+        Self((terms != *DEFAULT_TERMS).then(|| Arc::new(terms)))
+    }
+
+    /// The terms with their details.
+    #[must_use]
+    pub fn extended(&self) -> &ExtendedTerms {
+        self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
+    }
+
     /// Whether all terms have their defaults.
     #[must_use]
     pub fn are_usual(&self) -> bool {
         self.0.is_none()
-    }
-}
-
-impl Hash for Terms {
-    /// Default terms are not hashed, so records from older releases keep their hash.
-    fn hash<H: Hasher>(&self, hash: &mut H) {
-        if let Some(terms) = &self.0 {
-            terms.hash(hash);
-        }
     }
 }

@@ -11,6 +11,7 @@
 pub mod claim;
 mod container;
 mod counters;
+mod details;
 pub mod device;
 mod extras;
 pub mod faults;
@@ -31,6 +32,11 @@ pub mod topology;
 
 pub use claim::{read_claim, read_claims, write_claim};
 pub use container::{read_group, write_container, write_group};
+pub use details::{
+    complete_status_details, read_exec_failure, read_extended_spec, read_extended_status,
+    read_status_details, write_exec_failure, write_extended_spec, write_extended_status,
+    write_status_details,
+};
 pub use device::{read_device, read_share, read_want, write_device, write_share, write_want};
 pub use extras::{
     read_extras_change, read_role_extras, read_root_extras, write_role_settings,

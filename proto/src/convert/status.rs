@@ -207,5 +207,6 @@ pub fn write_status(framework: FrameworkId, status: &Status, agent: String) -> w
         coalesced: status.coalesced,
         resized: status.resized,
         agent_id: agent,
+        details: None,
     }
 }

@@ -234,5 +234,6 @@ pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
         stdin: spec.stdin,
         terminal: spec.terminal,
         end_with_device: spec.end_with_device,
+        details: None,
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::text::BadText;
-use mete_model::{ClaimTerms, Constraints, Sets, Span, Terms};
+use mete_model::{ClaimDetails, ClaimTerms, Constraints, Extended, Sets, Span, Terms};
 
 use super::faults::{At, Faults};
 use super::ids::read_claim_id;
@@ -41,7 +41,7 @@ pub fn read_terms(
     } else {
         Some(read_sets(&terms.sets, terms.sets_needed, at, faults)?)
     };
-    Some(Terms::from(ClaimTerms {
+    let base = ClaimTerms {
         min: terms.min.max(1),
         band: band?.unwrap_or(default.band),
         reserve_after: terms.reserve_after_ms.map(Span),
@@ -52,7 +52,9 @@ pub fn read_terms(
         sets,
         shortest: terms.shortest_ms.map(Span),
         barrier: terms.barrier,
-    }))
+    };
+    let details = ClaimDetails::default();
+    Some(Terms::new(Extended { base, details }))
 }
 
 /// Writes terms, or `None` for the defaults.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::legacy::links::{self, Link};
 use mete_model::text::BadText;
 use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Layout, Local, NodeMemory, Pages, Topology};
@@ -188,12 +189,15 @@ pub fn read_topology(
     let mut id = |id: &str| parsed(DeviceId::new(id), at.field("links"), faults);
     let links = topology.links.iter();
     let links: Option<Vec<_>> = links
-        .map(|it| Some(vec![[id(&it.one)?, id(&it.other)?]; weight(it)]))
+        .map(|it| Some(([id(&it.one)?, id(&it.other)?], weight(it))))
         .collect();
     let disk = |disk| read_disk(disk, at.field("disks"), faults);
     let disks: Option<_> = topology.disks.into_iter().map(disk).collect();
     Some(Some(Arc::new(Topology {
-        links: links?.concat(),
+        links: links::write(links?.iter().map(|(pair, weight)| Link {
+            pair,
+            weight: *weight,
+        })),
         disks: disks?,
         cores: cores?,
         nodes: nodes?,
@@ -278,10 +282,10 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         id: id.as_str().to_owned(),
         nodes: nodes.clone(),
     };
-    let link = |repeats: &[[DeviceId; 2]]| wire::DeviceLink {
-        one: repeats[0][0].to_string(),
-        other: repeats[0][1].to_string(),
-        weight: u32::try_from(repeats.len())
+    let link = |link: Link<'_>| wire::DeviceLink {
+        one: link.pair[0].to_string(),
+        other: link.pair[1].to_string(),
+        weight: u32::try_from(link.weight)
             .ok()
             .filter(|it| *it > 1)
             .unwrap_or(0),
@@ -293,7 +297,7 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         node: disk.node,
     };
     wire::Topology {
-        links: topology.links.chunk_by(PartialEq::eq).map(link).collect(),
+        links: links::read_exact(&topology.links).map(link).collect(),
         disks: topology.disks.iter().map(disk).collect(),
         cores: topology.cores.iter().map(core).collect(),
         nodes: topology.nodes.iter().map(node).collect(),

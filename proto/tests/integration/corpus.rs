@@ -526,6 +526,7 @@ fn ended_elements() -> Vec<Sample> {
             node_address: "10.0.0.7:7444".to_owned(),
         }],
         elements: vec![batch::v1::EndedElement {
+            details: None,
             position: 3,
             attempt: 2,
             place: 0,

@@ -8,7 +8,9 @@ use mete_cli::error::exit;
 use mete_cli::jobs::state_name;
 use mete_cli::output::shared::{exit_code, exit_signal};
 use mete_cli::output::view;
+use mete_model::details::ExecFailure;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
+use mete_proto::convert::complete_status_details;
 
 /// The exit code after Ctrl-C: 128 + SIGINT.
 pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
@@ -39,8 +41,7 @@ struct Termination<'a> {
     signal: Option<u32>,
     /// The reason code.
     reason: &'a str,
-    /// The agent's message.
-    message: &'a str,
+    exec_failure: Option<ExecFailure>,
 }
 
 fn of(end: &Termination<'_>) -> JobExit {
@@ -61,7 +62,7 @@ fn of(end: &Termination<'_>) -> JobExit {
                     code: small(code),
                     by: ExitSource::Command,
                 },
-                _ if end.reason == "EXEC_FAILED" => mete(not_executed(end.message)),
+                _ if end.reason == "EXEC_FAILED" => mete(not_executed(end.exec_failure)),
                 _ if NEVER_RAN.contains(&end.reason) => mete(exit::METE_FAILED),
                 _ => mete(exit::FAILED),
             }
@@ -82,15 +83,11 @@ const NEVER_RAN: [&str; 5] = [
 
 /// The shell's exit code for a failed exec: 127 if the command was not found, otherwise 126.
 #[must_use]
-pub fn not_executed(message: &str) -> u8 {
-    if message.starts_with("change directory") || message.starts_with("open the output file") {
-        return exit::METE_FAILED;
-    }
-    let missing = ["os error 2)", "No such file", "not found"];
-    if missing.iter().any(|word| message.contains(word)) {
-        exit::COMMAND_NOT_FOUND
-    } else {
-        exit::NOT_EXECUTABLE
+pub fn not_executed(failure: Option<ExecFailure>) -> u8 {
+    match failure {
+        Some(ExecFailure::NotFound) => exit::COMMAND_NOT_FOUND,
+        Some(ExecFailure::Setup) => exit::METE_FAILED,
+        Some(_) | None => exit::NOT_EXECUTABLE,
     }
 }
 
@@ -102,7 +99,12 @@ pub fn of_element(element: &Element) -> JobExit {
         code: exit_code(&element.exit),
         signal: exit_signal(&element.exit),
         reason: &element.reason,
-        message: &element.message,
+        exec_failure: complete_status_details(
+            element.details.as_deref(),
+            &element.reason,
+            &element.message,
+        )
+        .exec_failure,
     })
 }
 
@@ -115,7 +117,7 @@ pub fn of_row(row: &JobRow) -> JobExit {
         code: (row.exit_code != 0).then_some(row.exit_code),
         signal: (row.exit_signal != 0).then_some(row.exit_signal),
         reason: &row.reason,
-        message: "",
+        exec_failure: None,
     })
 }
 
@@ -151,7 +153,7 @@ mod tests {
             code,
             signal,
             reason,
-            message: "",
+            exec_failure: None,
         };
         let check = |end: Termination<'_>, code, by| {
             assert_eq!(of(&end), JobExit { code, by }, "{end:?}");
@@ -182,7 +184,15 @@ mod tests {
             ("PREPARE_FAILED", "cgroup: busy", 125),
         ] {
             let failed = end(Failed, None, None, reason);
-            check(Termination { message, ..failed }, code, Mete);
+            let exec_failure = complete_status_details(None, reason, message).exec_failure;
+            check(
+                Termination {
+                    exec_failure,
+                    ..failed
+                },
+                code,
+                Mete,
+            );
         }
     }
 }

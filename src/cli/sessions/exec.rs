@@ -117,7 +117,7 @@ fn why_not(error: CliError) -> CliError {
     }
     // Skip the task name that prefixes the message.
     let said = error.message.split_once(": ").map(|(_, said)| said);
-    let exit = not_executed(said.unwrap_or_default());
+    let exit = not_executed(said.map(mete_model::legacy::status::read_exec_failure));
     error.exit(exit)
 }
 

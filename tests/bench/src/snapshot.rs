@@ -15,8 +15,8 @@ use mete_broker::store::Applied;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
 use mete_model::{
-    AgentId, Bytes, Code, FrameworkId, MilliCpu, NodeKey, Resources, RolePath, RunId, Status,
-    StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Bytes, Code, ExtendedSpec, ExtendedStatus, FrameworkId, MilliCpu, NodeKey, Resources,
+    RolePath, RunId, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
 };
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{Caller, Command, Stamped, State};
@@ -197,10 +197,10 @@ impl Filled {
                 ..FrameworkSettings::default()
             },
         }))?;
-        let spec = Arc::new(TaskSpec {
+        let spec = Arc::new(ExtendedSpec::from(TaskSpec {
             command: vec!["render".to_owned(), "x".repeat(200)],
             ..TaskSpec::default()
-        });
+        }));
         for agent in 0..agents {
             filled.apply(Command::AdmitAgent(AdmitAgent {
                 agent: agent_id(agent),
@@ -227,7 +227,7 @@ impl Filled {
         Ok(began.elapsed())
     }
 
-    fn launch(&mut self, agent: u32, role: &RolePath, spec: &Arc<TaskSpec>) -> Outcome {
+    fn launch(&mut self, agent: u32, role: &RolePath, spec: &Arc<ExtendedSpec>) -> Outcome {
         let resources = Resources {
             cpu: MilliCpu(50),
             memory: Bytes(10 << 20),
@@ -255,18 +255,20 @@ impl Filled {
 
     fn report(&mut self, agent: u32, sequence: u64, phase: TaskPhase) -> Outcome<Duration> {
         let framework = self.caller.framework;
-        let status = |run| Status {
-            run,
-            sequence,
-            phase,
-            reason: None,
-            message: String::new(),
-            source: StatusSource::Agent,
-            at: Timestamp(1),
-            exit: None,
-            usage: None,
-            coalesced: false,
-            resized: 0,
+        let status = |run| {
+            ExtendedStatus::from(Status {
+                run,
+                sequence,
+                phase,
+                reason: None,
+                message: String::new(),
+                source: StatusSource::Agent,
+                at: Timestamp(1),
+                exit: None,
+                usage: None,
+                coalesced: false,
+                resized: 0,
+            })
         };
         let statuses = runs(agent)?.into_iter().map(|run| (framework, status(run)));
         self.apply(Command::RecordStatuses {

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use mete_model::details::GpuUsage;
 use mete_model::{DeviceId, DeviceShare};
-use mete_proto::gpu_usage::GpuUsage;
 use mete_proto::node::v1::DeviceLoad;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

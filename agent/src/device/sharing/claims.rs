@@ -149,16 +149,20 @@ fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
         .holds
         .iter()
         .filter_map(|it| Some((it, it.pod.get()?)));
-    let run = runs.rfind(|(_, pod)| pod.claimed.iter().any(|it| it.claim == claim));
+    let run = runs.rfind(|(_, pod)| pod.claimed.values().any(|it| it.claim == claim));
     let (hold, pod) =
         run.ok_or("mete has not granted the claim's devices to a pod on this node")?;
-    for device in pod.claimed.iter().filter(|it| it.claim == claim).cloned() {
-        if let Some(other) = usage.records.of_device(&device.id).next() {
+    for (id, device) in pod
+        .claimed
+        .clone()
+        .into_iter()
+        .filter(|(_, it)| it.claim == claim)
+    {
+        if let Some(other) = usage.records.of_device(&id).next() {
             return Err(other.describe());
         }
-        let share = hold.shares.iter().find(|it| it.id == device.id);
-        let share =
-            share.ok_or_else(|| format!("mete has not granted {} to the pod", device.id))?;
+        let share = hold.shares.iter().find(|it| it.id == id);
+        let share = share.ok_or_else(|| format!("mete has not granted {id} to the pod"))?;
         let via = Via::Claim {
             uid: device.claim,
             request: device.request,

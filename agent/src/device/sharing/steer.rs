@@ -3,14 +3,15 @@
 //! `GetPreferredAllocation` does not name the pod. But the kubelet admits one pod at a time and
 //! lists it as active beforehand, so it is the only active pod whose devices are not yet assigned.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mete_model::{ClassPath, DeviceId};
-use mete_proto::kubelet::devices::{ClaimedDevice, resource_of};
-use mete_proto::kubelet::{POD_UID, is_pod};
+use mete_model::details::ClaimedDevice;
+use mete_model::{ClassPath, DeviceId, legacy};
+use mete_proto::kubelet::devices::resource_of;
+use mete_proto::kubelet::is_pod;
 use tokio::time::Instant;
 
 use super::records::Records;
@@ -33,7 +34,7 @@ pub(crate) struct PodRun {
     name: String,
     /// The classes that its containers request as extended resources.
     classes: BTreeSet<ClassPath>,
-    pub(super) claimed: Vec<ClaimedDevice>,
+    pub(super) claimed: BTreeMap<DeviceId, ClaimedDevice>,
     /// The kubelet has assigned all its extended resources.
     admitted: AtomicBool,
 }
@@ -46,29 +47,23 @@ impl PodRun {
             .containers
             .as_ref()
             .filter(|_| is_pod(&start.spec))?;
-        let label = |name| {
-            start
-                .labels
-                .get(name)
-                .or(start.spec.labels.get(name))
-                .cloned()
-        };
+        let pod = legacy::task::pod(&start.spec, &start.labels);
         Some(Self {
-            uid: label(POD_UID).unwrap_or_else(|| start.key.run.task.to_string()),
-            namespace: label("namespace").unwrap_or_default(),
-            name: label("pod").unwrap_or_default(),
+            uid: pod.uid.unwrap_or_else(|| start.key.run.task.to_string()),
+            namespace: pod.namespace.unwrap_or_default(),
+            name: pod.name.unwrap_or_default(),
             classes: group
                 .all()
                 .flat_map(|it| &it.devices)
                 .map(|it| it.class.clone())
                 .collect(),
-            claimed: ClaimedDevice::all(&start.spec).collect(),
+            claimed: pod.devices,
             admitted: AtomicBool::new(false),
         })
     }
 
     pub(super) fn claims(&self, id: &DeviceId) -> bool {
-        self.claimed.iter().any(|it| it.id == *id)
+        self.claimed.contains_key(id)
     }
 }
 

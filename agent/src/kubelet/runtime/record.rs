@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 
 use mete_common::fs;
+use mete_model::legacy;
 use mete_proto::internal::v1::{CheckpointRun, ShimHeld};
-use mete_proto::kubelet::POD_UID;
 use prost::Message;
 
 use crate::cgroup::{Limits, PodGrant};
@@ -45,11 +45,8 @@ pub(super) struct Record {
 /// The kubelet's UID of a launch's pod; `None` if it cannot be part of a cgroup's name.
 pub(super) fn pod_uid(launch: &Launch) -> Option<String> {
     let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-    let uid = start
-        .spec
-        .labels
-        .get(POD_UID)
-        .map_or(start.key.run.task.as_str(), String::as_str);
+    let pod = legacy::task::pod(&start.spec, &start.labels);
+    let uid = pod.uid.as_deref().unwrap_or(start.key.run.task.as_str());
     crate::cgroup::check_name(uid)
         .is_ok()
         .then(|| uid.to_owned())

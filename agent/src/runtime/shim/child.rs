@@ -9,7 +9,8 @@ use std::io::{self, IoSlice, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-use mete_proto::exec::Redirect;
+use mete_model::details::Redirect;
+use mete_proto::exec::open_output;
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,
 };
@@ -286,15 +287,15 @@ fn connect<Fd: AsFd>(stdin: Option<Fd>, stdout: Fd, stderr: Fd) -> io::Result<()
 
 /// Replaces stdout and stderr with files, if the spec asks for that.
 fn redirect(spec: &ShimSpec) -> io::Result<()> {
-    let redirect = Redirect {
-        stdout: spec.redirect_stdout,
-        stderr: spec.redirect_stderr,
-        append: spec.redirect_append,
-    };
+    let redirect = Redirect::new(
+        spec.redirect_stdout,
+        spec.redirect_stderr,
+        spec.redirect_append,
+    );
     if redirect.stdout {
         super::batch_script::prepare(&spec.environment)?;
     }
-    let (stdout, stderr) = redirect.open(|name| spec.environment.get(name))?;
+    let (stdout, stderr) = open_output(redirect, |name| spec.environment.get(name))?;
     stdout.map(rustix::stdio::dup2_stdout).transpose()?;
     stderr.map(rustix::stdio::dup2_stderr).transpose()?;
     Ok(())

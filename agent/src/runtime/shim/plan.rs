@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use mete_model::legacy;
 use mete_proto::internal::v1::ShimSpec;
 use rustix::fs::Mode;
 use rustix::process::Gid;
@@ -60,8 +61,7 @@ impl Plan {
         let file = |group: &Path, name| c_path("enter cgroup", group.join(name));
         let resctrl =
             (!spec.cache_group.is_empty()).then(|| file(spec.cache_group.as_ref(), "tasks"));
-        let umask = spec.environment.get(mete_client::security::UMASK_VARIABLE);
-        let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
+        let umask = legacy::task::umask(&spec.environment);
         let groups = spec.user.iter().flat_map(|user| &user.groups);
         Ok(Self {
             shim_pid: std::process::id(),

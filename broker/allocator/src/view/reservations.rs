@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::fit::carve_on;
 use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{
-    AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Shape, Span, Timestamp,
+    AgentId, ClaimId, FrameworkId, Resources, RolePath, Shape, Span, Terms, Timestamp,
 };
 
 use super::kinds::{Amounts, add, amount, set};
@@ -447,12 +447,10 @@ impl View {
     ) -> Option<Span> {
         let (id, claim) = requester.claim?;
         let shortest = claim.terms.shortest?;
-        let terms = ClaimTerms {
-            shortest: None,
-            ..ClaimTerms::clone(&claim.terms)
-        };
+        let mut terms = claim.terms.extended().clone();
+        terms.shortest = None;
         let whole = ClaimView {
-            terms: terms.into(),
+            terms: Terms::new(terms),
             ..claim.clone()
         };
         let requester = Requester {

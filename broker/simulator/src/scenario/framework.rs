@@ -13,8 +13,8 @@ use mete_broker::session::framework::{FrameworkOutbox, FrameworkQueue};
 use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_model::task::FakeTask;
 use mete_model::{
-    Claim, ClaimId, Code, FrameworkId, OfferId, RolePath, RunId, Span, Status, TaskId, TaskPhase,
-    TaskSpec, Timestamp,
+    Claim, ClaimId, Code, ExtendedSpec, FrameworkId, OfferId, RolePath, RunId, Span, Status,
+    TaskId, TaskPhase, TaskSpec, Timestamp,
 };
 use mete_proto::convert::{At, read_resources, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
@@ -477,8 +477,8 @@ fn read_id(id: types::OfferId) -> OfferId {
     }
 }
 
-fn spec(work: &Work) -> TaskSpec {
-    TaskSpec {
+fn spec(work: &Work) -> ExtendedSpec {
+    ExtendedSpec::from(TaskSpec {
         command: vec!["simulated".to_owned()],
         time_limit: work.time_limit,
         fake: FakeTask {
@@ -486,5 +486,5 @@ fn spec(work: &Work) -> TaskSpec {
             exit_code: 0,
         },
         ..TaskSpec::default()
-    }
+    })
 }

@@ -11,7 +11,7 @@ use mete_agent::core::{
     StartTask,
 };
 use mete_agent::link::wire::incoming;
-use mete_model::{Inventory, NodeKey, Resources, Span, Status, Timestamp};
+use mete_model::{ExtendedStatus, Inventory, NodeKey, Resources, Span, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_state::command::{AdmitAgent, HeldRun};
 
@@ -440,7 +440,11 @@ impl World {
         }
     }
 
-    fn send_statuses(&mut self, agent: usize, statuses: Vec<(mete_model::FrameworkId, Status)>) {
+    fn send_statuses(
+        &mut self,
+        agent: usize,
+        statuses: Vec<(mete_model::FrameworkId, ExtendedStatus)>,
+    ) {
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };

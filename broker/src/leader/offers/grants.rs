@@ -9,10 +9,10 @@
 //! An adopted pod is already on its node, so it skips all but the first check, and offers give way.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mete_allocator::{Bound, Direct, DirectRequest, Short, Withheld};
 use mete_model::quota::Charge;
-use mete_model::task::ADOPTED;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
 
@@ -199,16 +199,16 @@ impl Offers {
         if self.stopped {
             return Err(offers_stopped_refusal());
         }
-        let is_adopted = cx.state.adopts_growth(run, &resources);
-        let adopted = is_adopted.then(|| (ADOPTED.to_owned(), String::new()));
+        let mut spec = run.spec.clone();
+        Arc::make_mut(&mut spec).details.adopted = cx.state.adopts_growth(run, &resources);
         let launch = AcceptLaunch {
             run: run.id.clone(),
             claim: None,
             agent: Some(run.agent),
             resources,
-            spec: run.spec.clone(),
+            spec,
             environment: BTreeMap::new(),
-            labels: adopted.into_iter().collect(),
+            labels: BTreeMap::new(),
             replaces: None,
         };
         let mut grant = Grant {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{
-    AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, FrameworkId, Inventory, MilliCpu, NodeKey,
-    OfferId, Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase,
-    TaskSpec, Timestamp,
+    AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, ExtendedSpec, ExtendedStatus, FrameworkId,
+    Inventory, MilliCpu, NodeKey, OfferId, Resources, RolePath, RunId, Shape, Span, Status,
+    StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
 };
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
@@ -539,7 +539,7 @@ impl World {
         launched(self.call(framework, FrameworkAction::Accept(accept)))
     }
 
-    pub(super) fn status(&mut self, agent: &Agent, of: FrameworkId, status: Status) {
+    pub(super) fn status(&mut self, agent: &Agent, of: FrameworkId, status: ExtendedStatus) {
         self.step(vec![Event::AgentStatuses {
             link: agent.link,
             statuses: vec![(of, status)],
@@ -603,10 +603,10 @@ pub(super) fn launch(name: &str, of_claim: &str, milli: u64) -> AcceptLaunch {
         claim: Some(ClaimId::new(of_claim).unwrap()),
         agent: None,
         resources: cpu(milli),
-        spec: Arc::new(TaskSpec {
+        spec: Arc::new(ExtendedSpec::from(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        }),
+        })),
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,
@@ -635,8 +635,8 @@ pub(super) fn gang_claim(id: &str, in_role: &str, count: u32) -> Claim {
     }
 }
 
-pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
-    Status {
+pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> ExtendedStatus {
+    ExtendedStatus::from(Status {
         run: run(name),
         sequence,
         phase,
@@ -648,7 +648,7 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+    })
 }
 
 fn open(

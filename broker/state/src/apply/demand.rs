@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mete_model::quota::Band;
-use mete_model::{Claim, ClaimId, ClaimTerms, Code, FrameworkId, RolePath, Terms};
+use mete_model::{Claim, ClaimId, Code, FrameworkId, RolePath, Terms};
 
 use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
@@ -110,10 +110,9 @@ impl State {
         if claim.terms.band <= highest {
             return claim.terms.clone();
         }
-        Terms::from(ClaimTerms {
-            band: highest,
-            ..ClaimTerms::clone(&claim.terms)
-        })
+        let mut terms = claim.terms.extended().clone();
+        terms.band = highest;
+        Terms::new(terms)
     }
 
     pub(crate) fn highest_band(&self, role: &RolePath) -> Band {

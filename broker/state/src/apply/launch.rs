@@ -10,8 +10,8 @@ use std::sync::Arc;
 use mete_model::quota::Charge;
 use mete_model::resources::Shortage;
 use mete_model::{
-    AgentId, ClaimId, Code, Counters, Counts, FrameworkId, GrantId, Resources, RunId, TaskSpec,
-    Terms,
+    AgentId, ClaimId, Code, Counters, Counts, ExtendedSpec, FrameworkId, GrantId, Resources, RunId,
+    TaskDetails, Terms,
 };
 
 use super::role_tree::{self, Limit};
@@ -153,7 +153,7 @@ fn validate(launches: &[&Launch]) -> Result<(), Rejection> {
     let tasks = launches.iter().flat_map(|launch| &launch.tasks);
     faults.list("launches", tasks.clone().count(), TASKS_OF_A_LAUNCH);
     let mut runs: BTreeSet<&RunId> = BTreeSet::new();
-    let mut last: Option<&Arc<TaskSpec>> = None;
+    let mut last: Option<&Arc<ExtendedSpec>> = None;
     for (at, task) in tasks.enumerate() {
         let field = format!("launches[{at}]");
         if task.run.attempt == 0 {
@@ -645,6 +645,9 @@ fn terms_of(state: &State, framework: FrameworkId, claim: Option<&ClaimId>) -> T
 impl State {
     /// Stores a run, sharing its strings with other records, and books its resources.
     pub(crate) fn put_run(&mut self, mut run: Run) {
+        if self.level() < crate::DETAILS_LEVEL && run.spec.details != TaskDetails::default() {
+            run.spec = Arc::new(run.spec.base.clone().into());
+        }
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);
         let roles = framework.map(|framework| &framework.settings.roles);

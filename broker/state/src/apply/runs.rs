@@ -6,7 +6,7 @@
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use mete_model::{Code, FrameworkId, RunId, Status, StatusSource, TaskPhase};
+use mete_model::{Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
 use super::{ApplyContext, gates, replace, resize};
 use crate::effect::{Change, Effect};
@@ -22,7 +22,7 @@ pub(crate) fn record(
     state: &mut State,
     ctx: &mut ApplyContext,
     framework: FrameworkId,
-    status: Status,
+    status: ExtendedStatus,
 ) {
     let ended_framework = state.tombstones.contains_key(&framework);
     let runs = state.runs.get_mut(&framework);
@@ -78,7 +78,7 @@ pub(crate) fn record(
 }
 
 /// Applies a status to the run. Returns whether it is terminal.
-fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
+fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: ExtendedStatus) -> bool {
     // Phases only advance, even for a status that was in flight when a kill advanced the run.
     if !status.phase.is_terminal() {
         status.phase = status.phase.max(run.phase);
@@ -117,7 +117,7 @@ fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
 }
 
 /// Whether the status proves that the run started.
-fn was_started(status: &Status) -> bool {
+fn was_started(status: &ExtendedStatus) -> bool {
     status.phase == TaskPhase::Running || status.exit.is_some()
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn lose(
     } else {
         StatusSource::Master
     };
-    let status = Status {
+    let status = ExtendedStatus::from(Status {
         run: run.clone(),
         sequence: sequence.saturating_add(1),
         phase: TaskPhase::Lost,
@@ -150,7 +150,7 @@ pub(crate) fn lose(
         usage: None,
         coalesced: false,
         resized: 0,
-    };
+    });
     record(state, ctx, framework, status);
 }
 

@@ -3,7 +3,7 @@
 //! No status is refused, because that would block the agent's stream. A duplicate is confirmed
 //! again, an unknown run is discarded, and a long message is truncated.
 
-use mete_model::{AgentId, Code, FrameworkId, Status};
+use mete_model::{AgentId, Code, ExtendedStatus, FrameworkId, StatusDetails};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs};
@@ -15,13 +15,13 @@ use crate::state::{Preview, State};
 #[derive(Debug)]
 pub(crate) struct Record<'a> {
     agent: AgentId,
-    statuses: &'a [(FrameworkId, Status)],
+    statuses: &'a [(FrameworkId, ExtendedStatus)],
 }
 
 pub(crate) fn record<'a>(
     state: &State,
     agent: AgentId,
-    statuses: &'a [(FrameworkId, Status)],
+    statuses: &'a [(FrameworkId, ExtendedStatus)],
 ) -> Result<Record<'a>, Rejection> {
     let mut faults = Faults::default();
     faults.list("statuses", statuses.len(), ITEMS_OF_A_CALL);
@@ -47,7 +47,12 @@ enum StatusKind {
     Stray,
 }
 
-fn classify(state: &State, agent: AgentId, framework: FrameworkId, status: &Status) -> StatusKind {
+fn classify(
+    state: &State,
+    agent: AgentId,
+    framework: FrameworkId,
+    status: &ExtendedStatus,
+) -> StatusKind {
     let stray = if status.phase.is_terminal() {
         StatusKind::Old(status.sequence)
     } else {
@@ -84,6 +89,9 @@ impl Plan for Record<'_> {
                 StatusKind::New => {
                     let mut status = status.clone();
                     truncate(&mut status.message);
+                    if state.level() < crate::DETAILS_LEVEL {
+                        status.details = StatusDetails::default();
+                    }
                     runs::record(state, ctx, framework, status);
                 }
                 StatusKind::Old(sequence) => forget = sequence,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{FrameworkId, RunId, Span, TaskPhase, TaskSpec};
+use mete_model::{ExtendedSpec, FrameworkId, RunId, Span, TaskPhase};
 
 use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;
@@ -46,7 +46,7 @@ impl Plan for RecordTimeLimit<'_> {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The elements of an array share one spec, and go on sharing one.
-        let mut previous: Option<(Arc<TaskSpec>, Arc<TaskSpec>)> = None;
+        let mut previous: Option<(Arc<ExtendedSpec>, Arc<ExtendedSpec>)> = None;
         for id in self.runs {
             let runs = state.runs.get_mut(&self.framework);
             let run = runs.and_then(|runs| runs.get_mut(id));
@@ -57,10 +57,11 @@ impl Plan for RecordTimeLimit<'_> {
             let run = Arc::make_mut(run);
             let spec = match previous.take() {
                 Some((old, new)) if old == run.spec => new,
-                Some(_) | None => Arc::new(TaskSpec {
-                    time_limit: self.limit,
-                    ..TaskSpec::clone(&run.spec)
-                }),
+                Some(_) | None => {
+                    let mut spec = ExtendedSpec::clone(&run.spec);
+                    spec.time_limit = self.limit;
+                    Arc::new(spec)
+                }
             };
             previous = Some((std::mem::replace(&mut run.spec, Arc::clone(&spec)), spec));
             let mut labels = run.labels.to_map();

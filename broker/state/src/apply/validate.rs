@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::quantity::LARGEST;
 use mete_model::{
-    Claim, Code, Container, ContainerGroup, Counts, Inventory, Resources, Sets, Shape, TaskSpec,
-    cpu_set, device,
+    Claim, Code, Container, ContainerGroup, Counts, ExtendedSpec, Inventory, Resources, Sets,
+    Shape, cpu_set, device,
 };
 
 use crate::limits::{
@@ -281,7 +281,7 @@ impl Faults {
         }
     }
 
-    pub(crate) fn spec(&mut self, field: &str, spec: &TaskSpec) {
+    pub(crate) fn spec(&mut self, field: &str, spec: &ExtendedSpec) {
         self.labels(&format!("{field}.labels"), &spec.labels);
         for bad in spec.partition.faults() {
             let part = match bad.part {

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, MilliCpu, NodeKey, Resources,
-    RolePath, RunId, Shape, Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
+    AgentId, Claim, ClaimId, Code, ExtendedSpec, ExtendedStatus, FrameworkId, GrantId, Inventory,
+    MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, Status, StatusSource, TaskPhase,
+    Timestamp,
 };
 use uuid::Uuid;
 
@@ -63,7 +64,7 @@ fn launch(run: &str, set: &str) -> Command {
             run: run_id(run),
             claim: Some(ClaimId::new("c").expect("a claim id")),
             resources: cores(set),
-            spec: Arc::new(TaskSpec::default()),
+            spec: Arc::new(ExtendedSpec::default()),
             environment: BTreeMap::new(),
             labels: BTreeMap::new(),
             replaces: None,
@@ -88,8 +89,8 @@ fn claim() -> Claim {
     }
 }
 
-fn failed(run: &str) -> Status {
-    Status {
+fn failed(run: &str) -> ExtendedStatus {
+    ExtendedStatus::from(Status {
         run: run_id(run),
         sequence: 1,
         phase: TaskPhase::Failed,
@@ -101,7 +102,7 @@ fn failed(run: &str) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+    })
 }
 
 /// An agent of four cores with two live runs and one in history.

@@ -21,7 +21,9 @@ use mete_broker::format::{
 use mete_model::quota::{
     Band, Cause, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota, TicketId,
 };
-use mete_model::{Code, GrantId, MilliCpu, Resources, RunId, Span, TaskId, TaskSpec, Timestamp};
+use mete_model::{
+    Code, ExtendedSpec, GrantId, MilliCpu, Resources, RunId, Span, TaskId, TaskSpec, Timestamp,
+};
 use mete_state::command::{
     AddMaster, AdmitAgent, FrameworkSettings, HeldRun, Launch, LaunchTask, LaunchTogether,
     OpenTicket, PlacePlan, SetMaster, StoreDelete, StorePut, Subscribe,
@@ -403,7 +405,7 @@ fn time(rng: &mut Generator) -> Timestamp {
     Timestamp(rng.upto(1 << 50))
 }
 
-fn run(rng: &mut Generator, spec: &Arc<TaskSpec>) -> Box<Run> {
+fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
     let id = rng.run();
     let statuses = rng
         .list(3, Generator::status)
@@ -771,10 +773,10 @@ proptest! {
 #[test]
 fn large_launch_fits_one_message() {
     let rng = &mut Generator::new(7);
-    let spec = Arc::new(TaskSpec {
+    let spec = Arc::new(ExtendedSpec::from(TaskSpec {
         command: vec!["/bin/sh".to_owned(), "-c".to_owned(), "x".repeat(4000)],
         ..TaskSpec::default()
-    });
+    }));
     let claim = rng.claim_id();
     let tasks = (1..=10_000).map(|index| LaunchTask {
         run: RunId::new(TaskId::new(&format!("train-41[{index}]")).unwrap(), 1),
@@ -804,10 +806,10 @@ fn large_launch_fits_one_message() {
 #[test]
 fn restored_specs_are_shared() {
     let rng = &mut Generator::new(3);
-    let spec = Arc::new(TaskSpec {
+    let spec = Arc::new(ExtendedSpec::from(TaskSpec {
         command: vec!["x".repeat(100_000)],
         ..TaskSpec::default()
-    });
+    }));
     // Enough for several pieces, and each run with a spec of its own address.
     let runs: Vec<Part> = (0..4_000)
         .map(|_| Part::Run(run(rng, &Arc::new((*spec).clone()))))
@@ -896,6 +898,24 @@ fn digest_line(parts: &[Part]) -> String {
     format!("digest in form {DIGEST_VERSION}: {digest:016x}")
 }
 
+/// The dumps never change, but the types in memory do.
+fn with_current_names(line: &str) -> String {
+    let renamed = [
+        ("seat: ", "membership: "),
+        ("birth: ", "store_id: "),
+        ("said: ", "response: "),
+        ("spec: TaskSpec {", "base: TaskSpec {"),
+        ("Status {", "base: Status {"),
+        ("ClaimTerms {", "base: ClaimTerms {"),
+    ];
+    let line = line.trim();
+    let rename = |(old, new): &(&str, &str)| Some(format!("{new}{}", line.strip_prefix(old)?));
+    renamed
+        .iter()
+        .find_map(rename)
+        .unwrap_or_else(|| line.to_owned())
+}
+
 #[test]
 fn corpus_decodes_unchanged() {
     if std::env::var_os("METE_WRITE_CORPUS").is_some() {
@@ -930,8 +950,8 @@ fn corpus_decodes_unchanged() {
                 let expected = std::fs::read_to_string(file.with_extension("txt")).unwrap();
                 let now = dump(&std::fs::read(&file).unwrap());
                 // A field added later shows with its empty value; none may be lost.
-                let lines: Vec<&str> = now.lines().map(str::trim).collect();
-                for line in expected.lines().map(str::trim) {
+                let lines: Vec<String> = now.lines().map(with_current_names).collect();
+                for line in expected.lines().map(with_current_names) {
                     assert!(lines.contains(&line), "{}: lost {line}", file.display());
                 }
                 found += 1;

@@ -1,6 +1,6 @@
 use mete_proto::batch::v1::{JobState, SlurmRequest};
 use mete_sdk::model::{Bytes, MilliCpu, Resources, StatusSource, Timestamp};
-use mete_sdk::{Code, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, ExtendedUpdate, TaskPhase, TaskUpdate};
 
 use super::inventory::Node;
 use super::*;
@@ -79,7 +79,7 @@ fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
         for (at, (rank, (phase, reason))) in (1..).zip(ends) {
             assert_eq!(queue.find("1").expect("the job").state(), JobState::Running);
             let run = run_at(&first, rank).expect("a run");
-            let update = TaskUpdate {
+            let update = ExtendedUpdate::from(TaskUpdate {
                 task: run.task.clone(),
                 attempt: 1,
                 sequence: 1,
@@ -93,7 +93,7 @@ fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
                 coalesced: false,
                 agent: None,
                 claim: None,
-            };
+            });
             queue.update(&update, update.at);
             assert_eq!(queue.awaits_companions(&run), at == 1);
         }

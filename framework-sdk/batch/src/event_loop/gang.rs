@@ -143,7 +143,7 @@ impl EventLoop {
             let variables = variables.map(|(variable, value)| (variable.to_owned(), value));
             launch.environment.extend(variables);
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
-            offers.launch_as(slot, launch);
+            offers.launch_extended(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);

@@ -8,7 +8,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mete_proto::batch::v1::RunTask;
-use mete_proto::exec::{Exec, SMALL_HEAP};
+use mete_proto::exec::{SMALL_HEAP, open_output};
+use mete_sdk::model::legacy;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -104,13 +105,10 @@ pub(super) async fn sweep() -> io::Result<()> {
 /// Runs the command to completion. The task's input is a JSON map of environment variables.
 pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
     let ran = async {
-        let exec = Exec::decode(command)?;
-        let (program, arguments) = exec
-            .arguments
-            .split_first()
-            .ok_or(io::ErrorKind::NotFound)?;
+        let (exec, command) = legacy::argv::read(command);
+        let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
         let variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
-        let (stdout, stderr) = exec.redirect.open(|name| variables.get(name))?;
+        let (stdout, stderr) = open_output(exec.redirect, |name| variables.get(name))?;
         let work = task.work.clone().unwrap_or_default();
         let mut child = Command::new(program)
             .args(arguments)

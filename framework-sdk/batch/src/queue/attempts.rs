@@ -1,7 +1,7 @@
 //! The life cycle of an element's attempts: launch, statuses, and the end or retry that follows.
 
 use mete_sdk::model::{Span, StatusSource, Timestamp};
-use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::gang::running;
 use super::sessions::framework_status;
@@ -90,7 +90,7 @@ impl Queue {
     }
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
-    pub(crate) fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
+    pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         if !self.collect_end(update, now) {
             self.apply(update, now);
@@ -98,7 +98,7 @@ impl Queue {
     }
 
     /// Applies the status of an attempt.
-    pub(super) fn apply(&mut self, update: &TaskUpdate, now: Timestamp) {
+    pub(super) fn apply(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let Some((number, at)) = self.jobs.locate(&update.run()) else {
             return;
         };
@@ -183,7 +183,7 @@ impl Queue {
     pub(crate) fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
         for run in runs {
             let text = "its node was unreachable for too long".to_owned();
-            let lost = TaskUpdate {
+            let lost = ExtendedUpdate::from(TaskUpdate {
                 source: StatusSource::Master,
                 ..framework_status(
                     run,
@@ -192,7 +192,8 @@ impl Queue {
                     text,
                     now,
                 )
-            };
+                .base
+            });
             self.update(&lost, now);
             self.outbox.kill([run.clone()]);
         }
@@ -302,13 +303,14 @@ impl Queue {
 }
 
 /// Records how a run ended. A requested kill gets no reason.
-fn note_end(present: &mut Attempt, update: &TaskUpdate, cancelling: bool) {
+fn note_end(present: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
     let asked_for = |code: &Code| cancelling && *code == Code::KilledByFramework;
     let reason = update.reason.filter(|code| !asked_for(code));
     present.ended = update.at;
     present.reason = reason.map_or_else(String::new, |code| code.as_str().to_owned());
     present.message.clone_from(&update.message);
     present.usage = update.usage;
+    present.details.clone_from(&update.details);
 }
 
 /// Counts consecutive setup failures, including this attempt, and their distinct nodes.

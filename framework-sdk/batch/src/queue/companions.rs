@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, RunId, RunInfo, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
 
 use super::Queue;
 use super::sessions::framework_status;
@@ -16,10 +16,13 @@ use crate::allocation::{LABEL, read_label, run_at, split_run};
 use crate::element::{Attempt, State};
 
 /// The terminal statuses of the allocations that are ending, by first run and rank.
-pub(super) type Endings = BTreeMap<RunId, BTreeMap<usize, TaskUpdate>>;
+pub(super) type Endings = BTreeMap<RunId, BTreeMap<usize, ExtendedUpdate>>;
 
 /// The status of a whole attempt: the command's, unless a companion caused its end.
-fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Option<TaskUpdate> {
+fn combine(
+    mut ends: BTreeMap<usize, ExtendedUpdate>,
+    nodes: &[AllocatedNode],
+) -> Option<ExtendedUpdate> {
     let mut first = ends.remove(&0)?;
     if let Some(usage) = &mut first.usage {
         for other in ends.values().filter_map(|it| it.usage) {
@@ -27,7 +30,7 @@ fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Op
             usage.memory_peak = usage.memory_peak.max(other.memory_peak);
         }
     }
-    let was_killed = |it: &TaskUpdate| it.reason == Some(Code::KilledByFramework);
+    let was_killed = |it: &ExtendedUpdate| it.reason == Some(Code::KilledByFramework);
     let has_failed = first.phase == TaskPhase::Failed && first.reason != Some(Code::TimeLimit);
     let causes = ends.into_iter().filter(|(_, it)| {
         let is_loss = it.phase == TaskPhase::Lost
@@ -38,6 +41,7 @@ fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Op
         let node = nodes.get(rank).map_or("", |it| &it.node);
         first.message = format!("on node {node}: {}", cause.message);
         (first.phase, first.reason) = (cause.phase, cause.reason);
+        first.details.exec_failure = cause.details.exec_failure;
     }
     Some(first)
 }
@@ -72,7 +76,7 @@ impl Queue {
     }
 
     /// Collects the end of a run of a multi-node allocation. Returns false for other statuses.
-    pub(super) fn collect_end(&mut self, update: &TaskUpdate, now: Timestamp) -> bool {
+    pub(super) fn collect_end(&mut self, update: &ExtendedUpdate, now: Timestamp) -> bool {
         if !update.is_terminal() {
             return false;
         }

@@ -3,7 +3,7 @@
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::reuse::configures_executor;
 use super::sessions::{Upkeep, framework_status};
@@ -223,6 +223,7 @@ impl Queue {
         }
         let mut own = LaunchTemplate::of(job)
             .launch(start, node, Timestamp::default())
+            .base
             .environment;
         own.insert("METE_JOB".to_owned(), job.name.clone());
         let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
@@ -286,7 +287,7 @@ fn at_work(place: Attempt, attempt: u32, now: Timestamp) -> Attempt {
 }
 
 /// Converts a task's result to a status.
-fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
+fn ended(run: &RunId, result: &wire::TaskResult) -> ExtendedUpdate {
     use wire::Outcome;
     let number = u8::try_from(result.exit.unsigned_abs())
         .unwrap_or(u8::MAX)
@@ -319,8 +320,8 @@ fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     } else {
         result.output.clone()
     };
-    TaskUpdate {
+    ExtendedUpdate::from(TaskUpdate {
         exit,
-        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms))
-    }
+        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms)).base
+    })
 }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use mete_sdk::model::Span;
-use mete_sdk::{Code, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
 use crate::element::State;
 use crate::job::Job;
@@ -44,7 +44,7 @@ impl LostNodes {
 }
 
 /// A run that stopped itself for lack of contact was lost with its node; nobody cancelled it.
-pub(super) fn as_node_loss(update: &TaskUpdate) -> Cow<'_, TaskUpdate> {
+pub(super) fn as_node_loss(update: &ExtendedUpdate) -> Cow<'_, ExtendedUpdate> {
     let mut update = Cow::Borrowed(update);
     if update.reason == Some(Code::OutOfContact) {
         update.to_mut().phase = TaskPhase::Lost;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
 use super::dirty::DirtyRecords;
 use super::table::JobTable;
@@ -76,7 +76,7 @@ impl Warnings {
     pub(super) fn end_of(
         &mut self,
         (job, at): (u64, usize),
-        update: &TaskUpdate,
+        update: &ExtendedUpdate,
         present: &mut Attempt,
     ) -> End {
         let ticket = self.tickets.remove(&(job, at, update.attempt));

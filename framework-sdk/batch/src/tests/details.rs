@@ -35,12 +35,12 @@ fn another_process_shows_of_ended_elements_what_this_one_did() {
     for (at, (phase, reason, exit, message)) in ends.into_iter().enumerate() {
         let node = ["n1", "n2", "n1"][at];
         let run = queue.start_next(&name, place(node)).expect("a start").run;
-        let update = TaskUpdate {
+        let update = ExtendedUpdate::from(TaskUpdate {
             at: Timestamp(2_000),
-            ..began(&run)
-        };
+            ..began(&run).base
+        });
         queue.update(&update, NOW);
-        let update = TaskUpdate {
+        let update = ExtendedUpdate::from(TaskUpdate {
             message: message.to_owned(),
             at: Timestamp(61_000),
             usage: Some(Usage {
@@ -48,8 +48,8 @@ fn another_process_shows_of_ended_elements_what_this_one_did() {
                 memory_peak: Bytes(1 << 30),
                 wall_ms: 59_000,
             }),
-            ..ended(&run, phase, reason, exit)
-        };
+            ..ended(&run, phase, reason, exit).base
+        });
         queue.update(&update, NOW);
     }
     let seen = ended_elements(&queue, &name);
@@ -74,11 +74,11 @@ fn an_element_of_which_only_the_end_is_heard_began_as_long_before_as_it_ran() {
         wall_ms: 12_000,
         ..Usage::default()
     };
-    let update = TaskUpdate {
+    let update = ExtendedUpdate::from(TaskUpdate {
         at: Timestamp(61_000),
         usage: Some(usage),
-        ..finished(&run)
-    };
+        ..finished(&run).base
+    });
     queue.update(&update, NOW);
     let seen = ended_elements(&queue, &name);
     assert_eq!((seen[0].started_ms, seen[0].ended_ms), (49_000, 61_000));
@@ -90,10 +90,10 @@ fn a_job_ended_when_its_elements_did_and_not_when_that_was_heard() {
     let runs = [(); 2].map(|()| start(&mut queue, &name).expect("a run"));
     for (run, at) in runs.iter().zip([21_000, 20_000]) {
         queue.launched(run, NOW);
-        let update = TaskUpdate {
+        let update = ExtendedUpdate::from(TaskUpdate {
             at: Timestamp(at),
-            ..finished(run)
-        };
+            ..finished(run).base
+        });
         queue.update(&update, Timestamp(124_000));
     }
     let row = queue.find(&name).expect("the job").row();
@@ -142,10 +142,10 @@ fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
         let name = add_job(&mut queue, spec("0-15999", 0));
         for _ in 0..16_000 {
             let run = queue.start_next(&name, place("n1")).expect("a start").run;
-            let update = TaskUpdate {
+            let update = ExtendedUpdate::from(TaskUpdate {
                 message: "m".repeat(600),
-                ..exited(&run, 1)
-            };
+                ..exited(&run, 1).base
+            });
             queue.update(&update, NOW);
         }
         names.push(name);

@@ -3,7 +3,7 @@
 use mete_batch::submit::values::exact_size;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
-use mete_proto::gpu_usage::GpuUsage;
+use mete_proto::convert::complete_status_details;
 use mete_proto::types::v1::{Shape, Usage};
 
 use crate::output::display;
@@ -52,9 +52,9 @@ pub fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
 
 /// The rows for GPU utilization and memory, as far as they were measured.
 fn gpu(elements: &[Element]) -> impl Iterator<Item = Stat> {
-    let usages = elements
-        .iter()
-        .filter_map(|it| GpuUsage::from_message(&it.message));
+    let usages = elements.iter().filter_map(|it| {
+        complete_status_details(it.details.as_deref(), &it.reason, &it.message).gpu_usage
+    });
     let stat = |what, asked, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
         (!pairs.is_empty()).then(|| Stat {
             what,

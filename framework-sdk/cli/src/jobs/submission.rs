@@ -1,7 +1,8 @@
 //! Submits a job at most once, and asks the leader for its forecast.
 
-use mete_client::security::{Credentials, UMASK_VARIABLE};
+use mete_client::security::Credentials;
 use mete_model::Code;
+use mete_model::legacy::task::UMASK;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
 use tokio::time::Instant;
@@ -33,7 +34,7 @@ pub fn add_umask(spec: &mut JobSpec) {
     if Credentials::of_process().is_some()
         && let Some(umask) = umask()
     {
-        spec.environment.insert(UMASK_VARIABLE.to_owned(), umask);
+        spec.environment.insert(UMASK.to_owned(), umask);
     }
 }
 

@@ -8,11 +8,12 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequest, DeviceRequestAllocationResult, ResourceClaim};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
-use mete_proto::kubelet::devices::{ClaimedDevice, HOLDER};
+use mete_proto::kubelet::devices::HOLDER;
+use mete_sdk::model::details::ClaimedDevice;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
 use mete_sdk::node::groups::{ClaimUse, DriverClaim};
-use mete_sdk::{Code, Launch, Shape};
+use mete_sdk::{Code, ExtendedLaunch, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, results, users};
@@ -331,12 +332,12 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     })
 }
 
-/// Labels a launch with each device's ResourceClaim, for the agent on a kubelet's node.
-pub(crate) async fn label_claims(
+/// Adds each device's ResourceClaim to a launch, for the agent on a kubelet's node.
+pub(crate) async fn add_claims(
     shared: &Shared,
     pod: &Pod,
-    mut launch: Launch,
-) -> Result<Launch, Refusal> {
+    mut launch: ExtendedLaunch,
+) -> Result<ExtendedLaunch, Refusal> {
     for (claim, _) in read(shared, pod).await? {
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             let gone = || {
@@ -345,16 +346,18 @@ pub(crate) async fn label_claims(
                     format!("{} has no device {}", result.pool, result.device),
                 )
             };
-            let device = ClaimedDevice {
-                id: device_of(shared, result).ok_or_else(gone)?.id,
-                claim: claim.uid().unwrap_or_default(),
-                // Containers name a request without its alternative.
-                request: result.request.split('/').take(1).collect(),
-                name: result.device.clone(),
-            };
-            Arc::make_mut(&mut launch.spec)
-                .labels
-                .extend([device.label()]);
+            let id = device_of(shared, result).ok_or_else(gone)?.id;
+            // Containers name a request without its alternative.
+            let request = result.request.split('/').take(1).collect();
+            let device = ClaimedDevice::new(
+                claim.uid().unwrap_or_default(),
+                request,
+                result.device.clone(),
+            );
+            Arc::make_mut(&mut launch.details)
+                .pod
+                .devices
+                .insert(id, device);
         }
     }
     Ok(launch)

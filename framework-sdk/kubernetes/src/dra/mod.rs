@@ -23,7 +23,7 @@ use mete_proto::kubelet::devices::DRIVER;
 use serde_json::json;
 
 pub(crate) use self::claims::{
-    Chosen, bridged, chosen, demand_of, for_drivers, has_claims, label_claims, own_shape,
+    Chosen, add_claims, bridged, chosen, demand_of, for_drivers, has_claims, own_shape,
 };
 pub(crate) use self::health::add_health;
 use crate::reflect::follow;

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NRI_LABEL;
-use mete_sdk::model::task::ADOPTED;
-use mete_sdk::{Code, Grant, Launch, Resources, RunId, Shape, Spot};
+use mete_sdk::{Code, ExtendedLaunch, Grant, Resources, RunId, Shape, Spot};
 
 use super::KubeletBackend;
 use super::pods::launch_of;
@@ -54,8 +53,8 @@ pub(super) async fn adopt(
     };
     let mut launch = launch_of(shared, pod, run, node, !spot.resources.cores.is_empty());
     if !spot.resources.devices.is_empty() {
-        let labelled = dra::label_claims(shared, pod, launch).await;
-        launch = labelled.inspect_err(|_| shared.capacity.lock().unreserve(run))?;
+        let with_claims = dra::add_claims(shared, pod, launch).await;
+        launch = with_claims.inspect_err(|_| shared.capacity.lock().unreserve(run))?;
     }
     commit_adopted(shared, shared.role_for(pod), spot, launch).await
 }
@@ -104,14 +103,14 @@ pub(super) async fn commit_adopted(
     shared: &Arc<Shared>,
     role: &str,
     spot: Spot,
-    mut launch: Launch,
+    mut launch: ExtendedLaunch,
 ) -> Result<(), Refusal> {
-    launch.labels.insert(ADOPTED.to_owned(), String::new());
+    Arc::make_mut(&mut launch.details).adopted = true;
     loop {
         send(
             shared,
             &launch.run,
-            Grant::new(role)?.launch(spot.clone(), None, launch.clone()),
+            Grant::new(role)?.launch_extended(spot.clone(), None, launch.clone()),
         );
         match verdict(shared, &launch.run).await? {
             // The masters remember an attempt of an earlier process.

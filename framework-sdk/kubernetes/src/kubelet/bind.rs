@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::{Code, Launch, RunId, TaskPhase};
+use mete_sdk::{Code, ExtendedLaunch, RunId, TaskPhase};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::KubeletBackend;
@@ -13,7 +13,7 @@ use super::needs::Needs;
 use super::pods::{launch_of, may_pin};
 use crate::backend::BindRequest;
 use crate::bind::{commit, post_granted, unbound_pod};
-use crate::dra::{has_claims, label_claims};
+use crate::dra::{add_claims, has_claims};
 use crate::error::Refusal;
 use crate::pod::fields::{is_waiting, uid_of, volume_claims};
 use crate::shared::Shared;
@@ -46,9 +46,9 @@ pub(super) async fn build_launch(
     pod: &Pod,
     run: &RunId,
     node: &str,
-) -> Result<Launch, Refusal> {
+) -> Result<ExtendedLaunch, Refusal> {
     let launch = launch_of(shared, pod, run, node, may_pin(&shared.config, pod));
-    label_claims(shared, pod, launch).await
+    add_claims(shared, pod, launch).await
 }
 
 /// Commits the grant of a pod with volumes as soon as its node is known. The scheduler provisions

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::kubelet::{HANDLER, NODE_LABEL};
-use mete_sdk::model::task::NODE_OVERHEAD;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu};
-use mete_sdk::{Launch, Resources, TaskSpec};
+use mete_sdk::{ExtendedLaunch, Launch, Resources, TaskSpec};
 
 use super::KubeletBackend;
 use super::admission::{CPU, MEMORY, allocatable};
@@ -104,13 +103,11 @@ async fn reserve(
         ..ContainerGroup::default()
     };
     let mut launch = Launch::new(run, Arc::new(TaskSpec::containers(RESERVATION, group).run));
-    let labels = [
-        (NODE_LABEL, node),
-        (NODE_OVERHEAD, RESERVATION),
-        (PLACEHOLDER, RESERVATION),
-    ];
+    let labels = [(NODE_LABEL, node), (PLACEHOLDER, RESERVATION)];
     launch
         .labels
         .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let mut launch = ExtendedLaunch::from(launch);
+    Arc::make_mut(&mut launch.details).node_overhead = Some(RESERVATION.to_owned());
     commit_adopted(shared, shared.default_role(), spot, launch).await
 }

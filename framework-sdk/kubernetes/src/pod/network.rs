@@ -1,8 +1,8 @@
 //! Translates a pod's network settings: hostname, `/etc/hosts`, DNS and host ports.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use mete_proto::virtual_pod::{DNS_CLUSTER, DNS_NODE};
 use mete_sdk::model::container::{HostPort, Resolver};
+use mete_sdk::model::details::DnsPolicy;
 
 use super::NodeInfo;
 
@@ -116,7 +116,7 @@ pub(crate) fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 }
 
 /// Which DNS settings the pod's `dnsConfig` adds to, if any.
-pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<&'static str> {
+pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<DnsPolicy> {
     let is_cluster = match spec.dns_policy.as_deref().unwrap_or("ClusterFirst") {
         "None" => return None,
         "ClusterFirstWithHostNet" => true,
@@ -124,9 +124,9 @@ pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<&'static str
         _ => false,
     };
     Some(if is_cluster && !node.cluster_dns.is_empty() {
-        DNS_CLUSTER
+        DnsPolicy::Cluster
     } else {
-        DNS_NODE
+        DnsPolicy::Node
     })
 }
 
@@ -134,7 +134,7 @@ pub(super) fn dns_policy(spec: &PodSpec, node: &NodeInfo) -> Option<&'static str
 pub(super) fn resolver(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<Resolver> {
     let policy = dns_policy(spec, node);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or("default");
-    let mut resolver = if policy == Some(DNS_CLUSTER) {
+    let mut resolver = if policy == Some(DnsPolicy::Cluster) {
         let domain = domain(node);
         let own = [
             format!("{namespace}.svc.{domain}"),

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
-use mete_proto::virtual_pod::{ANNOTATIONS, DNS, NAME, NAMESPACE};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
+use mete_sdk::model::details::{Extended, PodDetails, TaskDetails};
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
@@ -30,7 +30,10 @@ pub(super) type Obstacles = Vec<Obstacle>;
 ///
 /// # Errors
 /// All invalid or unsupported fields.
-pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
+pub fn task_of(
+    pod: &Pod,
+    node: &NodeInfo,
+) -> Result<Extended<TaskSpec, TaskDetails>, Vec<Obstacle>> {
     let Some(spec) = &pod.spec else {
         return Err(vec![Obstacle::new("spec", "is missing")]);
     };
@@ -68,17 +71,18 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
     task.run.launch_timeout = Some(limit.max(LAUNCH_TIMEOUT));
     task.run.cpu_limit = cpu_limit;
-    let labels = [
-        (NAME, Some(name)),
-        (NAMESPACE, Some(namespace)),
-        (DNS, network::dns_policy(spec, node).map(str::to_owned)),
-    ];
-    let annotations = ANNOTATIONS.map(|key| (key, annotation(pod, key).map(str::to_owned)));
-    let labels = labels.into_iter().chain(annotations);
-    task.run.labels = labels
-        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+    let mut details = TaskDetails::default();
+    (details.pod.name, details.pod.namespace) = (Some(name), Some(namespace));
+    details.pod.dns = network::dns_policy(spec, node);
+    let copy = |key: &str| Some((key.to_owned(), annotation(pod, key)?.to_owned()));
+    details.pod.annotations = PodDetails::ANNOTATIONS
+        .into_iter()
+        .filter_map(copy)
         .collect();
-    Ok(task)
+    Ok(Extended {
+        base: task,
+        details,
+    })
 }
 
 /// The pod-level CPU limit, with the pod's overhead.

@@ -37,17 +37,6 @@ pub use token::JoinToken;
 
 pub use crate::admin::CLUSTER_PRINCIPAL;
 
-/// The launch label by which the masters tell an agent what a run may do. Frameworks cannot set it.
-/// Without it, a run must belong to a non-system user and have no privileges.
-pub const TRUST_LABEL: &str = "mete/trust";
-/// An admin named the run's user, so it may be a system account other than root.
-pub const TRUST_NAMED_USER: &str = "named-user";
-/// The run's framework is privileged.
-pub const TRUST_PRIVILEGED: &str = "privileged";
-
-/// The variable with a process task's umask, in octal.
-pub const UMASK_VARIABLE: &str = "METE_UMASK";
-
 /// The time since the Unix epoch.
 #[must_use]
 pub fn now() -> Duration {

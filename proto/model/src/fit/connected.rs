@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use super::{Miss, pick_devices};
 use crate::demand::Shape;
 use crate::device::{DeviceId, DeviceShare};
+use crate::legacy::links::{self, Link, is_weighted};
 use crate::resources::Resources;
 use crate::topology::Topology;
 
@@ -25,24 +26,10 @@ type Score = (usize, Reverse<usize>);
 
 const EMPTY: Score = (0, Reverse(0));
 
-pub(super) fn is_weighted(links: &Links) -> bool {
-    matches!(links, [first, second, ..] if first == second)
-}
-
-/// Each pair with its weight.
-fn edges(mut links: &Links) -> impl Iterator<Item = (&[DeviceId; 2], usize)> {
-    std::iter::from_fn(move || {
-        let pair = links.first()?;
-        let weight = links.partition_point(|other| other == pair).max(1);
-        links = links.get(weight..)?;
-        Some((pair, weight))
-    })
-}
-
 fn weight_within(devices: &[DeviceShare], links: &Links) -> usize {
     let has = |id: &DeviceId| devices.iter().any(|device| device.id == *id);
-    let within = edges(links).filter(|(pair, _)| pair.iter().all(has));
-    within.map(|(_, weight)| weight).sum()
+    let within = links::read(links).filter(|link| link.pair.iter().all(has));
+    within.map(|link| link.weight).sum()
 }
 
 /// Moves the best `needed` candidates to the front. They must be sorted by id.
@@ -91,7 +78,11 @@ impl Graph {
     fn of(devices: &[&DeviceShare], links: &Links) -> Self {
         let mut weights = vec![vec![0; devices.len()]; devices.len()];
         let index = |id: &DeviceId| devices.binary_search_by(|device| device.id.cmp(id));
-        for ([one, other], weight) in edges(links) {
+        for Link {
+            pair: [one, other],
+            weight,
+        } in links::read(links)
+        {
             if let (Ok(one), Ok(other)) = (index(one), index(other)) {
                 weights[one][other] = weight;
                 weights[other][one] = weight;

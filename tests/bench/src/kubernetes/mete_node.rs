@@ -14,7 +14,7 @@ use mete_local_kubernetes::own_address;
 use mete_local_kubernetes::process::LoggedProcess;
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, Kind, Object, object};
-use mete_proto::{kubelet, virtual_pod};
+use mete_proto::kubelet;
 
 use crate::masters::Masters;
 
@@ -128,7 +128,7 @@ impl MeteNode {
     pub(super) async fn check_grant(&self, pod: &str) -> Outcome {
         let filter = Filter {
             states: vec!["running".to_owned()],
-            labels: [(virtual_pod::NAME.to_owned(), pod.to_owned())].into(),
+            labels: [("pod".to_owned(), pod.to_owned())].into(),
             ..Filter::default()
         };
         self.wait_for(&format!("grant for pod {pod}"), Kind::Task, filter, |_| {

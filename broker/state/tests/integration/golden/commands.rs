@@ -213,10 +213,10 @@ pub(crate) fn record_statuses(args: &Args) -> Command {
         let phase = phase_of(parts[1]);
         (
             framework,
-            mete_model::Status {
+            mete_model::ExtendedStatus::from(mete_model::Status {
                 resized,
-                ..status(run, parts[0].parse().unwrap(), phase, reason)
-            },
+                ..status(run, parts[0].parse().unwrap(), phase, reason).base
+            }),
         )
     });
     Command::RecordStatuses {
@@ -232,7 +232,7 @@ pub(crate) fn acknowledged(args: &Args) -> Vec<(RunId, u64)> {
 }
 
 pub(crate) fn membership(args: &Args) -> Option<DesiredMembership> {
-    args.get("seat").map(|text| match text {
+    args.get("membership").map(|text| match text {
         "learner" => DesiredMembership::Learner,
         "leaving" => DesiredMembership::Leaving,
         _ => DesiredMembership::Voter,

@@ -300,7 +300,7 @@ impl Script {
                 address: args.get("address").map(str::to_owned),
                 membership: membership(args),
                 replaces: args.get("replaces").map(|text| text.parse().unwrap()),
-                store_id: args.get("birth").map(|text| text.parse().unwrap()),
+                store_id: args.get("store").map(|text| text.parse().unwrap()),
                 actor: actor(),
             }),
             "remove-master" => Command::RemoveMaster {
@@ -450,7 +450,7 @@ impl Script {
     fn show_master(master: &Master) -> String {
         let (node, address, membership) = (master.node, &master.address, master.membership);
         let store_id = Some(master.store_id).filter(|store_id| *store_id != 0);
-        let store_id = store_id.map_or(String::new(), |store_id| format!(" birth {store_id}"));
+        let store_id = store_id.map_or(String::new(), |store_id| format!(" store {store_id}"));
         format!(
             "{node} {address} {membership:?} replaces {}{store_id}",
             master.replaces

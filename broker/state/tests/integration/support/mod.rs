@@ -7,8 +7,8 @@ use std::sync::Arc;
 use mete_model::quota::CountedName;
 use mete_model::{
     AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare,
-    DeviceWant, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape,
-    Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
+    DeviceWant, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, MilliCpu, NodeKey, Resources,
+    RolePath, RunId, Shape, Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
 };
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{
@@ -162,7 +162,7 @@ pub(crate) fn unnumbered(framework: FrameworkId, incarnation: u64) -> Caller {
 }
 
 /// Records one status from an agent.
-pub(crate) fn report(agent: AgentId, framework: FrameworkId, status: Status) -> Command {
+pub(crate) fn report(agent: AgentId, framework: FrameworkId, status: ExtendedStatus) -> Command {
     let statuses = vec![(framework, status)];
     Command::RecordStatuses { agent, statuses }
 }
@@ -196,10 +196,10 @@ pub(crate) fn task(run: RunId, claim: Option<ClaimId>, resources: Resources) -> 
         run,
         claim,
         resources,
-        spec: Arc::new(TaskSpec {
+        spec: Arc::new(ExtendedSpec::from(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        }),
+        })),
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,
@@ -230,8 +230,13 @@ pub(crate) fn resize(caller: Caller, run: RunId, resources: Resources) -> Comman
     Command::Resize { caller, run, size }
 }
 
-pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option<Code>) -> Status {
-    Status {
+pub(crate) fn status(
+    run: RunId,
+    sequence: u64,
+    phase: TaskPhase,
+    reason: Option<Code>,
+) -> ExtendedStatus {
+    ExtendedStatus::from(Status {
         run,
         sequence,
         phase,
@@ -243,7 +248,7 @@ pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+    })
 }
 
 /// A replica pair and the log index; every step checks what must hold after any command.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::{Executor, MAX_ANSWER_BYTES, MAX_JOB_ANSWER_BYTES, Order, Sessions};
 use crate::element::{Attempt, State};
@@ -220,8 +220,8 @@ impl Sessions {
         &mut self,
         jobs: &JobTable,
         (number, at): (u64, usize),
-        end: &TaskUpdate,
-    ) -> Option<TaskUpdate> {
+        end: &ExtendedUpdate,
+    ) -> Option<ExtendedUpdate> {
         let session = self.open.get_mut(&number)?;
         let work = session.executors.remove(&at).and_then(|it| it.work);
         // A task that runs out of memory kills its executor, and the task is at fault.
@@ -272,8 +272,8 @@ pub(in crate::queue) fn framework_status(
     reason: Option<Code>,
     message: String,
     at: Timestamp,
-) -> TaskUpdate {
-    TaskUpdate {
+) -> ExtendedUpdate {
+    ExtendedUpdate::from(TaskUpdate {
         task: run.task.clone(),
         attempt: run.attempt,
         sequence: 0,
@@ -287,5 +287,5 @@ pub(in crate::queue) fn framework_status(
         coalesced: false,
         agent: None,
         claim: None,
-    }
+    })
 }

@@ -236,7 +236,7 @@ async fn send_grant(
         )?;
         shared.runs.attempted(&run);
         reserved.push(run);
-        grant = grant.launch(spot, claim.clone(), launch);
+        grant = grant.launch_extended(spot, claim.clone(), launch);
     }
     let refusals = shared
         .session

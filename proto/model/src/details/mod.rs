@@ -1,0 +1,22 @@
+//! The data that tasks, statuses and claims gained after their structs were released.
+//!
+//! Programs build the released structs with literals, so those cannot gain fields. Each has a
+//! `non_exhaustive` companion that can, and the daemons pass the two together as [`Extended`]. The
+//! default of every field must mean "as before". Roles have [`RoleExtras`](crate::quota::RoleExtras).
+
+mod status;
+mod task;
+
+pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
+pub use self::task::{
+    ClaimedDevice, DnsPolicy, Exec, PodDetails, Redirect, TaskDetails, TaskFile, Trust,
+};
+pub use crate::extended::Extended;
+use crate::task::{Status, TaskSpec};
+pub use crate::terms::ClaimDetails;
+
+/// A task spec with its details.
+pub type ExtendedSpec = Extended<TaskSpec, TaskDetails>;
+
+/// A status with its details.
+pub type ExtendedStatus = Extended<Status, StatusDetails>;

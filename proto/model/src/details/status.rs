@@ -1,0 +1,47 @@
+//! The details of a status.
+
+/// What a status reports beyond its [`Status`](crate::Status).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct StatusDetails {
+    /// In the last status of a run whose GPUs were sampled.
+    pub gpu_usage: Option<Box<GpuUsage>>,
+    /// With the reason `EXEC_FAILED`.
+    pub exec_failure: Option<ExecFailure>,
+}
+
+/// What a run used of its GPUs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct GpuUsage {
+    /// Peak and mean utilization in percent, averaged over its GPUs. MIG instances report none.
+    pub percent: Option<(u64, u64)>,
+    /// Peak and mean memory of its fullest GPU.
+    pub memory_mib: (u64, u64),
+    /// The total memory of that GPU.
+    pub capacity_mib: u64,
+}
+
+impl GpuUsage {
+    /// The pairs are peak and mean.
+    #[must_use]
+    pub fn new(percent: Option<(u64, u64)>, memory_mib: (u64, u64), capacity_mib: u64) -> Self {
+        Self {
+            percent,
+            memory_mib,
+            capacity_mib,
+        }
+    }
+}
+
+/// Why a command could not be executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ExecFailure {
+    /// The program or its interpreter does not exist.
+    NotFound,
+    /// The program exists, but the kernel refused it.
+    NotExecutable,
+    /// The working directory or an output file could not be opened.
+    Setup,
+}

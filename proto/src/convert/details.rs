@@ -1,0 +1,264 @@
+//! Converts task specs and statuses with their details. Default details add no bytes to a message,
+//! so stored digests stay the same.
+
+use mete_model::details::{
+    ClaimedDevice, DnsPolicy, Exec, ExecFailure, GpuUsage, PodDetails, Redirect, TaskFile, Trust,
+};
+use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskDetails, legacy};
+
+use super::faults::{At, Faults};
+use super::status::{read_status, write_status};
+use super::task::{read_spec, write_spec};
+use crate::types::v1 as wire;
+
+const TRUSTS: [(Trust, i32); 2] = [
+    (Trust::NamedUser, wire::Trust::NamedUser as i32),
+    (Trust::Privileged, wire::Trust::Privileged as i32),
+];
+const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
+    (DnsPolicy::Cluster, wire::DnsPolicy::Cluster as i32),
+    (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
+];
+const EXEC_FAILURES: [(ExecFailure, i32); 3] = [
+    (ExecFailure::NotFound, wire::ExecFailure::NotFound as i32),
+    (
+        ExecFailure::NotExecutable,
+        wire::ExecFailure::NotExecutable as i32,
+    ),
+    (ExecFailure::Setup, wire::ExecFailure::Setup as i32),
+];
+
+/// Reads a spec with its details, and adds their [older forms](legacy::task::write), which count
+/// towards the spec's limits.
+pub fn read_extended_spec(
+    mut spec: wire::TaskSpec,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<ExtendedSpec> {
+    let Some(details) = spec.details.take() else {
+        return read_spec(spec, at, faults).map(ExtendedSpec::from);
+    };
+    let mut details = read_task_details(*details, at.field("details"), faults)?;
+    add_legacy_forms(&mut spec, &mut details);
+    Some(ExtendedSpec {
+        base: read_spec(spec, at, faults)?,
+        details,
+    })
+}
+
+/// Writes a spec with its details and their older forms.
+#[must_use]
+pub fn write_extended_spec(spec: &ExtendedSpec) -> wire::TaskSpec {
+    let (mut written, mut details) = (write_spec(spec), spec.details.clone());
+    if !details.exec.is_empty() && spec.fake == Default::default() {
+        // A script without arguments is not a simulated task.
+        written.fake = None;
+    }
+    add_legacy_forms(&mut written, &mut details);
+    written.details =
+        (details != TaskDetails::default()).then(|| Box::new(write_task_details(details)));
+    written
+}
+
+fn add_legacy_forms(spec: &mut wire::TaskSpec, details: &mut TaskDetails) {
+    legacy::task::write(
+        details,
+        &mut spec.command,
+        &mut spec.environment,
+        &mut spec.labels,
+    );
+}
+
+fn read_task_details(
+    details: wire::TaskDetails,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<TaskDetails> {
+    if details.umask > Some(0o777) {
+        faults.add(at.field("umask"), "must be at most 0777");
+        return None;
+    }
+    let mut read = TaskDetails::default();
+    read.exec = read_exec(details.exec.unwrap_or_default(), at.field("exec"), faults)?;
+    read.umask = details.umask;
+    read.accounting_user = details.accounting_user;
+    read.node_overhead = details.node_overhead;
+    read.adopted = details.adopted;
+    read.trust = value_in(&TRUSTS, details.trust);
+    read.pod = read_pod(details.pod.unwrap_or_default(), at.field("pod"), faults)?;
+    Some(read)
+}
+
+fn write_task_details(details: TaskDetails) -> wire::TaskDetails {
+    wire::TaskDetails {
+        // It has moved into the command.
+        exec: None,
+        umask: details.umask,
+        accounting_user: details.accounting_user,
+        node_overhead: details.node_overhead,
+        adopted: details.adopted,
+        trust: number_in(&TRUSTS, details.trust),
+        pod: (details.pod != PodDetails::default()).then(|| write_pod(details.pod)),
+    }
+}
+
+fn read_exec(exec: wire::TaskExec, at: At<'_>, faults: &mut Faults) -> Option<Exec> {
+    let mut names = exec.script.iter().chain(&exec.files).map(|file| &file.name);
+    if let Some(name) = names.find(|name| !TaskFile::is_valid_name(name)) {
+        faults.add(at, format_args!("'{name:.40}' is not a file name"));
+        return None;
+    }
+    let file = |file: wire::TaskFile| TaskFile::new(file.name, file.text);
+    let mut read = Exec::default();
+    read.mete = exec.mete;
+    read.script = exec.script.map(file);
+    read.files = exec.files.into_iter().map(file).collect();
+    read.paths = exec.paths;
+    read.slurm = exec.slurm;
+    read.redirect = Redirect::new(exec.redirect_stdout, exec.redirect_stderr, exec.append);
+    Some(read)
+}
+
+fn read_pod(pod: wire::PodDetails, at: At<'_>, faults: &mut Faults) -> Option<PodDetails> {
+    let mut read = PodDetails::default();
+    (read.name, read.namespace, read.uid) = (pod.name, pod.namespace, pod.uid);
+    read.dns = value_in(&DNS_POLICIES, pod.dns);
+    if read.dns.is_none() && pod.dns != 0 {
+        faults.add(at.field("dns"), "the policy is not known to this release");
+        return None;
+    }
+    if pod
+        .annotations
+        .keys()
+        .any(|key| !PodDetails::ANNOTATIONS.contains(&key.as_str()))
+    {
+        let allowed = PodDetails::ANNOTATIONS.join(" and ");
+        faults.add(
+            at.field("annotations"),
+            format_args!("only {allowed} are allowed"),
+        );
+        return None;
+    }
+    read.annotations = pod.annotations;
+    for (id, device) in pod.devices {
+        let id = id
+            .parse()
+            .map_err(|bad| faults.add(at.field("devices"), bad));
+        read.devices.insert(
+            id.ok()?,
+            ClaimedDevice::new(device.claim, device.request, device.name),
+        );
+    }
+    Some(read)
+}
+
+fn write_pod(pod: PodDetails) -> wire::PodDetails {
+    let device = |it: ClaimedDevice| wire::ClaimedDevice {
+        claim: it.claim,
+        request: it.request,
+        name: it.name,
+    };
+    let devices = pod.devices.into_iter();
+    wire::PodDetails {
+        name: pod.name,
+        namespace: pod.namespace,
+        uid: pod.uid,
+        dns: number_in(&DNS_POLICIES, pod.dns),
+        annotations: pod.annotations,
+        devices: devices
+            .map(|(id, it)| (id.to_string(), device(it)))
+            .collect(),
+    }
+}
+
+/// [`read_status`] with the details.
+pub fn read_extended_status(
+    status: wire::Status,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<(FrameworkId, ExtendedStatus)> {
+    let details = read_status_details(status.details.as_deref());
+    let (framework, base) = read_status(status, at, faults)?;
+    Some((framework, ExtendedStatus { base, details }))
+}
+
+/// [`write_status`] with the details.
+#[must_use]
+pub fn write_extended_status(
+    framework: FrameworkId,
+    status: &ExtendedStatus,
+    agent: String,
+) -> wire::Status {
+    wire::Status {
+        details: write_status_details(&status.details),
+        ..write_status(framework, status, agent)
+    }
+}
+
+/// Reads a status's details. They only inform, so unknown values read as unset.
+#[must_use]
+pub fn read_status_details(details: Option<&wire::StatusDetails>) -> StatusDetails {
+    let mut read = StatusDetails::default();
+    if let Some(details) = details {
+        read.exec_failure = read_exec_failure(details.exec_failure);
+        read.gpu_usage = details.gpu_usage.map(|it| {
+            let memory = (it.peak_memory_mib, it.mean_memory_mib);
+            Box::new(GpuUsage::new(
+                it.peak_percent.zip(it.mean_percent),
+                memory,
+                it.capacity_mib,
+            ))
+        });
+    }
+    read
+}
+
+/// Reads a status's details, also if they passed through a release that keeps only the message.
+#[must_use]
+pub fn complete_status_details(
+    details: Option<&wire::StatusDetails>,
+    reason: &str,
+    message: &str,
+) -> StatusDetails {
+    let reason = (!reason.is_empty()).then(|| reason.parse().ok()).flatten();
+    legacy::status::read(read_status_details(details), reason, message)
+}
+
+/// Writes a status's details, or `None` for the defaults.
+#[must_use]
+pub fn write_status_details(details: &StatusDetails) -> Option<Box<wire::StatusDetails>> {
+    let written = wire::StatusDetails {
+        exec_failure: write_exec_failure(details.exec_failure),
+        gpu_usage: details.gpu_usage.as_ref().map(|it| wire::GpuUsage {
+            peak_percent: it.percent.unzip().0,
+            mean_percent: it.percent.unzip().1,
+            peak_memory_mib: it.memory_mib.0,
+            mean_memory_mib: it.memory_mib.1,
+            capacity_mib: it.capacity_mib,
+        }),
+    };
+    (written != wire::StatusDetails::default()).then(|| Box::new(written))
+}
+
+/// `None` if it is unset or unknown.
+#[must_use]
+pub fn read_exec_failure(failure: i32) -> Option<ExecFailure> {
+    value_in(&EXEC_FAILURES, failure)
+}
+
+/// The inverse of [`read_exec_failure`].
+#[must_use]
+pub fn write_exec_failure(failure: Option<ExecFailure>) -> i32 {
+    number_in(&EXEC_FAILURES, failure)
+}
+
+fn value_in<T: Copy>(table: &[(T, i32)], number: i32) -> Option<T> {
+    Some(table.iter().find(|row| row.1 == number)?.0)
+}
+
+fn number_in<T: Copy + Eq>(table: &[(T, i32)], value: Option<T>) -> i32 {
+    table
+        .iter()
+        .find(|row| Some(row.0) == value)
+        .map_or(0, |row| row.1)
+}
