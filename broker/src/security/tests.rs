@@ -11,7 +11,7 @@ use mete_client::security::wire::{
     Grant, JoinRequest, MemberKind, Profile, Rank, Rights, Subject, Token,
 };
 use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
-use mete_model::legacy::task::TRUST;
+use mete_model::legacy::task::{TRUST, launch_labels};
 use mete_model::quota::{Band, RolePatch};
 use mete_model::{AgentId, ExtendedSpec, Resources, RolePath, TaskSpec, Timestamp};
 use mete_state::{ChangeRoles, Command, Drain, Stamped, State};
@@ -164,8 +164,9 @@ fn host_vouches_within_its_kind() {
     assert_eq!(rank(&agent, "u1", false), None);
 }
 
-/// A direct grant of one task that labels itself as privileged.
-fn grant_of(spec: ExtendedSpec) -> FrameworkAction {
+/// A direct grant of one task that declares itself as privileged.
+fn grant_of(mut spec: ExtendedSpec) -> FrameworkAction {
+    spec.details.trust = Some(mete_model::details::Trust::Privileged);
     FrameworkAction::Grant(request::Grant {
         role: RolePath::new("r").expect("a role"),
         launches: vec![AcceptLaunch {
@@ -205,6 +206,7 @@ fn framework_limits_launch_user_and_trust() {
             return None;
         };
         let AcceptLaunch { spec, labels, .. } = &grant.launches[0];
+        assert_eq!(*labels, launch_labels(&spec.details));
         Some(format!(
             "{} {}",
             spec.user,

@@ -3,4 +3,5 @@
 mod generator;
 
 mod corpus;
+mod details;
 mod round_trip;

@@ -5,6 +5,7 @@ mod support;
 
 mod access;
 mod accounting;
+mod details;
 mod golden;
 mod limits;
 mod properties;

@@ -6,6 +6,7 @@
 
 mod access;
 mod accounting;
+mod details;
 mod directory;
 mod extras;
 
@@ -938,6 +939,8 @@ fn corpus_decodes_unchanged() {
         add("log", "extras", &bytes, &dump_commands(&bytes));
         let bytes = written(&extras::records());
         add("snapshot", "extras", &bytes, &dump_parts(&bytes));
+        let bytes = written(&details::records());
+        add("snapshot", "details", &bytes, &dump_parts(&bytes));
     }
     let mut found = 0;
     for (kind, dump) in [
