@@ -27,8 +27,8 @@ fn failed(error: &rcgen::Error) -> CliError {
 /// A file cannot be written.
 pub(super) fn make(directory: &Path, address: IpAddr) -> Outcome {
     let put = |name: &str, text: &str| write(&directory.join(name), text);
-    // The API server checks a client's certificate with each call: on a larger curve that is a
-    // third of all that it does.
+    // The API server verifies the client's certificate on every call. With a larger curve, that
+    // takes a third of its CPU time.
     let key =
         || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error));
     let mut params = CertificateParams::default();
@@ -54,11 +54,11 @@ pub(super) fn make(directory: &Path, address: IpAddr) -> Outcome {
         let subject = &mut params.distinguished_name;
         subject.push(DnType::CommonName, name);
         subject.push(DnType::OrganizationName, "system:masters");
-        let own = key()?;
-        let signed = params.signed_by(&own, &authority);
+        let subject_key = key()?;
+        let signed = params.signed_by(&subject_key, &authority);
         let signed = signed.map_err(|error| failed(&error))?;
         put(&format!("{name}.crt"), &signed.pem())?;
-        put(&format!("{name}.key"), &own.serialize_pem())?;
+        put(&format!("{name}.key"), &subject_key.serialize_pem())?;
     }
     let accounts = key()?;
     put("accounts.key", &accounts.serialize_pem())?;

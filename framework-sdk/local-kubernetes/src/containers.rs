@@ -15,7 +15,7 @@ use super::process::LoggedProcess;
 use super::programs::installed;
 use super::{make, unmount_below, write};
 
-/// The image that is there: a shell and small tools.
+/// The preloaded image, with a shell and small tools.
 pub const IMAGE: &str = "mete.local/busybox:1";
 
 /// The sandbox (pause) image.
@@ -27,18 +27,18 @@ const NAMESPACE: &str = "k8s.io";
 /// Timeout for containerd to become ready.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Programs, and the packages of Debian that they are in.
-const WANTED: [(&str, &str); 4] = [
+/// Each program with its Debian package.
+const REQUIRED_PROGRAMS: [(&str, &str); 4] = [
     ("containerd", "containerd"),
     ("ctr", "containerd"),
     ("runc", "runc"),
     ("busybox", "busybox-static"),
 ];
 
-/// Where distributions put the plugins that make networks.
+/// Where distributions install the CNI plugins.
 const PLUGINS: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
 
-/// Names of busybox in the image.
+/// The busybox applets in the image.
 const TOOLS: [&str; 12] = [
     "sh", "sleep", "cat", "echo", "true", "false", "env", "ls", "grep", "nc", "kill", "tail",
 ];
@@ -51,9 +51,9 @@ pub struct Containers {
 }
 
 fn missing(what: &str, package: &str) -> CliError {
-    let sentence = format!("containers need {what}, which is not installed");
+    let message = format!("containers need {what}, which is not installed");
     let install = format!("apt-get install {package}");
-    CliError::new(Code::NotFound, sentence).next(
+    CliError::new(Code::NotFound, message).next(
         install,
         "install it; the package name may differ on your system",
     )
@@ -62,13 +62,13 @@ fn missing(what: &str, package: &str) -> CliError {
 /// Checks that this machine can run a private containerd.
 ///
 /// # Errors
-/// What is missing, with what to do.
+/// A prerequisite is missing.
 pub fn check() -> Outcome {
     if !rustix::process::geteuid().is_root() {
-        let sentence = "starting a private containerd needs root";
-        return Err(CliError::new(Code::Denied, sentence).fact("run the command again with sudo"));
+        let message = "starting a private containerd needs root";
+        return Err(CliError::new(Code::Denied, message).fact("run the command again with sudo"));
     }
-    for (program, package) in WANTED {
+    for (program, package) in REQUIRED_PROGRAMS {
         installed(program).ok_or_else(|| missing(program, package))?;
     }
     plugins().map(drop)
@@ -81,8 +81,8 @@ fn plugins() -> Outcome<&'static str> {
 }
 
 impl Containers {
-    /// Starts one that keeps everything below `directory`, with [`IMAGE`]. Its pods have addresses
-    /// of the network `10.NUMBER.0.0/16`.
+    /// Starts containerd with all its files below `directory`, and imports [`IMAGE`]. Pods get
+    /// addresses in `10.NUMBER.0.0/16`.
     ///
     /// # Errors
     /// Something is missing, or it does not answer in time.
@@ -94,7 +94,7 @@ impl Containers {
             directory: directory.to_owned(),
             process: None,
         };
-        containers.begin().await?;
+        containers.spawn().await?;
         let at = directory.to_owned();
         let packed = tokio::task::spawn_blocking(move || pack(&at)).await;
         let archive =
@@ -106,13 +106,13 @@ impl Containers {
         Ok(containers)
     }
 
-    async fn begin(&mut self) -> Outcome {
+    async fn spawn(&mut self) -> Outcome {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new(installed("containerd").unwrap_or_default());
         command
             .arg("--config")
             .arg(self.directory.join("config.toml"))
-            // It looks for runc there.
+            // runc may be in /usr/sbin.
             .env("PATH", format!("{path}:/usr/sbin"));
         self.process = Some(LoggedProcess::start(
             "containerd",
@@ -123,13 +123,13 @@ impl Containers {
             .await
     }
 
-    async fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Outcome {
+    async fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) -> Outcome {
         let until = Instant::now() + TIMEOUT;
-        while !holds(self) {
+        while !condition(self) {
             self.process.iter_mut().try_for_each(LoggedProcess::check)?;
             if Instant::now() > until {
-                let sentence = format!("containerd did not {what} in {} s", TIMEOUT.as_secs());
-                return Err(CliError::new(Code::TimedOut, sentence));
+                let message = format!("containerd did not {what} in {} s", TIMEOUT.as_secs());
+                return Err(CliError::new(Code::TimedOut, message));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -158,17 +158,17 @@ impl Containers {
                 format!("ctr {}: {why}", arguments.join(" ")),
             )
         };
-        let done = command.args(arguments).output();
-        let done = done.map_err(|error| failed(error.to_string()))?;
-        match done.status.success() {
-            true => Ok(done),
-            false => Err(failed(String::from_utf8_lossy(&done.stderr).into_owned())),
+        let output = command.args(arguments).output();
+        let output = output.map_err(|error| failed(error.to_string()))?;
+        match output.status.success() {
+            true => Ok(output),
+            false => Err(failed(String::from_utf8_lossy(&output.stderr).into_owned())),
         }
     }
 
     /// The CRI plugin labels an imported image once it has noticed it.
     fn has_image(&self) -> bool {
-        let listed = self.ctr(&["images", "list"]).map(|done| done.stdout);
+        let listed = self.ctr(&["images", "list"]).map(|output| output.stdout);
         let listed = String::from_utf8_lossy(&listed.unwrap_or_default()).into_owned();
         let is_known = |name: &str| {
             let mut lines = listed.lines().filter(|line| line.starts_with(name));
@@ -183,27 +183,29 @@ impl Drop for Containers {
     /// files.
     fn drop(&mut self) {
         drop(self.process.take());
-        let own = self.directory.to_string_lossy().into_owned();
+        let directory = self.directory.to_string_lossy().into_owned();
         let tasks = "state/io.containerd.runtime.v2.task";
         let tasks = std::fs::read_dir(self.directory.join(tasks).join(NAMESPACE));
         let mut networks = BTreeSet::new();
         for task in tasks.into_iter().flatten().flatten() {
             networks.extend(network_of(&task.path()));
             let main = std::fs::read_to_string(task.path().join("init.pid"));
-            end(main.ok().and_then(|text| text.trim().parse().ok()));
+            kill(main.ok().and_then(|text| text.trim().parse().ok()));
         }
         for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
             let command = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
             let command = String::from_utf8_lossy(&command);
-            if command.contains(&own) && command.contains("containerd-shim") {
-                end(process
-                    .file_name()
-                    .to_str()
-                    .and_then(|pid| pid.parse().ok()));
+            if command.contains(&directory) && command.contains("containerd-shim") {
+                kill(
+                    process
+                        .file_name()
+                        .to_str()
+                        .and_then(|pid| pid.parse().ok()),
+                );
             }
         }
         for network in networks {
-            // Its interfaces go with it.
+            // Removing the namespace also removes its interfaces.
             unmount_below(&network);
             let _gone = std::fs::remove_file(&network);
         }
@@ -218,16 +220,16 @@ fn network_of(task: &Path) -> Option<PathBuf> {
     let namespaces = config.pointer("/linux/namespaces")?.as_array()?;
     let mut networks = namespaces.iter().filter(|it| it["type"] == "network");
     let path = Path::new(networks.next()?["path"].as_str()?);
-    // Not that of a process, which goes with it.
-    let is_made = path
+    // Skip a namespace in /proc, which ends with its process.
+    let is_named = path
         .parent()
         .is_some_and(|parent| parent.ends_with("netns"));
-    // Elsewhere it is a link to this.
-    let name = path.file_name().filter(|_| is_made)?;
+    // Other `netns` directories are links to this one.
+    let name = path.file_name().filter(|_| is_named)?;
     Some(Path::new("/run/netns").join(name))
 }
 
-fn end(pid: Option<i32>) {
+fn kill(pid: Option<i32>) {
     if let Some(pid) = pid.and_then(Pid::from_raw) {
         let _gone = kill_process(pid, Signal::KILL);
     }
@@ -235,7 +237,7 @@ fn end(pid: Option<i32>) {
 
 fn write_settings(directory: &Path, number: u8) -> Outcome {
     let (at, plugins) = (directory.display(), plugins()?);
-    // Scores below zero are refused on some hosts.
+    // Some hosts reject negative OOM score adjustments.
     let text = format!(
         r#"version = 2
 root = "{at}/root"
@@ -279,10 +281,11 @@ fn pack(directory: &Path) -> Outcome<PathBuf> {
     let failed = |error: std::io::Error| CliError::file("write", &packed, &error);
     let busybox = installed("busybox").unwrap_or_default();
     pack_layer(&layer, &busybox).map_err(failed)?;
-    let told = Command::new("sha256sum").arg(&layer).output();
-    let told = told.map_err(|error| CliError::new(Code::ExecFailed, format!("sha256sum: {error}")));
-    let told = String::from_utf8_lossy(&told?.stdout).into_owned();
-    let digest = told.split(' ').next().unwrap_or_default().to_owned();
+    let output = Command::new("sha256sum").arg(&layer).output();
+    let output =
+        output.map_err(|error| CliError::new(Code::ExecFailed, format!("sha256sum: {error}")));
+    let output = String::from_utf8_lossy(&output?.stdout).into_owned();
+    let digest = output.split(' ').next().unwrap_or_default().to_owned();
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

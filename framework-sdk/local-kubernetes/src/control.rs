@@ -71,7 +71,7 @@ pub struct Options {
 #[derive(Debug)]
 pub struct ControlPlane {
     /// In start order. They stop in reverse, since each needs the earlier ones.
-    parts: Vec<LoggedProcess>,
+    processes: Vec<LoggedProcess>,
     programs: Programs,
     directory: PathBuf,
     options: Options,
@@ -102,7 +102,7 @@ impl ControlPlane {
         make(directory)?;
         certificates::make(directory, options.api_server.ip())?;
         let mut plane = Self {
-            parts: Vec::new(),
+            processes: Vec::new(),
             programs,
             directory: directory.to_owned(),
             options,
@@ -120,7 +120,8 @@ impl ControlPlane {
 
     /// Starts the API server, killing the previous one, and waits until it is ready.
     pub async fn start_api_server(&mut self) -> Outcome {
-        self.parts.retain(|part| part.name() != API_SERVER);
+        self.processes
+            .retain(|process| process.name() != API_SERVER);
         let address = self.options.api_server;
         let (ip, port) = (address.ip().to_string(), address.port().to_string());
         let etcd = self.etcd_url();
@@ -129,7 +130,7 @@ impl ControlPlane {
         } else {
             "lease"
         };
-        let own: &[(&str, &str)] = &[
+        let address_flags: &[(&str, &str)] = &[
             ("etcd-servers", &etcd),
             ("secure-port", &port),
             ("bind-address", &ip),
@@ -138,7 +139,7 @@ impl ControlPlane {
         ];
         self.add(
             API_SERVER,
-            &[own, &SERVER, self.options.api_server_flags].concat(),
+            &[address_flags, &SERVER, self.options.api_server_flags].concat(),
         )?;
         let ready = ["get", "--raw", "/readyz"];
         self.until("the API server to be ready", &ready).await
@@ -150,7 +151,7 @@ impl ControlPlane {
     /// It cannot be started.
     pub fn schedule(&mut self, extender: &str) -> Outcome {
         let scheduler = self.scheduler(Some(extender))?;
-        self.parts.push(scheduler);
+        self.processes.push(scheduler);
         Ok(())
     }
 
@@ -160,8 +161,8 @@ impl ControlPlane {
     /// It cannot be started.
     pub fn scheduler(&self, extender: Option<&str>) -> Outcome<LoggedProcess> {
         let kubeconfig = self.kubeconfig().display().to_string();
-        let asked = format!("http://{}", extender.unwrap_or_default());
-        let mut configuration = manifests::scheduler(&asked, &kubeconfig);
+        let url = format!("http://{}", extender.unwrap_or_default());
+        let mut configuration = manifests::scheduler(&url, &kubeconfig);
         if extender.is_none() {
             configuration["extenders"] = json!([]);
         }
@@ -180,10 +181,10 @@ impl ControlPlane {
     }
 
     fn spawn_scheduler(&self, file: &str, mut configuration: Value) -> Outcome<LoggedProcess> {
-        // Its own limit of 50 calls a second is for servers that many share.
+        // The default limit of 50 calls a second is meant for shared servers.
         configuration["clientConnection"]["qps"] = json!(1_000);
         configuration["clientConnection"]["burst"] = json!(1_000);
-        // There is no other one that could lead.
+        // There is only one replica.
         configuration["leaderElection"] = json!({ "leaderElect": false });
         let file = self.directory.join(file);
         write(&file, &configuration.to_string())?;
@@ -194,8 +195,8 @@ impl ControlPlane {
     /// Starts a process that ends with the control plane. `program` is one of [`Self::programs`] or
     /// an absolute path.
     pub fn add(&mut self, program: &str, flags: &[(&str, &str)]) -> Outcome {
-        let part = self.spawn(program, flags)?;
-        self.parts.push(part);
+        let process = self.spawn(program, flags)?;
+        self.processes.push(process);
         Ok(())
     }
 
@@ -259,7 +260,7 @@ impl ControlPlane {
     /// Its processes, in start order.
     #[must_use]
     pub fn processes(&self) -> &[LoggedProcess] {
-        &self.parts
+        &self.processes
     }
 
     /// Where the programs are.
@@ -276,7 +277,7 @@ impl ControlPlane {
             .arg("--kubeconfig")
             .arg(self.kubeconfig())
             .args(arguments)
-            // It keeps what it knows of the API below the user's own folder otherwise.
+            // Otherwise kubectl writes its discovery cache to the user's home.
             .env("HOME", &self.directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -291,24 +292,24 @@ impl ControlPlane {
     /// kubectl failed.
     pub async fn kubectl_with_input(&self, arguments: &[&str], input: &str) -> Outcome<String> {
         let failed = |why: String| {
-            let sentence = format!("kubectl {}: {}", arguments.join(" "), why.trim());
-            CliError::new(Code::ExecFailed, sentence)
+            let message = format!("kubectl {}: {}", arguments.join(" "), why.trim());
+            CliError::new(Code::ExecFailed, message)
         };
         let child = self.command(arguments).spawn();
         let mut child = child.map_err(|error| failed(error.to_string()))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // One that has ended before it has read all says why on its own.
-            let _reads_no_more = stdin.write_all(input.as_bytes()).await;
+            // If kubectl exits before reading all input, its stderr has the reason.
+            let _closed = stdin.write_all(input.as_bytes()).await;
         }
-        let done = child.wait_with_output().await;
-        let done = done.map_err(|error| failed(error.to_string()))?;
-        if !done.status.success() {
-            return Err(failed(String::from_utf8_lossy(&done.stderr).into_owned()));
+        let output = child.wait_with_output().await;
+        let output = output.map_err(|error| failed(error.to_string()))?;
+        if !output.status.success() {
+            return Err(failed(String::from_utf8_lossy(&output.stderr).into_owned()));
         }
-        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// What kubectl prints.
+    /// Runs kubectl and returns its output.
     ///
     /// # Errors
     /// kubectl failed.
@@ -316,7 +317,7 @@ impl ControlPlane {
         self.kubectl_with_input(arguments, "").await
     }
 
-    /// Makes these objects, or brings them up to date.
+    /// Creates or updates these objects.
     ///
     /// # Errors
     /// The API server refuses one.
@@ -330,18 +331,19 @@ impl ControlPlane {
     /// Repeats a kubectl command until it succeeds.
     ///
     /// # Errors
-    /// A part has ended, or `TIMED_OUT`.
+    /// A component has exited, or `TIMED_OUT`.
     pub async fn until(&mut self, what: &str, arguments: &[&str]) -> Outcome {
         let until = Instant::now() + TIMEOUT;
         loop {
             let Err(error) = self.kubectl(arguments).await else {
                 return Ok(());
             };
-            self.parts.iter_mut().try_for_each(LoggedProcess::check)?;
+            self.processes
+                .iter_mut()
+                .try_for_each(LoggedProcess::check)?;
             if Instant::now() > until {
-                let sentence =
-                    format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
-                return Err(CliError::new(Code::TimedOut, sentence).fact(error.message));
+                let message = format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
+                return Err(CliError::new(Code::TimedOut, message).fact(error.message));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -350,7 +352,7 @@ impl ControlPlane {
 
 impl Drop for ControlPlane {
     fn drop(&mut self) {
-        while let Some(last) = self.parts.pop() {
+        while let Some(last) = self.processes.pop() {
             drop(last);
         }
     }

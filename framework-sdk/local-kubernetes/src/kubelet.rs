@@ -10,11 +10,11 @@ use super::control::ControlPlane;
 use super::process::LoggedProcess;
 use super::{free_port, make, own_address, unmount_below, write};
 
-/// The program.
+/// The name of the binary.
 pub const PROGRAM: &str = "kubelet";
 
-/// Where it puts the control groups of its pods.
-const GROUPS: &str = "kubepods";
+/// The parent cgroup of the kubelet's pods.
+const POD_CGROUP: &str = "kubepods";
 
 /// A running kubelet.
 #[derive(Debug)]
@@ -22,11 +22,11 @@ pub struct Kubelet {
     process: Option<LoggedProcess>,
     directory: PathBuf,
     /// The `kubepods` cgroups existed before, so they belong to another kubelet.
-    is_guest: bool,
+    cgroups_existed: bool,
 }
 
 impl Kubelet {
-    /// Starts one as the node `name`, with this container runtime and as usual otherwise.
+    /// Starts a kubelet as the node `name`, with the container runtime at `socket`.
     ///
     /// # Errors
     /// It cannot be started.
@@ -53,7 +53,8 @@ impl Kubelet {
             "cgroupDriver": "cgroupfs",
             "failCgroupV1": false,
             "failSwapOn": false,
-            // By itself it takes no pod where less than 15 % of a disk is free, however large.
+            // By default it rejects pods when less than 15% of the disk is free, however large that
+            // is.
             "evictionHard": { "nodefs.available": "1Gi" },
             "containerRuntimeEndpoint": format!("unix://{}", socket.display()),
             "podLogsDir": logs,
@@ -68,12 +69,12 @@ impl Kubelet {
             .arg(format!("--cert-dir={}", directory.join("own").display()))
             .arg(format!("--hostname-override={name}"))
             .arg(format!("--node-ip={address}"));
-        let is_guest = groups().iter().any(|group| group.exists());
+        let cgroups_existed = pod_cgroups().iter().any(|group| group.exists());
         let process = LoggedProcess::start(PROGRAM, directory, &mut command)?;
         Ok(Self {
             process: Some(process),
             directory: directory.to_owned(),
-            is_guest,
+            cgroups_existed,
         })
     }
 
@@ -96,28 +97,28 @@ impl Drop for Kubelet {
     /// Removes the cgroups that the kubelet leaves behind, except those that still have processes.
     fn drop(&mut self) {
         drop(self.process.take());
-        // Its own directory too, so that mounts of its pods are passed on.
+        // The kubelet also bind-mounts its own directory, to propagate its pods' mounts.
         unmount_below(&self.directory);
-        if !self.is_guest {
-            groups().iter().for_each(|group| remove(group));
+        if !self.cgroups_existed {
+            pod_cgroups().iter().for_each(|group| remove(group));
         }
     }
 }
 
-/// Its groups, in each hierarchy that there may be.
-fn groups() -> Vec<PathBuf> {
+/// The pods' parent cgroup in each possible hierarchy.
+fn pod_cgroups() -> Vec<PathBuf> {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = std::fs::read_dir(root).into_iter().flatten().flatten();
     let all = hierarchies.map(|entry| entry.path());
     all.chain([root.to_owned()])
-        .map(|root| root.join(GROUPS))
+        .map(|root| root.join(POD_CGROUP))
         .collect()
 }
 
 fn remove(group: &Path) {
-    for below in std::fs::read_dir(group).into_iter().flatten().flatten() {
-        if below.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove(&below.path());
+    for child in std::fs::read_dir(group).into_iter().flatten().flatten() {
+        if child.file_type().is_ok_and(|kind| kind.is_dir()) {
+            remove(&child.path());
         }
     }
     let _busy = std::fs::remove_dir(group);

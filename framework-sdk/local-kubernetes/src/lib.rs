@@ -18,22 +18,22 @@ use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use uuid::Uuid;
 
-/// A temporary directory for all of it, gone with its owner.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub struct ScratchDir(PathBuf);
 
 impl ScratchDir {
-    /// Makes it.
+    /// Creates the directory.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// It cannot be created.
     pub fn make() -> Outcome<Self> {
         let name = format!("mete-plane-{}", Uuid::new_v4().simple());
         let path = std::env::temp_dir().join(name);
         make(&path).map(|()| Self(path))
     }
 
-    /// Where it is.
+    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
@@ -42,8 +42,8 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // What is left of it is in a temporary directory.
-        let _kept = mete_agent::removal::remove_all(&self.0);
+        // Leftovers in a temporary directory are harmless.
+        let _ignored = mete_agent::removal::remove_all(&self.0);
     }
 }
 
@@ -51,7 +51,7 @@ impl Drop for ScratchDir {
 /// range, so no outgoing connection takes it in between, and this process gets each port once.
 ///
 /// # Errors
-/// There is none.
+/// No port is free.
 pub fn free_port() -> Outcome<u16> {
     const FIRST: u32 = 30_000;
     const COUNT: u32 = 2_000;
@@ -67,12 +67,12 @@ pub fn free_port() -> Outcome<u16> {
 /// A non-loopback address of this machine, since the API server refuses to proxy to loopback.
 #[must_use]
 pub fn own_address() -> IpAddr {
-    let asked = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
+    let local = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
         // Nothing is sent.
         socket.connect((Ipv4Addr::new(10, 255, 255, 255), 9))?;
         socket.local_addr()
     });
-    asked.map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
+    local.map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip())
 }
 
 /// Unmounts everything at or below `directory`.

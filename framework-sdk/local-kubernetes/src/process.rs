@@ -21,7 +21,7 @@ pub struct LoggedProcess {
     name: String,
     log: PathBuf,
     child: Child,
-    is_gentle: bool,
+    is_graceful: bool,
 }
 
 impl LoggedProcess {
@@ -42,14 +42,14 @@ impl LoggedProcess {
             name: name.to_owned(),
             log,
             child,
-            is_gentle: false,
+            is_graceful: false,
         })
     }
 
     /// On drop, sends SIGTERM first and kills the process only if it does not exit.
     #[must_use]
-    pub fn gentle(mut self) -> Self {
-        self.is_gentle = true;
+    pub fn graceful(mut self) -> Self {
+        self.is_graceful = true;
         self
     }
 
@@ -61,8 +61,8 @@ impl LoggedProcess {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
-                let sentence = format!("{} exited unexpectedly: {status}", self.name);
-                Err(self.with_log(CliError::new(Code::ExecFailed, sentence)))
+                let message = format!("{} exited unexpectedly: {status}", self.name);
+                Err(self.with_log(CliError::new(Code::ExecFailed, message)))
             }
             Err(error) => Err(CliError::new(Code::Internal, error.to_string())),
         }
@@ -100,7 +100,7 @@ impl LoggedProcess {
 impl Drop for LoggedProcess {
     fn drop(&mut self) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        if let Some(pid) = pid.filter(|_| self.is_gentle) {
+        if let Some(pid) = pid.filter(|_| self.is_graceful) {
             let _gone = kill_process(pid, Signal::TERM);
             let until = Instant::now() + GRACE;
             while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < until {

@@ -7,10 +7,10 @@ use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 
 /// The environment variable that names another directory with the binaries.
-pub const FOLDER: &str = "METE_KUBERNETES_BIN";
+pub const DIRECTORY_VARIABLE: &str = "METE_KUBERNETES_BIN";
 
-/// What a control plane is made of.
-const WANTED: [&str; 5] = [
+/// The binaries of a control plane.
+const REQUIRED_PROGRAMS: [&str; 5] = [
     "etcd",
     "kube-apiserver",
     "kube-controller-manager",
@@ -23,21 +23,21 @@ const WANTED: [&str; 5] = [
 pub struct Programs(pub PathBuf);
 
 impl Programs {
-    /// Finds the folder, which has to have `more` too.
+    /// Finds the directory, which must also contain the `extra` programs.
     ///
     /// # Errors
-    /// `NOT_FOUND`, with what to do.
-    pub fn find(more: &[&str]) -> Outcome<Self> {
-        let folder = match std::env::var_os(FOLDER) {
+    /// `NOT_FOUND`, with installation advice.
+    pub fn find(extra: &[&str]) -> Outcome<Self> {
+        let folder = match std::env::var_os(DIRECTORY_VARIABLE) {
             Some(folder) => Some(PathBuf::from(folder)),
             None => newest(&cache()),
         };
         let missing = |folder: &Path| -> Vec<&str> {
-            let all = WANTED.iter().chain(more);
+            let all = REQUIRED_PROGRAMS.iter().chain(extra);
             let missing = all.filter(|name| !folder.join(name).is_file());
             missing.copied().collect()
         };
-        let sentence = match &folder {
+        let message = match &folder {
             None => "the Kubernetes binaries were not found".to_owned(),
             Some(folder) => {
                 let missing = missing(folder);
@@ -47,18 +47,18 @@ impl Programs {
                 format!("{} has no {}", folder.display(), missing.join(", no "))
             }
         };
-        Err(CliError::new(Code::NotFound, sentence)
+        Err(CliError::new(Code::NotFound, message)
             .next(
                 "cargo xtask setup",
                 "install them from a checkout of mete; needs micromamba, or Go and --long",
             )
             .next(
-                format!("export {FOLDER}=DIR"),
+                format!("export {DIRECTORY_VARIABLE}=DIR"),
                 "or use a directory with the binaries of a Kubernetes and an etcd release",
             ))
     }
 
-    /// One of them.
+    /// The path of a binary.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
@@ -89,14 +89,14 @@ fn newest(cache: &Path) -> Option<PathBuf> {
     })
 }
 
-/// A program of this machine by its name.
+/// Finds an installed program by name.
 #[must_use]
 pub fn installed(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    // Where a distribution puts what is for root; a user's path may lack them.
-    let more = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    let places = std::env::split_paths(&path).chain(more);
-    let mut programs = places.map(|folder| folder.join(name));
+    // A user's `PATH` may lack the system directories.
+    let extra = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    let directories = std::env::split_paths(&path).chain(extra);
+    let mut programs = directories.map(|folder| folder.join(name));
     programs.find(|program| program.is_file())
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_that_is_under_way_is_not_taken() {
+    fn skips_incomplete_builds() {
         let cache = tempfile::tempdir().expect("a directory");
         assert_eq!(newest(&cache.path().join("absent")), None);
         let prebuilt = cache.path().join("kubernetes-oldest-1/bin");

@@ -105,16 +105,22 @@ impl<'a> Parser<'a> {
         let (name, attached) = word
             .split_once('=')
             .map_or((word, None), |(name, value)| (name, Some(value)));
-        let is_near = |it: &&Opt| !name.is_empty() && it.long.starts_with(name);
-        let near: Vec<&Opt> = self.table.iter().filter(is_near).collect();
+        let has_prefix = |it: &&Opt| !name.is_empty() && it.long.starts_with(name);
+        let candidates: Vec<&Opt> = self.table.iter().filter(has_prefix).collect();
         // Names with the same letter are aliases, so a prefix of both is not ambiguous.
         let is_alias = |a: &Opt, b: &Opt| a.short != ' ' && a.short == b.short;
-        let known = match (near.iter().find(|it| it.long == name), near.as_slice()) {
+        let known = match (
+            candidates.iter().find(|it| it.long == name),
+            candidates.as_slice(),
+        ) {
             (Some(exact), _) => exact,
             (None, []) => return Err(format!("unrecognized option '--{word}'")),
             (None, [first, rest @ ..]) if rest.iter().all(|it| is_alias(first, it)) => first,
             (None, _) => {
-                let names: Vec<String> = near.iter().map(|it| format!("'--{}'", it.long)).collect();
+                let names: Vec<String> = candidates
+                    .iter()
+                    .map(|it| format!("'--{}'", it.long))
+                    .collect();
                 let names = names.join(" ");
                 return Err(format!(
                     "option '--{word}' is ambiguous; possibilities: {names}"
@@ -184,7 +190,7 @@ impl Parsed {
 /// Parses a command line whose options and operands may come in any order.
 ///
 /// # Errors
-/// The first mistake, in the words of `getopt_long`.
+/// The first error, worded as by `getopt_long`.
 pub fn parse(table: &[Opt], words: &[String]) -> Result<Parsed, String> {
     let mut parsed = Parsed::default();
     for item in Parser::new(table, words) {

@@ -114,10 +114,10 @@ impl Options {
         Ok((options, Vec::new()))
     }
 
-    /// Reads the words of one `#SBATCH` line, and returns its mistakes.
+    /// Reads the words of one `#SBATCH` line, and returns its errors.
     pub(crate) fn read_line(&mut self, line: usize, words: &[String]) -> Vec<String> {
         let (syntax, source) = (self.syntax(), Source::Line(line));
-        let mistake = |item| match item {
+        let error_of = |item| match item {
             Ok(Item::Option(name @ ("wrap" | "help" | "usage" | "version"), _)) => {
                 Some(format!("{source}--{name} is not supported in a script"))
             }
@@ -131,7 +131,7 @@ impl Options {
             )),
             Err(error) => Some(format!("{source}{error}")),
         };
-        Parser::new(&syntax, words).filter_map(mistake).collect()
+        Parser::new(&syntax, words).filter_map(error_of).collect()
     }
 
     fn syntax(&self) -> Vec<Opt> {
@@ -151,9 +151,9 @@ impl Options {
         let group = EXCLUSIVE.iter().find(|group| group.contains(&name));
         let is_repeatable = self.repeatable.contains(&name);
         let competes = |other: &Given| {
-            let is_rival = group.is_some_and(|group| group.contains(&other.name));
+            let conflicts = group.is_some_and(|group| group.contains(&other.name));
             (other.name == name && !is_repeatable)
-                || (is_rival && other.source.precedence() != rank)
+                || (conflicts && other.source.precedence() != rank)
         };
         if self
             .given

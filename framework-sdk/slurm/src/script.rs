@@ -58,7 +58,7 @@ impl Script {
     pub fn job(
         self,
         options: &mut Options,
-        own: &Environment,
+        caller_environment: &Environment,
     ) -> Result<(JobSpec, Vec<String>), String> {
         let header = if options.has("wrap") { "" } else { &self.text };
         let (mut notes, errors) =
@@ -73,7 +73,7 @@ impl Script {
                 "line {line}: {mark} is not supported: write #SBATCH lines, or pass --ignore-pbs"
             ));
         }
-        let mut spec = spec::job(options, own)?;
+        let mut spec = spec::job(options, caller_environment)?;
         spec.environment
             .extend([propagate::variable(options.get("propagate"))?]);
         if let Some(pattern) = options.get("input") {
@@ -83,17 +83,17 @@ impl Script {
         }
         notes.truncate(1);
         notes.extend(options.notes());
-        let asked = spec::layout(options)?;
-        let (tasks, nodes) = (asked.tasks, asked.min_nodes);
+        let layout = spec::layout(options)?;
+        let (tasks, nodes) = (layout.tasks, layout.min_nodes);
         if (1..nodes).contains(&tasks) {
             notes.push(format!(
                 "Warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"
             ));
         }
-        if !asked.qos.is_empty() {
+        if !layout.qos.is_empty() {
             notes.push("--qos is only recorded: limits come from the job's role".to_owned());
         }
-        if let Some((first, _)) = asked.partition.split_once(',') {
+        if let Some((first, _)) = layout.partition.split_once(',') {
             notes.push(format!("--partition: only the first one, {first}, is used"));
         }
         if let Some(path) = self.command.first().filter(|_| spec.name.is_empty()) {

@@ -59,12 +59,15 @@ pub fn job(options: &Options, environment: &Environment) -> Result<JobSpec, Stri
 }
 
 /// The job's variables, except those that the framework sets at launch.
-fn variables(options: &Options, own: &Environment) -> Result<Environment, String> {
+fn variables(options: &Options, caller_environment: &Environment) -> Result<Environment, String> {
     let (export, file) = (options.get("export"), options.get("export-file"));
     let is = |word: &str| export.is_some_and(|it| it.eq_ignore_ascii_case(word));
-    let mut all = own.clone();
+    let mut all = caller_environment.clone();
     all.retain(|name, _| LOGIN_VARIABLES.contains(&name.as_str()) && !is("NIL"));
-    all.extend(export::select(export.or(file.map(|_| "NONE")), own)?);
+    all.extend(export::select(
+        export.or(file.map(|_| "NONE")),
+        caller_environment,
+    )?);
     all.extend(file.map(export::from_file).transpose()?.unwrap_or_default());
     for name in ECHOED {
         let variable = inputs::variable("SLURM_", name);
@@ -137,7 +140,7 @@ fn strict(options: &Options) -> Result<Request, String> {
 pub(crate) fn build(
     mut request: Request,
     options: &Options,
-    own: &Environment,
+    caller_environment: &Environment,
 ) -> Result<JobSpec, String> {
     request.check_gpu_models()?;
     let has_gpus = request.has_gpus();
@@ -170,7 +173,7 @@ pub(crate) fn build(
     let mut slurm = request.slurm;
     let mut spec = JobSpec {
         shape: slurm.extra.take(),
-        environment: variables(options, own)?,
+        environment: variables(options, caller_environment)?,
         working_directory: directory.to_owned(),
         user: user(),
         slurm_names: true,

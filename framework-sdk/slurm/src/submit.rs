@@ -67,26 +67,31 @@ pub fn translate(
 }
 
 /// Reports the translation's notes, and fails on unsupported lines unless `lenient`.
-fn report(path: &Path, theirs: &translate::Translated, lenient: bool, warn: fn(&str)) -> Outcome {
-    for said in &theirs.notes {
-        warn(&format!("{}, {said}", path.display()));
+fn report(
+    path: &Path,
+    translated: &translate::Translated,
+    lenient: bool,
+    warn: fn(&str),
+) -> Outcome {
+    for diagnostic in &translated.notes {
+        warn(&format!("{}, {diagnostic}", path.display()));
     }
-    let Some((first, others)) = theirs.refused.split_first() else {
+    let Some((first, others)) = translated.refused.split_first() else {
         return Ok(());
     };
     if lenient {
-        for said in &theirs.refused {
+        for diagnostic in &translated.refused {
             warn(&format!(
-                "{}, {said} (ignored because of --lenient)",
+                "{}, {diagnostic} (ignored because of --lenient)",
                 path.display()
             ));
         }
         return Ok(());
     }
-    let sentence = format!("{}, {first}", path.display());
-    let mut error = SubmitError::new(Code::Unsupported, sentence);
-    for said in others.iter().take(MAX_LISTED_LINES) {
-        error = error.fact(said.clone());
+    let message = format!("{}, {first}", path.display());
+    let mut error = SubmitError::new(Code::Unsupported, message);
+    for diagnostic in others.iter().take(MAX_LISTED_LINES) {
+        error = error.fact(diagnostic.clone());
     }
     if others.len() > MAX_LISTED_LINES {
         let more = others.len().saturating_sub(MAX_LISTED_LINES);
@@ -99,8 +104,8 @@ fn report(path: &Path, theirs: &translate::Translated, lenient: bool, warn: fn(&
 /// Puts all `#BATCH` lines at the position of the first `#SBATCH` line. A script that they cannot
 /// express is left as it is.
 #[must_use]
-pub fn converted(text: &str, theirs: &translate::Translated) -> String {
-    if theirs.job.is_some() {
+pub fn converted(text: &str, translated: &translate::Translated) -> String {
+    if translated.job.is_some() {
         return text.to_owned();
     }
     let mut script = String::new();
@@ -109,7 +114,7 @@ pub fn converted(text: &str, theirs: &translate::Translated) -> String {
         if !line.starts_with("#SBATCH") {
             script += &format!("{line}\n");
         } else if std::mem::take(&mut open) {
-            for flag in theirs.lines().chain(theirs.environment_lines().0) {
+            for flag in translated.lines().chain(translated.environment_lines().0) {
                 let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
                 script += &format!("#BATCH {}\n", words.join(" "));
             }

@@ -54,7 +54,7 @@ macro_rules! option {
 }
 
 const MAIL: &str = "mete sends no mail; use mete batch wait JOB && mail …";
-const PLACES: &str = "use mete submit --align or --spread-cores";
+const PLACEMENT: &str = "use mete submit --align or --spread-cores";
 const CLUSTER: &str = "select the cluster with METE_CONTEXT";
 const USER: &str = "a job's user cannot be chosen";
 const BUFFERS: &str = "mete has no burst buffers; copy files in the script";
@@ -94,7 +94,7 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (value("container-id", ' '), ALL, Refused(IMAGE)),
     (flag("contiguous", ' '), ALL, Noted("mete has no node ordering")),
     (value("core-spec", 'S'), ALL, Refused(SYSTEM_CORES)),
-    (value("cores-per-socket", ' '), ALL, Refused(PLACES)),
+    (value("cores-per-socket", ' '), ALL, Refused(PLACEMENT)),
     (value("cpu-bind", ' '), SRUN, Own),
     (value("cpu-freq", ' '), ALL, Refused("mete does not set CPU frequencies")),
     (value("cpu_bind", ' '), SRUN, Alias("cpu-bind")),
@@ -115,7 +115,7 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (value("export-file", ' '), SBATCH, Own),
     (flag("external-launcher", ' '), SRUN, Alias("overlap")),
     (value("extra", ' '), ALL, Noted("use --comment")),
-    (value("extra-node-info", 'B'), ALL, Refused(PLACES)),
+    (value("extra-node-info", 'B'), ALL, Refused(PLACEMENT)),
     (optional("get-user-env", ' '), SBATCH | SALLOC, Noted("use #!/bin/bash -l for a login shell")),
     (value("gid", ' '), ALL, Refused(USER)),
     (value("gpu-bind", ' '), ALL, Echoed),
@@ -198,7 +198,7 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (optional("send-libs", ' '), SRUN, Refused(BROADCAST)),
     (value("signal", ' '), ALL, Job(Request::signal)),
     (value("slurmd-debug", ' '), SRUN, Noted("see the agent's log")),
-    (value("sockets-per-node", ' '), ALL, Refused(PLACES)),
+    (value("sockets-per-node", ' '), ALL, Refused(PLACEMENT)),
     (flag("spread-job", ' '), ALL, Job(|it, _| { it.slurm.spread = true; Ok(()) })),
     (flag("spread-segments", ' '), ALL, Refused(TOGETHER)),
     (flag("stepmgr", ' '), ALL, Implied),

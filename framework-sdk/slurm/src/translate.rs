@@ -74,7 +74,7 @@ impl Translated {
     }
 
     /// Picks the role: the first of account, QOS and partition that `roles` maps to one.
-    fn charge(&mut self, options: &Options, roles: &Roles) -> Option<JobOption> {
+    fn select_role(&mut self, options: &Options, roles: &Roles) -> Option<JobOption> {
         let kinds = ["account", "qos", "partition"].into_iter();
         let named = kinds.filter_map(|kind| Some((kind, options.get(kind)?)));
         let role = named.clone().find_map(|(_, name)| roles.get(name));
@@ -108,9 +108,11 @@ impl Translated {
         self.export = options.get("export").map(str::to_owned);
         self.environment = export::listed(options.get("export"), &environment())?;
         self.environment.extend(self.variables.clone());
-        if let Ok(here) = std::env::current_dir() {
-            self.environment
-                .insert("SLURM_SUBMIT_DIR".to_owned(), here.display().to_string());
+        if let Ok(directory) = std::env::current_dir() {
+            self.environment.insert(
+                "SLURM_SUBMIT_DIR".to_owned(),
+                directory.display().to_string(),
+            );
         }
         Ok(())
     }
@@ -142,14 +144,14 @@ impl Translated {
 /// Translates the lines of a script.
 #[must_use]
 pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bool) -> Translated {
-    let (mut done, mut options) = (Translated::default(), Options::new(Command::Sbatch));
+    let (mut translated, mut options) = (Translated::default(), Options::new(Command::Sbatch));
     options.repeatable = &["constraint", "exclude", "licenses"];
-    (done.notes, done.refused) = options::apply_directives(found, &mut options);
-    done.notes.extend(options.notes());
+    (translated.notes, translated.refused) = options::apply_directives(found, &mut options);
+    translated.notes.extend(options.notes());
     for given in &options.given {
         let (list, verdict) = match given.name {
-            "input" | "test-only" | "wait" => (&mut done.refused, "not supported"),
-            "propagate" => (&mut done.notes, "ignored"),
+            "input" | "test-only" | "wait" => (&mut translated.refused, "not supported"),
+            "propagate" => (&mut translated.notes, "ignored"),
             _ => continue,
         };
         let (source, name) = (&given.source, given.name);
@@ -158,20 +160,22 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bo
         ));
     }
     let (mut request, errors) = spec::read(&options);
-    done.refused.extend(errors);
-    request.options.extend(done.charge(&options, roles));
+    translated.refused.extend(errors);
+    request
+        .options
+        .extend(translated.select_role(&options, roles));
     // What `--lenient` keeps if the layout fails.
-    done.options = [&request.options[..], &[JobOption::SlurmNames]].concat();
+    translated.options = [&request.options[..], &[JobOption::SlurmNames]].concat();
     let needs_sbatch = calls_slurm(text) || options.has("export-file");
     if !allocations && (needs_sbatch || layout::uniform(&request).is_none()) {
         layout::drop_unsupported(&mut request);
         let what = "steps, whole nodes and per-GPU amounts are not supported with these flags";
-        done.refused.push(what.to_owned());
+        translated.refused.push(what.to_owned());
     }
-    if let Err(error) = done.lay_out(needs_sbatch && allocations, &options, request) {
-        done.refused.push(error);
+    if let Err(error) = translated.lay_out(needs_sbatch && allocations, &options, request) {
+        translated.refused.push(error);
     }
-    done
+    translated
 }
 
 /// Whether the script calls a command that needs a Slurm job around it.

@@ -42,7 +42,7 @@ pub struct Allocator {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// A size that is zero.
+/// An argument is zero.
 pub fn run(size: Allocator) -> Outcome<Figures> {
     if size.agents == 0 || size.roles == 0 || size.frameworks == 0 || size.rounds == 0 {
         return Err(super::usage(
@@ -54,7 +54,7 @@ pub fn run(size: Allocator) -> Outcome<Figures> {
         ..Dirty::default()
     };
     let mut view = cluster(size);
-    let (full, round) = middle(size.rounds, || timed(&view, &all));
+    let (full, round) = median_round(size.rounds, || timed(&view, &all));
     let tasks: u64 = round
         .placements
         .iter()
@@ -70,16 +70,16 @@ pub fn run(size: Allocator) -> Outcome<Figures> {
     let sample_ms = began.elapsed().as_secs_f64() * 1000.0;
     let naive = sample_ms / count(sampled) * count(usize::try_from(tasks).unwrap_or(usize::MAX));
 
-    // Filled first: a round after one change is the usual one on a busy cluster.
+    // Fill the cluster first: on a busy cluster, most rounds follow a single change.
     reference::book(&mut view, &round);
     reference::accept_all(&mut view);
     let settled = allocate(&view, &all, Limits::NONE);
     reference::book(&mut view, &settled);
     let mut seed = size.seed;
     let mut placed = 0;
-    let (incremental, _) = middle(size.rounds.saturating_mul(20), || {
+    let (incremental, _) = median_round(size.rounds.saturating_mul(20), || {
         seed = seed.wrapping_add(1);
-        // As the leader does it: the change is patched into the view, and a round looks at it.
+        // Like the leader, patch the change into the view and then run a round.
         let began = Instant::now();
         let dirty = reference::one_change(&mut view, seed);
         let patch = began.elapsed().as_secs_f64() * 1000.0;
@@ -98,7 +98,7 @@ pub fn run(size: Allocator) -> Outcome<Figures> {
         "incremental_ms",
         (incremental * 10_000.0).round() / 10_000.0,
     );
-    figures.put("targets_ms", decimal(time_of_targets(size)));
+    figures.put("targets_ms", decimal(targets_ms(size)));
     figures.put("naive_ms", decimal(naive));
     figures.put("naive_sample_tasks", sampled);
     figures.put(
@@ -122,7 +122,7 @@ fn cluster(size: Allocator) -> View {
 }
 
 /// The median time to compute the targets of all roles, with ten resource kinds.
-fn time_of_targets(size: Allocator) -> f64 {
+fn targets_ms(size: Allocator) -> f64 {
     let view = reference::contested_kinds(size.roles, size.seed);
     let once = |_| {
         let began = Instant::now();
@@ -139,7 +139,7 @@ fn timed(view: &View, dirty: &Dirty) -> (f64, Round) {
     (began.elapsed().as_secs_f64() * 1000.0, round)
 }
 
-fn middle(times: u32, mut once: impl FnMut() -> (f64, Round)) -> (f64, Round) {
+fn median_round(times: u32, mut once: impl FnMut() -> (f64, Round)) -> (f64, Round) {
     let mut all = Vec::new();
     let mut last = Round::default();
     for _ in 0..times {

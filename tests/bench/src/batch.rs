@@ -72,7 +72,7 @@ pub async fn run(flags: &Batch) -> Outcome<Figures> {
     let home = ScratchDir::make()?;
     let mut figures = Figures::default();
     figures.put("tasks", flags.tasks);
-    own(flags, &home.0, &mut figures).await?;
+    measure_mete(flags, &home.0, &mut figures).await?;
     if flags.agents == 0 {
         let rate = hyperqueue::rate(&home.0, flags.tasks.min(HYPERQUEUE_TASKS)).await?;
         figures.put("hyperqueue_tasks_per_s", rate.map(decimal));
@@ -82,11 +82,11 @@ pub async fn run(flags: &Batch) -> Outcome<Figures> {
     Ok(figures)
 }
 
-async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
+async fn measure_mete(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
     let masters = Masters::with_role(home, 1, "dev").await?;
     let client = masters.client();
     let begun = Instant::now();
-    // Where an agent keeps the records of its runs unless it is told otherwise.
+    // An agent's default location for run records.
     let runs = ScratchDir::below(Path::new("/dev/shm")).or_else(|_| ScratchDir::make())?;
     let _fakes;
     let mut real_agent = None;
@@ -99,19 +99,19 @@ async fn own(flags: &Batch, home: &Path, figures: &mut Figures) -> Outcome {
             .args(["--name", "bench"])
             .arg("--state-dir")
             .arg(state);
-        real_agent = Some(started(agent.arg("--run-dir").arg(&runs.0))?);
+        real_agent = Some(spawn_daemon(agent.arg("--run-dir").arg(&runs.0))?);
         until_ready(&client, begun).await?;
     }
-    let framework = started(daemon("batch", &masters)?.args(["--role", "dev"]))?;
+    let framework = spawn_daemon(daemon("batch", &masters)?.args(["--role", "dev"]))?;
     if flags.agents == 0 {
         // This array runs first, or it would pay for removing the other's directories. xargs runs
         // before and after it because a shared machine's speed drifts; its faster run counts.
-        let floor = || xargs(flags.tasks.min(XARGS_TASKS));
-        let before = floor().await?;
+        let baseline = || xargs(flags.tasks.min(XARGS_TASKS));
+        let before = baseline().await?;
         let (_, rate) = array(&client, flags, REUSE).await?;
         figures.put("reuse_tasks_per_s", decimal(rate));
         until_idle(&client).await?;
-        figures.put("xargs_tasks_per_s", decimal(before.max(floor().await?)));
+        figures.put("xargs_tasks_per_s", decimal(before.max(baseline().await?)));
     }
     let (submitted, rate) = array(&client, flags, 0).await?;
     figures.put("submit_ms", decimal(submitted.as_secs_f64() * 1000.0));
@@ -145,7 +145,7 @@ pub(super) async fn remove_agent(mut agent: Child, client: &Cluster, home: &Path
 
 /// Runs one array. Returns its submission time and its tasks per second.
 async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration, f64)> {
-    // Connected before it is timed.
+    // Connect before timing starts.
     let mut batch = client.batch().await?;
     let begun = Instant::now();
     let job = batch
@@ -154,7 +154,7 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
         .into_inner()
         .job;
     let submitted = begun.elapsed();
-    let (mut done, mut moved) = (0, Instant::now());
+    let (mut done, mut last_progress) = (0, Instant::now());
     while done < flags.tasks {
         // Polling costs throughput; this interval sees the end at most 0.5% late.
         tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 200)).await;
@@ -170,15 +170,14 @@ async fn array(client: &Cluster, flags: &Batch, reuse: u32) -> Outcome<(Duration
             .row
             .unwrap_or_default();
         if row.failed > 0 {
-            let sentence = format!("{} tasks failed: {}", row.failed, row.reason);
-            return Err(CliError::new(Code::Internal, sentence));
+            let message = format!("{} tasks failed: {}", row.failed, row.reason);
+            return Err(CliError::new(Code::Internal, message));
         }
         if row.completed > done {
-            (done, moved) = (row.completed, Instant::now());
-        } else if moved.elapsed() > STALL_TIMEOUT {
-            let sentence =
-                format!("no task has ended for {STALL_TIMEOUT:?}; {done} have completed");
-            return Err(CliError::new(Code::TimedOut, sentence));
+            (done, last_progress) = (row.completed, Instant::now());
+        } else if last_progress.elapsed() > STALL_TIMEOUT {
+            let message = format!("no task has ended for {STALL_TIMEOUT:?}; {done} have completed");
+            return Err(CliError::new(Code::TimedOut, message));
         }
     }
     Ok((
@@ -229,7 +228,7 @@ pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
 ///
 /// # Errors
 /// It cannot be started.
-pub(super) fn started(command: &mut Command) -> Outcome<Child> {
+pub(super) fn spawn_daemon(command: &mut Command) -> Outcome<Child> {
     let quiet = command.stdin(Stdio::null()).stdout(Stdio::null());
     let quiet = quiet.stderr(Stdio::null()).kill_on_drop(true);
     quiet
@@ -237,7 +236,7 @@ pub(super) fn started(command: &mut Command) -> Outcome<Child> {
         .map_err(|error| CliError::io("cannot start a daemon", &error))
 }
 
-/// Waits until an agent is there.
+/// Waits until an agent has registered.
 ///
 /// # Errors
 /// `TIMED_OUT`.
@@ -255,22 +254,21 @@ pub(super) async fn until_ready(client: &Cluster, begun: Instant) -> Outcome {
 async fn until(
     client: &Cluster,
     begun: Instant,
-    sentence: &str,
-    holds: impl Fn(&GetStatusResponse) -> bool,
+    message: &str,
+    condition: impl Fn(&GetStatusResponse) -> bool,
 ) -> Outcome {
     loop {
-        if holds(&client.status().await?) {
+        if condition(&client.status().await?) {
             return Ok(());
         }
         if begun.elapsed() > READY_TIMEOUT {
-            return Err(CliError::new(Code::TimedOut, sentence));
+            return Err(CliError::new(Code::TimedOut, message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Tasks per second of a program that starts processes and does nothing else, as many at once as
-/// there are processors.
+/// Tasks per second of xargs, with one process per CPU at a time.
 async fn xargs(tasks: u32) -> Outcome<f64> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let script = format!("seq {tasks} | xargs -P {cores} -n 1 true");

@@ -71,31 +71,33 @@ async fn measure(size: Churn, home: &Path) -> Outcome<Figures> {
         seconds: SAMPLE_INTERVAL.as_secs(),
         rounds: 1,
     };
-    let (mut written, mut looks) = (0_u64, Vec::new());
+    let (mut written, mut samples) = (0_u64, Vec::new());
     while written < size.writes {
         let done = writers.round(round).await?.writes();
         written = written.saturating_add(done);
-        looks.push((mebibytes(taken(home)), masters.resident_mib()));
+        samples.push((mebibytes(disk_usage(home)), masters.resident_mib()));
     }
     let launched = load.stop().await?;
-    // The beginning has nothing to trim yet: the first half against the second one shows growth.
-    let (first, second) = looks.split_at(looks.len() / 2);
-    let most_disk = |looks: &[(u64, u64)]| looks.iter().map(|look| look.0).max().unwrap_or(0);
-    let most_memory = |looks: &[(u64, u64)]| looks.iter().map(|look| look.1).max().unwrap_or(0);
+    // Nothing is compacted at first, so growth is measured between the peaks of the two halves.
+    let (first, second) = samples.split_at(samples.len() / 2);
+    let max_disk =
+        |samples: &[(u64, u64)]| samples.iter().map(|sample| sample.0).max().unwrap_or(0);
+    let max_memory =
+        |samples: &[(u64, u64)]| samples.iter().map(|sample| sample.1).max().unwrap_or(0);
 
     let mut figures = Figures::default();
     figures.put("writes", written);
     figures.put("launches", launched);
     let bytes = written.saturating_mul(u64::try_from(PAYLOAD).unwrap_or(u64::MAX));
     figures.put("payload_mib", mebibytes(bytes));
-    figures.put("disk_most_first_half_mib", most_disk(first));
-    figures.put("disk_most_second_half_mib", most_disk(second));
-    figures.put("disk_last_mib", looks.last().map_or(0, |look| look.0));
-    figures.put("rss_most_first_half_mib", most_memory(first));
-    figures.put("rss_most_second_half_mib", most_memory(second));
-    figures.put("rss_last_mib", looks.last().map_or(0, |look| look.1));
+    figures.put("disk_most_first_half_mib", max_disk(first));
+    figures.put("disk_most_second_half_mib", max_disk(second));
+    figures.put("disk_last_mib", samples.last().map_or(0, |sample| sample.0));
+    figures.put("rss_most_first_half_mib", max_memory(first));
+    figures.put("rss_most_second_half_mib", max_memory(second));
+    figures.put("rss_last_mib", samples.last().map_or(0, |sample| sample.1));
     figures.put("masters", size.masters);
-    figures.put("looks", looks.len());
+    figures.put("looks", samples.len());
     Ok(figures)
 }
 
@@ -104,12 +106,12 @@ fn mebibytes(bytes: u64) -> u64 {
 }
 
 /// Disk usage of a directory tree in bytes. Files that vanish during the scan count as zero.
-fn taken(directory: &Path) -> u64 {
+fn disk_usage(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else {
         return 0;
     };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
-        Ok(data) if data.is_dir() => taken(&entry.path()),
+        Ok(data) if data.is_dir() => disk_usage(&entry.path()),
         Ok(data) => data.blocks().saturating_mul(BLOCK),
         Err(_) => 0,
     });

@@ -30,8 +30,7 @@ use super::{ScratchDir, cpu_seconds_of, float, percentile, usage};
 /// Bytes of one write.
 pub(super) const PAYLOAD: usize = 256;
 
-/// Connections at the most.
-const CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// Masters, and members of etcd.
 const MEMBERS: usize = 3;
@@ -63,7 +62,7 @@ pub(super) struct Round {
 }
 
 impl Round {
-    /// How many were acknowledged.
+    /// The number of acknowledged writes.
     pub(super) fn writes(&self) -> u64 {
         u64::try_from(self.latencies.len()).unwrap_or(u64::MAX)
     }
@@ -77,7 +76,7 @@ impl Round {
     }
 
     /// Converts `seconds` of processor time to microseconds per write.
-    fn share(&self, seconds: f64) -> Value {
+    fn micros_per_write(&self, seconds: f64) -> Value {
         decimal(seconds * 1e6 / float(self.writes().max(1)))
     }
 }
@@ -98,38 +97,57 @@ pub async fn run(size: Commit) -> Outcome<Figures> {
 
 async fn measure(size: Commit, home: &Path) -> Outcome<Figures> {
     let masters = Masters::with_role(home, MEMBERS, "dev").await?;
-    let ours = MeteClients::connect(&masters, size.clients).await?;
-    let theirs = EtcdClients::start(home, size.clients).await?;
+    let mete = MeteClients::connect(&masters, size.clients).await?;
+    let etcd = EtcdClients::start(home, size.clients).await?;
     let term = masters.settled().await?;
-    let (mut own, mut other, mut ratios) = (Round::default(), Round::default(), Vec::new());
+    let (mut mete_total, mut etcd_total, mut ratios) =
+        (Round::default(), Round::default(), Vec::new());
     for _ in 0..size.rounds {
         let before = masters.cpu_seconds();
-        let mut round = ours.round(size).await?;
+        let mut round = mete.round(size).await?;
         round.masters_seconds = masters.cpu_seconds() - before;
         let per_second = round.per_second;
-        own.add(round);
-        if let Some(theirs) = &theirs {
-            let before = theirs.members.cpu_seconds();
-            let mut round = theirs.round(size).await?;
-            round.masters_seconds = theirs.members.cpu_seconds() - before;
+        mete_total.add(round);
+        if let Some(etcd) = &etcd {
+            let before = etcd.members.cpu_seconds();
+            let mut round = etcd.round(size).await?;
+            round.masters_seconds = etcd.members.cpu_seconds() - before;
             ratios.push(per_second / round.per_second);
-            other.add(round);
+            etcd_total.add(round);
         }
     }
     let rounds = f64::from(size.rounds);
     let mut figures = Figures::default();
     figures.put("clients", size.clients);
-    figures.put("ops_per_s", decimal(own.per_second / rounds));
-    figures.put("p50_ms", decimal(percentile(&mut own.latencies, 50)));
-    figures.put("p99_ms", decimal(percentile(&mut own.latencies, 99)));
-    figures.put("masters_cpu_us", own.share(own.masters_seconds));
-    figures.put("clients_cpu_us", own.share(own.clients_seconds));
-    if theirs.is_some() {
-        figures.put("etcd_ops_per_s", decimal(other.per_second / rounds));
-        figures.put("etcd_p50_ms", decimal(percentile(&mut other.latencies, 50)));
-        figures.put("etcd_p99_ms", decimal(percentile(&mut other.latencies, 99)));
-        figures.put("etcd_cpu_us", other.share(other.masters_seconds));
-        figures.put("etcd_clients_cpu_us", other.share(other.clients_seconds));
+    figures.put("ops_per_s", decimal(mete_total.per_second / rounds));
+    figures.put("p50_ms", decimal(percentile(&mut mete_total.latencies, 50)));
+    figures.put("p99_ms", decimal(percentile(&mut mete_total.latencies, 99)));
+    figures.put(
+        "masters_cpu_us",
+        mete_total.micros_per_write(mete_total.masters_seconds),
+    );
+    figures.put(
+        "clients_cpu_us",
+        mete_total.micros_per_write(mete_total.clients_seconds),
+    );
+    if etcd.is_some() {
+        figures.put("etcd_ops_per_s", decimal(etcd_total.per_second / rounds));
+        figures.put(
+            "etcd_p50_ms",
+            decimal(percentile(&mut etcd_total.latencies, 50)),
+        );
+        figures.put(
+            "etcd_p99_ms",
+            decimal(percentile(&mut etcd_total.latencies, 99)),
+        );
+        figures.put(
+            "etcd_cpu_us",
+            etcd_total.micros_per_write(etcd_total.masters_seconds),
+        );
+        figures.put(
+            "etcd_clients_cpu_us",
+            etcd_total.micros_per_write(etcd_total.clients_seconds),
+        );
         figures.put("ratio", decimal(percentile(&mut ratios, 50)));
         figures.put("ratio_least", decimal(percentile(&mut ratios, 0)));
         figures.put("ratio_most", decimal(percentile(&mut ratios, 100)));
@@ -150,7 +168,7 @@ where
 {
     let clients_before = cpu_seconds_of(std::process::id());
     let began = Instant::now();
-    let ends = began + Duration::from_secs(size.seconds);
+    let deadline = began + Duration::from_secs(size.seconds);
     let mut running = tokio::task::JoinSet::new();
     let write = Arc::new(write);
     for client in 0..usize::try_from(size.clients).unwrap_or(usize::MAX) {
@@ -158,7 +176,7 @@ where
         running.spawn(async move {
             let mut latencies = Vec::new();
             let mut count = 0;
-            while Instant::now() < ends {
+            while Instant::now() < deadline {
                 let sent = Instant::now();
                 write(client, count).await?;
                 latencies.push(sent.elapsed().as_secs_f64() * 1000.0);
@@ -179,7 +197,7 @@ where
 }
 
 fn connections(clients: u32) -> usize {
-    usize::try_from(clients).map_or(CONNECTIONS, |clients| clients.min(CONNECTIONS))
+    usize::try_from(clients).map_or(MAX_CONNECTIONS, |clients| clients.min(MAX_CONNECTIONS))
 }
 
 async fn dial(address: &str) -> Outcome<Channel> {
@@ -205,7 +223,7 @@ pub(super) struct MeteClients {
 }
 
 impl MeteClients {
-    /// Connects as many as the clients need.
+    /// Opens the connections for `clients` writers.
     ///
     /// # Errors
     /// The master rejected the request.
@@ -228,7 +246,7 @@ impl MeteClients {
     /// Writes for one round.
     ///
     /// # Errors
-    /// A write that failed.
+    /// A write failed.
     pub(super) async fn round(&self, size: Commit) -> Outcome<Round> {
         let stores = self.stores.clone();
         let count = stores.len().max(1);

@@ -26,10 +26,9 @@ use super::masters::{Fakes, Masters};
 use super::{ScratchDir, percentile, security, usage};
 
 /// Tasks that run through all rounds.
-const STANDING: u32 = 200;
+const LONG_RUNNING_TASKS: u32 = 200;
 
-/// How long a task of the load runs.
-const SHORT: Duration = Duration::from_millis(200);
+const LOAD_TASK_RUNTIME: Duration = Duration::from_millis(200);
 
 /// `bench failover`.
 #[derive(Clone, Copy, Debug, Args)]
@@ -58,7 +57,7 @@ pub struct Failover {
 /// # Errors
 /// An argument is out of range, or a component failed.
 pub async fn run(size: Failover) -> Outcome<Figures> {
-    if size.rounds == 0 || size.agents == 0 || !may_lose_one(size.masters) {
+    if size.rounds == 0 || size.agents == 0 || !tolerates_one_failure(size.masters) {
         return Err(usage(
             "--rounds and --agents must be at least 1, and --masters 3, 5 or 7",
         ));
@@ -74,7 +73,7 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::with_role(home, count, "dev").await?;
     let _fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
-    let standing = standing(&masters, STANDING).await?;
+    let long_running = long_running(&masters, LONG_RUNNING_TASKS).await?;
 
     let load = load(&masters).await?;
     let writer = Writer::start(&masters).await?;
@@ -96,8 +95,8 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     masters.settled().await?;
     let launched = load.stop().await?;
     let (acknowledged, lost) = writer.stop().await?;
-    let tasks = usize::try_from(STANDING).unwrap_or(usize::MAX);
-    let touched = tasks.saturating_sub(standing.running());
+    let tasks = usize::try_from(LONG_RUNNING_TASKS).unwrap_or(usize::MAX);
+    let touched = tasks.saturating_sub(long_running.running());
 
     let mut figures = Figures::default();
     figures.put("rounds", size.rounds);
@@ -108,7 +107,7 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
     figures.put("tasks_touched", touched);
     figures.put("writes", acknowledged);
     figures.put("launches_beside", launched);
-    figures.put("standing_tasks", STANDING);
+    figures.put("standing_tasks", LONG_RUNNING_TASKS);
     figures.put("masters", size.masters);
     figures.put("secure", size.secure);
     figures.put("agents", size.agents);
@@ -116,48 +115,48 @@ async fn measure(size: Failover, home: &Path) -> Outcome<Figures> {
 }
 
 /// Whether this is an odd number of masters that keeps a quorum after losing one.
-pub(super) fn may_lose_one(masters: u32) -> bool {
+pub(super) fn tolerates_one_failure(masters: u32) -> bool {
     masters % 2 == 1 && (3..=7).contains(&masters)
 }
 
 /// Starts a framework with `tasks` long-running tasks.
 ///
 /// # Errors
-/// Why they do not run.
-pub(super) async fn standing(masters: &Masters, tasks: u32) -> Outcome<BenchFramework> {
-    let mut standing = BenchFramework::connect(masters, "standing").await?;
+/// The tasks did not start.
+pub(super) async fn long_running(masters: &Masters, tasks: u32) -> Outcome<BenchFramework> {
+    let mut long_running = BenchFramework::connect(masters, "standing").await?;
     let spec = TaskSpec::command("standing", ["simulated"]);
     let claim = Claim::cpu_milli(10).memory_mib(16).count(tasks);
-    standing.want("standing", claim).await?;
+    long_running.want("standing", claim).await?;
     let count = usize::try_from(tasks).unwrap_or(usize::MAX);
-    standing.run_all("standing", count, &spec).await?;
-    Ok(standing)
+    long_running.run_all("standing", count, &spec).await?;
+    Ok(long_running)
 }
 
-/// Short tasks launched all the time.
+/// A continuous stream of short tasks.
 #[derive(Debug)]
 pub(super) struct Load {
     stop: tokio::sync::oneshot::Sender<()>,
     running: tokio::task::JoinHandle<Outcome<u64>>,
 }
 
-/// Launches them until it is stopped.
+/// Launches short tasks until the load is stopped.
 ///
 /// # Errors
 /// The session cannot be opened.
 pub(super) async fn load(masters: &Masters) -> Outcome<Load> {
-    let mut subject = BenchFramework::connect(masters, "load").await?;
+    let mut framework = BenchFramework::connect(masters, "load").await?;
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let running = tokio::spawn(async move {
         let mut launched = 0_u64;
-        let spec = TaskSpec::command("load", ["simulated"]).fake(SHORT, 0);
+        let spec = TaskSpec::command("load", ["simulated"]).fake(LOAD_TASK_RUNTIME, 0);
         let work = async {
             for number in 0_u64.. {
                 let claim = format!("load-{number}");
                 let wanted = Claim::cpu_milli(10).memory_mib(16).count(20);
-                subject.want(&claim, wanted).await?;
-                subject.run_all(&claim, 20, &spec).await?;
-                subject.withdraw(&claim).await?;
+                framework.want(&claim, wanted).await?;
+                framework.run_all(&claim, 20, &spec).await?;
+                framework.withdraw(&claim).await?;
                 launched = launched.saturating_add(20);
             }
             Ok(())
@@ -171,10 +170,10 @@ pub(super) async fn load(masters: &Masters) -> Outcome<Load> {
 }
 
 impl Load {
-    /// Ends it; returns how many were launched.
+    /// Stops the load and returns the number of launches.
     ///
     /// # Errors
-    /// What it failed with.
+    /// The load failed.
     pub(super) async fn stop(self) -> Outcome<u64> {
         // A load that has failed reports its error when it is joined.
         let _ = self.stop.send(());
@@ -182,7 +181,7 @@ impl Load {
     }
 }
 
-/// Records written one after another; what was acknowledged is remembered.
+/// Writes records sequentially and tracks the acknowledged values.
 struct Writer {
     session: Session,
     acknowledged: Arc<Mutex<BTreeMap<String, String>>>,
@@ -194,7 +193,7 @@ impl Writer {
         let config = session_config(masters, "writer").await?;
         let (session, mut events) = Session::open(config)?;
         let acknowledged = Arc::<Mutex<BTreeMap<String, String>>>::default();
-        let (writing, noted) = (session.clone(), Arc::clone(&acknowledged));
+        let (writing, recorded) = (session.clone(), Arc::clone(&acknowledged));
         let running = tokio::spawn(async move {
             let drain = async { while events.next().await.is_some() {} };
             let write = async {
@@ -202,7 +201,7 @@ impl Writer {
                     let (key, value) = (format!("k{}", number % 5_000), number.to_string());
                     let write = Write::new().put(key.clone(), value.clone());
                     if writing.store().write(write).await.is_ok() {
-                        noted.lock().insert(key, value);
+                        recorded.lock().insert(key, value);
                     }
                 }
             };
@@ -215,7 +214,8 @@ impl Writer {
         })
     }
 
-    /// Writes acknowledged, and keys whose newest acknowledged value is not there.
+    /// Returns the number of acknowledged writes, and of keys that lost their last acknowledged
+    /// value.
     async fn stop(self) -> Outcome<(u64, u64)> {
         self.running.abort();
         let acknowledged = self.acknowledged.lock().clone();
@@ -224,9 +224,9 @@ impl Writer {
             let found = self.session.store().get(key).await?;
             let number = |text: &str| text.parse::<u64>().unwrap_or(0);
             newest = newest.max(number(&value));
-            let there = found.map_or(0, |record| number(&String::from_utf8_lossy(&record.value)));
-            // The last write may have been done and not acknowledged: later is fine, earlier never.
-            lost = lost.saturating_add(u64::from(there < number(&value)));
+            let stored = found.map_or(0, |record| number(&String::from_utf8_lossy(&record.value)));
+            // A newer value is fine: the last write may have committed without being acknowledged.
+            lost = lost.saturating_add(u64::from(stored < number(&value)));
         }
         Ok((newest, lost))
     }

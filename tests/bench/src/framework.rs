@@ -18,31 +18,30 @@ use crate::security;
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Statuses taken in one turn.
+/// The maximum number of status updates handled in one batch.
 const MAX_UPDATES: usize = 8192;
 
-/// The framework.
 #[derive(Debug)]
 pub(super) struct BenchFramework {
     session: Session,
     events: Events,
-    /// When a run's accept was sent, until it runs.
+    /// When the accept of each run that has not started was sent.
     sent: HashMap<RunId, Instant>,
     /// Launches that were refused and sent again.
     pub(super) refused: u64,
     next: u64,
 }
 
-/// Where the time of one start went, in milliseconds.
+/// The latency breakdown of one start, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Start {
-    /// From the accept, the offer in hand, to the `Running` status at the framework.
-    pub(super) whole: f64,
+    /// From sending the accept to receiving the `Running` status.
+    pub(super) total: f64,
     /// From the accept until the agent reported the process as running, which includes the commit
     /// and the agent's checkpoint. Measured by the wall clock, in whole milliseconds.
     pub(super) started: f64,
     /// From then until the committed status reached the framework.
-    pub(super) told: f64,
+    pub(super) reported: f64,
 }
 
 impl BenchFramework {
@@ -53,20 +52,20 @@ impl BenchFramework {
     pub(super) async fn connect(masters: &Masters, name: &str) -> Outcome<Self> {
         let config = session_config(masters, name).await?;
         let (session, events) = Session::open(config)?;
-        let subject = Self {
+        let framework = Self {
             session,
             events,
             sent: HashMap::new(),
             refused: 0,
             next: 0,
         };
-        tokio::time::timeout(TIMEOUT, subject.session.ready())
+        tokio::time::timeout(TIMEOUT, framework.session.ready())
             .await
-            .map_err(|_late| late("a session"))??;
-        Ok(subject)
+            .map_err(|_late| timed_out("a session"))??;
+        Ok(framework)
     }
 
-    /// Asks for tasks.
+    /// Declares a claim.
     ///
     /// # Errors
     /// The master rejected the request.
@@ -77,7 +76,7 @@ impl BenchFramework {
             .map_err(CliError::from)
     }
 
-    /// Takes a claim back.
+    /// Withdraws a claim.
     ///
     /// # Errors
     /// The master rejected the request.
@@ -87,7 +86,7 @@ impl BenchFramework {
 
     async fn next_event(&mut self, what: &str) -> Outcome<Event> {
         let next = tokio::time::timeout(TIMEOUT, self.events.next()).await;
-        match next.map_err(|_late| late(what))? {
+        match next.map_err(|_late| timed_out(what))? {
             Some(Event::Closed(error)) => Err(error.into()),
             Some(event) => Ok(event),
             None => Err(CliError::new(Code::Internal, "the session has ended")),
@@ -110,7 +109,7 @@ impl BenchFramework {
         }
     }
 
-    /// Launches on every slot for a claim, and gives the rest back.
+    /// Launches on every slot for a claim, and declines the rest.
     ///
     /// # Errors
     /// The session has ended.
@@ -132,8 +131,8 @@ impl BenchFramework {
             offers.launch_as(slot, Launch::new(run, std::sync::Arc::clone(&shared)));
         }
         offers.decline("not wanted", Refuse::UntilDemandChanges);
-        // Verdicts are heard through the statuses; a refused launch counts down nothing and is
-        // offered again, and its lost time is in the latency of the run that replaces it.
+        // Results arrive as statuses. A rejected launch leaves the demand unchanged and is offered
+        // again; the lost time counts towards the latency of the run that replaces it.
         let submitted = offers.submit().await?;
         self.refused = self
             .refused
@@ -141,7 +140,7 @@ impl BenchFramework {
         Ok(())
     }
 
-    /// Launches until so many tasks run and are acknowledged; returns each run's milliseconds from
+    /// Launches until `count` tasks run and are acknowledged. Returns each run's milliseconds from
     /// its accept to its `Running` status.
     ///
     /// # Errors
@@ -185,7 +184,7 @@ impl BenchFramework {
         Ok(latencies)
     }
 
-    /// Launches one task on the first offer for a claim, and says where its time went.
+    /// Launches one task on the first offer for a claim, and returns its latency breakdown.
     ///
     /// # Errors
     /// `TIMED_OUT`, or the session has ended.
@@ -206,12 +205,14 @@ impl BenchFramework {
             self.session
                 .acknowledge_all([(update.run(), update.sequence)]);
             if update.phase >= TaskPhase::Running && self.sent.remove(&update.run()).is_some() {
-                let (whole, now) = (began.elapsed(), wall_ms());
-                let runs = update.at.0.clamp(began_at, now.max(began_at));
+                let (total, now) = (began.elapsed(), wall_ms());
+                let running_at = update.at.0.clamp(began_at, now.max(began_at));
                 return Ok(Start {
-                    whole: milliseconds(whole),
-                    started: milliseconds(Duration::from_millis(runs.saturating_sub(began_at))),
-                    told: milliseconds(Duration::from_millis(now.saturating_sub(runs))),
+                    total: milliseconds(total),
+                    started: milliseconds(Duration::from_millis(
+                        running_at.saturating_sub(began_at),
+                    )),
+                    reported: milliseconds(Duration::from_millis(now.saturating_sub(running_at))),
                 });
             }
         }
@@ -251,30 +252,30 @@ fn wall_ms() -> u64 {
     mete_agent::fake::wall_clock().0
 }
 
-fn late(what: &str) -> CliError {
-    let sentence = format!("timed out after {}s waiting for {what}", TIMEOUT.as_secs());
-    CliError::new(Code::TimedOut, sentence)
+fn timed_out(what: &str) -> CliError {
+    let message = format!("timed out after {}s waiting for {what}", TIMEOUT.as_secs());
+    CliError::new(Code::TimedOut, message)
 }
 
-/// Milliseconds from declaring this claim to its first offer. Nothing is left of it.
+/// Milliseconds from declaring this claim to its first offer. The claim is then withdrawn.
 ///
 /// # Errors
 /// `TIMED_OUT`, or the session has ended.
-pub(crate) async fn offer_time(subject: &mut BenchFramework, claim: &str) -> Outcome<f64> {
+pub(crate) async fn offer_time(framework: &mut BenchFramework, claim: &str) -> Outcome<f64> {
     let one = Claim::cpu_milli(100).memory_mib(64).count(1);
-    time_to_offer(subject, claim, one).await
+    time_to_offer(framework, claim, one).await
 }
 
 pub(crate) async fn time_to_offer(
-    subject: &mut BenchFramework,
+    framework: &mut BenchFramework,
     claim: &str,
     wanted: Claim,
 ) -> Outcome<f64> {
     let began = Instant::now();
-    subject.want(claim, wanted).await?;
-    let offers = subject.first_offer(claim).await?;
+    framework.want(claim, wanted).await?;
+    let offers = framework.first_offer(claim).await?;
     let took = began.elapsed().as_secs_f64() * 1000.0;
     drop(offers);
-    subject.withdraw(claim).await?;
+    framework.withdraw(claim).await?;
     Ok(took)
 }

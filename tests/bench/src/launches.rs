@@ -33,8 +33,8 @@ use crate::framework::{offer_time, time_to_offer};
 /// Claims made one after another to time demand → offer.
 const PROBES: usize = 200;
 
-/// Tasks that start together, each on a node of its own, in the bundle that is timed.
-const TOGETHER: u32 = 1_000;
+/// Tasks in the timed gang, one per node.
+const GANG_SIZE: u32 = 1_000;
 
 /// Bundles made one after another.
 const BUNDLES: usize = 5;
@@ -42,25 +42,21 @@ const BUNDLES: usize = 5;
 /// Real processes started one after another.
 const PROCESSES: usize = 100;
 
-/// Tasks at the most.
 const MAX_TASKS: u32 = 1_000_000;
 
-/// Readers at the most.
 const MAX_READERS: u32 = 1_000;
 
-/// What one claim may ask for.
-const TASKS_OF_A_CLAIM: u32 = 100_000;
+const MAX_TASKS_PER_CLAIM: u32 = 100_000;
 
 /// A class of devices that only the real agent has.
 const DEVICE: &str = "bench/process";
 
-/// Longest time until the real agent is registered, and until it has ended.
-const AGENT_READY: Duration = Duration::from_secs(15);
+/// Timeout for the real agent to register, and to exit.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A call of the bench.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `bench launches`.
@@ -137,15 +133,14 @@ pub async fn run(size: Size) -> Outcome<Figures> {
 
 /// The cluster under test. The masters are separate processes, so that their memory can be measured
 /// apart from the simulated agents'.
-struct Site {
+struct Testbed {
     masters: Masters,
-    /// Simulated here, until they are dropped.
     _fakes: Fakes,
-    /// Until all of them were ready.
+    /// How long the simulated agents took to register.
     registered: Duration,
 }
 
-impl Site {
+impl Testbed {
     async fn start(size: &Size, home: &Path) -> Outcome<Self> {
         let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
         let masters = Masters::start(home, count, size.scrape)
@@ -153,7 +148,7 @@ impl Site {
             .add_role("dev")
             .await?;
         let began = Instant::now();
-        // Until they are killed: what is measured is launching, not ending.
+        // Tasks run until they are killed, so that only launches are measured.
         let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
         Ok(Self {
             masters,
@@ -168,41 +163,41 @@ impl Site {
 }
 
 async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
-    let site = Site::start(size, home).await?;
-    let mut subject = BenchFramework::connect(&site.masters, "bench").await?;
-    let tabs = Tabs::open(&site.masters, size.tabs).await?;
-    let before = flushes(&site).await?;
+    let testbed = Testbed::start(size, home).await?;
+    let mut framework = BenchFramework::connect(&testbed.masters, "bench").await?;
+    let tabs = Tabs::open(&testbed.masters, size.tabs).await?;
+    let before = flushes(&testbed).await?;
 
     let spec = TaskSpec::command("task", ["simulated"]);
     let began = Instant::now();
     let mut latencies = Vec::new();
     let mut left = size.tasks;
     let launching = Box::pin(async {
-        // One claim after another where one cannot ask for all.
+        // Use several claims if the tasks exceed the limit of one.
         for number in 0.. {
-            let count = left.min(TASKS_OF_A_CLAIM);
+            let count = left.min(MAX_TASKS_PER_CLAIM);
             if count == 0 {
                 break;
             }
             left -= count;
             let claim = format!("tasks-{number}");
             let wanted = Claim::cpu_milli(100).memory_mib(64).count(count);
-            subject.want(&claim, wanted).await?;
+            framework.want(&claim, wanted).await?;
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            latencies.append(&mut subject.run_all(&claim, count, &spec).await?);
+            latencies.append(&mut framework.run_all(&claim, count, &spec).await?);
         }
         Ok(began.elapsed().as_secs_f64())
     });
-    let (seconds, scrapes) = scraper::during(&site.masters.metrics, launching).await?;
-    let rss = site.masters.resident_mib();
-    let after = flushes(&site).await?;
+    let (seconds, scrapes) = scraper::during(&testbed.masters.metrics, launching).await?;
+    let rss = testbed.masters.resident_mib();
+    let after = flushes(&testbed).await?;
     if let Some(tabs) = tabs {
-        tabs.close(&site.masters, figures).await?;
+        tabs.close(&testbed.masters, figures).await?;
     }
-    let mut probes = probe(&mut subject, PROBES).await?;
-    // Some agents are full of what was launched before.
-    let together = size.agents.div_ceil(2).min(TOGETHER);
-    let mut gangs = bundles(&mut subject, together).await?;
+    let mut probes = probe(&mut framework, PROBES).await?;
+    // The earlier launches have filled some agents.
+    let gang_size = size.agents.div_ceil(2).min(GANG_SIZE);
+    let mut gangs = bundles(&mut framework, gang_size).await?;
 
     figures.put("agents", size.agents);
     figures.put("tasks", size.tasks);
@@ -217,47 +212,47 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
         "demand_to_offer_p99_ms",
         decimal(percentile(&mut probes, 99)),
     );
-    figures.put("bundle_tasks", together);
+    figures.put("bundle_tasks", gang_size);
     figures.put("demand_to_bundle_ms", decimal(percentile(&mut gangs, 50)));
     figures.put("rss_mib", rss);
     figures.put("flushes", after.saturating_sub(before));
     figures.put(
         "agents_registered_ms",
-        decimal(site.registered.as_secs_f64() * 1000.0),
+        decimal(testbed.registered.as_secs_f64() * 1000.0),
     );
-    figures.put("refused", subject.refused);
+    figures.put("refused", framework.refused);
     figures.put("masters", size.masters);
     figures.put("secure", size.secure);
     figures.put("scrapes", scrapes);
     if size.readers > 0 {
-        readers::measure(&mut subject, &site.masters, size.readers, figures).await?;
+        readers::measure(&mut framework, &testbed.masters, size.readers, figures).await?;
     }
-    let agent = RealAgent::start(&site, home, size.agents).await?;
-    measure_real(&mut subject, figures).await?;
-    subject.teardown().await?;
+    let agent = RealAgent::start(&testbed, home, size.agents).await?;
+    measure_real(&mut framework, figures).await?;
+    framework.teardown().await?;
     agent.stop().await
 }
 
-async fn flushes(site: &Site) -> Outcome<u64> {
-    Ok(site.client().raft().await?.flushes)
+async fn flushes(testbed: &Testbed) -> Outcome<u64> {
+    Ok(testbed.client().raft().await?.flushes)
 }
 
-/// Milliseconds from declaring one claim to its first offer, so many times.
-async fn probe(subject: &mut BenchFramework, times: usize) -> Outcome<Vec<f64>> {
+/// Samples the milliseconds from declaring a claim to its first offer.
+async fn probe(framework: &mut BenchFramework, times: usize) -> Outcome<Vec<f64>> {
     let mut all = Vec::with_capacity(times);
     for number in 0..times {
-        all.push(offer_time(subject, &format!("probe-{number}")).await?);
+        all.push(offer_time(framework, &format!("probe-{number}")).await?);
     }
     Ok(all)
 }
 
-/// Milliseconds from declaring a claim for tasks that start together to its whole bundle.
-async fn bundles(subject: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> {
+/// Milliseconds from declaring a gang's claim to receiving its whole bundle.
+async fn bundles(framework: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> {
     let mut all = Vec::with_capacity(BUNDLES);
     for number in 0..BUNDLES {
         let gang = Claim::cpu_milli(100).memory_mib(64);
         let gang = gang.together(tasks).spread("node:1");
-        all.push(time_to_offer(subject, &format!("gang-{number}"), gang).await?);
+        all.push(time_to_offer(framework, &format!("gang-{number}"), gang).await?);
     }
     Ok(all)
 }
@@ -265,8 +260,8 @@ async fn bundles(subject: &mut BenchFramework, tasks: u32) -> Outcome<Vec<f64>> 
 /// One part of a start's time.
 type Stage = fn(&Start) -> f64;
 
-/// From an offer in hand to a real process that runs, one after another.
-async fn measure_real(subject: &mut BenchFramework, figures: &mut Figures) -> Outcome {
+/// Times sequential starts of real processes, from the offer to `Running`.
+async fn measure_real(framework: &mut BenchFramework, figures: &mut Figures) -> Outcome {
     let mut all = Vec::with_capacity(PROCESSES);
     for number in 0..PROCESSES {
         let claim = format!("real-{number}");
@@ -275,14 +270,14 @@ async fn measure_real(subject: &mut BenchFramework, figures: &mut Figures) -> Ou
         let wanted = Claim::cpu_milli(100)
             .memory_mib(16)
             .device_milli(DEVICE, 10);
-        subject.want(&claim, wanted.count(1)).await?;
-        all.push(subject.start_one(&claim, &spec).await?);
+        framework.want(&claim, wanted.count(1)).await?;
+        all.push(framework.start_one(&claim, &spec).await?);
     }
     figures.put("real_processes", PROCESSES);
     let stages: [(&str, Stage); 3] = [
-        ("offer_to_running", |start| start.whole),
+        ("offer_to_running", |start| start.total),
         ("accept_to_started", |start| start.started),
-        ("started_to_told", |start| start.told),
+        ("started_to_told", |start| start.reported),
     ];
     for (name, of) in stages {
         let mut stage: Vec<f64> = all.iter().map(of).collect();
@@ -306,8 +301,8 @@ struct RealAgent {
 }
 
 impl RealAgent {
-    /// Starts it and waits until the master counts it beside so many simulated ones.
-    async fn start(site: &Site, home: &Path, simulated: u32) -> Outcome<Self> {
+    /// Starts the agent and waits until more than `simulated` agents are ready.
+    async fn start(testbed: &Testbed, home: &Path, simulated: u32) -> Outcome<Self> {
         let failed = |error: std::io::Error| {
             CliError::new(Code::File, format!("cannot start the real agent: {error}"))
         };
@@ -315,9 +310,9 @@ impl RealAgent {
         std::fs::create_dir_all(home).map_err(failed)?;
         let state = home.join("agent");
         let credentials =
-            security::enrol(&site.masters.client(), MemberKind::Agent, "real", &state).await?;
+            security::enrol(&testbed.masters.client(), MemberKind::Agent, "real", &state).await?;
         let log = home.join("agent.log");
-        let says = std::fs::File::create(&log).map_err(failed)?;
+        let log_file = std::fs::File::create(&log).map_err(failed)?;
         let child = Command::new(program)
             .args([
                 "agent",
@@ -328,7 +323,8 @@ impl RealAgent {
                 "127.0.0.1:0",
             ])
             .args(
-                site.masters
+                testbed
+                    .masters
                     .addresses
                     .iter()
                     .flat_map(|at| ["--master", at]),
@@ -339,33 +335,33 @@ impl RealAgent {
             .arg("--run-dir")
             .arg(home.join("run"))
             .args(credentials.map(|_| "--allow-privileged"))
-            .envs(site.masters.environment())
+            .envs(testbed.masters.environment())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(says)
+            .stderr(log_file)
             .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
         let mut agent = Self { child };
         let deadline = Instant::now()
-            .checked_add(AGENT_READY)
+            .checked_add(AGENT_TIMEOUT)
             .unwrap_or_else(Instant::now);
         loop {
-            let status = site.client().status().await?;
+            let status = testbed.client().status().await?;
             if status.nodes.get("ready").copied().unwrap_or(0) > simulated {
                 return Ok(agent);
             }
             let ended = agent.child.try_wait().map_err(failed)?;
             if ended.is_some() || Instant::now() >= deadline {
-                let said = std::fs::read_to_string(&log).unwrap_or_default();
-                let sentence = "the benchmark's real agent did not register";
-                return Err(CliError::new(Code::TimedOut, sentence).fact(said.trim()));
+                let output = std::fs::read_to_string(&log).unwrap_or_default();
+                let message = "the benchmark's real agent did not register";
+                return Err(CliError::new(Code::TimedOut, message).fact(output.trim()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Asks it to stop and waits for its end; after a while it is killed.
+    /// Sends SIGTERM and waits for the agent to exit; kills it after a timeout.
     async fn stop(mut self) -> Outcome {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok())
             && let Some(pid) = rustix::process::Pid::from_raw(pid)
@@ -373,7 +369,7 @@ impl RealAgent {
             // It may have exited already.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
-        if tokio::time::timeout(AGENT_READY, self.child.wait())
+        if tokio::time::timeout(AGENT_TIMEOUT, self.child.wait())
             .await
             .is_err()
         {

@@ -69,12 +69,12 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // What is left of it is in a temporary directory.
+        // Leftovers in a temporary directory are harmless.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// A count, to calculate with.
+/// Converts a count to a float.
 #[must_use]
 #[expect(clippy::cast_precision_loss, reason = "a figure of a bench")]
 pub fn float(number: u64) -> f64 {
@@ -107,33 +107,33 @@ pub fn resident_mib() -> u64 {
     resident_mib_of(std::process::id())
 }
 
-/// Resident memory of a process in MiB; 0 of one that is gone.
+/// Resident memory of a process in MiB; 0 if it has exited.
 #[must_use]
 pub fn resident_mib_of(pid: u32) -> u64 {
     memory_of(pid, "VmRSS:")
 }
 
-/// The most that a process has had resident, in MiB; 0 of one that is gone.
+/// Peak resident memory of a process in MiB; 0 if it has exited.
 #[must_use]
 pub fn peak_mib_of(pid: u32) -> u64 {
     memory_of(pid, "VmHWM:")
 }
 
-/// Processor time of a process so far, in seconds; 0 of one that is gone.
+/// CPU time of a process in seconds; 0 if it has exited.
 #[must_use]
 pub fn cpu_seconds_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The command name may contain spaces. The 12th and 13th fields after it are utime and stime.
-    let behind = stat.rsplit_once(')').map_or("", |(_, behind)| behind);
-    let times = behind.split_whitespace().skip(11).take(2);
+    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
+    let times = fields.split_whitespace().skip(11).take(2);
     let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     // The unit is `USER_HZ`, which is 100 whatever the kernel's tick rate.
     float(ticks) / 100.0
 }
 
-fn memory_of(pid: u32, what: &str) -> u64 {
+fn memory_of(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix(what));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib: u64 = line
         .and_then(|line| line.trim().trim_end_matches("kB").trim().parse().ok())
         .unwrap_or(0);
@@ -142,8 +142,8 @@ fn memory_of(pid: u32, what: &str) -> u64 {
 
 /// A usage error for an invalid argument.
 #[must_use]
-pub fn usage(sentence: impl Into<String>) -> CliError {
-    CliError::new(Code::Usage, sentence)
+pub fn usage(message: impl Into<String>) -> CliError {
+    CliError::new(Code::Usage, message)
 }
 
 /// Binds a free port on loopback.
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percentile_is_a_measured_value() {
+    fn percentile_uses_nearest_rank() {
         let mut values: Vec<f64> = (1..=100).map(f64::from).collect();
         assert!((percentile(&mut values, 50) - 50.0).abs() < f64::EPSILON);
         assert!((percentile(&mut values, 99) - 99.0).abs() < f64::EPSILON);

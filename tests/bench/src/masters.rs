@@ -49,7 +49,7 @@ impl Masters {
     /// A master fails, or `TIMED_OUT`.
     pub(super) async fn start(home: &Path, count: usize, with_metrics: bool) -> Outcome<Self> {
         let mut addresses = Vec::new();
-        let mut held = Vec::new();
+        let mut listeners = Vec::new();
         for _ in 0..count * (1 + usize::from(with_metrics)) {
             let listener = bind_loopback().await?;
             let address = listener.local_addr();
@@ -58,9 +58,9 @@ impl Masters {
                     .map_err(|error| CliError::io("cannot find a free port", &error))?
                     .to_string(),
             );
-            held.push(listener);
+            listeners.push(listener);
         }
-        drop(held);
+        drop(listeners);
         let mut masters = Self {
             home: home.to_owned(),
             metrics: addresses.split_off(count),
@@ -68,28 +68,32 @@ impl Masters {
             children: (0..count).map(|_| None).collect(),
         };
         let cluster = Uuid::new_v4().to_string();
-        for at in 0..count {
-            let node = (at + 1).to_string();
+        for index in 0..count {
+            let node = (index + 1).to_string();
             let mut arguments = vec!["--node", &node, "--cluster", &cluster];
             let all = masters.addresses.join(",");
             arguments.extend(["--masters", &all]);
-            let done = masters.command("init", at)?.args(arguments).output().await;
-            let done = done.map_err(|error| CliError::io("mete master init", &error))?;
-            if !done.status.success() {
-                let said = String::from_utf8_lossy(&done.stderr).into_owned();
-                return Err(CliError::new(Code::Internal, said));
+            let output = masters
+                .command("init", index)?
+                .args(arguments)
+                .output()
+                .await;
+            let output = output.map_err(|error| CliError::io("mete master init", &error))?;
+            if !output.status.success() {
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                return Err(CliError::new(Code::Internal, stderr));
             }
         }
-        for at in 0..count {
-            security::install(&masters.state_directory(at))?;
-            masters.launch(at)?;
+        for index in 0..count {
+            security::install(&masters.state_directory(index))?;
+            masters.launch(index)?;
         }
         masters.settled().await?;
         Ok(masters)
     }
 
-    fn state_directory(&self, at: usize) -> PathBuf {
-        self.home.join(format!("m{}", at + 1))
+    fn state_directory(&self, index: usize) -> PathBuf {
+        self.home.join(format!("m{}", index + 1))
     }
 
     /// Keeps a daemon of this cluster apart from the machine's credentials and sockets.
@@ -100,13 +104,13 @@ impl Masters {
         ]
     }
 
-    fn command(&self, verb: &str, at: usize) -> Outcome<Command> {
-        let own = std::env::current_exe()
+    fn command(&self, verb: &str, index: usize) -> Outcome<Command> {
+        let program = std::env::current_exe()
             .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
-        let mut command = Command::new(own);
+        let mut command = Command::new(program);
         command
             .args(["master", verb, "--state-dir"])
-            .arg(self.state_directory(at))
+            .arg(self.state_directory(index))
             .envs(self.environment())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -118,16 +122,16 @@ impl Masters {
     ///
     /// # Errors
     /// It cannot be started.
-    pub(super) fn launch(&mut self, at: usize) -> Outcome {
-        let mut command = self.command("start", at)?;
-        let address = self.addresses.get(at).cloned().unwrap_or_default();
+    pub(super) fn launch(&mut self, index: usize) -> Outcome {
+        let mut command = self.command("start", index)?;
+        let address = self.addresses.get(index).cloned().unwrap_or_default();
         command.args(["--listen", &address]).stderr(Stdio::null());
-        command.args(self.metrics.get(at).map(|it| format!("--metrics={it}")));
+        command.args(self.metrics.get(index).map(|it| format!("--metrics={it}")));
         let child = command
             .spawn()
             .map_err(|error| CliError::io("mete master start", &error))?;
-        if let Some(place) = self.children.get_mut(at) {
-            *place = Some(child);
+        if let Some(slot) = self.children.get_mut(index) {
+            *slot = Some(child);
         }
         Ok(())
     }
@@ -136,8 +140,8 @@ impl Masters {
     ///
     /// # Errors
     /// It cannot be killed.
-    pub(super) async fn kill(&mut self, at: usize) -> Outcome {
-        if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
+    pub(super) async fn kill(&mut self, index: usize) -> Outcome {
+        if let Some(mut child) = self.children.get_mut(index).and_then(Option::take) {
             let killed = child.kill().await;
             killed.map_err(|error| CliError::io("cannot kill a master", &error))?;
         }
@@ -154,7 +158,7 @@ impl Masters {
         self.pids().map(super::resident_mib_of).max().unwrap_or(0)
     }
 
-    /// The most memory that any master has had at once, in MiB.
+    /// The highest peak memory of any master, in MiB.
     pub(super) fn peak_mib(&self) -> u64 {
         self.pids().map(super::peak_mib_of).max().unwrap_or(0)
     }
@@ -165,20 +169,20 @@ impl Masters {
     }
 
     /// One master's Raft status.
-    pub(super) async fn raft(&self, at: usize) -> Option<GetRaftResponse> {
-        let address = self.addresses.get(at)?.clone();
+    pub(super) async fn raft(&self, index: usize) -> Option<GetRaftResponse> {
+        let address = self.addresses.get(index)?.clone();
         let cluster = Cluster::new(vec![address], Duration::from_secs(1));
         cluster.raft().await.ok()
     }
 
     /// The index of the leader.
     pub(super) async fn leader(&self) -> Option<usize> {
-        for at in 0..self.addresses.len() {
-            if let Some(raft) = self.raft(at).await
+        for index in 0..self.addresses.len() {
+            if let Some(raft) = self.raft(index).await
                 && raft.leader == raft.answered_by
                 && raft.leader != 0
             {
-                return Some(at);
+                return Some(index);
             }
         }
         None
@@ -200,8 +204,8 @@ impl Masters {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let sentence = "the masters did not form a healthy cluster in time";
-        Err(CliError::new(Code::TimedOut, sentence))
+        let message = "the masters did not form a healthy cluster in time";
+        Err(CliError::new(Code::TimedOut, message))
     }
 
     /// Like [`Self::start`], and creates the role that the benchmark runs in.
@@ -274,7 +278,7 @@ impl Fakes {
         Self::start_with(masters, count, (START_DELAY, default_task), simulated_node).await
     }
 
-    /// Like [`Self::start`], with a start delay and the inventory `has(n)` for node `n`, from 1.
+    /// Like [`Self::start`], with a start delay and an inventory for each node, numbered from 1.
     ///
     /// # Errors
     /// `TIMED_OUT`.
@@ -282,7 +286,7 @@ impl Fakes {
         masters: &Masters,
         count: u32,
         (start_delay, default_task): (Duration, FakeTask),
-        has: fn(u32) -> Inventory,
+        inventory_of: fn(u32) -> Inventory,
     ) -> Outcome<Self> {
         let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
         let runtime = Runtime::new()
@@ -292,19 +296,19 @@ impl Fakes {
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: has(number),
+                inventory: inventory_of(number),
                 masters: masters.addresses.clone(),
                 dial: dial.clone(),
                 start_delay,
                 beacon: Duration::from_secs(3),
                 clock: wall_clock,
             };
-            let playing = async move {
+            let task = async move {
                 let changes = watch::Sender::new(AgentState::default());
                 let forever = std::future::pending::<()>();
                 agent.run_playing(default_task, changes, forever).await;
             };
-            running.spawn_on(playing, runtime.handle());
+            running.spawn_on(task, runtime.handle());
         }
         let fakes = Self {
             _running: running,
@@ -321,7 +325,7 @@ impl Fakes {
     pub(super) async fn ready(&self, masters: &Masters, count: u32) -> Outcome<Duration> {
         let (begun, client) = (Instant::now(), masters.client());
         while begun.elapsed() < TIMEOUT {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             if let Ok(status) = client.status().await
                 && status
                     .nodes
@@ -332,11 +336,11 @@ impl Fakes {
             }
             // A status call scans all nodes, so leave most of the master's time for registering
             // them. The pause is capped because a call may have waited for an election.
-            let pause = asked.elapsed().saturating_mul(4);
+            let pause = sent_at.elapsed().saturating_mul(4);
             let pause = pause.clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
             tokio::time::sleep(pause).await;
         }
-        let sentence = format!("{count} simulated agents did not register in time");
-        Err(CliError::new(Code::TimedOut, sentence))
+        let message = format!("{count} simulated agents did not register in time");
+        Err(CliError::new(Code::TimedOut, message))
     }
 }

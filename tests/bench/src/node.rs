@@ -49,10 +49,10 @@ pub async fn run(size: &Node) -> Outcome<Figures> {
             "--starts and --at-once must be between 1 and 10000",
         ));
     }
-    local::with_one(async |side| measure(side, size).await).await
+    local::with_node(async |node| measure(node, size).await).await
 }
 
-/// Milliseconds, each kind in the order of measuring.
+/// Samples of sequential starts, in milliseconds.
 #[derive(Default)]
 struct Times {
     bare: Vec<f64>,
@@ -62,25 +62,25 @@ struct Times {
     oci: Vec<f64>,
 }
 
-/// The same of many at once.
-struct AtOnce {
+/// Total times of concurrent starts, in milliseconds.
+struct ConcurrentTimes {
     bare: f64,
     record: f64,
     start: f64,
-    /// Tasks a second, from the first order until nothing is left of the last.
+    /// Tasks per second, from the first request until the last task is cleaned up.
     rate: f64,
     oci_rate: Option<f64>,
 }
 
-async fn measure(side: &mut LocalNode, size: &Node) -> Outcome<Figures> {
+async fn measure(node: &mut LocalNode, size: &Node) -> Outcome<Figures> {
     let command = bare::command();
-    let oci = Oci::make(&side.home, &command).await;
+    let oci = Oci::make(&node.home, &command).await;
     let mut times = Times::default();
     for number in 0..size.starts {
         times.bare.push(bare::start(&command, 1).await?);
-        let launch = side.launch(&format!("one-{number}"), &command);
-        let record = side.record(std::slice::from_ref(&launch)).await?;
-        let start = side.start(vec![launch]).await?.started;
+        let launch = node.launch(&format!("one-{number}"), &command);
+        let record = node.record(std::slice::from_ref(&launch)).await?;
+        let start = node.start(vec![launch]).await?.started;
         times.record.push(record);
         times.start.push(start);
         times.durable.push(record + start);
@@ -88,11 +88,11 @@ async fn measure(side: &mut LocalNode, size: &Node) -> Outcome<Figures> {
             times.oci.push(oci.start().await?);
         }
     }
-    let at_once = measure_at_once(side, size.at_once, &command, oci.as_ref().ok()).await?;
+    let at_once = measure_concurrent(node, size.at_once, &command, oci.as_ref().ok()).await?;
     let missing = oci.err();
 
     let mut figures = Figures::default();
-    let or_why = |figure: Option<f64>| match (&missing, figure) {
+    let or_reason = |figure: Option<f64>| match (&missing, figure) {
         (None, Some(figure)) => decimal(figure),
         (Some(why), _) => why.as_str().into(),
         (None, None) => "not measured".into(),
@@ -101,34 +101,37 @@ async fn measure(side: &mut LocalNode, size: &Node) -> Outcome<Figures> {
     figures.put("start_p99_ms", decimal(percentile(&mut times.start, 99)));
     let bare = percentile(&mut times.bare, 50);
     figures.put("bare_fork_p50_ms", decimal(bare));
-    figures.put("oci_p50_ms", or_why(Some(percentile(&mut times.oci, 50))));
+    figures.put(
+        "oci_p50_ms",
+        or_reason(Some(percentile(&mut times.oci, 50))),
+    );
     figures.put("tasks_per_s", decimal(at_once.rate));
-    figures.put("oci_tasks_per_s", or_why(at_once.oci_rate));
-    pods::measure(side, size.image.as_deref(), &mut figures).await?;
+    figures.put("oci_tasks_per_s", or_reason(at_once.oci_rate));
+    pods::measure(node, size.image.as_deref(), &mut figures).await?;
     figures.put("fit_us", decimal(fit::slowest_us()?));
     put_details(&mut figures, size, &mut times, &at_once);
     Ok(figures)
 }
 
-async fn measure_at_once(
-    side: &mut LocalNode,
+async fn measure_concurrent(
+    node: &mut LocalNode,
     count: u32,
     command: &[String],
     oci: Option<&Oci>,
-) -> Outcome<AtOnce> {
+) -> Outcome<ConcurrentTimes> {
     let bare = bare::start(command, count).await?;
     let launches: Vec<_> = (0..count)
-        .map(|number| side.launch(&format!("all-{number}"), command))
+        .map(|number| node.launch(&format!("all-{number}"), command))
         .collect();
     let begun = Instant::now();
-    let record = side.record(&launches).await?;
-    let start = side.start(launches).await?.started;
+    let record = node.record(&launches).await?;
+    let start = node.start(launches).await?.started;
     let rate = f64::from(count) * 1000.0 / ms(begun.elapsed());
     let oci_rate = match oci {
         Some(oci) => Some(oci.rate(count).await?),
         None => None,
     };
-    Ok(AtOnce {
+    Ok(ConcurrentTimes {
         bare,
         record,
         start,
@@ -138,9 +141,9 @@ async fn measure_at_once(
 }
 
 /// A breakdown of the headline results, for optimizing the start path.
-fn put_details(figures: &mut Figures, size: &Node, times: &mut Times, at_once: &AtOnce) {
+fn put_details(figures: &mut Figures, size: &Node, times: &mut Times, at_once: &ConcurrentTimes) {
     figures.put("starts", size.starts);
-    // What the machine can do, whatever else runs on it.
+    // The minimum is the least affected by other load.
     let best = percentile(&mut times.start, 0) - percentile(&mut times.bare, 0);
     figures.put("over_best_ms", decimal(best));
     for percent in [50, 99] {

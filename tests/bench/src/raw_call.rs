@@ -6,10 +6,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-/// Bytes of an answer at the most.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// Calls what `path` names, `/package.Service/Method`.
+/// Calls the method at `path`, which has the form `/package.Service/Method`.
 ///
 /// # Errors
 /// The call failed.
@@ -26,6 +25,6 @@ where
     let ready = client.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(path);
-    let answer = client.unary(Request::new(request), path, ProstCodec::default());
-    answer.await.map(tonic::Response::into_inner)
+    let response = client.unary(Request::new(request), path, ProstCodec::default());
+    response.await.map(tonic::Response::into_inner)
 }

@@ -30,22 +30,22 @@ use crate::framework::offer_time;
 
 /// Number of alternating phases with and without readers, which evens out drift in the machine's
 /// speed.
-const TURNS: usize = 10;
+const ROUNDS: usize = 10;
 
-/// How long each of them is measured: the time of two heartbeats.
-const MEASURED: Duration = Duration::from_secs(6);
+/// Two heartbeat intervals.
+const PHASE_DURATION: Duration = Duration::from_secs(6);
 
-/// Between two questions to the loop.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+/// Interval between samples of the event loop's response time.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Pause between claims, so that samples cover all parts of the readers' one-second cycle.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// A master that follows, on a CPU of its own until this is dropped.
+/// A follower that has a CPU to itself until this is dropped.
 struct PinnedFollower {
     address: String,
     cpus: CpuSet,
-    /// All processes of the bench, and where they could run before.
+    /// All processes of the benchmark, and their previous affinity.
     before: (Vec<u32>, CpuSet),
 }
 
@@ -62,7 +62,7 @@ impl PinnedFollower {
         others.unset(last);
         pids.push(std::process::id());
         for pid in &pids {
-            place(*pid, if *pid == follower { &cpus } else { &others });
+            set_affinity(*pid, if *pid == follower { &cpus } else { &others });
         }
         Some(Self {
             address,
@@ -75,12 +75,12 @@ impl PinnedFollower {
 impl Drop for PinnedFollower {
     fn drop(&mut self) {
         let (pids, all) = &self.before;
-        pids.iter().for_each(|pid| place(*pid, all));
+        pids.iter().for_each(|pid| set_affinity(*pid, all));
     }
 }
 
 /// Puts all threads of a process on these CPUs.
-fn place(pid: u32, cpus: &CpuSet) {
+fn set_affinity(pid: u32, cpus: &CpuSet) {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
@@ -90,75 +90,77 @@ fn place(pid: u32, cpus: &CpuSet) {
     }
 }
 
-/// Milliseconds from demand to offer, of an answer of the loop, and of jitter.
+/// Offer latencies, event loop response times and heartbeat jitter, in milliseconds.
 #[derive(Default)]
 struct Times {
     offers: Vec<f64>,
-    answers: Vec<f64>,
+    responses: Vec<f64>,
     jitter: Vec<f64>,
 }
 
 async fn measure_into(
     times: &mut Times,
-    subject: &mut BenchFramework,
+    framework: &mut BenchFramework,
     cluster: &Cluster,
     heartbeats: &Heartbeats,
 ) -> Outcome {
-    let asked = cluster.clone();
-    let mut asking = JoinSet::new();
-    asking.spawn(async move {
-        let (mut answers, began) = (Vec::new(), Instant::now());
-        let mut times = tokio::time::interval(ASK_EVERY);
+    let client = cluster.clone();
+    let mut probes = JoinSet::new();
+    probes.spawn(async move {
+        let (mut responses, began) = (Vec::new(), Instant::now());
+        let mut times = tokio::time::interval(PROBE_INTERVAL);
         times.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while began.elapsed() < MEASURED {
+        while began.elapsed() < PHASE_DURATION {
             times.tick().await;
-            let asked_at = Instant::now();
-            asked.raft().await?;
-            answers.push(asked_at.elapsed().as_secs_f64() * 1000.0);
+            let sent_at = Instant::now();
+            client.raft().await?;
+            responses.push(sent_at.elapsed().as_secs_f64() * 1000.0);
         }
-        Outcome::Ok(answers)
+        Outcome::Ok(responses)
     });
     let began = Instant::now();
-    while began.elapsed() < MEASURED {
+    while began.elapsed() < PHASE_DURATION {
         let name = format!("timed-{}", times.offers.len());
-        times.offers.push(offer_time(subject, &name).await?);
+        times.offers.push(offer_time(framework, &name).await?);
         tokio::time::sleep(PAUSE).await;
     }
     times.jitter.extend(heartbeats.jitter_since(began));
-    let answers = asking.join_next().await.and_then(Result::ok);
+    let responses = probes.join_next().await.and_then(Result::ok);
     times
-        .answers
-        .extend(answers.transpose()?.unwrap_or_default());
+        .responses
+        .extend(responses.transpose()?.unwrap_or_default());
     Ok(())
 }
 
-/// Measures without readers and with so many.
+/// Measures without readers and with `count` of them.
 ///
 /// # Errors
-/// A call that failed.
+/// A call failed.
 pub(super) async fn measure(
-    subject: &mut BenchFramework,
+    framework: &mut BenchFramework,
     masters: &Masters,
     count: u32,
     figures: &mut Figures,
 ) -> Outcome {
     let leader = masters.settled().await?;
-    let apart = PinnedFollower::set(masters, leader);
-    let at_leader = masters.addresses.get(leader).cloned().unwrap_or_default();
-    let asked = apart.as_ref().map_or(&at_leader, |apart| &apart.address);
-    let cluster = &Cluster::new(vec![at_leader.clone()], masters.client().timeout());
-    let (mut alone, mut beside) = (Times::default(), Times::default());
+    let follower = PinnedFollower::set(masters, leader);
+    let leader_address = masters.addresses.get(leader).cloned().unwrap_or_default();
+    let target = follower
+        .as_ref()
+        .map_or(&leader_address, |follower| &follower.address);
+    let cluster = &Cluster::new(vec![leader_address.clone()], masters.client().timeout());
+    let (mut alone, mut loaded) = (Times::default(), Times::default());
     let (mut read, mut reading) = (0, Duration::ZERO);
     let heartbeats = Heartbeats::listen(cluster).await?;
-    for _ in 0..TURNS {
-        measure_into(&mut alone, subject, cluster, &heartbeats).await?;
-        let (readers, began) = (Readers::start(asked, count)?, Instant::now());
-        if let Some((pid, apart)) = readers.pid().zip(apart.as_ref()) {
-            place(pid, &apart.cpus);
+    for _ in 0..ROUNDS {
+        measure_into(&mut alone, framework, cluster, &heartbeats).await?;
+        let (readers, began) = (Readers::start(target, count)?, Instant::now());
+        if let Some((pid, follower)) = readers.pid().zip(follower.as_ref()) {
+            set_affinity(pid, &follower.cpus);
         }
         // Wait until all readers are active.
         tokio::time::sleep(READ_EVERY).await;
-        measure_into(&mut beside, subject, cluster, &heartbeats).await?;
+        measure_into(&mut loaded, framework, cluster, &heartbeats).await?;
         read += readers.end().await?;
         reading += began.elapsed();
         // Let their outstanding requests finish.
@@ -168,7 +170,7 @@ pub(super) async fn measure(
     figures.put("readers", count);
     figures.put(
         "readers_ask",
-        if apart.is_some() {
+        if follower.is_some() {
             "a follower"
         } else {
             "the leader"
@@ -176,17 +178,17 @@ pub(super) async fn measure(
     );
     figures.put("rows_read_per_s", read / reading.as_secs().max(1));
     let pairs = [
-        ("offer", &mut alone.offers, &mut beside.offers),
-        ("heartbeat_jitter", &mut alone.jitter, &mut beside.jitter),
-        ("loop", &mut alone.answers, &mut beside.answers),
+        ("offer", &mut alone.offers, &mut loaded.offers),
+        ("heartbeat_jitter", &mut alone.jitter, &mut loaded.jitter),
+        ("loop", &mut alone.responses, &mut loaded.responses),
     ];
-    for (name, alone, beside) in pairs {
+    for (name, alone, loaded) in pairs {
         for percent in [50, 99] {
-            let (alone, beside) = (percentile(alone, percent), percentile(beside, percent));
+            let (alone, loaded) = (percentile(alone, percent), percentile(loaded, percent));
             figures.put(&format!("{name}_alone_p{percent}_ms"), decimal(alone));
             figures.put(
                 &format!("{name}_with_readers_p{percent}_ms"),
-                decimal(beside),
+                decimal(loaded),
             );
         }
     }

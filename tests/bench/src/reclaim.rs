@@ -31,7 +31,7 @@ pub struct Reclaim {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// A size that is zero, or a gang that the cluster cannot hold.
+/// An argument is zero, or the gang does not fit the cluster.
 pub fn run(size: &Reclaim) -> Outcome<Figures> {
     if size.agents == 0 || size.gang == 0 || size.rounds == 0 {
         return Err(super::usage(
@@ -45,20 +45,20 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
         min: sampled,
         ..claim.clone()
     };
-    let (mut making, mut planning, mut naive) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut setup, mut planning, mut naive) = (Vec::new(), Vec::new(), Vec::new());
     let mut plan = Plan::default();
     for _ in 0..size.rounds {
         let copy = cluster.clone();
         let began = Instant::now();
         let planner = Planner::new(copy);
-        making.push(began.elapsed().as_secs_f64() * 1000.0);
+        setup.push(began.elapsed().as_secs_f64() * 1000.0);
 
         let began = Instant::now();
         let found = planner.and_then(|planner| planner.plan(&claim, Rules::Guarantee));
         planning.push(began.elapsed().as_secs_f64() * 1000.0);
         plan = found.map_err(|why| {
-            let sentence = format!("the gang does not fit: {why:?}; increase --agents");
-            CliError::new(Code::Usage, sentence)
+            let message = format!("the gang does not fit: {why:?}; increase --agents");
+            CliError::new(Code::Usage, message)
         })?;
 
         let problem = Problem {
@@ -81,7 +81,7 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
         "naive_over_plan",
         decimal(naive_ms / plan_ms.max(f64::MIN_POSITIVE)),
     );
-    figures.put("once_a_round_ms", decimal(percentile(&mut making, 50)));
+    figures.put("once_a_round_ms", decimal(percentile(&mut setup, 50)));
     figures.put("units", cluster.units.len());
     figures.put("victims", plan.victims.len());
     Ok(figures)

@@ -10,7 +10,7 @@ use mete_cli::output::figures::{Figures, decimal};
 use mete_model::task::FakeTask;
 use mete_sdk::Claim;
 
-use super::failover::{may_lose_one, standing};
+use super::failover::{long_running, tolerates_one_failure};
 use super::framework::BenchFramework;
 use super::masters::{Fakes, Masters};
 use super::{ScratchDir, cpu_seconds_of, usage};
@@ -39,7 +39,7 @@ pub struct Recover {
 /// # Errors
 /// An argument is out of range, or a component failed.
 pub async fn run(size: Recover) -> Outcome<Figures> {
-    if size.agents == 0 || size.tasks == 0 || !may_lose_one(size.masters) {
+    if size.agents == 0 || size.tasks == 0 || !tolerates_one_failure(size.masters) {
         return Err(usage(
             "--agents and --tasks must be at least 1, and --masters 3, 5 or 7",
         ));
@@ -52,30 +52,30 @@ async fn measure(size: Recover, home: &Path) -> Outcome<Figures> {
     let count = usize::try_from(size.masters).unwrap_or(usize::MAX);
     let mut masters = Masters::with_role(home, count, "dev").await?;
     let fakes = Fakes::start(&masters, size.agents, FakeTask::default()).await?;
-    let standing = standing(&masters, size.tasks).await?;
-    let mut asking = BenchFramework::connect(&masters, "asking").await?;
+    let long_running = long_running(&masters, size.tasks).await?;
+    let mut probe = BenchFramework::connect(&masters, "asking").await?;
 
     let leader = masters.settled().await?;
     let began = Instant::now();
     masters.kill(leader).await?;
     let masters = &masters;
-    let spent = || (masters.cpu_seconds(), cpu_seconds_of(std::process::id()));
-    let before = spent();
-    let ask = async {
+    let cpu_times = || (masters.cpu_seconds(), cpu_seconds_of(std::process::id()));
+    let before = cpu_times();
+    let offer = async {
         let wanted = Claim::cpu_milli(10).memory_mib(16).count(1);
-        asking.want("asked", wanted).await?;
-        asking.first_offer("asked").await?;
+        probe.want("asked", wanted).await?;
+        probe.first_offer("asked").await?;
         Ok(began.elapsed())
     };
     let confirm = async {
         fakes.ready(masters, size.agents).await?;
         Ok(began.elapsed())
     };
-    let (offered, confirmed): (Outcome<Duration>, Outcome<Duration>) = tokio::join!(ask, confirm);
+    let (offered, confirmed): (Outcome<Duration>, Outcome<Duration>) = tokio::join!(offer, confirm);
     let (offered, confirmed) = (offered?, confirmed?);
-    let after = spent();
+    let after = cpu_times();
     let tasks = usize::try_from(size.tasks).unwrap_or(usize::MAX);
-    let touched = tasks.saturating_sub(standing.running());
+    let touched = tasks.saturating_sub(long_running.running());
 
     let mut figures = Figures::default();
     figures.put("agents", size.agents);

@@ -18,21 +18,21 @@ use mete_proto::batch::v1::{CancelRequest, GetRequest, JobSpec, Session, SubmitR
 use mete_proto::types::v1 as wire;
 use tonic::transport::Channel;
 
-use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, remove_agent, started, until_ready};
+use super::batch::{POLL_INTERVAL, STALL_TIMEOUT, daemon, remove_agent, spawn_daemon, until_ready};
 use super::masters::Masters;
 use super::{ScratchDir, float, rate};
 
-/// Programs at a time, together as large as the node.
-const AT_ONCE: u32 = 8;
+/// The number of concurrent programs, which together fill the node.
+const CONCURRENCY: u32 = 8;
 
 /// Loads for two seconds, then answers each task after one.
-const STAYS: &str = r#"sleep 2; echo '{"ready":true}'
+const EXECUTOR_SCRIPT: &str = r#"sleep 2; echo '{"ready":true}'
 while read -r task; do sleep 1; echo '{"ok":true}'; done"#;
 
 /// The same for a single task.
-const LEAVES: &str = "sleep 2; sleep 1";
+const ONE_SHOT_SCRIPT: &str = "sleep 2; sleep 1";
 
-/// What a task takes by itself.
+/// A task's run time without the startup cost.
 const WORK: Duration = Duration::from_secs(1);
 
 /// The role that reclaims its half, and its command.
@@ -64,35 +64,35 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
     agent.args(["--name", "bench"]);
     agent.arg("--state-dir").arg(home.0.join("agent"));
     agent.arg("--run-dir").arg(home.0.join("run"));
-    let agent = started(&mut agent)?;
+    let agent = spawn_daemon(&mut agent)?;
     until_ready(&cluster, begun).await?;
     let total = cluster.status().await?.total.unwrap_or_default().cpu_milli;
-    own_half(&masters, total).await?;
+    guarantee_half(&masters, total).await?;
     let mut framework = daemon("batch", &masters)?;
     framework.args(["--role", "dev", "--role", OWNER.0]);
-    let _framework = started(&mut framework)?;
+    let _framework = spawn_daemon(&mut framework)?;
 
-    let mut site = Site {
+    let mut testbed = Testbed {
         batch: cluster.batch().await?,
         cluster,
-        slot: total / u64::from(AT_ONCE),
+        slot: total / u64::from(CONCURRENCY),
         tasks: flags.tasks,
     };
-    let stay = site.session().await?;
-    let leave = site.array().await?;
-    remove_agent(agent, &site.cluster, &home.0).await?;
+    let persistent = testbed.session().await?;
+    let one_shot = testbed.array().await?;
+    remove_agent(agent, &testbed.cluster, &home.0).await?;
     let mut figures = Figures::default();
     figures.put("tasks", flags.tasks);
-    figures.put("executors", AT_ONCE);
-    figures.put("utilisation", rate(stay.0, 1.0));
-    figures.put("seconds", decimal(stay.1.as_secs_f64()));
-    figures.put("one_each_utilisation", rate(leave.0, 1.0));
-    figures.put("one_each_seconds", decimal(leave.1.as_secs_f64()));
+    figures.put("executors", CONCURRENCY);
+    figures.put("utilisation", rate(persistent.0, 1.0));
+    figures.put("seconds", decimal(persistent.1.as_secs_f64()));
+    figures.put("one_each_utilisation", rate(one_shot.0, 1.0));
+    figures.put("one_each_seconds", decimal(one_shot.1.as_secs_f64()));
     Ok(figures)
 }
 
 /// Guarantees half of the node to the owner role, which lends it while idle.
-async fn own_half(masters: &Masters, total: u64) -> Outcome {
+async fn guarantee_half(masters: &Masters, total: u64) -> Outcome {
     let guarantee = wire::Amount {
         kind: "cpu".to_owned(),
         amount: Some(total / 2),
@@ -109,7 +109,7 @@ async fn own_half(masters: &Masters, total: u64) -> Outcome {
     masters.change_roles(vec![change]).await
 }
 
-struct Site {
+struct Testbed {
     cluster: Cluster,
     batch: BatchServiceClient<Channel>,
     /// Milli-CPUs of one program.
@@ -118,9 +118,9 @@ struct Site {
 }
 
 /// The part of the charged time that went into tasks, and how long it all took.
-type Used = (f64, Duration);
+type Measurement = (f64, Duration);
 
-impl Site {
+impl Testbed {
     fn spec(&self, name: &str, script: &str) -> JobSpec {
         JobSpec {
             name: name.to_owned(),
@@ -143,11 +143,11 @@ impl Site {
         Ok(self.batch.submit(request).await?.into_inner().job)
     }
 
-    /// Executors that stay.
-    async fn session(&mut self) -> Outcome<Used> {
-        let mut spec = self.spec("stays", STAYS);
+    /// Runs the tasks on long-lived executors.
+    async fn session(&mut self) -> Outcome<Measurement> {
+        let mut spec = self.spec("stays", EXECUTOR_SCRIPT);
         spec.session = Some(Session {
-            max: AT_ONCE,
+            max: CONCURRENCY,
             idle_ms: 1_000,
             ..Session::default()
         });
@@ -160,31 +160,31 @@ impl Site {
         };
         let input = "1\n".repeat(usize::try_from(self.tasks).unwrap_or_default());
         let tasks = self.submit(tasks, input.into_bytes()).await?;
-        self.shared(&tasks).await?;
+        self.wait_with_preemption(&tasks).await?;
         let took = begun.elapsed();
-        let used = self.used(&session).await?;
+        let utilisation = self.utilisation(&session).await?;
         let request = CancelRequest {
             jobs: vec![session],
             ..CancelRequest::default()
         };
         self.batch.cancel(request).await?;
-        Ok((used, took))
+        Ok((utilisation, took))
     }
 
-    /// A program for each task.
-    async fn array(&mut self) -> Outcome<Used> {
-        let mut spec = self.spec("leaves", LEAVES);
+    /// Runs one process per task.
+    async fn array(&mut self) -> Outcome<Measurement> {
+        let mut spec = self.spec("leaves", ONE_SHOT_SCRIPT);
         spec.array = format!("0-{}", self.tasks.saturating_sub(1));
         let begun = Instant::now();
         let job = self.submit(spec, Vec::new()).await?;
-        self.shared(&job).await?;
+        self.wait_with_preemption(&job).await?;
         let took = begun.elapsed();
-        Ok((self.used(&job).await?, took))
+        Ok((self.utilisation(&job).await?, took))
     }
 
     /// Waits for all tasks of a job. After a quarter of them, the owner reclaims its half.
-    async fn shared(&mut self, job: &str) -> Outcome {
-        let (mut done, mut moved, mut has_come) = (0, Instant::now(), false);
+    async fn wait_with_preemption(&mut self, job: &str) -> Outcome {
+        let (mut done, mut last_progress, mut owner_submitted) = (0, Instant::now(), false);
         while done < self.tasks {
             tokio::time::sleep(POLL_INTERVAL).await;
             let request = GetRequest {
@@ -195,25 +195,24 @@ impl Site {
             let row = self.batch.get(request).await?.into_inner().row;
             let row = row.unwrap_or_default();
             if row.completed > done {
-                (done, moved) = (row.completed, Instant::now());
-            } else if row.failed > 0 || moved.elapsed() > STALL_TIMEOUT {
-                let sentence =
-                    format!("{job} failed or stalled after {done} tasks: {}", row.reason);
-                return Err(CliError::new(Code::Internal, sentence));
+                (done, last_progress) = (row.completed, Instant::now());
+            } else if row.failed > 0 || last_progress.elapsed() > STALL_TIMEOUT {
+                let message = format!("{job} failed or stalled after {done} tasks: {}", row.reason);
+                return Err(CliError::new(Code::Internal, message));
             }
-            if !has_come && done >= self.tasks / 4 {
-                has_come = true;
+            if !owner_submitted && done >= self.tasks / 4 {
+                owner_submitted = true;
                 let mut owner = self.spec("owner", OWNER.1);
                 OWNER.0.clone_into(&mut owner.role);
-                owner.array = format!("0-{}", (AT_ONCE / 2).saturating_sub(1));
+                owner.array = format!("0-{}", (CONCURRENCY / 2).saturating_sub(1));
                 self.submit(owner, Vec::new()).await?;
             }
         }
         Ok(())
     }
 
-    /// The part of the time of a job's runs that its tasks took.
-    async fn used(&self, job: &str) -> Outcome<f64> {
+    /// The fraction of a job's charged time that went into tasks.
+    async fn utilisation(&self, job: &str) -> Outcome<f64> {
         let filter = Filter {
             labels: [("job".to_owned(), job.to_owned())].into(),
             ..Filter::default()

@@ -25,10 +25,10 @@ use uuid::Uuid;
 use super::{resident_mib, usage};
 
 /// Tasks of one agent; one command launches, ends or acknowledges all of them.
-const TASKS_OF_AN_AGENT: u32 = 20;
+const TASKS_PER_AGENT: u32 = 20;
 
-/// Every how many-th agent's tasks end before the snapshot, and while it is held.
-const ENDED: (usize, usize) = (100, 7);
+/// The tasks of every nth agent end: n before the snapshot, and n while it is held.
+const END_STRIDES: (usize, usize) = (100, 7);
 
 /// `bench snapshot`.
 #[derive(Clone, Debug, Args)]
@@ -43,51 +43,54 @@ pub struct Snapshot {
 /// # Errors
 /// An argument is out of range.
 pub fn run(tasks: u32) -> Outcome<Figures> {
-    let agents = tasks / TASKS_OF_AN_AGENT;
+    let agents = tasks / TASKS_PER_AGENT;
     if agents == 0 || tasks > 5_000_000 {
         return Err(usage(format!(
-            "--tasks must be between {TASKS_OF_AN_AGENT} and 5000000"
+            "--tasks must be between {TASKS_PER_AGENT} and 5000000"
         )));
     }
-    let mut filled = Filled::of(agents)?;
-    let undisturbed = filled.end_some(ENDED.0)?;
-    let digest = filled.state.digest();
+    let mut fixture = Fixture::new(agents)?;
+    let without_snapshot = fixture.end_some(END_STRIDES.0)?;
+    let digest = fixture.state.digest();
 
     let began = Instant::now();
-    let copy = filled.state.clone();
-    let taken = began.elapsed();
-    let held = filled.end_some(ENDED.1)?;
+    let copy = fixture.state.clone();
+    let copy_time = began.elapsed();
+    let with_snapshot = fixture.end_some(END_STRIDES.1)?;
     if copy.digest() != digest {
-        return Err(defect(
+        return Err(internal(
             "a write to the state also modified its snapshot copy",
         ));
     }
     let began = Instant::now();
     let rebuilt = State::from_parts(copy.to_parts());
     let rebuilt_in = began.elapsed();
-    drop(rebuilt.map_err(|bad| defect(bad.to_string()))?);
+    drop(rebuilt.map_err(|bad| internal(bad.to_string()))?);
 
     let mut figures = Figures::default();
-    figures.put("tasks", agents * TASKS_OF_AN_AGENT);
-    figures.put("taken_ms", decimal(ms(taken)));
+    figures.put("tasks", agents * TASKS_PER_AGENT);
+    figures.put("taken_ms", decimal(ms(copy_time)));
     figures.put("rebuilt_ms", decimal(ms(rebuilt_in)));
-    figures.put("rebuilt_over_taken", decimal(ms(rebuilt_in) / ms(taken)));
-    figures.put("longest_command_before_ms", decimal(ms(undisturbed)));
-    figures.put("longest_command_held_ms", decimal(ms(held)));
-    figures.put("tasks_of_a_command", TASKS_OF_AN_AGENT);
+    figures.put(
+        "rebuilt_over_taken",
+        decimal(ms(rebuilt_in) / ms(copy_time)),
+    );
+    figures.put("longest_command_before_ms", decimal(ms(without_snapshot)));
+    figures.put("longest_command_held_ms", decimal(ms(with_snapshot)));
+    figures.put("tasks_of_a_command", TASKS_PER_AGENT);
     drop(copy);
-    save(&mut filled, &mut figures)?;
+    save(&mut fixture, &mut figures)?;
     Ok(figures)
 }
 
 /// Takes a backup as a master does, while tasks go on ending.
-fn save(filled: &mut Filled, figures: &mut Figures) -> Outcome {
+fn save(fixture: &mut Fixture, figures: &mut Figures) -> Outcome {
     let before = resident_mib();
     let began = Instant::now();
-    let image = StateImage(filled.state.clone());
-    let taken = began.elapsed();
+    let image = StateImage(fixture.state.clone());
+    let copy_time = began.elapsed();
     let at = Applied {
-        index: filled.state.revision(),
+        index: fixture.state.revision(),
         term: 1,
         membership: Vec::new(),
     };
@@ -95,7 +98,7 @@ fn save(filled: &mut Filled, figures: &mut Figures) -> Outcome {
         cluster: [1; 16],
         index: at.index,
         term: at.term,
-        level: filled.state.level(),
+        level: fixture.state.level(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         taken: Timestamp(1),
         node: 1,
@@ -103,46 +106,47 @@ fn save(filled: &mut Filled, figures: &mut Figures) -> Outcome {
     };
     let writing = std::thread::spawn(move || {
         let began = Instant::now();
-        let mut written = Counted(0);
+        let mut written = ByteCounter(0);
         backup::write(&image, &at, &head, &mut written)?;
-        // Letting go of what only the backup still holds is its thread's work too.
+        // The backup thread also frees the data that only its copy still references.
         drop(image);
         Ok::<_, std::io::Error>((began.elapsed(), written.0))
     });
-    let (mut longest, mut most, mut commands) = (Duration::ZERO, before, 0_u32);
-    let count = filled.agents;
-    // Those whose tasks have not ended yet.
-    let others = (1..).zip(1..ENDED.1);
-    for agent in others.flat_map(|(first, _)| (first..count).step_by(ENDED.1)) {
+    let (mut longest, mut peak_rss, mut commands) = (Duration::ZERO, before, 0_u32);
+    let count = fixture.agents;
+    // The agents whose tasks have not ended yet.
+    let others = (1..).zip(1..END_STRIDES.1);
+    for agent in others.flat_map(|(first, _)| (first..count).step_by(END_STRIDES.1)) {
         if writing.is_finished() {
             break;
         }
-        longest = longest.max(filled.report(agent, 2, TaskPhase::Finished)?);
-        longest = longest.max(filled.acknowledge(agent, 2)?);
+        longest = longest.max(fixture.report(agent, 2, TaskPhase::Finished)?);
+        longest = longest.max(fixture.acknowledge(agent, 2)?);
         commands = commands.saturating_add(2);
         if commands % 128 == 0 {
-            most = most.max(resident_mib());
+            peak_rss = peak_rss.max(resident_mib());
         }
     }
     while !writing.is_finished() {
-        most = most.max(resident_mib());
+        peak_rss = peak_rss.max(resident_mib());
         std::thread::sleep(Duration::from_millis(10));
     }
-    let written = writing.join().map_err(|_| defect("the writer panicked"))?;
-    let (took, bytes) = written.map_err(defect)?;
-    figures.put("save_taken_ms", decimal(ms(taken)));
+    let written = writing
+        .join()
+        .map_err(|_| internal("the writer panicked"))?;
+    let (took, bytes) = written.map_err(internal)?;
+    figures.put("save_taken_ms", decimal(ms(copy_time)));
     figures.put("save_ms", decimal(ms(took)));
     figures.put("save_bytes", bytes);
     figures.put("save_longest_command_ms", decimal(ms(longest)));
     figures.put("save_commands", commands);
-    figures.put("save_rss_growth_mib", most.saturating_sub(before));
+    figures.put("save_rss_growth_mib", peak_rss.saturating_sub(before));
     Ok(())
 }
 
-/// Counts what is written to it.
-struct Counted(u64);
+struct ByteCounter(u64);
 
-impl Write for Counted {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0 = self.0.saturating_add(bytes.len() as u64);
         Ok(bytes.len())
@@ -157,21 +161,21 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-fn defect(what: impl std::fmt::Display) -> CliError {
+fn internal(what: impl std::fmt::Display) -> CliError {
     CliError::new(Code::Internal, format!("{what} (this is a bug in mete)"))
 }
 
 /// A state full of running tasks.
-struct Filled {
+struct Fixture {
     state: State,
     agents: u32,
     caller: Caller,
 }
 
-impl Filled {
-    fn of(agents: u32) -> Outcome<Self> {
+impl Fixture {
+    fn new(agents: u32) -> Outcome<Self> {
         let framework = FrameworkId(Uuid::from_u128(1));
-        let mut filled = Self {
+        let mut fixture = Self {
             state: State::new(),
             agents,
             caller: Caller {
@@ -181,13 +185,13 @@ impl Filled {
                 answered: 0,
             },
         };
-        let role = RolePath::new("batch").map_err(defect)?;
-        filled.apply(Command::SetRole {
+        let role = RolePath::new("batch").map_err(internal)?;
+        fixture.apply(Command::SetRole {
             path: role.clone(),
             weight_milli: None,
             actor: "bench".to_owned(),
         })?;
-        filled.apply(Command::Subscribe(Subscribe {
+        fixture.apply(Command::Subscribe(Subscribe {
             framework,
             principal: "bench".to_owned(),
             name: "batch".to_owned(),
@@ -202,18 +206,18 @@ impl Filled {
             ..TaskSpec::default()
         }));
         for agent in 0..agents {
-            filled.apply(Command::AdmitAgent(AdmitAgent {
+            fixture.apply(Command::AdmitAgent(AdmitAgent {
                 agent: agent_id(agent),
                 node_key: NodeKey(Uuid::from_u128(u128::from(agent) + 1)),
                 node_name: format!("f{agent:06}"),
                 inventory: fake::simulated_node(1),
                 held: Vec::new(),
             }))?;
-            filled.launch(agent, &role, &spec)?;
-            filled.report(agent, 1, TaskPhase::Running)?;
-            filled.acknowledge(agent, 1)?;
+            fixture.launch(agent, &role, &spec)?;
+            fixture.report(agent, 1, TaskPhase::Running)?;
+            fixture.acknowledge(agent, 1)?;
         }
-        Ok(filled)
+        Ok(fixture)
     }
 
     fn apply(&mut self, command: Command) -> Outcome<Duration> {
@@ -223,7 +227,7 @@ impl Filled {
             command,
         };
         let began = Instant::now();
-        self.state.apply(revision, &stamped).map_err(defect)?;
+        self.state.apply(revision, &stamped).map_err(internal)?;
         Ok(began.elapsed())
     }
 
@@ -301,10 +305,10 @@ fn agent_id(number: u32) -> AgentId {
 }
 
 fn runs(agent: u32) -> Outcome<Vec<RunId>> {
-    (0..TASKS_OF_AN_AGENT)
+    (0..TASKS_PER_AGENT)
         .map(|number| {
             let task = TaskId::new(&format!("render-{agent:06}-{number:02}"));
-            Ok(RunId::new(task.map_err(defect)?, 1))
+            Ok(RunId::new(task.map_err(internal)?, 1))
         })
         .collect()
 }

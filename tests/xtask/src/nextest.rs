@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_reports_a_skip_is_not_counted_as_passed() {
+    fn skip_is_not_a_pass() {
         let report = r#"<testsuite>
 <testcase classname="c" name="ok"><system-err>noise</system-err></testcase>
 <testcase classname="c" name="m::root"><system-err>SKIPPED m::root: needs root

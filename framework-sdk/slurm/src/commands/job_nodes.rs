@@ -109,11 +109,11 @@ impl<'a> JobNodes<'a> {
                     Ok(link) => return Ok(link),
                     Err(error) => sessions::refused(&source, &error),
                 };
-            let may_pass = [Code::Busy, Code::NotReady, Code::Unreachable]
+            let is_transient = [Code::Busy, Code::NotReady, Code::Unreachable]
                 .into_iter()
                 .any(|it| error.is(it));
             // The agent may have restarted on another port, or the run may be over.
-            if !may_pass
+            if !is_transient
                 || Instant::now() >= deadline
                 || Box::pin(refresh_source(&self.client.cluster, &mut source))
                     .await

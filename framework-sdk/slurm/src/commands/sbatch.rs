@@ -122,7 +122,7 @@ async fn trial(client: &Client, spec: JobSpec) -> Outcome<(SubmitResponse, Claim
 
 /// `--test-only`: reports where the job or its first element would start, or why it would wait.
 async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
-    let asked = spec.slurm.clone().unwrap_or_default();
+    let requested = spec.slurm.clone().unwrap_or_default();
     if let Some((indices, _throttle)) = spec.array.split_once('%') {
         spec.array = indices.to_owned();
     }
@@ -132,12 +132,12 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
     let shape = claim.shape.clone().unwrap_or_default();
     let cpus = (u64::from(shape.cores) + shape.cpu_milli / 1000) * u64::from(claim.count);
     // The claim of an uneven layout is rounded down.
-    let tasks = if asked.overcommit {
+    let tasks = if requested.overcommit {
         0
     } else {
-        u64::from(asked.tasks)
+        u64::from(requested.tasks)
     };
-    let cpus = cpus.max(tasks * u64::from(asked.cpus_per_task.max(1)));
+    let cpus = cpus.max(tasks * u64::from(requested.cpus_per_task.max(1)));
     let cluster = &client.cluster;
     let call =
         cluster.ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
@@ -147,12 +147,12 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
         .into_iter()
         .next()
         .unwrap_or_default();
-    let partition = asked
+    let partition = requested
         .partition
         .split_terminator(',')
         .next()
         .unwrap_or(&default.name);
-    let outlook = if !answer.waits.is_empty() {
+    let prediction = if !answer.waits.is_empty() {
         format!("would wait ({})", answer.waits_detail)
     } else if let Some(reason) = preview.reason.filter(|_| preview.starting == 0) {
         format!("would wait ({})", reason.detail)
@@ -162,7 +162,9 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
         let nodes = hostlist::compress(&nodes);
         format!("to start at {now} using {cpus} processors on nodes {nodes}")
     };
-    note(&format!("sbatch: Job 0 {outlook} in partition {partition}"));
+    note(&format!(
+        "sbatch: Job 0 {prediction} in partition {partition}"
+    ));
     Ok(())
 }
 

@@ -33,13 +33,13 @@ impl Syntax {
     /// Parses the arguments. Returns `None` after it has answered `--help` or `--version`.
     pub(super) fn parse(&self, words: &[String]) -> Outcome<Option<Parsed>> {
         let table: Vec<Opt> = self.all().map(|it| it.0).collect();
-        let mistake = |text| {
+        let usage_error = |text| {
             usage(text).fact(format!(
                 "`{} --help` lists the supported options",
                 self.name
             ))
         };
-        let mut parsed = getopt::parse(&table, words).map_err(mistake)?;
+        let mut parsed = getopt::parse(&table, words).map_err(usage_error)?;
         for (name, _) in &mut parsed.options {
             let described = self.all().find(|it| it.0.long == *name);
             *name = described
@@ -53,7 +53,7 @@ impl Syntax {
             return version().map(|_| None);
         }
         if let Some(word) = parsed.operands.first().filter(|_| self.operands.is_empty()) {
-            return Err(mistake(format!("Unrecognized option: {word}")));
+            return Err(usage_error(format!("Unrecognized option: {word}")));
         }
         let mut clusters = parsed.get("clusters").unwrap_or(CLUSTER).split(',');
         if let Some(name) = clusters.find(|it| ![CLUSTER, "all"].contains(it)) {

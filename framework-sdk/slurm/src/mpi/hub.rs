@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn aborts_once_and_only_if_ranks_depend_on_the_task() {
+    fn aborts_once_if_peers_would_block() {
         let init = |rank| Event::Initialized { rank };
         let done = |rank| Event::Finalized { rank };
         let exit = |rank, code| Event::Exited { rank, code };
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_waits_only_for_the_nodes_of_its_ranks() {
+    fn fence_waits_only_for_participants() {
         let fence = |byte| {
             let (id, data) = (FenceId::Pmix(vec![0, 2]), vec![byte]);
             Message(Event::Fence { id, data })

@@ -16,7 +16,7 @@ fn sbatch(directive: &str, variables: &str, arguments: &str) -> Result<JobSpec, 
 }
 
 #[test]
-fn the_table_is_sorted_and_has_the_option_of_every_variable() {
+fn option_table_is_consistent() {
     assert!(TABLE.is_sorted_by_key(|row| row.0.long));
     for (option, _, rule) in TABLE {
         if let Rule::Refused(advice) | Rule::Noted(advice) = rule {
@@ -31,7 +31,7 @@ fn the_table_is_sorted_and_has_the_option_of_every_variable() {
 }
 
 #[test]
-fn a_stronger_source_overrides_related_options() {
+fn higher_precedence_overrides_related_options() {
     let directive = "--mem=1G --no-requeue -t 5 -x n1";
     let spec = sbatch(
         directive,
@@ -68,7 +68,7 @@ fn gres_may_have_several_types() {
 }
 
 #[test]
-fn a_feature_is_a_gpu_model_only_in_a_job_with_gpus() {
+fn gpu_model_features_need_gpus() {
     let constraints = |line| {
         let all = sbatch(line, "", "")
             .expect("a job")

@@ -425,9 +425,9 @@ fn min_cpus(row: &Row) -> Value {
 }
 
 fn min_memory(row: &Row) -> Value {
-    let asked = row.job.spec.slurm.as_ref();
-    let asked = asked.map(|it| it.memory_per_node_bytes.unwrap_or(it.memory_per_cpu_bytes));
-    bytes(row, asked.unwrap_or(row.allocation.memory_bytes))
+    let requested = row.job.spec.slurm.as_ref();
+    let requested = requested.map(|it| it.memory_per_node_bytes.unwrap_or(it.memory_per_cpu_bytes));
+    bytes(row, requested.unwrap_or(row.allocation.memory_bytes))
 }
 
 fn licenses(row: &Row) -> Value {
@@ -450,7 +450,7 @@ fn gres(row: &Row, count: u64) -> Option<String> {
 }
 
 fn gpus_per_node(row: &Row) -> Option<String> {
-    let asked = row
+    let requested = row
         .job
         .spec
         .slurm
@@ -458,7 +458,7 @@ fn gpus_per_node(row: &Row) -> Option<String> {
         .map(|it| it.gpus_per_node.into());
     gres(
         row,
-        asked.unwrap_or(row.allocation.gpu_milli.div_ceil(1_000)),
+        requested.unwrap_or(row.allocation.gpu_milli.div_ceil(1_000)),
     )
 }
 

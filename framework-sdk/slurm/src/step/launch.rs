@@ -43,8 +43,8 @@ enum Route<'a> {
 }
 
 impl Step {
-    /// Waits until the job has room for the step. `first` leads to the job's first node, and
-    /// `environment` includes the job's variables.
+    /// Waits until the job has free resources for the step. `first` leads to the job's first node,
+    /// and `environment` includes the job's variables.
     ///
     /// # Errors
     /// The step can never fit, or the job has ended.
@@ -102,7 +102,7 @@ impl Step {
             .filter(|node| *node != 0)
     }
 
-    /// Tells the tasks the address of the host where `srun` runs.
+    /// Gives the tasks the address of the host where `srun` runs.
     pub fn set_launch_address(&mut self, address: std::net::IpAddr) {
         self.environment
             .insert("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string());

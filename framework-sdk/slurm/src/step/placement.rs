@@ -59,7 +59,7 @@ pub fn local_node(environment: &Environment) -> Option<usize> {
     candidates.find(|at| nodes.get(*at).is_some_and(|node| node.name == *name))
 }
 
-/// What a step asks for. Nodes are positions in the job, and memory is in MiB.
+/// A step's resource request. Nodes are positions in the job, and memory is in MiB.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Demand {
     pub min_nodes: usize,
@@ -126,7 +126,7 @@ impl Demand {
         Ok(())
     }
 
-    /// `None` if the step does not fit beside the shares in `used`.
+    /// `None` if the step does not fit in addition to the shares in `used`.
     pub(super) fn place(&self, nodes: &[Node], used: &[Share]) -> Option<Vec<Share>> {
         let used = if self.overlap { &[] } else { used };
         let candidate = |at: &usize| self.candidate(*at, nodes.get(*at)?, used);
@@ -190,9 +190,9 @@ impl Demand {
             1,
             (self.tasks.saturating_sub(1) / chosen.len().saturating_sub(1).max(1)).max(1),
         );
-        let extra = deal(self.tasks, group, &mut tasks, &limits(|it| it.slots));
-        if deal(extra, 1, &mut tasks, &limits(|it| it.max_tasks)) > 0
-            || deal(self.gpus, 1, &mut gpus, &limits(|it| it.free.gpus.len())) > 0
+        let extra = distribute(self.tasks, group, &mut tasks, &limits(|it| it.slots));
+        if distribute(extra, 1, &mut tasks, &limits(|it| it.max_tasks)) > 0
+            || distribute(self.gpus, 1, &mut gpus, &limits(|it| it.free.gpus.len())) > 0
         {
             return None;
         }
@@ -223,7 +223,7 @@ impl Demand {
 }
 
 /// Adds `left` to `counts` round-robin, `group` at a time. Returns what exceeds the limits.
-fn deal(mut left: usize, group: usize, counts: &mut [usize], limits: &[usize]) -> usize {
+fn distribute(mut left: usize, group: usize, counts: &mut [usize], limits: &[usize]) -> usize {
     loop {
         let before = left;
         for (count, limit) in counts.iter_mut().zip(limits) {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_are_balanced_within_each_nodes_cpus() {
+    fn balances_ranks_within_cpu_limits() {
         for (tasks, plane, expected) in [
             (4, 0, ["0,1", "2,3"]),
             (6, 0, ["0,1,2,3", "4,5"]),

@@ -90,7 +90,7 @@ pub(super) fn input(mut file: File, helpers: Vec<(Sender, Arc<Semaphore>)>) -> i
     std::thread::Builder::new().spawn(copy).map(drop)
 }
 
-/// Waits for room even if another process has made the shared descriptor non-blocking.
+/// Blocks until writable, even if another process has made the shared descriptor non-blocking.
 struct Blocking<'a>(&'a File);
 
 impl Write for Blocking<'_> {

@@ -165,12 +165,12 @@ impl Settings {
     }
 
     pub(super) fn demand(&self, nodes: &[Node]) -> Result<Demand, String> {
-        let asked = &self.amounts;
+        let requested = &self.amounts;
         let (mut allowed, mut required) = self.select_nodes(nodes)?;
         let (mut min, mut max) = (allowed.len(), allowed.len());
         if self.options.on_command_line("nodes") {
-            min = asked.min_nodes as usize;
-            max = max.min(min.max(asked.max_nodes as usize));
+            min = requested.min_nodes as usize;
+            max = max.min(min.max(requested.max_nodes as usize));
         }
         if min > nodes.len() {
             return Err(format!(
@@ -189,7 +189,7 @@ impl Settings {
             ));
         }
         (min, max) = (min.min(tasks), max.min(tasks));
-        let per_node = asked.tasks_per_node as usize;
+        let per_node = requested.tasks_per_node as usize;
         if self.options.on_command_line("ntasks-per-node") && tasks > per_node * max {
             self.info(&format!(
                 "Warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \
@@ -202,11 +202,15 @@ impl Settings {
         } else if self.options.has("relative") && required.is_empty() {
             allowed.truncate(max);
         }
-        let [gpus, gpus_per_node, gpus_per_task] =
-            [asked.gpus, asked.gpus_per_node, asked.gpus_per_task].map(|it| it as usize);
+        let [gpus, gpus_per_node, gpus_per_task] = [
+            requested.gpus,
+            requested.gpus_per_node,
+            requested.gpus_per_task,
+        ]
+        .map(|it| it as usize);
         let all_gpus = gpus.max(gpus_per_node * max).max(gpus_per_task * tasks);
-        let cpus_per_task = match asked.cpus_per_task {
-            0 => (all_gpus.saturating_mul(asked.cpus_per_gpu as usize) / tasks).max(1),
+        let cpus_per_task = match requested.cpus_per_task {
+            0 => (all_gpus.saturating_mul(requested.cpus_per_gpu as usize) / tasks).max(1),
             given => given as usize,
         };
         let mib = |bytes: u64| usize::try_from(bytes >> 20).unwrap_or(usize::MAX);
@@ -220,34 +224,37 @@ impl Settings {
             required,
             tasks,
             cpus_per_task,
-            memory_per_node: mib(asked.memory_per_node_bytes.unwrap_or(0)),
-            memory_per_task: mib(asked.memory_per_cpu_bytes)
+            memory_per_node: mib(requested.memory_per_node_bytes.unwrap_or(0)),
+            memory_per_task: mib(requested.memory_per_cpu_bytes)
                 .saturating_mul(cpus_per_task)
-                .max(mib(asked.memory_per_gpu_bytes).saturating_mul(all_gpus) / tasks),
+                .max(mib(requested.memory_per_gpu_bytes).saturating_mul(all_gpus) / tasks),
             gpus,
             gpus_per_node,
             gpus_per_task,
-            exact: (exact || asked.exclusive) && !self.options.has("whole"),
+            exact: (exact || requested.exclusive) && !self.options.has("whole"),
             overlap: self.is_on("overlap"),
-            overcommit: asked.overcommit,
+            overcommit: requested.overcommit,
             plane: self.plane,
         })
     }
 
     fn tasks(&self, nodes: &[&Node]) -> usize {
-        let asked = &self.amounts;
-        let gpus = match asked.gpus {
+        let requested = &self.amounts;
+        let gpus = match requested.gpus {
             0 => nodes.iter().map(|node| node.gpus).sum(),
             given => given as usize,
         };
         let filled = nodes
             .iter()
-            .filter_map(|node| node.cpus.checked_div(asked.cpus_per_task as usize));
+            .filter_map(|node| node.cpus.checked_div(requested.cpus_per_task as usize));
         let counts = [
-            asked.tasks as usize,
-            asked.tasks_per_node as usize * nodes.len(),
-            asked.tasks_per_gpu as usize * gpus,
-            asked.gpus.checked_div(asked.gpus_per_task).unwrap_or(0) as usize,
+            requested.tasks as usize,
+            requested.tasks_per_node as usize * nodes.len(),
+            requested.tasks_per_gpu as usize * gpus,
+            requested
+                .gpus
+                .checked_div(requested.gpus_per_task)
+                .unwrap_or(0) as usize,
         ];
         let count = counts.into_iter().find(|count| *count > 0);
         count.unwrap_or_else(|| nodes.len().max(filled.sum()))
@@ -308,8 +315,8 @@ fn plane(distribution: &str) -> Result<usize, String> {
     })
 }
 
-fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
-    let count = asked.cpus_per_task as usize;
+fn binding(options: &Options, requested: &SlurmRequest) -> Result<Binding, String> {
+    let count = requested.cpus_per_task as usize;
     let rule = |name| Rule::parse(name, options.get(name).unwrap_or_default(), count.max(1));
     let cpus = rule("cpu-bind")?;
     Ok(Binding {
@@ -320,7 +327,10 @@ fn binding(options: &Options, asked: &SlurmRequest) -> Result<Binding, String> {
             Rule::Each { tasks: 1, count }
         }),
         gpus: rule("gpu-bind")?.unwrap_or(
-            match (asked.gpus_per_task as usize, asked.tasks_per_gpu as usize) {
+            match (
+                requested.gpus_per_task as usize,
+                requested.tasks_per_gpu as usize,
+            ) {
                 (0, 0) => Rule::None,
                 (0, tasks) => Rule::Each { tasks, count: 1 },
                 (count, _) => Rule::Each { tasks: 1, count },

@@ -178,7 +178,7 @@ impl Streams {
 
     pub(super) fn input(&self, bytes: Vec<u8>) {
         if let Some(broadcast) = &self.broadcast {
-            // srun stays within the window, so the queue has room.
+            // srun stays within the window, so the queue is never full.
             drop(broadcast.try_send(bytes));
         }
     }

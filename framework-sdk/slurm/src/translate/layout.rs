@@ -33,15 +33,15 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
     {
         return None;
     }
-    let here = tasks / nodes;
-    let cpus = slurm.cpus_per_task.max(1).saturating_mul(here);
+    let node_tasks = tasks / nodes;
+    let cpus = slurm.cpus_per_task.max(1).saturating_mul(node_tasks);
     let per_cpu = slurm.memory_per_cpu_bytes;
     let memory = slurm
         .memory_per_node_bytes
         .unwrap_or(per_cpu.saturating_mul(cpus.into()));
     let gpus = (slurm.gpus / nodes)
         .max(slurm.gpus_per_node)
-        .max(slurm.gpus_per_task.saturating_mul(here));
+        .max(slurm.gpus_per_task.saturating_mul(node_tasks));
 
     let mut options = request.options.clone();
     if !slurm.required_nodes.is_empty() {
@@ -70,7 +70,7 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
     }
 
     let numbers: [(&str, u64); 10] = [
-        ("METE_SLOTS", if nodes > 1 { here.into() } else { 0 }),
+        ("METE_SLOTS", if nodes > 1 { node_tasks.into() } else { 0 }),
         ("SLURM_CPUS_ON_NODE", cpus.into()),
         ("SLURM_CPUS_PER_TASK", slurm.cpus_per_task.into()),
         ("SLURM_GPUS", gpus.saturating_mul(nodes).into()),
@@ -90,7 +90,10 @@ pub(super) fn uniform(request: &Request) -> Option<(Vec<JobOption>, Environment)
         ),
         ("SLURM_JOB_PARTITION", slurm.partition.clone()),
         ("SLURM_JOB_QOS", slurm.qos.clone()),
-        ("SLURM_TASKS_PER_NODE", per_node(here.into(), nodes.into())),
+        (
+            "SLURM_TASKS_PER_NODE",
+            per_node(node_tasks.into(), nodes.into()),
+        ),
     ];
     let numbers = numbers
         .into_iter()

@@ -238,7 +238,7 @@ const SCRIPTS: [Case; 40] = [
         &[],
         &[3],
     ),
-    // Mail, accounts, places.
+    // Mail, accounts and placement.
     (
         "#SBATCH --mail-type=END,FAIL\n#SBATCH --mail-user=ada@example.org\n./a",
         "--cpus 1",
@@ -286,28 +286,31 @@ fn translated(script: &str) -> Translated {
 }
 
 /// The line number of each message; 0 if it has none.
-fn lines(said: &[String]) -> Vec<usize> {
-    let line = |said: &String| {
-        let rest = said.strip_prefix("line ")?;
+fn lines(messages: &[String]) -> Vec<usize> {
+    let line = |message: &String| {
+        let rest = message.strip_prefix("line ")?;
         rest.split(':').next()?.parse().ok()
     };
-    said.iter().map(|said| line(said).unwrap_or(0)).collect()
+    messages
+        .iter()
+        .map(|message| line(message).unwrap_or(0))
+        .collect()
 }
 
 #[test]
-fn every_line_of_forty_scripts_is_done_noted_or_refused() {
+fn translates_typical_scripts() {
     for (script, flags, noted, refused) in SCRIPTS {
-        let done = translated(script);
-        assert_eq!(lines(&done.notes), noted, "{script}\n{:#?}", done.notes);
+        let result = translated(script);
+        assert_eq!(lines(&result.notes), noted, "{script}\n{:#?}", result.notes);
         assert_eq!(
-            lines(&done.refused),
+            lines(&result.refused),
             refused,
             "{script}\n{:#?}",
-            done.refused
+            result.refused
         );
-        let words = done.lines().flatten();
+        let words = result.lines().flatten();
         let words: Vec<String> = words.filter(|word| word != "--slurm-names").collect();
-        assert_eq!(done.job.is_some(), flags.is_empty(), "{script}");
+        assert_eq!(result.job.is_some(), flags.is_empty(), "{script}");
         if !flags.is_empty() {
             assert_eq!(words.join(" "), flags, "{script}");
         }
@@ -315,7 +318,7 @@ fn every_line_of_forty_scripts_is_done_noted_or_refused() {
 }
 
 #[test]
-fn options_and_their_converted_flags_give_the_same_job_or_error() {
+fn converted_flags_are_equivalent() {
     let invalid = [
         "#SBATCH --job-name=",
         "#SBATCH --chdir=",
@@ -336,10 +339,10 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
         (spec, begins, flags.needs)
     };
     for script in SCRIPTS.iter().map(|case| case.0).chain(invalid) {
-        let done = translated(script);
-        let parsed = parse(done.lines().flatten());
+        let result = translated(script);
+        let parsed = parse(result.lines().flatten());
         assert_eq!(parsed.is_err(), invalid.contains(&script), "{script}");
-        assert_eq!(done.job_flags().map(spec), parsed.map(spec), "{script}");
+        assert_eq!(result.job_flags().map(spec), parsed.map(spec), "{script}");
     }
 }
 
@@ -347,15 +350,15 @@ fn options_and_their_converted_flags_give_the_same_job_or_error() {
 fn repeated_constraints_and_licences_add_up() {
     let text = "#SBATCH -C avx -x n1 -L ansys\n#SBATCH -C ib -x n2 -L matlab\n";
     let found = directives(text, "#SBATCH").expect("directives");
-    let done = translate(text, &found, &mete_batch::submit::Roles::new(), true);
-    let words: String = done.lines().flatten().collect();
+    let result = translate(text, &found, &mete_batch::submit::Roles::new(), true);
+    let words: String = result.lines().flatten().collect();
     for value in ["avx", "n1", "ansys", "ib", "n2", "matlab"] {
         assert!(words.contains(value), "{words}");
     }
 }
 
 #[test]
-fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
+fn unsupported_lines_fail_unless_lenient() {
     let text = "#!/bin/bash\n#SBATCH -J sim -a 0-3 -t 10 --mem=64M\n#SBATCH --export=A=1\n./sim\n";
     assert!(is_script(text));
     let path = std::path::Path::new("sim.sh");
@@ -368,13 +371,16 @@ fn a_script_for_slurm_is_a_job_and_strict_unless_told_otherwise() {
     let text = text.replace("-t 10", "-t 10 --reboot --bb=x");
     let error = read(path, &text, false, SUBMITTER).expect_err("two that cannot be done");
     assert_eq!(error.code, Code::Unsupported);
-    let said = format!("{error} {}", error.facts.join(" "));
-    assert!(said.contains("--reboot") && said.contains("--bb"), "{said}");
+    let message = format!("{error} {}", error.facts.join(" "));
+    assert!(
+        message.contains("--reboot") && message.contains("--bb"),
+        "{message}"
+    );
     read(path, &text, true, SUBMITTER).expect("without them");
 }
 
 #[test]
-fn lenient_gives_up_the_allocation_for_flags_that_exclude_one() {
+fn lenient_drops_allocation_for_conflicting_flags() {
     let script = tempfile::NamedTempFile::new().expect("a file");
     let text = "#!/bin/sh\n#SBATCH --exclusive --mem=64M\nscontrol show job\n";
     std::fs::write(&script, text).expect("written");
@@ -395,7 +401,7 @@ fn lenient_gives_up_the_allocation_for_flags_that_exclude_one() {
 }
 
 #[test]
-fn lenient_drops_the_allocation_only_if_the_flags_exclude_it() {
+fn lenient_keeps_compatible_allocation() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("job.sh");
     let flags = JobFlags {
@@ -418,17 +424,18 @@ fn lenient_drops_the_allocation_only_if_the_flags_exclude_it() {
 }
 
 #[test]
-fn an_indented_directive_is_not_read_as_with_slurm_and_that_is_said() {
+fn indented_directive_is_ignored_with_note() {
     let text = "#!/bin/sh\n  #SBATCH --array=0-3\necho\n";
     assert_eq!(read_text(text).expect("a job").array, "");
     let found = directives(text, "#SBATCH").expect("closed quotes");
     let notes = crate::translate::translate(text, &found, &BTreeMap::new(), true).notes;
-    let is_said = |said: &String| said.starts_with("line 2: ") && said.contains("indented");
-    assert!(notes.iter().any(is_said), "{notes:?}");
+    let is_indent_note =
+        |message: &String| message.starts_with("line 2: ") && message.contains("indented");
+    assert!(notes.iter().any(is_indent_note), "{notes:?}");
 }
 
 #[test]
-fn a_name_that_does_not_fit_the_id_is_kept_whole() {
+fn full_job_name_is_preserved() {
     let (fits, long) = ("n".repeat(64), "n".repeat(65));
     for (given, name, full_name) in [
         (fits.as_str(), fits.as_str(), ""),

@@ -37,27 +37,27 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
     let array = format!("--array=0-{}", tasks.saturating_sub(1));
     let begun = Instant::now();
     slurm
-        .ask("sbatch", &[&array, "-o", "/dev/null", &script])
+        .run("sbatch", &[&array, "-o", "/dev/null", &script])
         .await?;
-    let (mut left, mut moved) = (usize::MAX, Instant::now());
+    let (mut left, mut last_progress) = (usize::MAX, Instant::now());
     while left > 0 {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = slurm
-            .ask("squeue", &["-h", "-r", "-o", "%T"])
+            .run("squeue", &["-h", "-r", "-o", "%T"])
             .await?
             .lines()
             .count();
         if now < left {
-            (left, moved) = (now, Instant::now());
-        } else if moved.elapsed() > TIMEOUT {
-            let sentence = format!("Slurm makes no progress: {left} tasks are left");
-            return Err(CliError::new(Code::TimedOut, sentence));
+            (left, last_progress) = (now, Instant::now());
+        } else if last_progress.elapsed() > TIMEOUT {
+            let message = format!("Slurm makes no progress: {left} tasks are left");
+            return Err(CliError::new(Code::TimedOut, message));
         }
     }
     Ok(Some(float(tasks.into()) / begun.elapsed().as_secs_f64()))
 }
 
-/// Its daemons; they end when this is dropped.
+/// Slurm's daemons, which are killed on drop.
 struct Slurm {
     folder: std::path::PathBuf,
     _daemons: [Child; 2],
@@ -98,31 +98,34 @@ impl Slurm {
         let begun = Instant::now();
         // sinfo fails until the controller listens.
         while !slurm
-            .ask("sinfo", &["-h", "-o", "%T"])
+            .run("sinfo", &["-h", "-o", "%T"])
             .await
             .is_ok_and(|it| it.contains("idle"))
         {
             if begun.elapsed() > TIMEOUT {
-                let sentence = "the Slurm node did not become idle";
-                return Err(CliError::new(Code::TimedOut, sentence));
+                let message = "the Slurm node did not become idle";
+                return Err(CliError::new(Code::TimedOut, message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(slurm)
     }
 
-    async fn ask(&self, program: &str, arguments: &[&str]) -> Outcome<String> {
-        let asked = Command::new(program)
+    async fn run(&self, program: &str, arguments: &[&str]) -> Outcome<String> {
+        let result = Command::new(program)
             .args(arguments)
             .env("SLURM_CONF", self.folder.join("slurm.conf"))
             .output()
             .await;
-        let answer = asked.map_err(|error| CliError::io(program, &error))?;
-        if answer.status.success() {
-            return Ok(String::from_utf8_lossy(&answer.stdout).into_owned());
+        let output = result.map_err(|error| CliError::io(program, &error))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = String::from_utf8_lossy(&answer.stderr).trim().to_owned();
-        Err(CliError::new(Code::Internal, format!("{program}: {said}")))
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        Err(CliError::new(
+            Code::Internal,
+            format!("{program}: {stderr}"),
+        ))
     }
 }
 

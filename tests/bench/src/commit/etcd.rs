@@ -15,7 +15,7 @@ use super::dial;
 use crate::bind_loopback;
 use crate::raw_call::raw_call;
 
-/// Longest time until the members have a leader.
+/// Timeout for the members to elect a leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between polls.
@@ -50,18 +50,18 @@ struct ResponseHeader {
     member_id: u64,
 }
 
-/// Writes one key; answered when it is on the disks of a majority.
+/// Writes one key, and returns when a majority has persisted it.
 ///
 /// # Errors
 /// etcd rejected the call.
 pub(super) async fn put(channel: Channel, key: Vec<u8>, value: Vec<u8>) -> Result<(), Status> {
     let request = PutRequest { key, value };
-    let answered: PutResponse = raw_call(channel, "/etcdserverpb.KV/Put", request).await?;
-    let PutResponse {} = answered;
+    let response: PutResponse = raw_call(channel, "/etcdserverpb.KV/Put", request).await?;
+    let PutResponse {} = response;
     Ok(())
 }
 
-/// Members that end when this is dropped.
+/// An etcd cluster, which is killed on drop.
 #[derive(Debug)]
 pub(super) struct Etcd {
     addresses: Vec<String>,
@@ -72,16 +72,16 @@ impl Etcd {
     /// Starts a cluster below `home`; nothing if there is no etcd on the path.
     ///
     /// # Errors
-    /// It is there and does not start.
+    /// etcd is installed but does not start.
     pub(super) async fn start(home: &Path, count: usize) -> Outcome<Option<Self>> {
-        let known = Command::new("etcd")
+        let probe = Command::new("etcd")
             .arg("--version")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()
             .await;
-        if !known.is_ok_and(|status| status.success()) {
+        if !probe.is_ok_and(|status| status.success()) {
             return Ok(None);
         }
         let mut ports = Vec::new();
@@ -132,7 +132,7 @@ impl Etcd {
         pids.map(crate::cpu_seconds_of).sum()
     }
 
-    /// Where its leader listens.
+    /// The leader's client address.
     ///
     /// # Errors
     /// `TIMED_OUT`.

@@ -37,7 +37,7 @@ use crate::{Stop, float, note, percentile, resident_mib_of, usage};
 /// small API server times out on all of them and never recovers.
 const PODS_PER_BATCH: u32 = 1_000;
 
-/// The most pods of one round.
+/// The maximum number of pods in a round.
 const MAX_PODS: u32 = 50_000;
 
 /// Timeout for all nodes to be ready, and for all pods of a batch to be bound and granted.
@@ -46,7 +46,6 @@ const TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pods of one call.
 const PODS_PER_CALL: u32 = 250;
 
 /// Start delay of the simulated agents. No pod reaches `Running`, since that work is not the
@@ -59,9 +58,9 @@ const NEVER: Duration = Duration::from_hours(24);
 /// An argument is out of range, a prerequisite is missing, or a component failed or timed out.
 pub(super) async fn run(nodes: u32, size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
     if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
-        let sentence =
+        let message =
             format!("--pods must be between 1 and {MAX_PODS}, and --rounds between 1 and 100");
-        return Err(usage(sentence));
+        return Err(usage(message));
     }
     let programs = Programs::find(&[])?;
     let home = ScratchDir::make()?;
@@ -90,22 +89,22 @@ async fn measure(
     let extender = format!("127.0.0.1:{}", free_port()?);
     let begun = Instant::now();
     let framework = framework(&plane, &masters, home, &extender, &[])?;
-    let mut site = Site {
+    let mut testbed = Testbed {
         plane: &plane,
 
         framework,
         extender: &extender,
     };
-    site.wait_for_nodes(nodes).await?;
+    testbed.wait_for_nodes(nodes).await?;
     let ready = begun.elapsed();
 
     let mut leases = Leases::default();
-    let (mut ours, mut plain) = (Vec::new(), Vec::new());
+    let (mut extended, mut plain) = (Vec::new(), Vec::new());
     {
         let rounds = async {
             for _ in 0..size.rounds {
-                let [with, without] = site.rates(size.pods).await?;
-                ours.push(with);
+                let [with, without] = testbed.rates(size.pods).await?;
+                extended.push(with);
                 plain.push(without);
             }
             Outcome::Ok(())
@@ -115,7 +114,7 @@ async fn measure(
             Err(failed) = leases.watch(&plane) => return Err(failed),
         }
     }
-    let [rate, plain_rate] = [&mut ours, &mut plain].map(|rates| percentile(rates, 50));
+    let [rate, plain_rate] = [&mut extended, &mut plain].map(|rates| percentile(rates, 50));
     let mut figures = Figures::default();
     figures.put("fake_nodes", nodes);
     figures.put("pods", size.pods);
@@ -124,33 +123,36 @@ async fn measure(
     figures.put("rate_ratio", decimal(rate / plain_rate));
     figures.put(
         "late_leases",
-        nodes.saturating_sub(leases.kept(Timestamp::now().as_second())),
+        nodes.saturating_sub(leases.on_time(Timestamp::now().as_second())),
     );
     figures.put("nodes_ready_s", decimal(ready.as_secs_f64()));
-    figures.put("rss_mib", resident_mib_of(site.framework.pid()));
+    figures.put("rss_mib", resident_mib_of(testbed.framework.pid()));
     figures.put("rounds", size.rounds);
     Ok(figures)
 }
 
-struct Site<'a> {
+struct Testbed<'a> {
     plane: &'a ControlPlane,
 
     framework: LoggedProcess,
     extender: &'a str,
 }
 
-impl Site<'_> {
-    /// Waits until something holds.
-    async fn until(&mut self, what: &str, holds: impl AsyncFn(&Self) -> Outcome<bool>) -> Outcome {
+impl Testbed<'_> {
+    /// Polls until `condition` is true.
+    async fn until(
+        &mut self,
+        what: &str,
+        condition: impl AsyncFn(&Self) -> Outcome<bool>,
+    ) -> Outcome {
         let begun = Instant::now();
-        while !holds(self).await? {
+        while !condition(self).await? {
             self.framework.check()?;
             if begun.elapsed() > TIMEOUT {
-                let sentence =
-                    format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
+                let message = format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
                 return Err(self
                     .framework
-                    .with_log(CliError::new(Code::TimedOut, sentence)));
+                    .with_log(CliError::new(Code::TimedOut, message)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -159,10 +161,10 @@ impl Site<'_> {
 
     async fn wait_for_nodes(&mut self, count: u32) -> Outcome {
         let all = usize::try_from(count).unwrap_or(usize::MAX);
-        let are_ready = async |site: &Self| {
-            // A node is born with a taint, which a controller takes away when it is ready.
+        let are_ready = async |testbed: &Self| {
+            // A new node has a taint, which a controller removes once the node is ready.
             let taints = ["get", "nodes", "-o", "custom-columns=T:.spec.taints"];
-            let list = site.plane.kubectl(&taints).await?;
+            let list = testbed.plane.kubectl(&taints).await?;
             let ready = list.lines().filter(|line| line.trim() == "<none>");
             Ok(ready.count() >= all)
         };
@@ -173,11 +175,11 @@ impl Site<'_> {
     async fn rates(&mut self, count: u32) -> Outcome<[f64; 2]> {
         let (mut took, mut left) = ([Duration::ZERO; 2], count);
         while left > 0 {
-            let turn = left.min(PODS_PER_BATCH);
-            for (took, asks) in took.iter_mut().zip([true, false]) {
-                *took += self.turn(turn, asks).await?;
+            let batch = left.min(PODS_PER_BATCH);
+            for (took, with_extender) in took.iter_mut().zip([true, false]) {
+                *took += self.bind_batch(batch, with_extender).await?;
             }
-            left -= turn;
+            left -= batch;
             let (done, [with, without]) = (count - left, took);
             note(&format!(
                 "{done} pods took {with:.1?} with the extender and {without:.1?} without it"
@@ -187,19 +189,21 @@ impl Site<'_> {
     }
 
     /// How long a scheduler takes to bind `count` pods.
-    async fn turn(&mut self, count: u32, asks: bool) -> Outcome<Duration> {
-        let mark = Uuid::new_v4().simple().to_string();
+    async fn bind_batch(&mut self, count: u32, with_extender: bool) -> Outcome<Duration> {
+        let batch_id = Uuid::new_v4().simple().to_string();
         for from in (0..count).step_by(usize::try_from(PODS_PER_CALL).unwrap_or(1)) {
             let to = count.min(from.saturating_add(PODS_PER_CALL));
-            let pods = list_of(&mark, from..to, |_| {}).to_string();
+            let pods = list_of(&batch_id, from..to, |_| {}).to_string();
             self.plane
                 .kubectl_with_input(&["create", "-f", "-"], &pods)
                 .await?;
         }
-        let mut pods = Turn::of(self.plane, &mark, count);
+        let mut pods = PodBatch::new(self.plane, &batch_id, count);
         // Finish the watch's initial list before the first pod is bound.
         pods.until_all(Step::Made).await?;
-        let scheduler = self.plane.scheduler(asks.then_some(self.extender))?;
+        let scheduler = self
+            .plane
+            .scheduler(with_extender.then_some(self.extender))?;
         let took = pods
             .until_all(Step::Bound)
             .await
@@ -212,53 +216,53 @@ impl Site<'_> {
     }
 }
 
-/// How far a pod has come.
+/// A pod's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Made,
     Bound,
-    /// It has its grant, and its status says so.
+    /// Its status shows that it has a grant.
     Taken,
 }
 
 /// The progress of one batch of pods, from a watch.
-struct Turn<'a> {
+struct PodBatch<'a> {
     plane: &'a ControlPlane,
     label: String,
     count: usize,
     watch: Option<Watch>,
-    past: BTreeMap<Step, BTreeSet<String>>,
+    reached: BTreeMap<Step, BTreeSet<String>>,
 }
 
-impl<'a> Turn<'a> {
-    fn of(plane: &'a ControlPlane, mark: &str, count: u32) -> Self {
+impl<'a> PodBatch<'a> {
+    fn new(plane: &'a ControlPlane, batch_id: &str, count: u32) -> Self {
         Self {
             plane,
-            label: format!("load={mark}"),
+            label: format!("load={batch_id}"),
             count: usize::try_from(count).unwrap_or(usize::MAX),
             watch: None,
-            past: BTreeMap::new(),
+            reached: BTreeMap::new(),
         }
     }
 
     /// Waits until all pods reach `step`. Returns the time from the first to the last.
     async fn until_all(&mut self, step: Step) -> Outcome<Duration> {
         let (until, mut first) = (Instant::now() + TIMEOUT, None);
-        while self.past.get(&step).map_or(0, BTreeSet::len) < self.count {
-            timeout_at(until.into(), self.hear())
+        while self.reached.get(&step).map_or(0, BTreeSet::len) < self.count {
+            timeout_at(until.into(), self.observe())
                 .await
                 .map_err(|_late| {
-                    let sentence = format!("some pods are not {step:?} after {TIMEOUT:?}");
-                    CliError::new(Code::TimedOut, sentence)
+                    let message = format!("some pods are not {step:?} after {TIMEOUT:?}");
+                    CliError::new(Code::TimedOut, message)
                 })??;
-            if self.past.contains_key(&step) {
+            if self.reached.contains_key(&step) {
                 first.get_or_insert_with(Instant::now);
             }
         }
         Ok(first.map(|first| first.elapsed()).unwrap_or_default())
     }
 
-    async fn hear(&mut self) -> Outcome {
+    async fn observe(&mut self) -> Outcome {
         // The API server closes the watch of a slow reader; a new watch starts with the current
         // state.
         if let Some(watch) = &mut self.watch
@@ -269,7 +273,10 @@ impl<'a> Turn<'a> {
                 .split_whitespace()
                 .zip([Step::Made, Step::Bound, Step::Taken]);
             for (_, step) in steps.filter(|(word, _)| *word != "<none>") {
-                self.past.entry(step).or_default().insert(name.to_owned());
+                self.reached
+                    .entry(step)
+                    .or_default()
+                    .insert(name.to_owned());
             }
         } else {
             let columns = "N:.metadata.name,B:.spec.nodeName,T:.status.startTime";
@@ -279,10 +286,10 @@ impl<'a> Turn<'a> {
     }
 }
 
-/// The leases of all nodes, as a controller would see them that watches them.
+/// The leases of all nodes, as a watching controller sees them.
 #[derive(Default)]
 struct Leases {
-    /// When each runs out, in Unix seconds.
+    /// When each expires, in Unix seconds.
     until: BTreeMap<String, i64>,
     /// Leases that expired before their renewal was seen.
     late: BTreeSet<String>,
@@ -296,13 +303,13 @@ impl Leases {
         loop {
             let mut watch = watch(plane, &["leases", "-n", "kube-node-lease"], columns)?;
             while let Some(line) = watch.next().await {
-                self.hear(&line, Timestamp::now().as_second());
+                self.observe(&line, Timestamp::now().as_second());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn hear(&mut self, line: &str, now: i64) -> Option<()> {
+    fn observe(&mut self, line: &str, now: i64) -> Option<()> {
         let mut words = line.split_whitespace();
         let (name, renewed) = (words.next()?, words.next()?.parse::<Timestamp>().ok()?);
         let until = renewed
@@ -314,13 +321,13 @@ impl Leases {
         Some(())
     }
 
-    /// How many were never late, and are not now.
-    fn kept(&self, now: i64) -> u32 {
-        let kept = self
+    /// The number of leases that have never expired.
+    fn on_time(&self, now: i64) -> u32 {
+        let on_time = self
             .until
             .iter()
             .filter(|(name, until)| **until >= now && !self.late.contains(*name));
-        u32::try_from(kept.count()).unwrap_or(u32::MAX)
+        u32::try_from(on_time.count()).unwrap_or(u32::MAX)
     }
 }
 
@@ -361,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_late_that_was_renewed_too_late_or_no_more() {
+    fn expired_leases_count_as_late() {
         let mut leases = Leases::default();
         for (name, second) in [
             ("kept", 0),
@@ -370,8 +377,8 @@ mod tests {
             ("kept", 30),
             ("late", 41),
         ] {
-            leases.hear(&format!("{name} 1970-01-01T00:00:{second:02}Z 40"), second);
+            leases.observe(&format!("{name} 1970-01-01T00:00:{second:02}Z 40"), second);
         }
-        assert_eq!(leases.kept(50), 1);
+        assert_eq!(leases.on_time(50), 1);
     }
 }

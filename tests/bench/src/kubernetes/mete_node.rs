@@ -21,7 +21,7 @@ use crate::masters::Masters;
 /// The role that pods are charged to.
 const ROLE: &str = "kubernetes";
 
-/// For the masters to show a node or a grant.
+/// Timeout for the masters to show a node or a grant.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The processes, in the order in which they are dropped.
@@ -39,7 +39,7 @@ struct Records(PathBuf);
 
 impl Drop for Records {
     fn drop(&mut self) {
-        let _kept = remove_runtime_directory_of(&self.0);
+        let _ignored = remove_runtime_directory_of(&self.0);
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn framework(
     framework.args(["kube", "start", "--master", &all, "--listen", extender]);
     framework.arg("--kubeconfig").arg(plane.kubeconfig());
     framework.args(flags);
-    Ok(LoggedProcess::start("framework", home, &mut framework)?.gentle())
+    Ok(LoggedProcess::start("framework", home, &mut framework)?.graceful())
 }
 
 fn own_program() -> Outcome<PathBuf> {
@@ -68,16 +68,17 @@ fn own_program() -> Outcome<PathBuf> {
 }
 
 impl MeteNode {
-    /// Starts them; the agent is the node `name` with this container runtime, the framework listens
-    /// for the scheduler at `extender`. Without a kubelet `beside` it, the agent is a virtual node.
+    /// Starts the processes. The agent is the node `name` with this container runtime, and the
+    /// framework listens for the scheduler at `extender`. Without `shared_kubelet`, the agent is a
+    /// virtual node.
     ///
     /// # Errors
-    /// A part that cannot be started.
+    /// A process cannot be started.
     pub(super) async fn start(
         plane: &ControlPlane,
         home: &Path,
         (name, runtime): (&str, &Containers),
-        beside: Option<&Kubelet>,
+        shared_kubelet: Option<&Kubelet>,
         extender: &str,
     ) -> Outcome<Self> {
         let masters = Masters::with_role(home, 1, ROLE).await?;
@@ -94,7 +95,7 @@ impl MeteNode {
         agent.arg("--run-dir").arg(&runs);
         agent.arg("--containers").arg(runtime.socket());
         let nodes = format!("{}:0", own_address());
-        let flags = if let Some(kubelet) = beside {
+        let flags = if let Some(kubelet) = shared_kubelet {
             agent
                 .args(["--kubelet", "on", "--kubelet-root-dir"])
                 .arg(kubelet.root());
@@ -105,12 +106,12 @@ impl MeteNode {
             ["--nodes-listen", &nodes]
         };
         let mut node = Self {
-            agent: LoggedProcess::start("agent", home, &mut agent)?.gentle(),
+            agent: LoggedProcess::start("agent", home, &mut agent)?.graceful(),
             framework: framework(plane, &masters, home, extender, &flags)?,
             _records: records,
             masters,
         };
-        let label = match beside {
+        let label = match shared_kubelet {
             Some(_) if runtime.nri_socket().exists() => kubelet::NRI_LABEL,
             Some(_) => kubelet::NODE_LABEL,
             None => mete_model::container::RUNTIME,
@@ -142,7 +143,7 @@ impl MeteNode {
         what: &str,
         kind: Kind,
         filter: Filter,
-        is_it: impl Fn(&Object) -> bool,
+        predicate: impl Fn(&Object) -> bool,
     ) -> Outcome {
         let (client, begun) = (self.masters.client(), Instant::now());
         while !client
@@ -150,7 +151,7 @@ impl MeteNode {
             .await?
             .1
             .iter()
-            .any(&is_it)
+            .any(&predicate)
         {
             if begun.elapsed() > TIMEOUT {
                 let error = CliError::new(Code::TimedOut, format!("the masters have no {what}"));
@@ -164,7 +165,7 @@ impl MeteNode {
     /// See [`LoggedProcess::check`].
     ///
     /// # Errors
-    /// One has ended.
+    /// A process has exited.
     pub(super) fn check(&mut self) -> Outcome {
         self.agent.check()?;
         self.framework.check()

@@ -37,7 +37,7 @@ const METE: &str = "mete";
 /// Pods that run before each measurement.
 const WARM_UP_PODS: u32 = 5;
 
-/// Who schedules and runs the pods.
+/// The system that schedules and runs the pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Kubelet,
@@ -80,9 +80,9 @@ pub async fn run(size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
         return large_cluster::run(nodes, size, stop).await;
     }
     if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
-        let sentence =
+        let message =
             format!("--pods must be between 1 and {MAX_PODS}, and --rounds between 1 and 100");
-        return Err(usage(sentence));
+        return Err(usage(message));
     }
     containers::check()?;
     let programs = Programs::find(&[kubelet::PROGRAM])?;
@@ -103,34 +103,45 @@ struct Sides {
 impl Sides {
     async fn start(programs: Programs, home: &Path) -> Outcome<Self> {
         let mut plane = ControlPlane::start(programs, &home.join("plane")).await?;
-        let theirs = Containers::start(&home.join("theirs"), 201).await?;
-        let own = Containers::start(&home.join("ours"), 202).await?;
-        let mut kubelet = Kubelet::start(&plane, &home.join(KUBELET), (KUBELET, &theirs.socket()))?;
+        let kubelet_runtime = Containers::start(&home.join("theirs"), 201).await?;
+        let mete_runtime = Containers::start(&home.join("ours"), 202).await?;
+        let mut kubelet = Kubelet::start(
+            &plane,
+            &home.join(KUBELET),
+            (KUBELET, &kubelet_runtime.socket()),
+        )?;
         let waited = until_ready(&mut plane, KUBELET).await;
         // If it has exited, that error is the more useful one.
         kubelet.check().and(waited)?;
         Ok(Self {
             kubelet,
-            containers: [theirs, own],
+            containers: [kubelet_runtime, mete_runtime],
             plane,
         })
     }
 
     /// Starts what a side needs, and measures the latency of one pod and the rate of `count`.
-    async fn turn(&mut self, side: Side, count: u32) -> Outcome<Measured> {
+    async fn measure_side(&mut self, side: Side, count: u32) -> Outcome<Measured> {
         let (home, extender) = (ScratchDir::make()?, format!("127.0.0.1:{}", free_port()?));
-        let (plane, [theirs, own]) = (&mut self.plane, &self.containers);
+        let (plane, [kubelet_runtime, mete_runtime]) = (&mut self.plane, &self.containers);
         let (is_virtual, is_shared) = (side == Side::Virtual, side == Side::Shared);
         let (node, runtime) = if is_virtual {
-            (METE, own)
+            (METE, mete_runtime)
         } else {
-            (KUBELET, theirs)
+            (KUBELET, kubelet_runtime)
         };
         let mut mete = None;
         if side != Side::Kubelet {
-            let beside = is_shared.then_some(&self.kubelet);
+            let shared_kubelet = is_shared.then_some(&self.kubelet);
             mete = Some(
-                MeteNode::start(plane, home.path(), (node, runtime), beside, &extender).await?,
+                MeteNode::start(
+                    plane,
+                    home.path(),
+                    (node, runtime),
+                    shared_kubelet,
+                    &extender,
+                )
+                .await?,
             );
         }
         let _default = plane.scheduler(is_virtual.then_some(&extender))?;
@@ -180,14 +191,14 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
     let mut sides = Sides::start(programs, home).await?;
     let mut starts = SIDES.map(|_| Vec::new());
     let mut rates = SIDES.map(|_| Vec::new());
-    let mut by_hand = Vec::new();
+    let mut crictl_rates = Vec::new();
     // Use mete's runtime, because a kubelet kills containers that it does not know.
-    let [_, own] = &sides.containers;
-    let hand = Crictl::new(home, &own.socket(), IMAGE, true);
+    let [_, mete_runtime] = &sides.containers;
+    let crictl = Crictl::new(home, &mete_runtime.socket(), IMAGE, true);
     let mut order: Vec<_> = SIDES.into_iter().enumerate().collect();
     for round in 1..=size.rounds {
         for &(at, (side, name)) in &order {
-            let measured = Box::pin(sides.turn(side, size.pods)).await?;
+            let measured = Box::pin(sides.measure_side(side, size.pods)).await?;
             note(&format!(
                 "round {round}: {:.2} pods/s on {name}",
                 measured.rate
@@ -197,19 +208,19 @@ async fn measure(programs: Programs, home: &Path, size: &Kubernetes) -> Outcome<
         }
         // The kubelet's clean-up reaches into the next turn, so its two sides alternate.
         order.swap(0, 1);
-        if let Ok(hand) = &hand {
-            by_hand.push(hand.rate(CRICTL_CONCURRENCY).await?);
+        if let Ok(crictl) = &crictl {
+            crictl_rates.push(crictl.rate(CRICTL_CONCURRENCY).await?);
         }
     }
-    let middle = |values: &mut Vec<f64>| percentile(values, 50);
-    let [kubelet_starts, shared_starts, mete_starts] = starts.each_mut().map(middle);
-    let [kubelet_rate, shared_rate, mete_rate] = rates.each_mut().map(middle);
+    let median = |values: &mut Vec<f64>| percentile(values, 50);
+    let [kubelet_starts, shared_starts, mete_starts] = starts.each_mut().map(median);
+    let [kubelet_rate, shared_rate, mete_rate] = rates.each_mut().map(median);
     let mut figures = Figures::default();
     figures.put("pods", size.pods);
     figures.put("kubelet_pods_per_s", decimal(kubelet_rate));
     figures.put("mete_pods_per_s", decimal(mete_rate));
-    match &hand {
-        Ok(_) => figures.put("cri_pods_per_s", decimal(middle(&mut by_hand))),
+    match &crictl {
+        Ok(_) => figures.put("cri_pods_per_s", decimal(median(&mut crictl_rates))),
         Err(why) => figures.put("cri_pods_per_s", why.as_str()),
     }
     figures.put("kubelet_start_ms", decimal(kubelet_starts));

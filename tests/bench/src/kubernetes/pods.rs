@@ -17,13 +17,13 @@ use uuid::Uuid;
 use super::mete_node::MeteNode;
 use crate::float;
 
-/// For all pods of a load to run, or to be gone.
+/// Timeout for all pods of a load to run, or to be deleted.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What a line of the watch has: name, node, phase.
+/// The columns of the watch: name, node and phase.
 const COLUMNS: &str = "custom-columns=N:.metadata.name,S:.spec.nodeName,P:.status.phase";
 
-/// Pods that are made at once.
+/// Pods that are created at once.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load<'a> {
     /// The node that they must run on.
@@ -45,44 +45,44 @@ pub(super) struct Measured {
 
 /// When a pod was first seen created, bound and running.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
-    made: Instant,
+struct PodTimes {
+    created: Instant,
     bound: Option<Instant>,
-    runs: Option<Instant>,
+    started: Option<Instant>,
 }
 
 impl Load<'_> {
-    /// Makes the pods, waits until they run, and removes them.
+    /// Creates the pods, waits until they run, and deletes them.
     ///
     /// # Errors
     /// Some do not run in time, or the API server refuses them.
     pub(super) async fn measure(self, plane: &ControlPlane) -> Outcome<Measured> {
-        let mark = Uuid::new_v4().simple().to_string();
-        let label = format!("load={mark}");
+        let load_id = Uuid::new_v4().simple().to_string();
+        let label = format!("load={load_id}");
         let watch = ["get", "pods", "--watch", "--no-headers", "-l", &label];
         let mut watch = plane.command(&[&watch[..], &["-o", COLUMNS]].concat());
         let watch = watch.spawn();
         let mut watch =
             watch.map_err(|error| CliError::new(Code::ExecFailed, error.to_string()))?;
-        let (create, pods) = (["create", "-f", "-"], self.pods(&mark).to_string());
-        let (watched, made) = tokio::join!(
+        let (create, pods) = (["create", "-f", "-"], self.pods(&load_id).to_string());
+        let (watched, created) = tokio::join!(
             timeout(TIMEOUT, self.watch(&mut watch)),
             plane.kubectl_with_input(&create, &pods)
         );
-        made?;
+        created?;
         let measured = watched.unwrap_or_else(|_late| {
-            let sentence = format!(
+            let message = format!(
                 "{} pods on {} did not start within {} s",
                 self.count,
                 self.node,
                 TIMEOUT.as_secs()
             );
-            Err(CliError::new(Code::TimedOut, sentence))
+            Err(CliError::new(Code::TimedOut, message))
         });
         let _gone = watch.kill().await;
         if let (Some(mete), Ok(_)) = (self.mete, &measured) {
             for number in 0..self.count {
-                mete.check_grant(&format!("{mark}-{number}")).await?;
+                mete.check_grant(&format!("{load_id}-{number}")).await?;
             }
         }
         let limit = format!("--timeout={}s", TIMEOUT.as_secs());
@@ -95,7 +95,7 @@ impl Load<'_> {
         let ended = || CliError::new(Code::ExecFailed, "the watch of pods has ended");
         let lines = watch.stdout.take().ok_or_else(ended)?;
         let mut lines = BufReader::new(lines).lines();
-        let mut all: BTreeMap<String, Seen> = BTreeMap::new();
+        let mut all: BTreeMap<String, PodTimes> = BTreeMap::new();
         let mut running = 0;
         while running < self.count {
             let line = lines.next_line().await.ok().flatten().ok_or_else(ended)?;
@@ -105,32 +105,32 @@ impl Load<'_> {
             else {
                 continue;
             };
-            let seen = all.entry(name.to_owned()).or_insert(Seen {
-                made: now,
+            let times = all.entry(name.to_owned()).or_insert(PodTimes {
+                created: now,
                 bound: None,
-                runs: None,
+                started: None,
             });
             if node != "<none>" {
-                seen.bound.get_or_insert(now);
+                times.bound.get_or_insert(now);
             }
             match phase {
-                "Running" if seen.runs.is_none() => {
-                    seen.runs = Some(now);
+                "Running" if times.started.is_none() => {
+                    times.started = Some(now);
                     running += 1;
                 }
                 "Failed" | "Succeeded" => {
-                    let sentence = format!("benchmark pod {name} ended unexpectedly: {phase}");
-                    return Err(CliError::new(Code::ExecFailed, sentence));
+                    let message = format!("benchmark pod {name} ended unexpectedly: {phase}");
+                    return Err(CliError::new(Code::ExecFailed, message));
                 }
                 _ => {}
             }
         }
-        let starts = all.values().filter_map(|seen| {
-            let took = seen.runs?.duration_since(seen.bound?);
+        let starts = all.values().filter_map(|times| {
+            let took = times.started?.duration_since(times.bound?);
             Some(took.as_secs_f64() * 1000.0)
         });
-        let first = all.values().map(|seen| seen.made).min();
-        let last = all.values().filter_map(|seen| seen.runs).max();
+        let first = all.values().map(|times| times.created).min();
+        let last = all.values().filter_map(|times| times.started).max();
         let took = first
             .zip(last)
             .map(|(first, last)| last.duration_since(first));
@@ -141,21 +141,21 @@ impl Load<'_> {
         })
     }
 
-    fn pods(self, mark: &str) -> Value {
-        list_of(mark, 0..self.count, |pod| {
+    fn pods(self, load_id: &str) -> Value {
+        list_of(load_id, 0..self.count, |pod| {
             pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": self.node });
             pod["spec"]["schedulerName"] = self.scheduler.into();
         })
     }
 }
 
-/// A list of small pods labelled with `mark`. `also` may modify each.
-pub(super) fn list_of(mark: &str, numbers: Range<u32>, also: impl Fn(&mut Value)) -> Value {
+/// A list of small pods labelled with `load_id`. `customize` may modify each.
+pub(super) fn list_of(load_id: &str, numbers: Range<u32>, customize: impl Fn(&mut Value)) -> Value {
     let pods = numbers.map(|number| {
         let mut pod = json!({
             "apiVersion": "v1",
             "kind": "Pod",
-            "metadata": { "name": format!("{mark}-{number}"), "labels": { "load": mark } },
+            "metadata": { "name": format!("{load_id}-{number}"), "labels": { "load": load_id } },
             "spec": {
                 "terminationGracePeriodSeconds": 1,
                 "containers": [{
@@ -164,7 +164,7 @@ pub(super) fn list_of(mark: &str, numbers: Range<u32>, also: impl Fn(&mut Value)
                 }],
             },
         });
-        also(&mut pod);
+        customize(&mut pod);
         pod
     });
     let pods: Vec<Value> = pods.collect();

@@ -12,8 +12,8 @@ use super::local::ms;
 /// needs only that file.
 pub(super) fn command() -> Vec<String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = std::env::split_paths(&path).map(|folder| folder.join("busybox"));
-    let found = places.find(|program| program.is_file());
+    let mut candidates = std::env::split_paths(&path).map(|folder| folder.join("busybox"));
+    let found = candidates.find(|program| program.is_file());
     let words = match found.as_deref().and_then(std::path::Path::to_str) {
         Some(busybox) => vec![busybox, "echo", "here"],
         None => vec!["echo", "here"],
@@ -21,7 +21,7 @@ pub(super) fn command() -> Vec<String> {
     words.into_iter().map(str::to_owned).collect()
 }
 
-/// Milliseconds until so many processes execute, one after another without waiting for their ends.
+/// Milliseconds to spawn `count` processes in sequence, without waiting for them to exit.
 ///
 /// # Errors
 /// It cannot be started.
@@ -47,7 +47,7 @@ pub(super) async fn start(command: &[String], count: u32) -> Outcome<f64> {
 /// Runs `work` on a blocking thread.
 ///
 /// # Errors
-/// What it failed with.
+/// `work` failed or panicked.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Outcome<T> {

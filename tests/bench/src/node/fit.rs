@@ -18,8 +18,8 @@ use crate::percentile;
 const SMALL_PAGES: Bytes = Bytes(2 << 20);
 const LARGE_PAGES: Bytes = Bytes(1 << 30);
 
-/// Times that each placement is looked for.
-const TIMES: u32 = 200;
+/// How often each placement is timed.
+const REPETITIONS: u32 = 200;
 
 /// A machine's size.
 struct Machine {
@@ -31,13 +31,13 @@ struct Machine {
     cores: u32,
     threads: u32,
     /// NUMA nodes without CPUs.
-    of_devices: u32,
+    device_nodes: u32,
     /// NUMA nodes that have large pages.
     large: std::ops::Range<u32>,
     /// NUMA nodes with a GPU each.
     gpus: [u32; 4],
     /// CPUs that the task asks for.
-    wants: u32,
+    task_cpus: u32,
 }
 
 const MACHINES: [Machine; 2] = [
@@ -47,10 +47,10 @@ const MACHINES: [Machine; 2] = [
         caches: 2,
         cores: 4,
         threads: 2,
-        of_devices: 0,
+        device_nodes: 0,
         large: 2..6,
         gpus: [1, 3, 5, 7],
-        wants: 8,
+        task_cpus: 8,
     },
     Machine {
         sockets: 2,
@@ -58,10 +58,10 @@ const MACHINES: [Machine; 2] = [
         caches: 1,
         cores: 72,
         threads: 1,
-        of_devices: 32,
+        device_nodes: 32,
         large: 0..2,
         gpus: [0, 0, 1, 1],
-        wants: 32,
+        task_cpus: 32,
     },
 ];
 
@@ -72,12 +72,12 @@ const MACHINES: [Machine; 2] = [
 pub(super) fn slowest_us() -> Outcome<f64> {
     let mut slowest = 0.0_f64;
     for machine in &MACHINES {
-        let (free, topology) = machine.made().map_err(internal)?;
+        let (free, topology) = machine.build().map_err(internal)?;
         // Required alignment, preferred alignment, and a request too large for any one cache.
         for (align, times, fits) in [("numa", 1, true), ("numa?", 3, true), ("cache", 9, false)] {
-            let shape = shape(machine.wants * times, align).map_err(internal)?;
+            let shape = shape(machine.task_cpus * times, align).map_err(internal)?;
             let mut took = Vec::new();
-            for _ in 0..TIMES {
+            for _ in 0..REPETITIONS {
                 let begun = Instant::now();
                 let found = fit_on(&shape, &free, Some(&topology));
                 took.push(begun.elapsed().as_secs_f64() * 1e6);
@@ -116,24 +116,26 @@ fn shape(cores: u32, align: &str) -> Result<Shape, BadText> {
 }
 
 impl Machine {
-    fn made(&self) -> Result<(Resources, Topology), BadText> {
+    fn build(&self) -> Result<(Resources, Topology), BadText> {
         let nodes = self.sockets * self.nodes;
-        let (of_cache, of_node) = (self.cores, self.cores * self.caches);
-        let all = of_node * nodes;
+        let (per_cache, per_node) = (self.cores, self.cores * self.caches);
+        let all = per_node * nodes;
         let core = |number: u32| Core {
-            threads: (0..self.threads).map(|turn| number + turn * all).collect(),
-            socket: number / (of_node * self.nodes),
-            core: number % (of_node * self.nodes),
-            cache: number / of_cache * of_cache,
-            node: Some(number / of_node),
+            threads: (0..self.threads)
+                .map(|thread| number + thread * all)
+                .collect(),
+            socket: number / (per_node * self.nodes),
+            core: number % (per_node * self.nodes),
+            cache: number / per_cache * per_cache,
+            node: Some(number / per_node),
             ..Core::default()
         };
         let memory = |node: u32| if node < nodes { 64 << 30 } else { 23 << 30 };
-        let every = 0..nodes + self.of_devices;
+        let node_ids = 0..nodes + self.device_nodes;
         let node = |id: u32| Node {
             id,
             memory: Bytes(memory(id)),
-            distances: every.clone().map(|to| self.distance(id, to)).collect(),
+            distances: node_ids.clone().map(|to| self.distance(id, to)).collect(),
         };
         let gpu = |(number, node): (usize, &u32)| {
             Ok((DeviceId::new(&format!("gpu-{number}"))?, vec![*node]))
@@ -141,7 +143,7 @@ impl Machine {
         let gpus: Result<Vec<_>, BadText> = self.gpus.iter().enumerate().map(gpu).collect();
         let topology = Topology {
             cores: (0..all).map(core).collect(),
-            nodes: every.clone().map(node).collect(),
+            nodes: node_ids.clone().map(node).collect(),
             devices: gpus?.into_iter().collect(),
             ..Topology::default()
         };

@@ -27,7 +27,7 @@ pub(super) const MEMORY: u64 = 64 << 20;
 
 /// A node without a master.
 pub(super) struct LocalNode {
-    /// Everything that is made for the bench is below it, and goes with it.
+    /// The temporary directory with all of the benchmark's files.
     pub(super) home: PathBuf,
     pub(super) runtime: ProcessRuntime,
     pub(super) isolation: Arc<Isolation>,
@@ -36,9 +36,9 @@ pub(super) struct LocalNode {
     checkpoint: Option<Checkpoint>,
 }
 
-/// How long a number of starts took, in milliseconds since the order.
+/// How long a batch of starts took, in milliseconds since the request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Took {
+pub(super) struct StartTime {
     /// Until the last one was reported as running.
     pub(super) started: f64,
 }
@@ -50,8 +50,8 @@ pub(super) fn ms(time: Duration) -> f64 {
 /// Runs `measure` on a temporary node and adds the node's conditions to the results.
 ///
 /// # Errors
-/// It cannot be made, or what the measuring failed with.
-pub(super) async fn with_one(
+/// The node cannot be created, or `measure` failed.
+pub(super) async fn with_node(
     measure: impl AsyncFnOnce(&mut LocalNode) -> Outcome<Figures>,
 ) -> Outcome<Figures> {
     let name = format!("bench-{}", Uuid::new_v4().simple());
@@ -61,18 +61,18 @@ pub(super) async fn with_one(
     let isolation = Arc::new(Isolation::probe("/proc".as_ref(), None, &name, part));
     isolation.manage_own_threads();
     let measured = match LocalNode::open(&home.0, &records, Arc::clone(&isolation)) {
-        Ok(mut side) => measure(&mut side).await,
+        Ok(mut node) => measure(&mut node).await,
         Err(error) => Err(error),
     };
-    // Temporary all of it; the last shims may still be leaving their cgroup.
+    // Cleanup is best effort; the last shims may still be leaving their cgroup.
     let _ = std::fs::remove_dir_all(&records);
     let until = Instant::now() + Duration::from_secs(5);
     while !isolation.remove_top() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let mut figures = measured?;
-    let serves = isolation.serves(Controller::Memory).unwrap_or("none");
-    figures.put("cgroups", serves);
+    let hierarchy = isolation.serves(Controller::Memory).unwrap_or("none");
+    figures.put("cgroups", hierarchy);
     figures.put("records_in_memory", part::is_in_memory(&records));
     Ok(figures)
 }
@@ -102,24 +102,24 @@ impl LocalNode {
     }
 
     pub(super) fn launch(&self, name: &str, command: &[String]) -> Launch {
-        let own = self.home.join("tasks").join(name);
+        let directory = self.home.join("tasks").join(name);
         let run = RunName::for_run(&self.home.to_string_lossy(), name, 1);
         Launch {
             limits: Limits {
-                // As much weight as the bare start beside it has.
+                // The same CPU weight as the bare baseline.
                 cpu_milli: 10_000,
                 memory_bytes: Some(MEMORY),
                 ..Limits::default()
             },
-            tmp: Some(own.join("tmp")),
-            ..Launch::usual(run, command.to_vec(), &own)
+            tmp: Some(directory.join("tmp")),
+            ..Launch::with_defaults(run, command.to_vec(), &directory)
         }
     }
 
     /// Milliseconds of one durable write for these launches.
     ///
     /// # Errors
-    /// The disk refuses it.
+    /// The write failed.
     pub(super) async fn record(&mut self, launches: &[Launch]) -> Outcome<f64> {
         let records: Vec<_> = launches
             .iter()
@@ -150,14 +150,14 @@ impl LocalNode {
         Ok(took)
     }
 
-    /// Starts all of them; returns when all have ended well and nothing of them is left.
+    /// Starts the tasks, and returns when all have succeeded and been cleaned up.
     ///
     /// # Errors
     /// A task failed or timed out.
-    pub(super) async fn start(&mut self, launches: Vec<Launch>) -> Outcome<Took> {
+    pub(super) async fn start(&mut self, launches: Vec<Launch>) -> Outcome<StartTime> {
         let (mut to_start, mut to_end) = (launches.len(), launches.len());
         let begun = Instant::now();
-        let mut took = Took { started: 0.0 };
+        let mut took = StartTime { started: 0.0 };
         for launch in launches {
             self.runtime.prepare(launch);
         }
@@ -168,7 +168,7 @@ impl LocalNode {
                     took.started = ms(begun.elapsed());
                 }
                 RuntimeEvent::Ended { run, ended } => {
-                    ended_well(&ended)?;
+                    check_success(&ended)?;
                     self.runtime.forget(&run);
                     to_end -= 1;
                 }
@@ -179,8 +179,8 @@ impl LocalNode {
             }
         }
         if to_start > 0 {
-            let sentence = format!("{to_start} tasks never reported their start");
-            return Err(CliError::new(Code::Internal, sentence));
+            let message = format!("{to_start} tasks never reported their start");
+            return Err(CliError::new(Code::Internal, message));
         }
         Ok(took)
     }
@@ -190,23 +190,23 @@ impl LocalNode {
     /// # Errors
     /// `TIMED_OUT`.
     pub(super) async fn event(&mut self) -> Outcome<RuntimeEvent> {
-        let late = || {
-            let sentence = format!(
+        let timed_out = || {
+            let message = format!(
                 "timed out after {}s waiting for a task event",
                 TIMEOUT.as_secs()
             );
-            CliError::new(Code::TimedOut, sentence)
+            CliError::new(Code::TimedOut, message)
         };
         let event = tokio::time::timeout(TIMEOUT, self.events.recv()).await;
-        event.ok().flatten().ok_or_else(late)
+        event.ok().flatten().ok_or_else(timed_out)
     }
 }
 
 /// Fails unless the task exited with code 0.
-pub(super) fn ended_well(ended: &Ended) -> Outcome {
+pub(super) fn check_success(ended: &Ended) -> Outcome {
     if ended.ending == Ending::Code(0) {
         return Ok(());
     }
-    let sentence = format!("a benchmark task ended unexpectedly: {ended:?}");
-    Err(CliError::new(Code::Internal, sentence))
+    let message = format!("a benchmark task ended unexpectedly: {ended:?}");
+    Err(CliError::new(Code::Internal, message))
 }

@@ -17,7 +17,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 
-use super::local::{self, LocalNode, ended_well, ms};
+use super::local::{self, LocalNode, check_success, ms};
 use crate::{percentile, usage};
 
 /// The first argument that makes this binary run as one of the two tasks.
@@ -26,11 +26,11 @@ pub const WORK: &str = "__work";
 /// How long one phase lasts.
 const PHASE: Duration = Duration::from_secs(1);
 
-/// Where the pinned task notes its times, in its working directory: nanoseconds, one on each line.
-/// The first two are what it lost in the whole phase: see [`Lost`].
+/// The file in the pinned task's working directory with its timings in nanoseconds, one per line.
+/// The first two lines are the phase's [`LostTime`].
 const TIMES: &str = "times";
 
-/// Steps of one piece of work: a millisecond or a few.
+/// Iterations of one unit of work, which takes a few milliseconds at most.
 const STEPS: u32 = 1_000_000;
 
 /// `bench neighbour`.
@@ -44,7 +44,7 @@ pub struct Neighbour {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// There is one core only, or a part that failed.
+/// The machine has only one core, or a component failed.
 pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
     let rounds = flags.rounds;
     if !(1..=1000).contains(&rounds) {
@@ -53,28 +53,28 @@ pub async fn run(flags: &Neighbour) -> Outcome<Figures> {
     let machine = discover(&Roots::default(), &std::env::temp_dir());
     let machine = machine.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     // Take the last core, since the host's own work tends to run on the first.
-    let own = machine.cores.last().map(|core| core.siblings.clone());
-    let own = own.unwrap_or_default();
-    let others = machine.cores.len().saturating_sub(own.len());
+    let cpus = machine.cores.last().map(|core| core.siblings.clone());
+    let cpus = cpus.unwrap_or_default();
+    let others = machine.cores.len().saturating_sub(cpus.len());
     if others == 0 {
         return Err(usage(
             "this benchmark needs at least two cores, but the machine has one",
         ));
     }
     let busy = machine.cores.len();
-    local::with_one(async |side| measure(side, rounds, &own, busy).await).await
+    local::with_node(async |node| measure(node, rounds, &cpus, busy).await).await
 }
 
 /// Time that a task which was ready to run did not run.
 #[derive(Clone, Copy, Debug, Default)]
-struct Lost {
+struct LostTime {
     /// Run queue wait in nanoseconds, which is what the agent's isolation should prevent.
     waited_ns: u64,
     /// Hypervisor steal time in hundredths of a second.
     stolen: u64,
 }
 
-impl Lost {
+impl LostTime {
     fn add(&mut self, other: Self) {
         self.waited_ns = self.waited_ns.saturating_add(other.waited_ns);
         self.stolen = self.stolen.saturating_add(other.stolen);
@@ -88,19 +88,19 @@ impl Lost {
     }
 }
 
-async fn measure(side: &mut LocalNode, rounds: u32, own: &[u32], busy: usize) -> Outcome<Figures> {
+async fn measure(node: &mut LocalNode, rounds: u32, cpus: &[u32], busy: usize) -> Outcome<Figures> {
     let (mut quiet, mut noisy, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut quiet_lost, mut noisy_lost) = (Lost::default(), Lost::default());
+    let (mut quiet_lost, mut noisy_lost) = (LostTime::default(), LostTime::default());
     for round in 0..rounds {
-        let (mut alone, lost) = pinned(side, &format!("quiet-{round}"), own).await?;
+        let (mut alone, lost) = pinned(node, &format!("quiet-{round}"), cpus).await?;
         quiet_lost.add(lost);
-        let burner = burn(side, &format!("burner-{round}"), busy).await?;
-        let (mut beside, lost) = pinned(side, &format!("noisy-{round}"), own).await?;
+        let burner = burn(node, &format!("burner-{round}"), busy).await?;
+        let (mut contended, lost) = pinned(node, &format!("noisy-{round}"), cpus).await?;
         noisy_lost.add(lost);
-        end(side, burner).await?;
-        ratios.push(percentile(&mut beside, 99) / percentile(&mut alone, 99));
+        end(node, burner).await?;
+        ratios.push(percentile(&mut contended, 99) / percentile(&mut alone, 99));
         quiet.append(&mut alone);
-        noisy.append(&mut beside);
+        noisy.append(&mut contended);
     }
     let mut figures = Figures::default();
     let (before, with) = (percentile(&mut quiet, 99), percentile(&mut noisy, 99));
@@ -120,42 +120,46 @@ async fn measure(side: &mut LocalNode, rounds: u32, own: &[u32], busy: usize) ->
     Ok(figures)
 }
 
-fn launch(side: &LocalNode, name: &str, words: &[&str]) -> Outcome<Launch> {
+fn launch(node: &LocalNode, name: &str, words: &[&str]) -> Outcome<Launch> {
     let program = std::env::current_exe();
     let program = program.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     let mut command = vec![program.to_string_lossy().into_owned(), WORK.to_owned()];
     command.extend(words.iter().map(|word| (*word).to_owned()));
-    Ok(side.launch(name, &command))
+    Ok(node.launch(name, &command))
 }
 
-/// Times of one phase of the task with these CPUs for itself, in milliseconds.
-async fn pinned(side: &mut LocalNode, name: &str, own: &[u32]) -> Outcome<(Vec<f64>, Lost)> {
-    let mut launch = launch(side, name, &["note"])?;
-    launch.cores = own.to_vec();
+/// Runs one phase on exclusive CPUs, and returns its timings in milliseconds.
+async fn pinned(node: &mut LocalNode, name: &str, cpus: &[u32]) -> Outcome<(Vec<f64>, LostTime)> {
+    let mut launch = launch(node, name, &["note"])?;
+    launch.cores = cpus.to_vec();
     launch.limits = Limits {
-        cores: own.to_vec(),
+        cores: cpus.to_vec(),
         ..launch.limits
     };
-    let (run, noted) = (launch.run.clone(), launch.working_directory.join(TIMES));
-    side.runtime.prepare(launch);
+    let (run, times_file) = (launch.run.clone(), launch.working_directory.join(TIMES));
+    node.runtime.prepare(launch);
     loop {
-        if let RuntimeEvent::Ended { run: over, ended } = side.event().await? {
-            ended_well(&ended)?;
-            side.runtime.forget(&over);
-            if over == run {
+        if let RuntimeEvent::Ended {
+            run: ended_run,
+            ended,
+        } = node.event().await?
+        {
+            check_success(&ended)?;
+            node.runtime.forget(&ended_run);
+            if ended_run == run {
                 break;
             }
         }
     }
-    let text = std::fs::read_to_string(&noted);
+    let text = std::fs::read_to_string(&times_file);
     let text = text.map_err(|error| {
         CliError::new(
             Code::File,
-            format!("cannot read {}: {error}", noted.display()),
+            format!("cannot read {}: {error}", times_file.display()),
         )
     })?;
     let mut times = text.lines().filter_map(|line| line.parse::<u64>().ok());
-    let lost = Lost {
+    let lost = LostTime {
         waited_ns: times.next().unwrap_or(0),
         stolen: times.next().unwrap_or(0),
     };
@@ -164,13 +168,13 @@ async fn pinned(side: &mut LocalNode, name: &str, own: &[u32]) -> Outcome<(Vec<f
 }
 
 /// Starts the noisy neighbour.
-async fn burn(side: &mut LocalNode, name: &str, threads: usize) -> Outcome<Launch> {
-    let launch = launch(side, name, &["burn", &threads.to_string()])?;
-    side.runtime.prepare(launch.clone());
+async fn burn(node: &mut LocalNode, name: &str, threads: usize) -> Outcome<Launch> {
+    let launch = launch(node, name, &["burn", &threads.to_string()])?;
+    node.runtime.prepare(launch.clone());
     loop {
-        match side.event().await? {
+        match node.event().await? {
             RuntimeEvent::Started { .. } => return Ok(launch),
-            RuntimeEvent::Ended { ended, .. } => ended_well(&ended)?,
+            RuntimeEvent::Ended { ended, .. } => check_success(&ended)?,
             RuntimeEvent::Prepared { .. }
             | RuntimeEvent::Stopping { .. }
             | RuntimeEvent::Resized { .. }
@@ -179,12 +183,12 @@ async fn burn(side: &mut LocalNode, name: &str, threads: usize) -> Outcome<Launc
     }
 }
 
-async fn end(side: &mut LocalNode, burner: Launch) -> Outcome {
+async fn end(node: &mut LocalNode, burner: Launch) -> Outcome {
     let (grace_ms, signal) = (0, 0);
-    side.runtime.stop(&burner.run, Stop { grace_ms, signal });
+    node.runtime.stop(&burner.run, Stop { grace_ms, signal });
     loop {
-        if let RuntimeEvent::Ended { run, .. } = side.event().await? {
-            side.runtime.forget(&run);
+        if let RuntimeEvent::Ended { run, .. } = node.event().await? {
+            node.runtime.forget(&run);
             return Ok(());
         }
     }
@@ -197,7 +201,7 @@ pub fn work(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if word == "note" {
         return match std::fs::write(TIMES, times()) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(_no_room) => ExitCode::FAILURE,
+            Err(_error) => ExitCode::FAILURE,
         };
     }
     let threads = arguments
@@ -207,27 +211,27 @@ pub fn work(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         .map(|_| {
             std::thread::spawn(|| {
                 loop {
-                    piece();
+                    work_unit();
                 }
             })
         })
         .collect();
     for thread in threads {
-        // None of them ends.
+        // The threads never exit.
         let _never = thread.join();
     }
     ExitCode::FAILURE
 }
 
-/// What this process has lost since it began, and its core since the machine did.
-fn lost() -> Lost {
+/// This process's total run queue wait, and its CPU's steal time since boot.
+fn lost() -> LostTime {
     let word = |text: String, at: usize| text.split_whitespace().nth(at)?.parse().ok();
-    let own = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
+    let schedstat = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     let all = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let name = format!("cpu{} ", rustix::thread::sched_getcpu());
     let core = all.lines().find(|line| line.starts_with(&name));
-    Lost {
-        waited_ns: word(own, 1).unwrap_or(0),
+    LostTime {
+        waited_ns: word(schedstat, 1).unwrap_or(0),
         stolen: word(core.unwrap_or_default().to_owned(), 8).unwrap_or(0),
     }
 }
@@ -238,7 +242,7 @@ fn times() -> String {
     let mut times = String::new();
     while Instant::now() < until {
         let begun = Instant::now();
-        piece();
+        work_unit();
         // Writing to a `String` cannot fail.
         let _ = writeln!(times, "{}", begun.elapsed().as_nanos());
     }
@@ -249,7 +253,7 @@ fn times() -> String {
 }
 
 /// The same work every time, on a table that fits into the caches of one core.
-fn piece() {
+fn work_unit() {
     let mut table = [1_u64; 2048];
     let mut number = 88_172_645_463_325_252_u64;
     for _ in 0..STEPS {

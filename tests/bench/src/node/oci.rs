@@ -32,23 +32,23 @@ struct Bundle {
 }
 
 impl Oci {
-    /// Makes a bundle below `home` with the command and nothing else, and tries it.
+    /// Creates a bundle below `home` that contains only the command, and runs it once.
     ///
     /// # Errors
-    /// What is missing here, for the table.
+    /// The reason to print in place of the result.
     pub(super) async fn make(home: &Path, command: &[String]) -> Result<Self, String> {
         let (home, command) = (home.to_owned(), command.to_vec());
-        let made = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             let bundle = Bundle::make(&home, &command)?;
             let tried = bundle.start();
             tried.map_err(|error| error.to_string()).map(|_| bundle)
         });
-        let made = made.await.map_err(|error| error.to_string());
-        let made = made.and_then(|made| made).map_err(|why| {
+        let result = result.await.map_err(|error| error.to_string());
+        let result = result.and_then(|result| result).map_err(|why| {
             let why: String = why.chars().take(MAX_REASON_LEN).collect();
             format!("not measured: {why}")
         });
-        made.map(|bundle| Self(Arc::new(bundle)))
+        result.map(|bundle| Self(Arc::new(bundle)))
     }
 
     /// Milliseconds until the container's first output. The container is removed afterwards.
@@ -60,7 +60,7 @@ impl Oci {
         blocking(move || bundle.start()).await
     }
 
-    /// Containers a second: so many at once, until the last is gone.
+    /// Containers per second when `count` start at once, until the last has exited.
     ///
     /// # Errors
     /// `runc` failed.
@@ -78,8 +78,8 @@ impl Oci {
 
 impl Bundle {
     fn make(home: &Path, command: &[String]) -> Result<Self, String> {
-        let known = Command::new("runc").arg("--version").output();
-        known.map_err(|_| "runc is not installed")?;
+        let probe = Command::new("runc").arg("--version").output();
+        probe.map_err(|_| "runc is not installed")?;
         let (program, arguments) = match command.split_first() {
             Some((program, arguments)) if program.contains('/') => (program, arguments),
             _ => return Err("busybox is not installed".to_owned()),
@@ -102,14 +102,14 @@ impl Bundle {
     fn start(&self) -> std::io::Result<f64> {
         let begun = Instant::now();
         let mut container = self.run()?;
-        let mut word = [0_u8; 1];
-        let told = match &mut container.stdout {
-            Some(stdout) => stdout.read(&mut word)?,
+        let mut byte = [0_u8; 1];
+        let bytes_read = match &mut container.stdout {
+            Some(stdout) => stdout.read(&mut byte)?,
             None => 0,
         };
         let took = ms(begun.elapsed());
         finish(container)?;
-        if told == 0 {
+        if bytes_read == 0 {
             return Err(std::io::Error::other("the container printed nothing"));
         }
         Ok(took)
@@ -135,13 +135,13 @@ fn finish(container: Child) -> std::io::Result<()> {
     if ended.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ended.stderr);
-    let last = said.lines().last().unwrap_or("no error output");
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    let last = stderr.lines().last().unwrap_or("no error output");
     Err(std::io::Error::other(format!("runc: {last}")))
 }
 
 fn config(words: &[&str]) -> String {
-    let own = ["pid", "mount", "ipc"].map(|kind| json!({ "type": kind }));
+    let namespaces = ["pid", "mount", "ipc"].map(|kind| json!({ "type": kind }));
     let config = json!({
         "ociVersion": "1.0.2",
         "root": { "path": "rootfs", "readonly": true },
@@ -157,7 +157,7 @@ fn config(words: &[&str]) -> String {
             { "destination": "/dev", "type": "tmpfs", "source": "tmpfs" },
         ],
         "linux": {
-            "namespaces": own,
+            "namespaces": namespaces,
             "resources": {
                 "memory": { "limit": MEMORY },
                 "devices": [{ "allow": false, "access": "rwm" }],

@@ -21,7 +21,7 @@ use super::bare::blocking;
 use super::local::{LocalNode, ms};
 
 /// The levels of concurrency that are measured.
-const AT_ONCE: [u32; 3] = [1, 4, 16];
+const CONCURRENCY: [u32; 3] = [1, 4, 16];
 
 /// Runs until it is ended.
 const COMMAND: [&str; 2] = ["sleep", "1000"];
@@ -29,39 +29,39 @@ const COMMAND: [&str; 2] = ["sleep", "1000"];
 /// Adds both rates for each level of concurrency, or the reason why one was not measured.
 ///
 /// # Errors
-/// A container that does not start, or does not end.
+/// A container did not start or stop.
 pub(super) async fn measure(
-    side: &mut LocalNode,
+    node: &mut LocalNode,
     image: Option<&str>,
     figures: &mut Figures,
 ) -> Outcome {
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let (mut agent_rates, mut crictl_rates) = (Vec::new(), Vec::new());
     let missing = match (image, Socket::default().find()) {
         (None, _) => Some("not measured: pass --image with an image that the node has".to_owned()),
         (_, None) => Some("not measured: no containerd, or not root".to_owned()),
         (Some(image), Some(socket)) => {
-            let agent = AgentRuntime::open(side, &socket, image)?;
-            let by_hand = Crictl::new(&side.home, &socket, image, false);
-            for count in AT_ONCE {
-                ours.push(agent.rate(side, count).await?);
-                if let Ok(by_hand) = &by_hand {
-                    theirs.push(by_hand.rate(count).await?);
+            let agent = AgentRuntime::open(node, &socket, image)?;
+            let baseline = Crictl::new(&node.home, &socket, image, false);
+            for count in CONCURRENCY {
+                agent_rates.push(agent.rate(node, count).await?);
+                if let Ok(baseline) = &baseline {
+                    crictl_rates.push(baseline.rate(count).await?);
                 }
             }
-            by_hand.err()
+            baseline.err()
         }
     };
-    let or_why = |rate: Option<&f64>| match (rate, &missing) {
+    let or_reason = |rate: Option<&f64>| match (rate, &missing) {
         (Some(rate), _) => decimal(*rate),
         (None, Some(why)) => why.as_str().into(),
         (None, None) => "not measured".into(),
     };
-    figures.put("cri_pods_per_s", or_why(ours.last()));
-    figures.put("crictl_pods_per_s", or_why(theirs.last()));
-    for (count, rate) in AT_ONCE.iter().zip(&ours) {
+    figures.put("cri_pods_per_s", or_reason(agent_rates.last()));
+    figures.put("crictl_pods_per_s", or_reason(crictl_rates.last()));
+    for (count, rate) in CONCURRENCY.iter().zip(&agent_rates) {
         figures.put(&format!("cri_pods_per_s_{count}_at_once"), decimal(*rate));
     }
-    for (count, rate) in AT_ONCE.iter().zip(&theirs) {
+    for (count, rate) in CONCURRENCY.iter().zip(&crictl_rates) {
         figures.put(
             &format!("crictl_pods_per_s_{count}_at_once"),
             decimal(*rate),
@@ -81,8 +81,8 @@ struct AgentRuntime {
 }
 
 impl AgentRuntime {
-    fn open(side: &LocalNode, socket: &Path, image: &str) -> Outcome<Self> {
-        let records = side.home.join("containers");
+    fn open(node: &LocalNode, socket: &Path, image: &str) -> Outcome<Self> {
+        let records = node.home.join("containers");
         let boot_id = Uuid::nil().to_string();
         let config = CriConfig {
             files: mete_agent::cri::NodeFiles::default(),
@@ -94,8 +94,8 @@ impl AgentRuntime {
             socket: Some(socket.to_owned()),
             shim: ("/proc/self/exe".into(), vec!["__shim".into()]),
         };
-        let isolation = Arc::clone(&side.isolation);
-        let events = side.runtime.sender();
+        let isolation = Arc::clone(&node.isolation);
+        let events = node.runtime.sender();
         let runtime = CriRuntime::new(config, isolation, events, Handle::current())
             .map_err(|error| CliError::new(Code::File, error.to_string()))?;
         let container = Container {
@@ -109,10 +109,10 @@ impl AgentRuntime {
         Ok(Self { runtime, group })
     }
 
-    async fn rate(&self, side: &mut LocalNode, count: u32) -> Outcome<f64> {
+    async fn rate(&self, node: &mut LocalNode, count: u32) -> Outcome<f64> {
         let launches: Vec<_> = (0..count)
             .map(|number| {
-                let mut launch = side.launch(&format!("pod-{count}-{number}"), &[]);
+                let mut launch = node.launch(&format!("pod-{count}-{number}"), &[]);
                 launch.containers = Some(Arc::clone(&self.group));
                 launch
             })
@@ -124,11 +124,11 @@ impl AgentRuntime {
         }
         let mut to_start = count;
         while to_start > 0 {
-            match side.event().await? {
+            match node.event().await? {
                 RuntimeEvent::Started { .. } => to_start -= 1,
                 RuntimeEvent::Ended { ended, .. } => {
-                    let sentence = format!("a benchmark container ended unexpectedly: {ended:?}");
-                    return Err(CliError::new(Code::ExecFailed, sentence));
+                    let message = format!("a benchmark container ended unexpectedly: {ended:?}");
+                    return Err(CliError::new(Code::ExecFailed, message));
                 }
                 RuntimeEvent::Prepared { .. }
                 | RuntimeEvent::Stopping { .. }
@@ -144,7 +144,7 @@ impl AgentRuntime {
         runs.iter().for_each(|run| self.runtime.stop(run, stop));
         let mut to_end = count;
         while to_end > 0 {
-            if let RuntimeEvent::Ended { run, .. } = side.event().await? {
+            if let RuntimeEvent::Ended { run, .. } = node.event().await? {
                 self.runtime.forget(&run);
                 to_end -= 1;
             }
@@ -166,15 +166,15 @@ pub(crate) struct Crictl {
 
 impl Crictl {
     /// # Errors
-    /// `crictl` is missing, for the table.
+    /// `crictl` is missing. The text is printed in place of the result.
     pub(crate) fn new(
         home: &Path,
         socket: &Path,
         image: &str,
         own_network: bool,
     ) -> Result<Self, String> {
-        let known = Command::new("crictl").arg("--version").output();
-        known.map_err(|_| "not measured: crictl is not installed")?;
+        let probe = Command::new("crictl").arg("--version").output();
+        probe.map_err(|_| "not measured: crictl is not installed")?;
         Ok(Self {
             own_network,
             directory: home.join("crictl"),
@@ -184,21 +184,22 @@ impl Crictl {
         })
     }
 
-    /// Containers a second, so many at once.
+    /// Containers per second when `count` start at once.
     ///
     /// # Errors
     /// `crictl` failed.
     pub(crate) async fn rate(&self, count: u32) -> Outcome<f64> {
-        let by_hand = self.clone();
+        let baseline = self.clone();
         blocking(move || {
-            std::fs::create_dir_all(&by_hand.directory)?;
-            let files: Result<Vec<_>, _> =
-                (0..count).map(|at| by_hand.describe(count, at)).collect();
+            std::fs::create_dir_all(&baseline.directory)?;
+            let files: Result<Vec<_>, _> = (0..count)
+                .map(|at| baseline.write_configs(count, at))
+                .collect();
             let files = files?;
             let begun = Instant::now();
             let started: Vec<std::io::Result<Output>> = std::thread::scope(|scope| {
                 let each = files.iter().map(|(pod, container)| {
-                    scope.spawn(|| by_hand.crictl(&["run", "--no-pull", container, pod]))
+                    scope.spawn(|| baseline.crictl(&["run", "--no-pull", container, pod]))
                 });
                 let each: Vec<_> = each.collect();
                 let lost = || Err(std::io::Error::other("a benchmark thread panicked"));
@@ -208,7 +209,7 @@ impl Crictl {
                 each.collect()
             });
             let rate = per_second(count, begun);
-            by_hand.clear()?;
+            baseline.clear()?;
             started.into_iter().try_for_each(|one| one.map(drop))?;
             Ok(rate)
         })
@@ -216,7 +217,7 @@ impl Crictl {
     }
 
     /// Writes the configuration files of a sandbox and its container.
-    fn describe(&self, count: u32, at: u32) -> std::io::Result<(String, String)> {
+    fn write_configs(&self, count: u32, at: u32) -> std::io::Result<(String, String)> {
         let name = format!("{}-{count}-{at}", self.label);
         let write = |what: &str, value: serde_json::Value| {
             let path = self.directory.join(format!("{name}-{what}.json"));
@@ -244,16 +245,16 @@ impl Crictl {
         let mut command = Command::new("crictl");
         command.args(["--timeout", "60s", "--runtime-endpoint", &self.endpoint]);
         command.args(["--image-endpoint", &self.endpoint]);
-        let done = command.args(arguments).output()?;
-        if done.status.success() {
-            return Ok(done);
+        let output = command.args(arguments).output()?;
+        if output.status.success() {
+            return Ok(output);
         }
-        let said = String::from_utf8_lossy(&done.stderr);
-        let last = said.lines().last().unwrap_or("no error output");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last = stderr.lines().last().unwrap_or("no error output");
         Err(std::io::Error::other(format!("crictl: {last}")))
     }
 
-    /// Removes what it has made, and nothing else.
+    /// Removes the sandboxes that this instance created.
     fn clear(&self) -> std::io::Result<()> {
         let label = format!("bench={}", self.label);
         let listed = self.crictl(&["pods", "--quiet", "--label", &label])?;

@@ -22,10 +22,10 @@ use crate::security::own_directory;
 /// The first argument of that process; a master's address and the number of clients follow.
 pub const READ: &str = "__read";
 
-/// For one page.
+/// Timeout for one page.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a reader lists, all of it.
+/// The kinds that a reader lists in full.
 const KINDS: [Kind; 5] = [
     Kind::Task,
     Kind::Node,
@@ -34,10 +34,9 @@ const KINDS: [Kind; 5] = [
     Kind::Claim,
 ];
 
-/// The call.
 const LIST: &str = "/mete.admin.v1.AdminService/List";
 
-/// Between two readings of everything.
+/// Interval between full listings.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// A page whose rows stay undecoded. A real reader would decode them on its own machine.
@@ -49,7 +48,7 @@ struct Page {
     next_page_token: String,
 }
 
-/// The process.
+/// The readers' process.
 pub(super) struct Readers(Child);
 
 fn failed(error: &dyn std::fmt::Display) -> CliError {
@@ -72,14 +71,14 @@ impl Readers {
         self.0.id()
     }
 
-    /// Ends them; returns the rows that they have read.
+    /// Stops the readers and returns the number of rows read.
     pub(super) async fn end(self) -> Outcome<u64> {
-        let said = self
+        let output = self
             .0
             .wait_with_output()
             .await
             .map_err(|error| failed(&error))?;
-        String::from_utf8_lossy(&said.stdout)
+        String::from_utf8_lossy(&output.stdout)
             .parse()
             .map_err(|error| failed(&error))
     }
@@ -90,7 +89,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mut words = arguments.filter_map(|word| word.into_string().ok());
     let master = words.next();
     let count = words.next().and_then(|count| count.parse::<u32>().ok());
-    let _figures_are_too_high = rustix::process::setpriority_process(None, 19);
+    let _best_effort = rustix::process::setpriority_process(None, 19);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -99,22 +98,22 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     };
     let rows = Arc::new(AtomicU64::new(0));
     for _ in 0..count {
-        // A connection of its own for each.
+        // Each reader has its own connection.
         runtime.spawn(read(
             Cluster::new(vec![master.clone()], TIMEOUT),
             Arc::clone(&rows),
         ));
     }
     let _ended = runtime.block_on(runtime.spawn_blocking(|| std::io::stdin().read(&mut [0])));
-    let said = write!(std::io::stdout(), "{}", rows.load(Ordering::Relaxed));
-    ExitCode::from(u8::from(said.is_err()))
+    let written = write!(std::io::stdout(), "{}", rows.load(Ordering::Relaxed));
+    ExitCode::from(u8::from(written.is_err()))
 }
 
 async fn read(cluster: Cluster, rows: Arc<AtomicU64>) {
-    let mut times = tokio::time::interval(READ_EVERY);
-    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(READ_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        times.tick().await;
+        ticks.tick().await;
         for kind in KINDS {
             let mut token = String::new();
             loop {
@@ -131,7 +130,7 @@ async fn read(cluster: Cluster, rows: Arc<AtomicU64>) {
                         page.map(tonic::Response::new)
                     }
                 };
-                // A reader that is refused comes again a second later, as a page does.
+                // A rejected reader retries a second later, as a dashboard does.
                 let Ok(page) = cluster.call(call).await else {
                     break;
                 };

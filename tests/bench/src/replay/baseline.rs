@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::super::{float, rate};
 use super::trace::{Node, Pod};
 
-/// What is free on a node.
+/// A node's free resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FreeCapacity {
     pub(super) cpu_milli: u64,
@@ -18,9 +18,9 @@ pub(super) struct FreeCapacity {
 /// Which node a task goes to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Policy {
-    /// The first with room.
+    /// The first node that fits.
     FirstFit,
-    /// The one that has the least left then.
+    /// The fitting node with the least free capacity.
     BestFit,
 }
 
@@ -41,12 +41,13 @@ impl FreeCapacity {
 
     /// The GPUs that a task would get, the fullest first; `None` if it does not fit.
     fn gpus_for(&self, pod: &Pod) -> Option<Vec<usize>> {
-        let is_right = pod.gpus == 0 || pod.models.is_empty() || pod.models.contains(&self.model);
-        if !is_right || self.cpu_milli < pod.cpu_milli || self.memory_bytes < pod.memory.0 {
+        let model_matches =
+            pod.gpus == 0 || pod.models.is_empty() || pod.models.contains(&self.model);
+        if !model_matches || self.cpu_milli < pod.cpu_milli || self.memory_bytes < pod.memory.0 {
             return None;
         }
         let fitting = self.gpus.iter().enumerate();
-        let fitting = fitting.filter(|(_, free)| **free >= pod.of_each_gpu());
+        let fitting = fitting.filter(|(_, free)| **free >= pod.milli_per_gpu());
         let mut fitting: Vec<(u32, usize)> = fitting.map(|(at, free)| (*free, at)).collect();
         fitting.sort_unstable();
         let wanted = usize::try_from(pod.gpus).ok()?;
@@ -58,35 +59,35 @@ impl FreeCapacity {
         self.cpu_milli -= pod.cpu_milli;
         self.memory_bytes -= pod.memory.0;
         for gpu in gpus {
-            self.gpus[*gpu] -= pod.of_each_gpu();
+            self.gpus[*gpu] -= pod.milli_per_gpu();
         }
     }
 
     /// Free thousandths of GPUs that are too small for a task, or all of them if it does not fit.
-    fn lost_for(&self, pod: &Pod) -> u64 {
+    fn unusable_for(&self, pod: &Pod) -> u64 {
         if self.gpus_for(pod).is_none() {
             return self.free_gpus();
         }
-        let small = self.gpus.iter().filter(|free| **free < pod.of_each_gpu());
+        let small = self.gpus.iter().filter(|free| **free < pod.milli_per_gpu());
         small.map(|free| u64::from(*free)).sum()
     }
 }
 
-/// Places all tasks in their order; returns how many found room.
-pub(super) fn fill(rooms: &mut [FreeCapacity], pods: &[Pod], policy: Policy) -> usize {
+/// Places the tasks in order, and returns how many fit.
+pub(super) fn fill(capacities: &mut [FreeCapacity], pods: &[Pod], policy: Policy) -> usize {
     let mut placed = 0;
     for pod in pods {
-        let places = rooms.iter().enumerate();
-        let mut places = places.filter_map(|(at, room)| Some((at, room.gpus_for(pod)?)));
+        let candidates = capacities.iter().enumerate();
+        let mut candidates = candidates.filter_map(|(at, node)| Some((at, node.gpus_for(pod)?)));
         let chosen = match policy {
-            Policy::FirstFit => places.next(),
-            Policy::BestFit => places.min_by_key(|(at, _)| {
-                let room = &rooms[*at];
-                (room.free_gpus(), room.cpu_milli, room.memory_bytes)
+            Policy::FirstFit => candidates.next(),
+            Policy::BestFit => candidates.min_by_key(|(at, _)| {
+                let node = &capacities[*at];
+                (node.free_gpus(), node.cpu_milli, node.memory_bytes)
             }),
         };
         if let Some((at, gpus)) = chosen {
-            rooms[at].take(pod, &gpus);
+            capacities[at].take(pod, &gpus);
             placed += 1;
         }
     }
@@ -95,27 +96,36 @@ pub(super) fn fill(rooms: &mut [FreeCapacity], pods: &[Pod], policy: Policy) -> 
 
 /// The share of free GPU capacity that a GPU task cannot use, averaged over these tasks, because
 /// the node lacks another resource or the GPU has too little left.
-pub(super) fn fragmentation(rooms: &[FreeCapacity], pods: &[Pod]) -> Value {
-    let free: u64 = rooms.iter().map(FreeCapacity::free_gpus).sum();
-    let (mut lost, mut tasks) = (0, 0);
+pub(super) fn fragmentation(capacities: &[FreeCapacity], pods: &[Pod]) -> Value {
+    let free: u64 = capacities.iter().map(FreeCapacity::free_gpus).sum();
+    let (mut unusable, mut tasks) = (0, 0);
     for pod in pods.iter().filter(|pod| pod.gpus > 0) {
         tasks += 1;
-        lost += rooms.iter().map(|room| room.lost_for(pod)).sum::<u64>();
+        unusable += capacities
+            .iter()
+            .map(|node| node.unusable_for(pod))
+            .sum::<u64>();
     }
-    rate(float(lost), float(free * tasks))
+    rate(float(unusable), float(free * tasks))
 }
 
 /// The results of a baseline policy on the empty cluster, compared with mete's `granted` GPUs.
-pub(super) fn told(nodes: &[Node], pods: &[Pod], policy: Policy, granted: u64) -> Value {
-    let mut rooms: Vec<FreeCapacity> = nodes.iter().map(FreeCapacity::of).collect();
-    let free = |rooms: &[FreeCapacity]| rooms.iter().map(FreeCapacity::free_gpus).sum::<u64>();
-    let all = free(&rooms);
-    let placed = fill(&mut rooms, pods, policy);
-    let used = all - free(&rooms);
+pub(super) fn baseline_results(
+    nodes: &[Node],
+    pods: &[Pod],
+    policy: Policy,
+    granted: u64,
+) -> Value {
+    let mut capacities: Vec<FreeCapacity> = nodes.iter().map(FreeCapacity::of).collect();
+    let free =
+        |capacities: &[FreeCapacity]| capacities.iter().map(FreeCapacity::free_gpus).sum::<u64>();
+    let all = free(&capacities);
+    let placed = fill(&mut capacities, pods, policy);
+    let used = all - free(&capacities);
     json!({
         "placed": placed,
         "gpu_rate": rate(float(used), float(all)),
-        "fragmentation": fragmentation(&rooms, pods),
+        "fragmentation": fragmentation(&capacities, pods),
         "mete_gpus_over_these": rate(float(granted), float(used)),
     })
 }
@@ -134,31 +144,34 @@ mod tests {
     }
 
     #[test]
-    fn best_fit_keeps_the_large_room_that_first_fit_breaks_up() {
-        let pods = [Pod::wanting(1, 500), Pod::wanting(2, 1000)];
+    fn best_fit_preserves_large_nodes() {
+        let pods = [Pod::with_gpus(1, 500), Pod::with_gpus(2, 1000)];
         let cluster = [node(&[1000, 1000], 9000), node(&[600], 9000)];
-        let mut rooms = cluster.clone();
-        assert_eq!(fill(&mut rooms, &pods, Policy::FirstFit), 1);
-        assert_eq!(rooms[0].gpus, [500, 1000]);
-        let mut rooms = cluster;
-        assert_eq!(fill(&mut rooms, &pods, Policy::BestFit), 2);
-        assert_eq!((rooms[0].free_gpus(), rooms[1].free_gpus()), (0, 100));
+        let mut capacities = cluster.clone();
+        assert_eq!(fill(&mut capacities, &pods, Policy::FirstFit), 1);
+        assert_eq!(capacities[0].gpus, [500, 1000]);
+        let mut capacities = cluster;
+        assert_eq!(fill(&mut capacities, &pods, Policy::BestFit), 2);
+        assert_eq!(
+            (capacities[0].free_gpus(), capacities[1].free_gpus()),
+            (0, 100)
+        );
     }
 
     #[test]
-    fn what_a_task_cannot_use_is_lost_to_it() {
-        // Half of the tasks want a whole GPU, half a small part; those without are not asked.
+    fn fragmentation_counts_unusable_gpus() {
+        // Half of the GPU tasks need a whole GPU and half a fraction; other tasks do not count.
         let pods = [
-            Pod::wanting(1, 1000),
-            Pod::wanting(1, 100),
-            Pod::wanting(0, 0),
+            Pod::with_gpus(1, 1000),
+            Pod::with_gpus(1, 100),
+            Pod::with_gpus(0, 0),
         ];
-        let lost = |rooms: &[FreeCapacity]| fragmentation(rooms, &pods).as_f64();
-        assert_eq!(lost(&[node(&[1000], 9000)]), Some(0.0));
+        let unusable = |capacities: &[FreeCapacity]| fragmentation(capacities, &pods).as_f64();
+        assert_eq!(unusable(&[node(&[1000], 9000)]), Some(0.0));
         assert_eq!(
-            lost(&[node(&[1000, 1000], 9000), node(&[500], 9000)]),
+            unusable(&[node(&[1000, 1000], 9000), node(&[500], 9000)]),
             Some(0.1)
         );
-        assert_eq!(lost(&[node(&[1000], 10)]), Some(1.0));
+        assert_eq!(unusable(&[node(&[1000], 10)]), Some(1.0));
     }
 }

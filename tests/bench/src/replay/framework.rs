@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 
 use super::trace::Pod;
 
-/// Statuses taken in one turn.
+/// The maximum number of status updates handled in one batch.
 const MAX_UPDATES: usize = 4096;
 
 /// How long each pod runs; absent = until the end.
-type Lives = Arc<Mutex<BTreeMap<String, Span>>>;
+type Runtimes = Arc<Mutex<BTreeMap<String, Span>>>;
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -26,44 +26,43 @@ struct Counts {
     running: AtomicUsize,
 }
 
-/// A framework.
 #[derive(Debug)]
 pub(super) struct ReplayFramework {
     session: Session,
-    lives: Lives,
+    runtimes: Runtimes,
     counts: Arc<Counts>,
 }
 
 impl ReplayFramework {
-    /// Subscribes a framework of this name in the role of this name, and lets it play.
+    /// Starts a framework in the role of the same name.
     pub(super) async fn join(broker: &TestBroker, name: &str) -> Outcome<Self> {
         let mut config = SessionConfig::new(vec![ADDRESS.to_owned()], name, name);
         config.dial = broker.dial();
         let (session, events) = Session::open(config)?;
         session.ready().await?;
-        let lives = Lives::default();
+        let runtimes = Runtimes::default();
         let counts = Arc::new(Counts::default());
-        tokio::spawn(play(
+        tokio::spawn(handle_events(
             session.clone(),
             events,
-            Arc::clone(&lives),
+            Arc::clone(&runtimes),
             Arc::clone(&counts),
         ));
         Ok(Self {
             session,
-            lives,
+            runtimes,
             counts,
         })
     }
 
-    /// Declares pods; each runs for `life`, or until the end.
-    pub(super) async fn declare(&self, pods: &[&Pod], life: Option<Span>) -> Outcome {
+    /// Declares pods; each runs for `runtime`, or until the end.
+    pub(super) async fn declare(&self, pods: &[&Pod], runtime: Option<Span>) -> Outcome {
         if pods.is_empty() {
             return Ok(());
         }
-        if let Some(life) = life {
-            let mut lives = self.lives.lock();
-            lives.extend(pods.iter().map(|pod| (pod.name.clone(), life)));
+        if let Some(runtime) = runtime {
+            let mut runtimes = self.runtimes.lock();
+            runtimes.extend(pods.iter().map(|pod| (pod.name.clone(), runtime)));
         }
         let claims = pods.iter().map(|pod| (pod.name.as_str(), pod.claim()));
         self.session.want_all(claims).await.map_err(CliError::from)
@@ -80,15 +79,20 @@ impl ReplayFramework {
     }
 }
 
-async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Counts>) {
-    let mut begun = std::collections::BTreeSet::new();
+async fn handle_events(
+    session: Session,
+    mut events: Events,
+    runtimes: Runtimes,
+    counts: Arc<Counts>,
+) {
+    let mut started = std::collections::BTreeSet::new();
     while let Some(event) = events.next().await {
         match event {
             Event::Offers(list) => {
                 let mut offers = Offers::new(&session, list);
                 for claim in offers.claims() {
                     while let Some(slot) = offers.take(claim.as_str()) {
-                        if let Some(launch) = launch(claim.as_str(), &lives) {
+                        if let Some(launch) = launch(claim.as_str(), &runtimes) {
                             offers.launch_as(slot, launch);
                         }
                     }
@@ -111,7 +115,7 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
                 let mut updates = vec![update];
                 updates.extend(events.ready_updates(MAX_UPDATES));
                 for update in &updates {
-                    if update.phase >= TaskPhase::Running && begun.insert(update.run()) {
+                    if update.phase >= TaskPhase::Running && started.insert(update.run()) {
                         counts.running.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -132,10 +136,10 @@ async fn play(session: Session, mut events: Events, lives: Lives, counts: Arc<Co
     }
 }
 
-fn launch(pod: &str, lives: &Lives) -> Option<Launch> {
-    let life = lives.lock().get(pod).copied();
+fn launch(pod: &str, runtimes: &Runtimes) -> Option<Launch> {
+    let runtime = runtimes.lock().get(pod).copied();
     let mut spec = TaskSpec::command(pod, ["pod"]);
-    if let Some(Span(ms)) = life {
+    if let Some(Span(ms)) = runtime {
         spec = spec.fake(Duration::from_millis(ms), 0);
     }
     Some(Launch::new(

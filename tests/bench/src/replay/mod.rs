@@ -24,7 +24,7 @@ use mete_proto::types::v1::Resources;
 use mete_testing::TestBroker;
 use tonic::transport::Channel;
 
-use self::baseline::{FreeCapacity, Policy, fragmentation, told};
+use self::baseline::{FreeCapacity, Policy, baseline_results, fragmentation};
 use self::framework::ReplayFramework;
 use self::trace::{Node, Pod};
 use super::{float, rate};
@@ -35,7 +35,7 @@ const STEP: usize = 16;
 /// Default number of GPUs in the sample for `live`.
 const SAMPLE: u32 = 80;
 
-/// In `live` so many seconds of the trace are one millisecond of virtual time.
+/// In `live`, the seconds of the trace per millisecond of virtual time.
 const SECONDS_PER_MS: u64 = 10;
 
 /// In `live` no gap between two pods is longer than this.
@@ -80,15 +80,15 @@ pub struct Replay {
 /// A file cannot be read, or a check failed.
 pub fn run(flags: &Replay) -> Outcome<Figures> {
     let flags = flags.clone();
-    let played = std::thread::spawn(move || {
+    let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .start_paused(true)
             .build()
             .map_err(|error| internal(format!("cannot start a runtime: {error}")))?;
-        runtime.block_on(play(&flags))
+        runtime.block_on(replay(&flags))
     });
-    played
+    thread
         .join()
         .unwrap_or_else(|_panic| Err(internal("the replay panicked")))
 }
@@ -97,7 +97,7 @@ fn internal(what: impl Into<String>) -> CliError {
     CliError::new(Code::Internal, what)
 }
 
-async fn play(flags: &Replay) -> Outcome<Figures> {
+async fn replay(flags: &Replay) -> Outcome<Figures> {
     let mut nodes = trace::nodes(&flags.nodes)?;
     let mut pods = trace::pods(&flags.pods, flags.mode == ReplayMode::Live)?;
     if flags.mode == ReplayMode::Live {
@@ -111,8 +111,8 @@ async fn play(flags: &Replay) -> Outcome<Figures> {
     }
     let broker = builder.start().await;
     make_roles(&broker).await?;
-    let stage = Stage {
-        players: [
+    let testbed = Testbed {
+        frameworks: [
             ReplayFramework::join(&broker, "service").await?,
             ReplayFramework::join(&broker, "batch").await?,
         ],
@@ -120,30 +120,30 @@ async fn play(flags: &Replay) -> Outcome<Figures> {
         steps: 0,
         violations: 0,
     };
-    let stood = began.elapsed();
+    let startup = began.elapsed();
     let began = Instant::now();
-    let stage = match flags.mode {
-        ReplayMode::Fill => fill(stage, &pods).await?,
-        ReplayMode::Live => live(stage, &pods).await?,
+    let testbed = match flags.mode {
+        ReplayMode::Fill => fill(testbed, &pods).await?,
+        ReplayMode::Live => live(testbed, &pods).await?,
     };
     let seconds = began.elapsed().as_secs_f64();
-    figures(&stage, flags, &nodes, &pods, (stood, seconds)).await
+    figures(&testbed, flags, &nodes, &pods, (startup, seconds)).await
 }
 
 /// The cluster and its two frameworks.
-struct Stage {
+struct Testbed {
     broker: TestBroker,
-    players: [ReplayFramework; 2],
+    frameworks: [ReplayFramework; 2],
     steps: u32,
     violations: usize,
 }
 
-impl Stage {
-    fn player(&self, pod: &Pod) -> &ReplayFramework {
+impl Testbed {
+    fn framework(&self, pod: &Pod) -> &ReplayFramework {
         if pod.best_effort {
-            &self.players[1]
+            &self.frameworks[1]
         } else {
-            &self.players[0]
+            &self.frameworks[0]
         }
     }
 
@@ -168,23 +168,23 @@ impl Stage {
     }
 
     fn placed(&self) -> usize {
-        self.players.iter().map(ReplayFramework::placed).sum()
+        self.frameworks.iter().map(ReplayFramework::placed).sum()
     }
 
-    /// Waits until nothing moves: nothing out on offer, nothing newly placed.
+    /// Waits until every placed task runs and no more are placed.
     async fn settle(&self) -> Outcome {
         let mut last = (usize::MAX, usize::MAX);
-        let mut still = 0;
+        let mut stable_polls = 0;
         for _ in 0..MAX_POLLS {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            let running: usize = self.players.iter().map(ReplayFramework::running).sum();
+            let running: usize = self.frameworks.iter().map(ReplayFramework::running).sum();
             let now = (self.placed(), running);
-            still = if now == last && now.0 == now.1 {
-                still + 1
+            stable_polls = if now == last && now.0 == now.1 {
+                stable_polls + 1
             } else {
                 0
             };
-            if still >= 3 {
+            if stable_polls >= 3 {
                 return Ok(());
             }
             last = now;
@@ -217,37 +217,41 @@ async fn admin(broker: &TestBroker) -> Outcome<AdminServiceClient<Channel>> {
     Ok(AdminServiceClient::new(channel).max_decoding_message_size(4 << 20))
 }
 
-async fn fill(mut stage: Stage, pods: &[Pod]) -> Outcome<Stage> {
+async fn fill(mut testbed: Testbed, pods: &[Pod]) -> Outcome<Testbed> {
     for step in pods.chunks(STEP) {
-        for (best_effort, player) in [(false, 0), (true, 1)] {
+        for (best_effort, framework) in [(false, 0), (true, 1)] {
             let part: Vec<&Pod> = step
                 .iter()
                 .filter(|pod| pod.best_effort == best_effort)
                 .collect();
-            stage.players[player].declare(&part, None).await?;
+            testbed.frameworks[framework].declare(&part, None).await?;
         }
-        stage.settle().await?;
-        stage.check().await?;
+        testbed.settle().await?;
+        testbed.check().await?;
     }
-    Ok(stage)
+    Ok(testbed)
 }
 
-async fn live(mut stage: Stage, pods: &[Pod]) -> Outcome<Stage> {
+async fn live(mut testbed: Testbed, pods: &[Pod]) -> Outcome<Testbed> {
     let mut last = pods.first().map_or(0, |pod| pod.created);
     for pod in pods {
         let gap = Duration::from_millis(pod.created.saturating_sub(last) / SECONDS_PER_MS);
         last = pod.created;
         if !gap.is_zero() {
             tokio::time::sleep(gap.min(MAX_GAP)).await;
-            stage.check().await?;
+            testbed.check().await?;
         }
-        let life = Span((pod.ended.saturating_sub(pod.created) / SECONDS_PER_MS).max(1));
-        stage.player(pod).declare(&[pod], Some(life)).await?;
+        let runtime = Span((pod.ended.saturating_sub(pod.created) / SECONDS_PER_MS).max(1));
+        testbed
+            .framework(pod)
+            .declare(&[pod], Some(runtime))
+            .await?;
     }
-    // What still runs may be days of the trace from its end; what waits is looked at below.
+    // Running tasks may have days of the trace left, so do not wait for them. Pending ones are
+    // counted later.
     tokio::time::sleep(Duration::from_secs(30)).await;
-    stage.check().await?;
-    Ok(stage)
+    testbed.check().await?;
+    Ok(testbed)
 }
 
 async fn all(broker: &TestBroker, kind: Kind) -> Outcome<Vec<Object>> {
@@ -272,7 +276,7 @@ async fn all(broker: &TestBroker, kind: Kind) -> Outcome<Vec<Object>> {
     }
 }
 
-/// What waits in the end: with a reason, without one, and by reason.
+/// The claims that are pending at the end: with a reason, without one, and by reason.
 #[derive(Default)]
 struct Waiting {
     with: u64,
@@ -301,44 +305,44 @@ async fn waiting(broker: &TestBroker) -> Outcome<Waiting> {
     Ok(waiting)
 }
 
-/// What the cluster has: CPUs, memory and GPUs.
+/// The cluster's CPUs, memory and GPUs.
 #[derive(Default)]
-struct Held {
+struct Usage {
     granted: [u64; 3],
     total: [u64; 3],
-    rooms: Vec<FreeCapacity>,
+    capacities: Vec<FreeCapacity>,
 }
 
-async fn held(broker: &TestBroker) -> Outcome<Held> {
-    let mut held = Held::default();
+async fn usage(broker: &TestBroker) -> Outcome<Usage> {
+    let mut usage = Usage::default();
     for object in all(broker, Kind::Node).await? {
         let Some(Row::Node(node)) = object.object else {
             continue;
         };
         let all = node.total.unwrap_or_default();
-        let taken = node.granted.unwrap_or_default();
-        for (sums, resources) in [(&mut held.granted, &taken), (&mut held.total, &all)] {
+        let granted = node.granted.unwrap_or_default();
+        for (sums, resources) in [(&mut usage.granted, &granted), (&mut usage.total, &all)] {
             let gpus = resources.devices.iter().map(|gpu| u64::from(gpu.milli));
             let amounts = [resources.cpu_milli, resources.memory_bytes, gpus.sum()];
             for (sum, amount) in sums.iter_mut().zip(amounts) {
                 *sum = sum.saturating_add(amount);
             }
         }
-        held.rooms.push(room(&all, &taken));
+        usage.capacities.push(free_capacity(&all, &granted));
     }
-    Ok(held)
+    Ok(usage)
 }
 
 async fn figures(
-    stage: &Stage,
+    testbed: &Testbed,
     flags: &Replay,
     nodes: &[Node],
     pods: &[Pod],
-    (stood, seconds): (Duration, f64),
+    (startup, seconds): (Duration, f64),
 ) -> Outcome<Figures> {
-    let held = held(&stage.broker).await?;
-    let waiting = waiting(&stage.broker).await?;
-    let placed = stage.placed();
+    let usage = usage(&testbed.broker).await?;
+    let waiting = waiting(&testbed.broker).await?;
+    let placed = testbed.placed();
     let mut figures = Figures::default();
     let is_fill = flags.mode == ReplayMode::Fill;
     figures.put("mode", if is_fill { "fill" } else { "live" });
@@ -348,9 +352,9 @@ async fn figures(
     figures.put("waiting_with_reason", waiting.with);
     figures.put("waiting_without_reason", waiting.without);
     figures.put("waiting_by_reason", serde_json::json!(waiting.by_reason));
-    figures.put("invariant_violations", stage.violations);
-    figures.put("steps_checked", stage.steps);
-    let rates = held.granted.into_iter().zip(held.total);
+    figures.put("invariant_violations", testbed.violations);
+    figures.put("steps_checked", testbed.steps);
+    let rates = usage.granted.into_iter().zip(usage.total);
     for (name, (granted, total)) in ["cpu_rate", "memory_rate", "gpu_rate"]
         .into_iter()
         .zip(rates)
@@ -358,26 +362,29 @@ async fn figures(
         figures.put(name, rate(float(granted), float(total)));
     }
     if is_fill {
-        figures.put("fragmentation", fragmentation(&held.rooms, pods));
-        let plain = [
+        figures.put("fragmentation", fragmentation(&usage.capacities, pods));
+        let baselines = [
             ("first_fit", Policy::FirstFit),
             ("best_fit", Policy::BestFit),
         ];
-        for (name, policy) in plain {
-            figures.put(name, told(nodes, pods, policy, held.granted[2]));
+        for (name, policy) in baselines {
+            figures.put(
+                name,
+                baseline_results(nodes, pods, policy, usage.granted[2]),
+            );
         }
     }
     figures.put(
         "launches_per_s",
         decimal(float(placed as u64) / seconds.max(f64::MIN_POSITIVE)),
     );
-    figures.put("stood_ms", decimal(stood.as_secs_f64() * 1000.0));
+    figures.put("stood_ms", decimal(startup.as_secs_f64() * 1000.0));
     figures.put("wall_s", decimal(seconds));
     let accounted = placed as u64 + waiting.with + waiting.without;
-    if stage.violations > 0 || waiting.without > 0 || accounted != pods.len() as u64 {
+    if testbed.violations > 0 || waiting.without > 0 || accounted != pods.len() as u64 {
         let text = format!(
             "{} violations, {} pods waiting without a reason, {accounted} of {} pods accounted for",
-            stage.violations,
+            testbed.violations,
             waiting.without,
             pods.len()
         );
@@ -386,17 +393,16 @@ async fn figures(
     Ok(figures)
 }
 
-/// What is free on a node.
-fn room(all: &Resources, taken: &Resources) -> FreeCapacity {
+fn free_capacity(all: &Resources, granted: &Resources) -> FreeCapacity {
     let gpus = all.devices.iter().map(|gpu| {
-        let taken = taken.devices.iter().filter(|other| other.id == gpu.id);
+        let granted = granted.devices.iter().filter(|other| other.id == gpu.id);
         gpu.milli
-            .saturating_sub(taken.map(|taken| taken.milli).sum())
+            .saturating_sub(granted.map(|granted| granted.milli).sum())
     });
     let class = all.devices.first().map_or("", |gpu| gpu.class.as_str());
     FreeCapacity {
-        cpu_milli: all.cpu_milli.saturating_sub(taken.cpu_milli),
-        memory_bytes: all.memory_bytes.saturating_sub(taken.memory_bytes),
+        cpu_milli: all.cpu_milli.saturating_sub(granted.cpu_milli),
+        memory_bytes: all.memory_bytes.saturating_sub(granted.memory_bytes),
         gpus: gpus.collect(),
         model: class.trim_start_matches("gpu/").to_owned(),
     }

@@ -25,16 +25,16 @@ pub(super) struct Node {
 
 impl Node {
     /// As a node of the test broker.
-    pub(super) fn describe(&self, built: NodeBuilder) -> NodeBuilder {
+    pub(super) fn describe(&self, builder: NodeBuilder) -> NodeBuilder {
         // A zero run time makes a task without its own run time run until it is killed.
-        let built = built
+        let builder = builder
             .cpus(self.cpus)
             .memory(self.memory)
             .tasks_run(std::time::Duration::ZERO, 0);
         if self.model.is_empty() {
-            built.devices(self.gpus, "gpu")
+            builder.devices(self.gpus, "gpu")
         } else {
-            built.gpus(self.gpus, &self.model)
+            builder.gpus(self.gpus, &self.model)
         }
     }
 }
@@ -59,7 +59,7 @@ pub(super) struct Pod {
 
 impl Pod {
     /// Thousandths of each of its GPUs: only a single one is shared.
-    pub(super) fn of_each_gpu(&self) -> u32 {
+    pub(super) fn milli_per_gpu(&self) -> u32 {
         match (self.gpus, self.gpu_milli) {
             (1, milli @ 1..1000) => milli,
             _ => 1000,
@@ -71,7 +71,7 @@ impl Pod {
         let claim = Claim::cpu_milli(self.cpu_milli)
             .memory(self.memory)
             .count(1);
-        let claim = match (self.gpus, self.of_each_gpu()) {
+        let claim = match (self.gpus, self.milli_per_gpu()) {
             (0, _) => return claim,
             (count, 1000) => claim.gpus(count),
             (_, milli) => claim.device_milli("gpu", milli),
@@ -83,9 +83,9 @@ impl Pod {
         }
     }
 
-    /// One that needs so many GPUs, and a CPU.
+    /// A pod that needs these GPUs and one CPU.
     #[cfg(test)]
-    pub(super) fn wanting(gpus: u32, gpu_milli: u32) -> Self {
+    pub(super) fn with_gpus(gpus: u32, gpu_milli: u32) -> Self {
         Self {
             name: "pod".to_owned(),
             cpu_milli: 1000,
@@ -167,17 +167,17 @@ pub(super) fn pods(path: &Path, with_times: bool) -> Outcome<Vec<Pod>> {
     })
 }
 
-/// Nodes with GPUs until there are about so many of them, chosen by the seed, every model in turn.
+/// A seeded sample of the GPU nodes, with at most `gpus` GPUs in total.
 pub(super) fn sample(nodes: Vec<Node>, gpus: u32, seed: u64) -> Vec<Node> {
-    let mut with: Vec<Node> = nodes.into_iter().filter(|node| node.gpus > 0).collect();
+    let mut gpu_nodes: Vec<Node> = nodes.into_iter().filter(|node| node.gpus > 0).collect();
     // A walk with a stride that is prime to most lengths: reproducible, spread over the file.
-    let length = with.len().max(1);
+    let length = gpu_nodes.len().max(1);
     let start = usize::try_from(seed).unwrap_or(0).wrapping_mul(7919) % length;
-    with.rotate_left(start);
+    gpu_nodes.rotate_left(start);
     let mut chosen = Vec::new();
     let mut sum = 0;
-    for at in 0..with.len() {
-        let node = &with[(at * 211) % length];
+    for at in 0..gpu_nodes.len() {
+        let node = &gpu_nodes[(at * 211) % length];
         if sum + node.gpus <= gpus && !chosen.iter().any(|other: &Node| other.name == node.name) {
             sum += node.gpus;
             chosen.push(node.clone());

@@ -6,17 +6,17 @@ use std::collections::{BTreeSet, BinaryHeap};
 
 use super::super::{float, percentile};
 
-/// Work that starts whole, on any free capacity.
+/// A job that starts all at once, on any free capacity.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Job {
-    /// Whose it is, by number.
+    /// The index of its role.
     pub(super) role: usize,
-    /// When it is asked for, in milliseconds.
+    /// Its submission time, in milliseconds.
     pub(super) at: u64,
-    /// How much it holds.
+    /// The capacity that it occupies.
     pub(super) width: u64,
-    /// For how long, in milliseconds.
-    pub(super) runs: u64,
+    /// Its actual run time, in milliseconds.
+    pub(super) runtime: u64,
     /// Its declared run time, in milliseconds.
     pub(super) expected: u64,
     /// Higher first.
@@ -25,23 +25,22 @@ pub(super) struct Job {
 
 /// When a job ran, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ran {
-    /// When it first held what it needs.
+pub(super) struct Execution {
+    /// When it first started.
     pub(super) started: u64,
-    /// When it was done.
     pub(super) ended: u64,
 }
 
-/// A plain scheduler.
+/// A baseline scheduler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// Each role has what it owns, and nothing else.
+    /// Each role is limited to its guarantee.
     Partitions,
     /// One queue, in which a job that does not fit blocks all later ones.
     Fifo,
     /// One queue; the first that fits starts.
     FirstFit,
-    /// The role that uses the smallest part of what it owns goes first, if its job fits.
+    /// The role that uses the smallest fraction of its guarantee goes first, if its job fits.
     FairShare,
 }
 
@@ -55,13 +54,16 @@ impl Policy {
     ];
 }
 
-/// A job's place in the queue: its priority, when it came, its number.
+/// A job's sort key in the queue: priority, submission time and index.
 type QueueKey = (Reverse<i32>, u64, usize);
 
-/// Runs all jobs; roles own the whole capacity together. `None` = it never ran.
-pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Option<Ran>> {
+/// Runs all jobs on the sum of the guarantees. `None` is a job that never ran.
+pub(super) fn schedule(jobs: &[Job], guarantees: &[u64], policy: Policy) -> Vec<Option<Execution>> {
     let mut ran = vec![None; jobs.len()];
-    let (mut free, mut used) = (owned.iter().sum::<u64>(), vec![0_u64; owned.len()]);
+    let (mut free, mut used) = (
+        guarantees.iter().sum::<u64>(),
+        vec![0_u64; guarantees.len()],
+    );
     let mut order: Vec<usize> = (0..jobs.len()).collect();
     order.sort_by_key(|job| jobs[*job].at);
     let mut arrivals = order.into_iter().peekable();
@@ -81,15 +83,15 @@ pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Optio
         while let Some(job) = arrivals.next_if(|job| jobs[*job].at == now) {
             queue.insert((Reverse(jobs[job].priority), now, job));
         }
-        while let Some(place) = next(&queue, jobs, (free, &used, owned), policy) {
-            queue.remove(&place);
-            let job = &jobs[place.2];
+        while let Some(key) = next(&queue, jobs, (free, &used, guarantees), policy) {
+            queue.remove(&key);
+            let job = &jobs[key.2];
             free -= job.width;
             used[job.role] += job.width;
-            let ended = now + job.runs.max(1);
-            ends.push(Reverse((ended, place.2)));
+            let ended = now + job.runtime.max(1);
+            ends.push(Reverse((ended, key.2)));
             let started = now;
-            ran[place.2] = Some(Ran { started, ended });
+            ran[key.2] = Some(Execution { started, ended });
         }
     }
 }
@@ -97,42 +99,42 @@ pub(super) fn schedule(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Optio
 fn next(
     queue: &BTreeSet<QueueKey>,
     jobs: &[Job],
-    (free, used, owned): (u64, &[u64], &[u64]),
+    (free, used, guarantees): (u64, &[u64], &[u64]),
     policy: Policy,
 ) -> Option<QueueKey> {
-    let fits = |place: &&QueueKey| jobs[place.2].width <= free;
-    let place = match policy {
+    let fits = |key: &&QueueKey| jobs[key.2].width <= free;
+    let key = match policy {
         Policy::Partitions => queue.iter().find(|(_, _, job)| {
             let job = &jobs[*job];
-            used[job.role] + job.width <= owned[job.role]
+            used[job.role] + job.width <= guarantees[job.role]
         }),
         Policy::Fifo => queue.first().filter(fits),
         Policy::FirstFit => queue.iter().find(fits),
-        Policy::FairShare => queue.iter().filter(fits).min_by_key(|place| {
-            let role = jobs[place.2].role;
-            (used[role] * 1_000_000 / owned[role].max(1), **place)
+        Policy::FairShare => queue.iter().filter(fits).min_by_key(|key| {
+            let role = jobs[key.2].role;
+            (used[role] * 1_000_000 / guarantees[role].max(1), **key)
         }),
     };
-    place.copied()
+    key.copied()
 }
 
-/// How a schedule was, times in milliseconds.
+/// A schedule's metrics. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Summary {
     /// From the first job to the last end.
-    pub(super) whole: f64,
-    /// Work that was done ÷ what could have been done in this time.
-    pub(super) useful: f64,
-    /// How much longer than it runs a job took, in the mean: waiting, and work that was lost.
+    pub(super) makespan: f64,
+    /// Completed work divided by the capacity over the makespan.
+    pub(super) utilisation: f64,
+    /// Mean turnaround minus run time, which covers waiting and lost work.
     pub(super) wait: f64,
     /// Wait of the jobs that fit their role's unused guarantee: mean and 99th percentile.
-    pub(super) owned_wait: (f64, f64),
+    pub(super) guaranteed_wait: (f64, f64),
     /// Jobs that did not run to their end.
     pub(super) never_ran: usize,
 }
 
 /// Computes a schedule's metrics.
-pub(super) fn summary(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Summary {
+pub(super) fn summary(jobs: &[Job], guarantees: &[u64], ran: &[Option<Execution>]) -> Summary {
     let done = || {
         jobs.iter()
             .zip(ran)
@@ -141,24 +143,31 @@ pub(super) fn summary(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Summa
     let first = jobs.iter().map(|job| job.at).min().unwrap_or(0);
     let last = done().map(|(_, ran)| ran.ended).max().unwrap_or(first);
     let work: f64 = done()
-        .map(|(job, _)| float(job.width) * float(job.runs))
+        .map(|(job, _)| float(job.width) * float(job.runtime))
         .sum();
-    let room = float(owned.iter().sum()) * float(last - first);
-    let mut owned_waits = owned_waits(jobs, owned, ran);
+    let capacity = float(guarantees.iter().sum()) * float(last - first);
+    let mut guaranteed_waits = guaranteed_waits(jobs, guarantees, ran);
     Summary {
-        whole: float(last - first),
-        useful: work / room.max(1.0),
+        makespan: float(last - first),
+        utilisation: work / capacity.max(1.0),
         wait: mean_wait(jobs, ran, |_| true),
-        owned_wait: (mean(&owned_waits), percentile(&mut owned_waits, 99)),
+        guaranteed_wait: (
+            mean(&guaranteed_waits),
+            percentile(&mut guaranteed_waits, 99),
+        ),
         never_ran: ran.iter().filter(|ran| ran.is_none()).count(),
     }
 }
 
-/// How much longer than they run some of the jobs took, in the mean.
-pub(super) fn mean_wait(jobs: &[Job], ran: &[Option<Ran>], which: impl Fn(&Job) -> bool) -> f64 {
+/// Mean turnaround minus run time of the selected jobs.
+pub(super) fn mean_wait(
+    jobs: &[Job],
+    ran: &[Option<Execution>],
+    which: impl Fn(&Job) -> bool,
+) -> f64 {
     let some = jobs.iter().zip(ran).filter(|(job, _)| which(job));
     let waits: Vec<f64> = some
-        .filter_map(|(job, ran)| Some(float(((*ran)?.ended - job.at).saturating_sub(job.runs))))
+        .filter_map(|(job, ran)| Some(float(((*ran)?.ended - job.at).saturating_sub(job.runtime))))
         .collect();
     mean(&waits)
 }
@@ -169,18 +178,18 @@ fn mean(values: &[f64]) -> f64 {
 
 /// Waits of the jobs that, at submission, fit their role's guarantee together with its earlier
 /// unfinished jobs. Jobs that never ran are omitted.
-fn owned_waits(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Vec<f64> {
+fn guaranteed_waits(jobs: &[Job], guarantees: &[u64], ran: &[Option<Execution>]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..jobs.len()).collect();
     order.sort_by_key(|job| jobs[*job].at);
-    let mut open: Vec<Vec<usize>> = vec![Vec::new(); owned.len()];
+    let mut open: Vec<Vec<usize>> = vec![Vec::new(); guarantees.len()];
     let mut waits = Vec::new();
     for at in order {
         let job = &jobs[at];
         let before = &mut open[job.role];
         before.retain(|other| ran[*other].is_none_or(|ran| ran.ended > job.at));
-        let asked: u64 = before.iter().map(|other| jobs[*other].width).sum();
+        let demand: u64 = before.iter().map(|other| jobs[*other].width).sum();
         before.push(at);
-        if let Some(ran) = ran[at].filter(|_| asked + job.width <= owned[job.role]) {
+        if let Some(ran) = ran[at].filter(|_| demand + job.width <= guarantees[job.role]) {
             waits.push(float(ran.started - job.at));
         }
     }
@@ -191,33 +200,34 @@ fn owned_waits(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Vec<f64> {
 mod tests {
     use super::*;
 
-    fn job(role: usize, at: u64, width: u64, runs: u64) -> Job {
+    fn job(role: usize, at: u64, width: u64, runtime: u64) -> Job {
         Job {
             role,
             at,
             width,
-            runs,
-            expected: runs,
+            runtime,
+            expected: runtime,
             priority: 0,
         }
     }
 
-    fn starts(jobs: &[Job], owned: &[u64], policy: Policy) -> Vec<Option<u64>> {
-        let ran = schedule(jobs, owned, policy);
+    fn starts(jobs: &[Job], guarantees: &[u64], policy: Policy) -> Vec<Option<u64>> {
+        let ran = schedule(jobs, guarantees, policy);
         ran.iter().map(|ran| Some((*ran)?.started)).collect()
     }
 
     #[test]
-    fn each_policy_starts_what_it_is_known_for() {
-        // Of 4: the first role fills the cluster, and wants it whole again; the other owns half.
+    fn start_times_follow_policy() {
+        // The capacity is 4. The first role fills it and then requests all of it again; the other
+        // is guaranteed half.
         let jobs = [
             job(0, 0, 3, 10),
             job(0, 1, 4, 10),
             job(0, 2, 1, 5),
             job(1, 3, 1, 10),
         ];
-        let owned = [2, 2];
-        let starts = |policy| starts(&jobs, &owned, policy);
+        let guarantees = [2, 2];
+        let starts = |policy| starts(&jobs, &guarantees, policy);
         assert_eq!(starts(Policy::Partitions), [None, None, Some(2), Some(3)]);
         assert_eq!(
             starts(Policy::Fifo),
@@ -231,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fair_share_goes_to_who_uses_the_smallest_part_of_what_it_owns() {
+    fn fair_share_serves_lowest_usage_first() {
         let jobs = [
             job(0, 0, 2, 10),
             job(0, 0, 2, 9),
@@ -244,15 +254,15 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_role_has_free_of_its_own_counts_as_owned() {
+    fn guaranteed_wait_excludes_borrowing_jobs() {
         let jobs = [job(0, 0, 4, 10), job(1, 4, 2, 10), job(1, 5, 1, 10)];
         let ran = schedule(&jobs, &[2, 2], Policy::FirstFit);
         let summary = summary(&jobs, &[2, 2], &ran);
-        // The first is above what it owns, the last is behind one that takes all of it.
-        assert!((summary.owned_wait.0 - 6.0).abs() < f64::EPSILON);
+        // The first job exceeds its guarantee, and the last follows one that uses all of it.
+        assert!((summary.guaranteed_wait.0 - 6.0).abs() < f64::EPSILON);
         assert!((summary.wait - 11.0 / 3.0).abs() < 1e-9);
-        assert!((summary.whole - 20.0).abs() < f64::EPSILON);
-        assert!((summary.useful - 70.0 / 80.0).abs() < 1e-9);
+        assert!((summary.makespan - 20.0).abs() < f64::EPSILON);
+        assert!((summary.utilisation - 70.0 / 80.0).abs() < 1e-9);
         assert_eq!(summary.never_ran, 0);
     }
 }

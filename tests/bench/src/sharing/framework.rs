@@ -8,34 +8,32 @@ use mete_model::TaskPhase;
 use mete_sdk::{Claim, Framework, Offers, Result, Session, TaskSpec, TaskUpdate};
 use tokio::sync::mpsc::Sender;
 
-use super::baseline::{Job, Ran};
+use super::baseline::{Execution, Job};
 use super::load::{claim, members};
 
-/// A job is over.
+/// A job has ended.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Done {
-    /// Whose it was.
+pub(super) struct Completion {
     pub(super) role: usize,
-    /// Its place among those of the role.
+    /// Its index among the role's jobs.
     pub(super) number: usize,
-    /// When it ran, counted from the common beginning; `None` = it was ended before its time.
-    pub(super) ran: Option<Ran>,
+    /// When it ran, relative to the start of the benchmark; `None` if it was evicted.
+    pub(super) ran: Option<Execution>,
 }
 
-/// A framework.
 #[derive(Debug)]
 pub(super) struct RoleFramework {
     role: usize,
     with_racks: bool,
-    jobs: Vec<Open>,
+    jobs: Vec<JobProgress>,
     /// Index of the next job to submit.
     next: usize,
     began: Arc<OnceLock<Instant>>,
-    tell: Sender<Done>,
+    completions: Sender<Completion>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct JobProgress {
     job: Job,
     /// Tasks that have not ended.
     left: u32,
@@ -44,15 +42,15 @@ struct Open {
 }
 
 impl RoleFramework {
-    /// The framework of a role with these jobs, in the order of their times. They count from
-    /// `began`; what is over is told.
+    /// `jobs` are sorted by submission time, which counts from `began`. Ended jobs are sent to
+    /// `completions`.
     pub(super) fn new(
         (role, jobs): (usize, &[Job]),
         with_racks: bool,
         began: Arc<OnceLock<Instant>>,
-        tell: Sender<Done>,
+        completions: Sender<Completion>,
     ) -> Self {
-        let jobs = jobs.iter().map(|job| Open {
+        let jobs = jobs.iter().map(|job| JobProgress {
             job: *job,
             left: members(job, with_racks),
             started: None,
@@ -64,14 +62,14 @@ impl RoleFramework {
             jobs: jobs.collect(),
             next: 0,
             began,
-            tell,
+            completions,
         }
     }
 
     /// Milliseconds since the beginning; `None` before it.
     fn now(&self) -> Option<u64> {
-        let passed = self.began.get()?.elapsed();
-        Some(u64::try_from(passed.as_millis()).unwrap_or(u64::MAX))
+        let elapsed = self.began.get()?.elapsed();
+        Some(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -86,10 +84,10 @@ impl Framework for RoleFramework {
             return Ok(());
         };
         let due = self.jobs.iter().enumerate().skip(self.next);
-        let due = due.take_while(|(_, open)| open.job.at <= now);
+        let due = due.take_while(|(_, progress)| progress.job.at <= now);
         let claims: Vec<(String, Claim)> = due
-            .map(|(number, open)| {
-                let claim = claim(number, &open.job, self.with_racks);
+            .map(|(number, progress)| {
+                let claim = claim(number, &progress.job, self.with_racks);
                 (format!("j{number}"), claim)
             })
             .collect();
@@ -105,11 +103,12 @@ impl Framework for RoleFramework {
 
     async fn offers(&mut self, _session: &Session, offers: &mut Offers) -> Result<()> {
         for claim in offers.claims() {
-            let Some(open) = number(claim.as_str()).and_then(|number| self.jobs.get(number)) else {
+            let Some(progress) = number(claim.as_str()).and_then(|number| self.jobs.get(number))
+            else {
                 continue;
             };
-            let runs = Duration::from_millis(open.job.runs);
-            let spec = TaskSpec::command(claim.as_str(), ["simulated"]).fake(runs, 0);
+            let runtime = Duration::from_millis(progress.job.runtime);
+            let spec = TaskSpec::command(claim.as_str(), ["simulated"]).fake(runtime, 0);
             for slot in offers.take_gang(claim.as_str()) {
                 offers.launch(slot, spec.clone());
             }
@@ -120,24 +119,27 @@ impl Framework for RoleFramework {
     async fn update(&mut self, _session: &Session, update: TaskUpdate) -> Result<()> {
         let now = self.now().unwrap_or(0);
         let number = number(update.task.as_str()).unwrap_or(usize::MAX);
-        let Some(open) = self.jobs.get_mut(number) else {
+        let Some(progress) = self.jobs.get_mut(number) else {
             return Ok(());
         };
         if update.phase < TaskPhase::Running {
             return Ok(());
         }
-        let started = *open.started.get_or_insert(now);
+        let started = *progress.started.get_or_insert(now);
         if !update.phase.is_terminal() {
             return Ok(());
         }
-        open.is_evicted |= update.phase != TaskPhase::Finished;
-        open.left = open.left.saturating_sub(1);
-        if open.left == 0 {
+        progress.is_evicted |= update.phase != TaskPhase::Finished;
+        progress.left = progress.left.saturating_sub(1);
+        if progress.left == 0 {
             let ended = now;
-            let ran = Some(Ran { started, ended }).filter(|_| !open.is_evicted);
+            let ran = Some(Execution { started, ended }).filter(|_| !progress.is_evicted);
             let role = self.role;
             // The receiver is gone if the benchmark has timed out.
-            let _ = self.tell.send(Done { role, number, ran }).await;
+            let _ = self
+                .completions
+                .send(Completion { role, number, ran })
+                .await;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 use super::super::ScratchDir;
 use super::super::masters::{Fakes, Masters, START_DELAY};
 use super::Sharing;
-use super::baseline::{Job, Policy, Ran, mean_wait, schedule, summary};
+use super::baseline::{Execution, Job, Policy, mean_wait, schedule, summary};
 use super::framework::RoleFramework;
 
 const PARENTS: usize = 5;
@@ -30,20 +30,20 @@ const PARENTS: usize = 5;
 /// Roles below each parent.
 const LEAVES: usize = 6;
 
-/// Thousandths of a CPU that a role owns.
-const OWNED: u64 = 20_000;
+/// A role's guarantee, in milli-CPUs.
+const GUARANTEE: u64 = 20_000;
 
-/// Thousandths of a CPU that a parent has, and that no role passes.
-const PARENT: u64 = 120_000;
+/// A parent's guarantee and every role's limit, in milli-CPUs.
+const PARENT_LIMIT: u64 = 120_000;
 
-/// Longer than any task runs, so that nobody is evicted for room that frees by itself.
+/// Longer than any task runs, so that none is evicted for capacity that is about to be freed.
 const GRACE: Span = Span::seconds(2);
 
 /// Nodes of the variant with racks, and those of one rack.
 const NODES: u32 = 640;
 const RACK: u32 = 64;
 
-/// Between two looks whether tasks are to be asked for.
+/// Interval between checks for jobs to submit.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The benchmark gives up when no job has ended for this long.
@@ -53,11 +53,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct Size {
     name: &'static str,
     cpu_milli: u64,
-    runs: u64,
-    /// One is asked for each time, in milliseconds.
-    every: u64,
+    runtime: u64,
+    /// Milliseconds between submissions.
+    interval: u64,
     count: u64,
-    /// In the variant with racks it is so many tasks that start together.
+    /// The gang size in the variant with racks.
     members: u32,
 }
 
@@ -65,39 +65,39 @@ const SIZES: [Size; 3] = [
     Size {
         name: "small",
         cpu_milli: 1_000,
-        runs: 200,
-        every: 100,
+        runtime: 200,
+        interval: 100,
         count: 350,
         members: 2,
     },
     Size {
         name: "medium",
         cpu_milli: 5_000,
-        runs: 500,
-        every: 500,
+        runtime: 500,
+        interval: 500,
         count: 100,
         members: 4,
     },
     Size {
         name: "large",
         cpu_milli: 20_000,
-        runs: 1_000,
-        every: 1_200,
+        runtime: 1_000,
+        interval: 1_200,
         count: 50,
         members: 8,
     },
 ];
 
-/// What one role asks for in the first `seconds`, in the order of its times.
-fn asked(role: usize, seconds: u64) -> Vec<Job> {
+/// The jobs that one role submits in the first `seconds`, in submission order.
+fn workload(role: usize, seconds: u64) -> Vec<Job> {
     let sizes = (0_i32..).zip(&SIZES);
     let jobs = sizes.flat_map(|(priority, size)| {
         (0..size.count).map(move |number| Job {
             role,
-            at: number * size.every,
+            at: number * size.interval,
             width: size.cpu_milli,
-            runs: size.runs,
-            expected: size.runs,
+            runtime: size.runtime,
+            expected: size.runtime,
             priority,
         })
     });
@@ -146,21 +146,29 @@ pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     let home = ScratchDir::make()?;
     let masters = Masters::start(&home.0, 1, false).await?;
     make_roles(&masters).await?;
-    let (nodes, has): (u32, fn(u32) -> Inventory) = if flags.topology {
-        (NODES, in_a_rack)
+    let (nodes, inventory_of): (u32, fn(u32) -> Inventory) = if flags.topology {
+        (NODES, rack_node)
     } else {
-        (u32::try_from(PARENTS).unwrap_or(0), of_a_parent)
+        (u32::try_from(PARENTS).unwrap_or(0), parent_node)
     };
-    let fakes = Fakes::start_with(&masters, nodes, (START_DELAY, FakeTask::default()), has).await?;
+    let fakes = Fakes::start_with(
+        &masters,
+        nodes,
+        (START_DELAY, FakeTask::default()),
+        inventory_of,
+    )
+    .await?;
     let roles = PARENTS * LEAVES;
-    let jobs: Vec<Vec<Job>> = (0..roles).map(|role| asked(role, flags.seconds)).collect();
+    let jobs: Vec<Vec<Job>> = (0..roles)
+        .map(|role| workload(role, flags.seconds))
+        .collect();
     let before = masters.cpu_seconds();
-    let (ran, evicted) = play(&masters, &jobs, flags.topology).await?;
+    let (ran, evicted) = run_frameworks(&masters, &jobs, flags.topology).await?;
     let spent = masters.cpu_seconds() - before;
     drop(fakes);
 
     let jobs: Vec<Job> = jobs.into_iter().flatten().collect();
-    let own = told(&jobs, &vec![OWNED; roles], &ran);
+    let mete = metrics(&jobs, &vec![GUARANTEE; roles], &ran);
     let mut figures = Figures::default();
     figures.put("roles", roles);
     figures.put("jobs", jobs.len());
@@ -168,47 +176,48 @@ pub(super) async fn run(flags: &Sharing) -> Outcome<Figures> {
     figures.put("evicted_jobs", evicted);
     figures.put("master_cpu_s", decimal(spent));
     figures.put("master_peak_mib", masters.peak_mib());
-    // All parents are alike, and have nothing to do with one another.
+    // The parents are identical and independent, so the baselines simulate only one.
     let jobs: Vec<Job> = (0..LEAVES)
-        .flat_map(|role| asked(role, flags.seconds))
+        .flat_map(|role| workload(role, flags.seconds))
         .collect();
-    let owned = [OWNED; LEAVES];
-    let plain = Policy::ALL.map(|(name, policy)| {
-        let mut plain = told(&jobs, &owned, &schedule(&jobs, &owned, policy));
-        let ratio = own["wall_s"].as_f64().unwrap_or(0.0) / plain["wall_s"].as_f64().unwrap_or(1.0);
-        plain["mete_wall_over_this"] = decimal(ratio);
-        (name, plain)
+    let guarantees = [GUARANTEE; LEAVES];
+    let baselines = Policy::ALL.map(|(name, policy)| {
+        let mut baseline = metrics(&jobs, &guarantees, &schedule(&jobs, &guarantees, policy));
+        let ratio =
+            mete["wall_s"].as_f64().unwrap_or(0.0) / baseline["wall_s"].as_f64().unwrap_or(1.0);
+        baseline["mete_wall_over_this"] = decimal(ratio);
+        (name, baseline)
     });
-    figures.put("mete", own);
-    for (name, plain) in plain {
-        figures.put(name, plain);
+    figures.put("mete", mete);
+    for (name, baseline) in baselines {
+        figures.put(name, baseline);
     }
     Ok(figures)
 }
 
-fn told(jobs: &[Job], owned: &[u64], ran: &[Option<Ran>]) -> Value {
-    let summary = summary(jobs, owned, ran);
-    let mut told = json!({
-        "wall_s": decimal(summary.whole / 1000.0),
-        "useful": decimal(summary.useful),
+fn metrics(jobs: &[Job], guarantees: &[u64], ran: &[Option<Execution>]) -> Value {
+    let summary = summary(jobs, guarantees, ran);
+    let mut metrics = json!({
+        "wall_s": decimal(summary.makespan / 1000.0),
+        "useful": decimal(summary.utilisation),
         "never_ran": summary.never_ran,
     });
-    for of in SIZES.iter().rev() {
-        let wait = mean_wait(jobs, ran, |job| size(job).name == of.name);
-        told[format!("{}_wait_s", of.name)] = decimal(wait / 1000.0);
+    for class in SIZES.iter().rev() {
+        let wait = mean_wait(jobs, ran, |job| size(job).name == class.name);
+        metrics[format!("{}_wait_s", class.name)] = decimal(wait / 1000.0);
     }
-    told
+    metrics
 }
 
 async fn make_roles(masters: &Masters) -> Outcome {
     let patch = |guarantee: u64| RolePatch {
         guarantee: [(Kind::Cpu, Some(guarantee))].into(),
-        limit: [(Kind::Cpu, Some(PARENT))].into(),
+        limit: [(Kind::Cpu, Some(PARENT_LIMIT))].into(),
         grace: Some(GRACE),
         ..RolePatch::default()
     };
-    let parents = (0..PARENTS).map(|parent| (format!("p{parent}"), PARENT));
-    let leaves = (0..PARENTS * LEAVES).map(|role| (path(role), OWNED));
+    let parents = (0..PARENTS).map(|parent| (format!("p{parent}"), PARENT_LIMIT));
+    let leaves = (0..PARENTS * LEAVES).map(|role| (path(role), GUARANTEE));
     let roles = parents.chain(leaves).filter_map(|(path, guarantee)| {
         let path = RolePath::new(&path).ok()?;
         Some(write_role_change(&path, Some(&patch(guarantee))))
@@ -220,14 +229,14 @@ fn path(role: usize) -> String {
     format!("p{}/r{}", role / LEAVES, role % LEAVES)
 }
 
-fn of_a_parent(number: u32) -> Inventory {
-    let mut node = fake::node(MilliCpu(PARENT), Bytes(1 << 40), Vec::new());
+fn parent_node(number: u32) -> Inventory {
+    let mut node = fake::node(MilliCpu(PARENT_LIMIT), Bytes(1 << 40), Vec::new());
     let parent = format!("p{}", number.saturating_sub(1));
     node.labels.insert("parent".to_owned(), parent);
     node
 }
 
-fn in_a_rack(number: u32) -> Inventory {
+fn rack_node(number: u32) -> Inventory {
     let mut node = fake::node(MilliCpu(96_000), Bytes(1 << 40), Vec::new());
     let rack = format!("k{}", number.saturating_sub(1) / RACK);
     node.labels.insert("rack".to_owned(), rack);
@@ -235,32 +244,38 @@ fn in_a_rack(number: u32) -> Inventory {
 }
 
 /// Runs all frameworks. Returns when each job ran, role by role, and how many were evicted.
-async fn play(
+async fn run_frameworks(
     masters: &Masters,
     jobs: &[Vec<Job>],
     with_racks: bool,
-) -> Outcome<(Vec<Option<Ran>>, usize)> {
+) -> Outcome<(Vec<Option<Execution>>, usize)> {
     let began = Arc::new(OnceLock::new());
     let mut left = jobs.iter().map(Vec::len).sum::<usize>();
-    let (tell, mut told) = mpsc::channel(left.max(1));
+    let (completions, mut completed) = mpsc::channel(left.max(1));
     let stop = watch::Sender::new(());
     for (role, jobs) in jobs.iter().enumerate() {
-        let leaf = RoleFramework::new((role, jobs), with_racks, Arc::clone(&began), tell.clone());
+        let framework = RoleFramework::new(
+            (role, jobs),
+            with_racks,
+            Arc::clone(&began),
+            completions.clone(),
+        );
         let runner = Runner::new(masters.addresses.clone())
             .name(&format!("framework-{role}"))
             .role(&path(role))
             .tick(TICK);
         let mut stopped = stop.subscribe();
-        // Until the sender is gone.
+        // Completes when the sender is dropped.
         let stopped = async move { while stopped.changed().await.is_ok() {} };
-        let (session, _) = runner.spawn(leaf, stopped)?;
+        let (session, _) = runner.spawn(framework, stopped)?;
         session.ready().await?;
     }
     began.get_or_init(Instant::now);
-    let mut ran: Vec<Vec<Option<Ran>>> = jobs.iter().map(|jobs| vec![None; jobs.len()]).collect();
+    let mut ran: Vec<Vec<Option<Execution>>> =
+        jobs.iter().map(|jobs| vec![None; jobs.len()]).collect();
     let mut evicted = 0;
     while left > 0 {
-        let Ok(Some(done)) = tokio::time::timeout(TIMEOUT, told.recv()).await else {
+        let Ok(Some(done)) = tokio::time::timeout(TIMEOUT, completed.recv()).await else {
             break;
         };
         evicted += usize::from(done.ran.is_none());
@@ -275,22 +290,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_load_is_the_one_that_kueue_is_guarded_by() {
+    fn workload_matches_kueue() {
         let jobs: Vec<Job> = (0..PARENTS * LEAVES)
-            .flat_map(|role| asked(role, 60))
+            .flat_map(|role| workload(role, 60))
             .collect();
         assert_eq!(jobs.len(), 15_000);
-        let work: u64 = jobs.iter().map(|job| job.width * job.runs).sum();
+        let work: u64 = jobs.iter().map(|job| job.width * job.runtime).sum();
         assert_eq!(work, 39_600 * 1_000 * 1_000);
         assert_eq!(jobs.iter().map(|job| job.at).max(), Some(58_800));
     }
 
     #[test]
-    fn a_scheduler_without_delays_needs_what_the_work_takes() {
-        let jobs: Vec<Job> = (0..LEAVES).flat_map(|role| asked(role, 60)).collect();
-        let owned = [OWNED; LEAVES];
-        let told = told(&jobs, &owned, &schedule(&jobs, &owned, Policy::FirstFit));
-        let wall = told["wall_s"].as_f64().expect("a number");
-        assert!((66.0..66.5).contains(&wall), "{told}");
+    fn ideal_makespan_matches_total_work() {
+        let jobs: Vec<Job> = (0..LEAVES).flat_map(|role| workload(role, 60)).collect();
+        let guarantees = [GUARANTEE; LEAVES];
+        let metrics = metrics(
+            &jobs,
+            &guarantees,
+            &schedule(&jobs, &guarantees, Policy::FirstFit),
+        );
+        let wall = metrics["wall_s"].as_f64().expect("a number");
+        assert!((66.0..66.5).contains(&wall), "{metrics}");
     }
 }

@@ -34,7 +34,7 @@ pub struct Sharing {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// A trace that cannot be read, or a part that failed.
+/// The trace cannot be read, or a component failed.
 pub async fn run(flags: &Sharing) -> Outcome<Figures> {
     match &flags.trace {
         Some(path) => trace::run(path),

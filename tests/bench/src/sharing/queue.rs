@@ -14,9 +14,9 @@ use mete_simulator::scenario::play;
 use serde_json::{Value, json};
 
 use super::super::{float, percentile, usage};
-use super::baseline::{Job, Policy, Ran, schedule};
+use super::baseline::{Execution, Job, Policy, schedule};
 use super::swf::{self, Trace};
-use super::trace::{Seen, last_end, scenario};
+use super::trace::{JobTracker, last_end, scenario};
 
 /// Seconds of the trace that are one second of the master.
 const SPEED: u64 = 60;
@@ -60,8 +60,8 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
     }
     let fifo = schedule(jobs, &[processors], Policy::Fifo);
     let easy = easy(jobs, processors);
-    let own = own(&trace, processors, last_end(&fifo))?;
-    let policies = [("mete", own), ("easy", easy), ("fcfs", fifo)];
+    let mete = mete(&trace, processors, last_end(&fifo))?;
+    let policies = [("mete", mete), ("easy", easy), ("fcfs", fifo)];
     let rows = policies
         .iter()
         .map(|(name, ran)| row(name, jobs, processors, ran));
@@ -69,8 +69,8 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
         "{} jobs, {} skipped for lack of a run time, {too_wide} too large for the cluster, {} \
          truncated to their time limit",
         jobs.len(),
-        trace.left_out,
-        trace.cut
+        trace.skipped,
+        trace.truncated
     );
     if jobs.len() < 100 {
         footer += "; too few for a meaningful result";
@@ -82,53 +82,53 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
 }
 
 /// The same jobs through the real master.
-fn own(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Ran>>> {
+fn mete(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Execution>>> {
     // A job that is unfinished long after the slowest baseline counts as never run.
     let until = Span(last.saturating_add(last / 4));
-    let mut seen = Seen::new(trace.jobs.len());
+    let mut tracker = JobTracker::new(trace.jobs.len());
     let scenario = scenario(trace, processors, &[processors], until, Some(Span::ZERO));
-    play(&scenario, |step| seen.look(&step))
+    play(&scenario, |step| tracker.observe(&step))
         .map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
-    Ok(seen.ran(&trace.jobs))
+    Ok(tracker.ran(&trace.jobs))
 }
 
-/// What runs, and what has run.
+/// The state of the EASY simulation.
 struct Machine<'a> {
     jobs: &'a [Job],
     free: u64,
-    /// By the end that was promised, and by the one that comes.
-    promised: BTreeSet<(u64, usize)>,
+    /// The running jobs by their declared end; `ends` has them by their actual end.
+    expected_ends: BTreeSet<(u64, usize)>,
     ends: BTreeSet<(u64, usize)>,
-    ran: Vec<Option<Ran>>,
+    ran: Vec<Option<Execution>>,
 }
 
 impl Machine<'_> {
     fn start(&mut self, number: usize, now: u64) {
         let job = &self.jobs[number];
         self.free -= job.width;
-        let ended = now + job.runs.max(1);
+        let ended = now + job.runtime.max(1);
         self.ends.insert((ended, number));
-        let promised = now + job.expected.max(job.runs);
-        self.promised.insert((promised, number));
+        let expected_end = now + job.expected.max(job.runtime);
+        self.expected_ends.insert((expected_end, number));
         let started = now;
-        self.ran[number] = Some(Ran { started, ended });
+        self.ran[number] = Some(Execution { started, ended });
     }
 
     fn end_all(&mut self, now: u64) {
         while let Some((at, job)) = self.ends.first().copied().filter(|(at, _)| *at == now) {
             self.ends.remove(&(at, job));
-            self.promised.retain(|(_, other)| *other != job);
+            self.expected_ends.retain(|(_, other)| *other != job);
             self.free += self.jobs[job].width;
         }
     }
 
     /// The time by which `width` processors are certainly free, and how many more are free then.
-    fn room_for(&self, width: u64) -> (u64, u64) {
-        let mut room = self.free;
-        for (at, job) in &self.promised {
-            room += self.jobs[*job].width;
-            if room >= width {
-                return (*at, room - width);
+    fn reservation_for(&self, width: u64) -> (u64, u64) {
+        let mut free = self.free;
+        for (at, job) in &self.expected_ends {
+            free += self.jobs[*job].width;
+            if free >= width {
+                return (*at, free - width);
             }
         }
         (u64::MAX, 0)
@@ -137,11 +137,11 @@ impl Machine<'_> {
 
 /// EASY backfill: the first waiting job gets a reservation, and later jobs may start early if they
 /// do not delay it.
-fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Ran>> {
+fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Execution>> {
     let mut machine = Machine {
         jobs,
         free: processors,
-        promised: BTreeSet::new(),
+        expected_ends: BTreeSet::new(),
         ends: BTreeSet::new(),
         ran: vec![None; jobs.len()],
     };
@@ -169,7 +169,7 @@ fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Ran>> {
         let Some(head) = queue.first() else {
             continue;
         };
-        let (shadow, mut extra) = machine.room_for(jobs[*head].width);
+        let (shadow, mut extra) = machine.reservation_for(jobs[*head].width);
         let waiting: Vec<usize> = queue.iter().skip(1).copied().collect();
         for job in waiting {
             let width = jobs[job].width;
@@ -186,8 +186,8 @@ fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Ran>> {
     }
 }
 
-/// How one schedule was, in seconds of the trace.
-fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Ran>]) -> Value {
+/// A schedule's metrics, in seconds of the trace.
+fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Execution>]) -> Value {
     let seconds = |ms: u64| float(ms) * float(SPEED) / 1000.0;
     let done = || {
         jobs.iter()
@@ -198,11 +198,11 @@ fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Ran>]) -> Value 
         .map(|(job, ran)| seconds(ran.started.saturating_sub(job.at)))
         .collect();
     let slowdowns = done().map(|(job, ran)| {
-        let (waited, runs) = (
+        let (waited, runtime) = (
             seconds(ran.started.saturating_sub(job.at)),
-            seconds(job.runs),
+            seconds(job.runtime),
         );
-        ((waited + runs) / runs.max(BOUND)).max(1.0)
+        ((waited + runtime) / runtime.max(BOUND)).max(1.0)
     });
     let count = float(waits.len() as u64).max(1.0);
     let mean = waits.iter().sum::<f64>() / count;
@@ -210,7 +210,7 @@ fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Ran>]) -> Value 
     let first = jobs.iter().map(|job| job.at).min().unwrap_or(0);
     let last = last_end(ran).max(first + 1);
     let work: f64 = done()
-        .map(|(job, _)| float(job.width) * float(job.runs))
+        .map(|(job, _)| float(job.width) * float(job.runtime))
         .sum();
     let used = work / (float(processors) * float(last - first));
     let never = ran.iter().filter(|ran| ran.is_none()).count();
@@ -229,20 +229,20 @@ fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Ran>]) -> Value 
 mod tests {
     use super::*;
 
-    fn job(at: u64, width: u64, runs: u64, expected: u64) -> Job {
+    fn job(at: u64, width: u64, runtime: u64, expected: u64) -> Job {
         Job {
             role: 0,
             at,
             width,
-            runs,
+            runtime,
             expected,
             priority: 0,
         }
     }
 
     #[test]
-    fn easy_fills_holes_and_never_puts_the_first_one_off() {
-        // Of 4: 3 are busy until 10. The second job wants all of them.
+    fn easy_backfill_never_delays_head() {
+        // Three of four processors are busy until 10. The second job needs all four.
         let jobs = [
             job(0, 3, 10, 10),
             job(1, 4, 5, 5),
@@ -259,10 +259,12 @@ mod tests {
     }
 
     #[test]
-    fn ours_fills_the_same_hole() {
+    fn mete_backfills_like_easy() {
         let hour = 3600;
-        let line = |number: u32, at: u32, runs: u32, width: u32| {
-            format!("{number} {at} 0 {runs} {width} -1 -1 {width} {runs} -1 1 7 1 -1 -1 1 -1 -1\n")
+        let line = |number: u32, at: u32, runtime: u32, width: u32| {
+            format!(
+                "{number} {at} 0 {runtime} {width} -1 -1 {width} {runtime} -1 1 7 1 -1 -1 1 -1 -1\n"
+            )
         };
         let text = [
             line(1, 0, 10 * hour, 6),
@@ -273,8 +275,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("jobs.swf");
         std::fs::write(&path, text.concat()).expect("written");
-        let told = run(&path, 8).expect("a listing");
-        let waits: Vec<f64> = told
+        let comparison = run(&path, 8).expect("a listing");
+        let waits: Vec<f64> = comparison
             .rows
             .iter()
             .map(|row| row["wait_mean_s"].as_f64().expect("a number"))

@@ -21,10 +21,10 @@ pub(super) struct Trace {
     pub(super) jobs: Vec<Job>,
     /// Users, in the order of their first job.
     pub(super) roles: Vec<String>,
-    /// Jobs without a run time: left out.
-    pub(super) left_out: usize,
-    /// Jobs that ran longer than they had asked for: cut there.
-    pub(super) cut: usize,
+    /// Jobs that were skipped because they have no run time.
+    pub(super) skipped: usize,
+    /// Jobs that were truncated to their time limit.
+    pub(super) truncated: usize,
 }
 
 impl Trace {
@@ -33,18 +33,18 @@ impl Trace {
         self.jobs.iter().map(|job| job.width).max().unwrap_or(0)
     }
 
-    /// Deals processors to the roles in proportion to the work that each asks for.
-    pub(super) fn dealt(&self, processors: u64) -> Vec<u64> {
+    /// Divides the processors among the roles in proportion to their total work.
+    pub(super) fn guarantees(&self, processors: u64) -> Vec<u64> {
         let mut work = vec![0_u128; self.roles.len()];
         for job in &self.jobs {
-            work[job.role] += u128::from(job.width) * u128::from(job.runs);
+            work[job.role] += u128::from(job.width) * u128::from(job.runtime);
         }
-        let whole = work.iter().sum::<u128>().max(1);
+        let total = work.iter().sum::<u128>().max(1);
         let (mut sum, mut given) = (0, 0);
         let parts = work.into_iter().map(|work| {
             sum += work;
             // Round the running sum, so that the parts add up to the whole.
-            let upto = sum * u128::from(processors) / whole;
+            let upto = sum * u128::from(processors) / total;
             let upto = u64::try_from(upto).unwrap_or(processors);
             upto - std::mem::replace(&mut given, upto)
         });
@@ -71,17 +71,17 @@ pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
         line.check()?;
         let submitted = line.number(2)?.unwrap_or(0);
         let ran = line.number(4)?;
-        let asked = line.number(9)?;
+        let time_limit = line.number(9)?;
         let width = line.number(8)?.or(line.number(5)?);
         let user = line.number(12)?.unwrap_or(0);
         let (Some(ran), Some(width)) = (ran, width.filter(|width| *width > 0)) else {
-            trace.left_out += 1;
+            trace.skipped += 1;
             continue;
         };
         if width > MAX_PROCESSORS {
-            return Err(line.fault(&format!("{width} processors; at most {MAX_PROCESSORS}")));
+            return Err(line.error(&format!("{width} processors; at most {MAX_PROCESSORS}")));
         }
-        trace.cut += usize::from(asked.is_some_and(|asked| asked < ran));
+        trace.truncated += usize::from(time_limit.is_some_and(|time_limit| time_limit < ran));
         let next = known.len();
         let role = *known.entry(user).or_insert_with(|| {
             trace.roles.push(format!("user-{user}"));
@@ -92,14 +92,14 @@ pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
             role,
             at: submitted * 1000 / speed,
             width,
-            runs: span(ran.min(asked.unwrap_or(ran))),
-            expected: span(asked.unwrap_or(ran)),
+            runtime: span(ran.min(time_limit.unwrap_or(ran))),
+            expected: span(time_limit.unwrap_or(ran)),
             priority: 0,
         });
     }
     if trace.jobs.is_empty() {
-        let sentence = format!("{} has no job that ran", path.display());
-        return Err(CliError::new(Code::Usage, sentence));
+        let message = format!("{} has no job that ran", path.display());
+        return Err(CliError::new(Code::Usage, message));
     }
     trace.jobs.sort_by_key(|job| job.at);
     Ok(trace)
@@ -116,12 +116,12 @@ impl Line<'_> {
         if self.cells.len() == COLUMNS {
             return Ok(());
         }
-        Err(self.fault(&format!("{} numbers, expected {COLUMNS}", self.cells.len())))
+        Err(self.error(&format!("{} numbers, expected {COLUMNS}", self.cells.len())))
     }
 
-    fn fault(&self, what: &str) -> CliError {
-        let sentence = format!("{}, line {}: {what}", self.path.display(), self.at);
-        CliError::new(Code::Usage, sentence)
+    fn error(&self, what: &str) -> CliError {
+        let message = format!("{}, line {}: {what}", self.path.display(), self.at);
+        CliError::new(Code::Usage, message)
             .fact("expected the Standard Workload Format: 18 numbers for each job")
     }
 
@@ -133,7 +133,7 @@ impl Line<'_> {
         }
         let number = text.parse::<u32>().map(|number| Some(u64::from(number)));
         number.map_err(|_| {
-            self.fault(&format!(
+            self.error(&format!(
                 "'{text}' in column {column} is not a whole number"
             ))
         })
@@ -144,7 +144,7 @@ impl Line<'_> {
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Outcome<Trace> {
+    fn parse(text: &str) -> Outcome<Trace> {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("jobs.swf");
         std::fs::write(&path, text).expect("written");
@@ -152,32 +152,34 @@ mod tests {
     }
 
     #[test]
-    fn jobs_are_read_with_what_is_not_known_left_out() {
-        let trace = of("; Version: 2.2\n\
+    fn skips_jobs_without_runtime() {
+        let trace = parse(
+            "; Version: 2.2\n\
              1 0 5 100 4 99.5 -1 4 200 -1 1 7 1 -1 -1 1 -1 -1\n\
              2 50 5 -1 4 -1 -1 4 200 -1 -1 7 1 -1 -1 1 -1 -1\n\
-             3 60 5 300 2 -1 -1 -1 200 -1 1 9 1 -1 -1 1 -1 -1\n");
+             3 60 5 300 2 -1 -1 -1 200 -1 1 9 1 -1 -1 1 -1 -1\n",
+        );
         let trace = trace.expect("a trace");
-        assert_eq!((trace.left_out, trace.cut), (1, 1));
+        assert_eq!((trace.skipped, trace.truncated), (1, 1));
         assert_eq!(trace.roles, ["user-7", "user-9"]);
         let jobs = trace.jobs.iter();
         let jobs: Vec<_> = jobs
-            .map(|job| (job.role, job.at, job.width, job.runs, job.expected))
+            .map(|job| (job.role, job.at, job.width, job.runtime, job.expected))
             .collect();
         assert_eq!(
             jobs,
             [(0, 0, 4, 10_000, 20_000), (1, 6_000, 2, 20_000, 20_000)]
         );
         assert_eq!(trace.widest(), 4);
-        assert_eq!(trace.dealt(5), [2, 3]);
+        assert_eq!(trace.guarantees(5), [2, 3]);
     }
 
     #[test]
-    fn a_line_that_is_not_understood_is_named() {
-        let fault = |text: &str| of(text).expect_err("refused").to_string();
-        assert!(fault("; head\n1 2 3\n").contains("line 2: 3 numbers"));
+    fn errors_name_the_line() {
+        let error = |text: &str| parse(text).expect_err("refused").to_string();
+        assert!(error("; head\n1 2 3\n").contains("line 2: 3 numbers"));
         let line = "1 0 5 1h 4 9 -1 4 200 -1 1 7 1 -1 -1 1 -1 -1";
-        assert!(fault(line).contains("'1h' in column 4"));
-        assert!(fault("; nothing").contains("no job"));
+        assert!(error(line).contains("'1h' in column 4"));
+        assert!(error("; nothing").contains("no job"));
     }
 }

@@ -15,7 +15,7 @@ use mete_model::{Bytes, Claim, ClaimId, ClaimTerms, Code, MilliCpu, RolePath, Sh
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 use serde_json::{Value, json};
 
-use super::baseline::{Job, Policy, Ran, Summary, schedule, summary};
+use super::baseline::{Execution, Job, Policy, Summary, schedule, summary};
 use super::swf::{self, Trace};
 
 /// Seconds of the trace that are one second of the master.
@@ -30,60 +30,60 @@ const GRACE: Span = Span::seconds(10);
 /// Runs the benchmark.
 ///
 /// # Errors
-/// A file that is not understood, or a master that did not come to rest.
+/// The trace is invalid, or the master did not settle.
 pub(super) fn run(path: &Path) -> Outcome<Figures> {
     let trace = swf::read(path, SPEED)?;
     let processors = trace.widest();
-    let owned = trace.dealt(processors);
+    let guarantees = trace.guarantees(processors);
     let mut until = 0;
-    let plain = Policy::ALL.map(|(name, policy)| {
-        let ran = schedule(&trace.jobs, &owned, policy);
+    let baselines = Policy::ALL.map(|(name, policy)| {
+        let ran = schedule(&trace.jobs, &guarantees, policy);
         until = until.max(last_end(&ran));
-        (name, summary(&trace.jobs, &owned, &ran))
+        (name, summary(&trace.jobs, &guarantees, &ran))
     });
     // A job that is unfinished long after the slowest baseline counts as never run.
     let until = Span(until.saturating_add(until / 4));
-    let mut seen = Seen::new(trace.jobs.len());
-    let scenario = scenario(&trace, processors, &owned, until, None);
-    play(&scenario, |step| seen.look(&step))
+    let mut tracker = JobTracker::new(trace.jobs.len());
+    let scenario = scenario(&trace, processors, &guarantees, until, None);
+    play(&scenario, |step| tracker.observe(&step))
         .map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
-    let own = summary(&trace.jobs, &owned, &seen.ran(&trace.jobs));
+    let mete = summary(&trace.jobs, &guarantees, &tracker.ran(&trace.jobs));
 
     let mut figures = Figures::default();
     figures.put("processors", processors);
     figures.put("roles", trace.roles.len());
     figures.put("jobs", trace.jobs.len());
-    figures.put("jobs_left_out", trace.left_out);
-    figures.put("jobs_cut", trace.cut);
-    figures.put("evicted_jobs", seen.evicted.len());
-    figures.put("mete", told(&own, None));
-    for (name, other) in plain {
-        figures.put(name, told(&other, Some(&own)));
+    figures.put("jobs_left_out", trace.skipped);
+    figures.put("jobs_cut", trace.truncated);
+    figures.put("evicted_jobs", tracker.evicted.len());
+    figures.put("mete", metrics(&mete, None));
+    for (name, other) in baselines {
+        figures.put(name, metrics(&other, Some(&mete)));
     }
     Ok(figures)
 }
 
-pub(super) fn last_end(ran: &[Option<Ran>]) -> u64 {
+pub(super) fn last_end(ran: &[Option<Execution>]) -> u64 {
     let ends = ran.iter().flatten().map(|ran| ran.ended);
     ends.max().unwrap_or(0)
 }
 
 /// A schedule's metrics in minutes of the trace. A baseline also gets its waits relative to mete's.
-fn told(summary: &Summary, own: Option<&Summary>) -> Value {
+fn metrics(summary: &Summary, mete: Option<&Summary>) -> Value {
     let minutes = |virtual_ms: f64| decimal(virtual_ms / 60_000.0 * super::super::float(SPEED));
-    let (owned, owned_p99) = summary.owned_wait;
-    let mut told = json!({
-        "useful": decimal(summary.useful),
+    let (mean, p99) = summary.guaranteed_wait;
+    let mut metrics = json!({
+        "useful": decimal(summary.utilisation),
         "wait_min": minutes(summary.wait),
-        "owned_wait_min": minutes(owned),
-        "owned_wait_p99_min": minutes(owned_p99),
+        "owned_wait_min": minutes(mean),
+        "owned_wait_p99_min": minutes(p99),
         "never_ran": summary.never_ran,
     });
-    if let Some(own) = own {
-        told["wait_over_mete"] = decimal(summary.wait / own.wait.max(1.0));
-        told["owned_wait_over_mete"] = decimal(owned / own.owned_wait.0.max(1.0));
+    if let Some(mete) = mete {
+        metrics["wait_over_mete"] = decimal(summary.wait / mete.wait.max(1.0));
+        metrics["owned_wait_over_mete"] = decimal(mean / mete.guaranteed_wait.0.max(1.0));
     }
-    told
+    metrics
 }
 
 /// Builds the cluster, its roles and all jobs. A job gets a backfill reservation after waiting for
@@ -91,7 +91,7 @@ fn told(summary: &Summary, own: Option<&Summary>) -> Value {
 pub(super) fn scenario(
     trace: &Trace,
     processors: u64,
-    owned: &[u64],
+    guarantees: &[u64],
     until: Span,
     reserve: Option<Span>,
 ) -> Scenario {
@@ -105,14 +105,18 @@ pub(super) fn scenario(
             inventory: Box::new(inventory),
         });
     }
-    let roles = trace.roles.iter().zip(owned).filter_map(|(name, owned)| {
-        let patch = RolePatch {
-            guarantee: BTreeMap::from([(Kind::Cpu, Some(owned * 1000))]),
-            grace: Some(GRACE),
-            ..RolePatch::default()
-        };
-        Some((RolePath::new(name).ok()?, Some(Box::new(patch))))
-    });
+    let roles = trace
+        .roles
+        .iter()
+        .zip(guarantees)
+        .filter_map(|(name, cpus)| {
+            let patch = RolePatch {
+                guarantee: BTreeMap::from([(Kind::Cpu, Some(cpus * 1000))]),
+                grace: Some(GRACE),
+                ..RolePatch::default()
+            };
+            Some((RolePath::new(name).ok()?, Some(Box::new(patch))))
+        });
     begin.push(ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),
@@ -154,15 +158,15 @@ fn work(number: usize, job: &Job, role: &str, reserve: Option<Span>) -> Option<W
             expected_runtime: Some(Span(job.expected)),
             terms: Terms::from(terms),
         },
-        runs: Span(job.runs),
+        runs: Span(job.runtime),
         time_limit: None,
         stops: Span::ZERO,
         hands_back: None,
     })
 }
 
-/// What was seen of each job.
-pub(super) struct Seen {
+/// Records each job's start, end and preemptions.
+pub(super) struct JobTracker {
     jobs: Vec<JobRecord>,
     /// Preempted jobs, by ticket.
     evicted: BTreeSet<(TicketId, ClaimId)>,
@@ -172,11 +176,11 @@ pub(super) struct Seen {
 struct JobRecord {
     started: Option<u64>,
     ended: u64,
-    /// Tasks that ended, and those of them that were taken back.
+    /// Tasks that ended, and how many of them were preempted.
     tasks: (u64, u64),
 }
 
-impl Seen {
+impl JobTracker {
     pub(super) fn new(jobs: usize) -> Self {
         Self {
             jobs: vec![JobRecord::default(); jobs],
@@ -184,42 +188,43 @@ impl Seen {
         }
     }
 
-    fn fate(&mut self, claim: &ClaimId) -> Option<&mut JobRecord> {
+    fn record(&mut self, claim: &ClaimId) -> Option<&mut JobRecord> {
         let number = claim.as_str().strip_prefix("job-")?.parse::<usize>().ok()?;
         self.jobs.get_mut(number)
     }
 
-    pub(super) fn look(&mut self, step: &Step) {
+    pub(super) fn observe(&mut self, step: &Step) {
         let at = step.at.0;
         for began in &step.started {
-            if let Some(fate) = self.fate(&began.claim) {
-                fate.started.get_or_insert(at);
+            if let Some(record) = self.record(&began.claim) {
+                record.started.get_or_insert(at);
             }
         }
         for ended in &step.ended {
-            if let Some(fate) = self.fate(&ended.claim) {
-                fate.ended = at;
-                fate.tasks.0 += u64::from(ended.tasks);
+            if let Some(record) = self.record(&ended.claim) {
+                record.ended = at;
+                record.tasks.0 += u64::from(ended.tasks);
             }
         }
-        for taken in &step.reclaimed {
-            self.evicted.insert((taken.ticket, taken.claim.clone()));
-            if let Some(fate) = self.fate(&taken.claim) {
-                fate.tasks.1 += 1;
+        for preempted in &step.reclaimed {
+            self.evicted
+                .insert((preempted.ticket, preempted.claim.clone()));
+            if let Some(record) = self.record(&preempted.claim) {
+                record.tasks.1 += 1;
             }
         }
     }
 
-    /// A job has run when as many tasks as it has have ended by themselves.
-    pub(super) fn ran(&self, jobs: &[Job]) -> Vec<Option<Ran>> {
-        let fates = self.jobs.iter().zip(jobs);
-        let ran = fates.map(|(fate, job)| {
-            let (ended, taken) = fate.tasks;
-            let is_done = ended.saturating_sub(taken) >= job.width;
-            let started = fate.started.filter(|_| is_done)?;
-            Some(Ran {
+    /// A job is complete once `width` of its tasks have ended without preemption.
+    pub(super) fn ran(&self, jobs: &[Job]) -> Vec<Option<Execution>> {
+        let records = self.jobs.iter().zip(jobs);
+        let ran = records.map(|(record, job)| {
+            let (ended, preempted) = record.tasks;
+            let is_done = ended.saturating_sub(preempted) >= job.width;
+            let started = record.started.filter(|_| is_done)?;
+            Some(Execution {
                 started,
-                ended: fate.ended,
+                ended: record.ended,
             })
         });
         ran.collect()
@@ -231,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_gets_its_part_back_from_a_job_that_borrowed_it() {
+    fn owner_preempts_borrowing_job() {
         let job = |number: u32, at: u32, width: u32, runs: u32, user: u32| {
             format!(
                 "{number} {at} 0 {runs} {width} -1 -1 {width} {runs} -1 1 {user} 1 -1 -1 1 -1 -1\n"
@@ -257,7 +262,7 @@ mod tests {
         for name in ["mete", "fifo", "first_fit", "fair_share"] {
             assert_eq!(of(name, "never_ran"), Some(json!(0)), "{name}");
         }
-        // The notice and one look of the master at its clock; the others wait for eight hours.
+        // mete waits for the grace period and one timer check; the baselines wait eight hours.
         let longest = of("mete", "owned_wait_p99_min").and_then(|minutes| minutes.as_f64());
         assert!(longest.is_some_and(|minutes| (10.0..11.0).contains(&minutes)));
         assert_eq!(of("first_fit", "owned_wait_p99_min"), Some(json!(480.0)));

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_a_root_rule_that_a_pure_crate_lacks() {
+    fn reports_missing_root_rule() {
         let root = r#"disallowed-methods = [{ path = "a::b" }, { path = "a::c" }]"#;
         let own = r#"disallowed-methods = [{ path = "a::b" }]"#;
         let missing = missing(root, own).expect("valid TOML");

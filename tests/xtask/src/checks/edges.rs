@@ -330,7 +330,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn said(package: &str, dependency: &Value) -> String {
+    fn diagnostics(package: &str, dependency: &Value) -> String {
         let metadata = json!({
             "workspace_root": "/w",
             "packages": [{
@@ -346,29 +346,29 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_downwards_passes() {
+    fn allows_downward_edges() {
         assert_eq!(
-            said(
+            diagnostics(
                 "mete-broker",
                 &json!({ "name": "mete-state", "kind": null })
             ),
             ""
         );
         assert_eq!(
-            said(
+            diagnostics(
                 "mete-batch",
                 &json!({ "name": "mete-testing", "kind": "dev" })
             ),
             ""
         );
         assert_eq!(
-            said("mete-state", &json!({ "name": "proptest", "kind": "dev" })),
+            diagnostics("mete-state", &json!({ "name": "proptest", "kind": "dev" })),
             ""
         );
     }
 
     #[test]
-    fn an_arrow_upwards_or_sideways_is_refused() {
+    fn rejects_upward_and_sideways_edges() {
         for (package, needed) in [
             ("mete-model", "mete-proto"),
             ("mete-allocator", "mete-state"),
@@ -376,33 +376,33 @@ mod tests {
             ("mete-batch", "mete-service"),
             ("mete-xtask", "mete-model"),
         ] {
-            let said = said(package, &json!({ "name": needed, "kind": null }));
+            let diagnostics = diagnostics(package, &json!({ "name": needed, "kind": null }));
             assert!(
-                said.contains(&format!("{package} may not depend on {needed}")),
-                "{said}"
+                diagnostics.contains(&format!("{package} may not depend on {needed}")),
+                "{diagnostics}"
             );
         }
     }
 
     #[test]
-    fn a_package_for_tests_is_refused_in_the_product() {
-        let said = said(
+    fn rejects_test_crates_in_product() {
+        let diagnostics = diagnostics(
             "mete-batch",
             &json!({ "name": "mete-testing", "kind": null }),
         );
 
         assert!(
-            said.contains("some/Cargo.toml: mete-batch may not depend"),
-            "{said}"
+            diagnostics.contains("some/Cargo.toml: mete-batch may not depend"),
+            "{diagnostics}"
         );
     }
 
     #[test]
-    fn a_pure_crate_with_a_runtime_or_a_generator_is_refused() {
-        let runtime = said("mete-state", &json!({ "name": "tokio", "kind": null }));
-        let test_tool = said("mete-state", &json!({ "name": "proptest", "kind": null }));
+    fn rejects_impure_dependencies() {
+        let runtime = diagnostics("mete-state", &json!({ "name": "tokio", "kind": null }));
+        let test_tool = diagnostics("mete-state", &json!({ "name": "proptest", "kind": null }));
         let uuid = json!({ "name": "uuid", "kind": null, "features": ["serde", "v4"] });
-        let generator = said("mete-model", &uuid);
+        let generator = diagnostics("mete-model", &uuid);
 
         assert!(runtime.contains("may not depend on tokio"), "{runtime}");
         assert!(
@@ -413,15 +413,15 @@ mod tests {
     }
 
     #[test]
-    fn the_test_broker_takes_the_lean_agent_only() {
+    fn test_broker_needs_minimal_agent() {
         let heavy = json!({ "name": "mete-agent", "kind": null, "uses_default_features": true });
 
-        assert!(said("mete-testing", &heavy).contains("without its default features"));
+        assert!(diagnostics("mete-testing", &heavy).contains("without its default features"));
     }
 
     #[test]
-    fn a_package_without_a_rule_is_refused() {
-        assert!(said("mete-extra", &json!({ "name": "serde" })).contains("has no rule"));
+    fn rejects_package_without_rule() {
+        assert!(diagnostics("mete-extra", &json!({ "name": "serde" })).contains("has no rule"));
         assert_eq!(check(&json!({})).len(), 1);
     }
 }

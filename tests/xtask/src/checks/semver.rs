@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_reason_codes_and_generated_types_may_grow() {
+    fn only_exempt_types_may_grow() {
         let may_grow = |name: &str, kind: &str, file: &str| {
             let mut item = json!({
                 "name": name, "span": { "filename": file }, "attrs": [], "inner": { kind: {} },

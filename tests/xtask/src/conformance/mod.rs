@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_matched_as_they_are_written() {
+    fn matches_names_literally() {
         let pattern = pattern("[sig-node] Pods (all) [Conformance]\n\nb*\n".lines());
         assert_eq!(pattern, r"\[sig-node\] Pods \(all\) \[Conformance\]|b\*");
     }

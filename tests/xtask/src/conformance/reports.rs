@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_attempt_replaces_only_the_specs_that_it_ran() {
+    fn retry_replaces_only_rerun_specs() {
         let reports = [
             r#"<s><testcase name="[It] a"/><testcase name="[It] b"><failure/></testcase></s>"#,
             r#"<s><testcase name="[It] a"><skipped/></testcase><testcase name="[It] b"/></s>"#,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_scheduled_without_a_grant_fails_the_run() {
+    fn pod_without_grant_fails_run() {
         let count = |texts: &[&str]| count_granted_pods(attempts("pods", texts).path()).ok();
         let granted = "a|||mete|\na||n1|mete|{}\na||n1|mete|{}";
         let exempt = "b||n1|other|\nc|DaemonSet||other|\nc|DaemonSet|n1|other|";

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_regressions_and_lists_specs_that_did_not_run() {
+    fn reports_regressions_and_missing_specs() {
         let text = |rows: &str| format!("{HEAD}\n{}\n", rows.replace(',', "\t"));
         let before = "a,failed,passed,passed,\nb,passed,failed,passed,shared: old\n\
             c,passed,not run,failed,virtual: why\nd,passed,failed,passed,shared: why\n\

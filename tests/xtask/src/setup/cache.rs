@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_installed_again_only_after_a_failure_or_a_change_of_inputs() {
+    fn reinstalls_after_failure_or_changed_inputs() {
         let cache = tempfile::tempdir().expect("a directory");
         let mut installs = 0;
         let mut get = |inputs: &str, succeeds: bool| {
