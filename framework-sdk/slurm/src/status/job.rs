@@ -62,6 +62,14 @@ impl Job {
             .first()
             .is_some_and(|it| it == STEP_HELPER)
     }
+
+    /// Whether it waits for a dependency that can never be met.
+    pub(super) fn dependency_never_met(&self) -> bool {
+        // Older frameworks report this only in the message.
+        self.summary
+            .dependency_never_met
+            .unwrap_or_else(|| self.summary.waits_detail.ends_with("can never be met"))
+    }
 }
 
 /// One line of output.
@@ -321,9 +329,7 @@ impl Row {
         match code {
             "HELD" => "JobHeldUser",
             "BEGIN_TIME" => "BeginTime",
-            "DEPENDENCY" if job.waits_detail.ends_with("can never be met") => {
-                "DependencyNeverSatisfied"
-            }
+            "DEPENDENCY" if self.job.dependency_never_met() => "DependencyNeverSatisfied",
             "DEPENDENCY" => "Dependency",
             "THROTTLED" => "JobArrayTaskLimit",
             "" | "NOT_DECIDED" | "OFFERED" | "NOTHING_WAITS" => "None",

@@ -267,14 +267,11 @@ fn dependency(row: &Row) -> Value {
         .unwrap_or_default();
     let conditions = given.conditions.into_iter().map(|mut condition| {
         let original = condition.to_string();
-        let status = match summary
-            .waits_detail
-            .split(' ')
-            .position(|it| it == original)
-        {
-            Some(0) => "(failed)",
-            Some(_) => "(unfulfilled)",
-            None => "",
+        let is_reported = summary.waits_detail.split(' ').any(|it| it == original);
+        let status = match (is_reported, row.job.dependency_never_met()) {
+            (true, true) => "(failed)",
+            (true, false) => "(unfulfilled)",
+            (false, _) => "",
         };
         if let Condition::Job { job, .. } = &mut condition {
             job.drain(..job.rfind('-').map_or(0, |at| at + 1));
