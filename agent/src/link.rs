@@ -16,7 +16,7 @@ pub(crate) use self::wire::read_key;
 use std::time::Duration;
 
 use mete_client::security::Credentials;
-use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
+use mete_client::{AuthError, Connector, Failure, RetryHint, RetryPolicy};
 use mete_model::{ExtendedStatus, FrameworkId, Inventory, NodeKey};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
@@ -412,8 +412,8 @@ async fn open(
 ) -> Result<Opened, End> {
     let channel = dialing.await.map_err(|error| {
         // An unreachable master is routine, but these need an operator.
-        let cause = mete_client::root_cause(&error);
-        if cause.contains("TLS handshake failed") || cause.contains("no credentials") {
+        if AuthError::find(&error).is_some() {
+            let cause = mete_client::root_cause(&error);
             tracing::warn!(
                 address,
                 cause,

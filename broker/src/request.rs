@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::cause::ErrorCause;
 use mete_model::quota::TicketId;
 use mete_model::{
     AgentId, Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RolePath, RunId, Size, Span,
@@ -205,10 +206,6 @@ pub enum Refuse {
     Release,
 }
 
-/// The error for a call that reuses the number of a different call.
-pub(crate) const REUSED_NUMBER: &str =
-    "is the number of a different call; nothing was changed, use a new number";
-
 /// The shortest [`Refuse::Backoff`].
 pub const MIN_BACKOFF: Span = Span::seconds(1);
 
@@ -286,6 +283,8 @@ pub struct Refusal {
     pub leader: Option<Leader>,
     /// The retry delay, if it differs from the code's default.
     pub retry_after: Option<Span>,
+    /// Refines the code.
+    pub cause: Option<ErrorCause>,
 }
 
 impl Refusal {
@@ -299,6 +298,17 @@ impl Refusal {
     #[must_use]
     pub fn field(field: impl Into<String>, fault: impl Into<String>) -> Self {
         Self::from(Rejection::field(field, fault))
+    }
+
+    /// `INVALID`: a call reuses the number of a different call.
+    pub(crate) fn reused_number(call: u64) -> Self {
+        let fault = format!(
+            "{call} is the number of a different call; nothing was changed, use a new number"
+        );
+        Self {
+            cause: Some(ErrorCause::ReusedCallNumber),
+            ..Self::field("header.call", fault)
+        }
     }
 
     /// `BUSY` with a retry delay.
@@ -339,6 +349,7 @@ impl From<Rejection> for Refusal {
             rejection,
             leader: None,
             retry_after: None,
+            cause: None,
         }
     }
 }

@@ -91,5 +91,5 @@ pub fn is_restored(ended: &Result<(), Error>) -> bool {
 #[must_use]
 pub fn from_sdk(error: &Error) -> CliError {
     let code = error.code().unwrap_or(Code::Internal);
-    CliError::new(code, error.to_string())
+    CliError::new(code, error.to_string()).with_cause_of(error)
 }

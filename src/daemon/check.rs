@@ -11,7 +11,8 @@ use mete_cli::globals::Globals;
 use mete_cli::output::Style;
 use mete_cli::output::checks::{Check, Found, any_fails, listing};
 use mete_client::address::publish;
-use mete_client::{connect, root_cause};
+use mete_client::{AuthError, cause_of, connect, root_cause};
+use mete_model::cause::ErrorCause;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{GetRaftRequest, GetRaftResponse, Kind, Node};
@@ -179,6 +180,12 @@ impl Answer {
     }
 }
 
+/// Why a master gave no answer.
+struct Failure {
+    message: String,
+    lacks_credentials: bool,
+}
+
 fn clock() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| {
@@ -186,14 +193,23 @@ fn clock() -> i64 {
     })
 }
 
-async fn ask(address: String) -> Result<Answer, String> {
+async fn ask(address: String) -> Result<Answer, Failure> {
     let asked = async {
-        let channel = connect(&address).await;
-        let mut admin = admin(channel.map_err(|error| root_cause(&error))?);
+        let channel = connect(&address).await.map_err(|error| Failure {
+            message: root_cause(&error),
+            lacks_credentials: matches!(
+                AuthError::find(&error),
+                Some(AuthError::NoCredentials(..))
+            ),
+        })?;
+        let mut admin = admin(channel);
         let (before, begun) = (clock(), Instant::now());
         let raft = admin.get_raft(GetRaftRequest {}).await;
         let raft = raft
-            .map_err(|status| status.message().to_owned())?
+            .map_err(|status| Failure {
+                message: status.message().to_owned(),
+                lacks_credentials: cause_of(&status) == Some(ErrorCause::NoCredentials),
+            })?
             .into_inner();
         let (after, took) = (clock(), begun.elapsed());
         // Assume that the master read its clock halfway through the round trip.
@@ -202,7 +218,10 @@ async fn ask(address: String) -> Result<Answer, String> {
         let ahead = there.saturating_sub(here);
         Ok(Answer { raft, took, ahead })
     };
-    let late = |_late| format!("no answer within {ANSWER_TIMEOUT:?}");
+    let late = |_late| Failure {
+        message: format!("no answer within {ANSWER_TIMEOUT:?}"),
+        lacks_credentials: false,
+    };
     timeout(ANSWER_TIMEOUT, asked).await.map_err(late)?
 }
 
@@ -230,7 +249,7 @@ async fn masters(addresses: &[String]) -> Vec<Check> {
     rows
 }
 
-fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Check {
+fn master(address: &str, answer: &Result<Answer, Failure>, reached: bool) -> Check {
     let name = format!("master {address}");
     match answer {
         Ok(answer) => {
@@ -248,15 +267,15 @@ fn master(address: &str, answer: &Result<Answer, String>, reached: bool) -> Chec
             let fact = format!("m{own} {standing}, answers within {took:.1?}");
             Check::new(name, Found::Ok, fact, "")
         }
-        Err(why) => {
+        Err(failure) => {
             // One reachable master is enough to discover the others.
             let found = if reached { Found::Warn } else { Found::Fail };
-            let fix = if why.contains("no credentials") {
+            let fix = if failure.lacks_credentials {
                 "run mete join TOKEN here, with a token from: mete token create agent"
             } else {
                 "check that it is running (mete master start) and that no firewall blocks it"
             };
-            Check::new(name, found, why.clone(), fix)
+            Check::new(name, found, failure.message.clone(), fix)
         }
     }
 }
@@ -444,7 +463,10 @@ mod tests {
 
     #[test]
     fn a_master_out_of_reach_fails_only_where_none_is_reached() {
-        let gone = Err("connection refused".to_owned());
+        let gone = Err(Failure {
+            message: "connection refused".to_owned(),
+            lacks_credentials: false,
+        });
         assert_eq!(master("m1:1", &gone, true).found, Found::Warn);
         let row = master("m1:1", &gone, false);
         assert_eq!(row.found, Found::Fail);

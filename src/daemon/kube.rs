@@ -204,8 +204,10 @@ fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
             "--kubeconfig FILE",
             "specify a kubeconfig with credentials for the API server",
         )
+    } else if let mete_kubernetes::Error::Session(error) = error {
+        with_role_hint(said.with_cause_of(error), role)
     } else {
-        with_role_hint(said, role)
+        said
     }
 }
 

@@ -368,7 +368,7 @@ pub fn from_run(error: &RunError) -> CliError {
     let mut shown = CliError::new(error.code, error.detail.clone());
     let mut cause = std::error::Error::source(error);
     while let Some(below) = cause {
-        shown.cause = below.to_string();
+        shown.trace = below.to_string();
         cause = below.source();
     }
     shown.fact(error.next.clone())

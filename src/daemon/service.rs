@@ -78,8 +78,9 @@ async fn check_band(settings: &Service) -> Outcome {
 }
 
 /// Adds a hint to `DENIED`, which in a new cluster usually means that the role does not exist.
+/// Denials by access control have a cause, and get no hint.
 pub(super) fn with_role_hint(error: CliError, role: &str) -> CliError {
-    if error.is(Code::Denied) && !error.message.contains(" may not ") {
+    if error.is(Code::Denied) && error.cause.is_none() {
         return error.next(
             format!("mete quota set {role} --weight 1"),
             "create the role if it does not exist",

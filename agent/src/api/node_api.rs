@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_client::Caller;
+use mete_model::legacy::errors::LOG_CONTINUES;
 use mete_model::{Code, TaskPhase};
 use mete_proto::convert::{write_inventory, write_phase, write_resources, write_run_ref};
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
@@ -506,7 +507,7 @@ impl Follower {
                 end
             }
             (false, _) => LogEnd {
-                reason: "end of log so far".to_owned(),
+                reason: LOG_CONTINUES.to_owned(),
                 ..LogEnd::default()
             },
         }

@@ -55,7 +55,7 @@ pub(super) struct SessionRelay {
 
 impl From<SessionError> for Status {
     fn from(error: SessionError) -> Self {
-        refuse(error.code, &error.detail)
+        mete_client::with_cause(refuse(error.code, &error.detail), error.cause)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
 use tokio::time::Instant;
 use tonic_types::StatusExt as _;
 
@@ -17,6 +18,8 @@ const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(25);
 pub struct Rejection {
     /// Stable code.
     pub code: Code,
+    /// Refines the code.
+    pub cause: Option<ErrorCause>,
     /// The node's name.
     pub node: String,
     /// The master's address.
@@ -30,10 +33,7 @@ pub struct Rejection {
 impl Rejection {
     /// Whether an operator has removed the node, and not only revoked its key.
     pub(super) fn is_removal(&self) -> bool {
-        self.code == Code::Denied
-            && self
-                .detail
-                .ends_with(&format!("({})", Code::GoneByOperator))
+        self.code == Code::Denied && self.cause == Some(ErrorCause::NodeRemoved)
     }
 }
 
@@ -113,6 +113,7 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
     };
     Some(Rejection {
         code,
+        cause: None,
         node: node.to_owned(),
         master: master.to_owned(),
         detail: detail.to_owned(),
@@ -123,7 +124,10 @@ pub(super) fn read(node: &str, master: &str, code: &str, detail: &str) -> Option
 /// As [`read`], of a call that was refused.
 pub(super) fn of_status(node: &str, master: &str, status: &tonic::Status) -> Option<Rejection> {
     let info = status.get_details_error_info()?;
-    read(node, master, &info.reason, status.message())
+    Some(Rejection {
+        cause: mete_client::cause_of(status),
+        ..read(node, master, &info.reason, status.message())?
+    })
 }
 
 #[cfg(test)]
@@ -182,5 +186,21 @@ mod tests {
             message.contains("'n1'") && message.contains("--name"),
             "{message}"
         );
+    }
+
+    #[test]
+    fn removal_ignores_wording() {
+        let is_removal = |message: &str, cause| {
+            let metadata = std::collections::HashMap::new();
+            let details = tonic_types::ErrorDetails::with_error_info("DENIED", "mete", metadata);
+            let status =
+                tonic::Status::with_error_details(tonic::Code::PermissionDenied, message, details);
+            let status = mete_client::with_cause(status, cause);
+            of_status("n1", "m1:7443", &status).is_some_and(|it| it.is_removal())
+        };
+        let old = "agent:n1 is no longer enrolled (GONE_BY_OPERATOR)";
+        assert!(is_removal("reworded", Some(ErrorCause::NodeRemoved)));
+        assert!(is_removal(old, None));
+        assert!(!is_removal(old, Some(ErrorCause::Forbidden)));
     }
 }

@@ -8,6 +8,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 
+use mete_model::cause::ErrorCause;
 use mete_model::{Code, Exit};
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -91,6 +92,8 @@ pub struct SessionError {
     pub code: Code,
     /// The error message.
     pub detail: String,
+    /// Refines the code.
+    pub cause: Option<ErrorCause>,
 }
 
 impl SessionError {
@@ -98,7 +101,11 @@ impl SessionError {
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         let detail = detail.into();
-        Self { code, detail }
+        Self {
+            code,
+            detail,
+            cause: None,
+        }
     }
 
     /// The error for changing the time limit of a task that is being stopped.

@@ -305,6 +305,7 @@ pub async fn status(
         offers_open: number(now.offers),
         counters: now.counters,
         warnings,
+        space_low: Some(now.space_low),
     })
 }
 

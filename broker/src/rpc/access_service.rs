@@ -164,7 +164,7 @@ impl AccessService for Access {
                     ..rights
                 });
             }
-            Err(why) => answer.refusal = why,
+            Err(denial) => answer.refusal = denial.message,
         }
         Ok(Response::new(answer))
     }

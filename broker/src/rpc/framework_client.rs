@@ -2,6 +2,8 @@
 
 use std::sync::OnceLock;
 
+use mete_client::cause_of;
+use mete_model::cause::ErrorCause;
 use mete_model::{Code, FrameworkId};
 use mete_proto::convert::Faults;
 use mete_proto::framework::v1 as wire;
@@ -11,7 +13,7 @@ use tonic::Status;
 use super::framework_read as read;
 use super::reply::{applied, validate, wrong_reply};
 use crate::handle::Handle;
-use crate::request::{FrameworkAction, REUSED_NUMBER, Refuse, Reply};
+use crate::request::{FrameworkAction, Refuse, Reply};
 use crate::security::frameworks;
 
 #[derive(Debug)]
@@ -149,9 +151,24 @@ fn refusal_of(answer: &Result<(u64, Verdict), Status>) -> Option<(&str, Refuse)>
                 InvalidArgument | PermissionDenied | Unimplemented
             ) =>
         {
-            Some((status.message(), Refuse::Backoff))
-                .filter(|(why, _)| !why.contains(REUSED_NUMBER))
+            let is_reused = cause_of(status) == Some(ErrorCause::ReusedCallNumber);
+            (!is_reused).then_some((status.message(), Refuse::Backoff))
         }
         Ok(_) | Err(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::Refusal;
+
+    #[test]
+    fn reused_number_keeps_offers() {
+        let mut refusal = Refusal::reused_number(7);
+        refusal.rejection.detail = "reworded".into();
+        assert_eq!(refusal_of(&Err(refusal.clone().into())), None);
+        refusal.cause = None;
+        assert!(refusal_of(&Err(refusal.into())).is_some());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mete_client::with_cause;
 use mete_model::Code;
 use tonic::Status;
 
@@ -21,7 +22,7 @@ impl From<Refusal> for Status {
                     .map_or(Duration::from_secs(1), Duration::from);
                 status::busy(&refusal.rejection.detail, retry_in)
             }
-            _ => status::from_rejection(&refusal.rejection),
+            _ => with_cause(status::from_rejection(&refusal.rejection), refusal.cause),
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Derives a client's rights from its certificate's subject and the replicated state.
 
 use mete_client::Caller;
-use mete_client::security::Reviewer;
 use mete_client::security::rights::kind_word;
 use mete_client::security::wire::{Grant, Member, MemberKind, Profile, Rank, Rights, Subject};
+use mete_client::security::{Denial, Reviewer};
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
 use mete_state::State;
 use tonic::Status;
 
@@ -12,7 +13,7 @@ use super::records::{self, EVERYONE};
 use crate::handle::Handle;
 
 /// The subject's rights, or why it has none.
-pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, String> {
+pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, Denial> {
     let (kind, name) = (subject.kind(), &subject.name);
     if kind == MemberKind::Master {
         return of_master(subject).map_or_else(|| person(state, subject, Rank::Admin), Ok);
@@ -22,13 +23,7 @@ pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, String>
     let profile = member
         .filter(|it| it.key == subject.key)
         .and_then(|it| it.profile);
-    let profile = profile.ok_or_else(|| {
-        // This code makes the agent kill its tasks, which their frameworks have replaced.
-        if kind == MemberKind::Agent && state.agent_of_node(name).is_none() && state.agents().any(|it| it.node_name == *name) {
-            return format!("{identity} is no longer enrolled ({})", Code::GoneByOperator);
-        }
-        format!("{identity} is no longer enrolled; an admin can issue a new token with: mete token create")
-    })?;
+    let profile = profile.ok_or_else(|| not_enrolled(state, subject, &identity))?;
     if subject.user.is_empty() {
         if kind != MemberKind::User {
             return Ok(Rights {
@@ -45,17 +40,33 @@ pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, String>
         return person(state, &user, Rank::Admin);
     }
     if is_root(&subject.user) {
-        Err(format!("{identity} cannot vouch for root"))
+        Err(format!("{identity} cannot vouch for root").into())
     } else if !subject.run.is_empty() {
         if kind != MemberKind::Agent || is_running(state, subject) != Some(true) {
-            return Err(format!("its task {} is not running on {name}", subject.run));
+            return Err(format!("its task {} is not running on {name}", subject.run).into());
         }
         person(state, subject, Rank::User)
     } else if kind == MemberKind::Login || profile.login {
         person(state, subject, Rank::Operator)
     } else {
-        Err(format!("{identity} is not enrolled as a login host"))
+        Err(format!("{identity} is not enrolled as a login host").into())
     }
+}
+
+fn not_enrolled(state: &State, subject: &Subject, identity: &str) -> Denial {
+    let (name, problem) = (&subject.name, format!("{identity} is no longer enrolled"));
+    if subject.kind() == MemberKind::Agent
+        && state.agent_of_node(name).is_none()
+        && state.agents().any(|it| it.node_name == *name)
+    {
+        // The agent kills its tasks, which their frameworks have replaced. Older agents recognize
+        // the code at the end of the message.
+        return Denial {
+            cause: ErrorCause::NodeRemoved,
+            message: format!("{problem} ({})", Code::GoneByOperator),
+        };
+    }
+    format!("{problem}; an admin can issue a new token with: mete token create").into()
 }
 
 /// Agents refuse root's other names.
@@ -94,7 +105,7 @@ fn is_running(state: &State, subject: &Subject) -> Option<bool> {
     Some(!run.phase.is_terminal() && run.agent == node.id && run.spec.user == subject.user)
 }
 
-fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, String> {
+fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial> {
     let identity = format!("user:{}", subject.user);
     let is_in = |group: &str| subject.groups.iter().any(|it| it == group);
     let mut grants = records::grants(state);
@@ -103,7 +114,7 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, String>
     });
     for grant in &mut grants {
         if grant.rank() == Rank::Blocked {
-            return Err(format!("an admin has blocked {}", grant.to));
+            return Err(format!("an admin has blocked {}", grant.to).into());
         }
         grant.set_rank(grant.rank().min(max));
     }
@@ -134,7 +145,7 @@ impl Reviewer for FromState {
         &self,
         subject: &Subject,
         had_rights: bool,
-    ) -> Result<Result<Rights, String>, Status> {
+    ) -> Result<Result<Rights, Denial>, Status> {
         // The thread that serves Raft must not wait for the state's lock.
         let found = of_master(subject).map_or_else(|| rights(&self.0.state(), subject), Ok);
         if found.is_ok() || had_rights {

@@ -7,6 +7,8 @@ use std::fmt;
 use mete_client::admin::Error as AdminError;
 use mete_client::security::join::Error as JoinError;
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
+use mete_model::legacy::errors::read_cause;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -59,8 +61,10 @@ pub struct CliError {
     pub next: Vec<(String, String)>,
     /// Exit code of the process.
     pub exit: u8,
-    /// The chain of causes, for `-v` only.
-    pub cause: String,
+    /// The underlying errors, for `-v` only.
+    pub trace: String,
+    /// Refines the code.
+    pub cause: Option<ErrorCause>,
 }
 
 /// An error as JSON.
@@ -101,7 +105,8 @@ impl CliError {
             facts_printed: false,
             next: Vec::new(),
             exit: exit_of(code),
-            cause: String::new(),
+            trace: String::new(),
+            cause: None,
         }
     }
 
@@ -122,6 +127,17 @@ impl CliError {
     #[must_use]
     pub fn next(mut self, command: impl Into<String>, what: impl Into<String>) -> Self {
         self.next.push((command.into(), what.into()));
+        self
+    }
+
+    /// Takes the cause from an SDK error.
+    #[must_use]
+    pub fn with_cause_of(mut self, error: &mete_sdk::Error) -> Self {
+        use mete_sdk::Error::{Denied, Refused, Unavailable};
+        if let Denied(reason) | Refused(reason) | Unavailable(reason) = error {
+            let name = reason.facts.get(ErrorCause::KEY).map(String::as_str);
+            self.cause = read_cause(name, &reason.code, &reason.detail);
+        }
         self
     }
 
@@ -183,7 +199,8 @@ impl CliError {
             message = rest.to_owned();
         }
         let mut error = Self {
-            cause: format!("gRPC status {:?}: {}", status.code(), status.message()),
+            cause: mete_client::cause_of(status),
+            trace: format!("gRPC status {:?}: {}", status.code(), status.message()),
             ..Self::from_verdict(&code, &message)
         };
         if let Some(bad) = status.get_details_bad_request() {
@@ -226,7 +243,8 @@ impl CliError {
             facts_printed: false,
             next: Vec::new(),
             exit: known.map_or(exit::FAILED, exit_of),
-            cause: String::new(),
+            trace: String::new(),
+            cause: None,
         }
     }
 
@@ -385,7 +403,7 @@ impl From<JoinError> for CliError {
 
 impl From<mete_sdk::Error> for CliError {
     fn from(error: mete_sdk::Error) -> Self {
-        Self::new(error.code().unwrap_or(Code::Internal), error.to_string())
+        Self::new(error.code().unwrap_or(Code::Internal), error.to_string()).with_cause_of(&error)
     }
 }
 

@@ -62,7 +62,7 @@ pub fn refused(place: &Source, error: &Error) -> CliError {
         }
         (other, _) => format!("{label}: {other}"),
     };
-    let error = CliError::new(code.unwrap_or(Code::Unreachable), sentence);
+    let error = CliError::new(code.unwrap_or(Code::Unreachable), sentence).with_cause_of(error);
     if error.is(Code::Unreachable) {
         return error.fact(format!("agent address: {}", place.node_address));
     }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_model::legacy::errors::read_space_low;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
 
 use crate::command::Client;
@@ -37,12 +38,9 @@ pub async fn gather(
     let raft = raft(client).await?;
     let mut health = ClusterHealth::default();
     for (master, status) in local_statuses(&raft).await {
-        // Only a warning reports this, in older releases too.
-        let is_full =
-            |it: &String| it.starts_with("the disk of this master is") && it.contains(" full");
         if status
             .as_ref()
-            .is_ok_and(|it| it.warnings.iter().any(is_full))
+            .is_ok_and(|it| read_space_low(it.space_low, &it.warnings))
         {
             health.low_on_space.insert(master.id);
         }

@@ -17,6 +17,34 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 /// The time to get credentials, perhaps through a slow name service, and for the handshake.
 const TLS_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A failure to connect that needs an operator, unlike an unreachable server.
+// The inner errors are not sources, so that `root_cause` returns the whole message.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AuthError {
+    /// The credentials at this location cannot be loaded.
+    #[error("no credentials from {0}: {1}")]
+    NoCredentials(String, std::io::Error),
+    /// The TLS handshake failed.
+    #[error(
+        "the TLS handshake failed ({0}); the server may belong to an open cluster or another one"
+    )]
+    Handshake(std::io::Error),
+}
+
+impl AuthError {
+    /// Searches an error and its sources.
+    #[must_use]
+    pub fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Self> {
+        // The `source` of an I/O error skips the error that it wraps.
+        let found = match error.downcast_ref::<std::io::Error>() {
+            Some(io) => io.get_ref().and_then(|it| it.downcast_ref::<Self>()),
+            None => error.downcast_ref::<Self>(),
+        };
+        found.or_else(|| Self::find(error.source()?))
+    }
+}
+
 /// Opens a connection to a master, an agent or a framework.
 #[derive(Clone, Debug)]
 pub struct Dialer {
@@ -129,9 +157,7 @@ impl Opener {
             let handshake = tls.connect(server_name.try_into()?, io);
             let done = tokio::time::timeout(tcp.answer_timeout, handshake).await;
             let done = done.map_err(|_| "the TLS handshake timed out")?;
-            io = Box::new(done.map_err(|error| {
-                format!("the TLS handshake failed ({error}); the server may belong to an open cluster or another one")
-            })?);
+            io = Box::new(done.map_err(AuthError::Handshake)?);
         }
         Ok(TokioIo::new(if is_peer {
             io
@@ -174,4 +200,37 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
         last = source;
     }
     last.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct Missing;
+
+    #[tonic::async_trait]
+    impl ClientTls for Missing {
+        async fn connector(&self, _: MemberKind) -> io::Result<(TlsConnector, String)> {
+            let error = AuthError::NoCredentials("dir".to_owned(), io::Error::other("empty"));
+            Err(io::Error::other(error))
+        }
+    }
+
+    #[tokio::test]
+    async fn auth_error_survives_transport() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let dialer = Dialer::with_tls(Some(Arc::new(Missing)));
+        let error = dialer.dial(&address).await.expect_err("no credentials");
+        assert!(matches!(
+            AuthError::find(&error),
+            Some(AuthError::NoCredentials(..))
+        ));
+        assert_eq!(root_cause(&error), "no credentials from dir: empty");
+    }
 }

@@ -22,7 +22,8 @@ mod server;
 mod status;
 
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
-pub use dial::{Dialer, connect, dialer, root_cause};
+pub use dial::{AuthError, Dialer, connect, dialer, root_cause};
 pub use server::{Server, incoming};
+pub use status::{cause_of, with_cause};
 
 pub use crate::security::caller::Caller;

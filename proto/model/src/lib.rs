@@ -8,6 +8,7 @@
 #![deny(clippy::arithmetic_side_effects, clippy::float_arithmetic)]
 #![forbid(unsafe_code)]
 
+pub mod cause;
 pub mod constraints;
 pub mod container;
 pub mod counters;

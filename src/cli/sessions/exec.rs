@@ -7,6 +7,7 @@ use mete_cli::logs::Source;
 use mete_cli::output::{View, view};
 use mete_cli::sessions::relay::{RelayOptions, SessionEnd, code, relay};
 use mete_cli::sessions::{open, terminal};
+use mete_model::cause::ErrorCause;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
 
@@ -82,7 +83,7 @@ pub async fn exec(
         let wanted = wanted.clone();
         async move { agent.exec(&place.framework_id, &place.run, wanted).await }
     });
-    let session = opened.await.map_err(why_not)?;
+    let session = opened.await.map_err(with_exit_code)?;
     let is_machine = client.style.format.is_machine();
     let options = RelayOptions {
         input: beside.stdin,
@@ -111,14 +112,15 @@ pub async fn exec(
     }
 }
 
-fn why_not(error: CliError) -> CliError {
+fn with_exit_code(error: CliError) -> CliError {
     if !error.is(Code::ExecFailed) {
         return error.with_mete_exit_code();
     }
-    // Skip the task name that prefixes the message.
-    let said = error.message.split_once(": ").map(|(_, said)| said);
-    let exit = not_executed(said.map(mete_model::legacy::status::read_exec_failure));
-    error.exit(exit)
+    if let Some(ErrorCause::Exec(failure)) = error.cause {
+        error.exit(not_executed(Some(failure)))
+    } else {
+        error.exit(not_executed(None))
+    }
 }
 
 view! {
@@ -130,5 +132,24 @@ view! {
         exit_code: u8 = code(exit),
         exit_by: &'static str = if signal.is_some() { "METE" } else { "COMMAND" },
         exit_signal: Option<u8> = signal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_code_ignores_wording() {
+        for (cause, expected) in [
+            ("COMMAND_NOT_FOUND", 127),
+            ("COMMAND_NOT_EXECUTABLE", 126),
+            ("COMMAND_SETUP", 125),
+        ] {
+            let mut reason = mete_sdk::Reason::new(Code::ExecFailed, "reworded");
+            reason.facts.insert("cause".to_owned(), cause.to_owned());
+            let error = mete_sdk::Error::Refused(reason);
+            assert_eq!(with_exit_code(error.into()).exit, expected);
+        }
     }
 }

@@ -11,6 +11,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_model::cause::ErrorCause;
+use mete_model::details::ExecFailure;
 use mete_model::{Code, Exit};
 use mete_proto::internal::v1::{
     ShimAttach, ShimExec, ShimRequest, ShimSession, ShimSessionEnd, ShimSessionEvent,
@@ -33,6 +35,7 @@ use crate::runtime::session::{
     END_OF_TRANSMISSION, Exec, MAX_CHUNK_BYTES, MAX_CHUNKS, Opening, Pipe, Session, SessionError,
     SessionInput, SessionOutput, Sessions, WindowSize,
 };
+use crate::runtime::stage::Stage;
 use crate::runtime::{RunName, listening, supervise};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -291,7 +294,10 @@ async fn request_session(
     };
     let frame = frame::encode(&request).map_err(|error| {
         let text = format!("the command and its environment are too long: {error}");
-        SessionError::new(Code::ExecFailed, text)
+        SessionError {
+            cause: Some(ErrorCause::Exec(ExecFailure::NotExecutable)),
+            ..SessionError::new(Code::ExecFailed, text)
+        }
     })?;
     let (sent, was_sent) = oneshot::channel();
     let request = Request {
@@ -332,7 +338,13 @@ async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), 
                 }
                 Some(shim_session_event::What::Refused(refusal)) => {
                     let code = refusal.code.parse().unwrap_or(Code::Internal);
-                    return Err(SessionError::new(code, refusal.text));
+                    let failure = refusal
+                        .failure
+                        .map(|it| Stage::from(it.stage).exec_failure(it.errno, &it.text));
+                    return Err(SessionError {
+                        cause: failure.map(ErrorCause::Exec),
+                        ..SessionError::new(code, refusal.text)
+                    });
                 }
                 Some(shim_session_event::What::Ended(_)) => return Err(over()),
                 Some(shim_session_event::What::Input(_)) | None => has_replied = true,

@@ -77,6 +77,7 @@ pub(super) fn refusal(code: Code, text: impl Into<String>) -> ShimRefusal {
     ShimRefusal {
         code: code.as_str().to_owned(),
         text: text.into(),
+        failure: None,
     }
 }
 
@@ -138,7 +139,10 @@ impl Command {
                     Code::PrepareFailed
                 };
                 let text = format!("{} failed: {}", failure.stage, failure.text);
-                self.refuse(refusal(code, text));
+                self.refuse(ShimRefusal {
+                    failure: is_task_error.then_some(failure),
+                    ..refusal(code, text)
+                });
             }
             None if is_ready => self.send_event(&started()),
             // Its exit status follows shortly.

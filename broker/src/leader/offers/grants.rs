@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_allocator::{Bound, Direct, DirectRequest, Short, Withheld};
+use mete_model::legacy::errors::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
@@ -110,7 +111,7 @@ fn is_conflict(code: Code) -> bool {
 /// Replaces the advice in the verdicts of a direct grant, whose framework expects no offer.
 pub(super) fn with_direct_advice(mut verdicts: Vec<LaunchVerdict>) -> Vec<LaunchVerdict> {
     for verdict in &mut verdicts {
-        if let Some(cause) = verdict.detail.strip_suffix("wait for the next offer") {
+        if let Some(cause) = verdict.detail.strip_suffix(AWAIT_OFFER) {
             verdict.detail = format!("{cause}read the view again");
         }
     }

@@ -76,8 +76,7 @@ impl LeaderTerm {
         let order = self.orders.of(caller);
         let is_applied = || matches!(state.answered(&caller), Ok(Some(_)));
         if order.is_reused(caller, &action, is_applied) {
-            let fault = format!("{} {}", caller.call, crate::request::REUSED_NUMBER);
-            return self.refuse_all(vec![reply], &Refusal::field("header.call", fault));
+            return self.refuse_all(vec![reply], &Refusal::reused_number(caller.call));
         }
         match order.arrive(caller.call, caller.answered, action, reply, now.monotonic) {
             Arrived::Now(action, reply) => {

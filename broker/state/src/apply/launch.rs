@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mete_model::legacy::errors::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::resources::Shortage;
 use mete_model::{
@@ -477,8 +478,8 @@ impl<'a> Validator<'a> {
         let current = self.state.inventory(self.launch.agent);
         let current = current.map_or(0, |inventory| inventory.topology_epoch);
         let detail = format!(
-            "agent '{}' has no {what} at its epoch {current}, the launch was planned at {}; wait \
-             for the next offer",
+            "agent '{}' has no {what} at its epoch {current}, the launch was planned at {}; \
+             {AWAIT_OFFER}",
             self.node(),
             self.launch.topology_epoch
         );
@@ -486,10 +487,7 @@ impl<'a> Validator<'a> {
     }
 
     fn refuse(&self, code: Code, shortage: &Shortage) -> LaunchVerdict {
-        let detail = format!(
-            "agent '{}': {shortage}; wait for the next offer",
-            self.node()
-        );
+        let detail = format!("agent '{}': {shortage}; {AWAIT_OFFER}", self.node());
         refused(code, detail)
     }
 

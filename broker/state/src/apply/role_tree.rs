@@ -240,8 +240,9 @@ pub(crate) fn counted_shortage(
     let kind = Kind::Counted(name.clone());
     let total = state.meta.root.counted.get(&kind).copied().unwrap_or(0);
     format!(
-        "wants {}, {free} of {total} in the cluster are free; wait for the next offer",
-        kind.amount(want)
+        "wants {}, {free} of {total} in the cluster are free; {}",
+        kind.amount(want),
+        mete_model::legacy::errors::AWAIT_OFFER
     )
 }
 

@@ -5,14 +5,12 @@ use mete_cli::error::Outcome;
 use mete_cli::logs::{Source, from_sdk, state_of};
 use mete_cli::{jobs, tasks};
 use mete_model::Code;
+use mete_model::legacy::errors::LOG_CONTINUES;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_sdk::node::{LogChunk, LogOptions, NodeClient};
 
 use super::{MAX_BYTES, Part, TAIL_LINES, no_attempt, plain_text};
 use crate::query::Query;
-
-/// The reason with which agents end a read of a live run. They send no phase.
-const STILL_RUNNING: &str = "end of log so far";
 
 pub(super) async fn read(
     client: &Client,
@@ -76,7 +74,7 @@ async fn copy(source: &Source, position: &str) -> Outcome<Part> {
                 }
                 skipped += bytes.drain(..bytes.len().saturating_sub(MAX_BYTES)).len();
             }
-            LogChunk::End(end) => part.ended = end.reason != STILL_RUNNING,
+            LogChunk::End(end) => part.ended = end.reason != LOG_CONTINUES,
         }
         // The job may write faster than this reads.
         if skipped > 0 && began.elapsed().as_secs() > 0 {

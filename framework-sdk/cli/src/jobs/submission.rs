@@ -2,6 +2,7 @@
 
 use mete_client::security::Credentials;
 use mete_model::Code;
+use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::legacy::task::UMASK;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
@@ -107,8 +108,7 @@ async fn call(
                 CliError::new(Code::TimedOut, sentence)
             }
         };
-        // Older releases see a Slurm request as a job without a shape.
-        if is_slurm && error.is(Code::Invalid) && error.message == "must be given" {
+        if is_slurm && error.is(Code::Invalid) && error.message == MISSING_SHAPE {
             let sentence = "the batch framework is too old for Slurm jobs; upgrade it";
             return Err(CliError::new(Code::Unsupported, sentence));
         }

@@ -481,8 +481,8 @@ pub fn show_error(error: &CliError, format: Format, color: Color, verbose: u8) {
         let red = anstyle::AnsiColor::Red.on_default().bold();
         text = format!("{red}{label}{red:#}: {rest}");
     }
-    if verbose > 0 && !error.cause.is_empty() {
-        text = format!("{text}\n  cause:    {}", printable(&error.cause));
+    if verbose > 0 && !error.trace.is_empty() {
+        text = format!("{text}\n  cause:    {}", printable(&error.trace));
     }
     stderr::write(format!("{text}\n").into_bytes());
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
 use mete_proto::types::v1::Verdict;
 use parking_lot::Mutex;
 use tonic::{Request, Status};
@@ -11,7 +12,7 @@ use tonic::{Request, Status};
 use crate::security::Session;
 use crate::security::rights::RightsExt as _;
 use crate::security::wire::{Rank, Rights, Subject};
-use crate::status::refusal;
+use crate::status::{refusal, with_cause};
 
 /// The sender of a request. The default is a caller in an open cluster, who passes every check.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +102,8 @@ impl Caller {
         if let Some((session, verified)) = self.session() {
             session.audit(&verified.call, Code::Denied.as_str(), &text);
         }
-        refusal(tonic::Code::PermissionDenied, Code::Denied, text)
+        let status = refusal(tonic::Code::PermissionDenied, Code::Denied, text);
+        with_cause(status, Some(ErrorCause::Forbidden))
     }
 
     /// Names the object of the call for the audit log. Call it before the response, and never with

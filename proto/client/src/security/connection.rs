@@ -17,7 +17,7 @@ use super::audit::Record;
 use super::limits::{Class, Slot};
 use super::rights::{RightsExt as _, kind_word};
 use super::wire::{MemberKind, Rights, Subject};
-use super::{Guard, now, review, subject};
+use super::{Denial, Guard, now, review, subject};
 use crate::dial::Io;
 
 /// The first byte of a TLS handshake.
@@ -67,7 +67,7 @@ impl Session {
     pub(super) async fn review(
         &self,
         subject: &Subject,
-    ) -> Result<Result<Arc<Rights>, String>, Status> {
+    ) -> Result<Result<Arc<Rights>, Denial>, Status> {
         let new = self
             .guard
             .reviewer

@@ -16,7 +16,7 @@ use super::wire::{Bundle, MemberKind, RenewRequest, Rights, Subject, WhoAmIReque
 use super::{files, local, now, subject, tls};
 use crate::Dialer;
 use crate::admin::{self, Cluster, access};
-use crate::dial::ClientTls;
+use crate::dial::{AuthError, ClientTls};
 
 /// Connections wait for a renewal, so it is short.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
@@ -210,7 +210,10 @@ impl Credentials {
         }
         let loaded = Box::pin(self.load()).await.map_err(|error| {
             let path = self.path().unwrap_or(Path::new("memory")).display();
-            io::Error::new(error.kind(), format!("no credentials from {path}: {error}"))
+            io::Error::new(
+                error.kind(),
+                AuthError::NoCredentials(path.to_string(), error),
+            )
         })?;
         Ok(Arc::clone(slot.insert(Arc::new(loaded))))
     }

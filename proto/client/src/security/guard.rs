@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -20,9 +21,9 @@ use super::limits::Limits;
 use super::review::AskMasters;
 use super::rules::{self, Audit, Rule};
 use super::wire::MemberKind;
-use super::{Credentials, Reviewer};
+use super::{Credentials, Denial, Reviewer};
 use crate::dial::Io;
-use crate::status::refusal;
+use crate::status::{refusal, with_cause};
 use crate::{Caller, admin};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,9 +117,10 @@ async fn serve(mut routes: Routes, mut request: Request<Body>) -> Result<Respons
     // Clients recognize an older release by this status.
     let unknown = || Status::unimplemented("this release has no such call");
     let (rule, audit) = rules::rule(path).ok_or_else(unknown)?;
-    if let Err(why) = authorize(&session, rule).await? {
+    if let Err(denial) = authorize(&session, rule).await? {
         let method = path.rsplit('/').next().unwrap_or_default();
-        return Err(caller.deny(&format!("call {method}"), &why));
+        let status = caller.deny(&format!("call {method}"), &denial.message);
+        return Err(with_cause(status, Some(denial.cause)));
     }
     if audit == Audit::All {
         session.slot.admit_audited().map_err(busy)?;
@@ -143,16 +145,21 @@ impl Drop for Audited {
     }
 }
 
-async fn authorize(session: &Session, rule: Rule) -> Result<Result<(), String>, Status> {
+async fn authorize(session: &Session, rule: Rule) -> Result<Result<(), Denial>, Status> {
     if rule == Rule::Public || (rule == Rule::Encrypted && session.is_encrypted) {
         return Ok(Ok(()));
     }
     let Some(subject) = &session.subject else {
-        return Ok(Err(NO_CREDENTIALS.to_owned()));
+        return Ok(Err(Denial {
+            cause: ErrorCause::NoCredentials,
+            message: NO_CREDENTIALS.to_owned(),
+        }));
     };
     if rule == Rule::Renewal && !subject.user.is_empty() {
         return Ok(Err(
-            "only members renew; a user's host issues its certificates".to_owned(),
+            "only members renew; a user's host issues its certificates"
+                .to_owned()
+                .into(),
         ));
     }
     if session.is_expired && rule != Rule::Renewal {
@@ -166,11 +173,11 @@ async fn authorize(session: &Session, rule: Rule) -> Result<Result<(), String>, 
                 why.to_owned(),
             ));
         }
-        return Ok(Err(why.to_owned()));
+        return Ok(Err(why.to_owned().into()));
     }
     let rights = match session.rights() {
         Some(rights) if !session.guard.reviewer.is_local() => Ok(rights),
         _ => session.review(subject).await?,
     };
-    Ok(rights.and_then(|rights| rule.check(&rights)))
+    Ok(rights.and_then(|rights| rule.check(&rights).map_err(Denial::from)))
 }

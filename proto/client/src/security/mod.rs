@@ -32,7 +32,7 @@ pub use discovery::{CREDENTIALS_VARIABLE, RUN_VARIABLE, default_home};
 pub use guard::Guard;
 pub(crate) use guard::Guarded;
 pub use mete_proto::access::v1 as wire;
-pub use review::Reviewer;
+pub use review::{Denial, Reviewer};
 pub use token::JoinToken;
 
 pub use crate::admin::CLUSTER_PRINCIPAL;

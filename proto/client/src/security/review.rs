@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use mete_model::Code;
+use mete_model::cause::ErrorCause;
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -17,6 +18,22 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// There may be thousands of connected tasks, and their processes end with them.
 const TASK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Why a client is refused.
+#[derive(Clone, Debug)]
+pub struct Denial {
+    /// For programs.
+    pub cause: ErrorCause,
+    /// For people and the audit log.
+    pub message: String,
+}
+
+impl From<String> for Denial {
+    fn from(message: String) -> Self {
+        let cause = ErrorCause::Forbidden;
+        Self { cause, message }
+    }
+}
+
 /// A source of rights.
 #[tonic::async_trait]
 pub trait Reviewer: Debug + Send + Sync {
@@ -26,7 +43,7 @@ pub trait Reviewer: Debug + Send + Sync {
         &self,
         subject: &Subject,
         had_rights: bool,
-    ) -> Result<Result<Rights, String>, Status>;
+    ) -> Result<Result<Rights, Denial>, Status>;
 
     /// Whether a review is cheap enough for every call. Otherwise calls use their connection's.
     fn is_local(&self) -> bool {
@@ -69,7 +86,7 @@ impl AskMasters {
 
 #[tonic::async_trait]
 impl Reviewer for AskMasters {
-    async fn review(&self, subject: &Subject, _: bool) -> Result<Result<Rights, String>, Status> {
+    async fn review(&self, subject: &Subject, _: bool) -> Result<Result<Rights, Denial>, Status> {
         let request = ReviewRequest {
             subject: Some(subject.clone()),
         };
@@ -83,6 +100,6 @@ impl Reviewer for AskMasters {
             let text = format!("no master confirmed the caller's rights: {error}");
             refusal(tonic::Code::Unavailable, Code::Busy, text)
         })?;
-        Ok(answer.rights.ok_or(answer.refusal))
+        Ok(answer.rights.ok_or(Denial::from(answer.refusal)))
     }
 }

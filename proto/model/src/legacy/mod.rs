@@ -5,6 +5,7 @@
 //! absent. They are stored formats and never change. New data gets a field and no form here.
 
 pub mod argv;
+pub mod errors;
 pub mod links;
 pub mod status;
 pub mod task;
