@@ -8,6 +8,7 @@ pub(crate) mod export;
 pub(crate) mod history;
 pub(crate) mod plan;
 pub mod scenario;
+pub mod settings;
 pub(crate) mod show;
 pub mod tree;
 pub(crate) mod views;
@@ -207,10 +208,11 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let answer = client.cluster.call(call).await?;
     text += client.word(" ", " would be ");
     text += if answer.created { "created" } else { "set" };
-    if let Some(weight) = flags.weight {
+    let weight = flags.setting_flags.0.settings.patch.weight_milli;
+    if let Some(weight) = weight {
         text += &format!(", weight {}", MilliCpu(u64::from(weight)));
     }
-    let view = RoleSetView::new(&path, &path, answer.created, flags.weight, request.dry_run);
+    let view = RoleSetView::new(&path, &path, answer.created, weight, request.dry_run);
     view.print(&client.style, answer.revision, &text)
 }
 

@@ -3,7 +3,8 @@
 use mete_client::Caller;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::{MemberKind, Rank};
-use mete_model::quota::{RolePatch, RootPatch};
+use mete_model::quota::RootPatch;
+use mete_model::quota::settings::SettingsPatch;
 use mete_model::{AgentId, FrameworkId, RolePath};
 use mete_proto::admin::v1::{Object, object};
 use mete_state::command::AdmitAgent;
@@ -78,30 +79,16 @@ pub(crate) fn check_role_change(caller: &Caller, change: &ChangeRoles) -> Result
         extras,
         ..
     } = change;
-    roles
-        .keys()
-        .chain(extras.roles.keys())
-        .try_for_each(|path| check_role(caller, path))?;
-    // Bands, grace periods and the like affect roles outside the subtree.
-    let only_divides = |it: &RolePatch| {
-        let RolePatch {
-            guarantee,
-            reserve,
-            limit,
-            weight_milli,
-            ..
-        } = it.clone();
-        *it == RolePatch {
-            guarantee,
-            reserve,
-            limit,
-            weight_milli,
-            ..RolePatch::default()
-        }
-    };
-    let insists =
-        extras.root_insist.is_some() || extras.roles.values().any(|it| it.insist.is_some());
-    if *root == RootPatch::default() && !insists && roles.values().flatten().all(only_divides) {
+    let mut only_delegated = *root == RootPatch::default() && extras.root_insist.is_none();
+    for path in roles.keys().chain(extras.roles.keys()) {
+        check_role(caller, path)?;
+        let settings = SettingsPatch {
+            patch: roles.get(path).cloned().flatten().unwrap_or_default(),
+            extras: extras.roles.get(path).cloned().unwrap_or_default(),
+        };
+        only_delegated &= settings.only_delegated();
+    }
+    if only_delegated {
         return Ok(());
     }
     caller.require(

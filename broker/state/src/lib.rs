@@ -54,7 +54,8 @@ mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
-pub const LEVEL: u32 = 6;
+/// A role setting that declares a higher level raises it.
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(6);
 
 /// The level from which the [details](mete_model::details) of tasks and statuses are kept. Below it,
 /// some master cannot read them, so all keep only their older forms.
@@ -74,9 +75,6 @@ pub const ACCESS_LEVEL: u32 = 3;
 
 /// The level from which usage is recorded.
 pub const ACCOUNTING_LEVEL: u32 = 3;
-
-/// The level that roles need for `insist` and percentages.
-pub const EXTRAS_LEVEL: u32 = 2;
 
 pub use command::{
     AgentCondition, Caller, ChangeRoles, Command, DesiredMembership, OpenTicket, PlacePlan, Stamped,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::RolePath;
+use mete_model::quota::settings::SettingsPatch;
 use mete_model::quota::{
     Amounts, ExtrasChange, ExtrasPatch, Insist, Percentages, RoleExtras, RolePatch, RoleQuota,
     RootPatch, RootQuota,
@@ -11,8 +12,8 @@ use mete_model::quota::{
 
 use super::faults::{At, Faults};
 use super::quota::{
-    read_amounts, set, write_amounts, write_role_change, write_role_quota, write_root_patch,
-    write_root_quota,
+    read_amounts, read_role_patch, set, write_amounts, write_role_change, write_role_quota,
+    write_root_patch, write_root_quota,
 };
 use crate::types::v1 as wire;
 
@@ -68,6 +69,30 @@ pub fn read_role_extras(
         read_patch(quota, at, faults)
     })?;
     Some(patch.applied_to(&RoleExtras::default(), &RolePatch::default()))
+}
+
+/// Reads a role's settings other than amounts, for display. An enum value of a later release reads
+/// as unset.
+#[doc(hidden)]
+#[must_use]
+pub fn read_scalar_settings(quota: &wire::RoleQuota) -> SettingsPatch {
+    let scalars = wire::RoleQuota {
+        guarantee: Vec::new(),
+        reserve: Vec::new(),
+        limit: Vec::new(),
+        guarantee_percent: Vec::new(),
+        reserve_percent: Vec::new(),
+        limit_percent: Vec::new(),
+        reclaim: quota.reclaim().into(),
+        max_band: quota.max_band().into(),
+        insist: quota.insist().into(),
+        ..*quota
+    };
+    let mut faults = Faults::default();
+    let mut extras = read_patch(&scalars, At::root("quota"), &mut faults).unwrap_or_default();
+    extras.insist.get_or_insert(Insist::Inherit);
+    let patch = read_role_patch(scalars, At::root("quota"), &mut faults).unwrap_or_default();
+    SettingsPatch { patch, extras }
 }
 
 /// Writes all settings of a role.

@@ -39,8 +39,8 @@ pub use details::{
 };
 pub use device::{read_device, read_share, read_want, write_device, write_share, write_want};
 pub use extras::{
-    read_extras_change, read_role_extras, read_root_extras, write_role_settings,
-    write_root_settings, write_tree_change,
+    read_extras_change, read_role_extras, read_root_extras, read_scalar_settings,
+    write_role_settings, write_root_settings, write_tree_change,
 };
 pub use faults::{At, Fault, Faults, MOST_FAULTS, whole};
 pub use ids::{

@@ -7,70 +7,25 @@ use mete_cli::client::admin;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::objects::{ROOT, root_row};
-pub use mete_client::quota::{Change, RoleChange, Setting, amount_of};
-use mete_common::values::{self, QuotaEntry};
-use mete_model::quota::{Band, Insist, Kind, ReclaimPolicy, RolePatch};
-use mete_model::{Code, RolePath, Span};
+pub use mete_client::quota::{Change, RoleChange, amount_of, amounts_of};
+use mete_common::values;
+use mete_model::quota::Kind;
+pub use mete_model::quota::settings::AmountSetting;
+use mete_model::quota::settings::{Feature, required_feature};
+use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::write_tree_change;
 use mete_proto::types::v1 as types;
 
+use super::settings::SettingFlags;
 use super::{list_roles, warnings};
 
 /// The settings of a role or of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct RoleFlags {
-    /// Relative share of idle capacity; 0 gets only what no other role wants
-    #[arg(long, value_name = "NUMBER", value_parser = values::weight)]
-    pub weight: Option<u32>,
-    /// Resources that the role owns; the unused part is lent and reclaimed within --grace
-    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_entry)]
-    pub guarantee: Vec<QuotaEntry>,
-    /// The part of the guarantee that is never lent
-    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_entry)]
-    pub reserve: Vec<QuotaEntry>,
-    /// Maximum usage of the role and its descendants
-    #[arg(long, value_name = "KIND=AMOUNT", value_delimiter = ',',
-          value_parser = values::quota_entry)]
-    pub limit: Vec<QuotaEntry>,
-    /// Roles in higher tiers receive idle capacity first
-    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
-    pub tier: Option<i32>,
-    /// Time that borrowers get to return this role's resources
-    #[arg(long, value_name = "TIME")]
-    pub grace: Option<Span>,
-    /// Exempt tasks younger than this from fair-share preemption
-    #[arg(long, value_name = "TIME")]
-    pub min_runtime: Option<Span>,
-    /// What the role may preempt for: never, guarantee, or fair (also its fair share)
-    #[arg(long, value_name = "POLICY", value_parser = values::reclaim_policy)]
-    pub reclaim: Option<ReclaimPolicy>,
-    /// The highest band its claims may use: spill, batch, production, system
-    #[arg(long, value_name = "BAND", value_parser = values::band)]
-    pub max_band: Option<Band>,
-    /// Never take the role below its guarantee by preempting a task or gang that only partly
-    /// borrows
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
-    pub strict_owner: Option<bool>,
-    /// To reclaim its guarantee, preempt a whole task or gang that only partly borrows: true, false,
-    /// or inherit from the parent
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true",
-          value_parser = values::insist)]
-    pub insist: Option<Insist>,
-    /// Allow its tasks to be restarted elsewhere to make room for a larger task
-    #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
-    pub movable: Option<bool>,
-    /// Delay before usage above a lowered limit is preempted
-    #[arg(long, value_name = "TIME")]
-    pub limit_delay: Option<Span>,
-    /// Make a backfill reservation for a claim that has waited this long
-    #[arg(long, value_name = "TIME")]
-    pub starve_after: Option<Span>,
-    /// Maximum number of claims with a backfill reservation
-    #[arg(long, value_name = "NUMBER")]
-    pub reserve_depth: Option<u32>,
+    /// The settings of a role.
+    #[command(flatten)]
+    pub setting_flags: SettingFlags,
     /// Root only: allow guarantees to exceed the cluster's capacity
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub overcommit: Option<bool>,
@@ -98,33 +53,15 @@ pub fn add(change: &mut Change, path: &str, role: Option<RoleChange>) -> Outcome
 /// # Errors
 /// Flags of the root with a role, or of a role with the root; as [`add`].
 pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome {
-    let patch = RolePatch {
-        weight_milli: flags.weight,
-        tier: flags.tier,
-        grace: flags.grace,
-        min_runtime: flags.min_runtime,
-        reclaim: flags.reclaim,
-        max_band: flags.max_band,
-        strict_owner: flags.strict_owner,
-        movable: flags.movable,
-        limit_delay: flags.limit_delay,
-        starve_after: flags.starve_after,
-        reserve_depth: flags.reserve_depth,
-        ..RolePatch::default()
-    };
-    let mut role = RoleChange::from(patch);
-    let entries = [&flags.guarantee, &flags.reserve, &flags.limit];
-    for (setting, entries) in Setting::ALL.into_iter().zip(entries) {
-        entries.iter().for_each(|it| role.set(setting, it.clone()));
-    }
+    let mut role = flags.setting_flags.0.clone();
     if path != ROOT {
         if flags.overcommit.is_some() || !flags.count.is_empty() {
             let sentence = "--overcommit and --count apply only to the root: mete quota set / …";
             return Err(CliError::new(Code::Usage, sentence));
         }
-        role.extras.insist = flags.insist;
         return add(change, path, Some(role));
     }
+    let insist = role.settings.extras.insist.take();
     if role != RoleChange::default() {
         let sentence =
             "the root accepts only --overcommit, --count and --insist; other flags need a role";
@@ -132,7 +69,7 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);
     change.root.counted.extend(flags.count.iter().cloned());
-    change.root_insist = flags.insist.or(change.root_insist);
+    change.root_insist = insist.or(change.root_insist);
     Ok(())
 }
 
@@ -150,8 +87,8 @@ pub async fn request(
         BTreeMap::new()
     };
     let (roles, root, extras) = change.into_parts(&stored);
-    if !extras.is_empty() {
-        require_extras_level(client).await?;
+    if let Some(feature) = required_feature(&extras) {
+        require_feature(client, feature).await?;
     }
     let (changes, written_root) = write_tree_change(&roles, &root, &extras);
     // Ask for the cluster's kinds only if some kind is in doubt.
@@ -165,12 +102,14 @@ pub async fn request(
 }
 
 /// A leader of an earlier release would ignore the new fields and report success.
-async fn require_extras_level(client: &Client) -> Outcome {
+async fn require_feature(client: &Client, feature: Feature) -> Outcome {
     let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-    if client.cluster.call(call).await?.level >= mete_state::EXTRAS_LEVEL {
+    if client.cluster.call(call).await?.level >= feature.level {
         return Ok(());
     }
-    let sentence =
-        "insist and percentages need a newer release on every master; upgrade them first";
+    let sentence = format!(
+        "{} need a newer release on every master; upgrade them first",
+        feature.name
+    );
     Err(CliError::new(Code::Unsupported, sentence))
 }

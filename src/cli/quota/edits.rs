@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use mete_cli::output::display;
-use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
+use mete_model::quota::settings::{SETTINGS, ValueType};
 use mete_proto::admin::v1::RoleEdit;
+use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
-use serde_json::Value;
 
-use super::change::{Setting, amount_of};
-use super::views::settings;
+use super::change::{amount_of, amounts_of};
+use super::settings::{insist_text, value_text};
 use super::{insist_of, with_percent};
 
 /// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
@@ -31,53 +30,21 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
         changes.push("made".to_owned());
         &usual
     });
-    for setting in Setting::ALL {
-        let (before, after) = (setting.of(before), setting.of(after));
-        changes.extend(amounts(setting.name(), before, after));
-    }
-    let weight = |quota: &types::RoleQuota| {
-        let weight = quota.weight_milli.map(u64::from);
-        weight.map_or_else(String::new, |weight| MilliCpu(weight).to_string())
-    };
-    changes.extend(arrow("weight", weight(before), weight(after)));
-    changes.extend(insist(before.insist(), after.insist()));
-    if edit.before.is_some() {
-        changes.extend(others(before, after));
+    let scalars = [before, after].map(read_scalar_settings);
+    let mut settings = SETTINGS.to_vec();
+    settings.retain(|it| it.is_listed_on_creation || edit.before.is_some());
+    settings.sort_by_key(|it| !it.is_listed_on_creation);
+    for setting in &settings {
+        let name = setting.key.replace('_', " ");
+        if let ValueType::Amounts(setting) = setting.value_type {
+            let (old, new) = (amounts_of(setting, before), amounts_of(setting, after));
+            changes.extend(amounts(&name, old, new));
+        } else {
+            let [old, new] = scalars.each_ref().map(|it| value_text(it, setting));
+            changes.extend(arrow(&name, old, new));
+        }
     }
     changes
-}
-
-/// Changes of the scalar settings. The caller omits them for a new role.
-fn others(before: &types::RoleQuota, after: &types::RoleQuota) -> Vec<String> {
-    let (before, after) = (settings(before), settings(after));
-    let shown = |name: &str, value: &Value| {
-        if let Some(ms) = value.as_u64().filter(|_| name.ends_with("_ms")) {
-            display::span(ms)
-        } else if let Some(text) = value.as_str() {
-            text.to_owned()
-        } else if value.is_null() {
-            String::new()
-        } else {
-            value.to_string()
-        }
-    };
-    let names = [
-        "tier",
-        "grace_ms",
-        "min_runtime_ms",
-        "reclaim",
-        "max_band",
-        "strict_owner",
-        "movable",
-        "limit_delay_ms",
-        "starve_after_ms",
-        "reserve_depth",
-    ];
-    let changes = names.into_iter().filter_map(|name| {
-        let word = name.trim_end_matches("_ms").replace('_', " ");
-        arrow(&word, shown(name, &before[name]), shown(name, &after[name]))
-    });
-    changes.collect()
 }
 
 fn of_root(edit: &RoleEdit) -> Vec<String> {
@@ -94,13 +61,9 @@ fn of_root(edit: &RoleEdit) -> Vec<String> {
         (&before.counted, &[]),
         (&after.counted, &[]),
     ));
-    changes.extend(insist(before.insist(), after.insist()));
+    let [old, new] = [before, after].map(|it| insist_text(insist_of(it.insist())));
+    changes.extend(arrow("insist", old, new));
     changes
-}
-
-fn insist(before: types::Insist, after: types::Insist) -> Option<String> {
-    let shown = |it| insist_of(it).map_or_else(|| "inherit".to_owned(), |it| it.to_string());
-    arrow("insist", shown(before), shown(after))
 }
 
 fn arrow(what: &str, before: String, after: String) -> Option<String> {

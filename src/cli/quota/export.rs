@@ -12,8 +12,8 @@ use mete_proto::convert::write_role_quota;
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
-use super::change::{Setting, amount_of};
-use super::views::settings;
+use super::change::{AmountSetting, amount_of, amounts_of};
+use super::settings::RoleQuotaView;
 use super::{insist_of, list_roles, warnings};
 use crate::values::quota_kind;
 
@@ -40,7 +40,7 @@ pub(super) async fn export(client: &Client) -> Outcome {
     let root = root_row(client).await?;
     let known = warnings::kinds(&root);
     let mut text = root_table(&root.root.unwrap_or_default());
-    let defaults = settings(&write_role_quota(&RoleQuota::default()));
+    let defaults = RoleQuotaView::new(&write_role_quota(&RoleQuota::default()));
     for (path, quota) in &roles {
         warnings::print(warnings::of_role(path, quota, Some(&known)));
         text += &role_table(path, quota, &defaults);
@@ -61,10 +61,10 @@ fn root_table(root: &types::RootQuota) -> String {
     text + &inline_table("count", counts.collect())
 }
 
-fn role_table(path: &str, quota: &types::RoleQuota, defaults: &Value) -> String {
+fn role_table(path: &str, quota: &types::RoleQuota, defaults: &RoleQuotaView) -> String {
     let mut text = format!("\n[roles.{}]\n", key(path));
-    for setting in Setting::ALL {
-        let (amounts, percent) = setting.of(quota);
+    for setting in AmountSetting::ALL {
+        let (amounts, percent) = amounts_of(setting, quota);
         let entries = amounts.iter().filter_map(|it| {
             let kind: Kind = it.kind.parse().ok()?;
             let value = match amount_of(percent, &it.kind) {
@@ -78,8 +78,8 @@ fn role_table(path: &str, quota: &types::RoleQuota, defaults: &Value) -> String 
         });
         text += &inline_table(setting.name(), entries.collect());
     }
-    for (name, value) in settings(quota).as_object().into_iter().flatten() {
-        if value.is_object() || value.is_null() || *value == defaults[name] {
+    for (name, value) in RoleQuotaView::new(quota).0 {
+        if value.is_object() || value.is_null() || defaults.0.get(&name) == Some(&value) {
             continue;
         }
         let number = value.as_u64().unwrap_or(0);

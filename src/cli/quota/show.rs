@@ -4,15 +4,18 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::objects::{ROOT, role_of, root_row};
 use mete_cli::output::{Listing, Table, View, display, note, view};
-use mete_model::{Code, MilliCpu};
+use mete_model::quota::settings::{SETTINGS, SettingValue, ValueType};
+use mete_model::{Code, Span};
 use mete_proto::admin::v1::{Filter, Kind, Object, Role};
+use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
-use super::change::Setting;
+use super::change::amounts_of;
 use super::history::last_change;
+use super::settings::value_text;
 use super::tree::{by_kind, problem};
-use super::views::{RoleQuotaView, RoleView};
+use super::views::RoleView;
 use super::{insist_of, promised, warnings};
 use crate::cli::framework;
 
@@ -112,30 +115,29 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
 
 /// What is set for a role.
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
-    let settings = RoleQuotaView::new(quota);
-    let strict = if quota.strict_owner == Some(true) {
-        "yes: preempting a task or gang that partly borrows never takes it below its guarantee"
-    } else {
-        ""
-    };
+    let mut scalars = read_scalar_settings(quota);
+    // A row without a quota still shows these.
+    scalars.patch.weight_milli = Some(role.weight_milli);
+    scalars.patch.tier.get_or_insert(0);
+    scalars.patch.grace.get_or_insert(Span::ZERO);
+    let mut lines = vec![("role", role.path.clone())];
+    lines.extend(SETTINGS.iter().filter_map(|setting| {
+        let text = match (setting.value_type, scalars.get(setting)) {
+            (ValueType::Amounts(amounts), _) => promised(amounts_of(amounts, quota)),
+            (ValueType::Insist, _) => insist.clone(),
+            (_, Some(SettingValue::Switch(is_on))) => is_on.then_some(setting.on_text)?.to_owned(),
+            _ => value_text(&scalars, setting),
+        };
+        Some((setting.label?, text))
+    }));
     let tickets = role.tickets.iter().map(|ticket| ticket.id.as_str());
-    display::sheet(&[
-        ("role", role.path.clone()),
-        ("guarantee", promised(Setting::Guarantee.of(quota))),
-        ("reserve", promised(Setting::Reserve.of(quota))),
-        ("limit", promised(Setting::Limit.of(quota))),
-        ("weight", MilliCpu(u64::from(role.weight_milli)).to_string()),
-        ("tier", quota.tier.unwrap_or(0).to_string()),
-        ("grace", display::span(quota.grace_ms.unwrap_or(0))),
-        ("reclaim", settings.reclaim.unwrap_or_default().to_owned()),
-        ("highest band", settings.max_band.unwrap_or_default()),
-        ("strict owner", strict.to_owned()),
-        ("insist", insist),
+    lines.extend([
         ("offered", display::amounts(&role.offered)),
         ("waiting", format!("{} tasks", role.waiting)),
         ("tickets", tickets.collect::<Vec<&str>>().join(", ")),
         ("frameworks", role.frameworks.join(", ")),
-    ])
+    ]);
+    display::sheet(&lines)
 }
 
 fn root(role: &Role) -> String {

@@ -8,7 +8,7 @@ use mete_model::MilliCpu;
 use mete_model::quota::Kind as Counted;
 use mete_proto::admin::v1::{Object, Role, RoleNumbers};
 
-use super::change::{Setting, amount_of};
+use super::change::{AmountSetting, amount_of, amounts_of};
 use super::views::RoleView;
 use super::{promised, warnings};
 
@@ -61,7 +61,7 @@ fn table(revision: u64, roles: &[Role], resource: Option<&Counted>) -> Listing {
         .wide()
         .column("TARGET", all(|it| Some(it.target)))
         .column("RESERVE", |(role, _)| {
-            promised(Setting::Reserve.of(&quota(role)))
+            promised(amounts_of(AmountSetting::Reserve, &quota(role)))
         })
         .column("WEIGHT", |(role, _)| MilliCpu(u64::from(role.weight_milli)))
         .column("TIER", |(role, _)| quota(role).tier.unwrap_or(0))

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use mete_model::quota::settings::{QUOTAS, required_feature};
 use mete_model::quota::{
     HUNDRED_PERCENT, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
 };
@@ -11,7 +12,6 @@ use mete_model::{Code, RolePath, Span};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters, percent, preview_of, role_tree};
-use crate::EXTRAS_LEVEL;
 use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
 use crate::effect::{Change, Verdict};
@@ -24,7 +24,7 @@ use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
 /// The feature level that quotas need.
-pub(crate) const QUOTA_LEVEL: u32 = 1;
+pub(crate) const QUOTA_LEVEL: u32 = QUOTAS.level;
 
 /// Frameworks named in a refusal.
 const MAX_NAMED_FRAMEWORKS: usize = 3;
@@ -77,13 +77,13 @@ fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
 
 /// Refuses quotas and tickets until every master supports them.
 pub(super) fn require_quota_level(state: &State) -> Result<(), Rejection> {
-    masters::require_level(state, QUOTA_LEVEL, "quotas")
+    masters::require_level(state, QUOTA_LEVEL, QUOTAS.name)
 }
 
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
     require_quota_level(state)?;
-    if !change.extras.is_empty() {
-        masters::require_level(state, EXTRAS_LEVEL, "insist and percentages")?;
+    if let Some(feature) = required_feature(&change.extras) {
+        masters::require_level(state, feature.level, feature.name)?;
     }
     validate(change)?;
     if let Some(basis) = change.basis

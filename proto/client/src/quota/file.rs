@@ -5,29 +5,11 @@ use std::collections::BTreeMap;
 
 use mete_common::text_file::{DeTable, Mistakes, Parser, Value, boolean, in_order, named, plain};
 use mete_common::values::{self, QuotaValue};
+use mete_model::quota::settings::{AmountSetting, RoleSetting, SETTINGS, SettingValue, ValueType};
 use mete_model::quota::{AmountsPatch, Kind};
 use mete_model::{RolePath, Span};
 
-use super::{Change, RoleChange, Setting};
-
-const ROLE: [&str; 16] = [
-    "guarantee",
-    "reserve",
-    "limit",
-    "weight",
-    "tier",
-    "grace",
-    "min_runtime",
-    "reclaim",
-    "max_band",
-    "strict_owner",
-    "insist",
-    "movable",
-    "limit_delay",
-    "starve_after",
-    "reserve_depth",
-    "remove",
-];
+use super::{Change, RoleChange};
 
 /// Reads a file that has roles and nothing else.
 ///
@@ -76,41 +58,41 @@ pub fn roles(
 fn role(mistakes: &mut Mistakes<'_>, table: &DeTable<'_>) -> Option<RoleChange> {
     let mut role = RoleChange::default();
     let mut removed = false;
-    mistakes.keys(table, &ROLE, |_, key, value| {
-        let text = || plain(value.get_ref());
-        // The master bounds these times, not the length of a scenario.
-        let time = || text()?.parse::<Span>().map_err(|bad| bad.to_string());
-        let patch = &mut role.patch;
-        let number = || {
-            text()?
-                .parse()
-                .map_err(|_| "expected a whole number".to_owned())
-        };
-        match key {
-            "guarantee" => entries(value, Setting::Guarantee, &mut role)?,
-            "reserve" => entries(value, Setting::Reserve, &mut role)?,
-            "limit" => entries(value, Setting::Limit, &mut role)?,
-            "weight" => patch.weight_milli = Some(values::weight(&text()?)?),
-            "tier" => {
-                let tier = text()?.parse();
-                patch.tier = Some(tier.map_err(|_| "expected a whole number")?);
-            }
-            "grace" => patch.grace = Some(time()?),
-            "min_runtime" => patch.min_runtime = Some(time()?),
-            "reclaim" => patch.reclaim = Some(values::reclaim_policy(&text()?)?),
-            "max_band" => patch.max_band = Some(values::band(&text()?)?),
-            "strict_owner" => patch.strict_owner = Some(boolean(value)?),
-            "insist" => role.extras.insist = Some(values::insist(&text()?)?),
-            "movable" => patch.movable = Some(boolean(value)?),
-            "limit_delay" => patch.limit_delay = Some(time()?),
-            "starve_after" => patch.starve_after = Some(time()?),
-            "reserve_depth" => patch.reserve_depth = Some(number()?),
-            "remove" => removed = boolean(value)?,
-            _ => return Ok(false),
+    let keys: Vec<&str> = SETTINGS.iter().map(|it| it.key).chain(["remove"]).collect();
+    mistakes.keys(table, &keys, |_, key, value| {
+        match SETTINGS.iter().find(|it| it.key == key) {
+            Some(setting) => read_setting(value, setting, &mut role)?,
+            None if key == "remove" => removed = boolean(value)?,
+            None => return Ok(false),
         }
         Ok(true)
     });
     (!removed).then_some(role)
+}
+
+fn read_setting(
+    value: &Value<'_>,
+    setting: &RoleSetting,
+    role: &mut RoleChange,
+) -> Result<(), String> {
+    let text = || plain(value.get_ref());
+    let not_whole = "expected a whole number";
+    let parsed = match setting.value_type {
+        ValueType::Amounts(amounts) => return entries(value, amounts, role),
+        ValueType::Weight => SettingValue::Weight(values::weight(&text()?)?),
+        ValueType::Integer => SettingValue::Integer(text()?.parse::<i32>().map_err(|_| not_whole)?),
+        ValueType::Count => SettingValue::Count(text()?.parse::<u32>().map_err(|_| not_whole)?),
+        // The master bounds these times, not the length of a scenario.
+        ValueType::Time => {
+            SettingValue::Time(text()?.parse::<Span>().map_err(|bad| bad.to_string())?)
+        }
+        ValueType::Switch => SettingValue::Switch(boolean(value)?),
+        ValueType::Reclaim => SettingValue::Reclaim(values::reclaim_policy(&text()?)?),
+        ValueType::Band => SettingValue::Band(values::band(&text()?)?),
+        ValueType::Insist => SettingValue::Insist(values::insist(&text()?)?),
+    };
+    role.settings.set(setting, parsed);
+    Ok(())
 }
 
 /// Reads the `[root]` table into `change`.
@@ -162,7 +144,7 @@ pub fn amounts(value: &Value<'_>) -> Result<AmountsPatch, String> {
 }
 
 /// A guarantee, reserve or limit.
-fn entries(value: &Value<'_>, setting: Setting, role: &mut RoleChange) -> Result<(), String> {
+fn entries(value: &Value<'_>, setting: AmountSetting, role: &mut RoleChange) -> Result<(), String> {
     let mut seen: BTreeMap<Kind, QuotaValue> = BTreeMap::new();
     for entry in each_amount(value, values::quota_entry)? {
         if entry.value != QuotaValue::Unset

@@ -8,44 +8,20 @@ use std::collections::BTreeMap;
 
 use mete_common::values::{QuotaEntry, QuotaValue};
 use mete_model::RolePath;
-use mete_model::quota::{
-    Amounts, AmountsPatch, ExtrasChange, ExtrasPatch, Insist, RolePatch, RootPatch,
-};
+use mete_model::quota::settings::{AmountSetting, SettingsPatch};
+use mete_model::quota::{ExtrasChange, Insist, RolePatch, RootPatch};
 use mete_proto::types::v1 as types;
 
-/// A role setting that has an amount for each kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Setting {
-    /// `guarantee`.
-    Guarantee,
-    /// `reserve`.
-    Reserve,
-    /// `limit`.
-    Limit,
-}
-
-impl Setting {
-    /// All of them.
-    pub const ALL: [Self; 3] = [Self::Guarantee, Self::Reserve, Self::Limit];
-
-    /// The name of its flag and file key.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Guarantee => "guarantee",
-            Self::Reserve => "reserve",
-            Self::Limit => "limit",
-        }
-    }
-
-    /// Its amounts and percentages in a message.
-    #[must_use]
-    pub fn of(self, quota: &types::RoleQuota) -> (&[types::Amount], &[types::Amount]) {
-        match self {
-            Self::Guarantee => (&quota.guarantee, &quota.guarantee_percent),
-            Self::Reserve => (&quota.reserve, &quota.reserve_percent),
-            Self::Limit => (&quota.limit, &quota.limit_percent),
-        }
+/// A setting's amounts and percentages in a message.
+#[must_use]
+pub fn amounts_of(
+    setting: AmountSetting,
+    quota: &types::RoleQuota,
+) -> (&[types::Amount], &[types::Amount]) {
+    match setting {
+        AmountSetting::Guarantee => (&quota.guarantee, &quota.guarantee_percent),
+        AmountSetting::Reserve => (&quota.reserve, &quota.reserve_percent),
+        AmountSetting::Limit => (&quota.limit, &quota.limit_percent),
     }
 }
 
@@ -58,31 +34,20 @@ pub fn amount_of(amounts: &[types::Amount], kind: &str) -> Option<u64> {
 /// What changes of one role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleChange {
-    /// Amounts and single values.
-    pub patch: RolePatch,
-    /// `insist` and percentages.
-    pub extras: ExtrasPatch,
+    /// The new values.
+    pub settings: SettingsPatch,
     /// Entries such as `cpus=none`, whose meaning depends on what the role has stored.
-    aliased_unsets: Vec<(Setting, QuotaEntry)>,
-}
-
-impl From<RolePatch> for RoleChange {
-    fn from(patch: RolePatch) -> Self {
-        Self {
-            patch,
-            ..Self::default()
-        }
-    }
+    aliased_unsets: Vec<(AmountSetting, QuotaEntry)>,
 }
 
 impl RoleChange {
     /// Sets or unsets one kind, replacing an earlier entry for it.
-    pub fn set(&mut self, setting: Setting, entry: QuotaEntry) {
+    pub fn set(&mut self, setting: AmountSetting, entry: QuotaEntry) {
         if entry.value == QuotaValue::Unset && entry.kind != entry.literal {
             self.aliased_unsets.push((setting, entry));
             return;
         }
-        let (amounts, percent) = self.maps(setting);
+        let (amounts, percent) = self.settings.amounts_mut(setting);
         amounts.remove(&entry.kind);
         percent.remove(&entry.kind);
         match entry.value {
@@ -92,23 +57,18 @@ impl RoleChange {
         }
     }
 
-    fn maps(&mut self, setting: Setting) -> (&mut AmountsPatch, &mut Amounts) {
-        let (patch, percent) = (&mut self.patch, &mut self.extras.percent);
-        match setting {
-            Setting::Guarantee => (&mut patch.guarantee, &mut percent.guarantee),
-            Setting::Reserve => (&mut patch.reserve, &mut percent.reserve),
-            Setting::Limit => (&mut patch.limit, &mut percent.limit),
-        }
-    }
-
     /// `cpus=none` unsets the device class `cpus` if the role has stored one, and `cpu` otherwise.
     /// It never overrides another entry.
     fn resolve_unsets(&mut self, stored: Option<&types::RoleQuota>) {
         for (setting, entry) in std::mem::take(&mut self.aliased_unsets) {
             let literal = entry.literal.to_string();
-            let stored = stored.and_then(|quota| amount_of(setting.of(quota).0, &literal));
+            let stored = stored.and_then(|quota| amount_of(amounts_of(setting, quota).0, &literal));
             let kind = stored.map_or(entry.kind, |_| entry.literal);
-            self.maps(setting).0.entry(kind).or_insert(None);
+            self.settings
+                .amounts_mut(setting)
+                .0
+                .entry(kind)
+                .or_insert(None);
         }
     }
 }
@@ -149,8 +109,8 @@ impl Change {
         let roles = self.roles.into_iter().map(|(path, role)| {
             let patch = role.map(|mut role| {
                 role.resolve_unsets(stored.get(path.as_str()));
-                extras.roles.insert(path.clone(), role.extras);
-                role.patch
+                extras.roles.insert(path.clone(), role.settings.extras);
+                role.settings.patch
             });
             (path, patch)
         });
@@ -168,7 +128,7 @@ mod tests {
     fn limits(entries: &str, stored: &str) -> Vec<(String, Option<u64>)> {
         let mut role = RoleChange::default();
         for entry in entries.split(',') {
-            role.set(Setting::Limit, quota_entry(entry).expect(entry));
+            role.set(AmountSetting::Limit, quota_entry(entry).expect(entry));
         }
         role.resolve_unsets(Some(&types::RoleQuota {
             limit: vec![types::Amount {
@@ -177,7 +137,7 @@ mod tests {
             }],
             ..types::RoleQuota::default()
         }));
-        let limits = role.patch.limit.into_iter();
+        let limits = role.settings.patch.limit.into_iter();
         limits.map(|(kind, it)| (kind.to_string(), it)).collect()
     }
 

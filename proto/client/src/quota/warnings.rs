@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use mete_common::values::quota_kind;
 use mete_model::quota::Kind;
+use mete_model::quota::settings::AmountSetting;
 use mete_proto::admin::v1::Role;
 use mete_proto::types::v1 as types;
 
-use super::Setting;
+use super::amounts_of;
 
 /// A smaller size above zero probably lacks its unit.
 const MIN_PLAUSIBLE_BYTES: u64 = 1 << 20;
@@ -38,8 +39,8 @@ pub fn of_changes(changes: &[types::RoleChange], known: Option<&Kinds>) -> Vec<S
 #[must_use]
 pub fn of_role(path: &str, quota: &types::RoleQuota, known: Option<&Kinds>) -> Vec<String> {
     let mut warnings = Vec::new();
-    for setting in Setting::ALL {
-        let (name, (amounts, percent)) = (setting.name(), setting.of(quota));
+    for setting in AmountSetting::ALL {
+        let (name, (amounts, percent)) = (setting.name(), amounts_of(setting, quota));
         let is_absolute = |it: &&types::Amount| percent.iter().all(|other| other.kind != it.kind);
         let absolute = amounts.iter().filter(is_absolute).map(|it| (it, true));
         for (entry, is_absolute) in absolute.chain(percent.iter().map(|it| (it, false))) {

@@ -4,6 +4,9 @@ pub mod charge;
 pub mod extras;
 pub mod numbers;
 pub mod role;
+// Shared among mete's own crates; not a stable API, because its enums gain variants.
+#[doc(hidden)]
+pub mod settings;
 pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};

@@ -9,7 +9,7 @@ use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::PlanRolesRequest;
 
 use super::QuotaPlan;
-use crate::cli::quota::change::{self, Change, RoleChange, RoleFlags, Setting};
+use crate::cli::quota::change::{self, AmountSetting, Change, RoleChange, RoleFlags};
 use crate::cli::quota::list_roles;
 use crate::values::{self, QuotaEntry, QuotaValue};
 
@@ -60,7 +60,7 @@ pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRol
                 let value = amount.map_or(QuotaValue::Unset, QuotaValue::Amount);
                 let literal = kind.clone();
                 role.set(
-                    Setting::Guarantee,
+                    AmountSetting::Guarantee,
                     QuotaEntry {
                         kind,
                         literal,

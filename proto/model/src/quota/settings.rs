@@ -1,0 +1,341 @@
+//! The table of role settings. Flags, file keys, output, feature levels and the rights of a
+//! subtree's operator all follow from [`SETTINGS`].
+
+use super::{
+    Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, ReclaimPolicy, RolePatch,
+};
+use crate::time::Span;
+
+/// A group of settings that every master must support before one can be set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Feature {
+    /// The feature level that introduced the group.
+    pub level: u32,
+    /// A plural noun for refusals.
+    pub name: &'static str,
+}
+
+/// The settings in [`RolePatch`].
+pub const QUOTAS: Feature = Feature {
+    level: 1,
+    name: "quotas",
+};
+
+const INSIST_AND_PERCENTAGES: Feature = Feature {
+    level: 2,
+    name: "insist and percentages",
+};
+
+/// A row with a single value: key, [`ValueType`], field of [`SettingsPatch`] and feature.
+macro_rules! scalar {
+    ($key:literal, $type:ident, $part:ident.$field:ident, $feature:expr) => {
+        RoleSetting {
+            get: |settings| settings.$part.$field.map(SettingValue::$type),
+            set: |settings, value| {
+                if let SettingValue::$type(value) = value {
+                    settings.$part.$field = Some(value);
+                }
+            },
+            ..RoleSetting::new($key, ValueType::$type, $feature)
+        }
+    };
+}
+
+/// Every role setting.
+pub const SETTINGS: &[RoleSetting] = &[
+    RoleSetting::amounts(AmountSetting::Guarantee)
+        .help("Resources that the role owns; the unused part is lent and reclaimed within --grace")
+        .delegated(),
+    RoleSetting::amounts(AmountSetting::Reserve)
+        .help("The part of the guarantee that is never lent")
+        .delegated(),
+    RoleSetting::amounts(AmountSetting::Limit)
+        .help("Maximum usage of the role and its descendants")
+        .delegated(),
+    scalar!("weight", Weight, patch.weight_milli, QUOTAS)
+        .help("Relative share of idle capacity; 0 gets only what no other role wants")
+        .label("weight")
+        .listed_on_creation()
+        .delegated(),
+    scalar!("tier", Integer, patch.tier, QUOTAS)
+        .help("Roles in higher tiers receive idle capacity first")
+        .label("tier"),
+    scalar!("grace", Time, patch.grace, QUOTAS)
+        .help("Time that borrowers get to return this role's resources")
+        .label("grace"),
+    scalar!("min_runtime", Time, patch.min_runtime, QUOTAS)
+        .help("Exempt tasks younger than this from fair-share preemption"),
+    scalar!("reclaim", Reclaim, patch.reclaim, QUOTAS)
+        .help("What the role may preempt for: never, guarantee, or fair (also its fair share)")
+        .label("reclaim"),
+    scalar!("max_band", Band, patch.max_band, QUOTAS)
+        .help("The highest band its claims may use: spill, batch, production, system")
+        .label("highest band"),
+    scalar!("strict_owner", Switch, patch.strict_owner, QUOTAS)
+        .help(
+            "Never take the role below its guarantee by preempting a task or gang that only \
+             partly borrows",
+        )
+        .label("strict owner")
+        .on_text(
+            "yes: preempting a task or gang that partly borrows never takes it below its guarantee",
+        ),
+    scalar!("insist", Insist, extras.insist, INSIST_AND_PERCENTAGES)
+        .help(
+            "To reclaim its guarantee, preempt a whole task or gang that only partly borrows: \
+             true, false, or inherit from the parent",
+        )
+        .label("insist")
+        .listed_on_creation(),
+    scalar!("movable", Switch, patch.movable, QUOTAS)
+        .help("Allow its tasks to be restarted elsewhere to make room for a larger task"),
+    scalar!("limit_delay", Time, patch.limit_delay, QUOTAS)
+        .help("Delay before usage above a lowered limit is preempted"),
+    scalar!("starve_after", Time, patch.starve_after, QUOTAS)
+        .help("Make a backfill reservation for a claim that has waited this long"),
+    scalar!("reserve_depth", Count, patch.reserve_depth, QUOTAS)
+        .help("Maximum number of claims with a backfill reservation"),
+];
+
+/// A row of [`SETTINGS`].
+#[derive(Clone, Copy, Debug)]
+pub struct RoleSetting {
+    /// The key in files. The flag has dashes for its underscores.
+    pub key: &'static str,
+    /// Selects the parser and the output format.
+    pub value_type: ValueType,
+    /// The feature that the masters need.
+    pub feature: Feature,
+    /// The flag's help.
+    pub help: &'static str,
+    /// The label in the text of `mete quota show`, which omits settings without one.
+    pub label: Option<&'static str>,
+    /// The text there for a switch that is on.
+    pub on_text: &'static str,
+    /// Whether plans and the history list it for a new role too.
+    pub is_listed_on_creation: bool,
+    /// Whether a subtree's operator may set it. It must not affect roles outside the subtree.
+    pub is_delegated: bool,
+    get: fn(&SettingsPatch) -> Option<SettingValue>,
+    set: fn(&mut SettingsPatch, SettingValue),
+}
+
+impl RoleSetting {
+    const fn new(key: &'static str, value_type: ValueType, feature: Feature) -> Self {
+        Self {
+            key,
+            value_type,
+            feature,
+            help: "",
+            label: None,
+            on_text: "yes",
+            is_listed_on_creation: false,
+            is_delegated: false,
+            get: |_| None,
+            set: |_, _| {},
+        }
+    }
+
+    const fn amounts(setting: AmountSetting) -> Self {
+        Self::new(setting.name(), ValueType::Amounts(setting), QUOTAS)
+            .label(setting.name())
+            .listed_on_creation()
+    }
+
+    const fn help(self, help: &'static str) -> Self {
+        Self { help, ..self }
+    }
+
+    const fn label(mut self, label: &'static str) -> Self {
+        self.label = Some(label);
+        self
+    }
+
+    const fn on_text(self, on_text: &'static str) -> Self {
+        Self { on_text, ..self }
+    }
+
+    const fn listed_on_creation(mut self) -> Self {
+        self.is_listed_on_creation = true;
+        self
+    }
+
+    const fn delegated(mut self) -> Self {
+        self.is_delegated = true;
+        self
+    }
+}
+
+/// A role setting that has an amount for each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AmountSetting {
+    /// `guarantee`.
+    Guarantee,
+    /// `reserve`.
+    Reserve,
+    /// `limit`.
+    Limit,
+}
+
+impl AmountSetting {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Guarantee, Self::Reserve, Self::Limit];
+
+    /// The name of its flag and file key.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Guarantee => "guarantee",
+            Self::Reserve => "reserve",
+            Self::Limit => "limit",
+        }
+    }
+}
+
+macro_rules! value_types {
+    ($($(#[$doc:meta])* $name:ident($type:ty),)*) => {
+        /// The type of a setting.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum ValueType {
+            /// An amount or a percentage for each kind.
+            Amounts(AmountSetting),
+            $($(#[$doc])* $name,)*
+        }
+
+        /// The value of a setting other than amounts.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum SettingValue {
+            $($(#[$doc])* $name($type),)*
+        }
+    };
+}
+
+value_types! {
+    /// A decimal number, in thousandths.
+    Weight(u32),
+    /// A signed whole number.
+    Integer(i32),
+    /// An unsigned whole number.
+    Count(u32),
+    /// A duration.
+    Time(Span),
+    /// On or off.
+    Switch(bool),
+    /// A preemption policy.
+    Reclaim(ReclaimPolicy),
+    /// A band.
+    Band(Band),
+    /// The value of `insist`.
+    Insist(Insist),
+}
+
+/// Both parts of a change to one role.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SettingsPatch {
+    /// The settings of [`QUOTAS`].
+    pub patch: RolePatch,
+    /// All later settings.
+    pub extras: ExtrasPatch,
+}
+
+impl SettingsPatch {
+    /// Returns `None` if the setting is unchanged or has amounts.
+    #[must_use]
+    pub fn get(&self, setting: &RoleSetting) -> Option<SettingValue> {
+        (setting.get)(self)
+    }
+
+    /// Sets a value, which must have the setting's type.
+    pub fn set(&mut self, setting: &RoleSetting, value: SettingValue) {
+        (setting.set)(self, value);
+        debug_assert_eq!(self.get(setting), Some(value), "{}", setting.key);
+    }
+
+    /// The amounts and the percentages of a setting.
+    pub fn amounts_mut(&mut self, setting: AmountSetting) -> (&mut AmountsPatch, &mut Amounts) {
+        let (patch, percent) = (&mut self.patch, &mut self.extras.percent);
+        match setting {
+            AmountSetting::Guarantee => (&mut patch.guarantee, &mut percent.guarantee),
+            AmountSetting::Reserve => (&mut patch.reserve, &mut percent.reserve),
+            AmountSetting::Limit => (&mut patch.limit, &mut percent.limit),
+        }
+    }
+
+    /// Whether it changes only delegated settings. A field without a row is not delegated.
+    #[must_use]
+    pub fn only_delegated(mut self) -> bool {
+        let mut allowed = Self::default();
+        for setting in SETTINGS.iter().filter(|it| it.is_delegated) {
+            if let ValueType::Amounts(setting) = setting.value_type {
+                let (amounts, percent) = self.amounts_mut(setting);
+                amounts.clear();
+                percent.clear();
+            } else if let Some(value) = self.get(setting) {
+                allowed.set(setting, value);
+            }
+        }
+        self == allowed
+    }
+}
+
+/// The newest feature that a change needs beyond [`QUOTAS`].
+#[must_use]
+pub fn required_feature(change: &ExtrasChange) -> Option<Feature> {
+    let features = change.roles.values().flat_map(|extras| {
+        let settings = SettingsPatch {
+            extras: extras.clone(),
+            ..SettingsPatch::default()
+        };
+        SETTINGS
+            .iter()
+            .filter_map(move |it| settings.get(it).map(|_| it.feature))
+    });
+    // Percentages and the root's `insist` have no rows of their own.
+    features
+        .chain((!change.is_empty()).then_some(INSIST_AND_PERCENTAGES))
+        .max()
+}
+
+/// The maximum of `level` and the levels of all settings.
+#[must_use]
+pub const fn max_level(mut level: u32) -> u32 {
+    let mut remaining = SETTINGS;
+    while let [setting, rest @ ..] = remaining {
+        if setting.feature.level > level {
+            level = setting.feature.level;
+        }
+        remaining = rest;
+    }
+    level
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::{Kind, RoleQuota};
+
+    #[test]
+    fn delegation_covers_amounts_and_weight() {
+        let mut settings = SettingsPatch::default();
+        settings.patch.weight_milli = Some(2000);
+        settings.patch.limit.insert(Kind::Cpu, None);
+        settings.extras.percent.reserve.insert(Kind::Cpu, 1);
+        assert!(settings.clone().only_delegated());
+        settings.extras.insist = Some(Insist::Inherit);
+        assert!(!settings.only_delegated());
+    }
+
+    #[test]
+    fn extras_need_a_later_level() {
+        let released = SettingsPatch {
+            patch: RolePatch::to(&RoleQuota::default()),
+            ..SettingsPatch::default()
+        };
+        for setting in SETTINGS {
+            let has_amounts = matches!(setting.value_type, ValueType::Amounts(_));
+            let is_extra = !has_amounts && released.get(setting).is_none();
+            assert_eq!(setting.feature > QUOTAS, is_extra, "{}", setting.key);
+        }
+    }
+}
