@@ -220,20 +220,20 @@ async fn remove(client: &Client, id: u64) -> Outcome {
         let error = CliError::new(Code::NotFound, detail);
         return Err(error.next("mete admin member list", "list the masters"));
     };
-    let ask = |dry_run| {
+    let send = |dry_run| {
         let request = RemoveMasterRequest { id, dry_run };
         let call = move |channel| async move { admin(channel).remove_master(request).await };
         client.cluster.call(call)
     };
     // Do a dry run first, so that the user is not asked to confirm a call that would fail.
-    ask(true).await?;
+    send(true).await?;
     let what = format!(
         "master {name} at {} will be removed permanently; its number is never reused",
         master.address,
     );
     confirm(client, &[what])?;
     let dry_run = client.globals.dry_run;
-    let revision = ask(dry_run).await?.revision;
+    let revision = send(dry_run).await?.revision;
     let word = client.word("is being", "would be");
     let text = format!("master {name} {word} removed from the cluster");
     MasterNamedView::new(id, dry_run).print_as("MasterRemoved", &client.style, revision, &text)
@@ -315,13 +315,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dry_run_of_a_promotion_says_what_would_happen() {
+    fn dry_run_promotion_text() {
         assert!(promotion_text(4, false).starts_with("m4 becomes a voter"));
         assert!(promotion_text(4, true).starts_with("m4 would become a voter"));
     }
 
     #[test]
-    fn the_footer_says_how_many_masters_may_be_lost_and_counts_on_no_full_disk() {
+    fn footer_excludes_full_disks() {
         let master = |id, role: &str| Master {
             id,
             role: role.to_owned(),

@@ -33,7 +33,7 @@ const EVENTS_BACK_MS: u64 = 24 * 3_600_000;
 const MAX_EVENTS: usize = 20_000;
 
 /// What the bundle omits, listed in its header.
-const LEFT_OUT: [&str; 4] = [
+const OMITTED: [&str; 4] = [
     "commands and environments of tasks",
     "job files",
     "the contents of framework stores",
@@ -78,7 +78,7 @@ pub async fn write(client: &Client, file: &Path, force: bool) -> Outcome {
         lines.count,
         lines.bytes,
         lines.missing,
-        LEFT_OUT,
+        OMITTED,
     );
     let (name, size) = (&view.name, mete_model::Bytes(view.bytes));
     let mut text = format!(
@@ -106,8 +106,8 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    fn put(&mut self, part: &str, facts: impl Serialize) -> Outcome {
-        let mut line = json!({ "part": part, "facts": facts }).to_string();
+    fn put(&mut self, part: &str, value: impl Serialize) -> Outcome {
+        let mut line = json!({ "part": part, "facts": value }).to_string();
         line.push('\n');
         self.count += 1;
         self.bytes += line.len() as u64;
@@ -117,7 +117,7 @@ impl Lines<'_> {
     /// Writes all items of a part, or a `missing` line with the error.
     fn put_all(&mut self, part: &str, all: Outcome<Vec<impl Serialize>>) -> Outcome {
         match all {
-            Ok(all) => all.into_iter().try_for_each(|facts| self.put(part, facts)),
+            Ok(all) => all.into_iter().try_for_each(|value| self.put(part, value)),
             Err(error) => {
                 let why = format!("{part}: {}: {}", error.code, error.message);
                 self.missing.push(why.clone());
@@ -138,7 +138,7 @@ async fn gather(
         "taken": Time(display::now().0),
         "client_version": env!("CARGO_PKG_VERSION"),
         "revision": status.revision,
-        "left_out": LEFT_OUT,
+        "left_out": OMITTED,
     });
     lines.put("bundle", head)?;
     lines.put("status", StatusView::new(status))?;
@@ -187,7 +187,7 @@ fn rows(kind: Kind, revision: u64, objects: Vec<Object>) -> Vec<Value> {
         Kind::Claim => framework::claims(revision, objects).into_items(),
         Kind::Ticket => ticket::listing(revision, objects).into_items(),
         Kind::Offer => offer::listing(revision, objects).into_items(),
-        Kind::EndedOffer => offer::over(revision, objects).into_items(),
+        Kind::EndedOffer => offer::history_listing(revision, objects).into_items(),
         Kind::Role => {
             let roles = objects.into_iter().filter_map(objects::role_of);
             roles.map(|role| to_json(&RoleView::new(&role))).collect()
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_task_is_started_with_is_left_out() {
+    fn redacts_task_command() {
         let mut task = json!({ "task": "t", "command": ["login", "--password=secret"] });
         redact(&mut task);
         assert_eq!(task, json!({ "task": "t", "command": "2 words left out" }));

@@ -71,7 +71,7 @@ fn released_commands_and_flags_still_parse() {
 }
 
 #[test]
-fn flags_that_a_release_allowed_on_a_command_are_not_refused() {
+fn released_global_flags_are_accepted() {
     let guarded = ["--check", "--watch", "--local", "--dry-run"];
     for (path, command) in releases().into_iter().flat_map(|release| release.commands) {
         for flag in command

@@ -116,11 +116,11 @@ fn own(globals: &Globals) -> Outcome<Shown> {
     let file = path.display().to_string();
     let named = globals.context.clone().or_else(|| config.current.clone());
     let masters = context::masters(&globals.masters, globals.context.as_deref());
-    let spoken = globals.masters.join(",");
+    let given = globals.masters.join(",");
     let masters_from = match &masters {
         Err(_) => "not set".to_owned(),
         Ok(masters) if *masters == globals.masters => {
-            flag_or_variable("--master", "METE_MASTER", &spoken)
+            flag_or_variable("--master", "METE_MASTER", &given)
         }
         Ok(_) => {
             let name = named.as_deref().unwrap_or_default();
@@ -143,8 +143,8 @@ fn own(globals: &Globals) -> Outcome<Shown> {
     let chosen_by = ["METE_CONFIG", "XDG_CONFIG_HOME", "HOME"]
         .into_iter()
         .find(|variable| std::env::var_os(variable).is_some());
-    let there = if path.exists() { "there" } else { "missing" };
-    let file_from = format!("environment, {} ({there})", chosen_by.unwrap_or("none"));
+    let presence = if path.exists() { "there" } else { "missing" };
+    let file_from = format!("environment, {} ({presence})", chosen_by.unwrap_or("none"));
     let values = [
         ("context", named.unwrap_or_default(), context_from),
         (
@@ -183,8 +183,8 @@ fn show(values: &[[String; 3]], with_origin: bool, style: &Style) -> Outcome {
 /// Reads the file. If it is missing, the error suggests `mete config default`.
 fn text_of(path: &Path) -> Outcome<String> {
     if !path.exists() {
-        let sentence = format!("{} does not exist", path.display());
-        let error = CliError::new(Code::File, sentence).exit(exit::USAGE);
+        let message = format!("{} does not exist", path.display());
+        let error = CliError::new(Code::File, message).exit(exit::USAGE);
         return Err(error.next("mete config default", "print a sample file"));
     }
     text_file::read(path, "configuration file")
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mistake_of_a_file_is_named_at_once_with_its_line() {
+    fn reports_all_errors_with_lines() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("config.toml");
         let text = "current = \"x\"\nspeed = 3\n[contexts.a]\nmasters = []\n\
@@ -357,20 +357,20 @@ mod tests {
     }
 
     #[test]
-    fn the_default_file_is_valid_as_it_is_and_with_every_key_taken_in() {
+    fn default_file_is_valid() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("config.toml");
         std::fs::write(&path, DEFAULT).expect("written");
         validate(&path, &Style::default()).expect("valid");
-        // What is commented out and has the form of a key or a table.
-        let taken: Vec<&str> = DEFAULT
+        // Uncomment the keys and tables.
+        let uncommented: Vec<&str> = DEFAULT
             .lines()
             .map(|line| match line.strip_prefix("# ") {
                 Some(key) if key.starts_with('[') || key.contains(" = ") => key,
                 Some(_) | None => line,
             })
             .collect();
-        std::fs::write(&path, taken.join("\n")).expect("written");
+        std::fs::write(&path, uncommented.join("\n")).expect("written");
         validate(&path, &Style::default()).expect("valid");
         let config = ClientConfig::load(&path).expect("read");
         assert_eq!(config.current.as_deref(), Some("prod"));

@@ -114,8 +114,8 @@ fn set(
     let mut context = config.contexts.get(&name).cloned().unwrap_or_default();
     context.protected = protected.unwrap_or(context.protected);
     // When only --protected changes, METE_MASTER must not overwrite the context's masters.
-    let is_kept = protected.is_some() && !context.masters.is_empty();
-    let is_given = !(is_kept && is_variable(&globals.masters));
+    let keeps_masters = protected.is_some() && !context.masters.is_empty();
+    let is_given = !(keeps_masters && is_variable(&globals.masters));
     if is_given && !globals.masters.is_empty() {
         context.masters.clone_from(&globals.masters);
     }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_context_becomes_the_current_one_and_later_ones_do_not() {
+    fn first_context_becomes_current() {
         let mut config = ClientConfig::default();
         let globals = Globals {
             masters: vec!["m1:7443".to_owned()],
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_context_is_refused_with_the_nearest_one() {
+    fn unknown_context_suggests_nearest() {
         let mut config = ClientConfig::default();
         config
             .contexts

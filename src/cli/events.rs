@@ -101,11 +101,11 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
     let newest = client.cluster.status().await?.revision;
     match ahead(revision, newest, follow) {
         None => Ok(()),
-        Some(said) if follow => {
-            note(&said);
+        Some(message) if follow => {
+            note(&message);
             Ok(())
         }
-        Some(said) => Err(CliError::new(Code::Invalid, said)
+        Some(message) => Err(CliError::new(Code::Invalid, message)
             .fact(
                 "the revision may be from another cluster, or from before this one was re-created",
             )
@@ -119,9 +119,9 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
 
 /// The message for a revision that is not reached yet.
 fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
-    let said = format!("revision {revision} does not exist yet (latest: {newest})");
+    let message = format!("revision {revision} does not exist yet (latest: {newest})");
     let waits = if follow { "; waiting for it" } else { "" };
-    (revision > newest).then(|| said + waits)
+    (revision > newest).then(|| message + waits)
 }
 
 async fn copy(client: &Client, request: &WatchRequest, printer: &mut Printer<'_>) -> Outcome {
@@ -146,11 +146,11 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     fn take(&mut self, event: Event) -> Outcome {
-        let place = (event.revision, event.number);
-        if place <= self.last {
+        let position = (event.revision, event.number);
+        if position <= self.last {
             return Ok(());
         }
-        self.last = place;
+        self.last = position;
         if !self.follow {
             self.events.push(event);
             return Ok(());
@@ -185,8 +185,8 @@ impl Printer<'_> {
     }
 }
 
-/// The newest `most` events of the last `back_ms` milliseconds, as JSON.
-pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<Value>> {
+/// The newest `limit` events of the last `back_ms` milliseconds, as JSON.
+pub async fn latest(client: &Client, back_ms: u64, limit: usize) -> Outcome<Vec<Value>> {
     let request = WatchRequest {
         since_ms_ago: Some(back_ms),
         ..WatchRequest::default()
@@ -194,7 +194,7 @@ pub async fn latest(client: &Client, back_ms: u64, most: usize) -> Outcome<Vec<V
     let mut stream = watch_events(client, request).await?;
     let mut latest = VecDeque::new();
     while let Some(event) = stream.message().await? {
-        if latest.len() >= most {
+        if latest.len() >= limit {
             latest.pop_front();
         }
         latest.push_back(view::to_json(&EventView::new(&event)));
@@ -241,14 +241,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_revision_that_is_not_reached_yet_is_said() {
+    fn reports_future_revision() {
         assert_eq!(ahead(7, 7, true), None);
         assert_eq!(
             ahead(8, 7, true).as_deref(),
             Some("revision 8 does not exist yet (latest: 7); waiting for it")
         );
-        let said = ahead(8, 7, false).expect("said");
-        assert!(!said.contains("until"), "{said}");
+        let message = ahead(8, 7, false).expect("said");
+        assert!(!message.contains("until"), "{message}");
     }
 
     fn event(revision: u64, number: u32) -> Event {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_comes_again_after_a_broken_stream_is_shown_once() {
+    fn skips_duplicate_events() {
         let client = Client {
             cluster: Cluster::new(Vec::new(), RECONNECT_DELAY),
             style: Style::default(),

@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_framework_row_says_what_it_holds_and_waits_for() {
+    fn row_shows_grants_and_demand() {
         let framework = Framework {
             name: "batch".to_owned(),
             id: "f-1".to_owned(),
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_row_says_why_it_waits() {
+    fn claim_row_shows_reason() {
         let claim = types::Claim {
             id: "train".to_owned(),
             role: "ml".to_owned(),

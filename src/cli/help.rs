@@ -103,8 +103,8 @@ fn command(words: &[String]) -> Outcome {
                 .collect();
             let near = nearest(word, &known)
                 .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
-            let sentence = format!("unknown command '{}'{near}", words.join(" "));
-            CliError::new(Code::NotFound, sentence)
+            let message = format!("unknown command '{}'{near}", words.join(" "));
+            CliError::new(Code::NotFound, message)
                 .next("mete help", "list all commands")
                 .next("mete help codes", "list all reason codes")
         })?;
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_a_page_and_every_page_a_code() {
+    fn codes_and_pages_match() {
         for code in Code::ALL {
             let found = PAGES.iter().any(|(known, _)| *known == code.as_str());
             assert!(found, "{code} has no page in src/cli/help.rs");
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_topic_is_told_the_nearest_one() {
+    fn unknown_topic_suggests_nearest() {
         let error = help(&["NO_CAPACTY".to_owned()], &Style::default()).expect_err("unknown");
         assert!(error.message.contains("NO_CAPACITY"), "{error}");
         let error =

@@ -233,9 +233,9 @@ pub enum Command {
 /// error message instead of "unexpected argument". No flag name starts with a digit.
 fn with_numbers(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut joined: Vec<OsString> = Vec::new();
-    let mut ours = true;
+    let mut before_separator = true;
     for word in words {
-        ours &= word != "--";
+        before_separator &= word != "--";
         let is_number = word
             .to_str()
             .and_then(|text| text.strip_prefix('-'))
@@ -244,7 +244,7 @@ fn with_numbers(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
             .last_mut()
             .filter(|flag| flag.to_str().is_some_and(is_long_flag));
         match flag {
-            Some(flag) if ours && is_number => {
+            Some(flag) if before_separator && is_number => {
                 flag.push("=");
                 flag.push(word);
             }
@@ -505,7 +505,7 @@ fn report_panics() {
         if daemon::answers_panics() {
             return;
         }
-        let place = panic
+        let location = panic
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
@@ -515,15 +515,18 @@ fn report_panics() {
             .map(|text| (*text).to_owned())
             .or_else(|| payload.downcast_ref::<String>().cloned())
             .unwrap_or_default();
-        let error = CliError::new(Code::Internal, format!("mete panicked at {place}: {text}"))
-            .fact(format!(
-                "mete {}, {}",
-                env!("CARGO_PKG_VERSION"),
-                std::env::consts::ARCH
-            ))
-            .fact("this is a bug; please report it with these lines and the command line")
-            .next("RUST_BACKTRACE=1 mete …", "rerun with a backtrace")
-            .exit(exit::FAILED);
+        let error = CliError::new(
+            Code::Internal,
+            format!("mete panicked at {location}: {text}"),
+        )
+        .fact(format!(
+            "mete {}, {}",
+            env!("CARGO_PKG_VERSION"),
+            std::env::consts::ARCH
+        ))
+        .fact("this is a bug; please report it with these lines and the command line")
+        .next("RUST_BACKTRACE=1 mete …", "rerun with a backtrace")
+        .exit(exit::FAILED);
         show_error(&error, Format::Table, Color::Auto, 0);
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             note(&std::backtrace::Backtrace::capture().to_string());
@@ -538,7 +541,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_negative_number_belongs_to_the_flag_before_it_and_never_to_the_users_command() {
+    fn negative_number_joins_its_flag() {
         let words = "mete run --memory -1GiB --yes -v --priority=-2 -3 -- head --lines -5";
         let read = with_numbers(words.split(' ').map(OsString::from));
         assert_eq!(
@@ -548,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_a_daemon_is_absolute_from_the_beginning() {
+    fn daemon_directories_are_absolute() {
         let here = std::env::current_dir().expect("a working directory");
         assert_eq!(crate::values::directory("rel/x"), Ok(here.join("rel/x")));
         assert_eq!(
@@ -573,19 +576,19 @@ mod tests {
         let Command::Agent(agent::Command::Start(start)) = command else {
             panic!("another command");
         };
-        let told = crate::config::sources::Resolved::gather(None, &Default::default(), &start);
-        let agent = told.expect("good settings").settings.agent;
+        let resolved = crate::config::sources::Resolved::gather(None, &Default::default(), &start);
+        let agent = resolved.expect("good settings").settings.agent;
         assert_eq!(agent.state_directory, here.join("s"));
         assert_eq!(agent.run_directory, Some(here.join("r")));
     }
 
     #[test]
-    fn the_definition_of_all_commands_is_sound() {
+    fn command_definitions_are_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_program_gets_json_even_for_a_command_line_that_cannot_be_parsed() {
+    fn usage_errors_respect_json_format() {
         let words = |line: &str| {
             line.split_whitespace()
                 .map(OsString::from)
@@ -620,7 +623,7 @@ mod tests {
         context:list,use,set,show,rm config:default,show,validate completion man help version";
 
     #[test]
-    fn every_command_of_the_tree_is_there_and_says_what_it_is_for() {
+    fn all_commands_have_descriptions() {
         let cli = Cli::command();
         for family in TREE.split_whitespace() {
             let (name, verbs) = family.split_once(':').unwrap_or((family, ""));

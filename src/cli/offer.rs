@@ -146,12 +146,12 @@ async fn history(client: &Client, flags: OfferHistory) -> Outcome {
         states: flags.states,
         ..Filter::default()
     };
-    let most = usize::try_from(flags.limit).unwrap_or(usize::MAX);
-    let (revision, ended) = client.cluster.some(most, Kind::EndedOffer, filter).await?;
+    let limit = usize::try_from(flags.limit).unwrap_or(usize::MAX);
+    let (revision, ended) = client.cluster.some(limit, Kind::EndedOffer, filter).await?;
     if ended.is_empty() {
         framework::require_exists(client, flags.framework.as_deref()).await?;
     }
-    over(revision, ended).print(&client.style)
+    history_listing(revision, ended).print(&client.style)
 }
 
 view! {
@@ -212,7 +212,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
 }
 
 /// Ended offers as a listing.
-pub(super) fn over(revision: u64, ended: Vec<Object>) -> Listing {
+pub(super) fn history_listing(revision: u64, ended: Vec<Object>) -> Listing {
     let offers: Vec<OfferRow> = ended.into_iter().filter_map(of).collect();
     table("OfferHistory", &offers)
         .column("ENDED", |offer| display::ago(offer.ended_ms))
@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offer_says_how_long_it_stands() {
+    fn row_shows_expiry() {
         let offer = OfferRow {
             id: "o-3-17".to_owned(),
             framework: "batch".to_owned(),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn frameworks_that_hold_offers_for_long_are_named_the_slowest_first() {
+    fn footer_lists_slowest_frameworks_first() {
         let framework = |name: &str, made, average_hold_ms| Object {
             revision: 1,
             object: Some(Content::Framework(Framework {

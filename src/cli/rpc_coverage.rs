@@ -128,7 +128,7 @@ fn calls() -> BTreeSet<String> {
 }
 
 #[test]
-fn the_protocols_that_are_told_are_those_that_are_served_to_others() {
+fn protocol_list_matches_public_services() {
     let serving = files().into_iter().filter(|file| !file.service.is_empty());
     let packages: BTreeSet<String> = serving.filter_map(|file| file.package).collect();
     // The length of `PROTOCOLS` is part of its released type, so it cannot list the access service.
@@ -138,7 +138,7 @@ fn the_protocols_that_are_told_are_those_that_are_served_to_others() {
 }
 
 #[test]
-fn every_call_for_people_is_made_by_a_command_that_parses() {
+fn every_rpc_has_a_command() {
     let reached: BTreeMap<&str, &str> = REACHED.into();
     let calls = calls();
     assert!(

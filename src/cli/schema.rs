@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_published_schema_is_this_one() {
+    fn published_schema_is_current() {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(PUBLISHED);
         if std::env::var_os("METE_WRITE_SCHEMA").is_some() {
             std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_json_and_every_reference_leads_somewhere() {
+    fn references_resolve() {
         let (text, defs) = (document(), definitions());
         for reference in text.split("\"$ref\":\"#/$defs/").skip(1) {
             let name = reference.split('"').next().expect("a name");
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn every_item_of_an_envelope_has_a_name_but_elements() {
+    fn items_have_names() {
         let defs = definitions();
         for (kind, schema) in defs.iter().filter(|(kind, _)| *kind != "ElementList") {
             if let Some(item) = schema["properties"]["items"]["items"]["$ref"].as_str() {

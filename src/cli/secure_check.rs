@@ -74,17 +74,17 @@ pub async fn run(client: &Client, flags: PrepareSecure) -> Outcome {
             return view.print(&client.style, revision, &text(client, &view));
         }
         if !waiting.is_empty() {
-            let sentence = format!("waiting for {}", waiting.join(", "));
+            let message = format!("waiting for {}", waiting.join(", "));
             if flags
                 .max_wait
                 .is_some_and(|it| started.elapsed() >= Duration::from(it))
             {
-                return Err(CliError::new(Code::TimedOut, format!("gave up {sentence}"))
+                return Err(CliError::new(Code::TimedOut, format!("gave up {message}"))
                     .next("mete admin prepare-secure", "wait again")
                     .next("mete framework set batch --revive", "let jobs start again"));
             }
             if waiting != reported {
-                note(&sentence);
+                note(&message);
             }
             if std::mem::replace(&mut reported, waiting).is_empty() {
                 note(WAIT_ADVICE);
@@ -103,11 +103,11 @@ async fn check_cluster(client: &Client) -> Outcome {
     }
     let level = mete_cli::masters::raft(client).await?.level;
     if level < ACCESS_LEVEL {
-        let sentence = format!(
+        let message = format!(
             "the cluster's feature level is {level}, but securing it needs {ACCESS_LEVEL}; \
              upgrade all masters first"
         );
-        return Err(CliError::new(Code::Unsupported, sentence));
+        return Err(CliError::new(Code::Unsupported, message));
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shell_that_may_be_named_has_a_script() {
+    fn every_shell_has_a_script() {
         let shells = Shells::builtins();
         for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
             assert!(shells.completer(shell).is_some(), "{shell}");

@@ -56,7 +56,7 @@ pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
         trace: flags.trace,
         ..Options::default()
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let mut sums = Sums::default();
     // In structured output the trace is a field of the result.
     let mut trace = Vec::new();
@@ -90,7 +90,7 @@ pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
         sums.add(report);
     }
     progress.clear();
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let failed = std::mem::take(&mut sums.failed);
     let mut figures = Figures::default();
     figures.put("seeds", count);
@@ -99,7 +99,7 @@ pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
     figures.put("seconds", decimal(seconds));
     figures.put("seeds_per_s", decimal(per_second(count, seconds)));
     figures.put("virtual_s", sums.milliseconds / 1000);
-    figures.put("happenings", sums.happenings);
+    figures.put("happenings", sums.events);
     figures.put("commands", sums.commands);
     figures.put("terms", sums.terms);
     figures.put("runs", sums.runs);
@@ -143,7 +143,7 @@ fn error(first: &Report, failed: &[Report]) -> CliError {
 #[derive(Debug, Default)]
 struct Sums {
     milliseconds: u64,
-    happenings: u64,
+    events: u64,
     commands: usize,
     terms: usize,
     runs: usize,
@@ -154,13 +154,13 @@ struct Sums {
 
 impl Sums {
     fn add(&mut self, report: Report) {
-        let facts = report.facts;
-        self.milliseconds += facts.milliseconds;
-        self.happenings += facts.happenings;
-        self.commands += facts.commands;
-        self.terms += facts.terms;
-        self.runs += facts.runs;
-        self.operations += facts.operations;
+        let stats = report.facts;
+        self.milliseconds += stats.milliseconds;
+        self.events += stats.events;
+        self.commands += stats.commands;
+        self.terms += stats.terms;
+        self.runs += stats.runs;
+        self.operations += stats.operations;
         self.last_digest = Some(report.digest);
         if !report.violations.is_empty() {
             self.failed.push(report);

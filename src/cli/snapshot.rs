@@ -75,8 +75,8 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
 async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     let target = Target::new(&flags.file, flags.force, SAVE)?;
     if target.is_stdout() && std::io::stdout().is_terminal() {
-        let sentence = "refusing to write a binary backup to a terminal";
-        return Err(CliError::new(Code::Usage, sentence)
+        let message = "refusing to write a binary backup to a terminal";
+        return Err(CliError::new(Code::Usage, message)
             .next("mete admin snapshot save FILE", "write to a file")
             .next("mete admin snapshot save - | …", "write to a pipe"));
     }
@@ -85,8 +85,8 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
     };
     let call = |channel| async move { admin(channel).save_snapshot(request).await };
     let stream = client.cluster.read(call).await?;
-    let leave = "Ctrl-C to cancel";
-    let mut progress = Progress::new(client.globals.progress, target.name(), leave);
+    let hint = "Ctrl-C to cancel";
+    let mut progress = Progress::new(client.globals.progress, target.name(), hint);
     let mut out = target.begin()?;
     let received = tokio::select! {
         received = receive(stream, client.cluster.timeout(), &mut out, &mut progress) => received,
@@ -121,8 +121,8 @@ async fn save(client: &Client, flags: SnapshotSave) -> Outcome {
 
 /// The key is not part of the state, but a restore needs it.
 async fn save_key(client: &Client, flags: &SnapshotSave, state: &Target) -> Outcome {
-    let beside = (!state.is_stdout()).then(|| backup::key_file(&flags.file));
-    let Some(file) = flags.ca_key.clone().or(beside) else {
+    let default_file = (!state.is_stdout()).then(|| backup::key_file(&flags.file));
+    let Some(file) = flags.ca_key.clone().or(default_file) else {
         note("warning: a restore also needs the cluster's CA key; save it with --ca-key FILE");
         return Ok(());
     };
@@ -176,8 +176,8 @@ view! {
 
 /// The error for a file whose download was interrupted by a signal.
 pub(super) fn interrupted(target: &Target) -> CliError {
-    let sentence = format!("interrupted; {} was not written", target.name());
-    CliError::new(Code::TimedOut, sentence).exit(exit::SIGNAL_BASE.saturating_add(2))
+    let message = format!("interrupted; {} was not written", target.name());
+    CliError::new(Code::TimedOut, message).exit(exit::SIGNAL_BASE.saturating_add(2))
 }
 
 fn lag(head: &SnapshotHead) -> String {
@@ -200,8 +200,8 @@ async fn receive(
     progress: &mut Progress,
 ) -> Outcome<(SnapshotHead, SnapshotEnd)> {
     let broken = |what: &str| {
-        let sentence = format!("the backup was damaged in transit: {what}");
-        CliError::new(Code::SnapshotDamaged, sentence)
+        let message = format!("the backup was damaged in transit: {what}");
+        CliError::new(Code::SnapshotDamaged, message)
             .next("mete admin snapshot save FILE", "try again")
     };
     let mut head = None;
@@ -209,8 +209,8 @@ async fn receive(
     loop {
         let next = tokio::time::timeout(timeout, stream.message()).await;
         let next = next.map_err(|_late| {
-            let sentence = format!("no backup data arrived for {timeout:?}");
-            CliError::new(Code::TimedOut, sentence)
+            let message = format!("no backup data arrived for {timeout:?}");
+            CliError::new(Code::TimedOut, message)
         })??;
         match next.map(|next| next.message) {
             Some(Some(Message::Head(first))) => head = Some(first),

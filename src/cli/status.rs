@@ -17,8 +17,8 @@ use mete_proto::admin::v1::GetStatusResponse;
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
-    let (status, away) = with_problems(client).await?;
-    let (text, problem) = (text(&status, &away), problem(&status));
+    let (status, unavailable) = with_problems(client).await?;
+    let (text, problem) = (text(&status, &unavailable), problem(&status));
     StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
 }
 
@@ -49,19 +49,22 @@ view! {
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.
 fn problem(status: &GetStatusResponse) -> String {
     let states = status.nodes.iter();
-    let away: Vec<String> = states
+    let unavailable: Vec<String> = states
         .filter(|(state, count)| !matches!(state.as_str(), "ready" | "gone") && **count > 0)
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
     let mut problems = status.warnings.clone();
-    if !away.is_empty() {
-        problems.push(format!("has nodes that are not ready: {}", away.join(", ")));
+    if !unavailable.is_empty() {
+        problems.push(format!(
+            "has nodes that are not ready: {}",
+            unavailable.join(", ")
+        ));
     }
     problems.join(". ")
 }
 
-/// `away` holds the name, state and time of the last state change of each unavailable node.
-fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
+/// `unavailable` holds the name, state and time of the last state change of each unavailable node.
+fn text(status: &GetStatusResponse, unavailable: &[(String, String, u64)]) -> String {
     let cluster = format!(
         "{}   mete {}   revision {}",
         status.cluster_id, status.version, status.revision
@@ -90,7 +93,7 @@ fn text(status: &GetStatusResponse, away: &[(String, String, u64)]) -> String {
     );
     lines.push(("tasks", counts(&status.tasks)));
     lines.extend([("waiting", waiting), ("frameworks", frameworks)]);
-    for (index, (name, state, since)) in away.iter().take(MAX_NAMED_NODES).enumerate() {
+    for (index, (name, state, since)) in unavailable.iter().take(MAX_NAMED_NODES).enumerate() {
         let ago = display::ago(*since);
         let text = format!("node {name} is {state} for {ago}   mete why node {name}");
         lines.push((if index == 0 { "look at" } else { " " }, text));
@@ -173,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screen_has_one_line_for_each_kind_and_names_nodes_that_are_away() {
+    fn lists_resources_and_unavailable_nodes() {
         let status = GetStatusResponse {
             revision: 88_213,
             version: "0.1.0".to_owned(),

@@ -124,18 +124,18 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Kill(flags) => kill(client, flags).await.map(done),
         Command::Logs(flags) => follow(client, flags).await.map(done),
         Command::Exec(flags) => {
-            let place = place(client, &flags.task)
+            let source = source(client, &flags.task)
                 .await
                 .map_err(CliError::with_mete_exit_code)?;
-            sessions::exec::exec(client, &place, flags.beside, flags.command).await
+            sessions::exec::exec(client, &source, flags.options, flags.command).await
         }
         Command::Attach(flags) => {
-            let place = place(client, &flags.task).await?;
-            sessions::attach::attach(client, &place, &flags).await
+            let source = source(client, &flags.task).await?;
+            sessions::attach::attach(client, &source, &flags).await
         }
         Command::PortForward(flags) => {
-            let place = place(client, &flags.task).await?;
-            sessions::forward::forward(client, &place, &flags.ports).await
+            let source = source(client, &flags.task).await?;
+            sessions::forward::forward(client, &source, &flags.ports).await
         }
         Command::Cp(flags) => sessions::copy::copy(client, flags).await.map(done),
     }
@@ -145,16 +145,16 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
 ///
 /// # Errors
 /// `NOT_FOUND`, `ALREADY_TERMINAL`, or as [`Source::new`].
-pub async fn place(client: &Client, name: &str) -> Outcome<Source> {
+pub async fn source(client: &Client, name: &str) -> Outcome<Source> {
     let task = target(client, name).await?;
     let label = run_name(&task);
     if task.ended_ms != 0 {
         let phase = display::phase(task.phase());
-        let sentence = format!(
+        let message = format!(
             "{label} has ended: {phase} {} ago",
             display::ago(task.ended_ms)
         );
-        return Err(CliError::new(Code::AlreadyTerminal, sentence)
+        return Err(CliError::new(Code::AlreadyTerminal, message)
             .next(format!("mete task logs {label}"), "show its output"));
     }
     Source::new(&label, Some(&reference(&task)), &task.node_address)
@@ -413,8 +413,8 @@ async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
     let tasks: Vec<Task> = found.into_iter().filter_map(of).collect();
     if tasks.is_empty() {
         framework::require_exists(client, flags.framework.as_deref()).await?;
-        let sentence = format!("no live task has the labels {labels}");
-        return Err(CliError::new(Code::NotFound, sentence));
+        let message = format!("no live task has the labels {labels}");
+        return Err(CliError::new(Code::NotFound, message));
     }
     let some: Vec<String> = tasks.iter().take(5).map(run_name).collect();
     let more = if tasks.len() > some.len() {
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_row_says_where_it_is_and_how_it_ended() {
+    fn row_shows_node_and_exit() {
         let object = Object {
             revision: 1,
             object: Some(Content::Task(task())),
@@ -496,12 +496,12 @@ hello-1/0#2  batch      batch  n1    failed  1    64 MiB  -        -    7     EX
     }
 
     #[test]
-    fn enum_values_are_upper_case_and_unknown_times_null() {
-        let facts = view::to_json(&TaskView::new(&task()));
-        assert_eq!(facts["phase"], "FAILED");
-        assert_eq!(facts["exit_code"], 7);
-        assert_eq!(facts["exit_signal"], Value::Null);
-        assert_eq!(facts["ended"], Value::Null);
-        assert_eq!(facts["usage"]["cpu_ms"], Value::Null);
+    fn json_uses_upper_case_and_null() {
+        let json = view::to_json(&TaskView::new(&task()));
+        assert_eq!(json["phase"], "FAILED");
+        assert_eq!(json["exit_code"], 7);
+        assert_eq!(json["exit_signal"], Value::Null);
+        assert_eq!(json["ended"], Value::Null);
+        assert_eq!(json["usage"]["cpu_ms"], Value::Null);
     }
 }

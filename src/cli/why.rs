@@ -65,7 +65,7 @@ pub async fn run(client: &Client, why: Why) -> Outcome {
 }
 
 /// The explanation as text, for `mete top`.
-pub async fn told(client: &Client, why: &Why) -> Outcome<String> {
+pub async fn explanation(client: &Client, why: &Why) -> Outcome<String> {
     Ok(text(
         &answered(client, why.subject, &why.name, why.nodes).await?,
         why.nodes,
@@ -88,12 +88,12 @@ const PROBLEM_STATES: [&str; 10] = [
 
 fn problem(answer: &ExplainResponse) -> String {
     let first = answer.reasons.first();
-    let said = first.map_or_else(String::new, |first| {
+    let reason = first.map_or_else(String::new, |first| {
         format!(": {} {}", first.code, first.detail)
     });
     let is_unknown = first.is_some_and(|first| first.code == Code::NodeUnreachable.as_str());
     if PROBLEM_STATES.contains(&answer.state.as_str()) || is_unknown {
-        format!("is {}{said}", answer.state.replace('_', " "))
+        format!("is {}{reason}", answer.state.replace('_', " "))
     } else {
         String::new()
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dominant_reason_stands_first_with_its_arithmetic() {
+    fn dominant_reason_comes_first() {
         let text = text(&answer(), true);
         let at = |part: &str| {
             text.find(part)
@@ -254,16 +254,16 @@ mod tests {
     }
 
     #[test]
-    fn elements_that_the_throttle_holds_back_are_told() {
+    fn explains_throttled_elements() {
         let row = |pending, running, throttle| JobRow {
             pending,
             running,
             throttle,
             ..JobRow::default()
         };
-        let told = held_back(&row(8, 2, 2)).expect("a reason");
-        assert_eq!(told.code, "THROTTLED");
-        assert_eq!(told.detail, "8 wait: at most 2 run at a time");
+        let explanation = held_back(&row(8, 2, 2)).expect("a reason");
+        assert_eq!(explanation.code, "THROTTLED");
+        assert_eq!(explanation.detail, "8 wait: at most 2 run at a time");
         assert_eq!(held_back(&row(8, 2, 0)), None, "no throttle");
         assert_eq!(held_back(&row(0, 2, 2)), None, "it runs");
         assert_eq!(
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_carry_the_same_numbers() {
+    fn json_includes_amounts() {
         let item = view::to_json(&WhyView::new(&answer(), "train"));
         assert_eq!(item["reasons"][0]["amounts"][0]["short_by"], 6000);
     }

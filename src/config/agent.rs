@@ -167,9 +167,9 @@ impl Agent {
 
     /// Builds the shared counters, or returns the invalid key and its error.
     fn counters(&self) -> Result<Counters, (&'static str, String)> {
-        let mut there: BTreeMap<&CountedName, u64> = BTreeMap::new();
+        let mut capacities: BTreeMap<&CountedName, u64> = BTreeMap::new();
         for (counter, amount) in &self.device_counters {
-            if there.insert(counter, *amount).is_some() {
+            if capacities.insert(counter, *amount).is_some() {
                 let fault = format!("counter '{}' is listed twice", counter.as_str());
                 return Err(("devices.counters", fault));
             }
@@ -179,7 +179,7 @@ impl Agent {
             let bad = |fault: String| ("devices.draws", fault);
             let name = counter.as_str();
             self.named(id).map_err(bad)?;
-            match there.get(counter) {
+            match capacities.get(counter) {
                 None => return Err(bad(format!("'{name}' is not listed in devices.counters"))),
                 Some(has) if has < amount => {
                     let fault = format!(
@@ -195,13 +195,13 @@ impl Agent {
                 return Err(bad(fault));
             }
         }
-        let there: Counts = there
+        let capacities: Counts = capacities
             .into_iter()
             .map(|(name, has)| (name.clone(), has))
             .collect();
         let draws = draws.into_iter();
         let draws = draws.map(|(id, draw)| (id, draw.into_iter().collect()));
-        Ok(Counters::of_total(there, draws.collect()))
+        Ok(Counters::of_total(capacities, draws.collect()))
     }
 
     fn devices(&self) -> Outcome<Vec<Device>> {
@@ -213,8 +213,8 @@ impl Agent {
                 .skip(at + 1)
                 .any(|(_, other)| other == id)
             {
-                let sentence = format!("device id '{id}' is listed twice; ids must be unique");
-                return Err(CliError::new(Code::Usage, sentence));
+                let message = format!("device id '{id}' is listed twice; ids must be unique");
+                return Err(CliError::new(Code::Usage, message));
             }
         }
         let devices = self.devices.iter().map(|(class, id)| {

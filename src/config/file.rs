@@ -31,9 +31,9 @@ pub fn read<S: Daemon>(text: &str, settings: &mut S) -> (Lines, Vec<String>) {
 /// Returns all errors in a file, including conflicts between individually valid settings.
 pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
     let mut settings = S::default();
-    let (lines, wrong) = read(text, &mut settings);
-    if !wrong.is_empty() {
-        return wrong;
+    let (lines, errors) = read(text, &mut settings);
+    if !errors.is_empty() {
+        return errors;
     }
     let refused = settings.listens().and_then(|(listen, insecure)| {
         let refused = listener_at(listen, insecure || settings.credentials(&[]).is_some()).err()?;
@@ -43,11 +43,11 @@ pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
         ))
     });
     let faults = settings.faults().into_iter().chain(refused);
-    let said = faults.map(|(key, fault)| match lines.get(key) {
+    let messages = faults.map(|(key, fault)| match lines.get(key) {
         Some(line) => format!("line {line}: {key}: {fault}"),
         None => format!("{key}: {fault}"),
     });
-    said.collect()
+    messages.collect()
 }
 
 struct Reader<'a, S> {
@@ -66,10 +66,10 @@ impl<S: Daemon> Reader<'_, S> {
             let key = format!("{above}{}", name.get_ref());
             let below = format!("{key}.");
             let known = self.known.iter().position(|setting| setting.key == key);
-            if let Some(setting) = known.and_then(|place| self.known.get(place)) {
-                let taken = given(setting.form, value.get_ref())
+            if let Some(setting) = known.and_then(|index| self.known.get(index)) {
+                let result = given(setting.form, value.get_ref())
                     .and_then(|given| setting.take(self.settings, &given));
-                match taken {
+                match result {
                     Ok(()) => drop(self.lines.insert(setting.key, line_of(self.text, at))),
                     Err(fault) => self.mistakes.say(at, format!("{key}: {fault}")),
                 }

@@ -90,13 +90,15 @@ impl<S: Daemon> clap::Args for Flags<S> {
         let arguments = settings
             .iter()
             .filter_map(|setting| argument(setting, &mut defaults));
-        let usual = format!("/etc/mete/{}.toml", S::NAME);
+        let default_path = format!("/etc/mete/{}.toml", S::NAME);
         let file = Arg::new(FILE)
             .long(FILE)
             .value_name("FILE")
             .value_hint(ValueHint::FilePath)
             .value_parser(values::directory)
-            .help(format!("Read settings from this file instead of {usual}"));
+            .help(format!(
+                "Read settings from this file instead of {default_path}"
+            ));
         command.args(arguments).arg(file)
     }
 

@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_reads_the_same() {
+    fn values_round_trip() {
         for ms in [0, 20, 1500, 90_000, 3_600_000, 7 * 86_400_000] {
             assert_eq!((TIME.read)(&(TIME.show)(&Span(ms))), Ok(Span(ms)));
         }

@@ -59,7 +59,7 @@ pub struct Kube {
     pub insecure: bool,
     /// Its name.
     pub name: String,
-    /// Who runs the pods.
+    /// Whether kubelets or virtual nodes run the pods.
     pub mode: Mode,
     /// The scheduler that calls the extender, if not the mode's default.
     pub scheduler: Option<String>,
@@ -83,7 +83,7 @@ pub struct Kube {
     pub cordon_grace: Duration,
     /// Unsafe sysctls that pods on virtual nodes may set.
     pub allowed_sysctls: Vec<String>,
-    /// The most pods on one node.
+    /// The maximum number of pods on one node.
     pub pods: u32,
     /// DNS servers for pods.
     pub dns: Vec<String>,
@@ -433,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refuses_namespaces_that_the_admission_policy_cannot_hold() {
+    fn rejects_invalid_namespaces() {
         let is_valid = |name: &str| {
             let namespaces = [(name.to_owned(), "web".to_owned())].into();
             Kube {

@@ -176,11 +176,11 @@ impl<S: 'static> Setting<S> {
         at: fn(&mut S) -> &mut T,
     ) -> Self {
         let ends = ((kind.show)(range.start()), (kind.show)(range.end()));
-        let (least, most) = ends.clone();
+        let (min, max) = ends.clone();
         let take = move |settings: &mut S, given: &[String]| {
             let value = (kind.read)(single(given)?)?;
             if !range.contains(&value) {
-                return Err(format!("must be between {least} and {most}"));
+                return Err(format!("must be between {min} and {max}"));
             }
             *at(settings) = value;
             Ok(())
@@ -214,7 +214,7 @@ impl<S: 'static> Setting<S> {
         };
         let show = move |settings: &mut S| at(settings).as_ref().map(|it| vec![(kind.show)(it)]);
         let setting = Self::of(key, about, Form::One, Arc::new(take), Arc::new(show));
-        setting.such_as(&[example])
+        setting.with_example(&[example])
     }
 
     /// A list.
@@ -235,7 +235,7 @@ impl<S: 'static> Setting<S> {
             (!shown.is_empty()).then_some(shown)
         };
         let setting = Self::of(key, about, Form::Many, Arc::new(take), Arc::new(show));
-        setting.such_as(example)
+        setting.with_example(example)
     }
 
     /// Names with values.
@@ -258,7 +258,7 @@ impl<S: 'static> Setting<S> {
             (!shown.is_empty()).then_some(shown)
         };
         let setting = Self::of(key, about, Form::Pairs, Arc::new(take), Arc::new(show));
-        setting.such_as(example)
+        setting.with_example(example)
     }
 
     /// Adds a command-line flag.
@@ -275,7 +275,7 @@ impl<S: 'static> Setting<S> {
         Self { cli_form, ..self }
     }
 
-    fn such_as(self, example: &[&str]) -> Self {
+    fn with_example(self, example: &[&str]) -> Self {
         let example = example.iter().map(ToString::to_string).collect();
         Self { example, ..self }
     }
@@ -371,8 +371,8 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
         .fact("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
     })?;
     if !insecure && !address.ip().is_loopback() {
-        let sentence = format!("{address} is not loopback, and connections are not encrypted");
-        return Err(CliError::new(Code::NotLoopback, sentence)
+        let message = format!("{address} is not loopback, and connections are not encrypted");
+        return Err(CliError::new(Code::NotLoopback, message)
             .next(
                 format!("--listen 127.0.0.1:{}", address.port()),
                 "listen on this machine only",

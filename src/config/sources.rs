@@ -81,9 +81,9 @@ impl<S: Daemon> Resolved<S> {
         for setting in S::settings() {
             let variable = setting.variable();
             if let Some(text) = variables.get(&variable) {
-                let taken = split_variable(&setting, text)
+                let result = split_variable(&setting, text)
                     .and_then(|given| setting.take(&mut resolved.settings, &given));
-                match taken {
+                match result {
                     Ok(()) => drop(
                         resolved
                             .origins
@@ -105,12 +105,12 @@ impl<S: Daemon> Resolved<S> {
             }
         }
         if errors.is_empty() {
-            let place = |key: &str| match resolved.origins.get(key) {
+            let location = |key: &str| match resolved.origins.get(key) {
                 Some(origin) => format!(" ({origin})"),
                 None => String::new(),
             };
             let faults = resolved.settings.faults().into_iter();
-            errors.extend(faults.map(|(key, fault)| format!("{key}: {fault}{}", place(key))));
+            errors.extend(faults.map(|(key, fault)| format!("{key}: {fault}{}", location(key))));
         }
         if errors.is_empty() {
             Ok(resolved)
@@ -161,10 +161,10 @@ fn unknown_variables(variables: &BTreeMap<String, String>, known: &[String]) -> 
 
 /// The file to read: the one that is named, else the usual one if it is there.
 fn file_of<S: Daemon>(named: Option<&PathBuf>) -> Outcome<Option<(PathBuf, String)>> {
-    let usual = Path::new(DIRECTORY).join(format!("{}.toml", S::NAME));
+    let default_path = Path::new(DIRECTORY).join(format!("{}.toml", S::NAME));
     let path = match named {
         Some(path) => path.clone(),
-        None if usual.exists() => usual,
+        None if default_path.exists() => default_path,
         None => return Ok(None),
     };
     let text = text_file::read(&path, "settings file").map_err(|error| {

@@ -13,7 +13,7 @@ use super::sources::{Origin, Resolved};
 use super::{DAEMONS, Daemon, Form, Setting, file};
 
 /// The default file with its keys uncommented; keys without a default only if `also_unset`.
-fn taken_in<S: Daemon>(also_unset: bool) -> String {
+fn uncommented<S: Daemon>(also_unset: bool) -> String {
     let mut defaults = S::default();
     let settings = S::settings();
     let printed = file::default::<S>();
@@ -41,7 +41,7 @@ fn taken_in<S: Daemon>(also_unset: bool) -> String {
 /// Another value than the default.
 fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
     let now = setting.shown(&mut S::default());
-    let (least, most) = setting.range.clone().unwrap_or_default();
+    let (min, max) = setting.range.clone().unwrap_or_default();
     let one = |text: &str| vec![text.to_owned()];
     match (&now, setting.form) {
         (Some(now), Form::Switch) => one(if now.concat() == "true" {
@@ -50,7 +50,7 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
             "true"
         }),
         (Some(now), _) if setting.range.is_some() => {
-            one(if now.concat() == least { &most } else { &least })
+            one(if now.concat() == min { &max } else { &min })
         }
         (Some(now), Form::One) if now.concat().parse::<std::net::SocketAddr>().is_ok() => {
             one("127.0.0.1:1")
@@ -91,17 +91,17 @@ fn line_of<S: Daemon>(setting: &Setting<S>, value: &[String]) -> String {
     }
 }
 
-fn holds<S: Daemon>() {
+fn check_round_trip<S: Daemon>() {
     let defaults = format!("{:?}", S::default());
-    for text in [file::default::<S>(), taken_in::<S>(false)] {
+    for text in [file::default::<S>(), uncommented::<S>(false)] {
         let mut read = S::default();
-        let (_, wrong) = file::read(&text, &mut read);
-        assert_eq!(wrong, Vec::<String>::new(), "{text}");
+        let (_, errors) = file::read(&text, &mut read);
+        assert_eq!(errors, Vec::<String>::new(), "{text}");
         assert_eq!(format!("{read:?}"), defaults, "{text}");
     }
-    let all = taken_in::<S>(true);
-    let (lines, wrong) = file::read(&all, &mut S::default());
-    assert_eq!(wrong, Vec::<String>::new(), "{all}");
+    let all = uncommented::<S>(true);
+    let (lines, errors) = file::read(&all, &mut S::default());
+    assert_eq!(errors, Vec::<String>::new(), "{all}");
     assert_eq!(
         lines.len(),
         S::settings().len(),
@@ -112,23 +112,23 @@ fn holds<S: Daemon>() {
         let key = setting.key;
         let value = other(&setting);
         let mut read = S::default();
-        let (lines, wrong) = file::read(&line_of(&setting, &value), &mut read);
-        assert_eq!((lines.len(), wrong), (1, Vec::new()), "{key}");
+        let (lines, errors) = file::read(&line_of(&setting, &value), &mut read);
+        assert_eq!((lines.len(), errors), (1, Vec::new()), "{key}");
         assert_ne!(format!("{read:?}"), defaults, "{key} changes nothing");
         assert_eq!(setting.shown(&mut read), Some(value), "{key}");
     }
 }
 
 #[test]
-fn the_printed_file_of_a_daemon_means_its_defaults_and_every_key_of_it_is_read() {
-    holds::<Master>();
-    holds::<Agent>();
-    holds::<Batch>();
-    holds::<Service>();
+fn default_files_round_trip() {
+    check_round_trip::<Master>();
+    check_round_trip::<Agent>();
+    check_round_trip::<Batch>();
+    check_round_trip::<Service>();
 }
 
 #[test]
-fn no_setting_has_a_variable_that_means_something_else_already() {
+fn variables_do_not_collide() {
     // Variables that are set for tasks, or that this binary reads for other purposes.
     let others = [
         "RUN",
@@ -171,21 +171,21 @@ fn gather(
     let flags = <Flags<Master> as clap::FromArgMatches>::from_arg_matches(&matches);
     let path = Path::new("m.toml");
     Resolved::gather(Some((path, file)), &variables, &flags.expect("flags"))
-        .map_err(|wrong| wrong.join("\n"))
+        .map_err(|errors| errors.join("\n"))
 }
 
 #[test]
-fn a_flag_goes_before_the_environment_the_environment_before_the_file() {
+fn flags_override_environment_and_file() {
     let file = "listen = \"127.0.0.1:1\"\nadvertise = \"a:1\"\n[raft]\nheartbeat_ticks = 4\n";
     let variables = [
         ("METE_LISTEN", "127.0.0.1:2"),
         ("METE_RAFT__HEARTBEAT_TICKS", "3"),
     ];
-    let mut told = gather(file, &variables, &["--listen", "127.0.0.1:3"]).expect("good");
-    assert_eq!(told.settings.listen, "127.0.0.1:3");
-    assert_eq!(told.settings.config().advertise, "a:1");
-    assert_eq!(told.settings.config().replica.timers.heartbeat_ticks, 3);
-    let origins = std::mem::take(&mut told.origins);
+    let mut resolved = gather(file, &variables, &["--listen", "127.0.0.1:3"]).expect("good");
+    assert_eq!(resolved.settings.listen, "127.0.0.1:3");
+    assert_eq!(resolved.settings.config().advertise, "a:1");
+    assert_eq!(resolved.settings.config().replica.timers.heartbeat_ticks, 3);
+    let origins = std::mem::take(&mut resolved.origins);
     let origins: Vec<String> = origins.values().map(Origin::to_string).collect();
     assert_eq!(
         origins,
@@ -198,25 +198,25 @@ fn a_flag_goes_before_the_environment_the_environment_before_the_file() {
 }
 
 #[test]
-fn all_mistakes_are_told_at_once_each_with_its_place_and_what_is_permitted() {
+fn reports_all_errors_with_origins() {
     let file = "listne = \"x\"\n[offers]\nlifetime = \"31s\"\n[raft]\ntick = [1]\n\
                 [history]\nage = \"1d\"\n";
-    let wrong = gather(file, &[("METE_CALLS__QUEUE", "0")], &[]).expect_err("wrong");
-    let lines: Vec<&str> = wrong.lines().collect();
-    for (place, said) in [
+    let errors = gather(file, &[("METE_CALLS__QUEUE", "0")], &[]).expect_err("wrong");
+    let lines: Vec<&str> = errors.lines().collect();
+    for (origin, expected) in [
         ("m.toml, line 1", "did you mean 'listen'?"),
         ("m.toml, line 3", "between 1s and 30s"),
         ("m.toml, line 5", "one value"),
         ("m.toml, line 7", "7d on every master"),
         ("METE_CALLS__QUEUE", "between 1 and 1048576"),
     ] {
-        let found = lines.iter().find(|line| line.starts_with(place));
+        let found = lines.iter().find(|line| line.starts_with(origin));
         assert!(
-            found.is_some_and(|line| line.contains(said)),
-            "{place}: {wrong}"
+            found.is_some_and(|line| line.contains(expected)),
+            "{origin}: {errors}"
         );
     }
-    assert_eq!(lines.len(), 5, "{wrong}");
+    assert_eq!(lines.len(), 5, "{errors}");
 }
 
 /// All mistakes of a file, as `mete config validate` finds them.
@@ -300,12 +300,12 @@ const REFUSED: [(&str, &str, &str); 14] = [
 ];
 
 #[test]
-fn a_file_is_held_against_all_that_a_start_refuses() {
-    for (daemon, file, said) in REFUSED {
-        let wrong = mistakes(daemon, file);
+fn validation_matches_startup() {
+    for (daemon, file, expected) in REFUSED {
+        let errors = mistakes(daemon, file);
         assert!(
-            matches!(&wrong[..], [only] if only.contains(said)),
-            "{said}: {wrong:?}"
+            matches!(&errors[..], [only] if only.contains(expected)),
+            "{expected}: {errors:?}"
         );
     }
     let open = "listen = \"0.0.0.0:1\"\ninsecure = true\n";
@@ -313,16 +313,16 @@ fn a_file_is_held_against_all_that_a_start_refuses() {
 }
 
 #[test]
-fn settings_that_do_not_go_together_are_refused_with_the_place_of_one() {
+fn conflicts_name_their_origin() {
     let file = "[liveness]\nsilence = \"2s\"\n";
-    let wrong = gather(file, &[], &[]).expect_err("a beacon comes every 3 s");
-    assert!(wrong.contains("liveness.silence"), "{wrong}");
-    assert!(wrong.contains("m.toml, line 2"), "{wrong}");
-    let wrong = gather("[raft]\nheartbeat_ticks = 20\n", &[], &[]).expect_err("too slow");
-    assert!(wrong.contains("raft.heartbeat_ticks"), "{wrong}");
-    let wrong = mistakes("master", file);
+    let errors = gather(file, &[], &[]).expect_err("a beacon comes every 3 s");
+    assert!(errors.contains("liveness.silence"), "{errors}");
+    assert!(errors.contains("m.toml, line 2"), "{errors}");
+    let errors = gather("[raft]\nheartbeat_ticks = 20\n", &[], &[]).expect_err("too slow");
+    assert!(errors.contains("raft.heartbeat_ticks"), "{errors}");
+    let errors = mistakes("master", file);
     assert!(
-        wrong[0].starts_with("line 2: liveness.silence"),
-        "{wrong:?}"
+        errors[0].starts_with("line 2: liveness.silence"),
+        "{errors:?}"
     );
 }

@@ -31,7 +31,7 @@ pub async fn start(settings: &Agent) -> Outcome {
     config.variables = variables(&config.masters);
     let changes = watch::Sender::new(AgentState::default());
     let mut linked = changes.subscribe();
-    let telling = async move {
+    let announcing = async move {
         if let Ok(state) = linked.wait_for(|state| state.linked).await {
             let id = state
                 .agent
@@ -46,7 +46,7 @@ pub async fn start(settings: &Agent) -> Outcome {
             result = mete_agent::host::run(config, Some(listener), changes, stop_signal()) => {
                 result.map_err(|error| from_start(&error))
             }
-            () = telling => Ok(()),
+            () = announcing => Ok(()),
         }
     });
     if is_open && rustix::process::geteuid().is_root() {

@@ -252,26 +252,26 @@ fn authority(backup: &Backup, flags: &SnapshotRestore) -> Outcome<Option<Authori
 /// the same agents.
 async fn check_old_cluster_is_down(backup: &Backup, old: Uuid) -> Outcome {
     let old = old.to_string();
-    let mut asking = tokio::task::JoinSet::new();
+    let mut probes = tokio::task::JoinSet::new();
     for master in backup.state.masters() {
         let (node, address) = (master.node, master.address.clone());
-        asking.spawn(async move {
+        probes.spawn(async move {
             let cluster = Cluster::new(vec![address.clone()], PROBE_TIMEOUT);
             // No answer, or one from another service, is the expected case.
             let answer = cluster.raft().await.ok()?;
             Some((node, address, answer.cluster_id))
         });
     }
-    while let Some(asked) = asking.join_next().await {
-        let Ok(Some((node, address, cluster))) = asked else {
+    while let Some(result) = probes.join_next().await {
+        let Ok(Some((node, address, cluster))) = result else {
             continue;
         };
         if cluster == old {
-            let sentence = format!(
+            let message = format!(
                 "m{node} of cluster {old} still answers at {address}: a restored cluster would \
                  compete with it for the same agents"
             );
-            return Err(CliError::new(Code::InUse, sentence)
+            return Err(CliError::new(Code::InUse, message)
                 .fact("if only one of several masters is lost, replace it instead of restoring")
                 .next(
                     "mete master init --join HOST:PORT --advertise HOST:PORT --replaces mN …",

@@ -37,12 +37,12 @@ const MAX_CLOCK_SKEW: Span = Span(500);
 /// # Errors
 /// Bad settings, or stdout cannot be written.
 pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outcome<u8> {
-    let told = match load(flags, globals) {
+    let resolved = match load(flags, globals) {
         // A missing master address is reported as a failed check.
         Err(error) if error.is(Code::NoContext) => load_local(flags)?,
-        told => told?,
+        resolved => resolved?,
     };
-    let settings = told.settings;
+    let settings = resolved.settings;
     let agent = settings.config()?;
     let host = host::run(&agent);
     let mut checks: Vec<Check> = host.rows.into_iter().map(of_host).collect();
@@ -60,12 +60,12 @@ pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outc
     checks.extend(masters(&agent.masters).await);
     if let Some(node) = host.node {
         if host.is_running && holder.is_none() {
-            let fact = "not checked: no leader answers, or these credentials may not read nodes"
+            let detail = "not checked: no leader answers, or these credentials may not read nodes"
                 .to_owned();
             checks.push(Check::new(
                 "registration",
                 Found::Warn,
-                fact,
+                detail,
                 format!("mete why node {node}"),
             ));
         }
@@ -98,10 +98,10 @@ async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
         .filter(|_| settings.advertise.is_none())
         .map_or(&settings.listen, |it| &it.node_address);
     if address.ends_with(":0") {
-        let fact = "not checked: the running agent's port is unknown".to_owned();
-        return Check::new(name, Found::Warn, fact, "give its address with --listen");
+        let detail = "not checked: the running agent's port is unknown".to_owned();
+        return Check::new(name, Found::Warn, detail, "give its address with --listen");
     }
-    let asked = async {
+    let response = async {
         let channel = mete_client::dialer().dial_node(address).await;
         let mut health = HealthClient::new(channel.map_err(|error| root_cause(&error))?);
         health
@@ -109,7 +109,7 @@ async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
             .await
             .map_err(|status| status.message().to_owned())
     };
-    match timeout(ANSWER_TIMEOUT, asked)
+    match timeout(ANSWER_TIMEOUT, response)
         .await
         .unwrap_or_else(|_| Err("timed out".to_owned()))
     {
@@ -120,11 +120,11 @@ async fn running_api(settings: &Agent, node: Option<&Node>) -> Check {
             "",
         ),
         Err(why) => {
-            let fact = format!("the running agent does not answer at {address}: {why}");
+            let detail = format!("the running agent does not answer at {address}: {why}");
             Check::new(
                 name,
                 Found::Fail,
-                fact,
+                detail,
                 "see its log, and restart it if it hangs",
             )
         }
@@ -157,14 +157,14 @@ async fn address_row(name: &str, bound: SocketAddr, settings: &Agent) -> Check {
     )
     .await;
     if let Some(master) = &published.remote_master {
-        let (fact, fix) = super::only_local(bound, master);
-        return Check::new(name, Found::Warn, fact, fix);
+        let (detail, fix) = super::only_local(bound, master);
+        return Check::new(name, Found::Warn, detail, fix);
     }
-    let mut fact = format!("{} is free", settings.listen);
+    let mut detail = format!("{} is free", settings.listen);
     if published.address != bound.to_string() {
-        fact += &format!("; the agent would advertise {}", published.address);
+        detail += &format!("; the agent would advertise {}", published.address);
     }
-    Check::new(name, Found::Ok, fact, "")
+    Check::new(name, Found::Ok, detail, "")
 }
 
 /// A master's answer, and how far its clock is ahead of the local one, in milliseconds.
@@ -193,8 +193,8 @@ fn clock() -> i64 {
     })
 }
 
-async fn ask(address: String) -> Result<Answer, Failure> {
-    let asked = async {
+async fn query(address: String) -> Result<Answer, Failure> {
+    let response = async {
         let channel = connect(&address).await.map_err(|error| Failure {
             message: root_cause(&error),
             lacks_credentials: matches!(
@@ -203,7 +203,7 @@ async fn ask(address: String) -> Result<Answer, Failure> {
             ),
         })?;
         let mut admin = admin(channel);
-        let (before, begun) = (clock(), Instant::now());
+        let (before, started) = (clock(), Instant::now());
         let raft = admin.get_raft(GetRaftRequest {}).await;
         let raft = raft
             .map_err(|status| Failure {
@@ -211,37 +211,37 @@ async fn ask(address: String) -> Result<Answer, Failure> {
                 lacks_credentials: cause_of(&status) == Some(ErrorCause::NoCredentials),
             })?
             .into_inner();
-        let (after, took) = (clock(), begun.elapsed());
+        let (after, took) = (clock(), started.elapsed());
         // Assume that the master read its clock halfway through the round trip.
-        let here = before.saturating_add(after.saturating_sub(before) / 2);
-        let there = i64::try_from(raft.clock_ms).unwrap_or(i64::MAX);
-        let ahead = there.saturating_sub(here);
+        let local = before.saturating_add(after.saturating_sub(before) / 2);
+        let remote = i64::try_from(raft.clock_ms).unwrap_or(i64::MAX);
+        let ahead = remote.saturating_sub(local);
         Ok(Answer { raft, took, ahead })
     };
     let late = |_late| Failure {
         message: format!("no answer within {ANSWER_TIMEOUT:?}"),
         lacks_credentials: false,
     };
-    timeout(ANSWER_TIMEOUT, asked).await.map_err(late)?
+    timeout(ANSWER_TIMEOUT, response).await.map_err(late)?
 }
 
 /// One row for each master, and one for the clock.
 async fn masters(addresses: &[String]) -> Vec<Check> {
     if addresses.is_empty() {
         let fix = "--master HOST:PORT, or masters in /etc/mete/agent.toml";
-        let fact = "no master is configured, so an agent would not start".to_owned();
-        return vec![Check::new("masters", Found::Fail, fact, fix)];
+        let detail = "no master is configured, so an agent would not start".to_owned();
+        return vec![Check::new("masters", Found::Fail, detail, fix)];
     }
-    let mut asking = JoinSet::new();
-    for (place, address) in addresses.iter().enumerate() {
+    let mut queries = JoinSet::new();
+    for (index, address) in addresses.iter().enumerate() {
         let address = address.clone();
-        asking.spawn(async move { (place, ask(address).await) });
+        queries.spawn(async move { (index, query(address).await) });
     }
-    let mut answers = asking.join_all().await;
-    answers.sort_by_key(|(place, _)| *place);
+    let mut answers = queries.join_all().await;
+    answers.sort_by_key(|(index, _)| *index);
     let reached = answers.iter().any(|(_, answer)| answer.is_ok());
-    let told = addresses.iter().zip(&answers);
-    let mut rows: Vec<Check> = told
+    let resolved = addresses.iter().zip(&answers);
+    let mut rows: Vec<Check> = resolved
         .map(|(address, (_, answer))| master(address, answer, reached))
         .collect();
     let answers: Vec<Answer> = answers.into_iter().filter_map(|(_, it)| it.ok()).collect();
@@ -255,17 +255,17 @@ fn master(address: &str, answer: &Result<Answer, Failure>, reached: bool) -> Che
         Ok(answer) => {
             let (raft, took) = (&answer.raft, answer.took);
             let own = raft.answered_by;
-            let standing = match raft.leader {
+            let role = match raft.leader {
                 0 => {
-                    let fact = format!("m{own} answers, but there is no leader");
+                    let detail = format!("m{own} answers, but there is no leader");
                     let fix = "check that a majority of masters is running: mete admin raft status";
-                    return Check::new(name, Found::Warn, fact, fix);
+                    return Check::new(name, Found::Warn, detail, fix);
                 }
                 leader if leader == own => "leads".to_owned(),
                 leader => format!("follows m{leader}"),
             };
-            let fact = format!("m{own} {standing}, answers within {took:.1?}");
-            Check::new(name, Found::Ok, fact, "")
+            let detail = format!("m{own} {role}, answers within {took:.1?}");
+            Check::new(name, Found::Ok, detail, "")
         }
         Err(failure) => {
             // One reachable master is enough to discover the others.
@@ -293,39 +293,39 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
             Some(_) | None => Some(None),
         },
         Err(error) if error.is(Code::NotFound) || error.is(Code::Ambiguous) => Some(None),
-        Err(_not_told) => None,
+        Err(_unknown) => None,
     }
 }
 
 /// The leader's view of a running agent.
 fn registration_row(name: &str, node: Option<Node>) -> Check {
-    let row = |found, fact: String, fix: &str| Check::new("registration", found, fact, fix);
+    let row = |found, fact: String, fix: &str| Check::new("registration", found, detail, fix);
     let is_connected = |it: &Node| {
         it.connected
             .unwrap_or(!["unreachable", "gone"].contains(&it.state.as_str()))
     };
     let Some(node) = node.filter(is_connected) else {
-        let fact = format!("the agent is running, but is not connected to the leader as {name}");
+        let detail = format!("the agent is running, but is not connected to the leader as {name}");
         return row(
             Found::Fail,
-            fact,
+            detail,
             "see the agent's log, and give this check the same settings",
         );
     };
-    let (fact, fix) = (
+    let (detail, fix) = (
         format!("{name} is {}", node.state),
         format!("mete why node {name}"),
     );
     if !node.problems.is_empty() {
         row(
             Found::Fail,
-            format!("{fact}: {}", node.problems.join("; ")),
+            format!("{detail}: {}", node.problems.join("; ")),
             &fix,
         )
     } else if node.state == "ready" {
-        row(Found::Ok, fact, "")
+        row(Found::Ok, detail, "")
     } else {
-        row(Found::Warn, fact, &fix)
+        row(Found::Warn, detail, &fix)
     }
 }
 
@@ -342,17 +342,18 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
     let fix = "give this node another name with --name, or stop the other agent";
     match (holder.state.as_str(), registered) {
         ("unreachable", _) if holder.tasks > 0 => {
-            let fact = format!(
+            let detail = format!(
                 "{name} is unreachable as agent {id} and may still run tasks: this agent is \
                  refused unless it listens on the same routable IP address"
             );
             let fix =
                 format!("choose another --name, or if those tasks are gone: mete node rm {name}");
-            Check::new("name", Found::Warn, fact, fix)
+            Check::new("name", Found::Warn, detail, fix)
         }
         ("unreachable", _) => {
-            let fact = format!("{name} is unreachable as agent {id}: this agent would replace it");
-            Check::new("name", Found::Warn, fact, fix)
+            let detail =
+                format!("{name} is unreachable as agent {id}: this agent would replace it");
+            Check::new("name", Found::Warn, detail, fix)
         }
         // A previously registered agent keeps retrying; a new one exits.
         (_, registered) => {
@@ -361,8 +362,8 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
             } else {
                 Found::Fail
             };
-            let fact = format!("{}: node name {name} belongs to agent {id}", Code::InUse);
-            Check::new("name", found, fact, fix)
+            let detail = format!("{}: node name {name} belongs to agent {id}", Code::InUse);
+            Check::new("name", found, detail, fix)
         }
     }
 }
@@ -370,7 +371,7 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
 /// Compares the local clock with the leader's or, failing that, with any master's.
 async fn clock_row(answers: Vec<Answer>) -> Option<Check> {
     let leads = answers.iter().position(Answer::leads);
-    let asked = match leads.and_then(|at| answers.get(at)) {
+    let response = match leads.and_then(|at| answers.get(at)) {
         Some(_) => None,
         None => {
             let mut known = answers.iter().flat_map(|answer| {
@@ -382,36 +383,36 @@ async fn clock_row(answers: Vec<Answer>) -> Option<Check> {
                     .filter(move |one| one.id == leader)
             });
             let address = known.next().map(|leader| leader.address.clone());
-            ask(address.unwrap_or_default()).await.ok()
+            query(address.unwrap_or_default()).await.ok()
         }
     };
     let best = leads.and_then(|at| answers.get(at));
-    let answer = best.or(asked.as_ref()).or(answers.first())?;
+    let answer = best.or(response.as_ref()).or(answers.first())?;
     if answer.raft.clock_ms == 0 {
-        let fact = "the master's release does not report its clock".to_owned();
-        return Some(Check::new("clock", Found::Warn, fact, "mete version"));
+        let detail = "the master's release does not report its clock".to_owned();
+        return Some(Check::new("clock", Found::Warn, detail, "mete version"));
     }
-    Some(judge(answer))
+    Some(skew_row(answer))
 }
 
-fn judge(answer: &Answer) -> Check {
+fn skew_row(answer: &Answer) -> Check {
     let off = Span(answer.ahead.unsigned_abs());
-    let whose = if answer.leads() {
+    let reference = if answer.leads() {
         "the leader".to_owned()
     } else {
         format!("m{}, which is not the leader", answer.raft.answered_by)
     };
-    let way = if answer.ahead > 0 {
+    let direction = if answer.ahead > 0 {
         "behind"
     } else {
         "ahead of"
     };
-    let fact = format!("{off} {way} {whose}");
+    let detail = format!("{off} {direction} {reference}");
     if off > MAX_CLOCK_SKEW {
         let fix = "run timedatectl set-ntp true on both machines";
-        Check::new("clock", Found::Warn, fact, fix)
+        Check::new("clock", Found::Warn, detail, fix)
     } else {
-        Check::new("clock", Found::Ok, fact, "")
+        Check::new("clock", Found::Ok, detail, "")
     }
 }
 
@@ -433,8 +434,8 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_told_with_its_side_and_whose_it_was_held_against() {
-        let (good, off) = (judge(&answer(-20, 1)), judge(&answer(90_000, 2)));
+    fn reports_clock_skew() {
+        let (good, off) = (skew_row(&answer(-20, 1)), skew_row(&answer(90_000, 2)));
         assert_eq!(good.found, Found::Ok);
         assert_eq!(good.fact, "20ms ahead of the leader");
         assert_eq!(off.found, Found::Warn);
@@ -443,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_another_agent_has_fails_before_a_start_does() {
+    fn taken_name_fails() {
         let found = |state: &str, registered| {
             let node = Node {
                 name: "n1".to_owned(),
@@ -462,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_out_of_reach_fails_only_where_none_is_reached() {
+    fn one_reachable_master_suffices() {
         let gone = Err(Failure {
             message: "connection refused".to_owned(),
             lacks_credentials: false,

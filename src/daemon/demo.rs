@@ -87,21 +87,21 @@ async fn play(settings: Settings, seconds: u64) -> Outcome {
     if let Some(cleared) = leftovers::clear().await {
         note(&cleared);
     }
-    say("Starting a cluster on this machine: one master, agents and the batch framework.")?;
+    print_line("Starting a cluster on this machine: one master, agents and the batch framework.")?;
     let mut cluster = DevCluster::start(&settings).await?;
     let ready = cluster.ready_in.as_secs_f64();
-    say(&format!(
+    print_line(&format!(
         "  ready in {ready:.2}s, master at {}",
         cluster.address
     ))?;
     let (pool, serving) = services(cluster.address.clone())?;
-    let asking = cluster.client(CALL_TIMEOUT);
-    let longest = DEMO_TIMEOUT + Duration::from_secs(seconds);
-    let telling = tokio::time::timeout(longest, narrate(&asking, &pool, seconds));
-    let told = tokio::select! {
-        told = telling => told.unwrap_or_else(|_late| {
-            let sentence = format!("the demo did not finish within {}s", longest.as_secs());
-            Err(CliError::new(Code::TimedOut, sentence))
+    let client = cluster.client(CALL_TIMEOUT);
+    let timeout = DEMO_TIMEOUT + Duration::from_secs(seconds);
+    let narration = tokio::time::timeout(timeout, narrate(&client, &pool, seconds));
+    let result = tokio::select! {
+        result = narration => result.unwrap_or_else(|_late| {
+            let message = format!("the demo did not finish within {}s", timeout.as_secs());
+            Err(CliError::new(Code::TimedOut, message))
         }),
         error = cluster.failed() => Err(error),
         ended = serving => Err(match ended {
@@ -111,10 +111,10 @@ async fn play(settings: Settings, seconds: u64) -> Outcome {
         () = stop_signal() => Err(CliError::new(Code::TimedOut, "stopped")),
     };
     cluster.stop().await?;
-    told
+    result
 }
 
-fn say(text: &str) -> Outcome {
+fn print_line(text: &str) -> Outcome {
     out(&format!("{text}\n"))
 }
 
@@ -143,19 +143,19 @@ fn services(address: String) -> Outcome<(PoolHandle, impl Future<Output = mete_s
 }
 
 async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome {
-    say(&format!(
+    print_line(&format!(
         "\nThe service framework keeps {} 'web' tasks running.",
         SERVICES.0
     ))?;
     wait_for_services(cluster, SERVICES.0).await?;
     show_roles(cluster).await?;
 
-    say(&format!(
+    print_line(&format!(
         "\nA user submits a job array of {ELEMENTS} processes to the batch framework."
     ))?;
-    let began = Instant::now();
+    let started = Instant::now();
     let job = submit_array(cluster).await?;
-    say(&format!(
+    print_line(&format!(
         "  $ mete submit --array 0-{} --cpus 0.4 -- sh -c ...   {job}",
         ELEMENTS - 1
     ))?;
@@ -163,7 +163,7 @@ async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome 
     show_roles(cluster).await?;
     why(cluster, &job).await?;
 
-    say(&format!(
+    print_line(&format!(
         "\nThe service scales up to {} tasks and competes with the job array.",
         SERVICES.1
     ))?;
@@ -172,21 +172,21 @@ async fn narrate(cluster: &Cluster, pool: &PoolHandle, seconds: u64) -> Outcome 
     wait_for_services(cluster, SERVICES.1).await?;
     show_roles(cluster).await?;
 
-    say("\nAn operator kills a 'web' task, and the service framework replaces it.")?;
+    print_line("\nAn operator kills a 'web' task, and the service framework replaces it.")?;
     let killed = kill_one(cluster).await?;
-    say(&format!("  $ mete task kill {killed}"))?;
+    print_line(&format!("  $ mete task kill {killed}"))?;
     wait_for_replacement(cluster, &killed).await?;
-    say("  5 of 5 'web' tasks are running again")?;
+    print_line("  5 of 5 'web' tasks are running again")?;
 
-    say("\nMeanwhile, the job array runs to completion.")?;
+    print_line("\nMeanwhile, the job array runs to completion.")?;
     let completed = wait_for_job(cluster, &job).await?;
-    let took = began.elapsed().as_secs_f64();
+    let took = started.elapsed().as_secs_f64();
     for _ in 0..seconds {
         tokio::time::sleep(Duration::from_secs(1)).await;
         show_roles(cluster).await?;
     }
     let line = first_line_of(cluster, &job).await?;
-    say(&format!("  $ mete logs {job}/0\n  {line}"))?;
+    print_line(&format!("  $ mete logs {job}/0\n  {line}"))?;
     show_roles(cluster).await?;
 
     lending::narrate(cluster, pool).await?;
@@ -210,12 +210,12 @@ async fn running(cluster: &Cluster, role: &str) -> Outcome<Vec<Task>> {
 }
 
 /// Polls until the closure returns a value. The demo's overall timeout bounds the wait.
-async fn until<T, F>(mut look: impl FnMut() -> F) -> Outcome<T>
+async fn until<T, F>(mut poll: impl FnMut() -> F) -> Outcome<T>
 where
     F: Future<Output = Outcome<Option<T>>>,
 {
     loop {
-        if let Some(found) = look().await? {
+        if let Some(found) = poll().await? {
             return Ok(found);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -229,7 +229,7 @@ async fn wait_for_services(cluster: &Cluster, count: u32) -> Outcome {
 
 async fn show_roles(cluster: &Cluster) -> Outcome {
     let (_, objects) = cluster.list(Kind::Role, Filter::default()).await?;
-    say("  ROLE     RUNNING  HOLDS                 WAITING")?;
+    print_line("  ROLE     RUNNING  HOLDS                 WAITING")?;
     for object in objects {
         let Some(Row::Role(role)) = object.object else {
             continue;
@@ -239,7 +239,7 @@ async fn show_roles(cluster: &Cluster) -> Outcome {
         }
         let running = running(cluster, &role.path).await?.len();
         let holds = display::amounts(&role.used);
-        say(&format!(
+        print_line(&format!(
             "  {:<8} {running:>7}  {holds:<20}  {:>7}",
             role.path, role.waiting
         ))?;
@@ -294,9 +294,9 @@ async fn why(cluster: &Cluster, job: &str) -> Outcome {
     };
     let call = |channel| async { explain(channel).explain(request.clone()).await };
     let answer = cluster.read(call).await?;
-    say(&format!("  $ mete why job {job}"))?;
+    print_line(&format!("  $ mete why job {job}"))?;
     match answer.reasons.first() {
-        Some(reason) => say(&format!("  {}: {}", reason.code, reason.detail)),
+        Some(reason) => print_line(&format!("  {}: {}", reason.code, reason.detail)),
         None => Err(CliError::new(Code::Internal, "mete why returned no reason")),
     }
 }
@@ -346,8 +346,8 @@ async fn wait_for_job(cluster: &Cluster, job: &str) -> Outcome<u32> {
     match last {
         Some(row) if row.state() == JobState::Completed => Ok(row.completed),
         Some(row) => {
-            let sentence = format!("the job array ended in state {}", row.state().as_str_name());
-            Err(CliError::new(Code::Internal, sentence))
+            let message = format!("the job array ended in state {}", row.state().as_str_name());
+            Err(CliError::new(Code::Internal, message))
         }
         None => Err(CliError::new(
             Code::Internal,
@@ -384,15 +384,15 @@ async fn summary(cluster: &Cluster, job: &str, completed: u32, seconds: f64) -> 
     let services = running(cluster, "service").await?.len();
     let status = cluster.status().await?;
     let count = |name: &str| status.counters.get(name).copied().unwrap_or(0);
-    say("\nSummary")?;
-    say(&format!(
+    print_line("\nSummary")?;
+    print_line(&format!(
         "  batch    {job}: {completed} of {ELEMENTS} completed in {seconds:.1}s"
     ))?;
-    say(&format!(
+    print_line(&format!(
         "  service  {services} of {} 'web' running",
         SERVICES.1
     ))?;
-    say(&format!(
+    print_line(&format!(
         "  offers   {} made, {} accepted, {} declined, {} expired; {} launches committed",
         count("offers_made"),
         count("offers_accepted"),
@@ -407,5 +407,5 @@ async fn summary(cluster: &Cluster, job: &str, completed: u32, seconds: f64) -> 
              count",
         ));
     }
-    say("  all checks passed")
+    print_line("  all checks passed")
 }

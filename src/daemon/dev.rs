@@ -153,7 +153,7 @@ impl Default for Settings {
 /// Roles that every dev cluster has.
 const ROLES: [&str; 3] = ["batch", "service", "dev"];
 
-/// Which components have been told to stop.
+/// The components that must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stop {
     None,
@@ -182,7 +182,7 @@ impl DevCluster {
     /// # Errors
     /// A component could not start, or `TIMED_OUT`.
     pub async fn start(settings: &Settings) -> Outcome<Self> {
-        let began = Instant::now();
+        let started = Instant::now();
         if !settings.insecure
             && !rustix::process::geteuid().is_root()
             && let Err(error) = mete_client::owner::restrict_servers()
@@ -191,12 +191,12 @@ impl DevCluster {
                 "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
             ));
         }
-        let kept = settings
+        let master_directory = settings
             .state_directory
             .as_ref()
             .map(|it| it.join("master"));
-        let is_secure =
-            settings.secure || kept.is_some_and(|it| Credentials::of_daemon(&it).is_some());
+        let is_secure = settings.secure
+            || master_directory.is_some_and(|it| Credentials::of_daemon(&it).is_some());
         if !is_secure {
             Credentials::set_for_process(None);
         }
@@ -216,13 +216,13 @@ impl DevCluster {
             temporary,
         };
         cluster.spawn_master(settings, &home, listener);
-        let asking = Cluster::new(vec![address], READY_TIMEOUT);
+        let client = Cluster::new(vec![address], READY_TIMEOUT);
         cluster
-            .wait_for("the master to become leader", &asking, |status| {
+            .wait_for("the master to become leader", &client, |status| {
                 status.term > 0
             })
             .await?;
-        make_roles(&asking, &settings.roles).await?;
+        make_roles(&client, &settings.roles).await?;
         cluster.spawn_agents(settings, &home).await?;
         cluster.spawn_fakes(settings);
         if settings.batch {
@@ -230,14 +230,14 @@ impl DevCluster {
         }
         let nodes = settings.nodes.saturating_add(settings.fake);
         let frameworks = u32::from(settings.batch);
-        let stands = |status: &GetStatusResponse| {
+        let is_ready = |status: &GetStatusResponse| {
             status.nodes.get("ready").copied().unwrap_or(0) >= nodes
                 && status.frameworks_connected >= frameworks
         };
         cluster.status = cluster
-            .wait_for("agents and frameworks", &asking, stands)
+            .wait_for("agents and frameworks", &client, is_ready)
             .await?;
-        cluster.ready_in = began.elapsed();
+        cluster.ready_in = started.elapsed();
         Ok(cluster)
     }
 
@@ -316,9 +316,9 @@ impl DevCluster {
         });
     }
 
-    /// Binds a free port on the master's interface, so that whoever reaches the master also reaches
-    /// the other components. Returns the listener and the address to publish.
-    async fn listen_beside_master(&self) -> Outcome<(TcpListener, String)> {
+    /// Binds a free port on the master's interface, so that the master's clients can reach the
+    /// other components too. Returns the listener and the address to publish.
+    async fn bind_component(&self) -> Outcome<(TcpListener, String)> {
         let (host, _port) = self.address.rsplit_once(':').unwrap_or_default();
         let listener = bind(&format!("{host}:0"), true).await?;
         let published = publish(&listener, None, &[]).await;
@@ -330,12 +330,12 @@ impl DevCluster {
         // A separate directory, so that dev clusters on one machine do not count each other's runs.
         let run_directory = runtime_directory_of(home).map_err(|error| {
             let run = home.join("run");
-            let sentence = format!("the directory {} cannot be used: {error}", run.display());
-            CliError::new(Code::StateDirectory, sentence)
+            let message = format!("the directory {} cannot be used: {error}", run.display());
+            CliError::new(Code::StateDirectory, message)
         })?;
         for (number, part) in (1_u32..).zip(parts) {
             let name = format!("n{number}");
-            let (listener, published) = self.listen_beside_master().await?;
+            let (listener, published) = self.bind_component().await?;
             let mut config = mete_agent::config::Config::new(
                 vec![self.address.clone()],
                 mete_client::dialer(),
@@ -394,7 +394,7 @@ impl DevCluster {
     }
 
     async fn spawn_batch(&mut self, settings: &Settings, home: &Path) -> Outcome {
-        let (listener, published) = self.listen_beside_master().await?;
+        let (listener, published) = self.bind_component().await?;
         let mut roles = vec!["batch".to_owned()];
         for role in &settings.roles {
             if !roles.contains(role) {
@@ -431,15 +431,15 @@ impl DevCluster {
     async fn wait_for(
         &mut self,
         what: &str,
-        asking: &Cluster,
+        client: &Cluster,
         wanted: impl Fn(&GetStatusResponse) -> bool,
     ) -> Outcome<GetStatusResponse> {
         let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             tokio::select! {
                 error = self.failed() => return Err(error),
-                answer = asking.status() => {
+                answer = client.status() => {
                     if let Ok(status) = answer
                         && wanted(&status)
                     {
@@ -448,16 +448,16 @@ impl DevCluster {
                 }
             }
             if tokio::time::Instant::now() >= deadline {
-                let sentence = format!(
+                let message = format!(
                     "timed out after {}s waiting for {what}",
                     READY_TIMEOUT.as_secs()
                 );
-                return Err(CliError::new(Code::TimedOut, sentence)
+                return Err(CliError::new(Code::TimedOut, message)
                     .next("mete dev -v", "show the components' logs"));
             }
             // A status call scans all nodes, so leave most of the master's time for registering
             // them.
-            let pause = began.elapsed().saturating_mul(4).min(MAX_POLL_INTERVAL);
+            let pause = started.elapsed().saturating_mul(4).min(MAX_POLL_INTERVAL);
             tokio::time::sleep(pause.max(MIN_POLL_INTERVAL)).await;
         }
     }
@@ -482,10 +482,10 @@ fn home(settings: &Settings) -> Outcome<(PathBuf, Option<TempStateDir>)> {
 fn check_home(directory: &Path) -> Outcome {
     let shown = directory.display();
     let unreadable = |error: std::io::Error| {
-        let sentence = format!("the directory {shown} cannot be read: {error}");
-        CliError::new(Code::StateDirectory, sentence)
+        let message = format!("the directory {shown} cannot be read: {error}");
+        CliError::new(Code::StateDirectory, message)
     };
-    let mut strange = BTreeSet::new();
+    let mut unexpected = BTreeSet::new();
     for entry in std::fs::read_dir(directory).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name();
         let name = name.to_string_lossy().into_owned();
@@ -496,19 +496,19 @@ fn check_home(directory: &Path) -> Outcome {
             return Ok(());
         }
         if !is_agent && !["run", "lost+found"].contains(&name.as_str()) {
-            strange.insert(name);
+            unexpected.insert(name);
         }
     }
-    let Some(first) = strange.first() else {
+    let Some(first) = unexpected.first() else {
         return Ok(());
     };
-    let others = match strange.len().saturating_sub(1) {
+    let others = match unexpected.len().saturating_sub(1) {
         0 => String::new(),
         others => format!(" and {others} more"),
     };
-    let sentence =
+    let message =
         format!("{shown} is not a dev cluster's state directory: it contains '{first}'{others}");
-    let error = CliError::new(Code::StateDirectory, sentence);
+    let error = CliError::new(Code::StateDirectory, message);
     Err(error.next(
         "--state-dir DIR",
         "use an empty directory, or that of an earlier dev cluster",
@@ -519,10 +519,10 @@ async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {
     let roles = ROLES.map(str::to_owned).into_iter().chain(more.to_vec());
     let (_, known) = cluster.list(Kind::Role, Filter::default()).await?;
     for path in roles {
-        let there = known
+        let exists = known
             .iter()
             .any(|object| matches!(&object.object, Some(Row::Role(role)) if role.path == path));
-        if there {
+        if exists {
             continue;
         }
         let request = SetRoleRequest {
@@ -622,10 +622,10 @@ async fn banner(settings: &Settings, cluster: &DevCluster, link: &str) -> Outcom
     ));
     note(&format!("  state      {state}"));
     note(&format!("  caveats    {}", machine::differences()));
-    let (context, reached) = remember(&cluster.address)?;
+    let (context, cluster_flag) = save_context(&cluster.address)?;
     note(&format!("  context    {context}"));
     note(&format!("  web page   {link}"));
-    match tip(settings, cluster, &reached).await? {
+    match tip(settings, cluster, &cluster_flag).await? {
         Some(tip) => note(&format!("try: {tip}")),
         None => note("no real agent is running; add one with: mete agent start"),
     }
@@ -633,7 +633,11 @@ async fn banner(settings: &Settings, cluster: &DevCluster, link: &str) -> Outcom
 }
 
 /// Suggests a first command that fits a node: it requests one CPU, or all of a smaller node.
-async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcome<Option<String>> {
+async fn tip(
+    settings: &Settings,
+    cluster: &DevCluster,
+    cluster_flag: &str,
+) -> Outcome<Option<String>> {
     if settings.nodes == 0 || !settings.batch {
         return Ok(None);
     }
@@ -645,7 +649,7 @@ async fn tip(settings: &Settings, cluster: &DevCluster, reached: &str) -> Outcom
     };
     let cpus = MilliCpu(total.cpu_milli.min(1000));
     Ok(Some(format!(
-        "mete run{reached} --cpus {cpus} -- echo hello"
+        "mete run{cluster_flag} --cpus {cpus} -- echo hello"
     )))
 }
 
@@ -659,7 +663,7 @@ fn other_dev(config: &ClientConfig, address: &str) -> Option<String> {
 
 /// Writes the context `dev`, and makes it current only if no other context exists. Returns a
 /// description for the banner and the flag that commands need to reach this cluster.
-fn remember(address: &str) -> Outcome<(String, String)> {
+fn save_context(address: &str) -> Outcome<(String, String)> {
     let by_address = format!(" --master {address}");
     let path = config_path();
     let mut config = ClientConfig::load(&path)?;
@@ -705,7 +709,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_context_of_a_dev_cluster_that_still_runs_is_left_to_it() {
+    fn running_cluster_keeps_its_context() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let other = listener.local_addr().expect("its address").to_string();
         let mut config = ClientConfig::default();

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_amounts_and_keeps_the_defaults_of_other_kinds() {
+    fn omitted_kinds_keep_defaults() {
         let size: FakeSize = "cpu=64,gpu/a100=2,gpu/t4=1".parse().expect("a size");
         assert_eq!((size.cpu, size.memory), (MilliCpu(64_000), Bytes(64 << 30)));
         let classes: Vec<&str> = size.gpus.iter().map(ClassPath::as_str).collect();

@@ -177,7 +177,7 @@ async fn join_master(
             replaces: flags.replaces.unwrap_or(0),
             ..AddMasterRequest::default()
         };
-        let (node, cluster) = master::take_in(masters, request).await?;
+        let (node, cluster) = master::request_membership(masters, request).await?;
         master::prepare(home, cluster, node)?;
     }
     Ok(credentials)

@@ -51,11 +51,11 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
                     .await
                     .map(|()| 0);
             }
-            let told = load(&flags, globals)?;
+            let resolved = load(&flags, globals)?;
             super::supervised(
                 "kube",
-                told.settings.metrics.as_deref(),
-                Box::pin(start(&told.settings)),
+                resolved.settings.metrics.as_deref(),
+                Box::pin(start(&resolved.settings)),
             )
             .await
             .map(|()| 0)
@@ -130,7 +130,7 @@ async fn serve(settings: &Kube, scheme: &str) -> Outcome {
     let mut listen = settings.listen.clone();
     loop {
         let listener = tokio::select! {
-            listener = Box::pin(turn(settings, &listen)) => listener?,
+            listener = Box::pin(wait_until_active(settings, &listen)) => listener?,
             () = stop_signal() => return Ok(()),
         };
         let address = listener.local_addr().map(|address| address.to_string());
@@ -154,7 +154,7 @@ async fn serve(settings: &Kube, scheme: &str) -> Outcome {
 
 /// Waits until this process is the active one, then binds the listener. A standby does not listen,
 /// so a single address, local or behind a load balancer, always reaches the active process.
-async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener> {
+async fn wait_until_active(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener> {
     let any_address = settings.insecure || Credentials::of_process().is_some();
     let failed = |error| advised(&error, &settings.role);
     loop {
@@ -171,7 +171,7 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
         }
         // The previous process hangs and still holds the address. Until it exits, no new pods are
         // scheduled, but everything else works.
-        let aside = bind("127.0.0.1:0", false).await?;
+        let temporary = bind("127.0.0.1:0", false).await?;
         let ready = || {
             note(&format!(
                 "kube manages nodes and pods but cannot schedule; stop the process that listens \
@@ -179,7 +179,7 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
             ))
         };
         let meanwhile =
-            mete_kubernetes::run(settings.config(), aside, ready, std::future::pending());
+            mete_kubernetes::run(settings.config(), temporary, ready, std::future::pending());
         let freed = async {
             loop {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -198,16 +198,16 @@ async fn turn(settings: &Kube, listen: &str) -> Outcome<tokio::net::TcpListener>
 }
 
 fn advised(error: &mete_kubernetes::Error, role: &str) -> CliError {
-    let said = CliError::new(error.code(), error.to_string());
+    let converted = CliError::new(error.code(), error.to_string());
     if matches!(error, mete_kubernetes::Error::Credentials(_)) {
-        said.next(
+        converted.next(
             "--kubeconfig FILE",
             "specify a kubeconfig with credentials for the API server",
         )
     } else if let mete_kubernetes::Error::Session(error) = error {
-        with_role_hint(said.with_cause_of(error), role)
+        with_role_hint(converted.with_cause_of(error), role)
     } else {
-        said
+        converted
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_privileged_framework_of_that_name_starts() {
+    fn requires_privileged_enrolment() {
         let rights = |privileged| Rights {
             daemon: Some(Profile {
                 kind: MemberKind::Framework.into(),

@@ -55,8 +55,8 @@ impl TempStateDir {
         );
         super::make_directory(&fresh)?;
         let failed = |error: &dyn std::fmt::Display| {
-            let sentence = format!("the directory {} cannot be used: {error}", path.display());
-            CliError::new(Code::StateDirectory, sentence)
+            let message = format!("the directory {} cannot be used: {error}", path.display());
+            CliError::new(Code::StateDirectory, message)
         };
         let lock = DirectoryLock::take(&fresh, HOLDER).map_err(|error| failed(&error))?;
         std::fs::rename(&fresh, &path).map_err(|error| failed(&error))?;
@@ -117,7 +117,7 @@ fn dead(folder: &Path) -> Vec<TempStateDir> {
     });
     ours.filter_map(|entry| {
         let path = entry.path();
-        // One that cannot be taken has a living owner.
+        // A held lock means that its cluster is running.
         let lock = DirectoryLock::take(&path, HOLDER).ok()?;
         Some(TempStateDir { path, _lock: lock })
     })
@@ -125,20 +125,20 @@ fn dead(folder: &Path) -> Vec<TempStateDir> {
 }
 
 async fn clear_one(home: &TempStateDir) -> Result<usize, String> {
-    let told = |error: std::io::Error| error.to_string();
+    let to_message = |error: std::io::Error| error.to_string();
     let mut ended: usize = 0;
-    let shared = runtime_directory_of(&home.path).map_err(told)?;
-    for runs in run_directories(&shared).map_err(told)? {
+    let shared = runtime_directory_of(&home.path).map_err(to_message)?;
+    for runs in run_directories(&shared).map_err(to_message)? {
         let tasks = end_tasks(&home.path, &runs).await?;
         ended = ended.saturating_add(tasks);
     }
-    let entries = std::fs::read_dir(&home.path).map_err(told)?;
+    let entries = std::fs::read_dir(&home.path).map_err(to_message)?;
     for agent in entries.flatten() {
         if let Ok(name) = agent.file_name().into_string() {
             remove_groups(&Roots::default().procfs, &agent.path(), &name).await;
         }
     }
-    home.remove().map_err(told)?;
+    home.remove().map_err(to_message)?;
     Ok(ended)
 }
 
@@ -152,8 +152,9 @@ async fn end_tasks(home: &Path, runs: &Path) -> Result<usize, String> {
     let (runtime, mut events) = ProcessRuntime::new(config, Arc::new(isolation), handle)
         .map_err(|error| error.to_string())?;
     let found = runtime.list().map_err(|error| error.to_string())?;
-    let lived = |found: &FoundRun| matches!(found.state, FoundState::Alive | FoundState::Lost(_));
-    let count = found.iter().filter(|found| lived(found)).count();
+    let is_alive =
+        |found: &FoundRun| matches!(found.state, FoundState::Alive | FoundState::Lost(_));
+    let count = found.iter().filter(|found| is_alive(found)).count();
     for found in &found {
         runtime.adopt(&found.run);
         runtime.stop(

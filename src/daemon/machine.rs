@@ -38,13 +38,13 @@ pub fn divide(home: &Path, nodes: u32) -> Outcome<Vec<Part>> {
     let count = usize::try_from(nodes).unwrap_or(usize::MAX);
     let milli = u64::try_from(cpus.len()).unwrap_or(0).saturating_mul(1000) / u64::from(nodes);
     if milli < 10 || memory < 64 << 20 {
-        let sentence = format!(
+        let message = format!(
             "{nodes} agents would have {} cpu and {} each; each needs at least 0.01 cpu and 64 MiB",
             MilliCpu(milli),
             Bytes(memory)
         );
         return Err(
-            CliError::new(Code::Usage, sentence).next("--fake N", "use simulated agents instead")
+            CliError::new(Code::Usage, message).next("--fake N", "use simulated agents instead")
         );
     }
     let each = cpus.len() / count;

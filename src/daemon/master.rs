@@ -212,7 +212,7 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
         InitMode::Single { secure, advertise } => {
             let mut config = config_of(directory);
             config.founders = vec![1];
-            let cluster = found(&config, None)?;
+            let cluster = bootstrap(&config, None)?;
             if secure {
                 (tokens, commands) = secure::bootstrap(directory, advertise)?;
             }
@@ -223,7 +223,7 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
             masters,
             node,
             cluster,
-        } => found_together(directory, &masters, node, cluster)?,
+        } => bootstrap_together(directory, &masters, node, cluster)?,
         InitMode::AlreadyAdded { node, cluster } => {
             prepare(directory, cluster, node)?;
             let text = format!("{shown} is ready for master m{node}");
@@ -243,7 +243,7 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
             };
             // A secure cluster must refuse this: only `mete join` brings its CA.
             mete_client::security::Credentials::set_for_process(None);
-            let (node, cluster) = take_in(vec![at], request).await?;
+            let (node, cluster) = request_membership(vec![at], request).await?;
             prepare(directory, cluster, node)?;
             let text = format!("{shown} is ready for master m{node} at {advertise}");
             (node, cluster, text, Vec::new())
@@ -272,7 +272,7 @@ view! {
 
 type Initialized = (u64, Uuid, String, Vec<String>);
 
-fn found_together(
+fn bootstrap_together(
     directory: &Path,
     masters: &[String],
     node: u64,
@@ -281,22 +281,22 @@ fn found_together(
     let addresses: BTreeMap<u64, String> = (1..).zip(masters.iter().cloned()).collect();
     let distinct: BTreeSet<&String> = masters.iter().collect();
     if distinct.len() != masters.len() {
-        let sentence = "--masters names an address twice; each master needs its own";
-        return Err(CliError::new(Code::Usage, sentence));
+        let message = "--masters names an address twice; each master needs its own";
+        return Err(CliError::new(Code::Usage, message));
     }
     if !addresses.contains_key(&node) {
         let count = masters.len();
-        let sentence = format!(
+        let message = format!(
             "--node is {node}, but must be 1 to {count}: --masters lists {count} addresses"
         );
-        return Err(CliError::new(Code::Usage, sentence));
+        return Err(CliError::new(Code::Usage, message));
     }
     let mut config = config_of(directory);
     config.node = node;
     config.founders = addresses.keys().copied().collect();
     config.masters = addresses;
     let is_first = cluster.is_none();
-    let cluster = found(&config, cluster)?;
+    let cluster = bootstrap(&config, cluster)?;
     let count = masters.len();
     let text = format!("initialized master m{node} of {count} for cluster {cluster}");
     let mut notes = Vec::new();
@@ -312,8 +312,8 @@ fn found_together(
     Ok((node, cluster, text, notes))
 }
 
-fn found(config: &Config, cluster: Option<Uuid>) -> Outcome<Uuid> {
-    mete_broker::server::found(config, cluster).map_err(|error| from_run(&error))
+fn bootstrap(config: &Config, cluster: Option<Uuid>) -> Outcome<Uuid> {
+    mete_broker::server::bootstrap(config, cluster).map_err(|error| from_run(&error))
 }
 
 pub(super) fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
@@ -321,7 +321,7 @@ pub(super) fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
 }
 
 /// Asks a running cluster to add this master. Returns the master's id and the cluster's.
-pub(super) async fn take_in(
+pub(super) async fn request_membership(
     masters: Vec<String>,
     request: AddMasterRequest,
 ) -> Outcome<(u64, Uuid)> {
@@ -329,8 +329,8 @@ pub(super) async fn take_in(
     let call = |channel| async { admin(channel).add_master(request.clone()).await };
     let answer = cluster.call(call).await?;
     let id = answer.cluster_id.parse().map_err(|_| {
-        let sentence = format!("'{}' is not a valid cluster id", answer.cluster_id);
-        CliError::new(Code::Internal, sentence)
+        let message = format!("'{}' is not a valid cluster id", answer.cluster_id);
+        CliError::new(Code::Internal, message)
     })?;
     Ok((answer.id, id))
 }

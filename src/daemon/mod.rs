@@ -51,8 +51,8 @@ async fn bind_flag(flag: &str, listen: &str, insecure: bool) -> Outcome<TcpListe
     let address = listener_at(listen, insecure || Credentials::of_process().is_some())?;
     TcpListener::bind(address).await.map_err(|error| {
         if error.kind() == std::io::ErrorKind::AddrInUse {
-            let sentence = format!("{address} is in use by another process");
-            return CliError::new(Code::AddressInUse, sentence)
+            let message = format!("{address} is in use by another process");
+            return CliError::new(Code::AddressInUse, message)
                 .next(format!("--{flag} {}:0", address.ip()), "pick a free port")
                 .next(
                     format!("ss -ltnp 'sport = :{}'", address.port()),
@@ -113,20 +113,20 @@ async fn publish(listener: &TcpListener, advertise: Option<&str>, masters: &[Str
     };
     let published = mete_client::address::publish(bound, advertise, masters).await;
     if let Some(master) = &published.remote_master {
-        let (fact, fix) = only_local(bound, master);
-        note(&format!("warning: {fact}; {fix}"));
+        let (problem, fix) = only_local(bound, master);
+        note(&format!("warning: {problem}; {fix}"));
     }
     published.address
 }
 
 /// What is wrong with a loopback address in a cluster of several machines, and the remedy.
 fn only_local(bound: SocketAddr, master: &str) -> (String, String) {
-    let fact = format!(
+    let problem = format!(
         "only this machine can connect to {bound}, but the master {master} is on another one"
     );
     let port = bound.port();
     let flag = Credentials::of_process().map_or(" --insecure", |_| "");
-    (fact, format!("pass --listen 0.0.0.0:{port}{flag}"))
+    (problem, format!("pass --listen 0.0.0.0:{port}{flag}"))
 }
 
 /// `text`, with the published address if that is not the listener's.
@@ -147,14 +147,14 @@ pub async fn announced(
     text: String,
     running: impl Future<Output = Outcome>,
 ) -> Outcome {
-    let telling = async {
+    let announcing = async {
         serves(address).await;
         note(&text);
         std::future::pending::<Outcome>().await
     };
     tokio::select! {
         ended = running => ended,
-        never = telling => never,
+        never = announcing => never,
     }
 }
 
@@ -190,8 +190,8 @@ pub fn answers_panics() -> bool {
 /// `STATE_DIRECTORY`.
 pub fn make_directory(path: &Path) -> Outcome {
     std::fs::create_dir_all(path).map_err(|error| {
-        let sentence = format!("cannot create the directory {}: {error}", path.display());
-        CliError::new(Code::StateDirectory, sentence).next(
+        let message = format!("cannot create the directory {}: {error}", path.display());
+        CliError::new(Code::StateDirectory, message).next(
             "--state-dir DIR",
             "choose a directory that this user can write to",
         )

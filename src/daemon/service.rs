@@ -32,8 +32,8 @@ pub enum Command {
 /// The command is missing, the band is not allowed, or the framework's session ended.
 pub async fn start(settings: &Service) -> Outcome {
     if settings.command.is_empty() {
-        let sentence = "missing the command that the tasks run";
-        return Err(CliError::new(Code::Usage, sentence)
+        let message = "missing the command that the tasks run";
+        return Err(CliError::new(Code::Usage, message)
             .next("mete service start -- sleep 60", "give it after `--`")
             .next(
                 "mete config default service",

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_share_a_call_until_its_value_expires() {
+    async fn requests_share_cached_call() {
         let cache = Cache::default();
         assert_eq!(
             tokio::join!(get(&cache, Ok(1)), get(&cache, Ok(2))),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_value_outlives_a_disconnect_but_not_a_refusal() {
+    async fn only_refusal_drops_value() {
         let cache = Cache::default();
         for (result, shown) in [
             (Ok(1), Some(1)),

@@ -22,8 +22,8 @@ impl Query {
 
     /// A link to the first page of this view, with one value replaced.
     pub(super) fn with(&self, key: &str, value: &str) -> String {
-        let kept = self.0.iter().filter(|it| it.0 != key && it.0 != "page");
-        link("", kept.map(|it| (&*it.0, &*it.1)).chain([(key, value)]))
+        let others = self.0.iter().filter(|it| it.0 != key && it.0 != "page");
+        link("", others.map(|it| (&*it.0, &*it.1)).chain([(key, value)]))
     }
 
     /// Whether each word of `search` occurs in one of the fields, in any case.

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_grouped_by_reason_and_what_waits_for_nothing_is_left_out() {
+    fn groups_waiting_claims_by_reason() {
         let claims = vec![
             claim("a", 3, "NO_CAPACITY"),
             claim("b", 11, "ORDER"),

@@ -18,18 +18,18 @@ use crate::output::note;
 /// `USAGE` if stdin is not a terminal or the answer does not match.
 pub fn confirm(client: &Client, what: &[String]) -> Outcome {
     let protected = protected(&client.chosen)?;
-    say(client, what);
+    print_plan(client, what);
     match protected {
         _ if client.globals.dry_run => Ok(()),
-        Some(name) => ask_name(client, &name),
+        Some(name) => prompt_for_name(client, &name),
         None if client.globals.yes => Ok(()),
         None => {
-            let sentence =
+            let message =
                 "this cannot be undone and needs confirmation, but stdin is not a terminal";
-            let refused = CliError::new(Code::Usage, sentence)
+            let refused = CliError::new(Code::Usage, message)
                 .next("--dry-run", "show what would be done")
                 .next("--yes", "skip the confirmation");
-            ask("yes", refused)
+            prompt("yes", refused)
         }
     }
 }
@@ -41,15 +41,15 @@ pub fn confirm(client: &Client, what: &[String]) -> Outcome {
 pub fn confirm_protected(client: &Client, what: &[String]) -> Outcome {
     match protected(&client.chosen)? {
         Some(name) if !client.globals.dry_run => {
-            say(client, what);
-            ask_name(client, &name)
+            print_plan(client, what);
+            prompt_for_name(client, &name)
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Prints the cluster, how it was selected, and the planned action.
-fn say(client: &Client, what: &[String]) {
+fn print_plan(client: &Client, what: &[String]) {
     let chosen = &client.chosen;
     let masters = chosen.masters.join(", ");
     let by = &chosen.by;
@@ -69,49 +69,51 @@ pub fn protected(chosen: &SelectedCluster) -> Outcome<Option<String>> {
 }
 
 fn protected_in(config: &ClientConfig, chosen: &SelectedCluster) -> Option<String> {
-    let is_meant = |name: &String, masters: &[String]| {
+    let is_selected = |name: &String, masters: &[String]| {
         let is_named = chosen.context.as_ref() == Some(name);
         is_named || share_a_master(masters, &chosen.masters)
     };
     let contexts = config.contexts.iter();
     let mut protected = contexts.filter(|(_, context)| context.protected);
-    let found = protected.find(|(name, context)| is_meant(name, &context.masters));
+    let found = protected.find(|(name, context)| is_selected(name, &context.masters));
     found.map(|(name, _)| name.clone())
 }
 
 /// Compares both the strings and the resolved addresses, since an address has many spellings.
 fn share_a_master(some: &[String], others: &[String]) -> bool {
-    some.iter().any(|master| others.contains(master)) || !places(some).is_disjoint(&places(others))
+    some.iter().any(|master| others.contains(master))
+        || !resolve(some).is_disjoint(&resolve(others))
 }
 
 /// Resolves addresses. One that does not resolve is skipped, since no call can reach it.
-fn places(addresses: &[String]) -> BTreeSet<SocketAddr> {
+fn resolve(addresses: &[String]) -> BTreeSet<SocketAddr> {
     let found = addresses
         .iter()
         .filter_map(|one| one.to_socket_addrs().ok());
-    // An IPv4 address written as IPv6 is the same place.
-    let folded = |place: SocketAddr| SocketAddr::new(place.ip().to_canonical(), place.port());
-    found.flatten().map(folded).collect()
+    // Treat an IPv4-mapped address as IPv4.
+    let canonical =
+        |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    found.flatten().map(canonical).collect()
 }
 
 /// Requires the context's name, from the prompt or from `--context NAME --yes`.
-fn ask_name(client: &Client, name: &str) -> Outcome {
+fn prompt_for_name(client: &Client, name: &str) -> Outcome {
     let chosen = &client.chosen;
     let is_typed = chosen.context.as_deref() == Some(name) && chosen.by == "flag, --context";
     if client.globals.yes && is_typed {
         return Ok(());
     }
-    let sentence = format!(
+    let message = format!(
         "context '{name}' is protected and needs confirmation, but stdin is not a terminal"
     );
-    let refused = CliError::new(Code::Usage, sentence)
+    let refused = CliError::new(Code::Usage, message)
         .next("--dry-run", "show what would be done")
         .next(format!("--context {name} --yes"), "skip the confirmation");
-    ask(name, refused)
+    prompt(name, refused)
 }
 
 /// Prompts for `word`. Returns `refused` if stdin is not a terminal.
-fn ask(word: &str, refused: CliError) -> Outcome {
+fn prompt(word: &str, refused: CliError) -> Outcome {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         return Err(refused);
@@ -126,8 +128,8 @@ fn ask(word: &str, refused: CliError) -> Outcome {
     if answer == word || (word == "yes" && answer == "y") {
         return Ok(());
     }
-    let sentence = format!("nothing was done: the answer was not '{word}'");
-    Err(CliError::new(Code::Usage, sentence))
+    let message = format!("nothing was done: the answer was not '{word}'");
+    Err(CliError::new(Code::Usage, message))
 }
 
 #[cfg(test)]
@@ -136,7 +138,7 @@ mod tests {
     use crate::client::context::Context;
 
     #[test]
-    fn a_protected_cluster_is_protected_also_when_only_a_master_of_it_is_named() {
+    fn protection_applies_by_address() {
         let mut config = ClientConfig::default();
         let context = |address: &str, protected| Context {
             masters: vec![address.to_owned()],
@@ -147,20 +149,23 @@ mod tests {
             let context = context(address, protected);
             config.contexts.insert(name.to_owned(), context);
         }
-        let meant = |masters: &str, context: Option<&str>| SelectedCluster {
+        let selection = |masters: &str, context: Option<&str>| SelectedCluster {
             masters: vec![masters.to_owned()],
             context: context.map(str::to_owned),
             by: String::new(),
         };
         let prod = Some("prod".to_owned());
-        assert_eq!(protected_in(&config, &meant("m1:1", Some("prod"))), prod);
-        assert_eq!(protected_in(&config, &meant("m1:1", None)), prod);
-        assert_eq!(protected_in(&config, &meant("a:1", Some("dev"))), None);
-        assert_eq!(protected_in(&config, &meant("b:1", None)), None);
+        assert_eq!(
+            protected_in(&config, &selection("m1:1", Some("prod"))),
+            prod
+        );
+        assert_eq!(protected_in(&config, &selection("m1:1", None)), prod);
+        assert_eq!(protected_in(&config, &selection("a:1", Some("dev"))), None);
+        assert_eq!(protected_in(&config, &selection("b:1", None)), None);
     }
 
     #[test]
-    fn a_protected_master_is_found_by_every_spelling_of_its_address() {
+    fn protection_resolves_addresses() {
         let masters = |address: &str| vec![address.to_owned()];
         let protected = masters("127.0.0.1:23501");
         for same in ["localhost:23501", "127.1:23501", "[::ffff:127.0.0.1]:23501"] {

@@ -412,7 +412,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_says_its_code_the_facts_and_what_to_paste_next() {
+    fn renders_code_details_and_commands() {
         let error = CliError::new(Code::NoContext, "no cluster configured")
             .fact("looked at --master (unset)")
             .next("mete dev", "local cluster");
@@ -427,15 +427,18 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_broke_is_out_of_reach_and_no_defect() {
+    fn broken_connection_is_unreachable() {
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         let broken = CliError::from_status(&tonic::Status::from_error(Box::new(reset)));
-        let said = CliError::from_status(&tonic::Status::internal("a defect"));
+        let internal = CliError::from_status(&tonic::Status::internal("a defect"));
 
         assert!(
             broken.is(Code::Unreachable) && broken.is_transient(),
             "{broken}"
         );
-        assert!(said.is(Code::Internal) && !said.is_transient(), "{said}");
+        assert!(
+            internal.is(Code::Internal) && !internal.is_transient(),
+            "{internal}"
+        );
     }
 }

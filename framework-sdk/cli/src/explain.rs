@@ -49,7 +49,7 @@ pub async fn answered(
         Kind::Role => Subject::Role,
         Kind::Claim => Subject::Claim,
     };
-    let mut answer = asked(client, subject, name, nodes).await?;
+    let mut answer = query_by_prefix(client, subject, name, nodes).await?;
     let first = answer.reasons.first();
     let nothing = first.is_some_and(|first| first.code == Code::NothingWaits.as_str());
     if subject == Subject::Job && nothing {
@@ -104,7 +104,7 @@ fn unblock(row: &JobRow) -> Option<Help> {
     })
 }
 
-async fn asked(
+async fn query_by_prefix(
     client: &Client,
     subject: Subject,
     name: &str,
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_shown_in_the_unit_of_their_kind() {
+    fn amounts_use_their_unit() {
         let shown = ["cpu", "mem", "disk", "cores", "dev/gpu/a100"].map(|kind| shown(kind, 2048));
         assert_eq!(shown, ["2.048", "2 KiB", "2 KiB", "2048", "2048"]);
     }

@@ -22,12 +22,12 @@ pub async fn with_problems(
     client: &Client,
 ) -> Outcome<(GetStatusResponse, Vec<(String, String, u64)>)> {
     let mut status = fetch(client).await?;
-    let mut away = Vec::new();
+    let mut unavailable = Vec::new();
     // Only the leader's answer has this time.
     if status.leader_since_ms > 0 {
-        let is_away = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
+        let is_unavailable = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
         let mut nodes = Vec::new();
-        if client.globals.check || status.nodes.iter().any(is_away) {
+        if client.globals.check || status.nodes.iter().any(is_unavailable) {
             let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
             nodes.extend(objects.into_iter().filter_map(crate::nodes::of));
         }
@@ -35,13 +35,13 @@ pub async fn with_problems(
             .warnings
             .extend(problems::find(client, &nodes).await?);
         nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
-        away.extend(
+        unavailable.extend(
             nodes
                 .into_iter()
                 .map(|node| (node.name, node.state, node.state_since_ms)),
         );
     }
-    Ok((status, away))
+    Ok((status, unavailable))
 }
 
 /// The leader's status or, without a leader, any master's local status with a warning.
@@ -50,16 +50,16 @@ pub async fn with_problems(
 /// A call fails or is refused.
 pub async fn fetch(client: &Client) -> Outcome<GetStatusResponse> {
     let within = client.cluster.within(LEADER_TIMEOUT);
-    match ask(&within, client.globals.local).await {
+    match get_status(&within, client.globals.local).await {
         // After a timeout, another master may still answer.
         Err(error) if error.is(Code::NoLeader) || error.is(Code::TimedOut) => {
-            ask(&client.cluster, true).await
+            get_status(&client.cluster, true).await
         }
         status => status,
     }
 }
 
-async fn ask(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
+async fn get_status(cluster: &Cluster, local: bool) -> Outcome<GetStatusResponse> {
     let call = |channel| async move {
         let request = GetStatusRequest { local };
         admin(channel).get_status(request).await

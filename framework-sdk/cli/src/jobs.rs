@@ -173,8 +173,8 @@ pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source
     let label = label(row, element);
     if previous && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut()) {
         if run.attempt <= 1 {
-            let sentence = format!("{label} has no previous attempt");
-            return Err(CliError::new(Code::NotFound, sentence));
+            let message = format!("{label} has no previous attempt");
+            return Err(CliError::new(Code::NotFound, message));
         }
         run.attempt = run.attempt.saturating_sub(1);
     }
@@ -192,8 +192,8 @@ pub fn require_owner(row: &JobRow, action: &str) -> Outcome {
         return Ok(());
     }
     let (job, user) = (&row.job, &row.user);
-    let sentence = format!("{job} belongs to '{user}'; only its owner or an admin may {action}");
-    Err(CliError::new(Code::Denied, sentence))
+    let message = format!("{job} belongs to '{user}'; only its owner or an admin may {action}");
+    Err(CliError::new(Code::Denied, message))
 }
 
 /// A job with its elements and earlier attempts.
@@ -246,7 +246,7 @@ pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     }
 }
 
-fn ceilings(spec: &JobSpec) -> String {
+fn limits(spec: &JobSpec) -> String {
     let (cpu, pids) = (spec.cpu_limit_milli, spec.pids_limit);
     let cpu = (cpu > 0).then(|| format!("{} cpu", mete_model::MilliCpu(cpu)));
     let pids = (pids > 0).then(|| format!("{pids} processes, or the node's limit"));
@@ -254,7 +254,7 @@ fn ceilings(spec: &JobSpec) -> String {
 }
 
 /// The size line of a job: its array spec, or a session's range of executors.
-fn breadth(spec: &JobSpec) -> (&'static str, String) {
+fn size_line(spec: &JobSpec) -> (&'static str, String) {
     let Some(session) = spec.session else {
         return ("array", spec.array.clone());
     };
@@ -276,8 +276,8 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     let limit = if spec.time_limit_ms == 0 {
         String::new()
     } else if spec.time_min_ms > 0 {
-        let [limit, least] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);
-        format!("{limit}, at least {least}")
+        let [limit, min] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);
+        format!("{limit}, at least {min}")
     } else {
         display::span(spec.time_limit_ms)
     };
@@ -297,8 +297,8 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         } else {
             ("runs in", row.in_session.clone())
         },
-        ("at most", ceilings(spec)),
-        breadth(spec),
+        ("at most", limits(spec)),
+        size_line(spec),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
         ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),

@@ -60,10 +60,10 @@ impl Source {
     /// `UNSUPPORTED` if the node has no address, `INTERNAL` if the reference is invalid.
     pub fn new(label: &str, run: Option<&types::RunRef>, node_address: &str) -> Outcome<Self> {
         if node_address.is_empty() {
-            let sentence = format!(
+            let message = format!(
                 "cannot contact the agent of {label}: its node is simulated or not known yet"
             );
-            return Err(CliError::new(Code::Unsupported, sentence));
+            return Err(CliError::new(Code::Unsupported, message));
         }
         let unnamed = || CliError::new(Code::Internal, format!("{label} has no valid run ID"));
         let reference = run.ok_or_else(unnamed)?;
@@ -122,17 +122,17 @@ impl CopyOptions {
 /// # Errors
 /// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
 /// `LOG_INCOMPLETE` after the last line if the agent has lost output.
-pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Outcome<LogEnd> {
+pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -> Outcome<LogEnd> {
     let mut position = Vec::new();
-    let since_ms = how
+    let since_ms = options
         .reading
         .since
         .map(|since| display::now().0.saturating_sub(since.0));
-    let mut told = false;
-    let mut middle = false;
-    let mut progress = Progress::new(how.progress, &source.label, "Ctrl-C to detach");
+    let mut has_warned = false;
+    let mut mid_line = false;
+    let mut progress = Progress::new(options.progress, &source.label, "Ctrl-C to detach");
     loop {
-        let mut logs = open(&source, &how, since_ms, position.clone());
+        let mut logs = open(&source, &options, since_ms, position.clone());
         let error = loop {
             match logs.next().await {
                 Ok(Some(LogChunk::Preparing(preparing))) => {
@@ -141,8 +141,8 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
                 }
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
-                    told = false;
-                    write(&source, &how, &lines, &mut middle)?;
+                    has_warned = false;
+                    write(&source, &options, &lines, &mut mid_line)?;
                     if reader_is_gone() {
                         return Ok(LogEnd {
                             reason: "stdout was closed".to_owned(),
@@ -152,15 +152,15 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
-                    if logs.start_discarded() && how.reading.tail.or(since_ms).is_none() {
+                    if logs.start_discarded() && options.reading.tail.or(since_ms).is_none() {
                         let label = &source.label;
                         note(&format!(
                             "warning: log rotation deleted the oldest output of {label}"
                         ));
                     }
                     return logs.incomplete().map_or(Ok(end), |why| {
-                        let sentence = format!("the log of {} is incomplete: {why}", source.label);
-                        Err(CliError::new(Code::LogIncomplete, sentence))
+                        let message = format!("the log of {} is incomplete: {why}", source.label);
+                        Err(CliError::new(Code::LogIncomplete, message))
                     });
                 }
                 Ok(None) => break mete_sdk::Error::Closed,
@@ -168,28 +168,28 @@ pub async fn copy(cluster: &Cluster, mut source: Source, how: CopyOptions) -> Ou
             }
         };
         position = logs.position().to_vec();
-        let is_silent = matches!(error, mete_sdk::Error::Unavailable(_));
-        if !is_silent && error.code() != Some(Code::NotFound) {
+        let is_unreachable = matches!(error, mete_sdk::Error::Unavailable(_));
+        if !is_unreachable && error.code() != Some(Code::NotFound) {
             return Err(from_sdk(&source, &error));
         }
-        let asked = source.node_address.clone();
-        let over = refresh_source(cluster, &mut source).await;
-        if source.node_address != asked {
+        let old_address = source.node_address.clone();
+        let ended = refresh_source(cluster, &mut source).await;
+        if source.node_address != old_address {
             // Its agent listens somewhere else now, or this attempt ran on another node.
             continue;
         }
-        if let Some(fact) = over {
-            return Err(from_sdk(&source, &error).fact(fact));
+        if let Some(detail) = ended {
+            return Err(from_sdk(&source, &error).fact(detail));
         }
-        if !is_silent || !how.reading.follow {
+        if !is_unreachable || !options.reading.follow {
             return Err(from_sdk(&source, &error));
         }
-        if !told {
+        if !has_warned {
             note(&format!(
                 "-- {}: its node is unreachable; retrying --",
                 source.label
             ));
-            told = true;
+            has_warned = true;
         }
     }
 }
@@ -267,12 +267,17 @@ fn outcome(task: &Task) -> Option<String> {
     })
 }
 
-/// Writes lines in order. `middle` tracks whether the last line was partial.
-fn write(source: &Source, how: &CopyOptions, lines: &[LogLine], middle: &mut bool) -> Outcome {
+/// Writes lines in order. `mid_line` tracks whether the last line was partial.
+fn write(
+    source: &Source,
+    options: &CopyOptions,
+    lines: &[LogLine],
+    mid_line: &mut bool,
+) -> Outcome {
     let mut bytes = Vec::new();
     let mut to_stderr = false;
     for line in lines {
-        let stderr = match (how.target, line.stream) {
+        let stderr = match (options.target, line.stream) {
             (Target::Own, LogStream::Stderr) | (Target::Stderr, _) => true,
             (Target::Own, LogStream::Stdout) | (Target::Json, _) => false,
         };
@@ -281,19 +286,19 @@ fn write(source: &Source, how: &CopyOptions, lines: &[LogLine], middle: &mut boo
             bytes.clear();
             to_stderr = stderr;
         }
-        if how.target == Target::Json {
+        if options.target == Target::Json {
             let item = view::to_json(&LogLineView::new(line, &source.label));
             bytes.extend_from_slice(format!("{item}\n").as_bytes());
             continue;
         }
-        if how.reading.prefix && !*middle {
+        if options.reading.prefix && !*mid_line {
             bytes.extend_from_slice(format!("{}: ", source.label).as_bytes());
         }
         bytes.extend_from_slice(&line.text);
         if !line.partial {
             bytes.push(b'\n');
         }
-        *middle = line.partial;
+        *mid_line = line.partial;
     }
     flush(&bytes, to_stderr)
 }
@@ -331,8 +336,8 @@ pub fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
     } else {
         (error.code().unwrap_or(Code::Internal), error.to_string())
     };
-    let sentence = format!("the output of {} is missing: {what}", source.label);
-    CliError::new(code, sentence).fact(format!("agent address: {}", source.node_address))
+    let message = format!("the output of {} is missing: {what}", source.label);
+    CliError::new(code, message).fact(format!("agent address: {}", source.node_address))
 }
 
 /// Prints why the log ended, on stderr.
@@ -360,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_ends_with_the_phase_and_the_reason() {
+    fn summary_has_phase_and_reason() {
         let end = |reason: &str, phase| LogEnd {
             reason: reason.to_owned(),
             phase,
@@ -381,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_waits_only_for_a_task_that_may_still_count() {
+    fn follows_only_live_tasks() {
         let mut task = Task {
             phase: types::TaskPhase::Running.into(),
             node: "n1".to_owned(),
@@ -392,7 +397,7 @@ mod tests {
         assert!(outcome(&task).is_some());
         task.set_phase(types::TaskPhase::Lost);
         (task.ended_ms, task.reason) = (2, "AGENT_GONE".to_owned());
-        let fact = outcome(&task).expect("it is over");
-        assert_eq!(fact, "its task on node n1 is lost (AGENT_GONE)");
+        let detail = outcome(&task).expect("it is over");
+        assert_eq!(detail, "its task on node n1 is lost (AGENT_GONE)");
     }
 }

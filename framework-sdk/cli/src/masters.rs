@@ -41,10 +41,10 @@ pub async fn raft(client: &Client) -> Outcome<GetRaftResponse> {
 
 /// Asks every master for its local status, concurrently.
 pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetStatusResponse>)> {
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for master in &raft.masters {
         let master = master.clone();
-        asked.push(tokio::spawn(async move {
+        requests.push(tokio::spawn(async move {
             let cluster = Cluster::new(vec![master.address.clone()], MASTER_TIMEOUT);
             let request = GetStatusRequest { local: true };
             let call = |channel| async move { admin(channel).get_status(request).await };
@@ -52,9 +52,9 @@ pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetS
         }));
     }
     let mut statuses = Vec::new();
-    for asking in asked {
+    for handle in requests {
         // A panic has already been reported by the hook.
-        statuses.extend(asking.await.ok());
+        statuses.extend(handle.await.ok());
     }
     statuses
 }
@@ -69,12 +69,12 @@ pub fn name(id: u64) -> String {
 #[must_use]
 pub fn can_lose(raft: &GetRaftResponse) -> u32 {
     // An unresponsive master is already excluded from `answering`.
-    let is_there = |master: &&Master| {
+    let is_responsive = |master: &&Master| {
         master
             .last_contact_ms
             .is_some_and(|ago| ago < CONTACT_TIMEOUT_MS)
     };
-    let full = raft.masters.iter().filter(is_there);
+    let full = raft.masters.iter().filter(is_responsive);
     let full = full.filter(|master| master.voter && master.takes_no_entries);
     let full = u32::try_from(full.count()).unwrap_or(u32::MAX);
     let answering = raft.answering.saturating_sub(full);

@@ -20,16 +20,16 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agent of a task.
-pub fn agent(place: &Source) -> NodeClient {
+pub fn agent(source: &Source) -> NodeClient {
     let dialer = mete_client::Dialer::default().keepalive_timeout(AGENT_TIMEOUT);
-    NodeClient::new(dialer.shared(), &place.node_address)
+    NodeClient::new(dialer.shared(), &source.node_address)
 }
 
 /// Opens a session. Retries until the request timeout while the agent answers `BUSY`, as it does
 /// for a task that is still starting.
 pub async fn open<T, F>(
     client: &Client,
-    place: &Source,
+    source: &Source,
     open: impl Fn(NodeClient) -> F,
 ) -> Outcome<T>
 where
@@ -37,23 +37,23 @@ where
 {
     let until = tokio::time::Instant::now() + client.cluster.timeout();
     loop {
-        let error = match open(agent(place)).await {
+        let error = match open(agent(source)).await {
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
         let is_transient = error.code() == Some(Code::Busy);
         if !is_transient || tokio::time::Instant::now() >= until {
-            return Err(refused(place, &error));
+            return Err(refused(source, &error));
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Converts an SDK error.
-pub fn refused(place: &Source, error: &Error) -> CliError {
+pub fn refused(source: &Source, error: &Error) -> CliError {
     let code = error.code();
-    let label = &place.label;
-    let sentence = match (error, code) {
+    let label = &source.label;
+    let message = match (error, code) {
         (Error::Refused(reason) | Error::Unavailable(reason), Some(_)) => {
             format!("{label}: {}", reason.detail)
         }
@@ -62,9 +62,9 @@ pub fn refused(place: &Source, error: &Error) -> CliError {
         }
         (other, _) => format!("{label}: {other}"),
     };
-    let error = CliError::new(code.unwrap_or(Code::Unreachable), sentence).with_cause_of(error);
+    let error = CliError::new(code.unwrap_or(Code::Unreachable), message).with_cause_of(error);
     if error.is(Code::Unreachable) {
-        return error.fact(format!("agent address: {}", place.node_address));
+        return error.fact(format!("agent address: {}", source.node_address));
     }
     error
 }

@@ -36,29 +36,29 @@ impl From<SubmitError> for CliError {
     }
 }
 
-/// Builds one error from a list, and prints the entries if there are several. `before` prefixes
+/// Builds one error from a list, and prints the entries if there are several. `prefix` precedes
 /// each printed entry.
 #[must_use]
-pub fn refusal(subject: &str, before: &str, wrong: Vec<String>) -> CliError {
-    if let [only] = wrong.as_slice() {
-        return CliError::new(Code::Usage, format!("{before}{only}"));
+pub fn refusal(subject: &str, prefix: &str, errors: Vec<String>) -> CliError {
+    if let [only] = errors.as_slice() {
+        return CliError::new(Code::Usage, format!("{prefix}{only}"));
     }
-    let mut sentence = format!("{subject} has {} errors", wrong.len());
-    if wrong.len() > MAX_ERRORS_SHOWN {
-        sentence = format!("{sentence}; showing the first {MAX_ERRORS_SHOWN}");
+    let mut message = format!("{subject} has {} errors", errors.len());
+    if errors.len() > MAX_ERRORS_SHOWN {
+        message = format!("{message}; showing the first {MAX_ERRORS_SHOWN}");
     }
-    for line in shown_lines(before, &wrong) {
+    for line in shown_lines(prefix, &errors) {
         note(&line);
     }
-    let mut error = CliError::new(Code::Usage, sentence);
-    (error.facts, error.facts_printed) = (wrong, true);
+    let mut error = CliError::new(Code::Usage, message);
+    (error.facts, error.facts_printed) = (errors, true);
     error
 }
 
 /// The first errors as they are printed. JSON output includes the whole list.
-fn shown_lines(before: &str, errors: &[String]) -> impl Iterator<Item = String> {
+fn shown_lines(prefix: &str, errors: &[String]) -> impl Iterator<Item = String> {
     let shown = errors.iter().take(MAX_ERRORS_SHOWN);
-    shown.map(move |error| printable(&format!("{before}{error}")))
+    shown.map(move |error| printable(&format!("{prefix}{error}")))
 }
 
 /// Converts a TOML error, adding the file, the line and a hint.

@@ -22,7 +22,7 @@ const MAX_NAMES: usize = 10;
 pub struct ClusterHealth {
     raft: GetRaftResponse,
     /// Masters that did not answer a direct request, with the errors.
-    silent: Vec<String>,
+    unresponsive: Vec<String>,
     /// Masters that report their own disk as full or nearly full.
     low_on_space: BTreeSet<u64>,
     /// Node counts by release and by state, excluding removed nodes.
@@ -45,8 +45,8 @@ pub async fn gather(
             health.low_on_space.insert(master.id);
         }
         if let Err(CliError { message, .. }) = status {
-            let silent = format!("{} at {}: {message}", name(master.id), master.address);
-            health.silent.push(silent);
+            let unresponsive = format!("{} at {}: {message}", name(master.id), master.address);
+            health.unresponsive.push(unresponsive);
         }
     }
     health.raft = raft;
@@ -61,56 +61,56 @@ pub async fn gather(
 }
 
 /// The checks that must pass before a master is stopped.
-pub fn judge(facts: &ClusterHealth) -> Vec<Check> {
+pub fn judge(health: &ClusterHealth) -> Vec<Check> {
     vec![
-        leader(&facts.raft),
-        masters(facts),
-        quorum(&facts.raft),
-        disks(facts),
-        members(&facts.raft),
-        lag(&facts.raft),
-        releases(facts),
-        nodes(facts),
+        leader(&health.raft),
+        masters(health),
+        quorum(&health.raft),
+        disks(health),
+        members(&health.raft),
+        lag(&health.raft),
+        releases(health),
+        nodes(health),
     ]
 }
 
 /// A check with the result `severity` and its fix if `is_bad`; otherwise one that passed.
-fn result(name: &str, is_bad: bool, severity: Found, fact: String, fix: &str) -> Check {
+fn result(name: &str, is_bad: bool, severity: Found, detail: String, fix: &str) -> Check {
     if is_bad {
-        Check::new(name, severity, fact, fix)
+        Check::new(name, severity, detail, fix)
     } else {
-        Check::new(name, Found::Ok, fact, "")
+        Check::new(name, Found::Ok, detail, "")
     }
 }
 
 fn leader(raft: &GetRaftResponse) -> Check {
     let leads = raft.leader != 0 && raft.leader == raft.answered_by;
-    let fact = if leads {
+    let detail = if leads {
         format!("{} is the leader, term {}", name(raft.leader), raft.term)
     } else {
         "no leader answers".to_owned()
     };
     let fix = "wait for an election, then see: mete admin raft status";
-    result("leader", !leads, Found::Fail, fact, fix)
+    result("leader", !leads, Found::Fail, detail, fix)
 }
 
-fn masters(facts: &ClusterHealth) -> Check {
-    let (silent, all) = (facts.silent.len(), facts.raft.masters.len());
-    let fact = match silent {
+fn masters(health: &ClusterHealth) -> Check {
+    let (unresponsive, all) = (health.unresponsive.len(), health.raft.masters.len());
+    let detail = match unresponsive {
         0 => format!("all {all} answer"),
         _ => format!(
-            "{silent} of {all} do not answer: {}",
-            facts.silent.join("; ")
+            "{unresponsive} of {all} do not answer: {}",
+            health.unresponsive.join("; ")
         ),
     };
     let fix = "restart or replace them first";
-    result("masters", silent > 0, Found::Fail, fact, fix)
+    result("masters", unresponsive > 0, Found::Fail, detail, fix)
 }
 
 /// Checks that a majority remains when one master stops.
 fn quorum(raft: &GetRaftResponse) -> Check {
     let spare = can_lose(raft);
-    let fact = format!(
+    let detail = format!(
         "{} of {} voters answer, {} are needed: {}",
         raft.answering,
         raft.voters,
@@ -129,21 +129,21 @@ fn quorum(raft: &GetRaftResponse) -> Check {
     } else {
         "add masters until there are three: mete master init --join HOST:PORT"
     };
-    result("quorum", spare == 0, Found::Fail, fact, fix)
+    result("quorum", spare == 0, Found::Fail, detail, fix)
 }
 
 /// Checks for full disks. Such a master answers, but cannot lead, and soon cannot commit.
-fn disks(facts: &ClusterHealth) -> Check {
-    let is_full = |it: &&Master| it.takes_no_entries || facts.low_on_space.contains(&it.id);
-    let full = facts.raft.masters.iter().filter(is_full);
+fn disks(health: &ClusterHealth) -> Check {
+    let is_full = |it: &&Master| it.takes_no_entries || health.low_on_space.contains(&it.id);
+    let full = health.raft.masters.iter().filter(is_full);
     let full: Vec<String> = full.map(|master| name(master.id)).collect();
-    let fact = if full.is_empty() {
+    let detail = if full.is_empty() {
         "every master has room for the log".to_owned()
     } else {
         format!("disk full or nearly full: {}", full.join(", "))
     };
     let fix = "free space on those masters first";
-    result("disks", !full.is_empty(), Found::Fail, fact, fix)
+    result("disks", !full.is_empty(), Found::Fail, detail, fix)
 }
 
 fn members(raft: &GetRaftResponse) -> Check {
@@ -156,25 +156,25 @@ fn members(raft: &GetRaftResponse) -> Check {
     if moving.is_empty() && raft.changing {
         moving.push("a configuration change".to_owned());
     }
-    let fact = if moving.is_empty() {
+    let detail = if moving.is_empty() {
         "no membership change is in progress".to_owned()
     } else {
         format!("membership change in progress: {}", moving.join(", "))
     };
     let fix = "wait until it finishes: mete admin raft status";
-    result("members", !moving.is_empty(), Found::Fail, fact, fix)
+    result("members", !moving.is_empty(), Found::Fail, detail, fix)
 }
 
 fn lag(raft: &GetRaftResponse) -> Check {
     let behind = |master: &&Master| master.id != raft.leader;
     let last = raft.masters.iter().filter(behind).max_by_key(|it| it.lag);
-    let (lag, who) = last.map_or((0, String::new()), |it| (it.lag, name(it.id)));
-    let fact = match lag {
+    let (lag, slowest) = last.map_or((0, String::new()), |it| (it.lag, name(it.id)));
+    let detail = match lag {
         0 => "no master is behind".to_owned(),
-        lag => format!("{who} is {lag} entries behind"),
+        lag => format!("{slowest} is {lag} entries behind"),
     };
     let fix = "wait until it has caught up";
-    result("lag", lag > MAX_LAG, Found::Fail, fact, fix)
+    result("lag", lag > MAX_LAG, Found::Fail, detail, fix)
 }
 
 /// Parses the major and minor numbers of a version such as `0.4.1`.
@@ -184,19 +184,19 @@ fn release(text: &str) -> Option<(u64, u64)> {
 }
 
 /// Masters go first, and agents are at most one minor release behind them.
-fn releases(facts: &ClusterHealth) -> Check {
-    let of_masters: BTreeSet<&str> = facts
+fn releases(health: &ClusterHealth) -> Check {
+    let of_masters: BTreeSet<&str> = health
         .raft
         .masters
         .iter()
         .map(|master| master.version.as_str())
         .filter(|version| !version.is_empty())
         .collect();
-    let agents = facts.releases.iter();
+    let agents = health.releases.iter();
     let agents: Vec<String> = agents
         .map(|(version, count)| format!("{version} ({count})"))
         .collect();
-    let fact = format!(
+    let detail = format!(
         "masters {}; agents {}; level {}",
         Vec::from_iter(of_masters.iter().copied()).join(", "),
         if agents.is_empty() {
@@ -204,10 +204,14 @@ fn releases(facts: &ClusterHealth) -> Check {
         } else {
             agents.join(", ")
         },
-        facts.raft.level,
+        health.raft.level,
     );
     let masters: Vec<(u64, u64)> = of_masters.iter().filter_map(|it| release(it)).collect();
-    let agents: Vec<(u64, u64)> = facts.releases.keys().filter_map(|it| release(it)).collect();
+    let agents: Vec<(u64, u64)> = health
+        .releases
+        .keys()
+        .filter_map(|it| release(it))
+        .collect();
     let (oldest, newest) = (masters.iter().min(), masters.iter().max());
     let is_ahead = agents.iter().max() > oldest && oldest.is_some();
     let is_behind = newest.is_some_and(|(major, minor)| {
@@ -216,30 +220,30 @@ fn releases(facts: &ClusterHealth) -> Check {
     });
     if of_masters.len() > 2 {
         let fix = "upgrade all masters to the same release first";
-        return Check::new("releases", Found::Fail, fact, fix);
+        return Check::new("releases", Found::Fail, detail, fix);
     }
     if is_behind {
         let fix = "upgrade the oldest agents first: they may be at most one minor release behind";
-        return Check::new("releases", Found::Fail, fact, fix);
+        return Check::new("releases", Found::Fail, detail, fix);
     }
     let fix = "upgrade the masters before the agents";
-    result("releases", is_ahead, Found::Warn, fact, fix)
+    result("releases", is_ahead, Found::Warn, detail, fix)
 }
 
 /// Warns of nodes that are not ready, which could be mistaken for nodes lost in the upgrade.
-fn nodes(facts: &ClusterHealth) -> Check {
-    let away = facts.states.iter().filter(|(state, _)| *state != "ready");
-    let away: Vec<String> = away
+fn nodes(health: &ClusterHealth) -> Check {
+    let not_ready = health.states.iter().filter(|(state, _)| *state != "ready");
+    let not_ready: Vec<String> = not_ready
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
-    let all: usize = facts.states.values().sum();
-    let fact = if away.is_empty() {
+    let all: usize = health.states.values().sum();
+    let detail = if not_ready.is_empty() {
         format!("all {all} are ready")
     } else {
-        format!("{all} nodes, of which {}", away.join(", "))
+        format!("{all} nodes, of which {}", not_ready.join(", "))
     };
     let fix = "see which: mete node list";
-    result("nodes", !away.is_empty(), Found::Warn, fact, fix)
+    result("nodes", !not_ready.is_empty(), Found::Warn, detail, fix)
 }
 
 /// The checks that pass once the cluster has recovered from a step of an upgrade to `release`.
@@ -295,11 +299,11 @@ pub async fn inspect(
         all_are("frameworks", "connected", down_frameworks.map(|it| it.name)),
     ];
     if !unknown.is_empty() {
-        let fact = format!("no node or framework is named {}", unknown.join(", "));
+        let detail = format!("no node or framework is named {}", unknown.join(", "));
         checks.push(Check::new(
             "--ignore",
             Found::Warn,
-            fact,
+            detail,
             "give the full name",
         ));
     }
@@ -319,19 +323,19 @@ pub async fn inspect(
 /// A check that fails if there are exceptions, and names the first few.
 fn all_are(name: &str, what: &str, mut exceptions: impl Iterator<Item = String>) -> Check {
     let named: Vec<String> = exceptions.by_ref().take(MAX_NAMES).collect();
-    let fact = match exceptions.count() {
+    let detail = match exceptions.count() {
         _ if named.is_empty() => format!("all are {what}"),
         0 => format!("not {what}: {}", named.join(", ")),
         more => format!("not {what}: {} and {more} more", named.join(", ")),
     };
-    result(name, !named.is_empty(), Found::Fail, fact, "")
+    result(name, !named.is_empty(), Found::Fail, detail, "")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn facts() -> ClusterHealth {
+    fn health() -> ClusterHealth {
         let master = |id| Master {
             id,
             version: "0.4.1".to_owned(),
@@ -349,18 +353,18 @@ mod tests {
                 needed: 2,
                 ..GetRaftResponse::default()
             },
-            silent: Vec::new(),
+            unresponsive: Vec::new(),
             low_on_space: BTreeSet::new(),
             releases: BTreeMap::from([("0.3.0".to_owned(), 4)]),
             states: BTreeMap::from([("ready".to_owned(), 4)]),
         }
     }
 
-    /// Names of the checks that are not content, with their word.
+    /// The names and results of the checks that do not pass.
     fn faults(change: impl FnOnce(&mut ClusterHealth)) -> Vec<String> {
-        let mut facts = facts();
-        change(&mut facts);
-        let checks = judge(&facts).into_iter();
+        let mut health = health();
+        change(&mut health);
+        let checks = judge(&health).into_iter();
         let faults = checks.filter(|check| check.found != Found::Ok);
         faults
             .map(|check| format!("{} {:?}", check.name, check.found))
@@ -368,28 +372,28 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_cluster_may_be_rolled_also_in_the_middle_of_it() {
+    fn healthy_cluster_passes() {
         assert!(faults(|_| ()).is_empty());
-        let half = faults(|facts| facts.raft.masters[0].version = "0.3.9".to_owned());
+        let half = faults(|health| health.raft.masters[0].version = "0.3.9".to_owned());
         assert!(half.is_empty(), "{half:?}");
     }
 
     #[test]
-    fn each_thing_that_would_make_a_stop_an_outage_fails() {
+    fn outage_risks_fail() {
         assert_eq!(faults(|it| it.raft.answered_by = 1), ["leader Fail"]);
-        let silent = faults(|it| it.silent.push("m3".to_owned()));
-        assert_eq!(silent, ["masters Fail"]);
+        let unresponsive = faults(|it| it.unresponsive.push("m3".to_owned()));
+        assert_eq!(unresponsive, ["masters Fail"]);
         assert_eq!(faults(|it| it.raft.answering = 2), ["quorum Fail"]);
         assert_eq!(faults(|it| it.raft.changing = true), ["members Fail"]);
         let joins = faults(|it| it.raft.masters[2].voter = false);
         assert_eq!(joins, ["members Fail"]);
         assert_eq!(faults(|it| it.raft.masters[0].lag = 5_000), ["lag Fail"]);
-        let away = faults(|it| it.states.extend([("unreachable".to_owned(), 1)]));
-        assert_eq!(away, ["nodes Warn"]);
+        let not_ready = faults(|it| it.states.extend([("unreachable".to_owned(), 1)]));
+        assert_eq!(not_ready, ["nodes Warn"]);
     }
 
     #[test]
-    fn a_voter_with_a_full_disk_answers_and_is_not_counted_on() {
+    fn full_disk_reduces_quorum() {
         let full = |it: &mut ClusterHealth| {
             it.raft.masters[2].takes_no_entries = true;
             it.raft.masters[2].last_contact_ms = Some(100);
@@ -404,9 +408,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_done_for_a_majority_fits_what_is_missing() {
+    fn quorum_fix_matches_problem() {
         let fix = |voters, answering, needed, full| {
-            let mut raft = facts().raft;
+            let mut raft = health().raft;
             (raft.voters, raft.answering, raft.needed) = (voters, answering, needed);
             raft.masters[2].takes_no_entries = full;
             raft.masters[2].last_contact_ms = Some(100);
@@ -436,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_do_not_go_together_are_named() {
+    fn reports_incompatible_releases() {
         let agent = |version: &str| {
             let version = version.to_owned();
             faults(|it| it.releases.extend([(version, 1)]))

@@ -17,7 +17,7 @@ const MAX_REDIRECTS: u32 = 3;
 /// The lower bound on a retry delay that a master requests.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Every so many attempts go to another master despite a retry slot, in case the master that
+/// One in this many attempts goes to another master despite a retry slot, in case the master that
 /// assigns the slots is partitioned.
 const SLOT_ATTEMPTS: u32 = 4;
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_loop_backs_off_and_moves_on() {
+    fn redirect_loop_backs_off() {
         let mut connector = connector(RetryHint::Minimum);
         for (from, to) in [("a", "x"), ("x", "a"), ("a", "x")] {
             assert_eq!(fail(&mut connector, redirect(to)), (from.to_owned(), None));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_to_a_dead_leader_do_not_delay_the_one_to_its_successor() {
+    fn dead_leader_does_not_delay_redirect() {
         let mut connector = connector(RetryHint::Minimum);
         for _ in 0..10 {
             assert_eq!(fail(&mut connector, redirect("a")).1, None);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backoff_stays_within_the_policy_and_a_connection_resets_it() {
+    fn backoff_is_bounded_and_resets() {
         let mut connector = connector(RetryHint::Minimum);
         for _ in 0..20 {
             let delay = connector.failed("a", Failure::Unavailable);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_a_master_has_given_is_kept_whatever_failed_before() {
+    fn retry_slot_overrides_backoff() {
         let mut connector = connector(RetryHint::Slot);
         for _ in 0..21 {
             fail(&mut connector, Failure::Unavailable);

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_established_connection_has_an_owner() {
+    fn owner_requires_established_connection() {
         let own = rustix::process::geteuid().as_raw();
         // The second pair gives IPv4-mapped addresses.
         for (listen, dial) in [

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn masters_are_told_from_others_and_who_says_nothing_is_not_kept() {
+    async fn sorts_peers_and_drops_idle_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let mut sorted = sort(listener);

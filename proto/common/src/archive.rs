@@ -75,7 +75,7 @@ impl Destination {
     /// # Errors
     /// An entry escapes the destination, the archive is truncated, or a write fails.
     pub fn unpack(&self, archive: impl Read) -> io::Result<u64> {
-        let mut left_out = 0;
+        let mut skipped = 0;
         // Set directory modes last, innermost first, so that read-only ones can be filled.
         let mut directories = Vec::new();
         let mut archive = Archive::new(archive);
@@ -85,23 +85,23 @@ impl Destination {
             if matches!(kind, EntryType::XGlobalHeader) {
                 continue;
             }
-            let path = self.place(&entry.path()?)?;
+            let path = self.resolve(&entry.path()?)?;
             if kind.is_dir() {
                 directory(&path).map_err(named(&path))?;
                 directories.push((path, mode(&entry)?, modified(&entry)?));
             } else if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
                 file(&mut entry, &path).map_err(named(&path))?;
             } else if kind.is_symlink() || kind.is_hard_link() {
-                let nothing = || io::Error::other("a link entry has no target");
-                let to = entry.link_name()?.ok_or_else(nothing)?.into_owned();
-                make_room(&path).map_err(named(&path))?;
+                let no_target = || io::Error::other("a link entry has no target");
+                let to = entry.link_name()?.ok_or_else(no_target)?.into_owned();
+                remove_existing(&path).map_err(named(&path))?;
                 if kind.is_symlink() {
                     symlink(&to, &path).map_err(named(&path))?;
                 } else {
-                    std::fs::hard_link(self.place(&to)?, &path).map_err(named(&path))?;
+                    std::fs::hard_link(self.resolve(&to)?, &path).map_err(named(&path))?;
                 }
             } else {
-                left_out += 1;
+                skipped += 1;
             }
         }
         // Drain the stream, or the sender would see a broken pipe.
@@ -112,11 +112,11 @@ impl Destination {
             // A directory that not even its owner may read keeps the current time.
             let _unreadable = opened.and_then(|file| file.set_times(modified));
         }
-        Ok(left_out)
+        Ok(skipped)
     }
 
     /// Maps an entry name to a local path, and checks that none of its parents is a link.
-    fn place(&self, name: &Path) -> io::Result<PathBuf> {
+    fn resolve(&self, name: &Path) -> io::Result<PathBuf> {
         let plain = name.strip_prefix(".").unwrap_or(name);
         let below = match &self.first {
             Some(first) => plain.strip_prefix(first).map_err(|_| outside(name))?,
@@ -165,8 +165,8 @@ fn directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes what is there, unless that is a directory: a link is replaced, never followed.
-fn make_room(path: &Path) -> io::Result<()> {
+/// Removes an existing entry unless it is a directory: a link is replaced, never followed.
+fn remove_existing(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -174,7 +174,7 @@ fn make_room(path: &Path) -> io::Result<()> {
 }
 
 fn file<R: Read>(entry: &mut Entry<'_, R>, path: &Path) -> io::Result<()> {
-    make_room(path)?;
+    remove_existing(path)?;
     let mut options = OpenOptions::new();
     let mut file = options
         .write(true)
@@ -212,7 +212,7 @@ mod tests {
         archive.into_inner().expect("in memory")
     }
 
-    fn landing(root: &Path) -> Destination {
+    fn destination(root: &Path) -> Destination {
         Destination {
             root: root.join("to"),
             first: Some("data".into()),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_an_archive_names_nothing_outside_of_the_target_is_touched() {
+    fn entries_cannot_escape_target() {
         use EntryType::{Directory, Link, Regular, Symlink};
         let attacks: [&[(&str, EntryType, &str)]; 9] = [
             &[("data/../../escaped", Regular, "x")],
@@ -249,7 +249,7 @@ mod tests {
             let victim = directory.path().join("victim");
             std::fs::write(&victim, "untouched").expect("a file");
 
-            let unpacked = landing(directory.path()).unpack(&*archive(entries));
+            let unpacked = destination(directory.path()).unpack(&*archive(entries));
 
             let error = unpacked.expect_err("refused");
             assert!(!error.to_string().is_empty());
@@ -261,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_is_there_is_replaced_and_not_written_through() {
+    fn existing_link_is_replaced() {
         use EntryType::{Regular, Symlink};
         let directory = tempfile::tempdir().expect("a temporary directory");
         let victim = directory.path().join("victim");
         std::fs::write(&victim, "untouched").expect("a file");
         let entries = [("data", Symlink, "victim"), ("data", Regular, "new")];
 
-        let unpacked = landing(directory.path()).unpack(&*archive(&entries));
+        let unpacked = destination(directory.path()).unpack(&*archive(&entries));
 
         assert_eq!(unpacked.expect("two entries of one name"), 0);
         let read = |name: &str| std::fs::read_to_string(directory.path().join(name));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_comes_back_as_it_was_packed() {
+    fn tree_round_trips() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let from = directory.path().join("from");
         std::fs::create_dir_all(from.join("deep/er")).expect("a directory");
@@ -295,7 +295,9 @@ mod tests {
         let mut packed = Vec::new();
         pack(&mut packed, &from, Path::new("data")).expect("readable");
 
-        landing(directory.path()).unpack(&*packed).expect("sound");
+        destination(directory.path())
+            .unpack(&*packed)
+            .expect("sound");
 
         let to = directory.path().join("to");
         let read = std::fs::read(to.join("deep/er").join(&odd)).expect("there");
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_split_into_where_and_what() {
+    fn splits_directory_and_name() {
         for (path, directory, name) in [
             ("/var/log", "/var", Some("log")),
             ("/var/log/", "/var", Some("log")),

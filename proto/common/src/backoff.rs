@@ -64,7 +64,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn doubles_up_to_the_maximum_until_reset() {
+    fn doubles_until_max_or_reset() {
         let mut backoff = Backoff::new(100 * MS, 500 * MS);
         assert_eq!(
             [(); 5].map(|()| backoff.next_delay()),
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_stays_between_half_and_all_of_the_delay() {
+    fn jitter_is_bounded() {
         let mut backoff = Backoff::new(100 * MS, 100 * MS).with_jitter();
         let delays = [(); 100].map(|()| backoff.next_delay());
         assert!(

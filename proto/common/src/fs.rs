@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaces_contents_and_mode_despite_a_stale_temporary_file() {
+    fn ignores_stale_temporary_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, temporary) = (dir.path().join("a.json"), dir.path().join("a.json.tmp"));
         for sync in [Sync::No, Sync::File, Sync::FileAndDirectory] {

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_add_up_and_labels_stay_text() {
+    fn sums_samples_and_escapes_labels() {
         let registration = source(|samples| {
             for _ in 0..2 {
                 samples.counter("things", "Things", &[("name", "a\"} 1\nb\\")], 1.5);

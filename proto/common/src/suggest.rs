@@ -19,7 +19,7 @@ pub fn nearest<'a>(text: &str, known: &[&'a str]) -> Option<&'a str> {
 #[must_use]
 pub fn is_near(text: &str, word: &str) -> bool {
     let length = text.chars().count();
-    let slips = (length / 3).clamp(1, 3);
+    let max_edits = (length / 3).clamp(1, 3);
     let begins = |of: &str| {
         let mut letters: Vec<char> = of.chars().take(2).collect();
         letters.sort_unstable();
@@ -29,7 +29,7 @@ pub fn is_near(text: &str, word: &str) -> bool {
         || begins(text) == begins(word)
         || word.ends_with(text)
         || text.ends_with(word);
-    length > 1 && begins_alike && strsim::damerau_levenshtein(text, word) <= slips
+    length > 1 && begins_alike && strsim::damerau_levenshtein(text, word) <= max_edits
 }
 
 #[cfg(test)]
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_word_that_was_probably_meant_is_near() {
+    fn suggests_only_plausible_typos() {
         for (text, word) in [
             ("stats", "state"),
             ("noed", "node"),

@@ -145,7 +145,7 @@ impl<'a> Mistakes<'a> {
     /// The errors in file order, each prefixed with its line.
     #[must_use]
     pub fn all(self) -> Vec<String> {
-        self.placed(|text, at| format!("line {}", line_of(text, at)))
+        self.with_locations(|text, at| format!("line {}", line_of(text, at)))
     }
 
     /// Returns `parsed` if no error was recorded.
@@ -156,15 +156,16 @@ impl<'a> Mistakes<'a> {
         if self.found.is_empty() {
             return Ok(parsed);
         }
-        Err(self.placed(|text, at| {
+        Err(self.with_locations(|text, at| {
             format!("line {}, column {}", line_of(text, at), column_of(text, at))
         }))
     }
 
-    fn placed(mut self, place: impl Fn(&str, usize) -> String) -> Vec<String> {
+    fn with_locations(mut self, location: impl Fn(&str, usize) -> String) -> Vec<String> {
         self.found.sort_by_key(|(at, _)| *at);
-        let said = self.found.into_iter();
-        said.map(|(at, what)| format!("{}: {what}", place(self.text, at)))
+        let errors = self.found.into_iter();
+        errors
+            .map(|(at, what)| format!("{}: {what}", location(self.text, at)))
             .collect()
     }
 }
@@ -237,11 +238,11 @@ pub fn boolean(value: &Value<'_>) -> Result<bool, String> {
 #[must_use]
 pub fn toml_error(path: &Path, text: &str, error: &toml::de::Error) -> String {
     let line = error.span().map(|span| line_of(text, span.start));
-    let place = line.map_or_else(String::new, |line| format!(", line {line}"));
-    format!("{}{place}: {}", path.display(), toml_fault(text, error))
+    let location = line.map_or_else(String::new, |line| format!(", line {line}"));
+    format!("{}{location}: {}", path.display(), toml_fault(text, error))
 }
 
-/// What is wrong, and what was probably meant.
+/// The parser's message, with a hint or a suggestion.
 fn toml_fault(text: &str, error: &toml::de::Error) -> String {
     let message = error.message().replace('\n', " ");
     let mut sentence = message.clone();
@@ -305,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hints_name_a_no_break_space_and_an_unquoted_path() {
+    fn hints_for_common_syntax_errors() {
         for (text, hint) in [
             ("cpus =\u{a0}2", "U+00A0"),
             ("[roles.bio/imaging]", "'/' in quotes"),

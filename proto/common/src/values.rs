@@ -40,7 +40,7 @@ pub fn once(
     Ok(all)
 }
 
-/// `32GiB`, `4G`, `500MB`, `0`. A bare number is refused: hardly anybody means bytes by it.
+/// `32GiB`, `4G`, `500MB`, `0`. A bare number is refused, since it rarely means bytes.
 pub fn bytes(text: &str) -> Result<Bytes, String> {
     let bare = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if bare && text.bytes().any(|byte| byte != b'0') {
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn short_size_units_are_binary_and_ambiguous_ones_are_refused() {
+    fn short_size_units_are_binary() {
         for text in ["64G", "64g", "64Gi", "65536M"] {
             assert_eq!(bytes(text), Ok(Bytes(64 << 30)));
         }
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn gpus_read_a_count_a_part_and_a_model() {
+    fn parses_gpu_count_and_model() {
         let device = |class: &str, milli| DeviceCount {
             class: class.to_owned(),
             milli,
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn none_of_something_is_refused_and_says_what_is_permitted() {
+    fn rejects_zero() {
         assert_eq!((some("1"), some_cpus("1m")), (Ok(1), Ok(MilliCpu(1))));
         for text in ["0", "-1", "many", "1.5", ""] {
             let fault = some(text).expect_err(text);
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cluster_has_the_id_of_zeros() {
+    fn rejects_nil_cluster_id() {
         let fault = cluster("00000000-0000-0000-0000-000000000000").expect_err("nil");
         assert!(fault.contains("zeros"), "{fault}");
         assert!(
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_needs_a_host_and_a_port() {
+    fn address_needs_host_and_port() {
         assert_eq!(host_port("m1:7443"), Ok("m1:7443".to_owned()));
         assert_eq!(host_port("[::1]:7443"), Ok("[::1]:7443".to_owned()));
         for bad in [
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_is_exact_to_a_thousandth_and_may_be_nothing() {
+    fn parses_weights() {
         assert_eq!((weight("2.5"), weight("0")), (Ok(2500), Ok(0)));
         for bad in ["-1", "500m", "x", "0.0001", "99999999"] {
             assert!(weight(bad).is_err(), "{bad}");
@@ -572,14 +572,14 @@ mod tests {
     }
 
     #[test]
-    fn since_is_a_revision_or_a_length_of_time() {
+    fn parses_revision_or_duration() {
         assert_eq!(since("88213"), Ok(Since::Revision(88_213)));
         assert_eq!(since("5m"), Ok(Since::Ago(300_000)));
         assert!(since("yesterday").is_err());
     }
 
     #[test]
-    fn a_pause_is_seconds_and_a_timeout_more_than_nothing() {
+    fn parses_intervals_and_timeouts() {
         assert_eq!(pause("2"), Ok(Span::seconds(2)));
         assert_eq!(pause("0.5"), Ok(Span(500)));
         assert_eq!(pause("500ms"), Ok(Span(500)));

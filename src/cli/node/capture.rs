@@ -8,7 +8,7 @@ use std::path::Path;
 use mete_agent::config::Config;
 use mete_agent::discover::files::{Captured, Files};
 use mete_agent::discover::pci::{PciDevice, PciKind};
-use mete_agent::discover::{Roots, look_at};
+use mete_agent::discover::{Roots, describe_hardware};
 use mete_agent::host::offered;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
@@ -34,7 +34,7 @@ view! {
 pub fn capture(file: &Path, force: bool, globals: &Globals) -> Outcome {
     let target = Target::new(file, force, "mete node capture")?;
     let files = Files::below(&Roots::default()).remembering();
-    look_at(&files).map_err(|error| CliError::new(Code::File, error.to_string()))?;
+    describe_hardware(&files).map_err(|error| CliError::new(Code::File, error.to_string()))?;
     let files = files.into_seen();
     let bytes = archive(&files).map_err(|error| CliError::file("write", file, &error))?;
     let mut out = target.begin()?;
@@ -106,7 +106,7 @@ pub fn read(sysroot: &Path, reserved: Option<&CpuSet>) -> Outcome<Inventory> {
             procfs: sysroot.join("proc"),
         })
     };
-    let machine = look_at(&files).map_err(|error| {
+    let machine = describe_hardware(&files).map_err(|error| {
         CliError::new(Code::File, error.to_string()).next(
             "mete node capture FILE.tar",
             "run this on the machine to capture it",
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_gives_back_what_was_put_in_whatever_stands_before_the_names() {
+    fn unpack_strips_path_prefix() {
         let put = |name: &str| {
             let files = [(name.to_owned(), "0-1\n".to_owned())]
                 .into_iter()

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_what_is_granted_of_what_there_is() {
+    fn table_shows_granted_and_total() {
         let listing = listing(9, vec![node("n07", "ready"), node("n31", "unreachable")]);
         let text = listing.text(&Style::default()).expect("a table");
         assert_eq!(
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_have_whole_numbers_and_null_for_what_is_not_known() {
+    fn json_uses_integers_and_null() {
         let row = listing(9, vec![node("n07", "ready")]).rows.remove(0);
         assert_eq!(row.facts["total"]["memory_bytes"], 248_u64 << 30);
         assert_eq!(row.facts["admitted"], Value::Null);

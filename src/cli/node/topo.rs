@@ -187,8 +187,8 @@ fn most_free(machine: &Machine) -> Option<(u32, u32)> {
         *sum = sum.saturating_add(here);
     }
     // Ties go to the first node.
-    let most = free.into_iter().rev().max_by_key(|(_, free)| *free);
-    most.filter(|_| machine.topology.nodes.len() > 1)
+    let best = free.into_iter().rev().max_by_key(|(_, free)| *free);
+    best.filter(|_| machine.topology.nodes.len() > 1)
 }
 
 fn core_table(machine: &Machine) -> String {

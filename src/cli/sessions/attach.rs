@@ -47,10 +47,10 @@ pub enum AttachEnd {
 ///
 /// # Errors
 /// The refusal, or the connection broke.
-pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outcome<u8> {
-    let label = &place.label;
+pub async fn attach(client: &Client, source: &Source, flags: &TaskAttach) -> Outcome<u8> {
+    let label = &source.label;
     let container = flags.container.as_deref().unwrap_or_default();
-    match converse(client, place, container, flags.stdin).await? {
+    match converse(client, source, container, flags.stdin).await? {
         AttachEnd::Ended(Some(exit)) => {
             let how = match exit {
                 Exit::Code(code) => format!("exit {code}"),
@@ -60,20 +60,20 @@ pub async fn attach(client: &Client, place: &Source, flags: &TaskAttach) -> Outc
             Ok(code(exit))
         }
         AttachEnd::Ended(None) => {
-            let sentence = format!(
+            let message = format!(
                 "lost the connection to {label}: it has ended, or its runtime is unavailable"
             );
-            Err(CliError::new(Code::ExitUnknown, sentence)
+            Err(CliError::new(Code::ExitUnknown, message)
                 .next(format!("mete task show {label}"), "check its state"))
         }
         AttachEnd::Left(code) => Ok(code),
     }
 }
 
-async fn session(client: &Client, place: &Source, container: &str) -> Outcome<Session> {
-    open(client, place, |agent| async move {
+async fn session(client: &Client, source: &Source, container: &str) -> Outcome<Session> {
+    open(client, source, |agent| async move {
         agent
-            .attach(&place.framework_id, &place.run, container)
+            .attach(&source.framework_id, &source.run, container)
             .await
     })
     .await
@@ -86,15 +86,15 @@ async fn session(client: &Client, place: &Source, container: &str) -> Outcome<Se
 /// As [`attach`].
 pub async fn converse(
     client: &Client,
-    place: &Source,
+    source: &Source,
     container: &str,
     stdin: bool,
 ) -> Outcome<AttachEnd> {
-    let session = session(client, place, container).await?;
-    let label = &place.label;
+    let session = session(client, source, container).await?;
+    let label = &source.label;
     if stdin && !session.takes_input {
-        let sentence = format!("{label} accepts no input: it was started without stdin");
-        return Err(CliError::new(Code::Unsupported, sentence).next(
+        let message = format!("{label} accepts no input: it was started without stdin");
+        return Err(CliError::new(Code::Unsupported, message).next(
             format!("mete task exec {label} -i -- …"),
             "run another command in the task",
         ));
@@ -102,7 +102,7 @@ pub async fn converse(
     let raw = session.is_terminal && session.takes_input && terminal::is_typed();
     if raw {
         // Make the task redraw at this terminal's size.
-        let _over = session.input.resize(terminal::size()).await;
+        let _closed = session.input.resize(terminal::size()).await;
     }
     let key = if raw { "Ctrl-]" } else { "Ctrl-C" };
     note(&format!("-- attached to {label}; {key} to detach --"));
@@ -116,7 +116,7 @@ pub async fn converse(
         note(&format!("-- detached; {label} keeps running --"));
         note(&format!("  reattach: mete task attach {label}"));
     };
-    Ok(match relay(place, session, options).await? {
+    Ok(match relay(source, session, options).await? {
         SessionEnd::Ended(exit) => AttachEnd::Ended(exit),
         SessionEnd::Left => {
             left();
@@ -132,12 +132,12 @@ pub async fn converse(
 }
 
 /// Forwards stdin only. The caller reads the output from the log.
-pub async fn send_input(client: &Client, place: &Source) -> Outcome {
-    let session = session(client, place, "").await?;
+pub async fn send_input(client: &Client, source: &Source) -> Outcome {
+    let session = session(client, source, "").await?;
     let mut output = session.output;
-    let fed = feed(Some(terminal::input()), session.input, false);
+    let feeding = feed(Some(terminal::input()), session.input, false);
     tokio::select! {
-        () = fed => {}
+        () = feeding => {}
         // Discard the output, or the agent would block on it.
         () = async { while let Ok(Some(_)) = output.next().await {} } => {}
     }

@@ -16,7 +16,7 @@ use mete_sdk::node::{Exec, SessionEvent};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use crate::cli::task::place;
+use crate::cli::task::source;
 use crate::values;
 
 /// Chunks buffered between the local files and the session.
@@ -52,9 +52,9 @@ enum Side<'a> {
     /// stdin or stdout, as a tar archive.
     Archive,
     /// A local path.
-    Here(&'a Path),
+    Local(&'a Path),
     /// A path in a task.
-    There(&'a str, &'a str),
+    Remote(&'a str, &'a str),
 }
 
 impl<'a> Side<'a> {
@@ -64,8 +64,8 @@ impl<'a> Side<'a> {
             .any(|start| text.starts_with(start));
         match text.split_once(':') {
             _ if text == "-" => Self::Archive,
-            Some((task, path)) if !is_plain && !task.is_empty() => Self::There(task, path),
-            Some(_) | None => Self::Here(Path::new(text)),
+            Some((task, path)) if !is_plain && !task.is_empty() => Self::Remote(task, path),
+            Some(_) | None => Self::Local(Path::new(text)),
         }
     }
 }
@@ -82,27 +82,27 @@ view! {
 pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
     let (from, to) = (&flags.from, &flags.to);
     let container = flags.container.as_deref().unwrap_or_default();
-    let tar = |place| Tar {
+    let tar = |source| Tar {
         client,
-        place,
+        source,
         container,
     };
     let sides = (Side::read(from), Side::read(to));
     let bytes = match &sides {
-        (Side::There(task, path), to @ (Side::Archive | Side::Here(_))) => {
-            tar(place(client, task).await?).fetch(path, to).await?
+        (Side::Remote(task, path), to @ (Side::Archive | Side::Local(_))) => {
+            tar(source(client, task).await?).fetch(path, to).await?
         }
-        (from @ (Side::Archive | Side::Here(_)), Side::There(task, path)) => {
-            tar(place(client, task).await?).bring(from, path).await?
+        (from @ (Side::Archive | Side::Local(_)), Side::Remote(task, path)) => {
+            tar(source(client, task).await?).upload(from, path).await?
         }
-        (Side::There(..), Side::There(..)) => {
-            let sentence = "cannot copy directly between two tasks";
+        (Side::Remote(..), Side::There(..)) => {
+            let message = "cannot copy directly between two tasks";
             let piped = format!("mete task cp {from} - | mete task cp - {to}");
-            return Err(CliError::new(Code::Usage, sentence).next(piped, "copy through a pipe"));
+            return Err(CliError::new(Code::Usage, message).next(piped, "copy through a pipe"));
         }
-        (Side::Archive | Side::Here(_), Side::Archive | Side::Here(_)) => {
-            let sentence = "either the source or the destination must be TASK:PATH";
-            return Err(CliError::new(Code::Usage, sentence));
+        (Side::Archive | Side::Local(_), Side::Archive | Side::Local(_)) => {
+            let message = "either the source or the destination must be TASK:PATH";
+            return Err(CliError::new(Code::Usage, message));
         }
     };
     if sides.1 == Side::Archive {
@@ -117,8 +117,8 @@ fn file_behind(path: &Path) -> Outcome<PathBuf> {
         return Ok(path.to_path_buf());
     };
     if !found.is_file() && !found.is_dir() {
-        let sentence = format!("{} is not a regular file or directory", path.display());
-        return Err(CliError::new(Code::File, sentence).next(
+        let message = format!("{} is not a regular file or directory", path.display());
+        return Err(CliError::new(Code::File, message).next(
             "mete task cp TASK:PATH - | tar -xO > FILE",
             "write to it through a pipe",
         ));
@@ -130,7 +130,7 @@ fn file_behind(path: &Path) -> Outcome<PathBuf> {
 /// Runs `tar` in a task.
 struct Tar<'a> {
     client: &'a Client,
-    place: Source,
+    source: Source,
     container: &'a str,
 }
 
@@ -138,7 +138,7 @@ fn broken(error: &tokio::task::JoinError) -> CliError {
     CliError::new(Code::Internal, format!("the copy was aborted: {error}"))
 }
 
-fn here(what: &str, error: &io::Error) -> CliError {
+fn local_error(what: &str, error: &io::Error) -> CliError {
     CliError::new(Code::File, format!("cannot {what} the files: {error}"))
 }
 
@@ -150,41 +150,41 @@ impl Tar<'_> {
             .as_ref()
             .map_or_else(|| ".".to_owned(), |name| format!("./{}", name.display()));
         let command = ["tar", "-cf", "-", "-C", &directory, &entry].map(str::to_owned);
-        let Side::Here(to) = to else {
-            return self.run(command.into(), None, Out::Here).await;
+        let Side::Local(to) = to else {
+            return self.run(command.into(), None, Out::Stdout).await;
         };
         let root = match &name {
             Some(name) if to.is_dir() => file_behind(&to.join(name))?,
             Some(_) => file_behind(to)?,
-            // What was asked for may be a link to a directory; nothing else may.
+            // Only the destination itself may be a link to a directory.
             None => to.canonicalize().unwrap_or_else(|_| to.to_path_buf()),
         };
-        let landing = Destination { root, first: name };
+        let destination = Destination { root, first: name };
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let unpacking = spawn_blocking(move || landing.unpack(ChannelReader::new(receiver)));
-        let ran = self.run(command.into(), None, Out::To(sender)).await;
+        let unpacking = spawn_blocking(move || destination.unpack(ChannelReader::new(receiver)));
+        let result = self.run(command.into(), None, Out::To(sender)).await;
         let unpacked = unpacking.await.map_err(|error| broken(&error))?;
-        let bytes = match ran {
+        let bytes = match result {
             // A local unpack failure stopped the remote `tar`; report that instead.
             Err(error) if error.is(Code::Internal) && unpacked.is_err() => 0,
-            ran => ran?,
+            result => result?,
         };
-        let left_out = unpacked.map_err(|error| here("unpack", &error))?;
-        if left_out > 0 {
+        let skipped = unpacked.map_err(|error| local_error("unpack", &error))?;
+        if skipped > 0 {
             note(&format!(
-                "-- skipped {left_out} devices, sockets or pipes --"
+                "-- skipped {skipped} devices, sockets or pipes --"
             ));
         }
         Ok(bytes)
     }
 
     /// Copies to the task and returns the archive's size.
-    async fn bring(&self, from: &Side<'_>, path: &str) -> Outcome<u64> {
+    async fn upload(&self, from: &Side<'_>, path: &str) -> Outcome<u64> {
         let unpack = |directory: &str| {
             let command = ["tar", "-xof", "-", "-C", directory];
             command.map(str::to_owned).to_vec()
         };
-        let Side::Here(from) = from else {
+        let Side::Local(from) = from else {
             let input = terminal::input();
             return self.run(unpack(path), Some(input), Out::Nowhere).await;
         };
@@ -202,20 +202,20 @@ impl Tar<'_> {
         let from = from.to_path_buf();
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let packing = spawn_blocking(move || pack(ChannelWriter(sender), &from, &name));
-        let ran = self.run(unpack(&directory), Some(receiver), Out::Nowhere);
-        let ran = ran.await;
+        let result = self.run(unpack(&directory), Some(receiver), Out::Nowhere);
+        let result = result.await;
         let packed = packing.await.map_err(|error| broken(&error))?;
         match packed {
             // The remote `tar` stopped reading; report its error.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ran,
-            Err(error) => Err(here("read", &error)),
-            Ok(()) => ran,
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => result,
+            Err(error) => Err(local_error("read", &error)),
+            Ok(()) => result,
         }
     }
 
     async fn is_directory(&self, path: &str) -> Outcome<bool> {
         let command = ["test", "-d", path].map(str::to_owned).to_vec();
-        let ended = self.carry(command, None, Out::Nowhere).await;
+        let ended = self.transfer(command, None, Out::Nowhere).await;
         match ended {
             Ok((exit, ..)) => Ok(exit == Exit::Code(0)),
             // The task has no `test` command.
@@ -231,14 +231,14 @@ impl Tar<'_> {
         input: Option<mpsc::Receiver<Vec<u8>>>,
         output: Out,
     ) -> Outcome<u64> {
-        let label = &self.place.label;
-        let ended = self.carry(command, input, output).await;
-        let (exit, said, bytes) = ended.map_err(|error| {
+        let label = &self.source.label;
+        let ended = self.transfer(command, input, output).await;
+        let (exit, stderr, bytes) = ended.map_err(|error| {
             if !error.is(Code::ExecFailed) {
                 return error;
             }
-            let sentence = format!("{label} has no `tar`, which is needed to copy files");
-            CliError::new(Code::Unsupported, sentence)
+            let message = format!("{label} has no `tar`, which is needed to copy files");
+            CliError::new(Code::Unsupported, message)
                 .fact(error.message)
                 .next(
                     format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
@@ -248,49 +248,49 @@ impl Tar<'_> {
         if exit == Exit::Code(0) {
             return Ok(bytes);
         }
-        let said = String::from_utf8_lossy(&said).into_owned();
-        let mut lines = said.lines().filter(|line| !line.trim().is_empty());
+        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+        let mut lines = stderr.lines().filter(|line| !line.trim().is_empty());
         let first = lines.next().unwrap_or("no error message").to_owned();
-        let sentence = format!(
+        let message = format!(
             "`tar` in {label} failed with exit code {}: {first}",
             code(exit)
         );
-        let mut error = CliError::new(Code::File, sentence);
+        let mut error = CliError::new(Code::File, message);
         error.facts = lines.take(3).map(str::to_owned).collect();
         Err(error.exit(mete_cli::error::exit::FAILED))
     }
 
     /// Runs a command and returns its exit status, its stderr and the bytes transferred.
-    async fn carry(
+    async fn transfer(
         &self,
         command: Vec<String>,
         input: Option<mpsc::Receiver<Vec<u8>>>,
         output: Out,
     ) -> Outcome<(Exit, Vec<u8>, u64)> {
-        let place = &self.place;
-        let wanted = Exec {
+        let source = &self.source;
+        let request = Exec {
             container: self.container.to_owned(),
             command,
             stdin: input.is_some(),
             ..Exec::default()
         };
-        let opened = open(self.client, place, |agent| {
-            let wanted = wanted.clone();
-            async move { agent.exec(&place.framework_id, &place.run, wanted).await }
+        let opened = open(self.client, source, |agent| {
+            let request = request.clone();
+            async move { agent.exec(&source.framework_id, &source.run, request).await }
         });
         let mut session = opened.await?;
-        let (mut sent, mut came, mut said) = (0, 0, Vec::new());
+        let (mut sent, mut received, mut stderr) = (0, 0, Vec::new());
         let feeding = async {
             let Some(mut input) = input else {
                 return std::future::pending().await;
             };
-            while let Some(piece) = input.recv().await {
-                if session.input.stdin(&piece).await.is_err() {
+            while let Some(chunk) = input.recv().await {
+                if session.input.stdin(&chunk).await.is_err() {
                     break;
                 }
-                sent += size(&piece);
+                sent += size(&chunk);
             }
-            let _over = session.input.end_stdin().await;
+            let _closed = session.input.end_stdin().await;
             // Close the channel so that the packer stops.
             drop(input);
             std::future::pending::<()>().await;
@@ -298,21 +298,21 @@ impl Tar<'_> {
         let listening = async {
             loop {
                 let event = session.output.next().await;
-                match event.map_err(|error| refused(place, &error))? {
+                match event.map_err(|error| refused(source, &error))? {
                     Some(SessionEvent::Stdout(bytes)) => {
-                        came += size(&bytes);
+                        received += size(&bytes);
                         output.take(bytes).await?;
                     }
                     Some(SessionEvent::Stderr(bytes)) => {
-                        let room = MAX_STDERR_BYTES.saturating_sub(said.len());
-                        said.extend(bytes.into_iter().take(room));
+                        let remaining = MAX_STDERR_BYTES.saturating_sub(stderr.len());
+                        stderr.extend(bytes.into_iter().take(remaining));
                     }
                     Some(SessionEvent::Ended {
                         exit: Some(exit), ..
                     }) => return Ok(exit),
                     Some(SessionEvent::Ended { exit: None, .. }) | None => {
-                        let sentence = format!("{} ended before the copy finished", place.label);
-                        return Err(CliError::new(Code::AlreadyTerminal, sentence));
+                        let message = format!("{} ended before the copy finished", source.label);
+                        return Err(CliError::new(Code::AlreadyTerminal, message));
                     }
                 }
             }
@@ -321,7 +321,7 @@ impl Tar<'_> {
             exit = listening => exit?,
             () = feeding => return Err(CliError::new(Code::Internal, "the copy stopped")),
         };
-        Ok((exit, said, sent + came))
+        Ok((exit, stderr, sent + received))
     }
 }
 
@@ -333,7 +333,7 @@ fn size(bytes: &[u8]) -> u64 {
 enum Out {
     Nowhere,
     /// stdout.
-    Here,
+    Stdout,
     /// The unpacking thread.
     To(mpsc::Sender<Vec<u8>>),
 }
@@ -342,11 +342,11 @@ impl Out {
     async fn take(&self, bytes: Vec<u8>) -> Outcome {
         match self {
             Self::Nowhere => Ok(()),
-            Self::Here => {
+            Self::Stdout => {
                 out_bytes(&bytes)?;
                 if reader_is_gone() {
-                    let sentence = "stdout was closed before the archive was complete";
-                    return Err(CliError::new(Code::File, sentence));
+                    let message = "stdout was closed before the archive was complete";
+                    return Err(CliError::new(Code::File, message));
                 }
                 Ok(())
             }
@@ -363,25 +363,25 @@ impl Out {
 /// Adapts a channel of chunks to [`Read`].
 struct ChannelReader {
     receiver: mpsc::Receiver<Vec<u8>>,
-    piece: io::Cursor<Vec<u8>>,
+    chunk: io::Cursor<Vec<u8>>,
 }
 
 impl ChannelReader {
     fn new(receiver: mpsc::Receiver<Vec<u8>>) -> Self {
-        let piece = io::Cursor::default();
-        Self { receiver, piece }
+        let chunk = io::Cursor::default();
+        Self { receiver, chunk }
     }
 }
 
 impl Read for ChannelReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.piece.read(into)?;
+            let read = self.chunk.read(into)?;
             if read > 0 || into.is_empty() {
                 return Ok(read);
             }
             match self.receiver.blocking_recv() {
-                Some(piece) => self.piece = io::Cursor::new(piece),
+                Some(chunk) => self.chunk = io::Cursor::new(chunk),
                 None => return Ok(0),
             }
         }
@@ -393,10 +393,10 @@ struct ChannelWriter(mpsc::Sender<Vec<u8>>);
 
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.get(..MAX_CHUNK_BYTES).unwrap_or(bytes);
-        let sent = self.0.blocking_send(piece.to_vec());
-        sent.map_err(|_nobody| io::ErrorKind::BrokenPipe)?;
-        Ok(piece.len())
+        let chunk = bytes.get(..MAX_CHUNK_BYTES).unwrap_or(bytes);
+        let sent = self.0.blocking_send(chunk.to_vec());
+        sent.map_err(|_closed| io::ErrorKind::BrokenPipe)?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -409,15 +409,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_side_is_a_task_unless_it_begins_as_a_path_or_has_no_colon() {
-        assert_eq!(Side::read("web-1:/etc"), Side::There("web-1", "/etc"));
+    fn parses_local_and_task_paths() {
+        assert_eq!(Side::read("web-1:/etc"), Side::Remote("web-1", "/etc"));
         assert_eq!(
             Side::read("batch/t-1/0#2:x"),
-            Side::There("batch/t-1/0#2", "x")
+            Side::Remote("batch/t-1/0#2", "x")
         );
         assert_eq!(Side::read("-"), Side::Archive);
         for local in ["./a:b", "/a:b", "../a:b", "a", ":b"] {
-            assert_eq!(Side::read(local), Side::Here(Path::new(local)), "{local}");
+            assert_eq!(Side::read(local), Side::Local(Path::new(local)), "{local}");
         }
     }
 }

@@ -48,7 +48,7 @@ pub struct TaskExec {
     pub task: String,
     /// The exec options.
     #[command(flatten)]
-    pub beside: ExecOptions,
+    pub options: ExecOptions,
     /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
@@ -61,49 +61,49 @@ pub struct TaskExec {
 /// executed.
 pub async fn exec(
     client: &Client,
-    place: &Source,
-    beside: ExecOptions,
+    source: &Source,
+    flags: ExecOptions,
     command: Vec<String>,
 ) -> Outcome<u8> {
-    let environment = values::once(beside.environment);
+    let environment = values::once(flags.environment);
     let mut environment = environment.map_err(|fault| CliError::flag("--env", fault))?;
-    if beside.tty
+    if flags.tty
         && let Ok(term) = std::env::var("TERM")
     {
         environment.entry("TERM".to_owned()).or_insert(term);
     }
-    let wanted = Exec {
-        container: beside.container.unwrap_or_default(),
+    let request = Exec {
+        container: flags.container.unwrap_or_default(),
         command: command.clone(),
         environment,
-        stdin: beside.stdin,
-        terminal: beside.tty.then(terminal::size),
+        stdin: flags.stdin,
+        terminal: flags.tty.then(terminal::size),
     };
-    let opened = open(client, place, |agent| {
-        let wanted = wanted.clone();
-        async move { agent.exec(&place.framework_id, &place.run, wanted).await }
+    let opened = open(client, source, |agent| {
+        let request = request.clone();
+        async move { agent.exec(&source.framework_id, &source.run, request).await }
     });
     let session = opened.await.map_err(with_exit_code)?;
     let is_machine = client.style.format.is_machine();
     let options = RelayOptions {
-        input: beside.stdin,
-        raw: beside.tty && beside.stdin,
+        input: flags.stdin,
+        raw: flags.tty && flags.stdin,
         may_leave: false,
         to_stderr: is_machine,
     };
-    let over = relay(place, session, options).await;
-    match over.map_err(CliError::with_mete_exit_code)? {
+    let end = relay(source, session, options).await;
+    match end.map_err(CliError::with_mete_exit_code)? {
         SessionEnd::Ended(Some(exit)) => {
             if is_machine {
-                CommandEndView::new(exit, &place.label, command).print(&client.style, None, "")?;
+                CommandEndView::new(exit, &source.label, command).print(&client.style, None, "")?;
             }
             Ok(code(exit))
         }
         SessionEnd::Ended(None) => {
-            let sentence = format!("{} ended, which stopped the command", place.label);
-            let error = CliError::new(Code::AlreadyTerminal, sentence).exit(exit::METE_FAILED);
+            let message = format!("{} ended, which stopped the command", source.label);
+            let error = CliError::new(Code::AlreadyTerminal, message).exit(exit::METE_FAILED);
             Err(error.next(
-                format!("mete task show {}", place.label),
+                format!("mete task show {}", source.label),
                 "see how it ended",
             ))
         }

@@ -40,18 +40,18 @@ view! {
 ///
 /// # Errors
 /// A port is in use, or the task has ended.
-pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Outcome<u8> {
+pub async fn forward(client: &Client, source: &Source, ports: &[PortPair]) -> Outcome<u8> {
     let mut listeners = Vec::new();
     let mut rows = Vec::new();
     for pair in ports {
-        let listener = listen(place, *pair).await?;
+        let listener = listen(source, *pair).await?;
         let local = listener.local_addr().map_err(|error| {
-            let sentence = format!("cannot read the listening address: {error}");
-            CliError::new(Code::Internal, sentence)
+            let message = format!("cannot read the listening address: {error}");
+            CliError::new(Code::Internal, message)
         })?;
         rows.push(ForwardedPortView::new(
             local.to_string(),
-            &place.label,
+            &source.label,
             pair.remote,
         ));
         listeners.push((listener, pair.remote));
@@ -62,14 +62,14 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
         .column("PORT", |row| row.port)
         .finish(None)
         .print(&client.style)?;
-    let (over, mut ended) = mpsc::channel(1);
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let (task_ended, mut ended) = mpsc::channel(1);
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     for (listener, remote) in listeners {
         let all = Forwarding {
-            place: place.clone(),
+            source: source.clone(),
             remote,
-            room: Arc::clone(&room),
-            over: over.clone(),
+            permits: Arc::clone(&permits),
+            task_ended: task_ended.clone(),
         };
         tokio::spawn(all.accept(listener));
     }
@@ -77,7 +77,7 @@ pub async fn forward(client: &Client, place: &Source, ports: &[PortPair]) -> Out
     Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "all port listeners have stopped")))
 }
 
-async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
+async fn listen(source: &Source, pair: PortPair) -> Outcome<TcpListener> {
     let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, pair.local)).await;
     bound.map_err(|error| {
         let code = if error.kind() == ErrorKind::AddrInUse {
@@ -85,9 +85,9 @@ async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
         } else {
             Code::Usage
         };
-        let sentence = format!("cannot listen at 127.0.0.1:{}: {error}", pair.local);
-        CliError::new(code, sentence).next(
-            format!("mete task port-forward {} 0:{}", place.label, pair.remote),
+        let message = format!("cannot listen at 127.0.0.1:{}: {error}", pair.local);
+        CliError::new(code, message).next(
+            format!("mete task port-forward {} 0:{}", source.label, pair.remote),
             "use any free port",
         )
     })
@@ -96,16 +96,16 @@ async fn listen(place: &Source, pair: PortPair) -> Outcome<TcpListener> {
 /// The forwarder of one port.
 #[derive(Clone)]
 struct Forwarding {
-    place: Source,
+    source: Source,
     remote: u16,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Receives the error when the task is gone.
-    over: mpsc::Sender<CliError>,
+    task_ended: mpsc::Sender<CliError>,
 }
 
 impl Forwarding {
     async fn accept(self, listener: TcpListener) {
-        while let Ok(room) = Arc::clone(&self.room).acquire_owned().await {
+        while let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
                 // Too many open files, most likely: some will close.
                 tokio::time::sleep(mete_cli::sessions::RETRY_INTERVAL).await;
@@ -113,24 +113,24 @@ impl Forwarding {
             };
             let all = self.clone();
             tokio::spawn(async move {
-                let _room = room;
-                all.carry(stream).await;
+                let _permit = permit;
+                all.relay(stream).await;
             });
         }
     }
 
-    async fn carry(self, mut here: TcpStream) {
+    async fn relay(self, mut local: TcpStream) {
         // Small messages of interactive protocols are not held back.
-        let _slower = here.set_nodelay(true);
-        let place = &self.place;
-        let agent = agent(place);
-        let opened = agent.forward(&place.framework_id, &place.run, self.remote);
-        let mut there = match opened.await {
-            Ok(there) => there,
+        let _slower = local.set_nodelay(true);
+        let source = &self.source;
+        let agent = agent(source);
+        let opened = agent.forward(&source.framework_id, &source.run, self.remote);
+        let mut remote = match opened.await {
+            Ok(remote) => remote,
             Err(error) => {
-                let refused = refused(place, &error);
+                let refused = refused(source, &error);
                 if refused.is(Code::AlreadyTerminal) || refused.is(Code::NotFound) {
-                    let _told_already = self.over.try_send(refused);
+                    let _already_reported = self.task_ended.try_send(refused);
                 } else {
                     note(&format!("-- {} --", refused.message));
                 }
@@ -138,6 +138,6 @@ impl Forwarding {
             }
         };
         // Either side may break off: that ends this connection and no other.
-        let _broken = copy_bidirectional(&mut here, &mut there).await;
+        let _broken = copy_bidirectional(&mut local, &mut remote).await;
     }
 }

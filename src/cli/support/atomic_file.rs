@@ -52,15 +52,15 @@ impl Target {
     fn check(&self) -> Outcome {
         match &self.path {
             // Never replace a pipe or a device, even with `force`.
-            Some(path) if path.metadata().is_ok_and(|there| !there.is_file()) => {
-                let sentence = format!("{} exists and is not a regular file", path.display());
-                Err(CliError::new(Code::File, sentence)
+            Some(path) if path.metadata().is_ok_and(|metadata| !metadata.is_file()) => {
+                let message = format!("{} exists and is not a regular file", path.display());
+                Err(CliError::new(Code::File, message)
                     .next(format!("{} FILE", self.command), "write to a regular file")
                     .next(format!("{} - > …", self.command), "redirect stdout to it"))
             }
             Some(path) if !self.force && path.symlink_metadata().is_ok() => {
-                let sentence = format!("{} already exists", path.display());
-                Err(CliError::new(Code::AlreadyExists, sentence).next("--force", "overwrite it"))
+                let message = format!("{} already exists", path.display());
+                Err(CliError::new(Code::AlreadyExists, message).next("--force", "overwrite it"))
             }
             _ => Ok(()),
         }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_was_left_in_the_middle_is_gone_and_never_had_its_name() {
+    fn unfinished_file_is_removed() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("backup");
         let names = || -> Vec<String> {
@@ -172,7 +172,7 @@ mod tests {
         drop(out);
         assert!(names().is_empty(), "{:?}", names());
 
-        // What somebody has put under that name is not written into.
+        // An existing entry with the temporary name is not written through.
         let own = directory.path().join("own");
         std::fs::write(&own, "kept").expect("written");
         let planted = format!("backup.{}.new", std::process::id());

@@ -180,8 +180,8 @@ pub fn guard(cli: &Cli) -> Outcome {
     } else {
         return Ok(());
     };
-    let sentence = format!("{flag} does nothing here: {why}");
-    Err(CliError::new(Code::Usage, sentence))
+    let message = format!("{flag} does nothing here: {why}");
+    Err(CliError::new(Code::Usage, message))
 }
 
 /// Returns whether `--watch` polls by rerunning the command, instead of following a stream.
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_only_the_flags_that_apply() {
+    fn help_hides_unused_flags() {
         for (line, shown, hidden) in [
             ("mete node list -h", "--watch", "--dry-run"),
             ("mete node rm --help", "--dry-run", "--watch"),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_would_be_ignored_is_refused() {
+    fn rejects_ignored_flags() {
         for line in [
             "mete node list --check --watch",
             "mete ps --check",
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_follows_its_stream_unless_seconds_are_named() {
+    fn watch_interval_selects_polling() {
         let repeated = |line: &str| {
             let cli = Cli::read(line.split_whitespace()).expect("a command line");
             is_repeated(&cli)

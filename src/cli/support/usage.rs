@@ -114,15 +114,15 @@ fn meant_command(root: &Command, path: &str, word: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn said(line: &str) -> CliError {
+    fn usage_error(line: &str) -> CliError {
         let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
         let error = Cli::read(&words).expect_err("refused");
         from_clap(error, &words).expect_err("an error")
     }
 
     #[test]
-    fn an_unknown_flag_is_named_with_the_nearest_one() {
-        let error = said("mete node list --stats ready");
+    fn unknown_flag_suggests_nearest() {
+        let error = usage_error("mete node list --stats ready");
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(error.exit, 2);
         assert_eq!(error.message, "unexpected argument '--stats' found");
@@ -131,15 +131,15 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_only_looks_alike_is_not_suggested() {
-        let error = said("mete dev --port 0");
+    fn dissimilar_flag_is_not_suggested() {
+        let error = usage_error("mete dev --port 0");
         assert_eq!(error.message, "unexpected argument '--port' found");
         assert!(!error.to_string().contains("--sort"), "{error}");
     }
 
     #[test]
-    fn an_unknown_command_is_named_with_the_nearest_one() {
-        let error = said("mete node lsit");
+    fn unknown_command_suggests_nearest() {
+        let error = usage_error("mete node lsit");
         assert_eq!(error.message, "unrecognized subcommand 'lsit'");
         assert_eq!(
             error.facts[1],
@@ -148,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn a_verb_without_its_noun_is_told_the_noun() {
-        let error = said("mete wait sleep-1");
+    fn bare_subcommand_suggests_group() {
+        let error = usage_error("mete wait sleep-1");
         assert!(
             error.message.contains("did you mean 'batch wait'"),
             "{}",
@@ -158,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn a_guessed_command_leads_to_the_real_one() {
-        let error = said("mete topo n1");
+    fn guessed_command_gets_suggestion() {
+        let error = usage_error("mete topo n1");
         assert_eq!(&*error.code, "USAGE");
         assert_eq!(
             error.message,
@@ -168,20 +168,20 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_other_systems_leads_to_the_command_and_never_into_another_family() {
-        let error = said("mete quota list");
+    fn suggestions_stay_in_group() {
+        let error = usage_error("mete quota list");
         assert!(
             error.message.contains("did you mean 'quota tree'"),
             "{error}"
         );
-        // There is a `wait` elsewhere; nobody who asks for quotas means it.
-        let error = said("mete quota wait");
+        // The `wait` of another group is not suggested.
+        let error = usage_error("mete quota wait");
         assert!(!error.message.contains("did you mean"), "{error}");
         assert!(error.facts[0].contains("tree, show, set, plan"), "{error}");
     }
 
     #[test]
-    fn none_of_something_names_the_flag_and_what_is_permitted() {
+    fn zero_error_names_flag() {
         for (line, flag) in [
             ("mete batch submit --throttle 0 -- true", "--throttle"),
             ("mete batch submit --cores 0 -- true", "--cores"),
@@ -199,34 +199,34 @@ mod tests {
                 "--cluster",
             ),
         ] {
-            let error = said(line);
+            let error = usage_error(line);
             assert_eq!((&*error.code, error.exit), ("USAGE", 2), "{error}");
             assert!(error.message.contains(flag), "{error}");
         }
     }
 
     #[test]
-    fn a_bad_value_says_what_is_permitted() {
-        let error = said("mete run --cpus many -- true");
+    fn bad_value_lists_valid_forms() {
+        let error = usage_error("mete run --cpus many -- true");
         assert!(
             error.message.contains("such as 2, 0.5 or 500m"),
             "{}",
             error.message
         );
         assert_eq!(error.next[0].0, "mete run --help");
-        let error = said("mete why jub x");
+        let error = usage_error("mete why jub x");
         assert_eq!(error.facts[0], "tip: a similar value exists: 'job'");
     }
 
     #[test]
-    fn a_command_without_the_two_dashes_is_told_about_them() {
-        let error = said("mete run echo hello");
+    fn missing_separator_gets_hint() {
+        let error = usage_error("mete run echo hello");
         assert!(error.facts[0].contains("`--`"), "{error}");
     }
 
     #[test]
-    fn nothing_at_all_is_told_how_to_begin() {
-        let error = said("mete node");
+    fn missing_subcommand_lists_commands() {
+        let error = usage_error("mete node");
         assert_eq!(error.message, "a command is missing");
         assert_eq!(error.exit, 2);
     }

@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_row_is_the_one_that_its_key_names() {
+    fn removes_row_by_key() {
         let node = Node {
             name: "n1".to_owned(),
             ..Node::default()

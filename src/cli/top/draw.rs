@@ -65,8 +65,8 @@ fn table<const N: usize>(
     let rows: Vec<Cells<N>> = std::iter::once((titles, None)).chain(rows).collect();
     let mut widths = [0; N];
     for (cells, _) in &rows {
-        for (most, cell) in widths.iter_mut().zip(cells) {
-            *most = cell.chars().count().max(*most);
+        for (max, cell) in widths.iter_mut().zip(cells) {
+            *max = cell.chars().count().max(*max);
         }
     }
     let fits = widths.iter().sum::<usize>() + 2 * (N - 1) <= width;
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_is_drawn_by_the_kind_of_which_it_has_most() {
+    fn role_shows_dominant_resource() {
         let numbers = |kind: &str, guarantee, used| RoleNumbers {
             kind: kind.to_owned(),
             guarantee,
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_is_a_cell_whose_shade_says_how_full_it_is() {
+    fn cell_shade_shows_utilization() {
         let frame = Frame {
             nodes: vec![
                 node("a", "ready", 0),
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_frame_has_all_parts_and_no_escape_codes() {
+    fn plain_frame_has_no_escapes() {
         let frame = Frame {
             nodes: vec![node("a", "ready", 0)],
             waiting: vec![Waiting {

@@ -199,7 +199,7 @@ pub(super) async fn run(client: &Client, pause: Duration) -> Outcome {
     let mut terminal = ratatui::try_init().map_err(failed)?;
     let mut events = events();
     let mut view = View::default();
-    // Requests run beside the keys, so that a master that hangs cannot block `x`.
+    // Requests run concurrently with input, so that a master that hangs cannot block `x`.
     let mut refreshing = Box::pin(refresh(client, pause));
     let mut explaining = Box::pin(explain(client, None));
     loop {
@@ -258,7 +258,7 @@ async fn explain(client: &Client, subject: Option<Subject>) -> String {
         name,
         nodes: false,
     };
-    why::told(client, &why)
+    why::explanation(client, &why)
         .await
         .unwrap_or_else(|error| error.to_string())
 }
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_choose_a_pane_and_a_line_and_ask_why() {
+    fn keys_select_and_explain() {
         let (mut view, frame) = (View::default(), frame());
         assert_eq!(view.press(KeyCode::Down, &frame), Action::Draw);
         assert_eq!(
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_is_typed_kept_and_dropped() {
+    fn edits_filter() {
         let (mut view, frame) = (View::default(), frame());
         for key in [
             KeyCode::Char('/'),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_wider_or_higher_than_the_terminal_and_the_chosen_line_is_seen() {
+    fn selection_stays_visible() {
         let mut frame = frame();
         frame.roles = (0..200)
             .map(|number| Role {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn eighty_columns_show_every_number_and_all_of_an_explanation() {
+    fn fits_eighty_columns() {
         let (mut view, frame) = (View::default(), frame());
         assert!(rendered(&view, &frame, 80, 24).contains("LIMIT  WAITING"));
         view.overlay = Some(format!("{}wants 10000", "word ".repeat(15)));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_do_not_reach_the_terminal() {
+    fn strips_control_characters() {
         let (mut view, mut frame) = (View::default(), frame());
         frame.roles[0].path = "a\u{1b}[2Jb".to_owned();
         assert!(!rendered(&view, &frame, 80, 24).contains('\u{1b}'));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn control_c_exits_and_other_control_keys_type_nothing() {
+    fn only_control_c_is_handled() {
         let control = |c| key_code(KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL));
         assert_eq!((control('c'), control('x')), (None, Some(KeyCode::Null)));
     }

@@ -24,9 +24,9 @@ use serde_json::json;
 use tokio::process::Command;
 
 use super::lending::{
-    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, parts, submit, until_used,
+    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, slots, submit, until_used,
 };
-use super::{CALL_TIMEOUT, say, until};
+use super::{CALL_TIMEOUT, print_line, until};
 use crate::daemon::dev::{DevCluster, Settings};
 use crate::daemon::{bind, leftovers};
 
@@ -52,8 +52,8 @@ pub async fn run(nodes: u32) -> Outcome {
     if let Some(cleared) = leftovers::clear().await {
         note(&cleared);
     }
-    say("Starting a Kubernetes control plane, a container runtime and a mete cluster.")?;
-    let began = Instant::now();
+    print_line("Starting a Kubernetes control plane, a container runtime and a mete cluster.")?;
+    let started = Instant::now();
     let home = ScratchDir::make()?;
     let mut plane = ControlPlane::start(programs, &home.path().join("plane")).await?;
     let containers = Containers::start(&home.path().join("containers"), NETWORK).await?;
@@ -69,20 +69,23 @@ pub async fn run(nodes: u32) -> Outcome {
     let extender = extender.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     plane.schedule(&extender.to_string())?;
     let config = config(&cluster.address, &plane.kubeconfig());
-    let asking = cluster.client(CALL_TIMEOUT);
-    let story = async {
+    let client = cluster.client(CALL_TIMEOUT);
+    let scenario = async {
         let ready = ["wait", "--for=condition=Ready", "--timeout=5s", "node/n1"];
         plane
             .until("the agents to register as Kubernetes nodes", &ready)
             .await?;
-        say(&format!("  ready in {:.1}s", began.elapsed().as_secs_f64()))?;
-        narrate(&asking, &cluster.address, &plane).await
+        print_line(&format!(
+            "  ready in {:.1}s",
+            started.elapsed().as_secs_f64()
+        ))?;
+        narrate(&client, &cluster.address, &plane).await
     };
     let framework = mete_kubernetes::run(config, listener, || (), std::future::pending());
-    let told = tokio::select! {
-        told = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(story)) => told.unwrap_or_else(|_late| {
-            let sentence = format!("the demo did not finish within {}s", DEMO_TIMEOUT.as_secs());
-            Err(CliError::new(Code::TimedOut, sentence))
+    let result = tokio::select! {
+        result = tokio::time::timeout(DEMO_TIMEOUT, Box::pin(scenario)) => result.unwrap_or_else(|_late| {
+            let message = format!("the demo did not finish within {}s", DEMO_TIMEOUT.as_secs());
+            Err(CliError::new(Code::TimedOut, message))
         }),
         ended = Box::pin(framework) => Err(match ended {
             Ok(()) => CliError::new(Code::Internal, "the Kubernetes framework exited unexpectedly"),
@@ -93,7 +96,7 @@ pub async fn run(nodes: u32) -> Outcome {
     let stopped = cluster.stop().await;
     drop(plane);
     drop(containers);
-    told.and(stopped)
+    result.and(stopped)
 }
 
 fn config(master: &str, kubeconfig: &Path) -> Config {
@@ -121,17 +124,20 @@ async fn mete(address: &str, arguments: &[&str]) -> Outcome {
 }
 
 async fn kubectl(plane: &ControlPlane, arguments: &[&str]) -> Outcome {
-    let said = plane.kubectl(arguments).await?;
-    shown(&format!("kubectl {}", arguments.join(" ")), said.as_bytes())
+    let output = plane.kubectl(arguments).await?;
+    shown(
+        &format!("kubectl {}", arguments.join(" ")),
+        output.as_bytes(),
+    )
 }
 
-fn shown(command: &str, said: &[u8]) -> Outcome {
-    let said = String::from_utf8_lossy(said).into_owned();
-    let lines = said
+fn shown(command: &str, output: &[u8]) -> Outcome {
+    let output = String::from_utf8_lossy(output).into_owned();
+    let lines = output
         .lines()
         .map(|line| format!("  {line}").trim_end().to_owned());
     let lines: Vec<String> = lines.collect();
-    say(&format!("  $ {command}\n{}", lines.join("\n")))
+    print_line(&format!("  $ {command}\n{}", lines.join("\n")))
 }
 
 async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
@@ -142,12 +148,12 @@ async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
 }
 
 /// Creates a Deployment whose pods each request one slot.
-async fn deploy(plane: &ControlPlane, parts: Slots, count: u32) -> Outcome {
-    let asks = json!({ "cpu": format!("{}m", parts.milli), "memory": "16Mi" });
+async fn deploy(plane: &ControlPlane, slots: Slots, count: u32) -> Outcome {
+    let requests = json!({ "cpu": format!("{}m", slots.milli), "memory": "16Mi" });
     let labels = json!({ "app": "web" });
     let container = json!({
         "name": "main", "image": IMAGE, "command": ["sleep", "3600"],
-        "resources": { "requests": asks },
+        "resources": { "requests": requests },
     });
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "web" },
@@ -166,59 +172,61 @@ async fn deploy(plane: &ControlPlane, parts: Slots, count: u32) -> Outcome {
 /// The name of a pending pod, if there is one.
 async fn waiting(plane: &ControlPlane) -> Outcome<Option<String>> {
     let unbound = "spec.nodeName=";
-    let asked = ["get", "pods", "-o", "name", "--field-selector", unbound];
-    let said = plane.kubectl(&asked).await?;
-    let mut names = said.lines().filter_map(|line| line.strip_prefix("pod/"));
+    let arguments = ["get", "pods", "-o", "name", "--field-selector", unbound];
+    let output = plane.kubectl(&arguments).await?;
+    let mut names = output.lines().filter_map(|line| line.strip_prefix("pod/"));
     Ok(names.next().map(str::to_owned))
 }
 
 async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outcome {
     // Pods start more slowly than processes, so use half as many at twice the size.
-    let all = parts(cluster).await?;
-    let parts = Slots {
+    let all = slots(cluster).await?;
+    let slots = Slots {
         all: all.all / 2,
         owned: all.all / 4,
         milli: all.milli.saturating_mul(2),
     };
-    let Slots { all, owned, .. } = parts;
+    let Slots { all, owned, .. } = slots;
     kubectl(plane, &["get", "nodes"]).await?;
 
-    say("\nPods and batch jobs are each guaranteed half of the cluster. Unused capacity is lent.")?;
+    print_line(
+        "\nPods and batch jobs are each guaranteed half of the cluster. Unused capacity is lent.",
+    )?;
     for role in ["batch", ROLE] {
-        own(cluster, role, parts.of(owned)).await?;
+        own(cluster, role, slots.of(owned)).await?;
     }
-    deploy(plane, parts, owned).await?;
-    until_used(cluster, ROLE, parts.of(owned)).await?;
-    say(&format!(
+    deploy(plane, slots, owned).await?;
+    until_used(cluster, ROLE, slots.of(owned)).await?;
+    print_line(&format!(
         "\nA Deployment scales from {owned} pods to {all} by borrowing batch's idle half."
     ))?;
     scale(plane, all).await?;
-    until_used(cluster, ROLE, parts.of(all)).await?;
+    until_used(cluster, ROLE, slots.of(all)).await?;
     let rollout = ["rollout", "status", "deployment/web", "--timeout=120s"];
     plane.kubectl(&rollout).await?;
     kubectl(plane, &["get", "pods", "-o", "wide"]).await?;
     mete(address, &["top", "--once"]).await?;
 
-    say(&format!(
+    print_line(&format!(
         "\nBatch needs its half back: a user submits a job array of {owned} elements."
     ))?;
-    let asked = Instant::now();
-    let job = submit(cluster, "render", parts, owned).await?;
+    let submitted = Instant::now();
+    let job = submit(cluster, "render", slots, owned).await?;
     let ticket = until(|| async { open_ticket(cluster).await }).await?;
-    say(&format!(
+    print_line(&format!(
         "  {job}: ticket {} preempts {} pods with a grace period of {GRACE}",
         ticket.id,
         ends(&ticket).len()
     ))?;
-    until_used(cluster, "batch", parts.of(owned)).await?;
-    let took = asked.elapsed();
+    until_used(cluster, "batch", slots.of(owned)).await?;
+    let took = submitted.elapsed();
     expect(
         took < Duration::from(GRACE) + HEADROOM,
         "batch gets its guarantee back in time",
     )?;
     let left = numbers(cluster, ROLE).await?.used;
-    expect(left == parts.of(owned), "pods keep their guarantee")?;
-    say(&format!(
+    expect(left == slots.of(owned), "pods keep their guarantee")?;
+    print_line(&format!(
         "  {:.1}s later all {owned} elements are running; the evicted pods' replacements are \
          pending",
         took.as_secs_f64()
@@ -227,12 +235,12 @@ async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outc
     mete(address, &["why", "pod", &pod]).await?;
     mete(address, &["top", "--once"]).await?;
 
-    say("\nThe job array is cancelled, and the pending pods start.")?;
+    print_line("\nThe job array is cancelled, and the pending pods start.")?;
     cancel(cluster, job).await?;
-    until_used(cluster, ROLE, parts.of(all)).await?;
+    until_used(cluster, ROLE, slots.of(all)).await?;
     plane.kubectl(&rollout).await?;
     kubectl(plane, &["get", "deployment", "web"]).await?;
     plane.kubectl(&["delete", "deployment", "web"]).await?;
     until_used(cluster, ROLE, 0).await?;
-    say("  all checks passed")
+    print_line("  all checks passed")
 }

@@ -16,7 +16,7 @@ use mete_proto::convert::write_role_patch;
 use mete_proto::types::v1::{RoleChange, Shape};
 use mete_sdk::{Claim, PoolHandle, TaskSpec, Wanted};
 
-use super::{say, until};
+use super::{print_line, until};
 use crate::daemon::batch;
 
 /// The smallest node is divided into this many equal slots, whatever its size.
@@ -44,60 +44,62 @@ pub(super) struct Slots {
 /// # Errors
 /// A call or a check failed.
 pub(super) async fn narrate(cluster: &Cluster, pool: &PoolHandle) -> Outcome {
-    let parts = parts(cluster).await?;
-    let Slots { all, owned, .. } = parts;
-    say("\nBatch and service are each guaranteed half of the cluster. Unused capacity is lent.")?;
+    let slots = slots(cluster).await?;
+    let Slots { all, owned, .. } = slots;
+    print_line(
+        "\nBatch and service are each guaranteed half of the cluster. Unused capacity is lent.",
+    )?;
     pool.remove("web");
     until_used(cluster, "service", 0).await?;
     for role in ["batch", "service"] {
-        own(cluster, role, parts.of(owned)).await?;
+        own(cluster, role, slots.of(owned)).await?;
     }
-    let job = submit(cluster, "simulate", parts, all).await?;
-    until_used(cluster, "batch", parts.of(all)).await?;
+    let job = submit(cluster, "simulate", slots, all).await?;
+    until_used(cluster, "batch", slots.of(all)).await?;
     let borrowed = all.saturating_sub(owned);
     until(|| async {
         let counted = numbers(cluster, "batch").await?.borrowed;
-        Ok((counted == parts.of(borrowed)).then_some(()))
+        Ok((counted == slots.of(borrowed)).then_some(()))
     })
     .await?;
-    say(&format!(
+    print_line(&format!(
         "  the service is idle: batch runs {all} tasks, {borrowed} of them on borrowed capacity"
     ))?;
 
     let some = owned.saturating_sub(1);
-    want(pool, parts, some)?;
+    want(pool, slots, some)?;
     let ticket = until(|| async { open_ticket(cluster).await }).await?;
-    say(&format!(
+    print_line(&format!(
         "  the service needs {some} tasks: ticket {} preempts {} batch tasks with a grace period \
          of {GRACE}",
         ticket.id,
         ends(&ticket).len()
     ))?;
-    until_used(cluster, "service", parts.of(some)).await?;
+    until_used(cluster, "service", slots.of(some)).await?;
     let evicted = evicted(cluster, &ticket.id).await?;
     expect(evicted == some, "only as many tasks are evicted as needed")?;
-    say(&format!(
+    print_line(&format!(
         "  {evicted} batch tasks were evicted at the deadline; {some} service tasks run in their \
          place"
     ))?;
 
-    want(pool, parts, owned.saturating_add(3))?;
-    until_used(cluster, "service", parts.of(owned)).await?;
+    want(pool, slots, owned.saturating_add(3))?;
+    until_used(cluster, "service", slots.of(owned)).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     for role in ["batch", "service"] {
         let used = numbers(cluster, role).await?.used;
         expect(
-            used == parts.of(owned),
+            used == slots.of(owned),
             "each role uses exactly its guarantee",
         )?;
     }
-    say(
+    print_line(
         "  the service needs 4 more: 1 fits its guarantee, and 3 wait without preempting anything",
     )?;
 
     pool.remove("web");
-    until_used(cluster, "batch", parts.of(all)).await?;
-    say("  the service stops: the preempted batch tasks run again")?;
+    until_used(cluster, "batch", slots.of(all)).await?;
+    print_line("  the service stops: the preempted batch tasks run again")?;
     cancel(cluster, job).await?;
     until_used(cluster, "batch", 0).await
 }
@@ -108,7 +110,7 @@ impl Slots {
     }
 }
 
-pub(super) async fn parts(cluster: &Cluster) -> Outcome<Slots> {
+pub(super) async fn slots(cluster: &Cluster) -> Outcome<Slots> {
     let (_, nodes) = cluster.list(Kind::Node, Filter::default()).await?;
     let totals = nodes.into_iter().filter_map(|object| match object.object {
         Some(Row::Node(node)) => node.total.map(|total| total.cpu_milli),
@@ -132,7 +134,7 @@ pub(super) async fn own(cluster: &Cluster, role: &str, milli: u64) -> Outcome {
     };
     set_role(cluster, role, &patch).await?;
     let amount = MilliCpu(milli);
-    say(&format!(
+    print_line(&format!(
         "  $ mete quota set {role} --guarantee cpu={amount} --grace {GRACE}"
     ))
 }
@@ -151,9 +153,9 @@ pub(super) async fn set_role(cluster: &Cluster, role: &str, patch: &RolePatch) -
     Ok(())
 }
 
-fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {
+fn want(pool: &PoolHandle, slots: Slots, count: u32) -> Outcome {
     let task = TaskSpec::command("web", ["sleep", "600"]);
-    let wanted = Wanted::new(count, Claim::cpu_milli(parts.milli), task);
+    let wanted = Wanted::new(count, Claim::cpu_milli(slots.milli), task);
     pool.set("web", wanted)
         .map_err(|error| batch::from_sdk(&error))
 }
@@ -162,11 +164,11 @@ fn want(pool: &PoolHandle, parts: Slots, count: u32) -> Outcome {
 pub(super) async fn submit(
     cluster: &Cluster,
     name: &str,
-    parts: Slots,
+    slots: Slots,
     count: u32,
 ) -> Outcome<String> {
     let shape = Shape {
-        cpu_milli: parts.milli,
+        cpu_milli: slots.milli,
         ..Shape::default()
     };
     let array = format!("1-{count}");
@@ -226,10 +228,10 @@ async fn evicted(cluster: &Cluster, id: &str) -> Outcome<u32> {
     Ok(u32::try_from(evicted).unwrap_or(u32::MAX))
 }
 
-pub(super) fn expect(kept: bool, promise: &str) -> Outcome {
-    if kept {
+pub(super) fn expect(holds: bool, expectation: &str) -> Outcome {
+    if holds {
         return Ok(());
     }
-    let sentence = format!("demo check failed: {promise}");
-    Err(CliError::new(Code::Internal, sentence))
+    let message = format!("demo check failed: {expectation}");
+    Err(CliError::new(Code::Internal, message))
 }

@@ -16,7 +16,7 @@ use mete_model::{Bytes, Inventory, NodeMemory, Span, Topology};
 use mete_proto::batch::v1::{Conditions, JobSpec};
 use mete_proto::types::v1::{Constraints, DeviceWant, Shape};
 
-use super::{CALL_TIMEOUT, lending, say, submit_spec};
+use super::{CALL_TIMEOUT, lending, print_line, submit_spec};
 use crate::daemon::dev::{DevCluster, Settings, StartPage};
 use crate::daemon::{leftovers, machine};
 use crate::values;
@@ -47,7 +47,7 @@ pub(super) async fn run(start_page: StartPage) -> Outcome {
     let (client, address) = (cluster.client(CALL_TIMEOUT), cluster.address.clone());
     let running = async {
         set_quota(&client).await?;
-        say(&format!(
+        print_line(&format!(
             "Four teams share {NODES} simulated nodes. Physics borrows what is idle, and every \
              {CYCLE}s\nthe owners take it back. Ctrl-C stops the cluster.\n\n  web page  {}\n  \
              commands  mete --master {address} quota tree",

@@ -60,7 +60,7 @@ async fn copy(source: &Source, position: &str) -> Outcome<Part> {
     let node = NodeClient::new(mete_client::dialer(), &source.node_address);
     let mut logs = node.logs(&source.framework_id, &source.run, options);
     let (mut part, mut bytes, mut skipped) = (Part::default(), Vec::new(), 0);
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while let Some(chunk) = logs.next().await.map_err(|it| from_sdk(source, &it))? {
         match chunk {
             LogChunk::Preparing(preparing) => part.note = state_of(&preparing),
@@ -77,7 +77,7 @@ async fn copy(source: &Source, position: &str) -> Outcome<Part> {
             LogChunk::End(end) => part.ended = end.reason != LOG_CONTINUES,
         }
         // The job may write faster than this reads.
-        if skipped > 0 && began.elapsed().as_secs() > 0 {
+        if skipped > 0 && started.elapsed().as_secs() > 0 {
             break;
         }
     }

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn follows_split_characters_truncation_and_bursts() {
+    fn follows_truncation_and_bursts() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let (path, mut position) = (file.path().to_string_lossy(), String::new());
         let mut next = |content: &[u8]| {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_a_file_that_may_not_be_the_jobs() {
+    fn notes_unrelated_file() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let (path, now) = (file.path().to_string_lossy(), display::now().0);
         for (path, at_ms, note) in [

@@ -35,7 +35,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let kinds = [Kind::Cpu, Kind::Memory]
         .into_iter()
         .chain(classes.into_iter().filter_map(resources::device));
-    let room = html! {
+    let min_free = html! {
         label {
             "Room for"
             input name="room" value=(query.get("room")) placeholder="cpu=8,mem=32GiB,gpu=1";
@@ -44,7 +44,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     Ok(html! {
         div.toolbar {
             (tabs(query, "resource", &kind.to_string(), kinds.map(|it| resources::tab(&it))))
-            (search(query, "name, state or label", "resource", room))
+            (search(query, "name, state or label", "resource", min_free))
         }
         @match select(query, &kind, &nodes) {
             Ok(nodes) if nodes.is_empty() => (empty("No node matches these filters.")),
@@ -59,13 +59,15 @@ fn free(kind: &Kind, node: &Node) -> u64 {
 }
 
 fn select<'a>(query: &Query, kind: &Kind, nodes: &'a [Node]) -> Result<Vec<&'a Node>, String> {
-    let room = query
+    let min_free = query
         .get("room")
         .split(',')
         .map(str::trim)
         .filter(|it| !it.is_empty());
-    let room: Vec<_> = room.map(values::quota_amount).collect::<Result<_, _>>()?;
-    if room.iter().any(|it| matches!(it.0, Kind::Counted(_))) {
+    let min_free: Vec<_> = min_free
+        .map(values::quota_amount)
+        .collect::<Result<_, _>>()?;
+    if min_free.iter().any(|it| matches!(it.0, Kind::Counted(_))) {
         return Err("licences belong to the cluster and not to a node".to_owned());
     }
     let is_selected = |node: &&Node| {
@@ -74,7 +76,7 @@ fn select<'a>(query: &Query, kind: &Kind, nodes: &'a [Node]) -> Result<Vec<&'a N
         };
         node.state != "gone"
             && amount(kind, &node.total) > 0
-            && room.iter().all(has)
+            && min_free.iter().all(has)
             && query.matches(|| {
                 let (labels, devices) =
                     (display::labels(&node.labels), display::devices(&node.total));

@@ -25,19 +25,19 @@ const MAX_CANDIDATES: usize = 200;
 /// Names of nodes.
 #[must_use]
 pub fn nodes() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| listed(&[Kind::Node]))
+    ArgValueCandidates::new(|| list_names(&[Kind::Node]))
 }
 
 /// Names of frameworks.
 #[must_use]
 pub fn frameworks() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| listed(&[Kind::Framework]))
+    ArgValueCandidates::new(|| list_names(&[Kind::Framework]))
 }
 
 /// Paths of roles.
 #[must_use]
 pub fn roles() -> ArgValueCandidates {
-    ArgValueCandidates::new(|| listed(&[Kind::Role]))
+    ArgValueCandidates::new(|| list_names(&[Kind::Role]))
 }
 
 /// Adds completion to `--role`, for the job flags that `mete-batch` defines.
@@ -54,7 +54,9 @@ pub fn with_roles(flag: Arg) -> Arg {
 #[must_use]
 pub fn jobs() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        candidates(asked(|cluster| async move { job_names(&cluster).await }))
+        candidates(fetch_names(
+            |cluster| async move { job_names(&cluster).await },
+        ))
     })
 }
 
@@ -62,8 +64,8 @@ pub fn jobs() -> ArgValueCandidates {
 #[must_use]
 pub fn anything() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
-        let mut all = listed(&[Kind::Node, Kind::Framework, Kind::Role]);
-        all.extend(candidates(asked(|cluster| async move {
+        let mut all = list_names(&[Kind::Node, Kind::Framework, Kind::Role]);
+        all.extend(candidates(fetch_names(|cluster| async move {
             job_names(&cluster).await
         })));
         all
@@ -98,8 +100,8 @@ fn candidates(names: Vec<String>) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-fn listed(kinds: &'static [Kind]) -> Vec<CompletionCandidate> {
-    candidates(asked(|cluster| async move {
+fn list_names(kinds: &'static [Kind]) -> Vec<CompletionCandidate> {
+    candidates(fetch_names(|cluster| async move {
         let mut names = Vec::new();
         for kind in kinds {
             let listed = cluster.list(*kind, Filter::default()).await;
@@ -122,7 +124,7 @@ async fn job_names(cluster: &Cluster) -> Vec<String> {
         .unwrap_or_default()
 }
 
-fn asked<F>(ask: impl FnOnce(Cluster) -> F) -> Vec<String>
+fn fetch_names<F>(fetch: impl FnOnce(Cluster) -> F) -> Vec<String>
 where
     F: Future<Output = Vec<String>>,
 {
@@ -141,7 +143,7 @@ where
     };
     let cluster = Cluster::as_user(masters, TIMEOUT);
     runtime.block_on(async {
-        tokio::time::timeout(TIMEOUT, ask(cluster))
+        tokio::time::timeout(TIMEOUT, fetch(cluster))
             .await
             .unwrap_or_default()
     })

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_key_is_named_with_its_line_and_the_nearest_one() {
+    fn unknown_key_suggests_nearest() {
         let text = "current = \"dev\"\n[contexts.dev]\nmaster = [\"a:1\"]\n";
         let error = toml::from_str::<ClientConfig>(text).expect_err("unknown key");
         let shown = bad_toml(Path::new("c.toml"), text, &error).message;
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_configuration_reads_the_same() {
+    fn config_round_trips() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("deep/config.toml");
         let mut config = ClientConfig {

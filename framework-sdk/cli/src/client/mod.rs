@@ -43,8 +43,8 @@ impl Cluster {
     }
 
     #[must_use]
-    pub fn within(&self, longest: Duration) -> Self {
-        Self(self.0.within(longest))
+    pub fn within(&self, max: Duration) -> Self {
+        Self(self.0.within(max))
     }
 
     pub async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Outcome<T>
@@ -67,11 +67,11 @@ impl Cluster {
 
     pub async fn some(
         &self,
-        most: usize,
+        limit: usize,
         kind: Kind,
         filter: Filter,
     ) -> Outcome<(u64, Vec<Object>)> {
-        Ok(self.0.some(most, kind, filter).await?)
+        Ok(self.0.some(limit, kind, filter).await?)
     }
 
     /// Also prints a warning if the answer may be stale.

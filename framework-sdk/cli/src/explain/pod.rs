@@ -28,23 +28,23 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;
     if let Some(task) = task.as_ref().filter(|task| task.ended_ms == 0) {
-        let mut answer = placed(client, task, &title).await?;
+        let mut answer = explain_task(client, task, &title).await?;
         // Only Kubernetes knows the containers' state. Its absence is not an error here.
         let known = known(client, namespace, name).await.unwrap_or_default();
-        let troubles = known
+        let problems = known
             .obstacles
             .into_iter()
             .filter(|it| it.code == Code::NotReady.as_str());
         answer
             .reasons
-            .splice(..0, troubles.map(|it| reason(&it.code, "node", it.detail)));
+            .splice(..0, problems.map(|it| reason(&it.code, "node", it.detail)));
         return Ok(answer);
     }
     let known = match known(client, namespace, name).await {
         Ok(known) => known,
         // The ended task can still be explained.
         Err(error) => match &task {
-            Some(task) => return placed(client, task, &title).await,
+            Some(task) => return explain_task(client, task, &title).await,
             None => return Err(error),
         },
     };
@@ -58,7 +58,7 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
         }
     });
     if let (Some(task), true) = (&task, known.node.is_some()) {
-        return placed(client, task, &title).await;
+        return explain_task(client, task, &title).await;
     }
     waiting(client, &known, &title, nodes).await
 }
@@ -76,7 +76,7 @@ async fn newest(client: &Client, namespace: &str, name: &str) -> Outcome<Option<
     Ok(tasks.max_by_key(|task| (task.ended_ms == 0, task.launched_ms)))
 }
 
-async fn placed(client: &Client, task: &Task, title: &str) -> Outcome<ExplainResponse> {
+async fn explain_task(client: &Client, task: &Task, title: &str) -> Outcome<ExplainResponse> {
     let mut answer = ask(client, Subject::Task, &run_name(task), false).await?;
     answer.title = format!("{title}   {}", answer.title);
     if task.ended_ms == 0 {
@@ -119,13 +119,13 @@ async fn waiting(
     let mut answer = match &known.claim {
         Some(claim) if known.node.is_none() => {
             // The claim does not exist if the framework has requested nothing for the pod.
-            let asked = ask(client, Subject::Claim, claim, nodes).await;
-            asked.unwrap_or_default()
+            let response = ask(client, Subject::Claim, claim, nodes).await;
+            response.unwrap_or_default()
         }
         Some(_) | None => ExplainResponse::default(),
     };
-    let is_telling = |reason: &Reason| reason.code != Code::NothingWaits.as_str();
-    answer.reasons.retain(is_telling);
+    let is_informative = |reason: &Reason| reason.code != Code::NothingWaits.as_str();
+    answer.reasons.retain(is_informative);
     // Problems of the pod itself come first, since free resources would not help.
     let own = [Code::Held, Code::Unsupported, Code::Invalid, Code::Ending].map(Code::as_str);
     let is_own = |reason: &Reason| own.contains(&reason.code.as_str());

@@ -21,13 +21,13 @@ pub fn held_back(row: &JobRow) -> Option<Reason> {
     if !row.waits.is_empty() && row.pending > 0 {
         return Some(reason(&row.waits, "framework", row.waits_detail.clone()));
     }
-    let (waiting, most) = (row.pending, row.throttle);
-    if most == 0 || waiting == 0 || row.running < most {
+    let (waiting, max) = (row.pending, row.throttle);
+    if max == 0 || waiting == 0 || row.running < max {
         return None;
     }
     let verb = if waiting == 1 { "waits" } else { "wait" };
-    let run = if most == 1 { "runs" } else { "run" };
-    let detail = format!("{waiting} {verb}: at most {most} {run} at a time");
+    let run = if max == 1 { "runs" } else { "run" };
+    let detail = format!("{waiting} {verb}: at most {max} {run} at a time");
     Some(reason(Code::Throttled.as_str(), "framework", detail))
 }
 

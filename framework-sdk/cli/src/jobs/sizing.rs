@@ -55,10 +55,10 @@ fn gpu(elements: &[Element]) -> impl Iterator<Item = Stat> {
     let usages = elements.iter().filter_map(|it| {
         complete_status_details(it.details.as_deref(), &it.reason, &it.message).gpu_usage
     });
-    let stat = |what, asked, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
+    let stat = |what, requested, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
         (!pairs.is_empty()).then(|| Stat {
             what,
-            asked,
+            asked: requested,
             peak: peak_and_mean(&pairs, |it| it.0).0,
             mean: peak_and_mean(&pairs, |it| it.1).1,
             advice: String::new(),
@@ -91,18 +91,18 @@ fn peak_and_mean<T>(usages: &[T], read: fn(&T) -> u64) -> (u64, u64) {
     (usages.iter().map(read).max().unwrap_or(0), sum / count)
 }
 
-fn is_wasted(asked: u64, peak: u64) -> bool {
-    peak > 0 && peak.saturating_mul(100) < asked.saturating_mul(UNDERUSE_PERCENT)
+fn is_wasted(requested: u64, peak: u64) -> bool {
+    peak > 0 && peak.saturating_mul(100) < requested.saturating_mul(UNDERUSE_PERCENT)
 }
 
 fn cpu(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
     let cores = u64::from(shape.cores).saturating_mul(1000);
-    let asked = shape.cpu_milli.max(cores);
+    let requested = shape.cpu_milli.max(cores);
     // Thousandths of a CPU, over the whole run.
     let busy = |usage: &Usage| usage.cpu_ms.saturating_mul(1000) / usage.wall_ms.max(MIN_WALL_MS);
     let (peak, mean) = peak_and_mean(usages, busy);
     let smallest = if is_slurm { 1000 } else { 500 };
-    let advice = if !is_wasted(asked, peak) || asked <= smallest {
+    let advice = if !is_wasted(requested, peak) || requested <= smallest {
         String::new()
     } else if is_slurm {
         format!(
@@ -112,12 +112,12 @@ fn cpu(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
     } else if shape.cores > 0 {
         format!("try --cores {}", peak.div_ceil(1000).max(1))
     } else {
-        let enough = MilliCpu(peak.div_ceil(100).saturating_mul(100));
-        format!("try --cpus {enough}")
+        let suggested = MilliCpu(peak.div_ceil(100).saturating_mul(100));
+        format!("try --cpus {suggested}")
     };
     Stat {
         what: "cpu",
-        asked,
+        asked: requested,
         peak,
         mean,
         advice,
@@ -126,23 +126,23 @@ fn cpu(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
 }
 
 fn memory(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
-    let asked = shape.memory_bytes;
+    let requested = shape.memory_bytes;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.memory_peak_bytes);
-    let advice = if is_wasted(asked, peak) && asked > MEMORY_STEP {
+    let advice = if is_wasted(requested, peak) && requested > MEMORY_STEP {
         // A third above what was needed, since the next input may be larger.
-        let enough = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
-        let enough = exact_size(enough.saturating_mul(MEMORY_STEP));
+        let suggested = peak.saturating_add(peak / 3).div_ceil(MEMORY_STEP);
+        let suggested = exact_size(suggested.saturating_mul(MEMORY_STEP));
         if is_slurm {
-            format!("try {} per node", enough.trim_end_matches("iB"))
+            format!("try {} per node", suggested.trim_end_matches("iB"))
         } else {
-            format!("try --memory {enough}")
+            format!("try --memory {suggested}")
         }
     } else {
         String::new()
     };
     Stat {
         what: "memory",
-        asked,
+        asked: requested,
         peak,
         mean,
         advice,
@@ -151,16 +151,16 @@ fn memory(shape: &Shape, usages: &[Usage], is_slurm: bool) -> Stat {
 }
 
 fn time(spec: &JobSpec, usages: &[Usage]) -> Stat {
-    let asked = spec.time_limit_ms;
+    let requested = spec.time_limit_ms;
     let (peak, mean) = peak_and_mean(usages, |usage| usage.wall_ms);
-    let advice = if spec.time_min_ms == 0 && is_wasted(asked, peak) {
+    let advice = if spec.time_min_ms == 0 && is_wasted(requested, peak) {
         "with a shorter --time, the job may start sooner".to_owned()
     } else {
         String::new()
     };
     Stat {
         what: "time",
-        asked,
+        asked: requested,
         peak,
         mean,
         advice,
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn setup_time_does_not_inflate_the_cpu_use_of_a_short_run() {
+    fn short_runs_do_not_inflate_cpu() {
         let usage = Usage {
             cpu_ms: 3,
             wall_ms: 1,

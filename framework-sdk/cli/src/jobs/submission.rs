@@ -69,8 +69,8 @@ pub async fn send_with(
         let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
         if let Some(claim) = &trial.claim {
             if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {
-                let sentence = "the batch framework is too old for --band; upgrade it";
-                return Err(CliError::new(Code::Unsupported, sentence));
+                let message = "the batch framework is too old for --band; upgrade it";
+                return Err(CliError::new(Code::Unsupported, message));
             }
             check_claim(&client.cluster, claim).await?;
         }
@@ -96,28 +96,28 @@ async fn call(
     };
     // Fail at once if there is no framework; retry only when a response may have been lost.
     let mut batch = Ok(client.cluster.batch().await?);
-    let (begun, limit) = (Instant::now(), client.cluster.timeout());
-    let mut is_doubtful = false;
+    let (started, limit) = (Instant::now(), client.cluster.timeout());
+    let mut may_have_applied = false;
     loop {
         let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
         let error: CliError = match tokio::time::timeout(limit / 2, sent).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => error,
             Err(_late) => {
-                let sentence = format!("the batch framework has not answered within {limit:?}");
-                CliError::new(Code::TimedOut, sentence)
+                let message = format!("the batch framework has not answered within {limit:?}");
+                CliError::new(Code::TimedOut, message)
             }
         };
         if is_slurm && error.is(Code::Invalid) && error.message == MISSING_SHAPE {
-            let sentence = "the batch framework is too old for Slurm jobs; upgrade it";
-            return Err(CliError::new(Code::Unsupported, sentence));
+            let message = "the batch framework is too old for Slurm jobs; upgrade it";
+            return Err(CliError::new(Code::Unsupported, message));
         }
         if !error.is_transient() && !error.is(Code::TimedOut) {
             return Err(error);
         }
-        is_doubtful |= !dry_run && !error.is(Code::Busy);
-        if begun.elapsed() >= limit {
-            if !is_doubtful {
+        may_have_applied |= !dry_run && !error.is(Code::Busy);
+        if started.elapsed() >= limit {
+            if !may_have_applied {
                 return Err(error);
             }
             return Err(error

@@ -32,11 +32,11 @@ pub struct JobWatch<'a> {
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
     opening: Option<Opening>,
-    over: bool,
+    ended: bool,
     /// When the current outage began.
-    broken: Option<Instant>,
+    outage_since: Option<Instant>,
     /// The job is known to exist, so transient errors are retried.
-    begun: bool,
+    job_exists: bool,
 }
 
 impl fmt::Debug for JobWatch<'_> {
@@ -56,16 +56,16 @@ impl<'a> JobWatch<'a> {
             },
             stream: None,
             opening: None,
-            over: false,
-            broken: None,
-            begun: false,
+            ended: false,
+            outage_since: None,
+            job_exists: false,
         }
     }
 
     /// Set `is_own` if this process just submitted the job. Transient errors are then retried even
     /// before the first response.
     pub fn submitted(mut self, is_own: bool) -> Self {
-        self.begun = is_own;
+        self.job_exists = is_own;
         self
     }
 
@@ -77,14 +77,14 @@ impl<'a> JobWatch<'a> {
     /// The request was rejected, or the framework stayed unreachable for too long.
     pub async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
         loop {
-            if self.over {
+            if self.ended {
                 return Ok(None);
             }
             match self.read().await {
                 Ok(Some(change)) => {
-                    self.broken = None;
-                    self.begun = true;
-                    self.over = change.row.as_ref().is_some_and(|row| row.ended_ms != 0);
+                    self.outage_since = None;
+                    self.job_exists = true;
+                    self.ended = change.row.as_ref().is_some_and(|row| row.ended_ms != 0);
                     return Ok(Some(change));
                 }
                 Ok(None) => self.stream = None,
@@ -99,11 +99,11 @@ impl<'a> JobWatch<'a> {
 
     /// Tolerates transient errors for a limited time, if the job is known to exist.
     fn tolerate(&mut self, error: CliError) -> Outcome {
-        let passing = error.is_transient() || error.is(Code::TimedOut);
-        if !self.begun || !passing {
+        let is_transient = error.is_transient() || error.is(Code::TimedOut);
+        if !self.job_exists || !is_transient {
             return Err(error);
         }
-        let since = *self.broken.get_or_insert_with(|| {
+        let since = *self.outage_since.get_or_insert_with(|| {
             note(&format!("-- {}; retrying --", error.message));
             Instant::now()
         });
@@ -132,6 +132,6 @@ impl<'a> JobWatch<'a> {
 }
 
 async fn open(cluster: Cluster, request: WatchRequest) -> Outcome<Streaming<WatchResponse>> {
-    let ask = |mut batch: BatchServiceClient<Channel>| async move { batch.watch(request).await };
-    cluster.ask_batch(ask).await
+    let call = |mut batch: BatchServiceClient<Channel>| async move { batch.watch(request).await };
+    cluster.ask_batch(call).await
 }

@@ -88,7 +88,7 @@ mod tests {
     use crate::output::Style;
 
     #[test]
-    fn only_what_fails_is_amiss_and_every_row_has_its_word_and_its_cure() {
+    fn only_failures_are_problems() {
         let checks = [
             Check::new("leader", Found::Ok, "m1 leads", ""),
             Check::new("nodes", Found::Warn, "one is away", "see why"),

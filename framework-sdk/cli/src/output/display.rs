@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_sorted_as_people_count() {
+    fn sorts_naturally() {
         let mut names = [
             "f10", "f2", "f", "e30", "f2-b", "f2-a10", "f2-a9", "10", "9",
         ];

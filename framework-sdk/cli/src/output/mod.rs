@@ -184,15 +184,15 @@ impl Listing {
         let Some(first) = problem().next().filter(|_| style.check) else {
             return Ok(());
         };
-        let said = |row: &Row| format!("{} {}", row.name, row.problem);
-        let sentence = if let [_] = self.rows.as_slice() {
-            said(first)
+        let describe = |row: &Row| format!("{} {}", row.name, row.problem);
+        let message = if let [_] = self.rows.as_slice() {
+            describe(first)
         } else {
             let (bad, all) = (problem().count(), self.rows.len());
-            format!("{bad} of {all} failed the check: {}", said(first))
+            format!("{bad} of {all} failed the check: {}", describe(first))
         };
-        let mut error = CliError::new(mete_model::Code::CheckFailed, sentence);
-        error.facts = problem().skip(1).map(said).collect();
+        let mut error = CliError::new(mete_model::Code::CheckFailed, message);
+        error.facts = problem().skip(1).map(describe).collect();
         Err(error)
     }
 
@@ -272,18 +272,18 @@ impl Listing {
     fn check_fields(&self, style: &Style) -> Outcome {
         let known = self.field_names();
         let known: Vec<&str> = known.iter().map(String::as_str).collect();
-        let asked = style
+        let requested = style
             .fields
             .iter()
             .chain(style.filter.iter().map(|(field, _)| field));
-        for field in asked.chain(style.sort.as_ref()) {
+        for field in requested.chain(style.sort.as_ref()) {
             let whole = known.contains(&field.as_str());
             let head = field.split('.').next().unwrap_or_default();
             if whole || (head != field && known.contains(&head)) {
                 continue;
             }
-            let sentence = format!("{} has no field '{field}'", self.kind);
-            let mut error = CliError::new(mete_model::Code::Usage, sentence)
+            let message = format!("{} has no field '{field}'", self.kind);
+            let mut error = CliError::new(mete_model::Code::Usage, message)
                 .fact(format!("fields are {}", known.join(", ")));
             if let Some(near) = nearest(field, &known) {
                 error.message = format!("{}; did you mean '{near}'?", error.message);
@@ -508,12 +508,12 @@ pub fn open_frame() {
 /// # Errors
 /// stdout cannot be written.
 pub fn close_frame() -> Outcome {
-    let kept = FRAME.lock().take();
+    let buffered = FRAME.lock().take();
     let mut bytes = Vec::new();
     if std::io::stdout().is_terminal() {
         bytes.extend_from_slice(CLEAR.as_bytes());
     }
-    bytes.extend(kept.unwrap_or_default());
+    bytes.extend(buffered.unwrap_or_default());
     out_bytes(&bytes)
 }
 
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn the_envelope_holds_whole_numbers_and_the_revision() {
+    fn envelope_keeps_integers_and_revision() {
         let envelope = listing().envelope(&Style::default());
         assert_eq!(envelope["schema"], "mete.cli/v1");
         assert_eq!(envelope["revision"], 7);
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_refused_with_the_nearest_one() {
+    fn unknown_field_suggests_nearest() {
         let style = Style {
             fields: vec!["stat".to_owned()],
             ..Style::default()
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_inside_of_another_is_found_also_when_its_name_has_dots() {
+    fn finds_nested_dotted_field() {
         let mut listing = listing();
         let labels = json!({ "example.org/rack": "r3" });
         listing.rows[0].facts.insert("labels".to_owned(), labels);
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_finds_a_state_as_the_table_and_as_the_facts_write_it() {
+    fn filter_ignores_case() {
         for wanted in ["killed", "KILLED"] {
             let mut listing = listing();
             listing.rows[0]
@@ -633,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn with_check_the_first_row_that_is_amiss_is_the_error() {
+    fn check_reports_first_problem() {
         let mut listing = listing();
         let mut style = Style::default();
         assert!(listing.check(&style).is_ok());
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_no_trailing_blanks_and_marks_what_is_empty() {
+    fn table_trims_and_marks_empty_cells() {
         let mut listing = listing();
         listing.rows[0].cells[1] = String::new();
         let table = listing.table(&Style::default());

@@ -33,8 +33,8 @@ pub struct Progress {
     /// `Auto` only if stderr can show a bar.
     mode: Mode,
     what: String,
-    leave: &'static str,
-    began: Instant,
+    hint: &'static str,
+    started: Instant,
     /// The last state reported.
     state: String,
     /// The finished and the total amount of work, if known.
@@ -44,15 +44,15 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Starts reporting on `what`. `leave` is the hint on how to stop waiting.
+    /// Starts reporting on `what`. `hint` says how to stop waiting.
     #[must_use]
-    pub fn new(mode: Mode, what: impl Into<String>, leave: &'static str) -> Self {
+    pub fn new(mode: Mode, what: impl Into<String>, hint: &'static str) -> Self {
         let is_plain = mode == Mode::Auto && ProgressDrawTarget::stderr().is_hidden();
         Self {
             mode: if is_plain { Mode::Plain } else { mode },
             what: what.into(),
-            leave,
-            began: Instant::now(),
+            hint,
+            started: Instant::now(),
             state: String::new(),
             fraction: None,
             bar: None,
@@ -91,14 +91,14 @@ impl Progress {
     }
 
     fn elapsed(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn line(&self) -> String {
         let elapsed = Span::seconds(self.elapsed() / 1000).rough();
         format!(
             "-- {} {}   {elapsed}   {} --",
-            self.what, self.state, self.leave
+            self.what, self.state, self.hint
         )
     }
 
@@ -112,7 +112,7 @@ impl Progress {
             let bar = ProgressBar::no_length().with_style(style.clone());
             let bar = bar
                 .with_prefix(printable(&self.what))
-                .with_elapsed(self.began.elapsed());
+                .with_elapsed(self.started.elapsed());
             bar.enable_steady_tick(SPINNER_INTERVAL);
             bar
         });
@@ -127,7 +127,7 @@ impl Progress {
     /// A single line, because redrawing two would erase a note that was printed in between. A bar
     /// takes the place of the hint, and only the state is truncated.
     fn style(&self) -> ProgressStyle {
-        let end = self.fraction.map_or(self.leave, |_| "[{bar:20}]");
+        let end = self.fraction.map_or(self.hint, |_| "[{bar:20}]");
         let template = ["{spinner} {prefix} {wide_msg} {elapsed}  ", end].concat();
         let style = ProgressStyle::with_template(&template);
         let style = style.unwrap_or_else(|_| ProgressStyle::default_spinner());
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_what_how_it_stands_how_long_and_how_to_leave() {
+    fn line_shows_state_and_hint() {
         let mut progress = Progress::new(Mode::None, "train-41", "Ctrl-C leaves it running");
         progress.say("waits: NO_CAPACITY");
         assert_eq!(

@@ -44,7 +44,11 @@ pub enum SessionEnd {
 ///
 /// # Errors
 /// The connection broke, or the output cannot be written.
-pub async fn relay(place: &Source, session: Session, options: RelayOptions) -> Outcome<SessionEnd> {
+pub async fn relay(
+    source: &Source,
+    session: Session,
+    options: RelayOptions,
+) -> Outcome<SessionEnd> {
     let Session {
         input, mut output, ..
     } = session;
@@ -55,13 +59,13 @@ pub async fn relay(place: &Source, session: Session, options: RelayOptions) -> O
             format!("cannot install signal handlers: {error}"),
         )
     })?;
-    let _as_it_was = options.raw.then(Raw::begin).flatten();
-    let typed = options.input.then(terminal::input);
-    let fed = feed(typed, input.clone(), options.may_leave);
-    tokio::pin!(fed);
+    let _raw_mode = options.raw.then(Raw::begin).flatten();
+    let stdin = options.input.then(terminal::input);
+    let feeding = feed(stdin, input.clone(), options.may_leave);
+    tokio::pin!(feeding);
     loop {
         tokio::select! {
-            event = output.next() => match event.map_err(|error| broken(place, &error))? {
+            event = output.next() => match event.map_err(|error| broken(source, &error))? {
                 Some(SessionEvent::Stdout(bytes)) if !options.to_stderr => {
                     out_bytes(&bytes)?;
                     if reader_is_gone() {
@@ -78,12 +82,12 @@ pub async fn relay(place: &Source, session: Session, options: RelayOptions) -> O
             happened = signals.next() => match happened {
                 SignalEvent::Resized if options.raw => {
                     // Resizing fails only if the session has ended.
-                    let _over = input.resize(terminal::size()).await;
+                    let _closed = input.resize(terminal::size()).await;
                 }
                 SignalEvent::Resized => {}
                 SignalEvent::Ended(number) => return Ok(SessionEnd::Signal(number)),
             },
-            () = &mut fed => return Ok(SessionEnd::Left),
+            () = &mut feeding => return Ok(SessionEnd::Left),
         }
     }
 }
@@ -92,28 +96,28 @@ pub async fn relay(place: &Source, session: Session, options: RelayOptions) -> O
 const SIGPIPE: u8 = 13;
 
 /// Forwards input. Returns only when the detach key is pressed.
-pub async fn feed(typed: Option<mpsc::Receiver<Vec<u8>>>, input: SessionInput, may_leave: bool) {
-    let Some(mut typed) = typed else {
+pub async fn feed(stdin: Option<mpsc::Receiver<Vec<u8>>>, input: SessionInput, may_leave: bool) {
+    let Some(mut stdin) = stdin else {
         return pending().await;
     };
-    while let Some(bytes) = typed.recv().await {
+    while let Some(bytes) = stdin.recv().await {
         let left = bytes
             .iter()
             .position(|byte| may_leave && *byte == DETACH_KEY);
-        let ours = bytes.get(..left.unwrap_or(bytes.len()));
-        if input.stdin(ours.unwrap_or_default()).await.is_err() {
+        let forwarded = bytes.get(..left.unwrap_or(bytes.len()));
+        if input.stdin(forwarded.unwrap_or_default()).await.is_err() {
             return pending().await;
         }
         if left.is_some() {
             return;
         }
     }
-    let _over = input.end_stdin().await;
+    let _closed = input.end_stdin().await;
     pending().await
 }
 
-fn broken(place: &Source, error: &mete_sdk::Error) -> CliError {
-    refused(place, error).fact("the session ended because its connection was lost")
+fn broken(source: &Source, error: &mete_sdk::Error) -> CliError {
+    refused(source, error).fact("the session ended because its connection was lost")
 }
 
 /// The exit code that a shell would report.

@@ -23,8 +23,8 @@ const MAX_CHUNK_BYTES: usize = 64 << 10;
 /// The terminal's size, or the default.
 pub fn size() -> WindowSize {
     let of = |one: &dyn AsFd| tcgetwinsize(one.as_fd()).ok();
-    let (out, read, said): (Stdout, Stdin, _) = (stdout(), stdin(), stderr());
-    let found = of(&out).or_else(|| of(&read)).or_else(|| of(&said));
+    let (out, read, err): (Stdout, Stdin, _) = (stdout(), stdin(), stderr());
+    let found = of(&out).or_else(|| of(&read)).or_else(|| of(&err));
     match found {
         Some(size) if size.ws_col > 0 && size.ws_row > 0 => WindowSize {
             columns: size.ws_col,
@@ -56,7 +56,7 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // A terminal that has gone away needs nothing.
+        // This fails only if the terminal is gone.
         let _gone = tcsetattr(stdin(), OptionalActions::Now, &self.0);
     }
 }
@@ -115,8 +115,8 @@ pub fn input() -> mpsc::Receiver<Vec<u8>> {
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
                 Ok(_) | Err(_) => return,
             };
-            let piece = bytes.get(..read).unwrap_or_default().to_vec();
-            if sender.blocking_send(piece).is_err() {
+            let chunk = bytes.get(..read).unwrap_or_default().to_vec();
+            if sender.blocking_send(chunk).is_err() {
                 return;
             }
         }

@@ -144,11 +144,11 @@ impl Cluster {
         self.timeout = timeout;
     }
 
-    /// A copy whose timeout is at most `longest`.
+    /// A copy whose timeout is at most `max`.
     #[must_use]
-    pub fn within(&self, longest: Duration) -> Self {
+    pub fn within(&self, max: Duration) -> Self {
         Self {
-            timeout: self.timeout.min(longest),
+            timeout: self.timeout.min(max),
             ..self.clone()
         }
     }
@@ -168,7 +168,7 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(CallKind::Change, call).await
+        self.call_with_retries(CallKind::Change, call).await
     }
 
     /// Makes a read-only call, retrying across masters. For a stream, the timeout covers only
@@ -180,10 +180,10 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.reach(CallKind::Read, call).await
+        self.call_with_retries(CallKind::Read, call).await
     }
 
-    async fn reach<T, F>(
+    async fn call_with_retries<T, F>(
         &self,
         call_kind: CallKind,
         call: impl Fn(Channel) -> F,
@@ -192,8 +192,8 @@ impl Cluster {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut retry = Retry::new(self, call_kind);
-        let answered = tokio::time::timeout(self.timeout, retry.run(call)).await;
-        answered.unwrap_or_else(|_late| Err(retry.timed_out()))
+        let result = tokio::time::timeout(self.timeout, retry.run(call)).await;
+        result.unwrap_or_else(|_late| Err(retry.timed_out()))
     }
 
     /// The cluster's status.
@@ -224,13 +224,13 @@ impl Cluster {
         self.some(usize::MAX, kind, filter).await
     }
 
-    /// The first rows of a kind, at most `most`.
+    /// The first rows of a kind, at most `limit`.
     ///
     /// # Errors
     /// As [`Cluster::call`].
     pub async fn some(
         &self,
-        most: usize,
+        limit: usize,
         kind: Kind,
         filter: Filter,
     ) -> Result<(u64, Vec<Object>), Error> {
@@ -243,7 +243,7 @@ impl Cluster {
                 kind: kind.into(),
                 filter: Some(filter.clone()),
                 page_token,
-                page_size: u32::try_from(most.min(1_000)).unwrap_or(0),
+                page_size: u32::try_from(limit.min(1_000)).unwrap_or(0),
                 min_revision: 0,
                 local: self.local,
             };
@@ -260,8 +260,8 @@ impl Cluster {
                 .freshness
                 .and_then(|known| known.sentence(page.revision));
             self.shared.lock().behind = behind;
-            if page.next_page_token.is_empty() || objects.len() >= most {
-                objects.truncate(most);
+            if page.next_page_token.is_empty() || objects.len() >= limit {
+                objects.truncate(limit);
                 return Ok((revision, objects));
             }
             page_token = page.next_page_token;
@@ -402,9 +402,9 @@ impl Cluster {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let asked = async { Ok(call(self.batch().await?).await?.into_inner()) };
-        let answered = tokio::time::timeout(self.timeout, asked).await;
-        answered.unwrap_or(Err(Error::BatchTimedOut(self.timeout)))
+        let request = async { Ok(call(self.batch().await?).await?.into_inner()) };
+        let result = tokio::time::timeout(self.timeout, request).await;
+        result.unwrap_or(Err(Error::BatchTimedOut(self.timeout)))
     }
 }
 

@@ -121,7 +121,7 @@ impl<'a> Retry<'a> {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         // The errors of consecutive unreachable masters.
         let mut causes = Vec::new();
         loop {
@@ -154,7 +154,7 @@ impl<'a> Retry<'a> {
                 self.is_redirected = true;
                 continue;
             };
-            if begun.elapsed() > RETRY_TIMEOUT {
+            if started.elapsed() > RETRY_TIMEOUT {
                 return Err(self.conclude(error));
             }
             self.last = Some(error);

@@ -83,15 +83,15 @@ impl Credentials {
     }
 }
 
-fn overlap(asked: &[String], known: &[String]) -> bool {
+fn overlap(requested: &[String], known: &[String]) -> bool {
     let resolve = |all: &[String]| -> Vec<SocketAddr> {
         all.iter()
             .flat_map(|it| it.to_socket_addrs())
             .flatten()
             .collect()
     };
-    asked.iter().any(|it| known.contains(it)) || {
+    requested.iter().any(|it| known.contains(it)) || {
         let known = resolve(known);
-        resolve(asked).iter().any(|it| known.contains(it))
+        resolve(requested).iter().any(|it| known.contains(it))
     }
 }

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn limits_count_per_identity_and_outlast_a_connection() {
+    async fn limits_persist_per_identity() {
         let limits = Limits::default();
         let connect = |name: &str| limits.connect(name.to_owned(), Class::Anonymous);
         let admitted = |slot: Slot| (0..500).filter(|_| slot.admit().is_ok()).count();

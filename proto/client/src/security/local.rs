@@ -77,7 +77,7 @@ fn directories() -> Vec<PathBuf> {
     vec![SHARED_DIRECTORY.into(), own.into()]
 }
 
-/// Whoever owns a socket chooses the cluster, so a directory that anybody could have created must
+/// A socket's owner chooses the cluster, so a directory that any user could have created must
 /// belong to this user or root.
 fn is_trusted(directory: &Path) -> bool {
     let parent = directory.parent().and_then(|it| fs::metadata(it).ok());

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_can_neither_pose_as_a_master_nor_sign_one() -> io::Result<()> {
+    async fn agent_cannot_forge_master() -> io::Result<()> {
         let authority = Authority::generate()?;
         let (master, agent) = (authority.master_bundle()?, agent(&authority)?);
         assert!(connects(&agent, &master).await?);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_user_counts_only_with_the_host_that_signed_and_in_its_cluster() -> io::Result<()> {
+    async fn user_requires_signing_host() -> io::Result<()> {
         let authority = Authority::generate()?;
         let (master, host) = (authority.master_bundle()?, agent(&authority)?);
         let user = Subject {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_authority_is_read_with_any_line_ends_but_not_with_another_key() -> io::Result<()> {
+    fn pem_requires_matching_key() -> io::Result<()> {
         let authority = Authority::generate()?;
         let text = authority.to_pem();
         assert_eq!(

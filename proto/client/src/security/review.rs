@@ -37,8 +37,9 @@ impl From<String> for Denial {
 /// A source of rights.
 #[tonic::async_trait]
 pub trait Reviewer: Debug + Send + Sync {
-    /// The subject's rights, or why it has none. The outer error means that nobody knows now.
-    /// `had_rights` tells a revocation from a client that a lagging replica does not know yet.
+    /// The subject's rights, or why it has none. The outer error means that no answer is available.
+    /// `had_rights` distinguishes a revocation from a client that a lagging replica does not know
+    /// yet.
     async fn review(
         &self,
         subject: &Subject,

@@ -92,10 +92,10 @@ impl RightsExt for Rights {
     }
 
     fn covers(&self, earlier: &Self) -> bool {
-        let is_kept = |grant: &Grant| self.holds(grant.rank(), &grant.role);
+        let is_retained = |grant: &Grant| self.holds(grant.rank(), &grant.role);
         self.identity == earlier.identity
             && self.daemon == earlier.daemon
-            && earlier.grants.iter().all(is_kept)
+            && earlier.grants.iter().all(is_retained)
     }
 
     fn lacks(&self, rank: Rank, role: &str) -> String {
@@ -111,7 +111,7 @@ impl RightsExt for Rights {
         } else {
             format!("an admin can grant it: mete access grant {word} --user {user}{flag}")
         };
-        let place = if rank == Rank::Admin {
+        let location = if rank == Rank::Admin {
             ", which counts on a master's machine or with a user token"
         } else {
             ""
@@ -121,6 +121,6 @@ impl RightsExt for Rights {
             .take(5)
             .map(|it| format!(" (it has that in '{}')", it.role))
             .collect();
-        format!("it needs the rank {word}{scope}{held}{place}; {how}")
+        format!("it needs the rank {word}{scope}{held}{location}; {how}")
     }
 }

@@ -4,7 +4,7 @@
 use super::rights::RightsExt as _;
 use super::wire::{MemberKind, Rank, Rights};
 
-/// Who may make a call.
+/// The callers that may make a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// Anybody, also without TLS.

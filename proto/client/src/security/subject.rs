@@ -112,7 +112,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_certificate_is_refused_or_keeps_its_kind(at: prop::sample::Index, byte: u8) {
+        fn damaged_certificate_cannot_change_kind(at: prop::sample::Index, byte: u8) {
             let bundle = Authority::generate()?.master_bundle()?;
             let mut der = super::super::tls::certificates(&bundle.certificate)?[0].to_vec();
             *at.get_mut(&mut der) = byte;

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_back_and_every_truncation_is_refused() {
+    fn round_trips_and_rejects_truncation() {
         let token = token();
         let text = token.to_string();
         assert!(!format!("{token:?}").contains(&token.secret));
@@ -105,7 +105,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
 
         #[test]
-        fn a_mutated_token_is_refused_or_round_trips(at in 0..126_usize, cut in 0..4_usize, with in "([:,a0\\[]|.){0,4}") {
+        fn mutations_fail_or_round_trip(at in 0..126_usize, cut in 0..4_usize, with in "([:,a0\\[]|.){0,4}") {
             let mut text = token().to_string();
             text.replace_range(at..text.len().min(at + cut), &with);
             if let Ok(read) = text.parse::<JoinToken>() {

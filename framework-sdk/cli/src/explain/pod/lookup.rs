@@ -53,8 +53,8 @@ fn labelled(label: &str, value: &str) -> Filter {
 }
 
 fn not_found((namespace, name): PodName<'_>) -> CliError {
-    let sentence = format!("pod {name} not found in namespace {namespace}");
-    CliError::new(Code::NotFound, sentence).next("kubectl get pods -A", "list the pods")
+    let message = format!("pod {name} not found in namespace {namespace}");
+    CliError::new(Code::NotFound, message).next("kubectl get pods -A", "list the pods")
 }
 
 async fn ask(framework: &Framework, pod: PodName<'_>) -> Outcome<Known> {
@@ -93,8 +93,8 @@ async fn assemble(client: &Client, framework: &Framework, pod: PodName<'_>) -> O
             pending(vec![obstacle(Code::Unknown, text)])
         }
         (Err(Unknown::Away(why)), None) => {
-            let sentence = format!("the masters have no task or claim for pod {namespace}/{name}");
-            return Err(CliError::new(Code::NotFound, sentence)
+            let message = format!("the masters have no task or claim for pod {namespace}/{name}");
+            return Err(CliError::new(Code::NotFound, message)
                 .fact(format!("your kubeconfig cannot read the pod: {why}"))
                 .next(
                     format!("kubectl describe pod {name} -n {namespace}"),
