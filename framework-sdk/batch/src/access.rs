@@ -16,10 +16,10 @@ use crate::refused::Refused;
 /// The masters' limit for a task's user name.
 const MAX_USER_BYTES: usize = 128;
 
-/// What the checks of one request depend on.
+/// The inputs of one request's permission checks.
 pub(crate) struct Access<'a> {
     pub caller: &'a Caller,
-    /// What the framework is enrolled as. Without it, no job may be submitted or confirmed.
+    /// The framework's enrolment profile. Without it, no job may be submitted or confirmed.
     pub profile: Option<&'a Profile>,
     pub queue: &'a Queue,
 }
@@ -52,20 +52,20 @@ impl Access<'_> {
     }
 
     /// Checks a change to the job that [`Queue::alter`] resolves `selector` to.
-    pub(crate) fn alter(&self, selector: &str, what: &Alteration) -> Result<(), Refused> {
+    pub(crate) fn alter(&self, selector: &str, alteration: &Alteration) -> Result<(), Refused> {
         if self.caller.rights().is_none() {
             return Ok(());
         }
         let jobs = self.queue.table();
         // To a change, `41_7` is a job's name and never an element.
-        let is_whole = matches!(what, Alteration::Change(_)) && !selector.contains('/');
+        let is_whole = matches!(alteration, Alteration::Change(_)) && !selector.contains('/');
         let name = if is_whole {
             selector
         } else {
             jobs.split(selector).0
         };
         let job = jobs.named(name)?;
-        let checked = match what {
+        let checked = match alteration {
             Alteration::Cancel => self.manage(job, "cancel"),
             Alteration::Requeue => self.manage(job, "requeue").and_then(|()| {
                 self.caller

@@ -31,7 +31,7 @@ pub(crate) const LABEL: &str = "allocation";
 /// A companion's time limit is this much longer than the command's, so that steps do not end first.
 pub(crate) const COMPANION_MARGIN_MS: u64 = 10_000;
 
-/// What one element takes on all its nodes.
+/// The resources of one element, summed over its nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub nodes: u32,
@@ -213,21 +213,21 @@ impl Job {
 
     /// The nodes of a Slurm element's current or last attempt.
     pub(crate) fn allocated_nodes(&self, at: usize) -> Vec<AllocatedNode> {
-        let present = self.elements.get(at).and_then(|it| it.present.as_deref());
-        let Some(present) = present.filter(|it| self.spec.slurm.is_some() && !it.node.is_empty())
+        let current = self.elements.get(at).and_then(|it| it.current.as_deref());
+        let Some(current) = current.filter(|it| self.spec.slurm.is_some() && !it.node.is_empty())
         else {
             return Vec::new();
         };
-        let mut nodes = present.nodes.clone();
+        let mut nodes = current.nodes.clone();
         if nodes.is_empty() {
             nodes.push(AllocatedNode {
-                node: present.node.clone(),
-                agent_id: present.agent.clone(),
-                node_address: present.node_address.clone(),
+                node: current.node.clone(),
+                agent_id: current.agent.clone(),
+                node_address: current.node_address.clone(),
                 ..self.fixed_node()
             });
         }
-        let first = run_id(&self.task(at), present.attempt);
+        let first = run_id(&self.task(at), current.attempt);
         for (rank, node) in nodes.iter_mut().enumerate() {
             node.run = first
                 .as_ref()
@@ -237,7 +237,7 @@ impl Job {
         nodes
     }
 
-    /// The least that any node of a Slurm job takes.
+    /// The smallest shape of any node of a Slurm job.
     pub(crate) fn min_node_shape(&self) -> Option<Shape> {
         let request = Request::of(&self.spec).ok()??;
         let tasks = request::tasks_per_node(&request.given).unwrap_or(1);
@@ -245,7 +245,7 @@ impl Job {
         Some(write_shape(&request.shape(size, false)))
     }
 
-    /// What a pending element asks for. For a planned layout, this is an estimate.
+    /// The resources that a pending element requests. For a planned layout, this is an estimate.
     pub(crate) fn requested(&self) -> Totals {
         let first = self.spec.shape.as_ref().map(totals_of).unwrap_or_default();
         match Request::of(&self.spec) {

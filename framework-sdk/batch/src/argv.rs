@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_jobs_that_need_the_agents_help_ask_for_it() {
+    fn exec_helper_only_when_needed() {
         type Change = fn(&mut JobSpec);
         let cases: [(Change, &str); 7] = [
             (

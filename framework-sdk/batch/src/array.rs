@@ -64,8 +64,8 @@ pub(crate) fn read_indices(text: &str) -> Result<Vec<u32>, BadArray> {
         }
         let more = usize::try_from((last - first) / step).unwrap_or(usize::MAX);
         if indices.len().saturating_add(more) >= MAX_ELEMENTS {
-            let most = MAX_ELEMENTS;
-            return Err(BadArray(format!("'{text}' has more than {most} elements")));
+            let max = MAX_ELEMENTS;
+            return Err(BadArray(format!("'{text}' has more than {max} elements")));
         }
         let step = usize::try_from(step).unwrap_or(usize::MAX);
         indices.extend((first..=last).step_by(step));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_steps_and_lists_give_each_index_once() {
+    fn indices_are_sorted_and_unique() {
         assert_eq!(indices("0-3"), [0, 1, 2, 3]);
         assert_eq!(indices("0-9:4"), [0, 4, 8]);
         assert_eq!(indices("7,1-2,2"), [1, 2, 7]);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_array_is_refused_with_the_part_at_fault() {
+    fn invalid_array_lists_valid_forms() {
         for bad in [
             "",
             "a",

@@ -111,8 +111,9 @@ impl Dependency {
     /// Whether any condition is `aftercorr`.
     pub(crate) fn is_per_element(&self) -> bool {
         let wanted = After::Corresponding;
-        let is_it = |it: &Condition| matches!(it, Condition::Job { after, .. } if *after == wanted);
-        self.conditions.iter().any(is_it)
+        let is_aftercorr =
+            |it: &Condition| matches!(it, Condition::Job { after, .. } if *after == wanted);
+        self.conditions.iter().any(is_aftercorr)
     }
 }
 
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_is_read_and_written_again() {
+    fn all_forms_round_trip() {
         for same in [
             "afterok:train-41",
             "after:a-1+5,afterany:b-2/0-4,singleton",
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_dependency_is_refused_with_what_is_permitted() {
+    fn invalid_dependency_lists_valid_forms() {
         for bad in [
             "afterok",
             "afterok:",

@@ -79,16 +79,16 @@ pub(crate) struct Dropped {
 }
 
 /// The bytes that an element's details count against the budget.
-pub(crate) fn cost(present: &Attempt) -> usize {
+pub(crate) fn cost(current: &Attempt) -> usize {
     const FIXED: usize = 64;
     [
-        present.node.len(),
-        present.agent.len(),
-        present.node_address.len(),
-        present.reason.len(),
-        present.message.len(),
-        present.details.gpu_usage.as_ref().map_or(0, |_| FIXED),
-        present.nodes.iter().map(|it| FIXED + it.node.len()).sum(),
+        current.node.len(),
+        current.agent.len(),
+        current.node_address.len(),
+        current.reason.len(),
+        current.message.len(),
+        current.details.gpu_usage.as_ref().map_or(0, |_| FIXED),
+        current.nodes.iter().map(|it| FIXED + it.node.len()).sum(),
     ]
     .into_iter()
     .fold(FIXED, usize::saturating_add)
@@ -168,8 +168,8 @@ impl Details {
 
     /// Drops the oldest page of a kind if the job exceeds its limit.
     pub(crate) fn trim(&mut self, kind: Kind) -> Option<Dropped> {
-        let most = MAX_PER_KIND.div_ceil(PAGE).saturating_add(1);
-        (self.pages(kind).len() > most).then(|| self.drop_first(kind))?
+        let max_pages = MAX_PER_KIND.div_ceil(PAGE).saturating_add(1);
+        (self.pages(kind).len() > max_pages).then(|| self.drop_first(kind))?
     }
 
     /// Drops the oldest page of successes, or if there is none, of failures.
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_page_of_the_same_kind_goes_first() {
+    fn oldest_page_is_dropped_first() {
         let mut details = Details::default();
         let failed = details.push(Kind::Failed, 7, 100);
         let pages = MAX_PER_KIND / PAGE + 1;
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_is_cut_at_a_character() {
+    fn truncation_respects_char_boundaries() {
         let mut message = "ü".repeat(1_000);
         cut(&mut message);
         assert!(message.len() <= MAX_MESSAGE_BYTES && message.ends_with('…'));

@@ -76,9 +76,9 @@ pub(crate) struct Element {
     pub exit: Option<Exit>,
     /// The current or last attempt. After the element ends, it is kept within the bounds of
     /// [`crate::details`].
-    pub present: Option<Box<Attempt>>,
+    pub current: Option<Box<Attempt>>,
     /// Consecutive setup failures since the framework started.
-    pub unprepared: Option<Box<SetupFailures>>,
+    pub setup_failures: Option<Box<SetupFailures>>,
 }
 
 /// Consecutive attempts that failed with `PREPARE_FAILED`. Not stored.
@@ -120,8 +120,8 @@ static UNTOUCHED: Element = Element {
     attempts: 0,
     requeues: 0,
     exit: None,
-    present: None,
-    unprepared: None,
+    current: None,
+    setup_failures: None,
 };
 
 impl Default for Element {
@@ -213,15 +213,15 @@ impl Element {
                 2 => Some(Exit::Signal(exit)),
                 _ => None,
             },
-            present: None,
-            unprepared: None,
+            current: None,
+            setup_failures: None,
         })
     }
 
     /// The present attempt, if it has not ended and its node is unreachable.
     pub(crate) fn unreachable(&self) -> Option<&Attempt> {
         let is_live = matches!(self.state, State::Running | State::Cancelling);
-        let present = self.present.as_deref().filter(|_| is_live);
-        present.filter(|present| present.reason == Code::NodeUnreachable.as_str())
+        let current = self.current.as_deref().filter(|_| is_live);
+        current.filter(|current| current.reason == Code::NodeUnreachable.as_str())
     }
 }

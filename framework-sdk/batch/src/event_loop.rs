@@ -67,7 +67,7 @@ pub(crate) struct EventLoop {
     in_flight: HashMap<String, u32>,
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
     chosen: HashMap<TicketId, reclaim::CounterProposal>,
-    leaving: (mpsc::Sender<Victims>, mpsc::Receiver<Victims>),
+    confirmed_victims: (mpsc::Sender<Victims>, mpsc::Receiver<Victims>),
     plans: HashMap<String, Arc<LaunchTemplate>>,
     allocations: allocations::Allocations,
     loaded: bool,
@@ -83,7 +83,7 @@ pub(crate) struct EventLoop {
     kills: BTreeSet<RunId>,
     killing: Option<Killing>,
     /// When to retry rejected demand.
-    demand_again: Option<Timestamp>,
+    demand_retry_at: Option<Timestamp>,
     /// The streams of connected executors.
     streams: sessions::ExecutorStreams,
     /// An offer has come from an agent that cannot run every job.
@@ -140,7 +140,7 @@ impl EventLoop {
             in_flight: HashMap::new(),
             verdicts: mpsc::channel(1024),
             chosen: HashMap::new(),
-            leaving: mpsc::channel(1024),
+            confirmed_victims: mpsc::channel(1024),
             plans: HashMap::new(),
             allocations: allocations::Allocations::default(),
             loaded: false,
@@ -150,7 +150,7 @@ impl EventLoop {
             maybe_stored: BTreeSet::new(),
             kills: BTreeSet::new(),
             killing: None,
-            demand_again: None,
+            demand_retry_at: None,
             streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
             suspects: rejections::Suspects::default(),
@@ -159,15 +159,16 @@ impl EventLoop {
         }
     }
 
-    /// How long the loop may sleep when nothing comes.
+    /// How long the loop may sleep without input.
     fn longest_sleep(&self, due: Option<Timestamp>) -> Duration {
-        let owes = !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
-        let longest = if owes {
+        let has_pending_work =
+            !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
+        let longest = if has_pending_work {
             RETRY_INTERVAL
         } else {
             Duration::from_secs(60)
         };
-        let due = due.into_iter().chain(self.demand_again).min();
+        let due = due.into_iter().chain(self.demand_retry_at).min();
         due.map_or(longest, |at| {
             Duration::from_millis(at.since((self.now)()).0.max(1)).min(longest)
         })
@@ -179,39 +180,39 @@ impl EventLoop {
         mut commands: mpsc::Receiver<Command>,
     ) -> Result<()> {
         loop {
-            let mut turn = Iteration::default();
+            let mut iteration = Iteration::default();
             let now = (self.now)();
             let next = self.shared.change(|queue| queue.tick(now));
             let wait = self.longest_sleep(next);
-            let together = tokio::time::Instant::now() + GROUP_COMMIT_WINDOW;
+            let commit_deadline = tokio::time::Instant::now() + GROUP_COMMIT_WINDOW;
             self.watch_nodes();
             tokio::select! {
                 event = events.next() => {
                     let Some(event) = event else { return Err(Error::Closed) };
-                    self.event(event, &mut events, &mut turn).await?;
+                    self.event(event, &mut events, &mut iteration).await?;
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
-                Some(leaving) = self.leaving.1.recv() => self.answered(leaving),
+                Some(confirmed_victims) = self.confirmed_victims.1.recv() => self.answered(confirmed_victims),
                 Some(listed) = self.allocations.listing.join_next() => {
                     if let Ok(Some(nodes)) = listed {
                         self.plan_layouts(&nodes);
                     }
                 }
                 Some(command) = commands.recv(), if self.loaded => {
-                    self.command(command, &mut turn);
+                    self.command(command, &mut iteration);
                     while let Ok(command) = commands.try_recv() {
-                        self.command(command, &mut turn);
+                        self.command(command, &mut iteration);
                     }
-                    while turn.replies.is_empty()
+                    while iteration.replies.is_empty()
                         && self.streams.expect_more()
-                        && let Ok(Some(command)) = timeout_at(together, commands.recv()).await
+                        && let Ok(Some(command)) = timeout_at(commit_deadline, commands.recv()).await
                     {
-                        self.command(command, &mut turn);
+                        self.command(command, &mut iteration);
                     }
                 }
                 () = tokio::time::sleep(wait) => {}
             }
-            self.finish(turn).await?;
+            self.finish(iteration).await?;
         }
     }
 
@@ -219,21 +220,21 @@ impl EventLoop {
         &mut self,
         event: Event,
         events: &mut Events,
-        turn: &mut Iteration,
+        iteration: &mut Iteration,
     ) -> Result<()> {
         match event {
             Event::Connected(connected) => {
-                let away = connected
+                let replaceable = connected
                     .snapshot
                     .runs
                     .iter()
                     .filter(|it| it.replaceable.is_some());
-                let away: Vec<RunId> = away.map(|it| it.run.clone()).collect();
-                self.connected(connected, turn).await?;
+                let replaceable: Vec<RunId> = replaceable.map(|it| it.run.clone()).collect();
+                self.connected(connected, iteration).await?;
                 self.mark_unreachable(None);
-                self.mark_lost(&away);
+                self.mark_lost(&replaceable);
             }
-            Event::Replaceable(away) => self.mark_lost(&away.runs),
+            Event::Replaceable(replaceable) => self.mark_lost(&replaceable.runs),
             Event::Offers(offers) => {
                 for batch in self.suspects.isolate(offers) {
                     self.offers(batch).await?;
@@ -246,7 +247,7 @@ impl EventLoop {
                     .into_iter()
                     .map(|it| self.session.extend(it))
                     .collect();
-                self.updates(&updates, turn);
+                self.updates(&updates, iteration);
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
@@ -260,7 +261,7 @@ impl EventLoop {
     }
 
     /// On the first connection, loads the queue from the store and reconciles it with the runs.
-    async fn connected(&mut self, connected: Connected, turn: &mut Iteration) -> Result<()> {
+    async fn connected(&mut self, connected: Connected, iteration: &mut Iteration) -> Result<()> {
         if self.loaded {
             return Ok(());
         }
@@ -278,8 +279,8 @@ impl EventLoop {
             .list_keys(task_records::ANSWERS)
             .await?;
         let answers = answers.into_iter().map(|record| record.key).collect();
-        let useless = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
-        self.unwritten.deletes.extend(useless);
+        let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
+        self.unwritten.deletes.extend(unusable);
         let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
         if jobs
             .iter()
@@ -288,12 +289,12 @@ impl EventLoop {
             // Launches look up GPU numbers in it, but can do without.
             drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
         }
-        self.recall_claims();
+        self.adopt_claims();
         let count = jobs.len();
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
         let now = (self.now)();
-        turn.kills = self.shared.change(|queue| {
+        iteration.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
             fresh.set_secure(self.shared.credentials.is_some());
             fresh.set_lost_nodes(self.lost_nodes);
@@ -321,14 +322,15 @@ impl EventLoop {
         Ok(records.map(|record| (record.key, record.value)).collect())
     }
 
-    fn updates(&mut self, updates: &[ExtendedUpdate], turn: &mut Iteration) {
+    fn updates(&mut self, updates: &[ExtendedUpdate], iteration: &mut Iteration) {
         let now = (self.now)();
         self.shared.change(|queue| {
             for update in updates {
                 queue.update(update, now);
             }
         });
-        turn.updates
+        iteration
+            .updates
             .extend(updates.iter().map(|update| (update.run(), update.sequence)));
     }
 
@@ -380,8 +382,8 @@ impl EventLoop {
         }
         let mut launched: u32 = 0;
         while let Some(slot) = offers.take(name) {
-            let place = place_of(&slot);
-            let Some(start) = self.shared.change(|queue| queue.start_next(name, place)) else {
+            let attempt = attempt_in(&slot);
+            let Some(start) = self.shared.change(|queue| queue.start_next(name, attempt)) else {
                 offers.put_back(slot);
                 break;
             };
@@ -435,10 +437,10 @@ impl EventLoop {
         self.in_flight.retain(|_, count| *count > 0);
     }
 
-    fn command(&mut self, command: Command, turn: &mut Iteration) {
+    fn command(&mut self, command: Command, iteration: &mut Iteration) {
         let now = (self.now)();
         match command {
-            Command::Executor(run, stream, said) => self.on_executor_event(run, stream, said),
+            Command::Executor(run, stream, event) => self.on_executor_event(run, stream, event),
             Command::Ping(reply) => drop(reply),
             Command::TimeLimit(runs, limit_ms) => {
                 self.shared
@@ -464,7 +466,7 @@ impl EventLoop {
                             };
                             let _caller_gone = reply.send(answer);
                         });
-                        turn.replies.push(Reply { job, respond });
+                        iteration.replies.push(Reply { job, respond });
                     }
                     Err(refused) => drop(reply.send(Err(refused))),
                 }
@@ -486,7 +488,7 @@ impl EventLoop {
                     };
                     jobs.iter().map(one).collect::<Vec<_>>()
                 });
-                turn.kills.extend(kills);
+                iteration.kills.extend(kills);
                 let respond = Box::new(move |failed: Option<&Error>| {
                     let answer = match failed {
                         None => answers,
@@ -497,27 +499,31 @@ impl EventLoop {
                     };
                     let _caller_gone = reply.send(answer);
                 });
-                turn.replies.push(Reply { job: None, respond });
+                iteration.replies.push(Reply { job: None, respond });
             }
         }
     }
 
     /// Stores the changes, then answers, acknowledges, kills and updates claims. Every broker call
     /// has a timeout; unfinished work carries over to a later iteration.
-    async fn finish(&mut self, turn: Iteration) -> Result<()> {
+    async fn finish(&mut self, iteration: Iteration) -> Result<()> {
         if !self.loaded {
             return Ok(());
         }
         // Also here, so that timers that expired during the wait take effect in this iteration.
         let now = (self.now)();
         self.shared.change(|queue| queue.tick(now));
-        let of_runs = self.shared.change(|queue| {
-            let kills = queue.take_kills().into_iter().chain(turn.kills).collect();
+        let broker_kills = self.shared.change(|queue| {
+            let kills = queue
+                .take_kills()
+                .into_iter()
+                .chain(iteration.kills)
+                .collect();
             queue.abandon(kills)
         });
-        self.kills.extend(of_runs);
-        // A status is acknowledged once what it changed is stored, in this turn or in a later one.
-        self.unacknowledged.extend(turn.updates);
+        self.kills.extend(broker_kills);
+        // A status is acknowledged once its changes are stored, in this iteration or a later one.
+        self.unacknowledged.extend(iteration.updates);
         let newer = self.shared.change(Queue::take_writes);
         self.unwritten.merge(newer);
         let failed = match self.store().await {
@@ -530,7 +536,7 @@ impl EventLoop {
         }
         let unwritten = &self.unwritten;
         self.unstored.retain(|number| unwritten.has_job(*number));
-        self.answer(turn.replies, failed.as_ref());
+        self.answer(iteration.replies, failed.as_ref());
         self.shared.notify_watchers();
         match failed {
             None => {
@@ -553,10 +559,10 @@ impl EventLoop {
         }
         self.warn();
         self.kill().await?;
-        let asked = tokio::time::timeout(ANSWER_TIMEOUT, self.update_claims()).await;
-        asked.unwrap_or_else(|_late| {
+        let updated = tokio::time::timeout(ANSWER_TIMEOUT, self.update_claims()).await;
+        updated.unwrap_or_else(|_late| {
             self.shared.change(Queue::touch_all_demand);
-            self.ask_again_in(RETRY_INTERVAL);
+            self.retry_demand_in(RETRY_INTERVAL);
             Ok(())
         })
     }
@@ -566,7 +572,7 @@ impl EventLoop {
     fn answer(&mut self, replies: Vec<Reply>, failed: Option<&Error>) {
         let is_unknown = failed.is_some_and(|error| error.code() == Some(Code::Unknown));
         let unknown = Error::Unavailable(Reason::new(Code::Unknown, "no answer yet"));
-        let mut gone = BTreeSet::new();
+        let mut withdrawn = BTreeSet::new();
         for reply in replies {
             let unstored = reply.job.filter(|number| self.unstored.contains(number));
             let failed = match (reply.job, unstored) {
@@ -583,11 +589,11 @@ impl EventLoop {
             if self.maybe_stored.contains(&number) {
                 (reply.respond)(failed.filter(|_| is_unknown).or(Some(&unknown)));
             } else {
-                gone.insert(number);
+                withdrawn.insert(number);
                 (reply.respond)(failed);
             }
         }
-        for number in gone {
+        for number in withdrawn {
             self.unstored.remove(&number);
             self.unwritten.withdraw(number);
             self.shared.change(|queue| queue.withdraw(number));
@@ -623,9 +629,9 @@ impl EventLoop {
     async fn kill(&mut self) -> Result<()> {
         if self.killing.is_none() && !self.kills.is_empty() {
             let runs: Vec<RunId> = self.kills.iter().cloned().collect();
-            let (session, these) = (self.session.clone(), runs.clone());
+            let (session, targets) = (self.session.clone(), runs.clone());
             let verdicts =
-                tokio::spawn(async move { session.kill(&these, None, "cancelled").await });
+                tokio::spawn(async move { session.kill(&targets, None, "cancelled").await });
             self.killing = Some(Killing { runs, verdicts });
         }
         let Some(killing) = &mut self.killing else {
@@ -652,7 +658,7 @@ impl EventLoop {
     }
 }
 
-fn place_of(slot: &Slot) -> Attempt {
+fn attempt_in(slot: &Slot) -> Attempt {
     Attempt {
         node: slot.node.clone(),
         agent: slot.agent.to_string(),
@@ -667,7 +673,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn while_a_launch_may_still_be_refused_nothing_is_hidden_for_good() {
+    fn refusal_expires_while_launches_pend() {
         let mut in_flight = HashMap::from([("a-1".to_owned(), 0)]);
         assert_eq!(refusal(&in_flight), Refuse::UntilDemandChanges);
         in_flight.insert("b-2".to_owned(), 1);

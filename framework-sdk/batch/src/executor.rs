@@ -74,9 +74,9 @@ type Outcome<T = ()> = Result<T, ExecutorError>;
 struct TaskEnd {
     result: TaskResult,
     /// The program is still usable.
-    lives: bool,
-    /// The executor was told to exit.
-    leaves: bool,
+    program_usable: bool,
+    /// The executor was ordered to exit.
+    must_exit: bool,
 }
 
 /// Runs tasks until the framework tells the executor to exit or `stop` completes, and returns the
@@ -101,7 +101,7 @@ pub async fn run(
         // Attach before the program is ready, because a restarted framework waits for all
         // executors.
         let (connection, mut orders) = Connection::open(connect, own, !supervisor.flags.spawn);
-        let given_up = if supervisor.flags.spawn {
+        let error = if supervisor.flags.spawn {
             let failed = spawn_each(&supervisor.flags, &connection, &mut orders)
                 .await
                 .err();
@@ -113,7 +113,7 @@ pub async fn run(
         if let Some(program) = supervisor.program.take() {
             program.leave().await;
         }
-        given_up.map_or(Ok(0), Err)
+        error.map_or(Ok(0), Err)
     });
     tokio::select! {
         biased;
@@ -141,14 +141,14 @@ async fn spawn_each(
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
     while let Some(task) = next_order(orders).await {
-        let end = one(process::run(&flags.command, &task), &task, orders).await;
-        if !end.lives {
+        let end = supervise_task(process::run(&flags.command, &task), &task, orders).await;
+        if !end.program_usable {
             process::terminate(Duration::from_millis(flags.grace.0)).await?;
         }
         // Clean up first: the next attempt may start as soon as the result is reported.
         process::sweep().await?;
         connection.result(end.result);
-        if end.leaves {
+        if end.must_exit {
             break;
         }
     }
@@ -243,19 +243,19 @@ impl Supervisor {
             let Some(program) = &mut self.program else {
                 continue;
             };
-            let end = one(program.ask(&task), &task, orders).await;
-            if end.lives {
+            let end = supervise_task(program.run_task(&task), &task, orders).await;
+            if end.program_usable {
                 self.done += 1;
             }
             // A program that was stopped on request has not failed.
-            if end.lives || end.result.outcome() == Ended::Abandoned {
+            if end.program_usable || end.result.outcome() == Ended::Abandoned {
                 self.starts = 0;
             }
-            let is_worn = self.flags.recycle > 0 && self.done >= self.flags.recycle;
-            if !end.lives || is_worn {
+            let needs_recycling = self.flags.recycle > 0 && self.done >= self.flags.recycle;
+            if !end.program_usable || needs_recycling {
                 let program = self.program.take();
                 connection.loading(true);
-                if !end.lives {
+                if !end.program_usable {
                     let grace = Duration::from_millis(self.flags.grace.0);
                     process::stop_all(grace).await?;
                 } else if let Some(program) = program {
@@ -263,7 +263,7 @@ impl Supervisor {
                 }
             }
             connection.result(end.result);
-            if end.leaves {
+            if end.must_exit {
                 return Ok(());
             }
         }
@@ -271,7 +271,7 @@ impl Supervisor {
 }
 
 /// Waits until the task is answered, times out or is abandoned.
-async fn one(
+async fn supervise_task(
     answer: impl Future<Output = Answer>,
     task: &RunTask,
     orders: &mut mpsc::Receiver<Order>,
@@ -279,13 +279,13 @@ async fn one(
     let mut limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
     let started = Instant::now();
-    let (mut leaves, mut is_closed) = (false, false);
+    let (mut must_exit, mut is_closed) = (false, false);
     let (started_ms, mut exit) = (wall_clock().0, 0);
     let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
     loop {
         let until = started + if limit.is_zero() { far } else { limit.min(far) };
-        let (outcome, output, lives) = tokio::select! {
+        let (outcome, output, program_usable) = tokio::select! {
             answer = &mut answer => match answer {
                 Answer::Done(output) => (Ended::Ok, output, true),
                 Answer::Failed(why) => (Ended::Failed, why, true),
@@ -309,7 +309,7 @@ async fn one(
                 // The framework never sends a second task while one is running.
                 Some(Order::Abandon(_) | Order::SetTimeout(_) | Order::Run(_)) => continue,
                 Some(Order::Leave) | None => {
-                    (leaves, is_closed) = (true, order.is_none());
+                    (must_exit, is_closed) = (true, order.is_none());
                     continue;
                 }
             },
@@ -330,8 +330,8 @@ async fn one(
         oom::report(&mut result, oom_kills);
         return TaskEnd {
             result,
-            lives,
-            leaves,
+            program_usable,
+            must_exit,
         };
     }
 }

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_found_again_and_pieces_make_the_whole() {
+    fn pieces_round_trip() {
         let line = format!("\"{}\"", "ä".repeat(1000));
         let text = format!("1\r\n\n{}", format!("{line}\n").repeat(300));
         let input = Input::read(text.as_bytes()).expect("lines");

@@ -218,7 +218,7 @@ impl Job {
         match usize::try_from(self.spec.gang_min).unwrap_or(all) {
             _ if !self.spec.gang => 1,
             0 => all,
-            least => least.min(all),
+            min => min.min(all),
         }
     }
 
@@ -275,8 +275,8 @@ impl Job {
     /// The job's end time: the latest end of any element, or `last` if that is later. It may be
     /// long before the framework learned of it.
     pub(crate) fn over_since(&self, last: Timestamp) -> Timestamp {
-        let ended = self.elements.iter().filter_map(|it| it.present.as_ref());
-        let latest = ended.map(|present| present.ended).chain([last]).max();
+        let ended = self.elements.iter().filter_map(|it| it.current.as_ref());
+        let latest = ended.map(|current| current.ended).chain([last]).max();
         latest.max(self.started).unwrap_or(last)
     }
 
@@ -295,7 +295,7 @@ impl Job {
         }
         // A gang whose other members were cancelled because one failed counts as failed.
         let has_failed = self.spec.gang && counts.failed > 0;
-        if counts.cancelled > 0 && !has_failed && !self.did_without_some() {
+        if counts.cancelled > 0 && !has_failed && !self.cancelled_only_unneeded() {
             return wire::JobState::Cancelled;
         }
         let has = |state| self.elements.iter().any(|element| element.state == state);
@@ -318,12 +318,14 @@ impl Job {
 
     /// Whether the cancelled elements are only executors or elastic gang members that were not
     /// needed.
-    fn did_without_some(&self) -> bool {
+    fn cancelled_only_unneeded(&self) -> bool {
         let cancelled = |element: &&Element| element.state == State::Cancelled;
         let mut cancelled = self.elements.iter().filter(cancelled);
-        let was_away = |element: &Element| element.attempts == element.requeues;
+        let never_counted = |element: &Element| element.attempts == element.requeues;
         let is_drained = self.spec.session.is_some_and(|it| it.closing);
-        (self.is_elastic() || is_drained) && self.counts.completed > 0 && cancelled.all(was_away)
+        (self.is_elastic() || is_drained)
+            && self.counts.completed > 0
+            && cancelled.all(never_counted)
     }
 
     /// The highest exit code, and a signal if any element ended by one.
@@ -356,8 +358,8 @@ impl Job {
         let (exit_code, exit_signal) = self.exits();
         let touched = self.elements.touched();
         let reason = (touched.iter().filter_map(Element::unreachable))
-            .chain(touched.iter().filter_map(|it| it.present.as_deref()))
-            .map(|present| present.reason.as_str())
+            .chain(touched.iter().filter_map(|it| it.current.as_deref()))
+            .map(|current| current.reason.as_str())
             .find(|reason| !reason.is_empty());
         let ms = |at: Option<Timestamp>| at.map_or(0, |at| at.0);
         // A session has elements for all executors that it may ever start.
@@ -420,7 +422,7 @@ impl Job {
         let elements = self.elements.touched().iter().rev();
         let elements = elements
             .filter(|it| shows_ended || matches!(it.state, State::Running | State::Cancelling));
-        let attempts = elements.take(shown).filter_map(|it| it.present.as_deref());
+        let attempts = elements.take(shown).filter_map(|it| it.current.as_deref());
         let names = attempts.flat_map(|it| it.nodes.iter().map(|it| &it.node).chain([&it.node]));
         let names: BTreeSet<&String> = names.filter(|it| !it.is_empty()).collect();
         names.into_iter().cloned().collect()
@@ -437,18 +439,18 @@ impl Job {
     /// Whether an element is shown to users. A session hides the executors that it never started.
     pub(crate) fn is_listed(&self, at: usize) -> bool {
         let was_launched =
-            |it: &Element| it.attempts > 0 || it.present.as_ref().is_some_and(|it| it.attempt > 0);
+            |it: &Element| it.attempts > 0 || it.current.as_ref().is_some_and(|it| it.attempt > 0);
         self.spec.session.is_none() || self.elements.get(at).is_some_and(was_launched)
     }
 
     /// One element in protobuf form.
     pub(crate) fn element(&self, at: usize, framework: &str) -> Option<wire::Element> {
         let element = self.elements.get(at)?;
-        let present = element.present.as_deref().cloned().unwrap_or_default();
+        let current = element.current.as_deref().cloned().unwrap_or_default();
         let state = wire_state(element.state);
-        let launched = present.attempt > 0;
+        let launched = current.attempt > 0;
         let attempt = if launched {
-            present.attempt
+            current.attempt
         } else {
             u32::from(element.attempts).max(1)
         };
@@ -458,19 +460,19 @@ impl Job {
             index: self.indices.get(at).copied().unwrap_or(0),
             state: state.into(),
             attempt: if known { attempt } else { 0 },
-            node: present.node,
-            agent_id: present.agent,
-            node_address: present.node_address,
+            node: current.node,
+            agent_id: current.agent,
+            node_address: current.node_address,
             // While the element runs, `exit` belongs to the previous attempt.
             exit: element
                 .exit
                 .filter(|_| state != wire::JobState::Running)
                 .map(wire_exit),
-            reason: present.reason,
-            message: present.message,
-            details: write_status_details(&present.details),
-            started_ms: present.started.0,
-            ended_ms: present.ended.0,
+            reason: current.reason,
+            message: current.message,
+            details: write_status_details(&current.details),
+            started_ms: current.started.0,
+            ended_ms: current.ended.0,
             run: known.then(|| types::RunRef {
                 framework_id: framework.to_owned(),
                 run: Some(types::Run {
@@ -478,7 +480,7 @@ impl Job {
                     attempt,
                 }),
             }),
-            usage: present.usage.map(wire_usage),
+            usage: current.usage.map(wire_usage),
             details_dropped,
             nodes: self.allocated_nodes(at),
         })

@@ -37,7 +37,7 @@ pub(crate) struct Start {
     pub index: u32,
     pub array: bool,
     /// Its job is a gang.
-    pub together: bool,
+    pub is_gang: bool,
     /// The element's position in its job, from 0.
     pub rank: usize,
 }
@@ -50,7 +50,7 @@ impl Start {
             id: job.id(at),
             index: job.indices.get(at).copied().unwrap_or(0),
             array: job.is_array(),
-            together: job.spec.gang,
+            is_gang: job.spec.gang,
             rank: at,
         })
     }
@@ -100,7 +100,7 @@ pub(crate) struct LaunchTemplate {
     /// The amounts of a node with the job's shape.
     node: AllocatedNode,
     /// Whether to label runs with their launch time, which warning signals need after a restart.
-    dated: bool,
+    labels_launch_time: bool,
 }
 
 /// The time limit of a backfill slot, in milliseconds.
@@ -168,7 +168,7 @@ impl LaunchTemplate {
             slurm,
             request,
             node,
-            dated: job.spec.warning.is_some(),
+            labels_launch_time: job.spec.warning.is_some(),
         }
     }
 
@@ -184,7 +184,7 @@ impl LaunchTemplate {
         let labels = &mut launch.labels;
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
-        if self.dated {
+        if self.labels_launch_time {
             labels.insert(LAUNCHED_LABEL.to_owned(), now.0.to_string());
             labels.extend(
                 self.spec
@@ -239,11 +239,11 @@ impl LaunchTemplate {
     }
 
     fn names<'a>(&'a self, start: &Start, node: &'a str) -> Names<'a> {
-        let rank = if start.together { start.rank } else { 0 };
+        let rank = if start.is_gang { start.rank } else { 0 };
         Names {
             job: self.number,
             id: start.id,
-            index: (start.array && !start.together).then_some(start.index),
+            index: (start.array && !start.is_gang).then_some(start.index),
             step: None,
             restarts: start.run.attempt.saturating_sub(1),
             name: &self.name,
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_of_files_are_filled_as_slurm_fills_them() {
+    fn output_patterns_match_slurm() {
         for (pattern, array, path) in [
             ("%x-%j.out", "", "sim-1.out"),
             ("%x-%A_%4a.%N", "7", "sim-1_0007.n7"),
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jobs_own_variables_override_inherited_ones() {
+    fn job_variables_override_inherited() {
         let inherited = ["SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_ARRAY_TASK_ID"];
         let inherited = inherited.map(|name| (name.to_owned(), "parent".to_owned()));
         let all = launched(JobSpec {
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_of_an_array_knows_itself_by_slurms_names() {
+    fn array_elements_get_slurm_variables() {
         let all = launched(JobSpec {
             array: "2,5,8".to_owned(),
             slurm_names: true,

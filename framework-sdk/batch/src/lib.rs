@@ -218,7 +218,7 @@ where
     if config.steps_down {
         watchdog.spawn(standby::watchdog(shared.clone()));
     }
-    let shell = EventLoop::new(
+    let event_loop = EventLoop::new(
         session.clone(),
         shared.clone(),
         config.clock,
@@ -229,7 +229,7 @@ where
         let _registrations = registrations;
         let ended = tokio::select! {
             Some(_) = watchdog.join_next() => Err(Error::Closed),
-            result = shell.run(events, commands) => result,
+            result = event_loop.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
             never = Box::pin(shared.maintain_roles()) => match never {},
             never = maintaining => match never {},

@@ -127,7 +127,7 @@ fn read_token(token: &str) -> Option<(u64, usize)> {
 }
 
 fn has_started(element: &Element) -> bool {
-    element.attempts > 0 || element.present.as_ref().is_some_and(|it| it.attempt > 0)
+    element.attempts > 0 || element.current.as_ref().is_some_and(|it| it.attempt > 0)
 }
 
 /// When an element ended, or an upper bound if that is unknown.
@@ -135,7 +135,7 @@ fn latest_end(job: &Job, element: &Element, now: Timestamp) -> u64 {
     if !element.state.is_final() {
         return u64::MAX;
     }
-    let own = element.present.as_ref().map(|it| it.ended);
+    let own = element.current.as_ref().map(|it| it.ended);
     own.filter(|it| it.0 > 0).or(job.ended).unwrap_or(now).0
 }
 
@@ -173,7 +173,7 @@ fn allocation(
     framework: &str,
 ) -> wire::JobAllocation {
     let mut first = job.element(at, framework).unwrap_or_default();
-    let mut own_limit = element.present.as_ref().map(|it| it.limit_ms);
+    let mut own_limit = element.current.as_ref().map(|it| it.limit_ms);
     if element.state == State::Pending {
         // The rest describes an earlier attempt.
         own_limit = None;

@@ -255,8 +255,8 @@ impl Queue {
         end_rules::check(&job)?;
         let bytes = records::job_bytes(&job);
         if bytes > records::MAX_JOB_BYTES {
-            let most = records::MAX_JOB_BYTES;
-            let detail = format!("the job spec is {bytes} bytes, but the limit is {most}");
+            let max = records::MAX_JOB_BYTES;
+            let detail = format!("the job spec is {bytes} bytes, but the limit is {max}");
             return Err(Refused::field("spec", detail));
         }
         Ok(job)
@@ -304,8 +304,8 @@ impl Queue {
             .filter(|(_, number)| !self.conditions.is_awaited(*number))
             .collect();
         ended.sort_unstable();
-        let most = ended.len().div_ceil(4);
-        let old = ended.into_iter().take(most).map(|(_, number)| number);
+        let count = ended.len().div_ceil(4);
+        let old = ended.into_iter().take(count).map(|(_, number)| number);
         self.forget(old.collect());
     }
 

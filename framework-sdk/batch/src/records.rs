@@ -67,8 +67,8 @@ impl Writes {
     pub(crate) fn withdraw(&mut self, number: u64) {
         let [input, answers] = task_records::prefixes(number);
         let all = [job_key(number), ended_prefix(number), input, answers];
-        let is_of_it = |key: &[u8]| all.iter().any(|prefix| key.starts_with(prefix));
-        self.puts.retain(|(key, _)| !is_of_it(key));
+        let belongs_to_job = |key: &[u8]| all.iter().any(|prefix| key.starts_with(prefix));
+        self.puts.retain(|(key, _)| !belongs_to_job(key));
     }
 
     /// Whether this job's record is still unwritten.
@@ -77,12 +77,12 @@ impl Writes {
         self.puts.iter().any(|(key, _)| *key == wanted)
     }
 
-    /// The next write: as many changes as fit in `most` bytes, but at least one.
-    pub(crate) fn part(&self, most: usize) -> (Part, Write) {
+    /// The next write: as many changes as fit in `max_bytes` bytes, but at least one.
+    pub(crate) fn part(&self, max_bytes: usize) -> (Part, Write) {
         let mut part = Part::default();
         let mut write = Write::new();
         for key in &self.deletes {
-            if !write.is_empty() && write.bytes().saturating_add(key.len()) > most {
+            if !write.is_empty() && write.bytes().saturating_add(key.len()) > max_bytes {
                 return (part, write);
             }
             part.deletes = part.deletes.saturating_add(1);
@@ -90,7 +90,7 @@ impl Writes {
         }
         for (key, value) in &self.puts {
             let more = key.len().saturating_add(value.len());
-            if !write.is_empty() && write.bytes().saturating_add(more) > most {
+            if !write.is_empty() && write.bytes().saturating_add(more) > max_bytes {
                 return (part, write);
             }
             part.puts = part.puts.saturating_add(1);
@@ -271,19 +271,19 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut node_bytes = 0;
     for position in job.details.positions(page)? {
         let at = usize::try_from(*position).unwrap_or(usize::MAX);
-        let present = job.elements.get(at).and_then(|it| it.present.as_deref());
-        let Some(present) = present else { continue };
-        let place = wire::EndedPlace {
-            node: present.node.clone(),
-            agent_id: present.agent.clone(),
-            node_address: present.node_address.clone(),
+        let current = job.elements.get(at).and_then(|it| it.current.as_deref());
+        let Some(current) = current else { continue };
+        let location = wire::EndedPlace {
+            node: current.node.clone(),
+            agent_id: current.agent.clone(),
+            node_address: current.node_address.clone(),
         };
-        let known = record.places.iter().position(|known| *known == place);
-        let place = known.unwrap_or_else(|| {
-            record.places.push(place);
+        let known = record.places.iter().position(|known| *known == location);
+        let location = known.unwrap_or_else(|| {
+            record.places.push(location);
             record.places.len().saturating_sub(1)
         });
-        let nodes = present.nodes.iter().map(|node| wire::AllocatedNode {
+        let nodes = current.nodes.iter().map(|node| wire::AllocatedNode {
             agent_id: String::new(),
             node_address: String::new(),
             ..node.clone()
@@ -294,14 +294,14 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
         });
         record.elements.push(wire::EndedElement {
             position: *position,
-            attempt: present.attempt,
-            place: u32::try_from(place).unwrap_or(u32::MAX),
-            started_ms: present.started.0,
-            ended_ms: present.ended.0,
-            reason: present.reason.clone(),
-            message: present.message.clone(),
-            details: write_status_details(&present.details),
-            usage: present.usage.map(wire_usage),
+            attempt: current.attempt,
+            place: u32::try_from(location).unwrap_or(u32::MAX),
+            started_ms: current.started.0,
+            ended_ms: current.ended.0,
+            reason: current.reason.clone(),
+            message: current.message.clone(),
+            details: write_status_details(&current.details),
+            usage: current.usage.map(wire_usage),
             nodes: nodes.collect(),
         });
     }
@@ -315,7 +315,7 @@ pub(crate) fn read_ended(
     jobs: &mut [Job],
     records: &[(Vec<u8>, Vec<u8>)],
 ) -> Vec<(Vec<u8>, &'static str)> {
-    let mut useless = Vec::new();
+    let mut unusable = Vec::new();
     let mut pages = Vec::new();
     for (key, value) in records {
         match (
@@ -323,8 +323,8 @@ pub(crate) fn read_ended(
             wire::EndedRecord::decode(value.as_slice()),
         ) {
             (Some((number, page)), Ok(record)) => pages.push((number, page, record, key)),
-            (None, _) => useless.push((key.clone(), "its key is unknown")),
-            (Some(_), Err(_)) => useless.push((key.clone(), "it cannot be decoded")),
+            (None, _) => unusable.push((key.clone(), "its key is unknown")),
+            (Some(_), Err(_)) => unusable.push((key.clone(), "it cannot be decoded")),
         }
     }
     // Newest page first, because it has the latest details of an element.
@@ -332,17 +332,17 @@ pub(crate) fn read_ended(
     for (number, page, record, key) in pages {
         let at = jobs.binary_search_by_key(&number, |job| job.number);
         let Some(job) = at.ok().and_then(|at| jobs.get_mut(at)) else {
-            useless.push((key.clone(), "its job does not exist"));
+            unusable.push((key.clone(), "its job does not exist"));
             continue;
         };
         if !restore(job, page, &record) {
-            useless.push((
+            unusable.push((
                 key.clone(),
                 "it does not match any ended element of its job",
             ));
         }
     }
-    useless
+    unusable
 }
 
 fn read_ended_key(key: &[u8]) -> Option<(u64, PageId)> {
@@ -375,19 +375,19 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
             continue;
         };
         let fits = element.state.is_final() && Kind::of(element.state) == page.kind;
-        if !fits || u32::from(element.attempts) != ended.attempt || element.present.is_some() {
+        if !fits || u32::from(element.attempts) != ended.attempt || element.current.is_some() {
             continue;
         }
-        let place = usize::try_from(ended.place).ok();
-        let place = place.and_then(|place| record.places.get(place).cloned());
-        let place = place.unwrap_or_default();
-        let present = Attempt {
+        let location = usize::try_from(ended.place).ok();
+        let location = location.and_then(|location| record.places.get(location).cloned());
+        let location = location.unwrap_or_default();
+        let current = Attempt {
             limit_ms: 0,
             nodes: ended.nodes.clone(),
             attempt: ended.attempt,
-            node: place.node,
-            agent: place.agent_id,
-            node_address: place.node_address,
+            node: location.node,
+            agent: location.agent_id,
+            node_address: location.node_address,
             started: Timestamp(ended.started_ms),
             ended: Timestamp(ended.ended_ms),
             reason: ended.reason.clone(),
@@ -400,8 +400,8 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
             }),
             running: ended.started_ms > 0,
         };
-        bytes = bytes.saturating_add(details::cost(&present));
-        element.present = Some(Box::new(present));
+        bytes = bytes.saturating_add(details::cost(&current));
+        element.current = Some(Box::new(current));
         positions.push(ended.position);
     }
     if positions.is_empty() {

@@ -17,7 +17,7 @@ pub(crate) const MAX_SETUP_FAILURES: u8 = 6;
 /// Consecutive setup failures on this many different nodes rule out the node as the cause.
 pub(crate) const MAX_SETUP_FAILURE_NODES: u8 = 3;
 
-/// What becomes of an element.
+/// The next step for an element whose attempt has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// It ends in this state.
@@ -45,15 +45,15 @@ pub(crate) struct AttemptHistory {
     /// Attempts lost to the infrastructure.
     pub requeues: u8,
     /// Consecutive setup failures, including this attempt.
-    pub unprepared: u8,
+    pub setup_failures: u8,
     /// The number of distinct nodes among those.
-    pub unprepared_nodes: u8,
+    pub setup_failure_nodes: u8,
     /// The retries that the user allows.
     pub retries: u32,
 }
 
 /// Whether the node failed to set up the process, so that the command never ran.
-pub(crate) fn is_unprepared(end: End) -> bool {
+pub(crate) fn is_setup_failure(end: End) -> bool {
     end.phase == TaskPhase::Failed && end.reason == Some(Code::PrepareFailed)
 }
 
@@ -66,11 +66,11 @@ pub(crate) fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
     if cancelling && end.phase != TaskPhase::Finished {
         return Next::Final(State::Cancelled);
     }
-    let infrastructure = |given_up: State| {
+    let infrastructure = |final_state: State| {
         if tries.requeues < MAX_REQUEUES {
             Next::Again { free: true }
         } else {
-            Next::Final(given_up)
+            Next::Final(final_state)
         }
     };
     match end.phase {
@@ -82,8 +82,8 @@ pub(crate) fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
         TaskPhase::Failed => match end.reason {
             Some(Code::TimeLimit) => Next::Final(State::Timeout),
             Some(Code::PrepareFailed)
-                if tries.unprepared >= MAX_SETUP_FAILURES
-                    || tries.unprepared_nodes >= MAX_SETUP_FAILURE_NODES =>
+                if tries.setup_failures >= MAX_SETUP_FAILURES
+                    || tries.setup_failure_nodes >= MAX_SETUP_FAILURE_NODES =>
             {
                 Next::Final(State::Failed)
             }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_costs_the_user_no_retry_but_not_for_ever() {
+    fn node_loss_requeues_are_bounded() {
         let lost = end(TaskPhase::Lost, Some(Code::AgentGone));
         let again = Next::Again { free: true };
         assert_eq!(judge(lost, false, tries(0, 0, 0)), again);
@@ -148,31 +148,31 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_set_up_is_given_up_sooner_than_a_node_and_costs_no_retry() {
+    fn setup_failures_have_lower_limit() {
         let failed = end(TaskPhase::Failed, Some(Code::PrepareFailed));
-        let judged = |unprepared, unprepared_nodes| {
+        let judged = |setup_failures, setup_failure_nodes| {
             let tries = AttemptHistory {
-                unprepared,
-                unprepared_nodes,
-                ..tries(0, unprepared - 1, 5)
+                setup_failures,
+                setup_failure_nodes,
+                ..tries(0, setup_failures - 1, 5)
             };
             judge(failed, false, tries)
         };
-        let given_up = Next::Final(State::Failed);
+        let final_state = Next::Final(State::Failed);
         assert_eq!(judged(1, 1), Next::Again { free: true });
         assert_eq!(
             judged(MAX_SETUP_FAILURES - 1, 1),
             Next::Again { free: true }
         );
-        assert_eq!(judged(MAX_SETUP_FAILURES, 1), given_up);
-        assert_eq!(judged(3, MAX_SETUP_FAILURE_NODES), given_up);
+        assert_eq!(judged(MAX_SETUP_FAILURES, 1), final_state);
+        assert_eq!(judged(3, MAX_SETUP_FAILURE_NODES), final_state);
         // A restart loses the consecutive count, but not the total.
         let forgotten = tries(0, MAX_REQUEUES, 5);
-        assert_eq!(judge(failed, false, forgotten), given_up);
+        assert_eq!(judge(failed, false, forgotten), final_state);
     }
 
     #[test]
-    fn a_failing_command_is_tried_as_often_as_the_user_says() {
+    fn failures_use_up_retries() {
         let failed = end(TaskPhase::Failed, Some(Code::ExitCode));
         let again = Next::Again { free: false };
         assert_eq!(judge(failed, false, tries(0, 0, 1)), again);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_element_that_finished_first_is_completed() {
+    fn completion_wins_over_cancel() {
         let finished = end(TaskPhase::Finished, None);
         assert_eq!(
             judge(finished, true, tries(0, 0, 0)),

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use mete_client::admin::{Cluster, name_of};
 use mete_client::security::rights::is_within;
+use mete_client::security::wire::Profile;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
 use mete_sdk::{Code, Session};
-use mete_client::security::wire::Profile;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -50,7 +50,7 @@ pub(crate) struct Roles {
     cluster: Option<Cluster>,
     /// The other subscribed roles, and when each was last used.
     added: Mutex<BTreeMap<String, Instant>>,
-    /// What the framework is enrolled as. It is fetched on first use and is fixed for a key.
+    /// The framework's enrolment profile. It is fetched on first use and is fixed for a key.
     pub(crate) profile: OnceLock<Profile>,
 }
 

@@ -78,7 +78,7 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
 }
 
 /// Waits for the event loop, with a timeout.
-async fn in_time<T>(what: impl Future<Output = T>) -> Result<T, Status> {
+async fn with_timeout<T>(what: impl Future<Output = T>) -> Result<T, Status> {
     tokio::time::timeout(ANSWER_TIMEOUT, what)
         .await
         .map_err(|_late| {
@@ -174,10 +174,14 @@ impl Api {
     }
 
     /// Sends a command to the event loop and waits for its answer.
-    async fn ask<T>(&self, command: Command, answer: oneshot::Receiver<T>) -> Result<T, Status> {
-        let sent = in_time(self.shared.commands().send(command)).await?;
+    async fn send_command<T>(
+        &self,
+        command: Command,
+        answer: oneshot::Receiver<T>,
+    ) -> Result<T, Status> {
+        let sent = with_timeout(self.shared.commands().send(command)).await?;
         sent.map_err(|_closed| stopping())?;
-        in_time(answer).await?.map_err(|_closed| stopping())
+        with_timeout(answer).await?.map_err(|_closed| stopping())
     }
 
     /// Sends a change to the event loop and returns one verdict per job.
@@ -208,7 +212,7 @@ impl Api {
             dry_run,
             reply,
         };
-        let answers = self.ask(command, answer).await?;
+        let answers = self.send_command(command, answer).await?;
         let verdicts: Vec<Verdict> = answers.into_iter().map(verdict).collect();
         caller.report(&verdicts);
         Ok(verdicts)
@@ -300,7 +304,7 @@ impl BatchService for Api {
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
             let grants = match job.spec.reuse {
                 0 => job.wanted(),
-                most => job.wanted().min(most),
+                limit => job.wanted().min(limit),
             };
             let now = (self.shared.clock)();
             let blocked = self
@@ -324,7 +328,7 @@ impl BatchService for Api {
             input,
             reply,
         };
-        let (job, elements) = self.ask(command, answer).await??;
+        let (job, elements) = self.send_command(command, answer).await??;
         caller.describe(|| job.clone());
         let elements = u32::try_from(elements).unwrap_or(u32::MAX);
         let claim = self.shared.read(|queue| {
@@ -350,7 +354,7 @@ impl BatchService for Api {
         let caller = Caller::of(&request);
         let request = request.into_inner();
         let below = read_token(&request.page_token, u64::MAX)?;
-        let most = page(request.page_size);
+        let limit = page(request.page_size);
         if !request.states.is_empty()
             && request.states().all(|it| it == wire::JobState::Unspecified)
         {
@@ -373,7 +377,7 @@ impl BatchService for Api {
                 );
                 bytes += row.encoded_len();
                 if let Some(last) = last.replace(job.number)
-                    && (page.jobs.len() >= most || bytes > PAGE_BYTES)
+                    && (page.jobs.len() >= limit || bytes > PAGE_BYTES)
                 {
                     page.next_page_token = last.to_string();
                     break;
@@ -393,7 +397,7 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
-        let most = page(request.page_size);
+        let limit = page(request.page_size);
         let response = self.shared.read(|queue| {
             let selector = queue.table().spell_out(&request.job);
             let (name, index) = queue.table().split(&selector);
@@ -408,7 +412,7 @@ impl BatchService for Api {
                     };
                     vec![index]
                 }
-                None => listed.by_ref().take(most).collect(),
+                None => listed.by_ref().take(limit).collect(),
             };
             let mut page = wire::GetResponse {
                 row: Some(job.row()),
@@ -532,7 +536,7 @@ impl BatchService for Api {
         for (job, answer) in jobs.iter().zip(&mut verdicts) {
             if has_time_limit && answer.code == Code::Ok.as_str() {
                 let shared = &self.shared;
-                let _turn = shared.changing_time_limit.lock().await;
+                let _guard = shared.changing_time_limit.lock().await;
                 *answer = verdict(time_limit::apply(shared, &shared.session, job).await);
             }
         }
@@ -587,14 +591,14 @@ impl BatchService for Api {
             let last = all && job.is_over() && queue.has_all_answers(job);
             Ok::<_, Status>((keys, last))
         })?;
-        let asked = keys.len();
+        let requested = keys.len();
         let records = self.shared.session.store().get_all(keys).await;
         let records = records.map_err(|error| not_read(&error))?;
         // The last records may not have been written yet.
         let records: Vec<_> = records.into_iter().map_while(|record| record).collect();
         let (next, last) = (
             from.saturating_add(records.len()),
-            last && records.len() == asked,
+            last && records.len() == requested,
         );
         let mut answers = Vec::new();
         for record in records {
@@ -653,11 +657,11 @@ fn past(job: &Job, from: usize, only: Option<&usize>) -> Vec<wire::PastAttempt> 
     past.cloned().collect()
 }
 
-fn page(asked: u32) -> usize {
-    let size = if asked == 0 {
+fn page(requested: u32) -> usize {
+    let size = if requested == 0 {
         PAGE.0
     } else {
-        asked.min(PAGE.1)
+        requested.min(PAGE.1)
     };
     usize::try_from(size).unwrap_or(usize::MAX)
 }
@@ -676,7 +680,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_that_quotes_a_long_name_still_fits_in_its_headers() {
+    fn long_error_fits_in_headers() {
         let name = "ü".repeat(10_000);
         let refused = Refused {
             code: Code::Invalid,

@@ -32,7 +32,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
             && let Some(signal) = left.next()
         {
             let session = session.clone();
-            sending.spawn(async move { one(&session, signal).await });
+            sending.spawn(async move { send_one(&session, signal).await });
         }
         match sending.join_next().await {
             None => break,
@@ -54,7 +54,7 @@ pub(crate) async fn send(session: &Session, signals: Vec<Signal>) -> Result<(), 
     Err(first)
 }
 
-async fn one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
+async fn send_one(session: &Session, mut signal: Signal) -> Result<(), Refused> {
     let run = signal.run.clone();
     let attempts = async {
         let first = deliver(session, signal.clone()).await;

@@ -38,7 +38,7 @@ fn answers_key(number: u64, count: usize, bytes: u32) -> Vec<u8> {
 }
 
 /// Splits a key into the job number and the rest.
-fn apart<'a>(key: &'a [u8], prefix: &str) -> Option<(u64, &'a str)> {
+fn split_key<'a>(key: &'a [u8], prefix: &str) -> Option<(u64, &'a str)> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     let (number, rest) = text.split_once('/')?;
     Some((u64::from_str_radix(number, 16).ok()?, rest))
@@ -71,14 +71,14 @@ pub(crate) fn answers(job: &mut Job, new: Vec<wire::Answer>) -> Vec<Record> {
     records
 }
 
-/// The keys of a job's answer records from `from` on, up to `most` bytes but at least one.
-pub(crate) fn answers_from(job: &Job, from: usize, most: u32) -> Vec<Vec<u8>> {
+/// The keys of a job's answer records from `from` on, up to `max_bytes` bytes but at least one.
+pub(crate) fn answers_from(job: &Job, from: usize, max_bytes: u32) -> Vec<Vec<u8>> {
     let mut bytes: u32 = 0;
     let sizes = job.answers.iter().enumerate().skip(from);
     let fitting = sizes.take_while(|(_, size)| {
         let is_first = bytes == 0;
         bytes = bytes.saturating_add(**size);
-        is_first || bytes <= most
+        is_first || bytes <= max_bytes
     });
     fitting
         .map(|(count, size)| answers_key(job.number, count, *size))
@@ -100,17 +100,17 @@ pub(crate) fn read(
     input: Vec<Record>,
     answers: Vec<Vec<u8>>,
 ) -> Result<Vec<Vec<u8>>, String> {
-    let mut useless = Vec::new();
+    let mut unusable = Vec::new();
     let mut texts: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
     let at_of = |jobs: &[Job], number: u64| {
         let at = jobs.binary_search_by_key(&number, |job| job.number);
         at.ok().filter(|at| jobs.get(*at).is_some())
     };
     for (key, value) in input {
-        let number = apart(&key, INPUT).map(|(number, _)| number);
+        let number = split_key(&key, INPUT).map(|(number, _)| number);
         match number.filter(|number| at_of(jobs, *number).is_some()) {
             Some(number) => texts.entry(number).or_default().extend(value),
-            None => useless.push(key),
+            None => unusable.push(key),
         }
     }
     for job in jobs
@@ -124,7 +124,7 @@ pub(crate) fn read(
         job.input = whole.ok_or_else(missing)?;
     }
     for key in answers {
-        let size = apart(&key, ANSWERS).and_then(|(number, rest)| {
+        let size = split_key(&key, ANSWERS).and_then(|(number, rest)| {
             let (_, size) = rest.split_once('-')?;
             let at = at_of(jobs, number)?;
             Some((at, u32::from_str_radix(size, 16).ok()?))
@@ -135,8 +135,8 @@ pub(crate) fn read(
                 let size = usize::try_from(size).unwrap_or(usize::MAX);
                 job.answered = job.answered.saturating_add(size);
             }
-            None => useless.push(key),
+            None => unusable.push(key),
         }
     }
-    Ok(useless)
+    Ok(unusable)
 }

@@ -124,8 +124,8 @@ fn start(queue: &mut Queue, name: &str) -> Option<RunId> {
         .map(|start| start.run)
 }
 
-/// What another process would read.
-fn stored_again(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, queue: &mut Queue) -> Queue {
+/// Stores the queue's changes and reloads it, as a restarted process would.
+fn reloaded(stored: &mut BTreeMap<Vec<u8>, Vec<u8>>, queue: &mut Queue) -> Queue {
     store(stored, queue);
     let list: Vec<_> = stored.clone().into_iter().collect();
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
@@ -142,7 +142,7 @@ fn list_of(list: &[(Vec<u8>, Vec<u8>)], prefix: &str) -> Vec<(Vec<u8>, Vec<u8>)>
     list.iter().filter(under).cloned().collect()
 }
 
-/// What users see of the elements that have ended.
+/// The user-visible form of the ended elements.
 fn ended_elements(queue: &Queue, name: &str) -> Vec<wire::Element> {
     let job = queue.find(name).expect("the job");
     (0..job.elements.len())
@@ -177,7 +177,7 @@ fn running(run: &RunId) -> RunInfo {
 }
 
 #[test]
-fn the_same_key_is_the_same_job() {
+fn submit_is_idempotent() {
     let mut queue = Queue::new();
     let first = queue
         .submit(spec("", 0), "k".to_owned(), NOW)
@@ -192,7 +192,7 @@ fn the_same_key_is_the_same_job() {
 }
 
 #[test]
-fn the_throttle_counts_what_runs() {
+fn throttle_counts_running_elements() {
     let (mut queue, name) = queue_with("0-9%2", 0);
     let a = start(&mut queue, &name).expect("one");
     start(&mut queue, &name).expect("two");
@@ -203,7 +203,7 @@ fn the_throttle_counts_what_runs() {
 }
 
 #[test]
-fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
+fn retry_follows_backoff() {
     let (mut queue, name) = queue_with("", 1);
     let first = start(&mut queue, &name).expect("a run");
     queue.update(&exited(&first, 7), NOW);
@@ -220,7 +220,7 @@ fn a_failed_element_is_tried_again_under_the_next_attempt_after_its_delay() {
 }
 
 #[test]
-fn a_status_that_comes_twice_changes_nothing() {
+fn duplicate_status_is_ignored() {
     let (mut queue, name) = queue_with("0-1", 3);
     let run = start(&mut queue, &name).expect("a run");
     let failed = exited(&run, 1);
@@ -231,7 +231,7 @@ fn a_status_that_comes_twice_changes_nothing() {
 }
 
 #[test]
-fn cancelling_ends_what_waits_at_once_and_kills_what_runs() {
+fn cancel_covers_pending_and_running() {
     let (mut queue, name) = queue_with("0-2", 0);
     let run = start(&mut queue, &name).expect("a run");
     let kills = queue.cancel(&name, false, NOW).expect("cancelled");
@@ -246,7 +246,7 @@ fn cancelling_ends_what_waits_at_once_and_kills_what_runs() {
 }
 
 #[test]
-fn elements_are_named_by_index_and_by_range() {
+fn selects_by_index_and_range() {
     let (mut queue, name) = queue_with("5,7,9", 0);
     queue
         .cancel(&format!("{name}/7-9"), false, NOW)
@@ -263,7 +263,7 @@ fn elements_are_named_by_index_and_by_range() {
 }
 
 #[test]
-fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
+fn submit_applies_launch_validation() {
     let fault = |change: fn(&mut wire::JobSpec)| {
         let mut spec = spec("", 0);
         change(&mut spec);
@@ -308,7 +308,7 @@ fn what_the_broker_would_refuse_at_the_launch_is_refused_at_submit() {
 }
 
 #[test]
-fn what_the_store_refused_is_written_later_and_only_the_last_word_of_it() {
+fn rejected_writes_merge_with_newer() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     let mut refused = queue.take_writes();
@@ -327,7 +327,7 @@ fn what_the_store_refused_is_written_later_and_only_the_last_word_of_it() {
 }
 
 #[test]
-fn a_job_is_stored_whole_or_not_at_all() {
+fn job_is_stored_atomically() {
     let (mut queue, name) = queue_with("0-5000", 0);
     let number = queue.find(&name).expect("the job").number;
     let mut writes = queue.take_writes();
@@ -343,7 +343,7 @@ fn a_job_is_stored_whole_or_not_at_all() {
 }
 
 #[test]
-fn an_element_that_made_room_for_others_is_wanted_again_at_once_however_often() {
+fn eviction_requeues_without_backoff() {
     let (mut queue, name) = queue_with("", 0);
     for _ in 0..8 {
         queue.tick(NOW);
@@ -355,7 +355,7 @@ fn an_element_that_made_room_for_others_is_wanted_again_at_once_however_often() 
 }
 
 #[test]
-fn what_can_never_be_set_up_ends_with_a_reason_of_its_own() {
+fn repeated_setup_failure_ends_job() {
     let (mut queue, name) = queue_with("", 5);
     let mut now = NOW;
     let mut attempts = 0;
@@ -364,11 +364,11 @@ fn what_can_never_be_set_up_ends_with_a_reason_of_its_own() {
         assert!(attempts < 10, "for ever");
         now = Timestamp(now.0 + 70_000);
         queue.tick(now);
-        let place = Attempt {
+        let attempt = Attempt {
             node: "n1".to_owned(),
             ..Attempt::default()
         };
-        let run = queue.start_next(&name, place).expect("a start").run;
+        let run = queue.start_next(&name, attempt).expect("a start").run;
         let reason = Some(Code::PrepareFailed);
         queue.update(&ended(&run, TaskPhase::Failed, reason, None), now);
     }
@@ -385,7 +385,7 @@ fn what_can_never_be_set_up_ends_with_a_reason_of_its_own() {
 }
 
 #[test]
-fn a_full_store_makes_room_by_forgetting_what_ended_first() {
+fn full_store_purges_ended_jobs() {
     let (mut queue, old) = queue_with("", 0);
     let run = start(&mut queue, &old).expect("a run");
     queue.update(&finished(&run), NOW);
@@ -397,14 +397,14 @@ fn a_full_store_makes_room_by_forgetting_what_ended_first() {
 }
 
 #[test]
-fn an_empty_name_means_no_job_even_if_there_is_only_one() {
+fn empty_name_is_invalid() {
     let (mut queue, _) = queue_with("", 0);
     let error = queue.cancel("", false, NOW).expect_err("no name");
     assert_eq!(error.code, Code::Invalid);
 }
 
 #[test]
-fn a_refused_launch_costs_no_attempt() {
+fn refused_launch_costs_no_attempt() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     queue.refused(&run, NOW);
@@ -413,7 +413,7 @@ fn a_refused_launch_costs_no_attempt() {
 }
 
 #[test]
-fn another_process_adopts_what_runs_and_starts_nothing_twice() {
+fn recovery_adopts_running_elements() {
     let (mut queue, name) = queue_with("0-3", 0);
     let mut stored = BTreeMap::new();
     store(&mut stored, &mut queue);
@@ -421,7 +421,7 @@ fn another_process_adopts_what_runs_and_starts_nothing_twice() {
     let b = start(&mut queue, &name).expect("a run");
     queue.update(&finished(&a), NOW);
 
-    let mut again = stored_again(&mut stored, &mut queue);
+    let mut again = reloaded(&mut stored, &mut queue);
     let kills = again.recover(&[running(&b)], NOW);
     assert_eq!(kills, []);
     let mut started = Vec::new();
@@ -432,28 +432,28 @@ fn another_process_adopts_what_runs_and_starts_nothing_twice() {
 }
 
 #[test]
-fn a_cancel_that_was_stored_is_carried_out_by_the_next_process() {
+fn cancel_survives_restart() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     queue.cancel(&name, false, NOW).expect("cancelled");
     let mut stored = BTreeMap::new();
 
-    let mut again = stored_again(&mut stored, &mut queue);
+    let mut again = reloaded(&mut stored, &mut queue);
     assert_eq!(again.recover(&[running(&run)], NOW), [run]);
 }
 
 #[test]
-fn a_record_that_cannot_be_read_stops_the_queue_and_is_named() {
+fn corrupt_record_is_named() {
     let key = b"job/0000000000000001".to_vec();
     let error = records::read(&[(key, vec![0xff, 0xff])]).expect_err("no record");
     assert!(error.contains("job/0000000000000001"), "{error}");
 }
 
 proptest! {
-    /// Whatever order of launches, ends, refusals, cancels and restarts: every element has exactly
-    /// one final state in the end, no run id is ever started twice, and counts agree with states.
+    /// For any order of launches, ends, refusals, cancels and restarts, every element gets exactly
+    /// one final state, no run id starts twice, and counts agree with states.
     #[test]
-    fn any_history_gives_each_element_one_end(
+    fn each_element_ends_once(
         steps in prop::collection::vec((0_u8..7, any::<prop::sample::Index>()), 1..120),
         retries in 0_u32..3,
     ) {
@@ -490,7 +490,7 @@ proptest! {
                 }
                 _ => {
                     let seen = ended_elements(&queue, &name);
-                    queue = stored_again(&mut stored, &mut queue);
+                    queue = reloaded(&mut stored, &mut queue);
                     prop_assert_eq!(ended_elements(&queue, &name), seen);
                     let infos: Vec<RunInfo> = live.iter().map(running).collect();
                     queue.recover(&infos, now);
@@ -522,7 +522,7 @@ proptest! {
 }
 
 #[test]
-fn a_name_or_a_number_of_retries_out_of_bounds_is_refused_with_its_field() {
+fn validates_name_and_retries() {
     let long = "x".repeat(100_000);
     for name in ["", ".", "..", "-x", ".x", "a b", "a/b", long.as_str()] {
         let spec = wire::JobSpec {

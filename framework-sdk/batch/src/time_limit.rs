@@ -15,7 +15,7 @@ use crate::launch::TIME_LIMIT_LABEL;
 use crate::refused::Refused;
 use crate::shared::{Command, Shared};
 
-/// Runs in one call to the masters, and so the most calls to agents at a time.
+/// Runs in one call to the masters, and so the maximum number of concurrent calls to agents.
 const BATCH: usize = 128;
 
 /// How long an agent may take to answer, and an element to start.
@@ -87,7 +87,7 @@ async fn change(
     let mut calls = JoinSet::new();
     for run in runs {
         let (session, run) = (session.clone(), run.clone());
-        calls.spawn(async move { (tell_agent(&session, &run, limit).await, run) });
+        calls.spawn(async move { (update_agent(&session, &run, limit).await, run) });
     }
     let mut changed = Vec::new();
     for (answer, run) in calls.join_all().await {
@@ -106,7 +106,11 @@ async fn change(
     changed
 }
 
-async fn tell_agent(session: &Session, run: &RunId, limit: Option<Duration>) -> Result<(), Reason> {
+async fn update_agent(
+    session: &Session,
+    run: &RunId,
+    limit: Option<Duration>,
+) -> Result<(), Reason> {
     let info = session.run(run).filter(|info| !info.phase.is_terminal());
     let info = info.ok_or_else(|| Reason::new(Code::AlreadyTerminal, "it has ended"))?;
     if info.node_address.is_empty() {

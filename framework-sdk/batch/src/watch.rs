@@ -34,7 +34,7 @@ struct Scan {
 
 /// A fingerprint of an element's visible state; 0 if it was never launched.
 fn fingerprint(element: &Element) -> u64 {
-    let Some(present) = element.present.as_deref() else {
+    let Some(current) = element.current.as_deref() else {
         // Its details were evicted, or it was never launched.
         return if element.attempts > 0 {
             u64::from(element.attempts) << 16 | (element.state as u64 + 1)
@@ -44,14 +44,14 @@ fn fingerprint(element: &Element) -> u64 {
     };
     let seen = [
         true,
-        present.started.0 != 0,
-        present.ended.0 != 0,
-        !present.reason.is_empty(),
-        !present.message.is_empty(),
-        present.usage.is_some(),
+        current.started.0 != 0,
+        current.ended.0 != 0,
+        !current.reason.is_empty(),
+        !current.message.is_empty(),
+        current.usage.is_some(),
     ];
     let seen = seen.iter().fold(0, |all, one| all << 1 | u64::from(*one));
-    u64::from(present.attempt) << 32
+    u64::from(current.attempt) << 32
         | u64::from(element.attempts) << 16
         | seen << 8
         | (element.state as u64 + 1)
@@ -62,16 +62,16 @@ impl Watcher {
     fn scan(&mut self, job: &Job, framework: &str) -> Scan {
         self.fingerprints.resize(job.elements.len(), 0);
         let mut changed = Vec::new();
-        let most = self.next.saturating_add(SCAN_LIMIT);
+        let end = self.next.saturating_add(SCAN_LIMIT);
         let mut at = self.next;
-        while at < most
+        while at < end
             && changed.len() < ELEMENTS
-            && let (Some(element), Some(told)) =
+            && let (Some(element), Some(sent)) =
                 (job.elements.get(at), self.fingerprints.get_mut(at))
         {
             let now = fingerprint(element);
-            if *told != now {
-                *told = now;
+            if *sent != now {
+                *sent = now;
                 let element = job.element(at, framework);
                 changed.extend(element.filter(|element| element.run.is_some()));
             }
@@ -97,7 +97,7 @@ pub(crate) async fn watch_job(
 ) {
     let mut changes = shared.changed.subscribe();
     let mut last_row = None;
-    let mut told = Watcher::default();
+    let mut watcher = Watcher::default();
     loop {
         changes.mark_unchanged();
         // A round that begins when the job is over has seen the end of every element.
@@ -106,7 +106,7 @@ pub(crate) async fn watch_job(
             let scan = shared.read(|queue| {
                 let job = queue.find(&name).ok()?;
                 if with_elements {
-                    return Some(told.scan(job, shared.framework()));
+                    return Some(watcher.scan(job, shared.framework()));
                 }
                 Some(Scan {
                     row: job.row(),
@@ -150,7 +150,7 @@ mod tests {
 
     fn launched(element: &mut Element, at: u64) {
         element.state = State::Running;
-        element.present = Some(Box::new(Attempt {
+        element.current = Some(Box::new(Attempt {
             attempt: 1,
             node: "n1".to_owned(),
             started: Timestamp(at),
@@ -159,10 +159,10 @@ mod tests {
     }
 
     /// The scans of one full pass.
-    fn round(told: &mut Watcher, job: &Job) -> Vec<Vec<u32>> {
+    fn round(watcher: &mut Watcher, job: &Job) -> Vec<Vec<u32>> {
         let mut all = Vec::new();
         loop {
-            let scan = told.scan(job, "f");
+            let scan = watcher.scan(job, "f");
             all.push(scan.changed.iter().map(|element| element.index).collect());
             if !scan.has_more {
                 return all;
@@ -171,24 +171,24 @@ mod tests {
     }
 
     #[test]
-    fn a_large_array_is_told_in_pieces_each_element_once_for_each_change() {
+    fn large_array_is_sent_in_chunks() {
         let (queue, name) = crate::tests::queue_with("0-49999", 0);
         let mut job = queue.find(&name).expect("submitted").clone();
-        let mut told = Watcher::default();
-        assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());
+        let mut watcher = Watcher::default();
+        assert_eq!(round(&mut watcher, &job).concat(), Vec::<u32>::new());
 
         for at in 0..job.elements.len() {
             let element = job.elements.get_mut(at).expect("an element");
             launched(element, 0);
         }
-        let pieces = round(&mut told, &job);
+        let pieces = round(&mut watcher, &job);
         assert!(pieces.iter().all(|piece| piece.len() <= ELEMENTS));
         assert_eq!(pieces.concat(), job.indices);
 
         launched(job.elements.get_mut(7).expect("an element"), 12);
         launched(job.elements.get_mut(49_999).expect("an element"), 12);
-        let again = round(&mut told, &job).concat();
+        let again = round(&mut watcher, &job).concat();
         assert_eq!(again, [job.indices[7], job.indices[49_999]]);
-        assert_eq!(round(&mut told, &job).concat(), Vec::<u32>::new());
+        assert_eq!(round(&mut watcher, &job).concat(), Vec::<u32>::new());
     }
 }

@@ -151,8 +151,8 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         ..Changes::default()
     };
     if changes == Changes::default() {
-        let sentence = "no change given; pass a flag such as --priority 5";
-        return Err(CliError::new(Code::Usage, sentence));
+        let message = "no change given; pass a flag such as --priority 5";
+        return Err(CliError::new(Code::Usage, message));
     }
     let done = client.word("is changed", "would be changed");
     change(client, &flags.jobs, changes, done).await

@@ -73,12 +73,12 @@ fn text(elements: u32, preview: &ClaimPreview) -> String {
         Outlook::Waits if preempts => format!("would wait for preemption: {what}"),
         Outlook::Waits | Outlook::Unspecified => format!("would wait: {what}"),
         Outlook::Starts if preview.starting >= elements => {
-            format!("would start now{}: {what}", places(preview))
+            format!("would start now{}: {what}", nodes_text(preview))
         }
         Outlook::Starts => format!(
             "would start now, {} of {elements}{}: {what}",
             preview.starting,
-            places(preview)
+            nodes_text(preview)
         ),
     };
     if preview.count < elements {
@@ -100,7 +100,7 @@ fn text(elements: u32, preview: &ClaimPreview) -> String {
 }
 
 /// ` on n1 (3), n2 and 4 more`
-fn places(preview: &ClaimPreview) -> String {
+fn nodes_text(preview: &ClaimPreview) -> String {
     let nodes = preview.nodes.iter().map(|on| match on.tasks {
         1 => on.node.clone(),
         tasks => format!("{} ({tasks})", on.node),
@@ -137,17 +137,23 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_what_starts_where_and_why_the_others_wait() {
+    fn forecast_text() {
         let whole = preview(Outlook::Starts, 3, &[("n1", 2), ("n2", 1)]);
         assert_eq!(
             text(3, &whole),
             "would start now on n1 (2), n2: a job of 3 elements"
         );
         let part = preview(Outlook::Starts, 5, &[("n1", 2), ("n2", 1)]);
-        let said = text(9, &part);
-        assert!(said.starts_with("would start now, 3 of 9 on n1"), "{said}");
-        assert!(said.contains("at most 5 of them run at a time"), "{said}");
-        assert!(said.contains("the others wait  NO_CAPACITY"), "{said}");
+        let output = text(9, &part);
+        assert!(
+            output.starts_with("would start now, 3 of 9 on n1"),
+            "{output}"
+        );
+        assert!(
+            output.contains("at most 5 of them run at a time"),
+            "{output}"
+        );
+        assert!(output.contains("the others wait  NO_CAPACITY"), "{output}");
         let none = text(1, &preview(Outlook::Waits, 1, &[]));
         assert!(none.starts_with("would wait: a job of 1 element\n  NO_CAPACITY"));
         let never = text(1, &preview(Outlook::Never, 1, &[]));

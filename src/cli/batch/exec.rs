@@ -25,7 +25,7 @@ pub struct BatchExec {
     pub job: String,
     /// The exec options.
     #[command(flatten)]
-    pub beside: ExecOptions,
+    pub options: ExecOptions,
     /// The command and its arguments, after `--`
     #[arg(last = true, value_name = "CMD", required = true)]
     pub command: Vec<String>,
@@ -36,23 +36,23 @@ pub struct BatchExec {
 /// # Errors
 /// Exit code 125 if mete could not start the command.
 pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
-    let place = place(client, &flags.job).await;
-    let mut place = place.map_err(CliError::with_mete_exit_code)?;
+    let target = find_running(client, &flags.job).await;
+    let mut target = target.map_err(CliError::with_mete_exit_code)?;
     // The job's record has the agent's address at the time of the launch.
-    refresh_source(&client.cluster, &mut place).await;
-    sessions::exec::exec(client, &place, flags.beside, flags.command).await
+    refresh_source(&client.cluster, &mut target).await;
+    sessions::exec::exec(client, &target, flags.options, flags.command).await
 }
 
 /// Finds the one running element that `job` names. Several matches are an error.
-async fn place(client: &Client, job: &str) -> Outcome<Source> {
+async fn find_running(client: &Client, job: &str) -> Outcome<Source> {
     let (row, spec, elements) = jobs::get(client, job).await?;
     let given = job.split_once('/').map_or(job, |(name, _)| name);
     if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
-        let sentence = format!(
+        let message = format!(
             "no job is named '{given}'; if you mean {}, give its full id",
             row.job
         );
-        return Err(CliError::new(Code::Ambiguous, sentence));
+        return Err(CliError::new(Code::Ambiguous, message));
     }
     jobs::require_owner(&row, "run commands in it")?;
     if !row.in_session.is_empty() {
@@ -64,15 +64,15 @@ async fn place(client: &Client, job: &str) -> Outcome<Source> {
     }
     let running: Vec<&Element> = elements.iter().filter(is_running).collect();
     let several = match running.as_slice() {
-        [] => return Err(none_runs(&row)),
+        [] => return Err(not_running_error(&row)),
         [only] => return source(&row, only, false),
         several => several.len(),
     };
-    let sentence = format!("{several} elements of {} are running; choose one", row.job);
+    let message = format!("{several} elements of {} are running; choose one", row.job);
     let named = running.iter().take(MAX_LISTED_ELEMENTS);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
-    let mut error = CliError::new(Code::Ambiguous, sentence).fact(named.join(", ") + more);
+    let mut error = CliError::new(Code::Ambiguous, message).fact(named.join(", ") + more);
     if let Some(first) = named.first() {
         let command = format!("mete batch exec {first} -- …");
         error = error.next(command, "run the command in the first one");
@@ -84,17 +84,17 @@ pub(super) fn is_running(element: &&Element) -> bool {
     element.state() == JobState::Running && element.run.is_some()
 }
 
-fn none_runs(row: &JobRow) -> CliError {
-    let sentence = format!(
+fn not_running_error(row: &JobRow) -> CliError {
+    let message = format!(
         "{} is {}: none of its elements is running",
         row.job,
         jobs::state_name(row.state())
     );
     if row.ended_ms != 0 {
-        return CliError::new(Code::AlreadyTerminal, sentence)
+        return CliError::new(Code::AlreadyTerminal, message)
             .next(format!("mete logs {}", row.job), "read its output");
     }
-    CliError::new(Code::NotReady, sentence).next(
+    CliError::new(Code::NotReady, message).next(
         format!("mete batch wait {} --for running", row.job),
         "wait for it to start",
     )

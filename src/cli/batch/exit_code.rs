@@ -15,7 +15,7 @@ use mete_proto::convert::complete_status_details;
 /// The exit code after Ctrl-C: 128 + SIGINT.
 pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
 
-/// Who produced an exit code.
+/// The origin of an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitSource {
     /// The command itself.
@@ -29,7 +29,7 @@ pub enum ExitSource {
 pub struct JobExit {
     /// The process exit code.
     pub code: u8,
-    /// Who produced it.
+    /// Its origin.
     pub by: ExitSource,
 }
 
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_pass_through_and_ours_are_reserved() {
+    fn exit_code_mapping() {
         let end = |state, code, signal, reason| Termination {
             state,
             code,

@@ -15,14 +15,14 @@ use mete_proto::batch::v1::{Element, JobRow, JobSpec};
 
 use super::exit_code::{self, INTERRUPTED};
 use super::logs::launch_failure;
-use super::run::say_ending;
+use super::run::report_end;
 use crate::cli::sessions::attach::{AttachEnd, converse};
 
 /// Rejects `-i` and `-t` for an array.
 pub(super) fn check(spec: &JobSpec) -> Outcome {
     if (spec.stdin || spec.terminal) && !spec.array.is_empty() {
-        let sentence = "-i and -t cannot be used with an array or gang";
-        return Err(CliError::new(Code::Usage, sentence).next(
+        let message = "-i and -t cannot be used with an array or gang";
+        return Err(CliError::new(Code::Usage, message).next(
             "mete batch exec JOB/INDEX -it -- …",
             "open a terminal in one element",
         ));
@@ -58,9 +58,9 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<u8> {
         {
             seen = begun.attempt;
             progress.clear();
-            if let Some(said) = launch_failure(&row.job, begun) {
-                note(&said);
-            } else if let Some(code) = talk(client, source(&row, begun, false)?).await? {
+            if let Some(failure) = launch_failure(&row.job, begun) {
+                note(&failure);
+            } else if let Some(code) = attach_attempt(client, source(&row, begun, false)?).await? {
                 return Ok(code);
             }
         }
@@ -70,13 +70,13 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<u8> {
     let ending = element
         .as_ref()
         .map_or_else(|| exit_code::of_row(&row), exit_code::of_element);
-    say_ending(&row, ending);
+    report_end(&row, ending);
     Ok(ending.code)
 }
 
 /// Attaches to one attempt. Returns an exit code if the user detached.
-async fn talk(client: &Client, place: Source) -> Outcome<Option<u8>> {
-    match converse(client, &place, "", false).await {
+async fn attach_attempt(client: &Client, target: Source) -> Outcome<Option<u8>> {
+    match converse(client, &target, "", false).await {
         Ok(AttachEnd::Left(code)) => Ok(Some(code)),
         Ok(AttachEnd::Ended(_)) => Ok(None),
         Err(error) if error.is(Code::AlreadyTerminal) || error.is(Code::NotFound) => {
@@ -88,7 +88,7 @@ async fn talk(client: &Client, place: Source) -> Outcome<Option<u8>> {
                 progress: client.globals.progress,
                 ..CopyOptions::default()
             };
-            copy(&client.cluster, place, how).await.map(|_end| None)
+            copy(&client.cluster, target, how).await.map(|_end| None)
         }
         Err(error) => Err(error),
     }

@@ -63,19 +63,19 @@ pub(super) fn build(
 /// `USAGE` if the script has no `#SBATCH` line.
 pub fn convert(globals: &Globals, path: &Path) -> Outcome {
     let text = text_file::read(path, "script")?;
-    let Some(theirs) = submit::translate(path, &text, SUBMITTER)? else {
-        let sentence = format!("{} has no line that begins with #SBATCH", path.display());
-        return Err(CliError::new(Code::Usage, sentence));
+    let Some(translation) = submit::translate(path, &text, SUBMITTER)? else {
+        let message = format!("{} has no line that begins with #SBATCH", path.display());
+        return Err(CliError::new(Code::Usage, message));
     };
-    let said = theirs.notes.iter().chain(&theirs.refused);
-    let mut notes: Vec<String> = said.cloned().collect();
-    if theirs.job.is_some() {
+    let all_notes = translation.notes.iter().chain(&translation.refused);
+    let mut notes: Vec<String> = all_notes.cloned().collect();
+    if translation.job.is_some() {
         notes.push("#BATCH lines cannot express this script; submit it as it is".to_owned());
     } else {
-        let lost = theirs.environment_lines().1.join(", ");
+        let lost = translation.environment_lines().1.join(", ");
         notes.push(format!("the converted script does not set {lost}"));
     }
-    let script = submit::converted(&text, &theirs);
+    let script = submit::converted(&text, &translation);
     let item = ConvertedView::new(path.display().to_string(), &script, notes);
     let style = globals.style();
     if style.format.is_machine() || !style.fields.is_empty() {
@@ -85,7 +85,7 @@ pub fn convert(globals: &Globals, path: &Path) -> Outcome {
         out_bytes(format!("{}\n", script.trim_end()).as_bytes())?;
     }
     if !style.format.is_machine() {
-        item.notes.iter().for_each(|said| note(said));
+        item.notes.iter().for_each(|line| note(line));
     }
     Ok(())
 }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_names_its_line_and_what_is_permitted() {
+    fn errors_name_line_and_fix() {
         let table = [
             ("naem = \"x\"\n", "line 1", "did you mean 'name'"),
             ("[task]\ncpu = 2\n", "line 2", "did you mean 'cpus'"),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_cannot_be_built_exits_as_wrong_usage() {
+    fn invalid_job_exits_with_usage() {
         for (text, code) in [
             ("", Code::Usage),
             ("#!/bin/sh\n#BATCH --cpu 2\n", Code::Usage),

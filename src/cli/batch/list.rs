@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_shows_state_progress_and_exit() {
+    fn shows_state_progress_and_exit() {
         let row = JobRow {
             job: "train-41".to_owned(),
             state: JobState::Failed.into(),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_waits_shows_why_and_not_how_its_last_attempt_ended() {
+    fn pending_job_shows_waiting_reason() {
         let row = JobRow {
             job: "train-41".to_owned(),
             state: JobState::Pending.into(),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_job_has_no_exit_code_yet() {
+    fn running_job_has_no_exit() {
         let row = JobRow {
             state: JobState::Running.into(),
             ..JobRow::default()
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn states_are_taken_in_lower_case_and_a_wrong_one_is_refused() {
+    fn parses_states() {
         assert_eq!(
             state("out-of-memory").ok(),
             Some(JobState::OutOfMemory.into())

@@ -79,16 +79,16 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
         ));
     }
     let mut missing = show::dropped(&elements).map(|dropped| {
-        let sentence = format!("cannot locate the logs of some elements: {dropped}");
-        CliError::new(Code::LogIncomplete, sentence)
+        let message = format!("cannot locate the logs of some elements: {dropped}");
+        CliError::new(Code::LogIncomplete, message)
     });
     if let Some(unknown) = unreachable::summary(&elements) {
         note(&format!("-- {unknown} --"));
     }
     let mut sources = Vec::new();
     for element in &elements {
-        if let Some(said) = launch_failure(&label(&row, element), element) {
-            note(&said);
+        if let Some(failure) = launch_failure(&label(&row, element), element) {
+            note(&failure);
         }
         if element.run.is_some() && !element.node_address.is_empty() {
             sources.push(source(&row, element, flags.previous)?);
@@ -106,7 +106,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     if sources.is_empty() {
         return Err(match missing {
             Some(missing) => missing,
-            None => nothing(client, &row).await,
+            None => no_log_error(client, &row).await,
         });
     }
     let mut reading = flags.reading;
@@ -136,7 +136,7 @@ pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
         .then(|| format!("-- {label} could not be started: {} --", element.message))
 }
 
-async fn nothing(client: &Client, row: &JobRow) -> CliError {
+async fn no_log_error(client: &Client, row: &JobRow) -> CliError {
     let state = mete_cli::jobs::state_name(row.state());
     let mut error = CliError::new(
         Code::NotFound,
@@ -189,10 +189,11 @@ impl LogCopier {
             let Some(source) = self.waiting.pop_front() else {
                 return;
             };
-            let (cluster, how, say) = (self.cluster.clone(), self.how.clone(), self.print_end);
+            let (cluster, how, reports_end) =
+                (self.cluster.clone(), self.how.clone(), self.print_end);
             self.running.spawn(async move {
                 let end = copy(&cluster, source.clone(), how).await;
-                if say && let Ok(end) = &end {
+                if reports_end && let Ok(end) = &end {
                     print_end(&source.label, end);
                 }
                 (source, end.map(drop))
@@ -237,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn only_elements_of_arrays_are_called_by_their_index() {
+    fn only_array_labels_have_index() {
         let job = job();
         assert_eq!(label(&job, &element(1)), "a-1");
         assert_eq!(label(&JobRow { array: true, ..job }, &element(1)), "a-1/3");
     }
 
     #[test]
-    fn the_attempt_before_the_first_does_not_exist() {
+    fn first_attempt_has_no_previous() {
         let error = source(&job(), &element(1), true).expect_err("none");
         assert_eq!(&*error.code, "NOT_FOUND");
         let previous = source(&job(), &element(2), true).expect("a source");
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_logs_is_said() {
+    fn node_without_logs_is_unsupported() {
         let element = Element {
             node_address: String::new(),
             ..element(1)
@@ -262,14 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_start_stands_in_the_log() {
+    fn launch_failure_replaces_log() {
         let element = Element {
             reason: "EXEC_FAILED".to_owned(),
             message: "execve: No such file or directory".to_owned(),
             ..element(1)
         };
-        let said = launch_failure("a-1", &element).expect("said");
-        assert!(said.contains("execve: No such file"), "{said}");
+        let failure = launch_failure("a-1", &element).expect("a message");
+        assert!(failure.contains("execve: No such file"), "{failure}");
         assert_eq!(launch_failure("a-1", &Element::default()), None);
     }
 }

@@ -30,8 +30,8 @@ impl MissingOutput {
 
     /// Records an element that ended so long ago that its node is no longer known.
     pub(super) fn record_unknown_node(&mut self, label: &str, attempt: u32) {
-        let sentence = format!("output of {label} is missing: its node is no longer known");
-        self.fail(label, attempt, CliError::new(Code::LogIncomplete, sentence));
+        let message = format!("output of {label} is missing: its node is no longer known");
+        self.fail(label, attempt, CliError::new(Code::LogIncomplete, message));
     }
 
     fn fail(&mut self, label: &str, attempt: u32, error: CliError) {

@@ -104,12 +104,12 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
     let runner = || client().map_err(CliError::with_mete_exit_code);
     match command {
         Batch::Start(flags) => {
-            let told = crate::config::sources::load(&flags, globals)?;
+            let loaded = crate::config::sources::load(&flags, globals)?;
             crate::daemon::start_log(globals.verbose, true)?;
             crate::daemon::supervised(
                 "batch",
-                told.settings.metrics.as_deref(),
-                Box::pin(crate::daemon::batch::start(&told.settings)),
+                loaded.settings.metrics.as_deref(),
+                Box::pin(crate::daemon::batch::start(&loaded.settings)),
             )
             .await
             .map(done)

@@ -76,14 +76,14 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let (row, _, elements) = jobs::get(client, &format!("{job}/{rank}"))
         .await
         .map_err(CliError::with_mete_exit_code)?;
-    let Some(place) = elements.iter().find(is_running) else {
+    let Some(target) = elements.iter().find(is_running) else {
         let text = format!("rank {rank} of {job} is not running");
         return Err(CliError::new(Code::NotReady, text).with_mete_exit_code());
     };
-    let place = source(&row, place, false).map_err(CliError::with_mete_exit_code)?;
+    let target = source(&row, target, false).map_err(CliError::with_mete_exit_code)?;
     let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
-    sessions::exec::exec(client, &place, ExecOptions::default(), shell).await
+    sessions::exec::exec(client, &target, ExecOptions::default(), shell).await
 }
 
 #[cfg(test)]
@@ -91,14 +91,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_meant_for_ssh_is_left_out() {
+    fn ssh_options_are_skipped() {
         for (text, host, command) in [
             ("mete-3 orted -mca x 1", "mete-3", "orted -mca x 1"),
             ("-x -l ada mete-0 a ; b", "mete-0", "a ; b"),
         ] {
             let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            let (found, told) = parse_ssh_args(&words).expect(text);
-            assert_eq!((found.as_str(), told.as_str()), (host, command));
+            let (found, parsed) = parse_ssh_args(&words).expect(text);
+            assert_eq!((found.as_str(), parsed.as_str()), (host, command));
         }
         assert!(parse_ssh_args(&["mete-1".to_owned()]).is_none());
     }

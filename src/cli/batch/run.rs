@@ -68,18 +68,19 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let spec = job_spec::build(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
-        let sentence =
-            "mete run does not support --reuse: the elements share their executors' logs";
-        return Err(CliError::new(Code::Usage, sentence).next(
+        let message = "mete run does not support --reuse: the elements share their executors' logs";
+        return Err(CliError::new(Code::Usage, message).next(
             "mete submit --wait",
             "add --out to write one file per element",
         ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
-    let ours = |error: CliError| error.exit(exit::METE_FAILED);
-    let tried = client.globals.dry_run;
-    let answer = submission::send(client, spec, tried).await.map_err(ours)?;
-    if tried {
+    let as_mete_failure = |error: CliError| error.exit(exit::METE_FAILED);
+    let is_dry_run = client.globals.dry_run;
+    let answer = submission::send(client, spec, is_dry_run)
+        .await
+        .map_err(as_mete_failure)?;
+    if is_dry_run {
         return dry_run::print(client, &answer).await;
     }
     if client.globals.verbose > 0 {
@@ -101,7 +102,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         return Box::pin(interactive::attach_terminal(&client, &answer.job)).await;
     }
     let mut follower = JobFollower::new(&client, &answer.job, how, false);
-    follower.feeds = has_input;
+    follower.forwards_stdin = has_input;
     let watching = follower.watch(flags.kill_on_interrupt);
     let watched = match limit {
         Some(limit) => tokio::time::timeout(limit, watching).await,
@@ -109,15 +110,15 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     };
     let watched = watched.unwrap_or_else(|_late| {
         let job = &answer.job;
-        let sentence = format!("timed out waiting for {job}; the job continues");
-        Err(CliError::new(Code::TimedOut, sentence)
+        let message = format!("timed out waiting for {job}; the job continues");
+        Err(CliError::new(Code::TimedOut, message)
             .next(format!("mete logs -f {job}"), "follow it again")
             .next(format!("mete batch cancel {job}"), "cancel it"))
     });
     let Some((row, ending)) = watched? else {
         return Ok(INTERRUPTED);
     };
-    say_ending(&row, ending);
+    report_end(&row, ending);
     if machine {
         JobEndView::new(&row, ending).print(&client.style, None, "")?;
     }
@@ -125,7 +126,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
 }
 
 /// Reports an end that mete caused or observed, as opposed to the command's own exit.
-pub(super) fn say_ending(row: &JobRow, ending: JobExit) {
+pub(super) fn report_end(row: &JobRow, ending: JobExit) {
     if ending.by == ExitSource::Command {
         return;
     }
@@ -146,7 +147,7 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
     let how = CopyOptions::new(client, flags.reading);
     let client = client.clone().with_default_timeout();
     let mut follower = JobFollower::new(&client, job, how, true);
-    follower.only_leaves = true;
+    follower.detach_only = true;
     follower.only = only;
     match follower.watch(false).await? {
         Some((_, ending)) if flags.exit_code => Ok(ending.code),
@@ -167,11 +168,11 @@ struct JobFollower<'a> {
     progress: Progress,
     missing: MissingOutput,
     /// Ctrl-C never cancels, because this process did not submit the job.
-    only_leaves: bool,
+    detach_only: bool,
     /// Only this element of the array.
     only: Option<u32>,
     /// Forward stdin to the first attempt.
-    feeds: bool,
+    forwards_stdin: bool,
 }
 
 impl<'a> JobFollower<'a> {
@@ -185,16 +186,16 @@ impl<'a> JobFollower<'a> {
             element: None,
             progress: Progress::new(client.globals.progress, job, "Ctrl-C detaches"),
             missing: MissingOutput::default(),
-            only_leaves: false,
+            detach_only: false,
             only: None,
-            feeds: false,
+            forwards_stdin: false,
         }
     }
 
     /// Follows the job to its end. Returns `None` if the user detached before that.
     async fn watch(mut self, kill_on_interrupt: bool) -> Outcome<Option<(JobRow, JobExit)>> {
         let mut following =
-            JobWatch::new(self.client, &self.job, true).submitted(!self.only_leaves);
+            JobWatch::new(self.client, &self.job, true).submitted(!self.detach_only);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut why = interval(REASON_INTERVAL);
@@ -207,7 +208,7 @@ impl<'a> JobFollower<'a> {
                     None => break,
                 },
                 Some((source, copied)) = self.copies.step() => self.missing.record(&source, copied),
-                _ = why.tick() => self.say_why().await,
+                _ = why.tick() => self.show_waiting_reason().await,
                 _ = ticks.tick() => {
                     if self.row.as_ref().is_none_or(|row| row.started_ms == 0) {
                         self.progress.tick();
@@ -216,7 +217,7 @@ impl<'a> JobFollower<'a> {
                 _ = tokio::signal::ctrl_c() => {
                     if kill_on_interrupt {
                         self.cancel().await;
-                    } else if self.leave().await {
+                    } else if self.on_interrupt().await {
                         return Ok(None);
                     }
                 }
@@ -239,7 +240,7 @@ impl<'a> JobFollower<'a> {
         };
         let fact = format!("job {} is {}", self.job, state_name(row.state()));
         match self.missing.into_error() {
-            Some(error) if self.only_leaves => Err(error.fact(fact)),
+            Some(error) if self.detach_only => Err(error.fact(fact)),
             // A failed command keeps its own code; success would claim that the output is there.
             Some(error) if ending.code == 0 && error.is(Code::File) => Err(error.fact(fact)),
             Some(error) if ending.code == 0 => Err(error
@@ -266,16 +267,16 @@ impl<'a> JobFollower<'a> {
             if (begun || element.details_dropped) && self.seen.insert(key) {
                 let label = label(&row, &element);
                 self.missing.begin(&label, element.attempt);
-                if let Some(said) = launch_failure(&label, &element) {
-                    note(&said);
+                if let Some(failure) = launch_failure(&label, &element) {
+                    note(&failure);
                 } else if element.details_dropped {
                     self.missing.record_unknown_node(&label, element.attempt);
                 } else if !element.node_address.is_empty() {
-                    let place = source(&row, &element, false)?;
-                    if std::mem::take(&mut self.feeds) {
-                        self.feed(place.clone());
+                    let target = source(&row, &element, false)?;
+                    if std::mem::take(&mut self.forwards_stdin) {
+                        self.forward_stdin(target.clone());
                     }
-                    self.copies.add(place);
+                    self.copies.add(target);
                 } else {
                     note(&format!(
                         "-- {label} runs on a simulated node and produces no output --"
@@ -288,10 +289,10 @@ impl<'a> JobFollower<'a> {
         Ok(())
     }
 
-    fn feed(&self, place: Source) {
+    fn forward_stdin(&self, target: Source) {
         let client = self.client.clone();
         tokio::spawn(async move {
-            if let Err(error) = send_input(&client, &place).await
+            if let Err(error) = send_input(&client, &target).await
                 && !error.is(Code::AlreadyTerminal)
             {
                 note(&format!("-- cannot forward stdin: {} --", error.message));
@@ -306,13 +307,13 @@ impl<'a> JobFollower<'a> {
         if !is_placed || element.started_ms != 0 || element.ended_ms != 0 {
             return None;
         }
-        let place = source(self.row.as_ref()?, element, false).ok()?;
-        let asked = tokio::time::timeout(REASON_INTERVAL, logs::preparing(&place));
-        asked.await.ok().flatten()
+        let target = source(self.row.as_ref()?, element, false).ok()?;
+        let request = tokio::time::timeout(REASON_INTERVAL, logs::preparing(&target));
+        request.await.ok().flatten()
     }
 
     /// Shows on the progress line why the job has not started.
-    async fn say_why(&mut self) {
+    async fn show_waiting_reason(&mut self) {
         if let Some(stage) = self.preparing().await {
             self.progress.say(&stage);
             return;
@@ -320,26 +321,26 @@ impl<'a> JobFollower<'a> {
         let Some(row) = self.row.clone().filter(|row| row.started_ms == 0) else {
             return;
         };
-        let asked = show::waiting_reason(self.client, &row);
-        if let Ok(Some(reason)) = tokio::time::timeout(REASON_INTERVAL, asked).await {
+        let request = show::waiting_reason(self.client, &row);
+        if let Ok(Some(reason)) = tokio::time::timeout(REASON_INTERVAL, request).await {
             self.progress.say(&format!("waits: {reason}"));
         }
     }
 
     /// Handles the first Ctrl-C. Returns `true` to detach, or `false` if a second one cancelled the
     /// job.
-    async fn leave(&mut self) -> bool {
+    async fn on_interrupt(&mut self) -> bool {
         self.progress.clear();
         let job = &self.job;
         note(&format!("-- detached; {job} continues --"));
         note(&format!("  follow:  mete logs -f {job}"));
         note(&format!("  cancel:  mete batch cancel {job}"));
-        if self.only_leaves {
+        if self.detach_only {
             return true;
         }
         note("  (press Ctrl-C again within 2s to cancel the job)");
         match tokio::time::timeout(CANCEL_WINDOW, tokio::signal::ctrl_c()).await {
-            Err(_nothing_came) => true,
+            Err(_elapsed) => true,
             Ok(_) => {
                 self.cancel().await;
                 false

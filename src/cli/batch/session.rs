@@ -150,7 +150,7 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         priority: flags.needs.priority,
         ..Needs::default()
     };
-    let of_jobs = [
+    let inapplicable = [
         ("resource, role or environment flags", flags.needs != others),
         ("--array", flags.array.is_some()),
         ("--gang", flags.gang.is_some()),
@@ -163,10 +163,10 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         ("--image", flags.image.is_some()),
         ("--shm-size", flags.shm_size.is_some()),
     ];
-    if let Some((what, _)) = of_jobs.iter().find(|(_, is_given)| *is_given) {
-        let sentence =
+    if let Some((what, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
+        let message =
             format!("cannot use {what} with --session: tasks run with the session's settings");
-        return Err(CliError::new(Code::Usage, sentence)
+        return Err(CliError::new(Code::Usage, message)
             .next("mete batch session start --help", "see the session's flags"));
     }
     let mut text = String::new();
@@ -182,8 +182,8 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
     let lines = text.lines().enumerate();
     for (at, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         if let Err(error) = serde_json::from_str::<IgnoredAny>(line) {
-            let sentence = format!("{}, line {}: {error}", path.display(), at + 1);
-            return Err(CliError::new(Code::Usage, sentence)
+            let message = format!("{}, line {}: {error}", path.display(), at + 1);
+            return Err(CliError::new(Code::Usage, message)
                 .fact("each line is the input of one task, in JSON: 7, \"text\", {\"seed\":7}"));
         }
     }
@@ -219,9 +219,9 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
             .cluster
             .ask_batch(|mut batch| async move { batch.answers(request).await });
         let page = page.await?;
-        let meant = page.answers.iter();
-        let meant = meant.filter(|answer| only.is_none_or(|index| answer.index == index));
-        let lines: Vec<String> = meant.map(|answer| line(&row.job, answer)).collect();
+        let selected = page.answers.iter();
+        let selected = selected.filter(|answer| only.is_none_or(|index| answer.index == index));
+        let lines: Vec<String> = selected.map(|answer| line(&row.job, answer)).collect();
         out(&lines.concat())?;
         let is_done = page.last || !flags.reading.follow && page.next_page_token == page_token;
         if is_done {

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_elements_are_shown_before_those_that_are_done() {
+    fn failed_elements_come_first() {
         let element = |index, state: JobState| Element {
             index,
             state: state.into(),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_whose_details_are_gone_says_so_to_people_and_programs() {
+    fn discarded_details_are_reported() {
         let mut element = Element {
             state: JobState::Failed.into(),
             attempt: 2,
@@ -261,7 +261,10 @@ mod tests {
         let table = element_listing(&[element.clone()]).text(&style);
         let table = table.expect("a table");
         assert!(table.contains("details discarded"), "{table}");
-        let said = dropped(&[element]).expect("said");
-        assert!(said.starts_with("details of 1 elements were"), "{said}");
+        let summary = dropped(&[element]).expect("a message");
+        assert!(
+            summary.starts_with("details of 1 elements were"),
+            "{summary}"
+        );
     }
 }

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_asked_for_in_vain_is_named_with_what_would_do() {
+    fn suggests_smaller_requests() {
         let spec = JobSpec {
             shape: Some(Shape {
                 cpu_milli: 8_000,

@@ -94,7 +94,7 @@ pub(super) fn print_id(client: &Client, answer: &SubmitResponse) -> Outcome {
 /// # Errors
 /// Invalid flags or file, or the framework rejected the job.
 pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
-    let tried = client.globals.dry_run;
+    let is_dry_run = client.globals.dry_run;
     let (spec, input) = match (&flags.session, &flags.path) {
         (Some(session), Some(path)) => session::tasks(&flags.job, session, path)?,
         _ => (
@@ -103,12 +103,12 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
         ),
     };
     let is_checked = needs_trial(&spec);
-    let answer = send_with(client, spec, input, tried).await?;
-    if tried && answer.claim.is_none() {
+    let answer = send_with(client, spec, input, is_dry_run).await?;
+    if is_dry_run && answer.claim.is_none() {
         note(&format!("{} tasks would be accepted", answer.elements));
         return Ok(0);
     }
-    if tried {
+    if is_dry_run {
         return dry_run::print(client, &answer).await;
     }
     let (job, elements) = (&answer.job, answer.elements);

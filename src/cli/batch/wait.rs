@@ -51,7 +51,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     let deadline = deadline(client);
     let mut rows = Vec::new();
     for job in &flags.jobs {
-        rows.push(one(client, job, false, flags.until, deadline).await?);
+        rows.push(wait_for_job(client, job, false, flags.until, deadline).await?);
     }
     let code = |row: &JobRow| (row.ended_ms != 0).then(|| exit_code::of_row(row).code);
     let item = |row: &JobRow| JobEndView::new(row, exit_code::of_row(row));
@@ -72,7 +72,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
 /// # Errors
 /// The request failed, or `TIMED_OUT`.
 pub async fn ended(client: &Client, job: &str) -> Outcome<u8> {
-    let row = one(client, job, true, WaitFor::Ended, deadline(client)).await?;
+    let row = wait_for_job(client, job, true, WaitFor::Ended, deadline(client)).await?;
     note(&format!("-- {job} {} --", state_name(row.state())));
     Ok(exit_code::of_row(&row).code)
 }
@@ -88,7 +88,7 @@ const TICK: Duration = Duration::from_millis(500);
 const REASON_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The error for Ctrl-C, which stops only the wait.
-fn left(job: &str) -> CliError {
+fn interrupted(job: &str) -> CliError {
     CliError::new(Code::TimedOut, format!("interrupted; {job} continues"))
         .next(format!("mete batch wait {job}"), "wait again")
         .exit(INTERRUPTED)
@@ -106,7 +106,7 @@ fn report(progress: &mut Progress, row: &JobRow) {
     ));
 }
 
-async fn one(
+async fn wait_for_job(
     client: &Client,
     job: &str,
     is_own: bool,
@@ -120,7 +120,7 @@ async fn one(
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last: Option<JobRow> = None;
-        let mut said = Instant::now();
+        let mut last_fetch = Instant::now();
         loop {
             tokio::select! {
                 change = following.next() => {
@@ -133,7 +133,7 @@ async fn one(
                 }
                 _ = tokio::signal::ctrl_c() => {
                     progress.clear();
-                    return Err(left(job));
+                    return Err(interrupted(job));
                 }
                 _ = ticks.tick() => {
                     if let Some(row) = last.as_ref().filter(|row| row.running > 0) {
@@ -142,14 +142,14 @@ async fn one(
                     progress.tick();
                     // Fetch the waiting reason periodically, with a timeout.
                     if let Some(row) = last.as_ref().filter(|row| row.running == 0)
-                        && said.elapsed() >= REASON_INTERVAL
+                        && last_fetch.elapsed() >= REASON_INTERVAL
                     {
-                        let asked = show::waiting_reason(client, row);
-                        let asked = tokio::time::timeout(REASON_INTERVAL, asked);
-                        if let Ok(Some(reason)) = asked.await {
+                        let request = show::waiting_reason(client, row);
+                        let request = tokio::time::timeout(REASON_INTERVAL, request);
+                        if let Ok(Some(reason)) = request.await {
                             progress.say(&format!("waits: {reason}"));
                         }
-                        said = Instant::now();
+                        last_fetch = Instant::now();
                     }
                 }
             }
@@ -161,8 +161,8 @@ async fn one(
     };
     let waited = tokio::time::timeout_at(deadline, waiting).await;
     waited.unwrap_or_else(|_late| {
-        let sentence = format!("timed out waiting for {job}; the job continues");
-        Err(CliError::new(Code::TimedOut, sentence)
+        let message = format!("timed out waiting for {job}; the job continues");
+        Err(CliError::new(Code::TimedOut, message)
             .next(format!("mete batch wait {job}"), "wait again")
             .next(format!("mete why job {job}"), "see why it has not finished"))
     })

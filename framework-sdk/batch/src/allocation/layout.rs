@@ -21,8 +21,8 @@ const MAX_NAME_BYTES: usize = 12 << 10;
 /// The resources that a layout is planned on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Basis {
-    /// What is free, for a start at once: a range of nodes is used in full, and unequal groups keep
-    /// their order.
+    /// Free resources, for an immediate start: a range of nodes is used in full, and unequal groups
+    /// keep their order.
     Immediate,
     Free,
     /// The totals of the nodes that take tasks.
@@ -87,8 +87,8 @@ impl Divided {
         low
     }
 
-    /// Gives every node its minimum, and then the rest, evenly or to the first that have room.
-    fn deal(self, capacities: impl Iterator<Item = u32> + Clone, evenly: bool) -> Vec<u32> {
+    /// Gives every node its minimum, and then the rest, evenly or to the first with spare capacity.
+    fn distribute(self, capacities: impl Iterator<Item = u32> + Clone, evenly: bool) -> Vec<u32> {
         let up_to = |level: u32| {
             capacities
                 .clone()
@@ -109,7 +109,7 @@ impl Divided {
     }
 }
 
-/// A node that the request may use, with the tasks and GPUs that it has room for.
+/// A node that the request may use, with the number of tasks and GPUs that fit on it.
 struct Candidate<'a> {
     node: &'a Node,
     total: Size,
@@ -118,8 +118,8 @@ struct Candidate<'a> {
     gpus: u32,
 }
 
-/// What is left of `resources` after the request's other needs.
-fn room(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
+/// The part of `resources` that remains after the request's other needs.
+fn usable_size(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
     let mut left = request.constraints.suitable(resources, &node.devices);
     if request.extra != Shape::default() {
         // Only the masters know the topology.
@@ -141,7 +141,7 @@ fn room(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
     })
 }
 
-/// The nodes that could hold a part of the request, the best first. Those without room come last.
+/// The nodes that could hold a part of the request, the best first. Full nodes come last.
 fn candidates<'a>(
     request: &Request,
     nodes: &'a [Node],
@@ -153,10 +153,10 @@ fn candidates<'a>(
         .iter()
         .filter(|node| request.constraints.admit(&node.labels));
     let candidates = admitted.filter_map(|node| {
-        let total = room(request, node, &node.total).filter(|it| it.holds(min))?;
+        let total = usable_size(request, node, &node.total).filter(|it| it.holds(min))?;
         let available = match basis {
             Basis::Immediate | Basis::Free => {
-                room(request, node, &node.free).filter(|_| node.is_ready)
+                usable_size(request, node, &node.free).filter(|_| node.is_ready)
             }
             Basis::Ready => node.is_ready.then_some(total),
             Basis::All => Some(total),
@@ -164,7 +164,7 @@ fn candidates<'a>(
         let fits = |need| {
             available.is_some_and(|it| it.holds(need) && it.holds(request.take(need, total)))
         };
-        let has_room = u32::from(fits(min));
+        let fits_min = u32::from(fits(min));
         Some(Candidate {
             node,
             total,
@@ -173,8 +173,8 @@ fn candidates<'a>(
                 .required_nodes
                 .binary_search(&node.name)
                 .is_ok(),
-            tasks: has_room * tasks.capacity(|it| fits(request.need(it, gpus.min_each))),
-            gpus: has_room * gpus.capacity(|it| fits(request.need(tasks.min_each, it))),
+            tasks: fits_min * tasks.capacity(|it| fits(request.need(it, gpus.min_each))),
+            gpus: fits_min * gpus.capacity(|it| fits(request.need(tasks.min_each, it))),
         })
     });
     let mut candidates: Vec<_> = candidates.collect();
@@ -245,11 +245,11 @@ impl Layout {
             .iter()
             .all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);
         let (chosen, spare) = candidates.split_at(count);
-        let tasks = tasks.deal(
+        let tasks = tasks.distribute(
             chosen.iter().map(|it| it.tasks),
             given.exclusive || given.overcommit,
         );
-        let gpus = gpus.deal(chosen.iter().map(|it| it.gpus), given.min_nodes > 0);
+        let gpus = gpus.distribute(chosen.iter().map(|it| it.gpus), given.min_nodes > 0);
         let mut groups: Vec<Group> = Vec::new();
         for ((candidate, tasks), gpus) in chosen.iter().zip(tasks).zip(gpus) {
             let size = request.take(request.need(tasks, gpus), candidate.total);

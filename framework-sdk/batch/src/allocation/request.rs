@@ -51,7 +51,7 @@ pub(super) fn tasks(given: &SlurmRequest) -> Option<u32> {
     count_tasks(given, given.tasks, given.gpus)
 }
 
-/// As in Slurm, each node gets room for this many tasks, even if that exceeds the total.
+/// As in Slurm, each node is sized for this many tasks, even if that exceeds the total.
 pub(super) fn tasks_per_node(given: &SlurmRequest) -> Option<u32> {
     let count = count_tasks(given, given.tasks_per_node, given.gpus_per_node)?;
     Some(count.min(tasks(given).unwrap_or(count)))

@@ -20,7 +20,7 @@ fn spec(given: SlurmRequest) -> JobSpec {
 
 proptest::proptest! {
     #[test]
-    fn a_layout_exists_whenever_the_tasks_fit_and_uses_each_node_once(
+    fn layout_exists_when_tasks_fit(
         cpus in proptest::collection::vec(1_u32..9, 1..8),
         (tasks, cpus_per_task, min_nodes) in (5_u32..20, 1_u32..4, 0_u32..5),
         exclusive: bool,
@@ -33,17 +33,17 @@ proptest::proptest! {
         let spec = spec(SlurmRequest { tasks, cpus_per_task, min_nodes, exclusive, ..SlurmRequest::default() });
         let request = Request::of(&spec).expect("valid").expect("a request");
         let layout = Layout::plan(&request, &nodes.collect::<Vec<_>>(), Basis::All);
-        let mut rooms: Vec<u32> = cpus.iter().map(|it| it / cpus_per_task).filter(|it| *it > 0).collect();
-        rooms.sort_unstable();
-        let count = if min_nodes == 0 { rooms.len() } else { min_nodes as usize };
-        let fits = count <= rooms.len() && rooms.iter().rev().take(count).sum::<u32>() >= tasks;
+        let mut capacities: Vec<u32> = cpus.iter().map(|it| it / cpus_per_task).filter(|it| *it > 0).collect();
+        capacities.sort_unstable();
+        let count = if min_nodes == 0 { capacities.len() } else { min_nodes as usize };
+        let fits = count <= capacities.len() && capacities.iter().rev().take(count).sum::<u32>() >= tasks;
         assert_eq!(layout.is_some(), fits);
         let (mut placed, mut seen) = (0, std::collections::BTreeSet::new());
         for group in layout.iter().flat_map(|it| &it.groups) {
             let taken = whole_units(group.shape.cpu.0);
-            for here in group.tasks.iter().flatten() {
-                assert!((1..=taken / cpus_per_task).contains(here));
-                placed += here;
+            for node_tasks in group.tasks.iter().flatten() {
+                assert!((1..=taken / cpus_per_task).contains(node_tasks));
+                placed += node_tasks;
             }
             for name in &group.nodes {
                 let has = cpus[name.parse::<usize>().expect("a number")];
@@ -55,7 +55,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
+fn attempt_ends_with_last_run() {
     let done = (TaskPhase::Finished, None);
     let failed = (TaskPhase::Failed, Some(Code::ExitCode));
     let killed = (TaskPhase::Killed, Some(Code::KilledByFramework));
@@ -71,11 +71,11 @@ fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
         queue
             .submit(spec(SlurmRequest::default()), String::new(), Timestamp(0))
             .expect("a job");
-        let place = Attempt {
+        let attempt = Attempt {
             nodes: vec![AllocatedNode::default(); 2],
             ..Attempt::default()
         };
-        let first = queue.start_next("sim-1", place).expect("a start").run;
+        let first = queue.start_next("sim-1", attempt).expect("a start").run;
         for (at, (rank, (phase, reason))) in (1..).zip(ends) {
             assert_eq!(queue.find("1").expect("the job").state(), JobState::Running);
             let run = run_at(&first, rank).expect("a run");
@@ -106,7 +106,7 @@ fn an_attempt_ends_with_its_last_run_and_takes_the_state_of_the_cause() {
 }
 
 #[test]
-fn a_release_that_ignores_the_request_finds_no_shape_to_launch() {
+fn stored_request_hides_shape() {
     let spec = JobSpec {
         shape: Some(Shape::default()),
         ..spec(SlurmRequest::default())

@@ -16,7 +16,7 @@ use mete_sdk::{Claim, Offers, RunId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::{EventLoop, RETRY_INTERVAL, place_of};
+use super::{EventLoop, RETRY_INTERVAL, attempt_in};
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::node_of;
@@ -56,7 +56,7 @@ pub(super) struct Allocations {
     declared: BTreeMap<String, BTreeSet<String>>,
     pub(super) listing: JoinSet<Option<Nodes>>,
     /// Ends the wait before the next list.
-    hurry: Arc<Notify>,
+    wake: Arc<Notify>,
 }
 
 fn claim_id(run: &RunId, group: usize) -> String {
@@ -109,7 +109,7 @@ impl Waiting {
 
 impl EventLoop {
     /// Takes over the claims of an earlier process.
-    pub(super) fn recall_claims(&mut self) {
+    pub(super) fn adopt_claims(&mut self) {
         let ids = self
             .session
             .claims()
@@ -145,7 +145,7 @@ impl EventLoop {
         let Allocations {
             waiting,
             declared,
-            hurry,
+            wake,
             ..
         } = &mut self.allocations;
         self.shared.read(|queue| {
@@ -161,7 +161,7 @@ impl EventLoop {
                             layout: None,
                         },
                     );
-                    hurry.notify_one();
+                    wake.notify_one();
                 }
                 None => drop(waiting.remove(name)),
             }
@@ -179,14 +179,14 @@ impl EventLoop {
                     );
                 }
             }
-            // After a restart, a claim keeps its place in the queue until it is planned again.
-            let is_kept = |run: RunId| {
+            // After a restart, a claim keeps its queue position until it is planned again.
+            let is_needed = |run: RunId| {
                 queue.live_attempt(&run).is_some()
                     || next.is_some_and(|it| it.run == run && it.planned.is_none())
             };
             let ids = declared.get(name).into_iter().flatten();
             let stale =
-                ids.filter(|id| !claims.contains_key(*id) && !run_of(id).is_some_and(is_kept));
+                ids.filter(|id| !claims.contains_key(*id) && !run_of(id).is_some_and(is_needed));
             let stale = stale.cloned().collect();
             (claims, stale)
         })
@@ -197,12 +197,9 @@ impl EventLoop {
         if self.allocations.waiting.is_empty() || !self.allocations.listing.is_empty() {
             return;
         }
-        let (shared, hurry) = (
-            Arc::clone(&self.shared),
-            Arc::clone(&self.allocations.hurry),
-        );
+        let (shared, wake) = (Arc::clone(&self.shared), Arc::clone(&self.allocations.wake));
         self.allocations.listing.spawn(async move {
-            let _elapsed = tokio::time::timeout(PLAN_INTERVAL, hurry.notified()).await;
+            let _elapsed = tokio::time::timeout(PLAN_INTERVAL, wake.notified()).await;
             let nodes = shared.inventory.refresh().await;
             if let Err(refused) = &nodes {
                 tracing::warn!(
@@ -217,15 +214,15 @@ impl EventLoop {
 
     pub(super) fn plan_layouts(&mut self, nodes: &[Node]) {
         let now = (self.now)();
-        let mut turns: Vec<_> = self.allocations.waiting.iter_mut().collect();
-        turns.sort_by_key(|(_, it)| (it.planned, it.since));
-        if turns
+        let mut by_age: Vec<_> = self.allocations.waiting.iter_mut().collect();
+        by_age.sort_by_key(|(_, it)| (it.planned, it.since));
+        if by_age
             .get(MAX_PLANS)
             .is_some_and(|(_, it)| it.planned.is_none())
         {
-            self.allocations.hurry.notify_one();
+            self.allocations.wake.notify_one();
         }
-        for (name, next) in turns.into_iter().take(MAX_PLANS) {
+        for (name, next) in by_age.into_iter().take(MAX_PLANS) {
             let request = self
                 .shared
                 .read(|queue| Request::of(&queue.find(name).ok()?.spec).ok()?);
@@ -257,7 +254,7 @@ impl EventLoop {
         plan: &LaunchTemplate,
     ) -> Option<()> {
         let next = self.allocations.waiting.get(name)?;
-        let mut places = Vec::new();
+        let mut placements = Vec::new();
         self.shared.read(|queue| {
             let job = queue
                 .find(name)
@@ -278,7 +275,7 @@ impl EventLoop {
                     return None;
                 }
                 let shape = write_shape(&group.shape);
-                places.extend(slots.into_iter().zip(&group.tasks).map(|(slot, tasks)| {
+                placements.extend(slots.into_iter().zip(&group.tasks).map(|(slot, tasks)| {
                     let node = AllocatedNode {
                         node: slot.node.clone(),
                         agent_id: slot.agent.to_string(),
@@ -290,16 +287,18 @@ impl EventLoop {
             }
             Some(())
         })?;
-        places.sort_by(|a, b| sort_key(&a.0.node).cmp(&sort_key(&b.0.node)));
-        let (mut slots, nodes): (Vec<_>, Vec<_>) = places.into_iter().unzip();
+        placements.sort_by(|a, b| sort_key(&a.0.node).cmp(&sort_key(&b.0.node)));
+        let (mut slots, nodes): (Vec<_>, Vec<_>) = placements.into_iter().unzip();
         let window = slots.iter().filter_map(|it| it.longest).min();
         let first = slots.first_mut()?;
         first.longest = window;
-        let place = Attempt {
+        let attempt = Attempt {
             nodes: nodes.clone(),
-            ..place_of(first)
+            ..attempt_in(first)
         };
-        let start = self.shared.change(|queue| queue.start_next(name, place))?;
+        let start = self
+            .shared
+            .change(|queue| queue.start_next(name, attempt))?;
         let launches = plan.launch_allocation(&start, first, &nodes, (self.now)());
         for (slot, mut launch) in slots.into_iter().zip(launches) {
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);

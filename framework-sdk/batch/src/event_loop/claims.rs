@@ -23,19 +23,19 @@ const RECREATE_AFTER: u32 = 90_000;
 const MAX_CLAIMED: u32 = 100_000;
 
 impl EventLoop {
-    pub(super) fn ask_again_in(&mut self, time: Duration) {
+    pub(super) fn retry_demand_in(&mut self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let at = Timestamp((self.now)().0.saturating_add(millis));
-        self.demand_again = Some(self.demand_again.map_or(at, |earlier| earlier.min(at)));
+        self.demand_retry_at = Some(self.demand_retry_at.map_or(at, |earlier| earlier.min(at)));
     }
 
     /// Updates the claims of the jobs whose demand has changed.
     pub(super) async fn update_claims(&mut self) -> Result<()> {
-        if self.demand_again.is_some_and(|at| at <= (self.now)()) {
-            self.demand_again = None;
+        if self.demand_retry_at.is_some_and(|at| at <= (self.now)()) {
+            self.demand_retry_at = None;
         }
-        let restated = self.shared.change(Queue::take_changed_specs);
-        restated
+        let changed_specs = self.shared.change(Queue::take_changed_specs);
+        changed_specs
             .iter()
             .for_each(|name| drop(self.plans.remove(name)));
         let wanted = self.shared.change(Queue::take_demand);
@@ -47,7 +47,7 @@ impl EventLoop {
                 .read(|queue| queue.find(&name).map(|job| job.number));
             if number.is_ok_and(|number| self.unstored.contains(&number)) {
                 self.shared.change(|queue| queue.touch_demand(&name));
-                self.ask_again_in(RETRY_INTERVAL);
+                self.retry_demand_in(RETRY_INTERVAL);
                 continue;
             }
             let is_planned = self
@@ -58,13 +58,13 @@ impl EventLoop {
                 upsert.extend(claims);
                 remove.extend(stale);
             }
-            let flying = self.in_flight.get(&name).copied().unwrap_or(0);
+            let in_flight_count = self.in_flight.get(&name).copied().unwrap_or(0);
             let known = self.session.claim(&name);
             let launched = known.as_ref().map_or(0, |info| info.launched);
             let over = self
                 .shared
                 .read(|queue| queue.find(&name).map_or(true, Job::is_over));
-            if over || (launched > RECREATE_AFTER && flying == 0) {
+            if over || (launched > RECREATE_AFTER && in_flight_count == 0) {
                 self.plans.remove(&name);
                 if known.is_some() {
                     remove.push(name.clone());
@@ -83,7 +83,7 @@ impl EventLoop {
                 launched
             };
             let count = base
-                .saturating_add(flying)
+                .saturating_add(in_flight_count)
                 .saturating_add(wanted)
                 .min(MAX_CLAIMED);
             if count == 0 {
@@ -94,9 +94,9 @@ impl EventLoop {
                 continue;
             }
             let reserves = |queue: &Queue| queue.find(&name).is_ok_and(demand::reserves);
-            let told = known.map(|it| (it.claim.count, it.claim.terms.reserve_after.is_some()));
-            let same = told == Some((count, self.shared.read(reserves)));
-            if same && base == launched && !restated.contains(&name) {
+            let declared = known.map(|it| (it.claim.count, it.claim.terms.reserve_after.is_some()));
+            let same = declared == Some((count, self.shared.read(reserves)));
+            if same && base == launched && !changed_specs.contains(&name) {
                 continue;
             }
             let claim = self.shared.read(|queue| {
@@ -120,10 +120,10 @@ impl EventLoop {
                 .session
                 .withdraw(remove.iter().map(String::as_str))
                 .await;
-            if self.passed(withdrawn)? {
+            if self.was_accepted(withdrawn)? {
                 self.forget_claims(&remove);
             } else {
-                self.not_taken(&remove);
+                self.schedule_retry(&remove);
             }
         }
         if upsert.is_empty() {
@@ -133,38 +133,38 @@ impl EventLoop {
             .iter()
             .map(|(name, claim)| (name.as_str(), claim.clone()));
         let all = self.session.want_all(claims).await;
-        if self.passed(all)? {
+        if self.was_accepted(all)? {
             return Ok(());
         }
         // Retry one by one, so that one invalid claim, such as one for a role that is not served
         // any more, does not block the others.
         for (name, claim) in upsert {
-            let mut asked = self.session.want(&name, claim.clone()).await;
+            let mut result = self.session.want(&name, claim.clone()).await;
             // The role's max_band may have been lowered since the job was submitted.
             for band in [Band::Production, Band::Batch] {
-                if asked.as_ref().is_err_and(Error::is_band_refused) {
-                    asked = self.session.want(&name, claim.clone().band(band)).await;
+                if result.as_ref().is_err_and(Error::is_band_refused) {
+                    result = self.session.want(&name, claim.clone().band(band)).await;
                 }
             }
-            if !self.passed(asked)? {
-                self.not_taken(&[name]);
+            if !self.was_accepted(result)? {
+                self.schedule_retry(&[name]);
             }
         }
         Ok(())
     }
 
     /// Schedules a retry of these jobs' claims.
-    fn not_taken(&mut self, names: &[String]) {
+    fn schedule_retry(&mut self, names: &[String]) {
         self.shared.change(|queue| {
             for name in names {
                 queue.touch_demand(job_of(name));
             }
         });
-        self.ask_again_in(REJECTED_CLAIM_RETRY);
+        self.retry_demand_in(REJECTED_CLAIM_RETRY);
     }
 
     /// Whether the broker accepted a change of demand. Only the end of the session is an error.
-    fn passed(&self, result: Result<()>) -> Result<bool> {
+    fn was_accepted(&self, result: Result<()>) -> Result<bool> {
         match result {
             Ok(()) => Ok(true),
             Err(error) if error.is_final() => Err(error),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mete_sdk::{Offers, RunId};
 
-use super::{EventLoop, place_of};
+use super::{EventLoop, attempt_in};
 use crate::element::{Element, State};
 use crate::job::run_id;
 use crate::launch::LaunchTemplate;
@@ -53,8 +53,8 @@ impl RankMap {
         });
         let ports: Vec<u16> = ports.collect();
         let ranks = running.map(|(rank, element)| {
-            let place = element.present.as_deref().cloned().unwrap_or_default();
-            (rank, place.node, place.node_address)
+            let attempt = element.current.as_deref().cloned().unwrap_or_default();
+            (rank, attempt.node, attempt.node_address)
         });
         let ranks: Vec<(usize, String, String)> = ranks.collect();
         // Prefer the host of the node's address, because a node name need not resolve.
@@ -68,9 +68,9 @@ impl RankMap {
         );
         let mut on_node: HashMap<&str, u32> = HashMap::new();
         let local = ranks.iter().map(|(rank, node, _)| {
-            let here = on_node.entry(node).or_default();
-            let before = *here;
-            *here = here.saturating_add(1);
+            let count = on_node.entry(node).or_default();
+            let before = *count;
+            *count = count.saturating_add(1);
             (*rank, before)
         });
         let local = local.collect();
@@ -119,8 +119,8 @@ impl EventLoop {
         plan: &Arc<LaunchTemplate>,
     ) {
         let slots = offers.take_gang(name);
-        let places = slots.iter().map(place_of).collect();
-        let starts = self.shared.change(|queue| queue.start_gang(name, places));
+        let attempts = slots.iter().map(attempt_in).collect();
+        let starts = self.shared.change(|queue| queue.start_gang(name, attempts));
         let starting: HashMap<_, _> = starts.iter().map(|start| &start.run).zip(&slots).collect();
         let granted = |run: &RunId| match starting.get(run) {
             Some(slot) => slot.resources.ports().first(),

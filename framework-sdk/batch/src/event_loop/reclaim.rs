@@ -15,7 +15,7 @@ pub(super) struct CounterProposal {
     /// The broker has not answered yet.
     is_open: bool,
     /// The victims that the broker suggested.
-    spared: BTreeSet<RunId>,
+    suggested: BTreeSet<RunId>,
     /// The broker's description of the ticket.
     because: String,
 }
@@ -33,11 +33,9 @@ impl EventLoop {
         let deadline = Timestamp(now.0.saturating_add(left));
         // Choose only once per ticket, because an order to exit cannot be revoked.
         self.chosen.retain(|_, it| it.until >= now);
-        if self
-            .chosen
-            .get(&notice.ticket)
-            .is_some_and(|it| it.is_open && notice.runs.iter().all(|run| it.spared.contains(run)))
-        {
+        if self.chosen.get(&notice.ticket).is_some_and(|it| {
+            it.is_open && notice.runs.iter().all(|run| it.suggested.contains(run))
+        }) {
             // The broker repeated the notice before it received the counter-proposal.
             return;
         }
@@ -56,17 +54,17 @@ impl EventLoop {
                 CounterProposal {
                     until: deadline,
                     is_open,
-                    spared: notice.runs.iter().cloned().collect(),
+                    suggested: notice.runs.iter().cloned().collect(),
                     because: notice.because.clone(),
                 },
             );
         } else {
-            self.leave(&notice.runs, deadline, &notice.because);
+            self.prepare_eviction(&notice.runs, deadline, &notice.because);
         }
-        let (session, leaving) = (self.session.clone(), self.leaving.0.clone());
+        let (session, confirmed_victims) = (self.session.clone(), self.confirmed_victims.0.clone());
         // Answer in the background. If the answer is late, the suggested victims stand.
         tokio::spawn(async move {
-            let runs = match say(&session, &notice, answer).await {
+            let runs = match send_answer(&session, &notice, answer).await {
                 Ok(runs) => runs,
                 Err(error) if error.is_final() || error.code() == Some(Code::NotFound) => return,
                 Err(error) => {
@@ -75,7 +73,9 @@ impl EventLoop {
                 }
             };
             if is_open {
-                let _loop_gone = leaving.send((notice.ticket, runs, deadline)).await;
+                let _loop_gone = confirmed_victims
+                    .send((notice.ticket, runs, deadline))
+                    .await;
             }
         });
     }
@@ -86,18 +86,18 @@ impl EventLoop {
             .entry(ticket)
             .and_modify(|it| it.is_open = false);
         let because = self.chosen.get(&ticket).map_or("", |it| &it.because);
-        self.leave(&runs, deadline, because);
+        self.prepare_eviction(&runs, deadline, because);
     }
 
     /// Schedules warnings for the final victims and drains the executors among them.
-    fn leave(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
+    fn prepare_eviction(&self, runs: &[RunId], deadline: Timestamp, because: &str) {
         self.shared
             .change(|queue| queue.evicted_at(runs, deadline, because));
     }
 }
 
 /// Sends the answer and returns the resulting victims.
-async fn say(
+async fn send_answer(
     session: &Session,
     notice: &Reclaim,
     answer: ReclaimAnswer,

@@ -78,7 +78,7 @@ mod tests {
     use crate::job::run_id;
 
     #[test]
-    fn only_a_job_that_keeps_being_rejected_alone_fails() {
+    fn only_isolated_rejection_fails_job() {
         let both = ["a-1/0", "b-2"].map(|task| LaunchVerdict {
             run: run_id(task, 1).expect("a run"),
             outcome: Err(Reason::new(Code::Denied, "no")),

@@ -19,12 +19,12 @@ const SHORT_TASK: Duration = Duration::from_millis(100);
 
 struct ExecutorStream {
     stream: u64,
-    words: mpsc::Sender<wire::AttachResponse>,
-    /// The number of the last result received; `told` is the last one acknowledged.
-    heard: u64,
-    told: u64,
+    sender: mpsc::Sender<wire::AttachResponse>,
+    /// The number of the last result received; `acknowledged` is the last one acknowledged.
+    received: u64,
+    acknowledged: u64,
     /// When its current task was sent.
-    fed: Option<Instant>,
+    task_sent_at: Option<Instant>,
 }
 
 /// The open streams, by executor.
@@ -34,11 +34,15 @@ pub(super) struct ExecutorStreams(HashMap<RunId, ExecutorStream>);
 impl ExecutorStreams {
     /// Whether results wait to be stored and even more are expected soon.
     pub(super) fn expect_more(&self) -> bool {
-        let waiting = self.0.values().filter(|it| it.told < it.heard).count();
+        let waiting = self
+            .0
+            .values()
+            .filter(|it| it.acknowledged < it.received)
+            .count();
         let now = Instant::now();
-        let fed = self.0.values().filter_map(|it| it.fed);
+        let task_sent_at = self.0.values().filter_map(|it| it.task_sent_at);
         waiting > 0
-            && fed
+            && task_sent_at
                 .filter(|at| now.duration_since(*at) < SHORT_TASK)
                 .count()
                 > waiting
@@ -52,7 +56,7 @@ fn assigned(run: &RunId) -> Option<wire::Assigned> {
     })
 }
 
-fn word(order: &Order) -> What {
+fn wire_order(order: &Order) -> What {
     match order {
         Order::Run(run, input, timeout_ms) => What::Run(wire::RunTask {
             work: assigned(run),
@@ -72,13 +76,13 @@ fn word(order: &Order) -> What {
 
 impl EventLoop {
     /// Applies an executor's event to the queue.
-    pub(super) fn on_executor_event(&mut self, run: RunId, stream: u64, said: ExecutorEvent) {
+    pub(super) fn on_executor_event(&mut self, run: RunId, stream: u64, event: ExecutorEvent) {
         let now = (self.now)();
-        match said {
+        match event {
             ExecutorEvent::Attached { ready, line, reply } => {
                 let work = ready.work.as_ref();
                 let work = work.and_then(|work| run_id(&work.task, work.attempt));
-                let heard = ready.results.iter().map(|result| result.number).max();
+                let received = ready.results.iter().map(|result| result.number).max();
                 let answer = self.shared.change(|queue| {
                     for result in &ready.results {
                         queue.result(&run, result, now);
@@ -87,15 +91,15 @@ impl EventLoop {
                     if attached.is_ok() && ready.sets_timeout {
                         queue.executor_sets_timeout(&run);
                     }
-                    attached.map(|()| queue.loads(&run, ready.loading, now))
+                    attached.map(|()| queue.set_loading(&run, ready.loading, now))
                 });
                 if answer.is_ok() {
                     let line = ExecutorStream {
                         stream,
-                        words: line,
-                        heard: heard.unwrap_or(0),
-                        told: 0,
-                        fed: None,
+                        sender: line,
+                        received: received.unwrap_or(0),
+                        acknowledged: 0,
+                        task_sent_at: None,
                     };
                     self.streams.0.insert(run, line);
                 }
@@ -104,19 +108,20 @@ impl EventLoop {
             ExecutorEvent::Result(result) => {
                 let line = self.streams.0.get_mut(&run);
                 if let Some(line) = line.filter(|line| line.stream == stream) {
-                    line.heard = line.heard.max(result.number);
-                    line.fed = None;
+                    line.received = line.received.max(result.number);
+                    line.task_sent_at = None;
                     self.shared.change(|queue| queue.result(&run, &result, now));
                 }
             }
-            ExecutorEvent::Loading(loads) => {
+            ExecutorEvent::Loading(loading) => {
                 if self
                     .streams
                     .0
                     .get(&run)
                     .is_some_and(|it| it.stream == stream)
                 {
-                    self.shared.change(|queue| queue.loads(&run, loads, now));
+                    self.shared
+                        .change(|queue| queue.set_loading(&run, loading, now));
                 }
             }
             ExecutorEvent::Detached => {
@@ -126,13 +131,13 @@ impl EventLoop {
                     .get(&run)
                     .is_some_and(|line| line.stream == stream)
                 {
-                    self.cut(&run);
+                    self.disconnect(&run);
                 }
             }
         }
     }
 
-    fn cut(&mut self, run: &RunId) {
+    fn disconnect(&mut self, run: &RunId) {
         self.streams.0.remove(run);
         let now = (self.now)();
         self.shared.change(|queue| queue.detach(run, now));
@@ -149,33 +154,33 @@ impl EventLoop {
         let orders = self
             .shared
             .change(|queue| queue.dispatch(|number| unstored.contains(&number), now));
-        let mut deaf = Vec::new();
+        let mut stalled = Vec::new();
         for (run, order) in orders {
             if let Some(line) = self.streams.0.get_mut(&run)
-                && !line.say(Some(word(&order)))
+                && !line.send(Some(wire_order(&order)))
             {
-                deaf.push(run);
+                stalled.push(run);
             }
         }
         for (run, line) in &mut self.streams.0 {
-            if line.told < line.heard && !line.say(None) {
-                deaf.push(run.clone());
+            if line.acknowledged < line.received && !line.send(None) {
+                stalled.push(run.clone());
             }
         }
-        deaf.iter().for_each(|run| self.cut(run));
+        stalled.iter().for_each(|run| self.disconnect(run));
     }
 }
 
 impl ExecutorStream {
-    fn say(&mut self, what: Option<What>) -> bool {
-        self.told = self.heard;
+    fn send(&mut self, what: Option<What>) -> bool {
+        self.acknowledged = self.received;
         if matches!(what, Some(What::Run(_))) {
-            self.fed = Some(Instant::now());
+            self.task_sent_at = Some(Instant::now());
         }
-        let word = wire::AttachResponse {
-            taken: self.told,
+        let response = wire::AttachResponse {
+            taken: self.acknowledged,
             what,
         };
-        self.words.try_send(word).is_ok()
+        self.sender.try_send(response).is_ok()
     }
 }

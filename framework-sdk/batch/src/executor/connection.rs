@@ -73,7 +73,7 @@ impl Outbox {
 pub(super) struct Connection {
     changed: Arc<watch::Sender<()>>,
     outbox: Arc<Mutex<Outbox>>,
-    _talking: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
 impl Connection {
@@ -83,28 +83,28 @@ impl Connection {
         own: Assigned,
         has_program: bool,
     ) -> (Self, mpsc::Receiver<Order>) {
-        let (orders, told) = mpsc::channel(16);
+        let (orders, receiver) = mpsc::channel(16);
         let changed = Arc::new(watch::Sender::new(()));
         let outbox = Arc::new(Mutex::new(Outbox {
             loading: has_program,
             ..Outbox::default()
         }));
-        let talk = StreamTask {
+        let stream_task = StreamTask {
             connect,
             own,
             changed: Arc::clone(&changed),
             outbox: Arc::clone(&outbox),
             orders,
-            heard: Instant::now(),
+            last_contact: Instant::now(),
         };
-        let mut talking = JoinSet::new();
-        talking.spawn(talk.run());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(stream_task.run());
         let connection = Self {
             changed,
             outbox,
-            _talking: talking,
+            _tasks: tasks,
         };
-        (connection, told)
+        (connection, receiver)
     }
 
     /// Reports whether the program is still loading.
@@ -149,7 +149,7 @@ struct StreamTask {
     outbox: Arc<Mutex<Outbox>>,
     orders: mpsc::Sender<Order>,
     /// The last contact with the framework.
-    heard: Instant,
+    last_contact: Instant,
 }
 
 impl StreamTask {
@@ -157,11 +157,11 @@ impl StreamTask {
         loop {
             let ended = self.stream().await;
             if ended.is_ok() {
-                self.heard = Instant::now();
+                self.last_contact = Instant::now();
             }
             let is_idle = change(&self.outbox, |outbox| outbox.work.is_none());
-            let is_alone = is_idle && self.heard.elapsed() > ORPHAN_TIMEOUT;
-            if is_alone || ended.as_ref().is_err_and(is_over) {
+            let is_orphaned = is_idle && self.last_contact.elapsed() > ORPHAN_TIMEOUT;
+            if is_orphaned || ended.as_ref().is_err_and(is_over) {
                 // The receiver may be gone already.
                 drop(self.orders.send(Order::Leave).await);
                 return;
@@ -174,8 +174,8 @@ impl StreamTask {
     async fn stream(&mut self) -> Result<(), Status> {
         let channel = (self.connect)().await;
         let channel = channel.ok_or_else(|| Status::unavailable("batch framework unreachable"))?;
-        let (up, words) = mpsc::channel(64);
-        let say = |what| AttachRequest { what: Some(what) };
+        let (up, requests) = mpsc::channel(64);
+        let request = |what| AttachRequest { what: Some(what) };
         let mut changes = self.changed.subscribe();
         let ready = change(&self.outbox, |outbox| Ready {
             task: self.own.task.clone(),
@@ -188,33 +188,33 @@ impl StreamTask {
         let mut sent = ready.results.last().map_or(0, |result| result.number);
         let mut loading = ready.loading;
         // The channel is new, so it cannot be full.
-        let _ = up.try_send(say(Up::Ready(ready)));
+        let _ = up.try_send(request(Up::Ready(ready)));
         let mut client = ExecutorServiceClient::new(channel);
-        let attached = client.attach(ReceiverStream::new(words)).await;
+        let attached = client.attach(ReceiverStream::new(requests)).await;
         let mut down = attached?.into_inner();
-        self.heard = Instant::now();
+        self.last_contact = Instant::now();
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
-                word = down.message() => match word {
-                    Ok(Some(word)) => self.receive(word).await,
+                message = down.message() => match message {
+                    Ok(Some(message)) => self.receive(message).await,
                     Ok(None) => return Ok(()),
                     Err(status) => {
-                        self.heard = Instant::now();
+                        self.last_contact = Instant::now();
                         return Err(status);
                     }
                 },
                 // The sender lives as long as this does.
                 _ = changes.changed() => {
                     let new = change(&self.outbox, |outbox| outbox.unsent(&mut sent, &mut loading));
-                    for word in new {
-                        if up.send(say(word)).await.is_err() {
+                    for message in new {
+                        if up.send(request(message)).await.is_err() {
                             return Ok(());
                         }
                     }
                 }
                 _ = beat.tick() => {
-                    if up.send(say(Up::Heartbeat(Heartbeat { loading }))).await.is_err() {
+                    if up.send(request(Up::Heartbeat(Heartbeat { loading }))).await.is_err() {
                         return Ok(());
                     }
                 }
@@ -222,9 +222,9 @@ impl StreamTask {
         }
     }
 
-    async fn receive(&mut self, word: AttachResponse) {
-        self.heard = Instant::now();
-        let order = match word.what {
+    async fn receive(&mut self, message: AttachResponse) {
+        self.last_contact = Instant::now();
+        let order = match message.what {
             Some(Down::Run(task)) => Some(Order::Run(task)),
             Some(Down::Abandon(abandon)) => abandon.work.map(Order::Abandon),
             Some(Down::SetTimeout(set)) => Some(Order::SetTimeout(set)),
@@ -232,7 +232,9 @@ impl StreamTask {
             None => None,
         };
         change(&self.outbox, |outbox| {
-            outbox.results.retain(|result| result.number > word.taken);
+            outbox
+                .results
+                .retain(|result| result.number > message.taken);
             if let Some(Order::Run(task)) = &order {
                 outbox.work.clone_from(&task.work);
             }

@@ -61,7 +61,7 @@ fn descendants() -> io::Result<Vec<Pid>> {
     Ok(found.split_off(1))
 }
 
-/// Reaps what has ended, and returns whether no child is left.
+/// Reaps exited children, and returns whether none is left.
 fn reap() -> io::Result<bool> {
     loop {
         match wait(WaitOptions::NOHANG) {

@@ -86,10 +86,10 @@ impl Program {
             input: Some(input),
             output: BufReader::new(output),
         };
-        let said = tokio::time::timeout(READY_TIMEOUT, program.listen()).await;
-        let said =
-            said.map_err(|_late| format!("the program printed nothing within {READY_TIMEOUT:?}"))??;
-        if said.ready {
+        let reply = tokio::time::timeout(READY_TIMEOUT, program.read_reply()).await;
+        let reply = reply
+            .map_err(|_late| format!("the program printed nothing within {READY_TIMEOUT:?}"))??;
+        if reply.ready {
             return Ok(program);
         }
         Err("the program's first line is not {\"ready\":true}".to_owned())
@@ -102,7 +102,7 @@ impl Program {
     }
 
     /// Sends a task and waits for the answer.
-    pub(super) async fn ask(&mut self, task: &RunTask) -> Answer {
+    pub(super) async fn run_task(&mut self, task: &RunTask) -> Answer {
         let work = task.work.clone().unwrap_or_default();
         // Passed on verbatim, so that numbers keep all their digits.
         let input: &RawValue = match serde_json::from_str(&task.input) {
@@ -117,19 +117,20 @@ impl Program {
         }
         let (name, attempt) = (Value::from(work.task.as_str()), work.attempt);
         let line = format!(r#"{{"task":{name},"attempt":{attempt},"input":{input}}}"#);
-        if let Err(error) = self.tell(&format!("{line}\n")).await {
+        if let Err(error) = self.write_line(&format!("{line}\n")).await {
             return Answer::Lost(format!("cannot send the task to the program: {error}"));
         }
-        let said = match self.listen().await {
-            Ok(said) => said,
+        let reply = match self.read_reply().await {
+            Ok(reply) => reply,
             Err(why) => return Answer::Lost(why),
         };
-        if said.task.is_some_and(|task| task != work.task) {
+        if reply.task.is_some_and(|task| task != work.task) {
             return Answer::Lost("the program answered a different task".to_owned());
         }
-        match (said.ok, said.error) {
+        match (reply.ok, reply.error) {
             (Some(true), _) => Answer::Done(
-                said.output
+                reply
+                    .output
                     .as_deref()
                     .map_or("null", RawValue::get)
                     .to_owned(),
@@ -140,16 +141,16 @@ impl Program {
         }
     }
 
-    async fn tell(&mut self, line: &str) -> std::io::Result<()> {
+    async fn write_line(&mut self, line: &str) -> std::io::Result<()> {
         let input = self.input.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?;
         input.write_all(line.as_bytes()).await?;
         input.flush().await
     }
 
-    async fn listen(&mut self) -> Result<Reply, String> {
+    async fn read_reply(&mut self) -> Result<Reply, String> {
         let mut line = Vec::new();
-        let most = u64::try_from(MAX_ANSWER_BYTES + 1).unwrap_or(u64::MAX);
-        let mut output = (&mut self.output).take(most);
+        let limit = u64::try_from(MAX_ANSWER_BYTES + 1).unwrap_or(u64::MAX);
+        let mut output = (&mut self.output).take(limit);
         let read = output.read_until(b'\n', &mut line).await;
         match read {
             Err(error) => Err(format!("cannot read the program's output: {error}")),
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_is_asked_line_by_line() {
+    async fn one_line_per_task() {
         let script = "echo '{\"ready\":true}'; while read -r line; do
             case $line in
               *bad*) echo '{\"ok\":false,\"error\":\"bad\"}';;
@@ -204,26 +205,26 @@ mod tests {
             esac; done";
         let mut program = start(script).await.expect("ready");
         let Answer::Done(output) = program
-            .ask(&task(r#"{"b":12345678901234567890123,"a":1.10}"#))
+            .run_task(&task(r#"{"b":12345678901234567890123,"a":1.10}"#))
             .await
         else {
             panic!("it is done");
         };
         let line = r#"{"task":"t-1/0","attempt":1,"input":{"b":12345678901234567890123,"a":1.10}}"#;
         assert_eq!(output, line);
-        let failed = program.ask(&task("\"bad\"")).await;
+        let failed = program.run_task(&task("\"bad\"")).await;
         assert!(matches!(failed, Answer::Failed(why) if why == "bad"));
-        let lost = program.ask(&task("\"odd\"")).await;
+        let lost = program.run_task(&task("\"odd\"")).await;
         assert!(matches!(lost, Answer::Lost(why) if why.contains("printed 'odd'")));
         program.leave().await;
     }
 
     #[tokio::test]
-    async fn what_a_program_has_started_ends_with_it_also_after_a_crash() {
+    async fn drop_kills_orphaned_children() {
         let script = "echo '{\"ready\":true}'; sleep 1000 & exit 1";
         let mut program = start(script).await.expect("ready");
         program.ended().await;
-        // What was left has the pipe open for as long as it lives.
+        // A surviving child process would keep the pipe open.
         let pipe = rustix::io::dup(program.output.get_ref()).expect("a descriptor");
 
         drop(program);
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_is_not_ready_is_none() {
+    async fn start_requires_ready_line() {
         let why = start("echo hello").await.expect_err("not ready");
         assert!(why.contains("printed 'hello'"), "{why}");
         let why = start("exit 3").await.expect_err("it ended");

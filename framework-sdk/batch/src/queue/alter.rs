@@ -82,11 +82,11 @@ impl Queue {
                 let spec = &self.jobs.named(selector)?.spec;
                 if spec.reuse > 0 && changes.priority.is_some() {
                     // The claim belongs to the job's executors.
-                    let theirs = wire::Changes {
+                    let executor_changes = wire::Changes {
                         priority: changes.priority,
                         ..wire::Changes::default()
                     };
-                    self.change(&spec.in_session.clone(), &theirs, dry_run)?;
+                    self.change(&spec.in_session.clone(), &executor_changes, dry_run)?;
                 }
                 Ok(Vec::new())
             }
@@ -116,15 +116,18 @@ impl Queue {
         unreachable::check_reachable(job, &positions)?;
         let states = positions.into_iter().filter_map(|at| {
             let element = job.elements.get(at)?;
-            let goes = element.state == State::Running || element.state.is_final();
-            goes.then_some((at, element.state, element.attempts))
+            let is_eligible = element.state == State::Running || element.state.is_final();
+            is_eligible.then_some((at, element.state, element.attempts))
         });
         let states: Vec<(usize, State, u8)> = states.collect();
         if states.is_empty() {
             let detail = format!("'{selector}' is already pending or is being cancelled");
             return Err(Refused::new(Code::NotReady, detail));
         }
-        if states.iter().any(|(_, _, tried)| *tried >= MAX_ATTEMPTS) {
+        if states
+            .iter()
+            .any(|(_, _, attempts)| *attempts >= MAX_ATTEMPTS)
+        {
             let detail = format!(
                 "the job has reached the limit of {MAX_ATTEMPTS} attempts; submit it again"
             );
@@ -328,10 +331,10 @@ impl Queue {
         self.warnings.remove(&changed);
         for (number, at) in changed {
             if let Some(job) = self.jobs.get_mut(&number)
-                && let Some(present) = job.elements.get_mut(at).and_then(|it| it.present.as_mut())
+                && let Some(current) = job.elements.get_mut(at).and_then(|it| it.current.as_mut())
             {
-                present.limit_ms = limit_ms;
-                self.warnings.add(&job.spec, (number, at), present);
+                current.limit_ms = limit_ms;
+                self.warnings.add(&job.spec, (number, at), current);
             }
         }
     }

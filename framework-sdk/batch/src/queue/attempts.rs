@@ -8,45 +8,48 @@ use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, unreachable};
 use crate::element::{Attempt, SetupFailures, State};
 use crate::job::Ownership;
-use crate::retry::{AttemptHistory, End, Next, is_unprepared, wait};
+use crate::retry::{AttemptHistory, End, Next, is_setup_failure, wait};
 
 impl Queue {
     /// Takes the next element of a job for a launch. It counts as running from here on.
-    pub(crate) fn start_next(&mut self, name: &str, place: Attempt) -> Option<Start> {
+    pub(crate) fn start_next(&mut self, name: &str, placement: Attempt) -> Option<Start> {
         let number = self.jobs.number_of(name)?;
         let wanted = self.wanted(self.jobs.get(&number)?);
         if wanted == 0 {
             return None;
         }
-        self.start(number, place)
+        self.start(number, placement)
     }
 
-    /// Starts as many ranks as there are places, in rank order, or none if the gang would stay
-    /// below its minimum.
-    pub(crate) fn start_gang(&mut self, name: &str, places: Vec<Attempt>) -> Vec<Start> {
+    /// Starts one rank per placement, in rank order, or none if the gang would stay below its
+    /// minimum.
+    pub(crate) fn start_gang(&mut self, name: &str, placements: Vec<Attempt>) -> Vec<Start> {
         let Ok(job) = self.find(name) else {
             return Vec::new();
         };
         let wanted = usize::try_from(self.wanted(job)).unwrap_or(usize::MAX);
-        let started = places.len().min(wanted);
+        let started = placements.len().min(wanted);
         if started.saturating_add(running(job)) < job.min_size() {
             return Vec::new();
         }
         let number = job.number;
-        let places = places.into_iter().take(started);
-        places
-            .filter_map(|place| self.start(number, place))
+        let placements = placements.into_iter().take(started);
+        placements
+            .filter_map(|placement| self.start(number, placement))
             .collect()
     }
 
     /// Marks the job's first ready element as running.
-    pub(super) fn start(&mut self, number: u64, place: Attempt) -> Option<Start> {
+    pub(super) fn start(&mut self, number: u64, placement: Attempt) -> Option<Start> {
         let at = self.pending.pop_ready(number)?;
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
-        element.present = Some(Box::new(Attempt { attempt, ..place }));
+        element.current = Some(Box::new(Attempt {
+            attempt,
+            ..placement
+        }));
         self.outbox.bump_revision();
         Start::of(job, at, attempt)
     }
@@ -74,11 +77,11 @@ impl Queue {
         let Some(element) = job.elements.get_mut(at) else {
             return;
         };
-        if element.attempt() != run.attempt || element.present.as_ref().is_some_and(|p| p.running) {
+        if element.attempt() != run.attempt || element.current.as_ref().is_some_and(|p| p.running) {
             return;
         }
         if element.state == State::Running {
-            element.present = None;
+            element.current = None;
             job.set(at, State::Pending);
             // Back off briefly, because the cause of the refusal may persist.
             self.pending.delay(number, at, now.after(Span(100)));
@@ -112,18 +115,18 @@ impl Queue {
         if element.state.is_final() || element.attempt() != update.attempt {
             return;
         }
-        let present = element.present.get_or_insert_default();
-        present.attempt = update.attempt;
-        if (update.phase == TaskPhase::Running || update.is_terminal()) && !present.running {
-            present.running = true;
+        let current = element.current.get_or_insert_default();
+        current.attempt = update.attempt;
+        if (update.phase == TaskPhase::Running || update.is_terminal()) && !current.running {
+            current.running = true;
             // If the first status is already terminal, derive the start from the run time.
             let ran = update.usage.filter(|_| update.phase.is_terminal());
             let ran = ran.map_or(0, |usage| usage.wall_ms);
-            present.started = Timestamp(update.at.0.saturating_sub(ran));
-            self.warnings.add(&job.spec, (number, at), present);
+            current.started = Timestamp(update.at.0.saturating_sub(ran));
+            self.warnings.add(&job.spec, (number, at), current);
             // An earlier process may have launched it and crashed before storing that.
             if job.started.is_none() {
-                job.started = Some(present.started);
+                job.started = Some(current.started);
                 self.dirty.mark_job(number);
             }
         }
@@ -137,34 +140,35 @@ impl Queue {
             self.outbox.bump_revision();
             return;
         }
-        note_end(present, update, element.state == State::Cancelling);
-        let ran = present.ended.since(present.started).0;
+        note_end(current, update, element.state == State::Cancelling);
+        let ran = current.ended.since(current.started).0;
         element.exit = update.exit;
         let cancelling = element.state == State::Cancelling;
-        let mut end = self.warnings.end_of((number, at), update, present);
+        let mut end = self.warnings.end_of((number, at), update, current);
         // The attempt may have ended by itself, or at its time limit, before the kill arrived.
         if job.requeued.remove(&at) {
             self.dirty.mark_job(number);
             (end.phase, end.reason) = (TaskPhase::Killed, Some(Code::KilledByFramework));
         }
-        let node = present.node.clone();
-        let (unprepared, unprepared_nodes) = note_unprepared(&mut element.unprepared, end, node);
+        let node = current.node.clone();
+        let (setup_failures, setup_failure_nodes) =
+            count_setup_failures(&mut element.setup_failures, end, node);
         let tries = AttemptHistory {
             failures: element.attempts.saturating_sub(element.requeues),
             requeues: element.requeues,
-            unprepared,
-            unprepared_nodes,
+            setup_failures,
+            setup_failure_nodes,
             retries: job.spec.retries,
         };
         if job.ownership != Ownership::Claimed {
-            self.fair.charge(&job.spec, &present.nodes, ran, now);
+            self.fair.charge(&job.spec, &current.nodes, ran, now);
         }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         if matches!(next, Next::Final(_))
-            && let Some(unprepared) = element.unprepared.take()
+            && let Some(setup_failures) = element.setup_failures.take()
         {
-            present.message = given_up(&unprepared, &present.message);
+            current.message = setup_failure_message(&setup_failures, &current.message);
         }
         match next {
             Next::Final(state) => self.end(number, at, state, now),
@@ -213,9 +217,9 @@ impl Queue {
         }) else {
             return;
         };
-        let present = element.present.get_or_insert_default();
-        (present.reason, present.message) = if is_unreachable {
-            let message = format!("node {} is unreachable; outcome unknown", present.node);
+        let current = element.current.get_or_insert_default();
+        (current.reason, current.message) = if is_unreachable {
+            let message = format!("node {} is unreachable; outcome unknown", current.node);
             (Code::NodeUnreachable.to_string(), message)
         } else {
             Default::default()
@@ -232,12 +236,12 @@ impl Queue {
         // An element that never ran, or whose end time is unknown, ends now.
         let mut ended = now;
         if let Some(element) = job.elements.get_mut(at)
-            && let Some(present) = &element.present
+            && let Some(current) = &element.current
             // An element that waits for a retry still holds the previous attempt.
-            && present.attempt == element.attempt()
+            && current.attempt == element.attempt()
         {
-            if present.ended > Timestamp::default() {
-                ended = present.ended;
+            if current.ended > Timestamp::default() {
+                ended = current.ended;
             }
             element.attempts = element.attempts.saturating_add(1);
         }
@@ -293,7 +297,7 @@ impl Queue {
         self.changed(number, at);
     }
 
-    /// Tells every part that an element's stored state has changed.
+    /// Notifies every component that an element's stored state has changed.
     pub(super) fn changed(&mut self, number: u64, at: usize) {
         self.dirty.mark_element(number, at);
         self.conditions.changed(number);
@@ -303,35 +307,39 @@ impl Queue {
 }
 
 /// Records how a run ended. A requested kill gets no reason.
-fn note_end(present: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
-    let asked_for = |code: &Code| cancelling && *code == Code::KilledByFramework;
-    let reason = update.reason.filter(|code| !asked_for(code));
-    present.ended = update.at;
-    present.reason = reason.map_or_else(String::new, |code| code.as_str().to_owned());
-    present.message.clone_from(&update.message);
-    present.usage = update.usage;
-    present.details.clone_from(&update.details);
+fn note_end(current: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
+    let was_requested = |code: &Code| cancelling && *code == Code::KilledByFramework;
+    let reason = update.reason.filter(|code| !was_requested(code));
+    current.ended = update.at;
+    current.reason = reason.map_or_else(String::new, |code| code.as_str().to_owned());
+    current.message.clone_from(&update.message);
+    current.usage = update.usage;
+    current.details.clone_from(&update.details);
 }
 
 /// Counts consecutive setup failures, including this attempt, and their distinct nodes.
-fn note_unprepared(known: &mut Option<Box<SetupFailures>>, end: End, node: String) -> (u8, u8) {
-    if !is_unprepared(end) {
+fn count_setup_failures(
+    known: &mut Option<Box<SetupFailures>>,
+    end: End,
+    node: String,
+) -> (u8, u8) {
+    if !is_setup_failure(end) {
         *known = None;
         return (0, 0);
     }
-    let unprepared = known.get_or_insert_default();
-    unprepared.attempts = unprepared.attempts.saturating_add(1);
-    unprepared.nodes.insert(node);
-    let nodes = u8::try_from(unprepared.nodes.len()).unwrap_or(u8::MAX);
-    (unprepared.attempts, nodes)
+    let setup_failures = known.get_or_insert_default();
+    setup_failures.attempts = setup_failures.attempts.saturating_add(1);
+    setup_failures.nodes.insert(node);
+    let nodes = u8::try_from(setup_failures.nodes.len()).unwrap_or(u8::MAX);
+    (setup_failures.attempts, nodes)
 }
 
 /// The message for an element that failed setup too often.
-fn given_up(unprepared: &SetupFailures, message: &str) -> String {
-    let nodes: Vec<&str> = unprepared.nodes.iter().map(String::as_str).collect();
+fn setup_failure_message(setup_failures: &SetupFailures, message: &str) -> String {
+    let nodes: Vec<&str> = setup_failures.nodes.iter().map(String::as_str).collect();
     format!(
         "gave up after {} attempts in a row failed during setup (on {}); last error: {message}",
-        unprepared.attempts,
+        setup_failures.attempts,
         nodes.join(", ")
     )
 }

@@ -173,9 +173,9 @@ impl Queue {
     ) {
         let job = self.jobs.get_mut(&number);
         if let Some(element) = job.and_then(|job| job.elements.get_mut(at)) {
-            let present: &mut Attempt = element.present.get_or_insert_default();
-            code.as_str().clone_into(&mut present.reason);
-            text.clone_into(&mut present.message);
+            let current: &mut Attempt = element.current.get_or_insert_default();
+            code.as_str().clone_into(&mut current.reason);
+            text.clone_into(&mut current.message);
         }
         self.end(number, at, state, now);
     }

@@ -53,7 +53,7 @@ impl Queue {
         let element = self.jobs.get(&number)?.elements.get(at)?;
         let is_live = matches!(element.state, State::Running | State::Cancelling);
         element
-            .present
+            .current
             .as_deref()
             .filter(|_| is_live && element.attempt() == run.attempt)
     }
@@ -113,16 +113,16 @@ impl Queue {
                 continue;
             };
             let (first, rank) = split_run(&info.run);
-            let place = self.live_attempt(&first).and(self.jobs.locate(&first));
+            let position = self.live_attempt(&first).and(self.jobs.locate(&first));
             let element =
-                place.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
-            let Some(present) = element.and_then(|it| it.present.as_mut()) else {
+                position.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
+            let Some(current) = element.and_then(|it| it.current.as_mut()) else {
                 self.outbox
                     .kill((rank > 0 && !info.phase.is_terminal()).then(|| info.run.clone()));
                 continue;
             };
-            present.nodes.resize_with(count, AllocatedNode::default);
-            if let Some(slot) = present.nodes.get_mut(rank) {
+            current.nodes.resize_with(count, AllocatedNode::default);
+            if let Some(slot) = current.nodes.get_mut(rank) {
                 *slot = AllocatedNode {
                     node: info.node.clone(),
                     agent_id: info.agent.map(|it| it.to_string()).unwrap_or_default(),

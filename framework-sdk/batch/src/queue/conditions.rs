@@ -119,7 +119,7 @@ impl Conditions {
             return;
         };
         let mut others = jobs.values();
-        let next = others.find(|other| !other.is_over() && is_like(other, job));
+        let next = others.find(|other| !other.is_over() && has_same_name_and_user(other, job));
         self.stale.extend(next.map(|next| next.number));
     }
 
@@ -192,17 +192,17 @@ fn between(job: &Job, (first, last): (u32, u32)) -> impl Iterator<Item = &Elemen
 }
 
 /// Evaluates a condition on `parent`. Also returns when time alone will change the result.
-fn fate(
+fn evaluate(
     parent: &Job,
     after: After,
     elements: Option<(u32, u32)>,
     minutes: u32,
     now: Timestamp,
 ) -> (Status, Option<Timestamp>) {
-    let (over, good, begun) = match elements {
+    let (over, succeeded, begun) = match elements {
         None => {
-            let good = parent.state() == mete_proto::batch::v1::JobState::Completed;
-            (parent.is_over(), good, parent.started.is_some())
+            let succeeded = parent.state() == mete_proto::batch::v1::JobState::Completed;
+            (parent.is_over(), succeeded, parent.started.is_some())
         }
         Some(range) => (
             between(parent, range).all(|element| element.state.is_final()),
@@ -219,8 +219,8 @@ fn fate(
         // Judged for each element.
         After::Corresponding => (Status::Met, None),
         After::Any => (ended(true), None),
-        After::Ok => (ended(good), None),
-        After::NotOk => (ended(!good), None),
+        After::Ok => (ended(succeeded), None),
+        After::NotOk => (ended(!succeeded), None),
         After::Begun => {
             let since = parent.started.filter(|_| begun || over);
             let wait = u64::from(minutes).saturating_mul(60_000);
@@ -363,17 +363,17 @@ pub(super) fn blocked(
     let mut open = None;
     let (mut any_met, mut all_never, mut never) = (false, true, None);
     for condition in &job.depends.conditions {
-        let (fate, again) = status(jobs, job, condition, now);
+        let (state, again) = status(jobs, job, condition, now);
         later = later.into_iter().chain(again).min();
-        any_met |= fate == Status::Met;
-        all_never &= fate == Status::Never;
-        match fate {
+        any_met |= state == Status::Met;
+        all_never &= state == Status::Never;
+        match state {
             Status::Met => {}
             Status::Open => open = open.or(Some(condition)),
             Status::Never => never = never.or(Some(condition)),
         }
     }
-    let lost = if job.depends.any {
+    let never_met = if job.depends.any {
         all_never
     } else {
         never.is_some()
@@ -386,15 +386,15 @@ pub(super) fn blocked(
     if job.depends.conditions.is_empty() || done {
         return (None, false, None);
     }
-    let detail = match (lost, never, open) {
+    let detail = match (never_met, never, open) {
         (true, Some(condition), _) => format!("{condition} can never be met"),
         (_, _, Some(condition)) => format!("the job waits for {condition}"),
         (_, _, None) => format!("the job waits for {}", job.depends),
     };
-    (because(Code::Dependency, detail), lost, later)
+    (because(Code::Dependency, detail), never_met, later)
 }
 
-/// Says who can confirm a job's owner, and how.
+/// Explains who can confirm a job's owner, and how.
 fn unconfirmed(job: &Job) -> String {
     let (who, flag) = match job.spec.user.as_str() {
         "" | "root" => ("an admin must give it to a user", " --owner NAME"),
@@ -416,7 +416,8 @@ fn status(
     match condition {
         Condition::Singleton => {
             let mut earlier = jobs.values().take_while(|it| it.number < job.number);
-            let is_left = earlier.any(|earlier| !earlier.is_over() && is_like(earlier, job));
+            let is_left =
+                earlier.any(|earlier| !earlier.is_over() && has_same_name_and_user(earlier, job));
             (if is_left { Status::Open } else { Status::Met }, None)
         }
         Condition::Job {
@@ -425,7 +426,7 @@ fn status(
             elements,
             minutes,
         } => match jobs.get(&number_of(job)) {
-            Some(parent) => fate(parent, *after, *elements, *minutes, now),
+            Some(parent) => evaluate(parent, *after, *elements, *minutes, now),
             // The parent was withdrawn because it could not be stored.
             None => (Status::Never, None),
         },
@@ -433,6 +434,6 @@ fn status(
 }
 
 /// Whether two jobs have the same name and user.
-fn is_like(one: &Job, other: &Job) -> bool {
+fn has_same_name_and_user(one: &Job, other: &Job) -> bool {
     one.full_name() == other.full_name() && one.spec.user == other.spec.user
 }

@@ -41,11 +41,11 @@ impl DetailBudget {
         let Some(element) = job.elements.get_mut(at) else {
             return;
         };
-        let Some(present) = &mut element.present else {
+        let Some(current) = &mut element.current else {
             return;
         };
-        details::cut(&mut present.message);
-        let (kind, cost) = (Kind::of(element.state), details::cost(present));
+        details::cut(&mut current.message);
+        let (kind, cost) = (Kind::of(element.state), details::cost(current));
         let position = u32::try_from(at).unwrap_or(u32::MAX);
         let page = job.details.push(kind, position, cost);
         dirty.mark_page(number, page);
@@ -78,7 +78,7 @@ impl DetailBudget {
             for position in dropped.positions {
                 let at = usize::try_from(position).unwrap_or(usize::MAX);
                 if let Some(element) = job.elements.get_mut(at) {
-                    element.present = None;
+                    element.current = None;
                 }
             }
             dirty.delete_page(number, dropped.page);

@@ -121,14 +121,14 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
     }
     let has_files = spec.files.as_ref();
     let has_files = has_files.is_some_and(|it| !it.output.is_empty() || !it.error.is_empty());
-    let odd = [
+    let host_only = [
         (has_files, "spec.files", "output files"),
         (!spec.script.is_empty(), "spec.script", "a script"),
         (spec.launcher, "spec.launcher", "a launcher"),
         (spec.session.is_some(), "spec.session", "executors"),
     ];
-    for (is_there, field, what) in odd {
-        if is_there && spec.containers.is_some() {
+    for (is_set, field, what) in host_only {
+        if is_set && spec.containers.is_some() {
             return bad(field, format!("{what} cannot be combined with containers"));
         }
     }
@@ -167,22 +167,22 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
     let Some(element) = job.elements.get(at) else {
         return;
     };
-    let Some(present) = element.present.as_deref() else {
+    let Some(current) = element.current.as_deref() else {
         return;
     };
-    let mut message = present.message.clone();
+    let mut message = current.message.clone();
     message.truncate(message.floor_char_boundary(MAX_PAST_MESSAGE));
     let past = wire::PastAttempt {
         index: job.indices.get(at).copied().unwrap_or(0),
-        attempt: present.attempt,
+        attempt: current.attempt,
         state: job::wire_state(past_state(end)).into(),
-        node: present.node.clone(),
-        reason: present.reason.clone(),
+        node: current.node.clone(),
+        reason: current.reason.clone(),
         message,
-        started_ms: present.started.0,
-        ended_ms: present.ended.0,
+        started_ms: current.started.0,
+        ended_ms: current.ended.0,
         exit: element.exit.map(job::wire_exit),
-        usage: present.usage.map(job::wire_usage),
+        usage: current.usage.map(job::wire_usage),
     };
     if job.past.len() >= MAX_PAST {
         job.past.remove(0);

@@ -40,17 +40,17 @@ pub(super) struct FairShare {
     changed: bool,
 }
 
-fn who(spec: &JobSpec) -> (String, String) {
+fn usage_key(spec: &JobSpec) -> (String, String) {
     (spec.role.clone(), spec.user.clone())
 }
 
 impl FairShare {
-    /// Charges an attempt that ran for `ran` milliseconds.
+    /// Charges an attempt that ran for `runtime` milliseconds.
     pub(super) fn charge(
         &mut self,
         spec: &JobSpec,
         nodes: &[AllocatedNode],
-        ran: u64,
+        runtime: u64,
         now: Timestamp,
     ) {
         let shape = spec.shape.as_ref();
@@ -63,11 +63,11 @@ impl FairShare {
             .iter()
             .map(|it| u64::from(it.cpus) * 1000)
             .reduce(u64::saturating_add);
-        let more = planned.unwrap_or(milli).saturating_mul(ran) / 1000;
+        let more = planned.unwrap_or(milli).saturating_mul(runtime) / 1000;
         if more == 0 {
             return;
         }
-        let used = self.used.entry(who(spec)).or_default();
+        let used = self.used.entry(usage_key(spec)).or_default();
         *used = used.saturating_add(more);
         // Stored at the next update, so a crash may lose up to a minute of usage.
         self.updated.get_or_insert(now);
@@ -78,14 +78,17 @@ impl FairShare {
         if self.penalty.is_empty() {
             return 0;
         }
-        self.penalty.get(&who(&job.spec)).copied().unwrap_or(0)
+        self.penalty
+            .get(&usage_key(&job.spec))
+            .copied()
+            .unwrap_or(0)
     }
 
-    /// Decays all usage by `passed` milliseconds.
-    fn decay(&mut self, passed: u64) {
+    /// Decays all usage by `elapsed` milliseconds.
+    fn decay(&mut self, elapsed: u64) {
         // Linear interpolation between half-lives is close enough.
-        let halves = u32::try_from(passed / HALF_LIFE).unwrap_or(u32::MAX);
-        let rest = passed % HALF_LIFE;
+        let halves = u32::try_from(elapsed / HALF_LIFE).unwrap_or(u32::MAX);
+        let rest = elapsed % HALF_LIFE;
         for used in self.used.values_mut() {
             let whole = used.checked_shr(halves).unwrap_or(0);
             let lost = u128::from(whole).saturating_mul(rest.into()) / u128::from(2 * HALF_LIFE);
@@ -93,11 +96,11 @@ impl FairShare {
         }
         self.used.retain(|_, used| *used > 0);
         while self.used.len() > MAX_USERS {
-            let least = self.used.iter().min_by_key(|(_, used)| **used);
-            let Some(least) = least.map(|(who, _)| who.clone()) else {
+            let min = self.used.iter().min_by_key(|(_, used)| **used);
+            let Some(min) = min.map(|(usage_key, _)| usage_key.clone()) else {
                 return;
             };
-            self.used.remove(&least);
+            self.used.remove(&min);
         }
     }
 
@@ -105,15 +108,15 @@ impl FairShare {
     fn shares(&self) -> BTreeMap<(String, String), i32> {
         let mut roles: BTreeMap<&str, (u64, u64, usize)> = BTreeMap::new();
         for ((role, _), used) in &self.used {
-            let (sum, least, users) = roles.entry(role).or_insert((0, u64::MAX, 0));
+            let (sum, min, users) = roles.entry(role).or_insert((0, u64::MAX, 0));
             *sum = sum.saturating_add(*used);
-            *least = (*least).min(*used);
+            *min = (*min).min(*used);
             *users = users.saturating_add(1);
         }
         let penalty = self.used.iter().filter_map(|((role, user), used)| {
-            let (sum, least, users) = roles.get(role.as_str())?;
+            let (sum, min, users) = roles.get(role.as_str())?;
             let above = if *users > 1 {
-                used.saturating_sub(*least)
+                used.saturating_sub(*min)
             } else {
                 0
             };
@@ -145,7 +148,7 @@ impl FairShare {
             let old = std::mem::replace(&mut self.penalty, penalty);
             let waiting = jobs.values().filter(|job| job.counts().pending > 0);
             let moved = waiting.filter(|job| {
-                let before = old.get(&who(&job.spec)).copied().unwrap_or(0);
+                let before = old.get(&usage_key(&job.spec)).copied().unwrap_or(0);
                 before != self.penalty(job)
             });
             moved.for_each(|job| outbox.spec_changed(job));

@@ -25,8 +25,8 @@ const BELOW_MINIMUM_TIMEOUT: u64 = 60_000;
 /// Validates a job's gang settings.
 pub(super) fn check(job: &Job) -> Result<(), Refused> {
     let (spec, all) = (&job.spec, job.elements.len());
-    let least = usize::try_from(spec.gang_min).unwrap_or(usize::MAX);
-    if !spec.gang && least == 0 {
+    let min = usize::try_from(spec.gang_min).unwrap_or(usize::MAX);
+    if !spec.gang && min == 0 {
         return Ok(());
     }
     if !spec.gang {
@@ -46,8 +46,8 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
         let detail = "a gang cannot use an aftercorr dependency";
         return Err(Refused::field("spec.conditions.dependency", detail));
     }
-    if least > all {
-        let detail = format!("the gang's minimum of {least} exceeds its {all} elements");
+    if min > all {
+        let detail = format!("the gang's minimum of {min} exceeds its {all} elements");
         return Err(Refused::field("spec.gang_min", detail));
     }
     Ok(())

@@ -19,14 +19,14 @@ impl Queue {
             return;
         }
         let launches = |job: &Job| job.spec.launcher;
-        let anew = match next {
+        let restarts = match next {
             // The launcher has finished, so the placeholders are cancelled.
             Next::Final(State::Completed) if self.jobs.get(&number).is_some_and(launches) => false,
             Next::Final(State::Completed) => return self.end_unneeded(number, now),
             Next::Final(_) => false,
             Next::Again { .. } => true,
         };
-        if anew && self.gangs.survives(&self.jobs, number, now) {
+        if restarts && self.gangs.survives(&self.jobs, number, now) {
             return;
         }
         let Some(job) = self.jobs.get(&number) else {
@@ -36,15 +36,15 @@ impl Queue {
         for (at, state) in states.into_iter().enumerate() {
             if state == State::Running {
                 if let Some(job) = self.jobs.get_mut(&number) {
-                    if !anew {
+                    if !restarts {
                         job.set(at, State::Cancelling);
                     }
                     self.outbox.kill(job.run(at));
                 }
                 self.changed(number, at);
-            } else if state == State::Completed && anew {
+            } else if state == State::Completed && restarts {
                 self.wait_again(number, at, now);
-            } else if state == State::Pending && !anew {
+            } else if state == State::Pending && !restarts {
                 self.end(number, at, State::Cancelled, now);
             }
         }

@@ -146,7 +146,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn it_is_a_set(steps in proptest::collection::vec((0..3, 0_usize..12), 0..40)) {
+        fn ready_behaves_as_set(steps in proptest::collection::vec((0..3, 0_usize..12), 0..40)) {
             let mut ready = Ready::new(BTreeSet::new(), 3..12);
             let mut plain: BTreeSet<usize> = (3..12).collect();
             for (step, at) in steps {

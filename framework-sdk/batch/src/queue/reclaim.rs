@@ -34,7 +34,7 @@ pub(crate) enum ReclaimAnswer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Loss {
     /// Gang members that would restart.
-    together: usize,
+    gang_members: usize,
     /// The highest priority of their jobs.
     priority: Option<i32>,
     /// Lost CPU time, in milli-CPU milliseconds.
@@ -63,7 +63,7 @@ fn loss<'a>(units: impl IntoIterator<Item = &'a Candidate<'a>>) -> Loss {
     let mut loss = Loss::default();
     for unit in units {
         if unit.job.spec.gang && gangs.insert(unit.job.number) {
-            loss.together = loss.together.saturating_add(unit.job.elements.len());
+            loss.gang_members = loss.gang_members.saturating_add(unit.job.elements.len());
         }
         loss.priority = loss.priority.max(Some(unit.job.spec.priority));
         loss.work = loss.work.saturating_add(unit.work);
@@ -104,53 +104,59 @@ fn cheapest<'a>(mut units: Vec<Candidate<'a>>, need: &Charge) -> Vec<Candidate<'
 pub(super) fn answer(
     jobs: &JobTable,
     sessions: &Sessions,
-    asked: &[RunId],
+    victims: &[RunId],
     now: Timestamp,
 ) -> ReclaimAnswer {
-    let asked: BTreeSet<(u64, usize)> = asked.iter().filter_map(|run| jobs.locate(run)).collect();
-    let is_asked = |unit: &Candidate<'_>| asked.contains(&(unit.job.number, unit.at));
+    let victims: BTreeSet<(u64, usize)> =
+        victims.iter().filter_map(|run| jobs.locate(run)).collect();
+    let is_victim = |unit: &Candidate<'_>| victims.contains(&(unit.job.number, unit.at));
     let mut units: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
-    let roles = asked.iter().filter_map(|(number, _)| jobs.get(number));
+    let roles = victims.iter().filter_map(|(number, _)| jobs.get(number));
     let roles: BTreeSet<&str> = roles.map(|job| job.spec.role.as_str()).collect();
     for unit in candidates(jobs, sessions, &roles, now) {
         units.entry(unit.agent).or_default().push(unit);
     }
     let (mut suggested, mut chosen) = (Vec::new(), Vec::new());
-    let mut most = Charge::default();
-    for here in units.values() {
-        let these: Vec<Candidate<'_>> =
-            here.iter().filter(|unit| is_asked(unit)).cloned().collect();
-        if these.is_empty() {
+    let mut largest_need = Charge::default();
+    for on_agent in units.values() {
+        let local_victims: Vec<Candidate<'_>> = on_agent
+            .iter()
+            .filter(|unit| is_victim(unit))
+            .cloned()
+            .collect();
+        if local_victims.is_empty() {
             continue;
         }
-        let need = sum(&these);
-        if !covers(&most, &need) {
-            most.clone_from(&need);
+        let need = sum(&local_victims);
+        if !covers(&largest_need, &need) {
+            largest_need.clone_from(&need);
         }
-        chosen.extend(cheapest(here.clone(), &need));
-        suggested.extend(these);
+        chosen.extend(cheapest(on_agent.clone(), &need));
+        suggested.extend(local_victims);
     }
     let before = loss(&suggested);
     if loss(&chosen) < before {
         let runs = chosen.iter().filter_map(|unit| unit.job.run(unit.at));
         return ReclaimAnswer::Others(runs.collect());
     }
-    if before.together == 0 {
+    if before.gang_members == 0 {
         return ReclaimAnswer::Accept;
     }
     // Look for agents on which no gang has to be preempted.
-    let single = |here: &&Vec<Candidate<'_>>| {
-        let single = here.iter().filter(|unit| !unit.job.spec.gang);
-        !here.iter().any(is_asked) && covers(&sum(single), &most)
+    let single = |on_agent: &&Vec<Candidate<'_>>| {
+        let single = on_agent.iter().filter(|unit| !unit.job.spec.gang);
+        !on_agent.iter().any(is_victim) && covers(&sum(single), &largest_need)
     };
     let mut elsewhere: Vec<&Vec<Candidate<'_>>> = units.values().filter(single).collect();
-    elsewhere.sort_by_key(|here| loss(here.iter().filter(|unit| !unit.job.spec.gang)));
-    let agents = elsewhere.iter().filter_map(|here| here.first());
+    elsewhere.sort_by_key(|on_agent| loss(on_agent.iter().filter(|unit| !unit.job.spec.gang)));
+    let agents = elsewhere.iter().filter_map(|on_agent| on_agent.first());
     let agents = agents.map(|unit| unit.agent.to_owned());
     let agents: Vec<String> = agents.take(MAX_AGENTS).collect();
     if agents.is_empty() {
-        let together = before.together;
-        return ReclaimAnswer::Decline(format!("{together} gang members would have to restart"));
+        let gang_members = before.gang_members;
+        return ReclaimAnswer::Decline(format!(
+            "{gang_members} gang members would have to restart"
+        ));
     }
     ReclaimAnswer::Elsewhere(agents)
 }
@@ -173,17 +179,17 @@ fn candidates<'a>(
         let elements = job.elements.iter().enumerate();
         let running = elements.filter(|(_, element)| element.state == State::Running);
         running.filter_map(move |(at, element)| {
-            let present = element.present.as_deref()?;
+            let current = element.current.as_deref()?;
             let ran = match sessions.works_since(job, at) {
                 Some(since) => since.map_or(0, |since| now.since(since).0),
-                None if present.running => now.since(present.started).0,
+                None if current.running => now.since(current.started).0,
                 None => 0,
             };
             let cpu = charge.get(&Kind::Cpu);
             Some(Candidate {
                 job,
                 at,
-                agent: &present.agent,
+                agent: &current.agent,
                 charge: charge.clone(),
                 work: u128::from(cpu).saturating_mul(u128::from(ran)),
             })

@@ -35,21 +35,21 @@ impl Queue {
                 continue;
             }
             alive.insert((number, at));
-            let present = element.present.get_or_insert_default();
-            present.attempt = info.run.attempt;
-            present.node.clone_from(&info.node);
-            present.node_address.clone_from(&info.node_address);
-            present.agent = info
+            let current = element.current.get_or_insert_default();
+            current.attempt = info.run.attempt;
+            current.node.clone_from(&info.node);
+            current.node_address.clone_from(&info.node_address);
+            current.agent = info
                 .agent
                 .map(|agent| agent.to_string())
                 .unwrap_or_default();
             if element.state == State::Cancelling {
                 kills.push(info.run.clone());
             } else if element.state == State::Pending {
-                present.started = warnings::launched(&info.labels);
+                current.started = warnings::launched(&info.labels);
                 let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
-                present.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
-                self.warnings.add(&job.spec, (number, at), present);
+                current.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
+                self.warnings.add(&job.spec, (number, at), current);
                 self.warnings.recall(job, at, info.run.attempt);
                 job.set(at, State::Running);
                 self.pending.remove(number, at);
@@ -85,7 +85,7 @@ impl Queue {
             } else if let Some(job) = self.jobs.get_mut(&number) {
                 job.set(at, State::Pending);
                 if let Some(element) = job.elements.get_mut(at) {
-                    element.present = None;
+                    element.current = None;
                 }
                 self.pending.make_ready(number, at);
             }

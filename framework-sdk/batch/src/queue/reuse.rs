@@ -31,7 +31,7 @@ pub(super) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
             "a session",
         ),
     ];
-    match others.iter().find(|(is_so, _)| *is_so) {
+    match others.iter().find(|(is_set, _)| *is_set) {
         Some((_, what)) => Err(Refused::field(
             "spec.reuse",
             format!("--reuse cannot be combined with {what}"),

@@ -64,17 +64,17 @@ pub(crate) enum Order {
 #[derive(Debug, Default)]
 struct Executor {
     /// Its stream is open.
-    here: bool,
-    /// What it works on.
+    connected: bool,
+    /// Its current task.
     work: Option<RunId>,
     /// When it last became busy, idle or disconnected.
     since: Timestamp,
     /// Its program is loading, so it gets no tasks.
-    loads: bool,
-    /// It was told to exit.
-    leaves: bool,
+    loading: bool,
+    /// It was ordered to exit.
+    draining: bool,
     /// It predates this process and has not reported its work yet.
-    unheard: bool,
+    awaiting_report: bool,
     /// It obeys [`Order::SetTimeout`]; those of older releases do not.
     sets_timeout: bool,
 }
@@ -91,7 +91,7 @@ struct Session {
     /// The last of those failures.
     failure: Option<(Code, String)>,
     /// It is being stopped.
-    stops: bool,
+    stopping: bool,
 }
 
 /// All open sessions, by job number.
@@ -152,17 +152,14 @@ impl Sessions {
         input: &Input,
     ) -> Result<(), Refused> {
         if let Some(new) = spec.session {
-            let (most, what) = if new.spawns {
+            let (max, what) = if new.spawns {
                 (MAX_REUSE_SESSIONS, "jobs already use --reuse")
             } else {
                 (MAX_SESSIONS, "sessions are already open")
             };
             let open = self.open.keys().filter_map(|it| jobs.get(it));
-            if open.filter(|it| it.spawns() == new.spawns).count() >= most {
-                return Err(Refused::new(
-                    Code::Busy,
-                    format!("{most} {what}; stop some"),
-                ));
+            if open.filter(|it| it.spawns() == new.spawns).count() >= max {
+                return Err(Refused::new(Code::Busy, format!("{max} {what}; stop some")));
             }
         }
         if spec.session.is_some() && spec.array.is_empty() {
@@ -186,10 +183,10 @@ impl Sessions {
             let detail = format!("session {} is stopping or has ended", session.name);
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
-        let most = crate::array::MAX_ELEMENTS;
-        if !(1..=most).contains(&input.len()) {
+        let max = crate::array::MAX_ELEMENTS;
+        if !(1..=max).contains(&input.len()) {
             let detail = format!(
-                "the input has {} lines; it needs 1 to {most}, one per task",
+                "the input has {} lines; it needs 1 to {max}, one per task",
                 input.len()
             );
             return Err(Refused::field("input", detail));
@@ -242,8 +239,8 @@ impl Sessions {
             return 0;
         };
         let open = self.open_tasks(jobs, job.number);
-        let least = if session.closing { 0 } else { session.min };
-        let wanted = open.clamp(least, session.max);
+        let min = if session.closing { 0 } else { session.min };
+        let wanted = open.clamp(min, session.max);
         wanted.saturating_sub(job.counts().running)
     }
 
@@ -293,7 +290,7 @@ impl Sessions {
             // Let the executors exit by themselves, so that they count as completed.
             (settings.idle_ms, settings.min) = (1, 0);
         } else if is_done || session.failures >= MAX_FAILURES {
-            let is_first = !std::mem::replace(&mut session.stops, true);
+            let is_first = !std::mem::replace(&mut session.stopping, true);
             return is_first.then(|| Upkeep::Stop(job.name.clone()));
         }
         let spare = running.saturating_sub(open.clamp(settings.min, settings.max));
@@ -301,7 +298,7 @@ impl Sessions {
             .map(Upkeep::Wait)
     }
 
-    /// Removes an ended session, and says how its pending tasks end.
+    /// Removes an ended session, and returns how its pending tasks end.
     fn close(&mut self, jobs: &JobTable, session: u64) -> Option<Upkeep> {
         let open = self.open.remove(&session)?;
         let job = jobs.get(&session);
@@ -332,24 +329,24 @@ impl Sessions {
             settings.idle_ms
         };
         let session = self.open.get_mut(&job.number)?;
-        let leaving = session.executors.values().filter(|it| it.leaves).count();
+        let leaving = session.executors.values().filter(|it| it.draining).count();
         let mut spare = spare.saturating_sub(u32::try_from(leaving).unwrap_or(u32::MAX));
         let mut next: Option<Timestamp> = None;
         for (at, executor) in &mut session.executors {
             let Some(run) = job.run(*at) else {
                 continue;
             };
-            let bears = match (executor.here, &executor.work) {
+            let timeout = match (executor.connected, &executor.work) {
                 (false, _) => RECONNECT_TIMEOUT,
-                (true, None) if spare > 0 && !executor.leaves => idle,
+                (true, None) if spare > 0 && !executor.draining => idle,
                 (true, _) => continue,
             };
-            let until = executor.since.after(Span(bears));
+            let until = executor.since.after(Span(timeout));
             if until > now {
                 next = next.into_iter().chain([until]).min();
-            } else if executor.here {
+            } else if executor.connected {
                 spare = spare.saturating_sub(1);
-                executor.leaves = true;
+                executor.draining = true;
                 self.orders.push((run, Order::Leave));
                 // Orders go out at the end of an iteration, so the loop must not sleep first.
                 next = Some(now);

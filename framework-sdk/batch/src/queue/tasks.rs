@@ -44,25 +44,25 @@ impl Queue {
             let detail = format!("{work} is not a task of this executor's session");
             return Err(Refused::new(Code::NotFound, detail));
         }
-        let place = element.present.as_deref().cloned().unwrap_or_default();
+        let placement = element.current.as_deref().cloned().unwrap_or_default();
         let unwanted = work
             .clone()
-            .filter(|work| !self.is_wanted_on(work, place, now));
-        let given = self
+            .filter(|work| !self.adopt_task(work, placement, now));
+        let assigned = self
             .sessions
             .attach(run, (number, at), work.clone(), unwanted, now);
         // The order was lost with the previous stream.
-        if let Some(given) = given.filter(|given| Some(given) != work.as_ref()) {
+        if let Some(assigned) = assigned.filter(|assigned| Some(assigned) != work.as_ref()) {
             let text = "the task never reached its executor".to_owned();
             self.update(
-                &framework_status(&given, TaskPhase::Lost, None, text, now),
+                &framework_status(&assigned, TaskPhase::Lost, None, text, now),
                 now,
             );
         }
         Ok(())
     }
 
-    /// An executor is a user's process, so it speaks only for the tasks of its own session.
+    /// An executor is a user's process, so it may report only the tasks of its own session.
     fn may_report(&self, executor: &RunId, task: &RunId) -> bool {
         let job_of = |run: &RunId| self.jobs.locate(run).map(|(number, _)| number);
         !self.is_secure
@@ -72,7 +72,7 @@ impl Queue {
     }
 
     /// Adopts a task that an executor reports as running. Returns whether it should continue.
-    fn is_wanted_on(&mut self, work: &RunId, place: Attempt, now: Timestamp) -> bool {
+    fn adopt_task(&mut self, work: &RunId, placement: Attempt, now: Timestamp) -> bool {
         let found = self.jobs.locate(work).filter(|(number, _)| {
             let job = self.jobs.get(number);
             job.is_some_and(Job::is_in_session)
@@ -89,7 +89,7 @@ impl Queue {
         if element.state != State::Pending {
             return element.state == State::Running;
         }
-        element.present = Some(Box::new(at_work(place, work.attempt, now)));
+        element.current = Some(Box::new(running_attempt(placement, work.attempt, now)));
         job.set(at, State::Running);
         let number = job.number;
         self.pending.remove(number, at);
@@ -102,8 +102,8 @@ impl Queue {
     }
 
     /// Records whether an executor's program is loading.
-    pub(crate) fn loads(&mut self, run: &RunId, loads: bool, now: Timestamp) {
-        self.sessions.loads(&self.jobs, run, loads, now);
+    pub(crate) fn set_loading(&mut self, run: &RunId, loading: bool, now: Timestamp) {
+        self.sessions.set_loading(&self.jobs, run, loading, now);
     }
 
     /// Records that an executor's stream has ended.
@@ -187,15 +187,16 @@ impl Queue {
         now: Timestamp,
     ) -> Vec<(RunId, Order)> {
         for session in self.sessions.numbers() {
-            while let Some((executor, place)) = self.sessions.idle_executor(&self.jobs, session) {
+            while let Some((executor, placement)) = self.sessions.idle_executor(&self.jobs, session)
+            {
                 let Some(job) = self
                     .sessions
                     .next_job(&self.jobs, &self.pending, session, &waits)
                 else {
                     break;
                 };
-                let node = place.node.clone();
-                let Some(start) = self.start(job, at_work(place, 0, now)) else {
+                let node = placement.node.clone();
+                let Some(start) = self.start(job, running_attempt(placement, 0, now)) else {
                     break;
                 };
                 self.launched(&start.run, now);
@@ -228,12 +229,12 @@ impl Queue {
         own.insert("METE_JOB".to_owned(), job.name.clone());
         let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
         own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
-        let kept_back = job
+        let task_only = job
             .spec
             .environment
             .iter()
             .filter(|(name, _)| configures_executor(name));
-        for (name, value) in kept_back {
+        for (name, value) in task_only {
             own.entry(name.clone()).or_insert_with(|| value.clone());
         }
         Some((serde_json::to_string(&own).ok()?, job.spec.time_limit_ms))
@@ -274,12 +275,12 @@ impl Queue {
 }
 
 /// The attempt of a task that starts in an executor.
-fn at_work(place: Attempt, attempt: u32, now: Timestamp) -> Attempt {
+fn running_attempt(placement: Attempt, attempt: u32, now: Timestamp) -> Attempt {
     Attempt {
         attempt,
-        node: place.node,
-        agent: place.agent,
-        node_address: place.node_address,
+        node: placement.node,
+        agent: placement.agent,
+        node_address: placement.node_address,
         started: now,
         running: true,
         ..Attempt::default()

@@ -43,7 +43,7 @@ impl LostNodes {
     }
 }
 
-/// A run that stopped itself for lack of contact was lost with its node; nobody cancelled it.
+/// A run that stopped itself for lack of contact counts as lost with its node, not as cancelled.
 pub(super) fn as_node_loss(update: &ExtendedUpdate) -> Cow<'_, ExtendedUpdate> {
     let mut update = Cow::Borrowed(update);
     if update.reason == Some(Code::OutOfContact) {
@@ -54,10 +54,10 @@ pub(super) fn as_node_loss(update: &ExtendedUpdate) -> Cow<'_, ExtendedUpdate> {
 
 /// An unreachable node on which one of these elements runs.
 pub(super) fn node_among<'a>(job: &'a Job, positions: &[usize]) -> Option<&'a str> {
-    let present = positions
+    let current = positions
         .iter()
         .find_map(|at| job.elements.get(*at)?.unreachable());
-    present.map(|present| present.node.as_str())
+    current.map(|current| current.node.as_str())
 }
 
 /// Refuses to requeue an attempt that cannot be stopped.

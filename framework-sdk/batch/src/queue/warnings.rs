@@ -62,8 +62,9 @@ fn takes_signals(job: &Job, at: usize) -> bool {
 impl Warnings {
     /// Restores the eviction warning that an earlier process sent to a run, if any.
     pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
-        let is_it = |it: &&Warned| usize::try_from(it.position) == Ok(at) && it.attempt == attempt;
-        if let Some(warned) = job.warned.iter().rfind(is_it) {
+        let is_match =
+            |it: &&Warned| usize::try_from(it.position) == Ok(at) && it.attempt == attempt;
+        if let Some(warned) = job.warned.iter().rfind(is_match) {
             self.evicted.insert(
                 (job.number, at, attempt),
                 (Timestamp(warned.from_ms), Timestamp(warned.until_ms)),
@@ -77,7 +78,7 @@ impl Warnings {
         &mut self,
         (job, at): (u64, usize),
         update: &ExtendedUpdate,
-        present: &mut Attempt,
+        current: &mut Attempt,
     ) -> End {
         let ticket = self.tickets.remove(&(job, at, update.attempt));
         let notice = self.evicted.remove(&(job, at, update.attempt));
@@ -85,12 +86,12 @@ impl Warnings {
             !self.due.remove(&(when, job, at, update.attempt))
                 && (when..=deadline).contains(&update.at)
         });
-        let has_left = matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
+        let has_exited = matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
             && update.reason != Some(Code::TimeLimit);
-        let (phase, reason) = if was_warned && has_left {
+        let (phase, reason) = if was_warned && has_exited {
             // The broker saw an ordinary exit, so its status does not name the ticket.
             if let Some(ticket) = ticket.filter(|ticket| !ticket.is_empty()) {
-                present.message = format!("preempted by {ticket}; exited after the warning signal");
+                current.message = format!("preempted by {ticket}; exited after the warning signal");
             }
             (TaskPhase::Killed, Some(Code::Evicted))
         } else {
@@ -112,18 +113,18 @@ impl Warnings {
     }
 
     /// Schedules the time-limit warning of a running element.
-    pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), present: &Attempt) {
+    pub(super) fn add(&mut self, spec: &JobSpec, (job, at): (u64, usize), current: &Attempt) {
         let Some(warning) = &spec.warning else {
             return;
         };
-        let limit = match present.limit_ms {
+        let limit = match current.limit_ms {
             0 => spec.time_limit_ms,
             own => own,
         };
-        if limit > 0 && present.started.0 > 0 {
+        if limit > 0 && current.started.0 > 0 {
             let after = limit.saturating_sub(warning.before_ms);
-            let when = present.started.after(Span(after));
-            self.due.insert((when, job, at, present.attempt));
+            let when = current.started.after(Span(after));
+            self.due.insert((when, job, at, current.attempt));
         }
     }
 
@@ -172,13 +173,13 @@ impl Warnings {
             };
             let element = job.elements.get(at);
             let runs = element.filter(|it| it.state == State::Running && it.attempt() == attempt);
-            let present = runs.and_then(|element| element.present.as_deref());
-            if let (Some(present), Some(warning), Some(run)) =
-                (present, &job.spec.warning, job.run(at))
+            let current = runs.and_then(|element| element.current.as_deref());
+            if let (Some(current), Some(warning), Some(run)) =
+                (current, &job.spec.warning, job.run(at))
             {
                 self.signals.push(Signal {
                     run,
-                    node_address: present.node_address.clone(),
+                    node_address: current.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
                     target: if warning.steps && has_steps(&job.spec) {
                         Target::Steps(None)
@@ -242,13 +243,13 @@ pub(crate) fn user_signals(
     };
     let elements = positions.into_iter().filter_map(|at| {
         let element = job.elements.get(at).filter(|_| takes_signals(job, at))?;
-        let present = element.present.as_deref()?;
-        (element.state == State::Running && present.running).then_some((at, present))
+        let current = element.current.as_deref()?;
+        (element.state == State::Running && current.running).then_some((at, current))
     });
-    let signals = elements.filter_map(|(at, present)| {
+    let signals = elements.filter_map(|(at, current)| {
         Some(Signal {
             run: job.run(at)?,
-            node_address: present.node_address.clone(),
+            node_address: current.node_address.clone(),
             number,
             target,
         })

@@ -22,8 +22,9 @@ pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
     let is_separator = |letter: char| letter.is_whitespace() || (is_slurm && letter == '-');
     for (at, line) in text.lines().enumerate() {
         let line_number = at.saturating_add(1);
-        let behind = line.trim_start().strip_prefix(mark);
-        if let Some(rest) = behind.filter(|rest| rest.is_empty() || rest.starts_with(is_separator))
+        let after_mark = line.trim_start().strip_prefix(mark);
+        if let Some(rest) =
+            after_mark.filter(|rest| rest.is_empty() || rest.starts_with(is_separator))
         {
             let late = late || !line.starts_with(mark);
             let rest = if late { "" } else { rest };

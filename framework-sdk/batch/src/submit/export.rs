@@ -83,11 +83,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_does_not_inherit_the_devices_or_hosts_of_its_submitter() {
+    fn submitter_task_variables_are_dropped() {
         let inherited = |variables: &str| {
             let all = listed(Some(variables), &Environment::new()).expect("assignments");
-            let kept = listed(None, &all).expect("variables");
-            kept.into_keys().collect::<Vec<_>>().join(" ")
+            let exported = listed(None, &all).expect("variables");
+            exported.into_keys().collect::<Vec<_>>().join(" ")
         };
         let login = "A=1,CUDA_VISIBLE_DEVICES=1";
         let task = format!("{login},METE_TASK=t,METE_HOSTFILE=/h,HYDRA_HOST_FILE=/h.hydra");

@@ -277,9 +277,9 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
         None => None,
     };
     if let Some(directory) = directory {
-        let text = directory.into_os_string().into_string().map_err(|odd| {
-            let sentence = format!("the working directory {} is not UTF-8", odd.display());
-            SubmitError::new(Code::Usage, sentence).next("--chdir /", "choose another directory")
+        let text = directory.into_os_string().into_string().map_err(|path| {
+            let message = format!("the working directory {} is not UTF-8", path.display());
+            SubmitError::new(Code::Usage, message).next("--chdir /", "choose another directory")
         })?;
         let group = spec.containers.as_mut();
         if let Some(task) = group.and_then(|group| group.containers.first_mut()) {
@@ -301,9 +301,10 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
         });
     }
     environment.append(&mut spec.environment);
-    let spoken = once(flags.needs.environment.iter().cloned());
-    environment
-        .extend(spoken.map_err(|fault| SubmitError::new(Code::Usage, format!("--env: {fault}")))?);
+    let explicit = once(flags.needs.environment.iter().cloned());
+    environment.extend(
+        explicit.map_err(|fault| SubmitError::new(Code::Usage, format!("--env: {fault}")))?,
+    );
     spec.environment = environment;
     spec.user = user();
     Ok(())
@@ -323,7 +324,7 @@ pub fn user() -> String {
         })
 }
 
-/// Names a job after a program or a file. A name that does not fit the id is kept whole beside it.
+/// Names a job after a program or a file. A name that does not fit the id goes to `full_name`.
 pub fn name_after(spec: &mut JobSpec, path: &str) {
     let base = path.rsplit('/').next().unwrap_or_default();
     spec.name = name_of(base);
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_without_a_command_is_told_where_it_goes() {
+    fn missing_command_suggests_syntax() {
         let error =
             spec(&JobFlags::default(), None, Vec::new(), SUBMITTER).expect_err("no command");
         assert_eq!(error.code, Code::Usage);
@@ -379,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_named_after_its_command_and_takes_half_a_cpu() {
+    fn default_name_and_cpus() {
         let spec = spec(
             &JobFlags::default(),
             None,
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_the_images_name_and_nothing_of_the_callers_surroundings() {
+    fn container_inherits_no_context() {
         let flags = JobFlags {
             image: Some("registry.example:5000/tools/my_tool:1.2".to_owned()),
             ..JobFlags::default()
@@ -406,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_before_the_file() {
+    fn flags_override_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("job.toml");
         let text = "name = \"a\"\n[run]\ncommand = [\"x\"]\nenv = { A = \"1\", B = \"1\" }\n\

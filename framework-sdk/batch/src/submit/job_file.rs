@@ -525,11 +525,11 @@ impl Reader<'_> {
 
     fn later(&self, place: &Spanned<impl Sized>, key: &str) -> SubmitError {
         let line = self.line(place);
-        let sentence = format!(
+        let message = format!(
             "{}, line {line}: this release does not support {key}",
             self.path.display()
         );
-        SubmitError::new(Code::Unsupported, sentence)
+        SubmitError::new(Code::Unsupported, message)
     }
 
     fn refuse<T>(&self, key: &Option<Spanned<T>>, name: &str) -> Outcome {
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_band_and_names_the_line_of_an_unknown_one() {
+    fn unknown_band_names_line() {
         let spec = read_text("[task]\nband = \"spill\"\n").expect("a job");
         assert_eq!(spec.band(), mete_proto::types::v1::Band::Spill);
         let error = read_text("[task]\nband = \"urgent\"\n").expect_err("no such band");
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_file_says_what_flags_say() {
+    fn reads_resources_and_limits() {
         let text = r#"
 schema = "mete.job/v1"
 name   = "train"
@@ -604,7 +604,7 @@ retries = 2
     }
 
     #[test]
-    fn a_job_file_names_images_for_the_task_and_what_is_beside_it() {
+    fn reads_containers() {
         let text = r#"
 [run]
 image   = "example/train:1"
@@ -635,7 +635,7 @@ restart = "on-failure"
     }
 
     #[test]
-    fn what_this_release_does_not_do_is_refused_by_name() {
+    fn unsupported_keys_are_named() {
         for (text, key) in [
             ("[limits]\nno_reclaim = true\n", "limits.no_reclaim"),
             ("[limits]\nstop_time = \"30s\"\n", "limits.stop_time"),
@@ -649,13 +649,13 @@ restart = "on-failure"
     }
 
     #[test]
-    fn a_file_without_an_end_is_refused() {
+    fn endless_file_is_rejected() {
         let error = read(Path::new("/dev/zero")).expect_err("no job file");
         assert!(error.message.contains("is larger than 256 KiB"), "{error}");
     }
 
     #[test]
-    fn the_mark_of_utf_8_before_a_file_means_nothing_and_utf_16_is_named() {
+    fn byte_order_marks() {
         let spec = read_text("\u{feff}name = \"x\"\n[run]\ncommand = [\"true\"]\n");
         assert_eq!(spec.expect("a job").name, "x");
         let folder = tempfile::tempdir().expect("a folder");
@@ -673,7 +673,7 @@ restart = "on-failure"
     }
 
     #[test]
-    fn a_job_file_says_when_where_and_how_it_runs() {
+    fn reads_scheduling_rules() {
         let text = r#"
 [run]
 command = ["true"]

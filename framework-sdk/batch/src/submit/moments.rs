@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_as_people_write_them() {
+    fn reads_native_forms() {
         let now: ZonedDateTime = "2026-03-10T15:30:00+00:00[UTC]".parse().expect("a time");
         for (text, then) in [
             ("now+90m", "2026-03-10T17:00:00Z"),

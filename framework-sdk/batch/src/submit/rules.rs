@@ -171,9 +171,9 @@ pub fn apply((when, ends, files, places): (&When, &Ends, &Files, &Places), spec:
 
 fn apply_when(when: &When, conditions: &mut Conditions) {
     let after = when.after.iter().map(|after| after.0.clone());
-    let said: Vec<String> = when.dependency.iter().cloned().chain(after).collect();
-    if !said.is_empty() {
-        conditions.dependency = said.join(",");
+    let dependencies: Vec<String> = when.dependency.iter().cloned().chain(after).collect();
+    if !dependencies.is_empty() {
+        conditions.dependency = dependencies.join(",");
     }
     conditions.keep_unmet |= when.keep_unmet;
     conditions.held |= when.hold;

@@ -45,8 +45,8 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
     };
     job::name_after(&mut spec, stem);
     let faulty = |fault: String| {
-        let sentence = format!("{}, {fault}", path.display());
-        SubmitError::new(Code::Usage, sentence)
+        let message = format!("{}, {fault}", path.display());
+        SubmitError::new(Code::Usage, message)
     };
     if text
         .split_once('\n')
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_script_say_what_flags_say() {
+    fn directives_set_flags() {
         let text = "#!/bin/bash\n# a comment\n#BATCH --cpus 2 --memory 1GiB # enough\n\
                     #BATCH --env 'A=b c' --array 0-9%3\n#BATCHES are no lines of ours\necho\n";
         let spec = read_text(text).expect("a job");
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_keeps_the_whole_name_of_its_script() {
+    fn keeps_full_script_name() {
         let spec = read(
             Path::new("d/训练.sh"),
             "#!/bin/sh\ntrue\n",
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_line_names_it() {
+    fn errors_name_the_line() {
         for (text, line, what) in [
             ("#!/bin/sh\n#BATCH --cpu 2\n", "line 2", "--cpu"),
             ("#!/bin/sh\r\necho\r\n", "line 1", "CR LF"),
@@ -168,9 +168,12 @@ mod tests {
             ("#!/bin/sh\n#BATCH -f x\n", "line 2", "cannot use --file"),
         ] {
             let error = read_text(text).expect_err(text);
-            let (said, code) = (&error.message, error.code);
-            assert!(said.contains(line) && said.contains(what), "{said}");
-            assert_eq!(code, Code::Usage, "{said}");
+            let (message, code) = (&error.message, error.code);
+            assert!(
+                message.contains(line) && message.contains(what),
+                "{message}"
+            );
+            assert_eq!(code, Code::Usage, "{message}");
         }
     }
 }

@@ -41,12 +41,12 @@ fn secured(old: &Queue) -> Queue {
     queue
 }
 
-fn check<T>(queue: &Queue, caller: &Caller, ask: impl FnOnce(Access<'_>) -> T) -> T {
+fn check<T>(queue: &Queue, caller: &Caller, action: impl FnOnce(Access<'_>) -> T) -> T {
     let profile = Profile {
         run_as: ["ada", "bob", "root"].map(str::to_owned).into(),
         ..Profile::default()
     };
-    ask(Access {
+    action(Access {
         caller,
         profile: Some(&profile),
         queue,
@@ -66,7 +66,7 @@ fn release(queue: &mut Queue, caller: &Caller, job: &str, owner: Option<&str>) -
 }
 
 #[test]
-fn a_submission_needs_the_role_a_permitted_user_and_an_own_session() {
+fn submit_checks_permissions() {
     type Change = fn(&mut wire::JobSpec);
     let mut queue = secured(&Queue::new());
     add_job(&mut queue, owned("ada"));
@@ -97,7 +97,7 @@ fn idempotency_keys_are_per_owner() {
 }
 
 #[test]
-fn permission_is_checked_for_the_job_that_a_name_resolves_to() {
+fn permission_follows_name_resolution() {
     let mut queue = secured(&Queue::new());
     add_job(&mut queue, owned("bob"));
     add_job(
@@ -116,7 +116,7 @@ fn permission_is_checked_for_the_job_that_a_name_resolves_to() {
 }
 
 #[test]
-fn an_older_job_starts_nothing_until_its_user_confirms_it() {
+fn unverified_job_awaits_confirmation() {
     let (mut open, name) = queue_for(owned("ada"));
     assert_eq!(task_spec(open.find(&name).expect("the job")).user, "");
     let first = start(&mut open, &name).expect("an element");
@@ -140,7 +140,7 @@ fn an_older_job_starts_nothing_until_its_user_confirms_it() {
 }
 
 #[test]
-fn an_admin_gives_a_job_of_root_and_its_executors_to_a_user_once() {
+fn admin_reassigns_root_job_once() {
     let (open, name) = queue_for(wire::JobSpec {
         reuse: 1,
         ..owned("root")
@@ -154,7 +154,7 @@ fn an_admin_gives_a_job_of_root_and_its_executors_to_a_user_once() {
 }
 
 #[test]
-fn an_executor_reports_only_tasks_of_its_own_session() {
+fn executor_reports_only_own_session() {
     let mut queue = secured(&Queue::new());
     for user in ["ada", "bob"] {
         add_job(
@@ -182,7 +182,7 @@ fn an_executor_reports_only_tasks_of_its_own_session() {
 }
 
 #[test]
-fn only_the_owner_and_admins_see_commands_and_messages() {
+fn other_users_see_redacted_job() {
     let marker = || "MARKER".to_owned();
     let (mut queue, name) = queue_for(wire::JobSpec {
         command: vec![marker()],

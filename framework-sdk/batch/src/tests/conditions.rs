@@ -3,7 +3,7 @@
 use super::*;
 use crate::queue::{Alteration, Signal};
 
-/// A job of this name, with what else is said of it.
+/// Submits a job with this name and the other fields of `more`.
 fn submit(queue: &mut Queue, name: &str, more: wire::JobSpec) -> String {
     let spec = wire::JobSpec {
         name: name.to_owned(),
@@ -33,7 +33,7 @@ fn array(array: &str, more: wire::JobSpec) -> wire::JobSpec {
     }
 }
 
-/// Everything of a job that may run ends with this code.
+/// Runs all of a job's ready elements, which exit with `code`.
 fn run_all(queue: &mut Queue, name: &str, code: u8) {
     while let Some(run) = start(queue, name) {
         queue.launched(&run, NOW);
@@ -63,10 +63,10 @@ fn waits(queue: &Queue, name: &str) -> String {
 }
 
 #[test]
-fn a_job_runs_when_those_before_it_have_ended_as_they_have_to() {
+fn dependency_follows_parent_outcome() {
     use wire::JobState::{Cancelled, Pending};
-    // How the first job ends, and what then becomes of the one behind it.
-    for (condition, code, then) in [
+    // The dependency, the first job's exit code, and the expected state of the second.
+    for (condition, code, expected) in [
         ("afterok:1", 0, Pending),
         ("afterok:1", 3, Cancelled),
         ("afternotok:1", 3, Pending),
@@ -81,14 +81,14 @@ fn a_job_runs_when_those_before_it_have_ended_as_they_have_to() {
         assert_eq!(waits(&queue, &second), "DEPENDENCY", "{condition}");
         assert_eq!(start(&mut queue, &second), None, "{condition}");
         run_all(&mut queue, &first, code);
-        assert_eq!(state(&queue, &second), then, "{condition} after {code}");
-        assert_eq!(start(&mut queue, &second).is_some(), then == Pending);
+        assert_eq!(state(&queue, &second), expected, "{condition} after {code}");
+        assert_eq!(start(&mut queue, &second).is_some(), expected == Pending);
     }
 }
 
-/// Slurm B-12531: an element that was evicted and then succeeds has succeeded.
+/// An element that is evicted and then succeeds counts as successful.
 #[test]
-fn only_the_last_word_of_an_element_counts_for_those_behind_it() {
+fn dependency_uses_final_attempt() {
     let mut queue = Queue::new();
     let first = submit(&mut queue, "first", array("0-1", wire::JobSpec::default()));
     let second = submit(&mut queue, "second", after("afterok:first"));
@@ -105,9 +105,9 @@ fn only_the_last_word_of_an_element_counts_for_those_behind_it() {
     assert!(start(&mut queue, &second).is_some());
 }
 
-/// Armada 2280: what never began was not evicted.
+/// A launch that was refused must not appear as an earlier attempt.
 #[test]
-fn an_attempt_that_never_began_is_no_attempt_before_the_next() {
+fn unstarted_attempt_is_not_recorded() {
     let mut queue = Queue::new();
     let name = submit(&mut queue, "x", wire::JobSpec::default());
     let run = start(&mut queue, &name).expect("a run");
@@ -120,9 +120,9 @@ fn an_attempt_that_never_began_is_no_attempt_before_the_next() {
     assert_eq!(queue.find(&name).expect("the job").past, []);
 }
 
-/// Slurm B-4590: one element that fails stops only its own counterpart.
+/// A failed element cancels only the dependent element with its index.
 #[test]
-fn elements_wait_for_their_counterparts_one_by_one() {
+fn aftercorr_waits_per_element() {
     let mut queue = Queue::new();
     let first = submit(&mut queue, "a", array("0-3", wire::JobSpec::default()));
     let second = submit(&mut queue, "b", array("0-3", after("aftercorr:a-1")));
@@ -132,7 +132,7 @@ fn elements_wait_for_their_counterparts_one_by_one() {
         queue.tick(NOW);
     }
     let mut stored = BTreeMap::new();
-    let mut again = stored_again(&mut stored, &mut queue);
+    let mut again = reloaded(&mut stored, &mut queue);
     again.tick(NOW);
     for queue in [&mut queue, &mut again] {
         let runs = std::iter::from_fn(|| start(queue, &second));
@@ -146,7 +146,7 @@ fn elements_wait_for_their_counterparts_one_by_one() {
 }
 
 #[test]
-fn jobs_of_one_name_go_one_after_another_if_they_want() {
+fn singletons_run_in_order() {
     let mut queue = Queue::new();
     let names = ["x", "x", "x"].map(|name| submit(&mut queue, name, after("singleton")));
     let free = |queue: &Queue| {
@@ -167,7 +167,7 @@ fn jobs_of_one_name_go_one_after_another_if_they_want() {
 }
 
 #[test]
-fn what_can_never_be_is_refused_at_once() {
+fn invalid_dependency_is_rejected() {
     let mut queue = Queue::new();
     submit(&mut queue, "a", array("0-3", wire::JobSpec::default()));
     for (dependency, code) in [
@@ -200,7 +200,7 @@ fn what_can_never_be_is_refused_at_once() {
 }
 
 #[test]
-fn a_job_is_held_begins_later_and_is_over_by_its_deadline() {
+fn hold_begin_and_deadline_apply() {
     let mut queue = Queue::new();
     let conditions = wire::Conditions {
         held: true,
@@ -227,7 +227,7 @@ fn a_job_is_held_begins_later_and_is_over_by_its_deadline() {
     assert_eq!(queue.tick(Timestamp(5_000)), Some(Timestamp(10_000)));
     let run = start(&mut queue, &name).expect("the first");
     assert_eq!(start(&mut queue, &name), None, "one at a time");
-    // The second could not end in time any more; the first is ended when time is up.
+    // The second element can no longer finish in time; the first is killed at the deadline.
     assert_eq!(queue.tick(Timestamp(10_001)), Some(Timestamp(20_000)));
     queue.tick(Timestamp(20_000));
     assert_eq!(queue.take_kills(), std::slice::from_ref(&run));
@@ -236,7 +236,7 @@ fn a_job_is_held_begins_later_and_is_over_by_its_deadline() {
 }
 
 #[test]
-fn a_job_runs_once_more_under_its_own_name() {
+fn requeue_keeps_job_id() {
     let mut queue = Queue::new();
     let name = submit(&mut queue, "x", wire::JobSpec::default());
     run_all(&mut queue, &name, 1);
@@ -253,7 +253,7 @@ fn a_job_runs_once_more_under_its_own_name() {
 }
 
 #[test]
-fn a_requeued_element_runs_again_however_its_attempt_ends() {
+fn requeue_overrides_attempt_outcome() {
     for (phase, reason) in [
         (TaskPhase::Finished, None),
         (TaskPhase::Failed, Some(Code::TimeLimit)),
@@ -273,9 +273,9 @@ fn a_requeued_element_runs_again_however_its_attempt_ends() {
 }
 
 #[test]
-fn an_end_means_what_the_user_says() {
+fn end_rules_classify_exit_codes() {
     use wire::JobState::{Completed, Failed, Pending};
-    for (code, then) in [(0, Completed), (3, Completed), (75, Pending), (1, Failed)] {
+    for (code, expected) in [(0, Completed), (3, Completed), (75, Pending), (1, Failed)] {
         let mut queue = Queue::new();
         let ends = wire::Ends {
             end_with_device: false,
@@ -291,18 +291,18 @@ fn an_end_means_what_the_user_says() {
         let name = submit(&mut queue, "x", spec);
         let run = start(&mut queue, &name).expect("a run");
         queue.update(&exited(&run, code), NOW);
-        assert_eq!(state(&queue, &name), then, "{code}");
+        assert_eq!(state(&queue, &name), expected, "{code}");
         let row = queue.find(&name).expect("the job").row();
         assert_eq!(
             row.exit_code,
-            u32::from(code) * u32::from(then == Failed),
+            u32::from(code) * u32::from(expected == Failed),
             "{code}"
         );
     }
 }
 
 #[test]
-fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
+fn warns_before_limit_and_eviction() {
     let (mut queue, name) = warned_job(60_000);
     let run = start(&mut queue, &name).expect("a run");
     queue.update(&began(&run), NOW);
@@ -323,7 +323,7 @@ fn a_running_element_is_warned_before_its_limit_and_before_it_is_evicted() {
 }
 
 #[test]
-fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
+fn new_limit_keeps_eviction_warning() {
     let (mut queue, name) = warned_job(60_000);
     let runs = [start(&mut queue, &name).expect("a run")];
     queue.update(&began(&runs[0]), NOW);
@@ -335,7 +335,7 @@ fn a_new_time_limit_moves_its_warning_and_not_that_of_an_eviction() {
 }
 
 #[test]
-fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
+fn exit_after_eviction_warning_requeues() {
     // The last one has outlived a notice that was withdrawn.
     for (ends, is_over) in [(7_000, true), (9_000, false), (11_000, true)] {
         let (mut queue, name) = warned_job(0);
@@ -354,7 +354,7 @@ fn who_leaves_at_the_warning_of_an_eviction_runs_again() {
 }
 
 #[test]
-fn who_has_used_a_role_lately_goes_behind_who_has_not() {
+fn recent_usage_lowers_priority() {
     let mut queue = Queue::new();
     let of = |user: &str| wire::JobSpec {
         user: user.to_owned(),
@@ -373,14 +373,14 @@ fn who_has_used_a_role_lately_goes_behind_who_has_not() {
     let minute = Timestamp(NOW.0 + 60_000);
     assert_eq!(queue.tick(NOW), Some(minute));
     queue.tick(minute);
-    let places = |queue: &Queue| {
+    let priorities = |queue: &Queue| {
         names
             .clone()
             .map(|name| queue.priority(queue.find(&name).expect("it is there")))
     };
-    assert_eq!(places(&queue), [-28, 0, 0]);
+    assert_eq!(priorities(&queue), [-28, 0, 0]);
     assert!(queue.take_changed_specs().contains(&names[0]));
-    // Another process takes it up.
+    // Usage survives a restart.
     let writes = queue.take_writes();
     let record = writes.puts.iter().find(|(key, _)| key == b"fair");
     let mut again = Queue::new();

@@ -5,7 +5,7 @@ use mete_sdk::model::{Bytes, Usage};
 use super::*;
 use crate::details::{MAX_PER_KIND, PAGE};
 
-fn place(node: &str) -> Attempt {
+fn attempt_on(node: &str) -> Attempt {
     Attempt {
         node: node.to_owned(),
         agent: "8d0e3f0c-0000-4000-8000-000000000001".to_owned(),
@@ -15,7 +15,7 @@ fn place(node: &str) -> Attempt {
 }
 
 #[test]
-fn another_process_shows_of_ended_elements_what_this_one_did() {
+fn details_survive_restart() {
     let (mut queue, name) = queue_with("0-3", 0);
     let ends = [
         (TaskPhase::Finished, None, Some(Exit::Code(0)), ""),
@@ -34,7 +34,10 @@ fn another_process_shows_of_ended_elements_what_this_one_did() {
     ];
     for (at, (phase, reason, exit, message)) in ends.into_iter().enumerate() {
         let node = ["n1", "n2", "n1"][at];
-        let run = queue.start_next(&name, place(node)).expect("a start").run;
+        let run = queue
+            .start_next(&name, attempt_on(node))
+            .expect("a start")
+            .run;
         let update = ExtendedUpdate::from(TaskUpdate {
             at: Timestamp(2_000),
             ..began(&run).base
@@ -60,14 +63,14 @@ fn another_process_shows_of_ended_elements_what_this_one_did() {
     );
     assert_eq!((last.started_ms, last.ended_ms), (2_000, 61_000));
 
-    let again = stored_again(&mut BTreeMap::new(), &mut queue);
+    let again = reloaded(&mut BTreeMap::new(), &mut queue);
     assert_eq!(ended_elements(&again, &name), seen);
     let reason = again.find(&name).expect("the job").row().reason;
     assert_eq!(reason, queue.find(&name).expect("the job").row().reason);
 }
 
 #[test]
-fn an_element_of_which_only_the_end_is_heard_began_as_long_before_as_it_ran() {
+fn start_is_derived_from_runtime() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     let usage = Usage {
@@ -85,7 +88,7 @@ fn an_element_of_which_only_the_end_is_heard_began_as_long_before_as_it_ran() {
 }
 
 #[test]
-fn a_job_ended_when_its_elements_did_and_not_when_that_was_heard() {
+fn end_time_ignores_delivery_delay() {
     let (mut queue, name) = queue_with("0-1", 0);
     let runs = [(); 2].map(|()| start(&mut queue, &name).expect("a run"));
     for (run, at) in runs.iter().zip([21_000, 20_000]) {
@@ -101,28 +104,35 @@ fn a_job_ended_when_its_elements_did_and_not_when_that_was_heard() {
 }
 
 #[test]
-fn details_are_kept_within_bounds_in_memory_and_in_the_store_and_what_is_gone_is_said() {
+fn details_are_bounded_per_job() {
     let (mut queue, name) = queue_with("0-39999", 0);
     let mut stored = BTreeMap::new();
     for at in 0..40_000 {
-        let run = queue.start_next(&name, place("n1")).expect("a start").run;
+        let run = queue
+            .start_next(&name, attempt_on("n1"))
+            .expect("a start")
+            .run;
         // One failure, at the very beginning: the many that completed do not push it out.
         queue.update(&exited(&run, if at == 0 { 7 } else { 0 }), NOW);
         if at % 1_000 == 0 {
             store(&mut stored, &mut queue);
         }
     }
-    let again = stored_again(&mut stored, &mut queue);
+    let again = reloaded(&mut stored, &mut queue);
     for queue in [&queue, &again] {
         let elements = ended_elements(queue, &name);
-        let (gone, kept): (Vec<_>, Vec<_>) = elements
+        let (dropped, retained): (Vec<_>, Vec<_>) = elements
             .into_iter()
             .partition(|element| element.details_dropped);
-        assert!(kept.len() > MAX_PER_KIND && kept.len() <= MAX_PER_KIND + 64 + 1);
-        assert_eq!((kept[0].index, kept[0].reason.as_str()), (0, "EXIT_CODE"));
-        assert_eq!(kept.last().map(|element| element.index), Some(39_999));
+        assert!(retained.len() > MAX_PER_KIND && retained.len() <= MAX_PER_KIND + 64 + 1);
+        assert_eq!(
+            (retained[0].index, retained[0].reason.as_str()),
+            (0, "EXIT_CODE")
+        );
+        assert_eq!(retained.last().map(|element| element.index), Some(39_999));
         assert!(
-            gone.iter()
+            dropped
+                .iter()
                 .all(|element| element.node.is_empty() && element.exit.is_some())
         );
     }
@@ -134,14 +144,17 @@ fn details_are_kept_within_bounds_in_memory_and_in_the_store_and_what_is_gone_is
 }
 
 #[test]
-fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
+fn budget_evicts_oldest_jobs_first() {
     let mut queue = Queue::new();
     let mut names = Vec::new();
     let mut stored = BTreeMap::new();
     for _ in 0..3 {
         let name = add_job(&mut queue, spec("0-15999", 0));
         for _ in 0..16_000 {
-            let run = queue.start_next(&name, place("n1")).expect("a start").run;
+            let run = queue
+                .start_next(&name, attempt_on("n1"))
+                .expect("a start")
+                .run;
             let update = ExtendedUpdate::from(TaskUpdate {
                 message: "m".repeat(600),
                 ..exited(&run, 1).base
@@ -151,15 +164,15 @@ fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
         names.push(name);
     }
     store(&mut stored, &mut queue);
-    let kept = |name: &String| {
+    let retained = |name: &String| {
         let elements = ended_elements(&queue, name);
         elements
             .iter()
             .filter(|element| !element.details_dropped)
             .count()
     };
-    let kept: Vec<usize> = names.iter().map(kept).collect();
-    assert_eq!((kept[0], kept[2]), (0, 16_000), "{kept:?}");
+    let retained: Vec<usize> = names.iter().map(retained).collect();
+    assert_eq!((retained[0], retained[2]), (0, 16_000), "{retained:?}");
     let bytes: usize = stored
         .iter()
         .filter(|(key, _)| key.starts_with(b"ended/"))
@@ -177,7 +190,7 @@ fn the_details_of_all_jobs_are_bounded_and_those_of_the_first_jobs_go_first() {
 }
 
 #[test]
-fn details_go_out_before_the_states_they_belong_to_however_small_the_writes_are() {
+fn details_are_written_before_states() {
     let (mut queue, name) = queue_with("0-3", 0);
     let mut unwritten = queue.take_writes();
     for _ in 0..4 {
@@ -198,7 +211,7 @@ fn details_go_out_before_the_states_they_belong_to_however_small_the_writes_are(
 }
 
 #[test]
-fn a_job_that_is_withdrawn_leaves_nothing_to_be_written() {
+fn withdrawn_job_leaves_no_writes() {
     let (mut queue, name) = queue_with("", 0);
     let number = queue.find(&name).expect("the job").number;
     let run = start(&mut queue, &name).expect("a run");
@@ -210,7 +223,7 @@ fn a_job_that_is_withdrawn_leaves_nothing_to_be_written() {
 }
 
 #[test]
-fn an_end_whose_details_alone_were_stored_is_heard_again() {
+fn partly_stored_end_is_reapplied() {
     let (mut queue, name) = queue_with("0-1", 0);
     let run = start(&mut queue, &name).expect("a run");
     let mut stored = BTreeMap::new();
@@ -227,18 +240,18 @@ fn an_end_whose_details_alone_were_stored_is_heard_again() {
 
     let list: Vec<_> = stored.clone().into_iter().collect();
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
-    let useless = records::read_ended(&mut jobs, &list_of(&list, "ended/"));
-    assert_eq!(useless.len(), 1, "nothing has ended as far as is stored");
+    let unusable = records::read_ended(&mut jobs, &list_of(&list, "ended/"));
+    assert_eq!(unusable.len(), 1, "nothing has ended as far as is stored");
     let mut again = restored(jobs);
     again.recover(&[running(&run)], NOW);
     again.update(&finished(&run), NOW);
     let seen = ended_elements(&again, &name);
-    let last = stored_again(&mut stored, &mut again);
+    let last = reloaded(&mut stored, &mut again);
     assert_eq!(ended_elements(&last, &name), seen);
 }
 
 #[test]
-fn details_that_cannot_be_read_stop_nobody() {
+fn corrupt_details_are_not_fatal() {
     let (mut queue, name) = queue_with("", 0);
     let run = start(&mut queue, &name).expect("a run");
     queue.update(&finished(&run), NOW);
@@ -251,11 +264,11 @@ fn details_that_cannot_be_read_stop_nobody() {
         (other.clone(), Vec::new()),
         (b"ended/x".to_vec(), Vec::new()),
     ];
-    let useless: Vec<_> = records::read_ended(&mut jobs, &damaged)
+    let unusable: Vec<_> = records::read_ended(&mut jobs, &damaged)
         .into_iter()
         .map(|(key, _)| key)
         .collect();
-    assert_eq!(useless, [good, b"ended/x".to_vec(), other]);
+    assert_eq!(unusable, [good, b"ended/x".to_vec(), other]);
     let again = restored(jobs);
     let element = again.find(&name).expect("the job").element(0, "f");
     assert!(element.expect("the element").details_dropped);

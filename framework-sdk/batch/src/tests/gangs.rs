@@ -10,20 +10,20 @@ fn gang(retries: u32) -> (Queue, String) {
     queue_for(spec)
 }
 
-fn places(count: usize) -> Vec<Attempt> {
+fn placements(count: usize) -> Vec<Attempt> {
     vec![Attempt::default(); count]
 }
 
 fn start(queue: &mut Queue, name: &str) -> Vec<RunId> {
-    let starts = queue.start_gang(name, places(3)).into_iter();
+    let starts = queue.start_gang(name, placements(3)).into_iter();
     starts.map(|start| start.run).collect()
 }
 
 #[test]
-fn all_of_it_starts_or_nothing() {
+fn starts_all_or_nothing() {
     let (mut queue, name) = gang(0);
     assert_eq!(queue.take_demand(), [(name.clone(), 3)]);
-    assert!(queue.start_gang(&name, places(2)).is_empty());
+    assert!(queue.start_gang(&name, placements(2)).is_empty());
     let runs = start(&mut queue, &name);
     assert_eq!(runs.len(), 3);
     assert!(start(&mut queue, &name).is_empty(), "it runs");
@@ -35,7 +35,7 @@ fn all_of_it_starts_or_nothing() {
 }
 
 #[test]
-fn one_that_fails_takes_the_others_along() {
+fn member_failure_kills_others() {
     let (mut queue, name) = gang(0);
     let runs = start(&mut queue, &name);
     queue.update(&exited(&runs[1], 3), NOW);
@@ -52,7 +52,7 @@ fn one_that_fails_takes_the_others_along() {
 }
 
 #[test]
-fn a_lost_node_starts_all_of_it_anew() {
+fn lost_node_restarts_gang() {
     let (mut queue, name) = gang(0);
     let runs = start(&mut queue, &name);
     queue.update(&finished(&runs[0]), NOW);
@@ -83,7 +83,7 @@ fn elastic() -> (Queue, String) {
 }
 
 fn join(queue: &mut Queue, name: &str, count: usize) -> Vec<(usize, u32)> {
-    let starts = queue.start_gang(name, places(count)).into_iter();
+    let starts = queue.start_gang(name, placements(count)).into_iter();
     starts
         .map(|start| (start.rank, start.run.attempt))
         .collect()
@@ -99,7 +99,7 @@ fn lose(queue: &mut Queue, run: &RunId, now: Timestamp) {
 }
 
 #[test]
-fn an_elastic_gang_starts_with_its_minimum_and_others_join_and_may_be_lost() {
+fn elastic_members_join_and_rejoin() {
     let (mut queue, name) = elastic();
     assert_eq!(queue.take_demand(), [(name.clone(), 5)]);
     assert_eq!(join(&mut queue, &name, 2), []);
@@ -122,7 +122,7 @@ fn an_elastic_gang_starts_with_its_minimum_and_others_join_and_may_be_lost() {
 }
 
 #[test]
-fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
+fn elastic_gang_restarts_below_minimum() {
     let (mut queue, name) = elastic();
     assert_eq!(join(&mut queue, &name, 3).len(), 3);
     lose(&mut queue, &run_of(&name, 0, 1), NOW);
@@ -146,14 +146,14 @@ fn too_few_of_an_elastic_gang_are_repaired_in_time_or_all_start_anew() {
 }
 
 #[test]
-fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancelled() {
+fn node_loss_undoes_uncancelled_failure() {
     for (is_cancelled, attempts) in [(false, &[2, 2, 2][..]), (true, &[])] {
         let (mut queue, name) = gang(0);
         let runs = start(&mut queue, &name);
         queue.update(&exited(&runs[0], 1), NOW);
         queue.update(&killed(&runs[1]), NOW);
-        // Another process hears of the node.
-        let mut queue = stored_again(&mut [].into(), &mut queue);
+        // The node is lost after a restart of the framework.
+        let mut queue = reloaded(&mut [].into(), &mut queue);
         queue.recover(&[running(&runs[2])], NOW);
         if is_cancelled {
             queue.cancel(&name, false, NOW).expect("one is left");
@@ -169,9 +169,9 @@ fn a_failure_that_a_lost_node_explains_starts_the_gang_anew_unless_it_was_cancel
     }
 }
 
-/// Case 99.
+/// One member is already pending again when the others are evicted.
 #[test]
-fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
+fn partly_pending_gang_survives_eviction() {
     let (mut queue, name) = gang(0);
     let runs = start(&mut queue, &name);
     lose(&mut queue, &runs[2], NOW);
@@ -181,18 +181,22 @@ fn a_gang_of_which_one_waits_already_is_evicted_with_those_that_run() {
     assert_eq!(join(&mut queue, &name, 3), [(0, 2), (1, 2), (2, 2)]);
 }
 
-/// Cases 123 and 131.
+/// A throttled array asks for a backfill reservation only until its first launch, and always
+/// declares its time limit.
 #[test]
-fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limit() {
+fn array_reserves_until_first_launch() {
     let (mut queue, name) = queue_for(wire::JobSpec {
         time_limit_ms: 60_000,
         ..spec("0-99%4", 0)
     });
-    for (wanted, kept) in [(4, Some(0)), (3, None)] {
+    for (wanted, reserve_after) in [(4, Some(0)), (3, None)] {
         assert_eq!(queue.take_demand(), [(name.clone(), wanted)]);
         let claim = crate::demand::wire_claim(queue.find(&name).expect("the job"), wanted);
         assert_eq!(claim.expected_runtime_ms, 60_000);
-        assert_eq!(claim.terms.and_then(|it| it.reserve_after_ms), kept);
+        assert_eq!(
+            claim.terms.and_then(|it| it.reserve_after_ms),
+            reserve_after
+        );
         let run = super::start(&mut queue, &name).expect("an element");
         queue.launched(&run, NOW);
         queue.touch_demand(&name);
@@ -200,7 +204,7 @@ fn an_array_has_room_kept_within_its_throttle_until_it_begins_and_keeps_its_limi
 }
 
 #[test]
-fn a_gang_that_waits_is_cancelled_with_one_of_its_elements() {
+fn cancelling_member_cancels_pending_gang() {
     let (mut queue, name) = gang(0);
     queue
         .cancel(&format!("{name}/1"), false, NOW)

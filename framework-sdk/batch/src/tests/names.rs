@@ -18,7 +18,7 @@ fn cancelled(queue: &Queue) -> Vec<u32> {
 }
 
 #[test]
-fn cancel_ends_exactly_what_was_named() {
+fn cancel_matches_selector_exactly() {
     let jobs = [
         ("sweep", "0-9"),
         ("1_1", ""),
@@ -45,7 +45,7 @@ fn cancel_ends_exactly_what_was_named() {
 }
 
 #[test]
-fn the_id_of_a_forgotten_job_names_nothing_else() {
+fn purged_id_matches_nothing() {
     let mut queue = queue_of(&[("sweep", "0-9"), ("1_1", ""), ("1_1-2b", ""), ("2nd", "")]);
     queue.cancel("2", false, NOW).expect("it waits");
     queue.forget_oldest();

@@ -5,7 +5,7 @@ use crate::queue::ReclaimAnswer;
 
 const LATER: Timestamp = Timestamp(NOW.0 + 60_000);
 
-fn put(queue: &mut Queue, name: &str, change: impl FnOnce(&mut wire::JobSpec)) -> String {
+fn submit(queue: &mut Queue, name: &str, change: impl FnOnce(&mut wire::JobSpec)) -> String {
     let mut spec = wire::JobSpec {
         name: name.to_owned(),
         shape: cpu_shape(1000),
@@ -22,7 +22,7 @@ fn on(agent: &str) -> Attempt {
     }
 }
 
-/// Starts the next element there, at work since this moment.
+/// Starts the next element on `agent`, running from `since`.
 fn run(queue: &mut Queue, name: &str, agent: &str, since: Timestamp) -> RunId {
     let run = queue.start_next(name, on(agent)).expect("it waits").run;
     let mut update = began(&run);
@@ -32,10 +32,10 @@ fn run(queue: &mut Queue, name: &str, agent: &str, since: Timestamp) -> RunId {
 }
 
 #[test]
-fn the_least_urgent_and_youngest_of_the_same_node_goes() {
+fn prefers_low_priority_then_youngest() {
     let mut queue = Queue::new();
-    let urgent = put(&mut queue, "urgent", |spec| spec.priority = 5);
-    let usual = put(&mut queue, "usual", |_| ());
+    let urgent = submit(&mut queue, "urgent", |spec| spec.priority = 5);
+    let usual = submit(&mut queue, "usual", |_| ());
     let first = run(&mut queue, &urgent, "n1", LATER);
     let old = run(&mut queue, &usual, "n1", NOW);
     let now = Timestamp(LATER.0 + 1000);
@@ -57,68 +57,68 @@ fn the_least_urgent_and_youngest_of_the_same_node_goes() {
 }
 
 #[test]
-fn what_runs_together_is_kept_as_long_as_anything_else_can_go() {
+fn gangs_are_preempted_last() {
     let mut queue = Queue::new();
-    let gang = put(&mut queue, "gang", |spec| spec.gang = true);
-    let single = put(&mut queue, "single", |spec| spec.priority = 9);
+    let gang = submit(&mut queue, "gang", |spec| spec.gang = true);
+    let single = submit(&mut queue, "single", |spec| spec.priority = 9);
     let members = queue.start_gang(&gang, vec![on("n1"), on("n2")]);
-    let asked = [members[0].run.clone()];
+    let suggested = [members[0].run.clone()];
     assert_eq!(
-        queue.answer(&asked, NOW),
+        queue.answer(&suggested, NOW),
         ReclaimAnswer::Decline("2 gang members would have to restart".to_owned())
     );
 
     run(&mut queue, &single, "n3", NOW);
     assert_eq!(
-        queue.answer(&asked, NOW),
+        queue.answer(&suggested, NOW),
         ReclaimAnswer::Elsewhere(vec!["n3".to_owned()])
     );
 
-    let beside = run(&mut queue, &single, "n1", NOW);
+    let same_node = run(&mut queue, &single, "n1", NOW);
     assert_eq!(
-        queue.answer(&asked, NOW),
-        ReclaimAnswer::Others(vec![beside])
+        queue.answer(&suggested, NOW),
+        ReclaimAnswer::Others(vec![same_node])
     );
 }
 
 #[test]
-fn enough_is_given_up_and_nothing_of_other_roles() {
+fn victims_cover_need_within_role() {
     let mut queue = Queue::new();
-    let large = put(&mut queue, "large", |spec| {
+    let large = submit(&mut queue, "large", |spec| {
         spec.priority = 5;
         spec.shape = cpu_shape(2000);
     });
-    let small = put(&mut queue, "small", |_| ());
-    let other = put(&mut queue, "other", |spec| {
+    let small = submit(&mut queue, "small", |_| ());
+    let other = submit(&mut queue, "other", |spec| {
         "elsewhere".clone_into(&mut spec.role)
     });
-    let asked = run(&mut queue, &large, "n1", NOW);
+    let suggested = run(&mut queue, &large, "n1", NOW);
     let one = run(&mut queue, &small, "n1", NOW);
     run(&mut queue, &other, "n1", NOW);
     assert_eq!(
-        queue.answer(std::slice::from_ref(&asked), NOW),
+        queue.answer(std::slice::from_ref(&suggested), NOW),
         ReclaimAnswer::Accept,
         "one is too little"
     );
     let two = run(&mut queue, &small, "n1", NOW);
     assert_eq!(
-        queue.answer(&[asked], NOW),
+        queue.answer(&[suggested], NOW),
         ReclaimAnswer::Others(vec![one, two])
     );
 }
 
-/// A warm executor with nothing to do is the first to go, however long it has been there.
+/// An idle executor is the cheapest victim, regardless of its age.
 #[test]
-fn an_idle_executor_goes_before_one_at_work_and_before_a_young_element() {
+fn idle_executor_is_preempted_first() {
     let mut queue = Queue::new();
-    let session = put(&mut queue, "session", |spec| {
+    let session = submit(&mut queue, "session", |spec| {
         spec.session = Some(wire::Session {
             min: 2,
             max: 2,
             ..wire::Session::default()
         });
     });
-    let single = put(&mut queue, "single", |_| {});
+    let single = submit(&mut queue, "single", |_| {});
     let executors = [0, 1].map(|_| run(&mut queue, &session, "a", NOW));
     let young = run(&mut queue, &single, "a", Timestamp(LATER.0 - 1_000));
     let input = crate::input::Input::read(b"1\n").expect("a line");
@@ -141,8 +141,8 @@ fn an_idle_executor_goes_before_one_at_work_and_before_a_young_element() {
         .iter()
         .find(|run| *run != busy)
         .expect("one of two");
-    for asked in [busy, &young] {
-        let answer = queue.answer(std::slice::from_ref(asked), LATER);
+    for suggested in [busy, &young] {
+        let answer = queue.answer(std::slice::from_ref(suggested), LATER);
         assert_eq!(answer, ReclaimAnswer::Others(vec![idle.clone()]));
     }
 }

@@ -25,7 +25,7 @@ fn submit(queue: &mut Queue, session: &str, tasks: usize, retries: u32) -> Strin
     job.expect("a job").name
 }
 
-/// Executors that run and are there.
+/// Starts and attaches `count` executors.
 fn executors(queue: &mut Queue, session: &str, count: usize) -> Vec<RunId> {
     let runs = (0..count).map(|_| start(queue, session).expect("it is wanted"));
     let runs: Vec<RunId> = runs.collect();
@@ -40,7 +40,7 @@ fn dispatch(queue: &mut Queue) -> Vec<(RunId, Order)> {
 }
 
 /// The only task that an executor gets.
-fn given(queue: &mut Queue) -> (RunId, RunId) {
+fn dispatch_one(queue: &mut Queue) -> (RunId, RunId) {
     match dispatch(queue).as_slice() {
         [(executor, Order::Run(task, _, _))] => (executor.clone(), task.clone()),
         other => panic!("one task is given: {other:?}"),
@@ -76,7 +76,7 @@ fn wanted(queue: &mut Queue, name: &str) -> u32 {
 }
 
 #[test]
-fn executors_come_with_tasks_and_each_has_one_at_a_time() {
+fn one_task_per_executor() {
     let (mut queue, session) = queue(max(2));
     assert_eq!(wanted(&mut queue, &session), 0);
     let job = submit(&mut queue, &session, 3, 0);
@@ -91,10 +91,10 @@ fn executors_come_with_tasks_and_each_has_one_at_a_time() {
         };
         assert_eq!(input, "{}");
         queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
-        // Said twice, it counts once.
+        // A duplicate result counts once.
         queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
     }
-    let (executor, task) = given(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     assert!(executors.contains(&executor));
     queue.result(&executor, &result(&task, wire::Outcome::Failed), NOW);
     let job = queue.find(&job).expect("it is there");
@@ -104,11 +104,11 @@ fn executors_come_with_tasks_and_each_has_one_at_a_time() {
 }
 
 #[test]
-fn a_task_of_an_absent_executor_is_not_requeued_and_shows_its_lost_node() {
+fn disconnected_executor_blocks_requeue() {
     let (mut queue, session) = queue(max(1));
     let job = submit(&mut queue, &session, 1, 0);
     executors(&mut queue, &session, 1);
-    let (executor, _) = given(&mut queue);
+    let (executor, _) = dispatch_one(&mut queue);
     queue.detach(&executor, NOW);
     let refused = queue.alter(&job, &Alteration::Requeue, false, NOW);
     assert_eq!(refused.expect_err("it is away").code, Code::NotReady);
@@ -119,16 +119,16 @@ fn a_task_of_an_absent_executor_is_not_requeued_and_shows_its_lost_node() {
 }
 
 #[test]
-fn a_task_whose_executor_is_lost_is_tried_elsewhere_once_that_has_surely_ended() {
+fn task_moves_after_executor_ends() {
     let (mut queue, session) = queue(max(2));
     let job = submit(&mut queue, &session, 1, 0);
     let first = executors(&mut queue, &session, 1);
-    let (executor, task) = given(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     assert_eq!(executor, first[0]);
     queue.detach(&executor, NOW);
     submit(&mut queue, &session, 1, 0);
     let second = executors(&mut queue, &session, 1);
-    let (other, next) = given(&mut queue);
+    let (other, next) = dispatch_one(&mut queue);
     assert_eq!(other, second[0]);
     assert_ne!(next.task, task.task, "it may still be in work");
     queue.result(&other, &result(&next, wire::Outcome::Ok), NOW);
@@ -136,7 +136,7 @@ fn a_task_whose_executor_is_lost_is_tried_elsewhere_once_that_has_surely_ended()
     queue.update(&ended(&executor, TaskPhase::Lost, None, None), NOW);
     let later = Timestamp(NOW.0 + 60_000);
     queue.tick(later);
-    let (_, again) = given(&mut queue);
+    let (_, again) = dispatch_one(&mut queue);
     assert_eq!((again.task, again.attempt), (task.task, 2));
     let job = queue.find(&job).expect("it is there");
     let element = &job.elements.touched()[0];
@@ -148,7 +148,7 @@ fn a_task_whose_executor_is_lost_is_tried_elsewhere_once_that_has_surely_ended()
 }
 
 #[test]
-fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they_do() {
+fn recovery_awaits_all_executors() {
     let (mut queue, session) = queue(max(2));
     let job = submit(&mut queue, &session, 3, 0);
     let executors = executors(&mut queue, &session, 2);
@@ -168,8 +168,8 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
     let mut jobs = records::read(&list_of(&list, "job/")).expect("our own records");
     let answers = list_of(&list, task_records::ANSWERS);
     let keys = answers.into_iter().map(|(key, _)| key).collect();
-    let useless = task_records::read(&mut jobs, list_of(&list, task_records::INPUT), keys);
-    assert_eq!(useless, Ok(Vec::new()));
+    let unusable = task_records::read(&mut jobs, list_of(&list, task_records::INPUT), keys);
+    assert_eq!(unusable, Ok(Vec::new()));
     let mut queue = restored(jobs);
     let runs: Vec<_> = executors.iter().map(running).collect();
     assert_eq!(queue.recover(&runs, NOW), []);
@@ -178,7 +178,7 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
     assert_eq!(dispatch(&mut queue), [], "the other one may be at any task");
     let work = Some(tasks[1].clone());
     queue.attach(&executors[1], work, NOW).expect("it is back");
-    let (executor, task) = given(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     assert_eq!(executor, executors[0]);
     assert!(!tasks.contains(&task));
     queue.result(&executors[1], &result(&tasks[1], wire::Outcome::Ok), NOW);
@@ -189,11 +189,11 @@ fn a_framework_that_begins_anew_gives_nothing_out_before_all_have_said_what_they
 }
 
 #[test]
-fn what_is_cancelled_is_told_to_the_executor_and_what_it_never_heard_is_given_anew() {
+fn cancel_abandons_and_lost_order_retries() {
     let (mut queue, session) = queue(max(1));
     let job = submit(&mut queue, &session, 2, 0);
     let executors = executors(&mut queue, &session, 1);
-    let (executor, task) = given(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     let kills = queue
         .cancel(&format!("{job}/0"), false, NOW)
         .expect("it runs");
@@ -204,16 +204,16 @@ fn what_is_cancelled_is_told_to_the_executor_and_what_it_never_heard_is_given_an
     let element = queue.find(&job).expect("it is there").elements.touched()[0].clone();
     assert_eq!(element.state, State::Cancelled);
 
-    let (_, task) = given(&mut queue);
-    // The stream broke before it was heard.
+    let (_, task) = dispatch_one(&mut queue);
+    // The stream broke before the order arrived.
     queue.detach(&executor, NOW);
     queue.attach(&executors[0], None, NOW).expect("it is back");
     queue.tick(Timestamp(NOW.0 + 60_000));
-    assert_eq!(given(&mut queue).1, RunId::new(task.task, 2));
+    assert_eq!(dispatch_one(&mut queue).1, RunId::new(task.task, 2));
 }
 
 #[test]
-fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
+fn idle_and_drained_executors_exit() {
     let settings = wire::Session {
         min: 1,
         idle_ms: 1_000,
@@ -230,10 +230,10 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
         queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
     }
     queue.tick(Timestamp(NOW.0 + 1_000));
-    let gone = dispatch(&mut queue);
-    assert_eq!(gone.len(), 2, "one stays: {gone:?}");
-    assert!(gone.iter().all(|(_, order)| *order == Order::Leave));
-    for (executor, _) in &gone {
+    let retired = dispatch(&mut queue);
+    assert_eq!(retired.len(), 2, "one stays: {retired:?}");
+    assert!(retired.iter().all(|(_, order)| *order == Order::Leave));
+    for (executor, _) in &retired {
         queue.update(&finished(executor), NOW);
     }
 
@@ -248,7 +248,7 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
     queue.tick(Timestamp(NOW.0 + 1));
     let last = executors
         .iter()
-        .find(|run| gone.iter().all(|(gone, _)| gone != *run));
+        .find(|run| retired.iter().all(|(retired, _)| retired != *run));
     let last = last.expect("one stays");
     assert_eq!(dispatch(&mut queue), [(last.clone(), Order::Leave)]);
     queue.update(&finished(last), NOW);
@@ -258,7 +258,7 @@ fn idle_executors_go_and_a_session_that_closes_ends_with_its_last_task() {
 }
 
 #[test]
-fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
+fn failing_executors_end_session() {
     let (mut queue, session) = queue(max(1));
     let job = submit(&mut queue, &session, 1, 0);
     for _ in 0..5 {
@@ -268,18 +268,18 @@ fn a_session_whose_executors_fail_is_given_up_and_says_so_to_its_tasks() {
     queue.tick(NOW);
     queue.tick(NOW);
     let job = queue.find(&job).expect("it is there");
-    let present = job.elements.touched()[0].present.as_ref().expect("why");
+    let current = job.elements.touched()[0].current.as_ref().expect("why");
     assert!(
-        present
+        current
             .message
             .contains("the executors of price-1 keep failing"),
-        "{present:?}"
+        "{current:?}"
     );
     assert_eq!(start(&mut queue, &session), None);
 }
 
 #[test]
-fn a_session_that_bears_no_failure_ends_with_the_first_and_gives_nothing_out_any_more() {
+fn abort_on_failure_stops_dispatch() {
     for aborts in [true, false] {
         let settings = wire::Session {
             abort_on_failure: aborts,
@@ -288,7 +288,7 @@ fn a_session_that_bears_no_failure_ends_with_the_first_and_gives_nothing_out_any
         let (mut queue, session) = queue(settings);
         submit(&mut queue, &session, 2, 0);
         let executors = executors(&mut queue, &session, 1);
-        let (executor, task) = given(&mut queue);
+        let (executor, task) = dispatch_one(&mut queue);
         queue.result(&executor, &result(&task, wire::Outcome::Failed), NOW);
         assert_eq!(dispatch(&mut queue).is_empty(), aborts);
         let ended = if aborts { executors } else { Vec::new() };
@@ -297,7 +297,7 @@ fn a_session_that_bears_no_failure_ends_with_the_first_and_gives_nothing_out_any
 }
 
 #[test]
-fn only_executors_that_were_launched_are_listed() {
+fn lists_only_launched_executors() {
     let (mut queue, session) = queue(wire::Session {
         min: 2,
         max: 2,
@@ -309,26 +309,26 @@ fn only_executors_that_were_launched_are_listed() {
 }
 
 #[test]
-fn a_task_waits_for_whoever_is_ready_first() {
+fn loading_executor_gets_no_task() {
     let (mut queue, session) = queue(max(2));
     submit(&mut queue, &session, 2, 0);
     let both = executors(&mut queue, &session, 2);
-    queue.loads(&both[0], true, NOW);
+    queue.set_loading(&both[0], true, NOW);
 
-    let (executor, task) = given(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     queue.result(&executor, &result(&task, wire::Outcome::Ok), NOW);
 
     assert_eq!(executor, both[1]);
-    assert_eq!(given(&mut queue).0, both[1]);
+    assert_eq!(dispatch_one(&mut queue).0, both[1]);
 }
 
 #[test]
-fn tasks_that_end_their_executors_end_no_session() {
+fn crashing_tasks_keep_session_open() {
     let (mut queue, session) = queue(max(1));
     submit(&mut queue, &session, 8, 0);
     for _ in 0..8 {
         executors(&mut queue, &session, 1);
-        let (executor, task) = given(&mut queue);
+        let (executor, task) = dispatch_one(&mut queue);
         queue.result(&executor, &result(&task, wire::Outcome::Crashed), NOW);
         queue.update(&exited(&executor, 1), NOW);
         queue.tick(NOW);

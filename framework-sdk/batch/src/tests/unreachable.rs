@@ -8,7 +8,7 @@ use crate::queue::{Alteration, LostNodes};
 const LATER: Timestamp = Timestamp(NOW.0 + 60_000);
 
 #[test]
-fn an_unreachable_element_is_marked_until_its_node_returns() {
+fn marked_until_node_returns() {
     let (mut queue, name) = queue_with("0-1", 0);
     let runs = [(); 2].map(|()| start(&mut queue, &name).expect("it is ready"));
     let failed = ended(&runs[0], TaskPhase::Failed, Some(Code::ExitCode), None);
@@ -30,7 +30,7 @@ fn an_unreachable_element_is_marked_until_its_node_returns() {
 }
 
 #[test]
-fn the_policy_applies_whether_or_not_the_node_reports_the_stop() {
+fn policy_applies_without_stop_report() {
     for (fail, has_returned) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut queue, name) = queue_with("", 0);
         let timeout = Some(Span::seconds(60));

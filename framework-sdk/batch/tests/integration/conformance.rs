@@ -19,12 +19,12 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-/// Processes so far: each listens at an address of its own, and users ask the last one.
+/// Counts the framework's processes. Each has its own address, and clients use the latest.
 #[derive(Clone, Debug, Default)]
 struct Site(Arc<AtomicU32>);
 
 impl Site {
-    /// Where users find the framework.
+    /// The address of the latest process.
     fn address(&self) -> String {
         format!("batch-{}:7450", self.0.load(Ordering::SeqCst))
     }
@@ -41,7 +41,7 @@ impl Site {
         Ok(BatchServiceClient::new(channel))
     }
 
-    /// A user who asks again, under the same key, until the job is taken.
+    /// Retries a submission with the same key until it is accepted.
     async fn submit(&self, dial: &SharedDial, key: &str) -> String {
         loop {
             if let Ok(mut user) = self.user(dial).await
@@ -53,7 +53,7 @@ impl Site {
         }
     }
 
-    /// The same, on its own.
+    /// Starts a process and submits a job in the background.
     fn start_with_user(&self, broker: &TestBroker, key: &str) -> Running {
         let running = self.start(broker);
         let (site, dial, key) = (self.clone(), broker.dial(), key.to_owned());
@@ -126,7 +126,7 @@ async fn batch_survives_every_fault_script() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_is_doubled_is_found_out() {
+async fn duplicate_job_is_detected() {
     let site = Site::default();
     let start = |broker: &TestBroker| site.start_with_user(broker, &site.address());
     let expect = Expect::until_finished(3);
@@ -137,7 +137,7 @@ async fn a_job_that_is_doubled_is_found_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_submit_on_a_full_disk_is_refused_in_time_and_leaves_nothing() {
+async fn full_disk_rejects_submit_cleanly() {
     let broker = one_node().await;
     let site = Site::default();
     let running = site.start(&broker);
@@ -146,12 +146,12 @@ async fn a_submit_on_a_full_disk_is_refused_in_time_and_leaves_nothing() {
     broker.fill_disk();
 
     let began = tokio::time::Instant::now();
-    // Two at once are one, and neither is told that it was taken.
+    // Two concurrent submissions with one key are both rejected.
     let (one, other) = tokio::join!(site.code_of(&dial, "second"), site.code_of(&dial, "second"));
     let (code, detail) = one.expect_err("refused");
     assert_eq!(code, "DISK_FULL", "{detail}");
     assert_eq!(other.expect_err("refused").0, "DISK_FULL");
-    // What was taken before stays, whatever is to be stored of it meanwhile.
+    // An accepted job stays, even while its updates cannot be stored.
     let again = site.code_of(&dial, "first").await;
     assert_eq!(again.as_ref(), Ok(&first));
     assert!(detail.contains("free space there"), "{detail}");
@@ -173,7 +173,7 @@ async fn a_submit_on_a_full_disk_is_refused_in_time_and_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_submit_that_nobody_can_answer_for_is_the_same_job_when_it_comes_again() {
+async fn unanswered_submit_is_idempotent() {
     let broker = one_node().await;
     let site = Site::default();
     let _running = site.start(&broker);
@@ -200,8 +200,8 @@ async fn a_submit_that_nobody_can_answer_for_is_the_same_job_when_it_comes_again
     assert_eq!(broker.tasks().launched(), 6);
 }
 
-/// Two nodes with room for two elements each, whose tasks run for a minute; the second takes ten
-/// seconds to make one ready.
+/// Two nodes that fit two elements each. Tasks run for a minute, and take ten seconds to start on
+/// the second node.
 async fn two_nodes() -> TestBroker {
     let node = |node: NodeBuilder| node.cpus(2).tasks_run(Duration::from_secs(60), 0);
     TestBroker::builder()
@@ -211,19 +211,19 @@ async fn two_nodes() -> TestBroker {
         .await
 }
 
-async fn submit_gang(site: &Site, dial: &SharedDial, least: u32) {
+async fn submit_gang(site: &Site, dial: &SharedDial, min: u32) {
     let mut request = submission("gang");
     if let Some(spec) = &mut request.spec {
         "0-3".clone_into(&mut spec.array);
         spec.gang = true;
-        spec.gang_min = least;
+        spec.gang_min = min;
     }
     let mut user = site.user(dial).await.expect("it listens");
     user.submit(request).await.expect("it is taken");
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_element_of_a_gang_begins_before_the_slowest_node_is_ready() {
+async fn gang_waits_for_slowest_node() {
     let broker = two_nodes().await;
     let site = Site::default();
     let running = site.start(&broker);
@@ -231,7 +231,7 @@ async fn no_element_of_a_gang_begins_before_the_slowest_node_is_ready() {
     until_count(&broker, "all to be launched", Tasks::launched, 4).await;
     broker.advance(Duration::from_secs(5)).await;
     assert_eq!(broker.tasks().running(), 0);
-    // Nobody has to be there for them to begin.
+    // The gang starts even while the framework is down.
     running.crash();
     broker.advance(Duration::from_secs(10)).await;
     let _running = site.start(&broker);
@@ -242,7 +242,7 @@ async fn no_element_of_a_gang_begins_before_the_slowest_node_is_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gang_with_a_minimum_goes_on_without_what_is_lost_and_gets_it_back() {
+async fn elastic_gang_survives_node_loss() {
     let broker = two_nodes().await;
     let site = Site::default();
     let _running = site.start(&broker);
@@ -259,7 +259,7 @@ async fn a_gang_with_a_minimum_goes_on_without_what_is_lost_and_gets_it_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_gang_whose_node_stays_away_begins_anew_elsewhere_and_all_at_once() {
+async fn gang_restarts_after_node_timeout() {
     let node = |node: NodeBuilder| node.cpus(2).tasks_run(Duration::from_secs(900), 0);
     let broker = TestBroker::builder()
         .node("n1", node)
@@ -277,7 +277,7 @@ async fn a_gang_whose_node_stays_away_begins_anew_elsewhere_and_all_at_once() {
     assert_eq!(broker.tasks().running(), 4, "it may come back");
     until_count(&broker, "all to be launched again", Tasks::launched, 8).await;
     broker.advance(Duration::from_secs(5)).await;
-    // Nobody has heard of the end of the two that are away.
+    // The two tasks on the lost node still count as running.
     assert_eq!(
         broker.tasks().running(),
         2,

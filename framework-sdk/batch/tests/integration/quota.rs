@@ -15,10 +15,10 @@ use mete_testing::{Running, TestBroker, broker, virtual_clock};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-/// Where users find the batch framework.
+/// The batch framework's address.
 const BATCH: &str = "batch:7450";
 
-/// How long a borrower may work on.
+/// The grace period before a borrower is evicted.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// One node, shared by the roles `science` of the batch framework and `web` of the services.
@@ -29,7 +29,7 @@ struct Site {
 }
 
 impl Site {
-    /// A node with so many CPUs, and what the two roles own of it.
+    /// A node with `cpus` CPUs, of which the two roles are guaranteed `science` and `web`.
     async fn new(cpus: u32, science: u64, web: u64) -> Self {
         let broker = TestBroker::builder();
         let broker = broker
@@ -90,7 +90,7 @@ impl Site {
             dry_run: false,
             ..SubmitRequest::default()
         };
-        // It takes nothing before it has read its store.
+        // The framework rejects submissions until it has read its store.
         while self.user().await.submit(request.clone()).await.is_err() {
             self.broker.advance(Duration::from_millis(100)).await;
         }
@@ -120,7 +120,7 @@ impl Site {
         (of("science"), of("web"))
     }
 
-    /// Waits until the roles use so much, and gives how long that took.
+    /// Waits until the roles use these numbers of CPUs, and returns the elapsed time.
     async fn until_used(&self, science: u64, web: u64) -> Duration {
         let began = Instant::now();
         while self.used().await != (science, web) {
@@ -141,10 +141,10 @@ impl Site {
     }
 }
 
-/// W3 to W3e, a tenth of it: exactly what the owner needs is evicted when the grace is over, runs
-/// again when he has gone, and no user of batch sees a failure.
+/// After the grace period, only as many elements as the owner needs are evicted. They run again
+/// when the owner's demand ends, and none fails.
 #[tokio::test(start_paused = true)]
-async fn batch_works_on_what_services_own_until_they_want_it() {
+async fn batch_borrows_until_reclaimed() {
     let site = Site::new(20, 10, 10).await;
     site.submit("simulation", 15, Duration::from_secs(600), false)
         .await;
@@ -162,7 +162,7 @@ async fn batch_works_on_what_services_own_until_they_want_it() {
     let job = site.job("simulation").await;
     assert_eq!((job.running, job.pending, job.failed), (12, 3, 0));
 
-    // More than it owns is not taken back for anybody.
+    // Demand beyond the guarantee preempts nothing.
     site.want(15);
     site.until_used(10, 10).await;
     site.broker.advance(Duration::from_secs(120)).await;
@@ -175,9 +175,9 @@ async fn batch_works_on_what_services_own_until_they_want_it() {
     assert_eq!((job.completed, job.failed), (15, 0));
 }
 
-/// The other way round nobody waits for a deadline: who can start anywhere gives way at once.
+/// A service pool yields without waiting for the deadline.
 #[tokio::test(start_paused = true)]
-async fn services_give_back_at_once_what_batch_owns() {
+async fn services_yield_immediately() {
     let site = Site::new(20, 10, 10).await;
     site.want(18);
     site.until_used(0, 18).await;
@@ -195,7 +195,7 @@ async fn services_give_back_at_once_what_batch_owns() {
 
 /// A gang is taken whole, never in part, and starts again whole.
 #[tokio::test(start_paused = true)]
-async fn a_gang_that_has_to_go_goes_whole_and_comes_back_whole() {
+async fn gang_is_evicted_whole() {
     let site = Site::new(8, 0, 3).await;
     site.submit("gang", 6, Duration::from_secs(900), true).await;
     site.until_used(6, 0).await;
@@ -213,9 +213,9 @@ async fn a_gang_that_has_to_go_goes_whole_and_comes_back_whole() {
     site.until_used(8, 0).await;
 }
 
-/// A leader that dies during the grace neither shortens it nor evicts anybody twice.
+/// A failover during the grace period neither shortens it nor repeats an eviction.
 #[tokio::test(start_paused = true)]
-async fn a_dead_leader_takes_no_grace_from_anybody() {
+async fn failover_preserves_grace_period() {
     let site = Site::new(20, 10, 10).await;
     site.submit("simulation", 15, Duration::from_secs(600), false)
         .await;

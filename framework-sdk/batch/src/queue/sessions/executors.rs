@@ -28,7 +28,7 @@ impl Sessions {
             {
                 let executor = Executor {
                     since: now,
-                    unheard: true,
+                    awaiting_report: true,
                     ..Executor::default()
                 };
                 session.executors.insert(*at, executor);
@@ -37,22 +37,22 @@ impl Sessions {
     }
 
     /// Records whether an executor's program is loading.
-    pub(in crate::queue) fn loads(
+    pub(in crate::queue) fn set_loading(
         &mut self,
         jobs: &JobTable,
         run: &RunId,
-        loads: bool,
+        loading: bool,
         now: Timestamp,
     ) {
         if let Some((_, _, executor)) = self.executor(jobs, run) {
-            (executor.loads, executor.since) = (loads, now);
+            (executor.loading, executor.since) = (loading, now);
         }
     }
 
     /// Records that an executor's stream has ended; it may reconnect.
     pub(in crate::queue) fn detach(&mut self, jobs: &JobTable, run: &RunId, now: Timestamp) {
         if let Some((_, _, executor)) = self.executor(jobs, run) {
-            (executor.here, executor.since) = (false, now);
+            (executor.connected, executor.since) = (false, now);
         }
     }
 
@@ -97,7 +97,7 @@ impl Sessions {
                 others.push(run);
                 continue;
             }
-            // A disconnected executor is told when it reconnects.
+            // A disconnected executor gets the order when it reconnects.
             if let Some(executor) = self.works_on(jobs, &run) {
                 self.orders.push((executor, Order::Abandon(run)));
             }
@@ -112,7 +112,8 @@ impl Sessions {
             let executors = session.executors.iter();
             executors.map(move |(at, executor)| (*number, *at, executor))
         });
-        let (number, at, _) = all.find(|(_, _, it)| it.here && it.work.as_ref() == Some(run))?;
+        let (number, at, _) =
+            all.find(|(_, _, it)| it.connected && it.work.as_ref() == Some(run))?;
         jobs.get(&number)?.run(at)
     }
 
@@ -120,7 +121,7 @@ impl Sessions {
     pub(in crate::queue) fn drain_executors(&mut self, jobs: &JobTable, runs: &[RunId]) {
         for run in runs {
             if let Some((_, _, executor)) = self.executor(jobs, run)
-                && !std::mem::replace(&mut executor.leaves, true)
+                && !std::mem::replace(&mut executor.draining, true)
             {
                 self.orders.push((run.clone(), Order::Leave));
             }
@@ -135,17 +136,17 @@ impl Sessions {
     ) -> Option<(RunId, Attempt)> {
         let job = jobs.get(&session)?;
         let executors = &self.open.get(&session)?.executors;
-        if executors.values().any(|executor| executor.unheard) {
+        if executors.values().any(|executor| executor.awaiting_report) {
             return None;
         }
         let is_idle = |(at, it): &(&usize, &Executor)| {
             // An executor that is being killed gets no task.
             let runs = job.elements.get(**at).map(|element| element.state) == Some(State::Running);
-            runs && it.here && it.work.is_none() && !it.loads && !it.leaves
+            runs && it.connected && it.work.is_none() && !it.loading && !it.draining
         };
         let (at, _) = executors.iter().find(is_idle)?;
-        let place = job.elements.get(*at)?.present.as_deref().cloned();
-        Some((job.run(*at)?, place.unwrap_or_default()))
+        let attempt = job.elements.get(*at)?.current.as_deref().cloned();
+        Some((job.run(*at)?, attempt.unwrap_or_default()))
     }
 
     /// The job whose task comes next: by priority, then by age.
@@ -179,20 +180,20 @@ impl Sessions {
     ) -> Option<RunId> {
         let open = self.open.entry(number).or_default();
         let before = open.executors.remove(&at);
-        let (given, leaves) = before.map_or((None, false), |it| (it.work, it.leaves));
+        let (assigned, draining) = before.map_or((None, false), |it| (it.work, it.draining));
         let executor = Executor {
-            here: true,
+            connected: true,
             work,
             since: now,
-            leaves,
+            draining,
             ..Executor::default()
         };
         open.executors.insert(at, executor);
         let orders = unwanted.map(Order::Abandon).into_iter();
-        let orders = orders.chain(leaves.then_some(Order::Leave));
+        let orders = orders.chain(draining.then_some(Order::Leave));
         let orders = orders.map(|order| (run.clone(), order));
         self.orders.extend(orders);
-        given
+        assigned
     }
 
     /// Marks an executor idle if `run` is its current task.
@@ -225,18 +226,18 @@ impl Sessions {
         let session = self.open.get_mut(&number)?;
         let work = session.executors.remove(&at).and_then(|it| it.work);
         // A task that runs out of memory kills its executor, and the task is at fault.
-        let is_to_blame = work.is_some() && end.reason == Some(Code::OutOfMemory);
+        let task_at_fault = work.is_some() && end.reason == Some(Code::OutOfMemory);
         // A `--reuse` executor that received a task did start, and the task's retries are bounded.
         let has_begun = work.is_some() && jobs.get(&number).is_some_and(Job::spawns);
-        // It exits 0 when told to leave, and still counts as failed if a task ran out of memory.
+        // It exits 0 when drained, and still counts as failed if a task ran out of memory.
         let has_left = end.exit == Some(Exit::Code(0));
-        if end.phase == TaskPhase::Failed && !is_to_blame && !has_begun && !has_left {
+        if end.phase == TaskPhase::Failed && !task_at_fault && !has_begun && !has_left {
             session.failures = session.failures.saturating_add(1);
             session.failure = end.reason.map(|code| (code, end.message.clone()));
         }
         let work = work?;
         let evicted = end.reason.filter(|reason| *reason == Code::Evicted);
-        let phase = match (is_to_blame, evicted) {
+        let phase = match (task_at_fault, evicted) {
             (true, _) => TaskPhase::Failed,
             (false, Some(_)) => TaskPhase::Killed,
             (false, None) => TaskPhase::Lost,

@@ -55,9 +55,9 @@ impl Sessions {
         job: &str,
     ) -> Result<Vec<(RunId, Reason)>, Refused> {
         let executors = self.executors_of(jobs, jobs.named(job)?).into_iter();
-        let busy = executors.filter(|(_, it)| it.unheard || it.work.is_some());
+        let busy = executors.filter(|(_, it)| it.awaiting_report || it.work.is_some());
         let missed = busy.filter_map(|(run, executor)| {
-            let reason = match (executor.here, executor.sets_timeout) {
+            let reason = match (executor.connected, executor.sets_timeout) {
                 (true, true) => return None,
                 (true, false) => Reason::new(
                     Code::Unsupported,
