@@ -126,14 +126,14 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
         Command::Show { role } => show::show(client, &role).await,
         Command::History(flags) => history::history(client, flags).await,
         Command::Set(change) => set(client, *change).await,
-        Command::Plan(wanted) => plan::plan(client, *wanted).await,
+        Command::Plan(args) => plan::plan(client, *args).await,
         Command::Apply {
             file: Some(file), ..
         } => plan::apply_file(client, &file).await,
         Command::Apply { plan, .. } => plan::apply(client, &plan.unwrap_or_default(), &[]).await,
         Command::Export => export::export(client).await,
         Command::Rm { role } => remove(client, role).await,
-        // Done without a cluster, before there is a client.
+        // Needs no cluster, so it is normally dispatched before a client exists.
         Command::Simulate { file } => scenario::simulate(&file, &client.style),
     }
 }
@@ -163,7 +163,7 @@ fn with_percent(amount: String, percent: Option<u64>) -> String {
     }
 }
 
-fn promised((amounts, percent): (&[types::Amount], &[types::Amount])) -> String {
+fn amounts_text((amounts, percent): (&[types::Amount], &[types::Amount])) -> String {
     let shown = amounts.iter().filter_map(|amount| {
         let kind = amount.kind.parse::<Counted>().ok()?;
         let percent = change::amount_of(percent, &amount.kind);
@@ -192,7 +192,7 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let QuotaSet { role: path, flags } = change;
     let mut text = "the root".to_owned();
     if path != objects::ROOT {
-        RolePath::new(&path).map_err(|bad| CliError::new(Code::Invalid, bad.to_string()))?;
+        RolePath::new(&path).map_err(|error| CliError::new(Code::Invalid, error.to_string()))?;
         text = format!("role {path}");
     }
     let mut change = Change::default();
@@ -205,15 +205,15 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
         dry_run: client.globals.dry_run,
     };
     let call = |channel| async { admin(channel).change_roles(request.clone()).await };
-    let answer = client.cluster.call(call).await?;
+    let response = client.cluster.call(call).await?;
     text += client.word(" ", " would be ");
-    text += if answer.created { "created" } else { "set" };
+    text += if response.created { "created" } else { "set" };
     let weight = flags.setting_flags.0.settings.patch.weight_milli;
     if let Some(weight) = weight {
         text += &format!(", weight {}", MilliCpu(u64::from(weight)));
     }
-    let view = RoleSetView::new(&path, &path, answer.created, weight, request.dry_run);
-    view.print(&client.style, answer.revision, &text)
+    let view = RoleSetView::new(&path, &path, response.created, weight, request.dry_run);
+    view.print(&client.style, response.revision, &text)
 }
 
 async fn remove(client: &Client, path: String) -> Outcome {

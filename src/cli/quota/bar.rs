@@ -13,15 +13,15 @@ const FREE: char = '.';
 /// Where the limit is; a bar without one has an open end.
 const LIMIT_MARK: char = ']';
 
-/// Draws the bar, scaled to the role's limit or else to the cluster's capacity `all`.
+/// Draws the bar, scaled to the role's limit or else to the cluster's `capacity`.
 #[must_use]
-pub fn bar(numbers: &RoleNumbers, all: u64, width: usize) -> String {
-    let most = numbers.limit.unwrap_or(all);
-    let most = most.max(numbers.used).max(numbers.guarantee).max(1);
+pub fn bar(numbers: &RoleNumbers, capacity: u64, width: usize) -> String {
+    let scale = numbers.limit.unwrap_or(capacity);
+    let scale = scale.max(numbers.used).max(numbers.guarantee).max(1);
     let cells = u128::try_from(width).unwrap_or(0);
-    let place = |amount: u64| {
-        let place = u128::from(amount).saturating_mul(cells) / u128::from(most);
-        usize::try_from(place).unwrap_or(width)
+    let position = |amount: u64| {
+        let position = u128::from(amount).saturating_mul(cells) / u128::from(scale);
+        usize::try_from(position).unwrap_or(width)
     };
     let own = numbers.used.min(numbers.guarantee);
     let idle = numbers.guarantee.saturating_sub(numbers.used);
@@ -34,10 +34,10 @@ pub fn bar(numbers: &RoleNumbers, all: u64, width: usize) -> String {
     let mut text = String::new();
     let mut sum: u64 = 0;
     for (mark, amount) in parts {
-        let begin = place(sum).max(text.len());
+        let begin = position(sum).max(text.len());
         sum = sum.saturating_add(amount);
-        // A non-zero amount gets at least one cell, if there is room.
-        let end = place(sum).max(begin.saturating_add(usize::from(amount > 0)));
+        // A non-zero amount gets at least one cell, if one is left.
+        let end = position(sum).max(begin.saturating_add(usize::from(amount > 0)));
         while text.len() < end.min(width) {
             text.push(mark);
         }
@@ -66,18 +66,18 @@ mod tests {
     }
 
     #[test]
-    fn a_bar_ends_at_the_limit_or_is_open() {
+    fn only_limit_closes_bar() {
         let drawn = |numbers: RoleNumbers| bar(&numbers, 20, 10);
         assert_eq!(drawn(numbers(10, 6, 2, Some(10))), "######oo..]");
         assert_eq!(drawn(numbers(4, 8, 0, None)), "##++       ");
         assert_eq!(drawn(numbers(0, 0, 0, None)), "           ");
         assert_eq!(drawn(numbers(0, 10, 0, Some(10))), "++++++++++]");
-        // More than is permitted, since the limit was lowered.
+        // Usage exceeds a lowered limit.
         assert_eq!(drawn(numbers(0, 20, 0, Some(10))), "++++++++++]");
     }
 
     #[test]
-    fn a_little_is_seen_all_the_same() {
+    fn small_amounts_get_one_cell() {
         let drawn = bar(&numbers(1000, 1, 1, Some(1000)), 1000, 10);
         assert!(drawn.starts_with("#o."), "{drawn}");
     }

@@ -40,10 +40,10 @@ pub struct RoleFlags {
 /// # Errors
 /// The path is invalid, or named already.
 pub fn add(change: &mut Change, path: &str, role: Option<RoleChange>) -> Outcome {
-    let path = RolePath::new(path).map_err(|bad| CliError::flag("ROLE", bad))?;
+    let path = RolePath::new(path).map_err(|error| CliError::flag("ROLE", error))?;
     if change.roles.insert(path.clone(), role).is_some() {
-        let sentence = format!("role '{path}' is given twice; combine its changes");
-        return Err(CliError::new(Code::Usage, sentence));
+        let message = format!("role '{path}' is given twice; combine its changes");
+        return Err(CliError::new(Code::Usage, message));
     }
     Ok(())
 }
@@ -56,16 +56,16 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
     let mut role = flags.setting_flags.0.clone();
     if path != ROOT {
         if flags.overcommit.is_some() || !flags.count.is_empty() {
-            let sentence = "--overcommit and --count apply only to the root: mete quota set / …";
-            return Err(CliError::new(Code::Usage, sentence));
+            let message = "--overcommit and --count apply only to the root: mete quota set / …";
+            return Err(CliError::new(Code::Usage, message));
         }
         return add(change, path, Some(role));
     }
     let insist = role.settings.extras.insist.take();
     if role != RoleChange::default() {
-        let sentence =
+        let message =
             "the root accepts only --overcommit, --count and --insist; other flags need a role";
-        return Err(CliError::new(Code::Usage, sentence));
+        return Err(CliError::new(Code::Usage, message));
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);
     change.root.counted.extend(flags.count.iter().cloned());
@@ -76,7 +76,7 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
 /// The fields of a request. Prints a warning for each amount that looks like a mistake.
 ///
 /// # Errors
-/// `UNSUPPORTED` if a master is too old for it; the refusal of a read.
+/// `UNSUPPORTED` if a master is too old for it; a read fails.
 pub async fn request(
     change: Change,
     client: &Client,
@@ -91,7 +91,7 @@ pub async fn request(
         require_feature(client, feature).await?;
     }
     let (changes, written_root) = write_tree_change(&roles, &root, &extras);
-    // Ask for the cluster's kinds only if some kind is in doubt.
+    // Ask for the cluster's kinds only if some kind may be unknown.
     if !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
         let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));
         let counted = root.counted.keys().map(Kind::to_string);
@@ -107,9 +107,9 @@ async fn require_feature(client: &Client, feature: Feature) -> Outcome {
     if client.cluster.call(call).await?.level >= feature.level {
         return Ok(());
     }
-    let sentence = format!(
+    let message = format!(
         "{} need a newer release on every master; upgrade them first",
         feature.name
     );
-    Err(CliError::new(Code::Unsupported, sentence))
+    Err(CliError::new(Code::Unsupported, message))
 }

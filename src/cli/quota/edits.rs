@@ -16,9 +16,9 @@ use super::{insist_of, with_percent};
 #[must_use]
 pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     if edit.root_after.is_some() {
-        return of_root(edit);
+        return root_changes(edit);
     }
-    let usual = types::RoleQuota {
+    let defaults = types::RoleQuota {
         weight_milli: Some(1_000),
         ..types::RoleQuota::default()
     };
@@ -28,7 +28,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     let mut changes = Vec::new();
     let before = edit.before.as_ref().unwrap_or_else(|| {
         changes.push("made".to_owned());
-        &usual
+        &defaults
     });
     let scalars = [before, after].map(read_scalar_settings);
     let mut settings = SETTINGS.to_vec();
@@ -41,44 +41,48 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
             changes.extend(amounts(&name, old, new));
         } else {
             let [old, new] = scalars.each_ref().map(|it| value_text(it, setting));
-            changes.extend(arrow(&name, old, new));
+            changes.extend(transition(&name, old, new));
         }
     }
     changes
 }
 
-fn of_root(edit: &RoleEdit) -> Vec<String> {
+fn root_changes(edit: &RoleEdit) -> Vec<String> {
     let root = |root: &Option<types::RootQuota>| root.clone().unwrap_or_default();
     let (before, after) = (root(&edit.root_before), root(&edit.root_after));
-    let may = |root: &types::RootQuota| {
-        let may = root.overcommit.unwrap_or(false);
-        if may { "yes" } else { "no" }.to_owned()
+    let overcommit_text = |root: &types::RootQuota| {
+        let is_on = root.overcommit.unwrap_or(false);
+        if is_on { "yes" } else { "no" }.to_owned()
     };
     let mut changes: Vec<String> = Vec::new();
-    changes.extend(arrow("overcommit", may(&before), may(&after)));
+    changes.extend(transition(
+        "overcommit",
+        overcommit_text(&before),
+        overcommit_text(&after),
+    ));
     changes.extend(amounts(
         "count",
         (&before.counted, &[]),
         (&after.counted, &[]),
     ));
     let [old, new] = [before, after].map(|it| insist_text(insist_of(it.insist())));
-    changes.extend(arrow("insist", old, new));
+    changes.extend(transition("insist", old, new));
     changes
 }
 
-fn arrow(what: &str, before: String, after: String) -> Option<String> {
-    (before != after).then(|| format!("{what} {before} -> {after}"))
+fn transition(label: &str, before: String, after: String) -> Option<String> {
+    (before != after).then(|| format!("{label} {before} -> {after}"))
 }
 
 /// The amounts and the percentages of one setting.
 type Amounts<'a> = (&'a [types::Amount], &'a [types::Amount]);
 
 /// One entry for each kind whose amount changed.
-fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
+fn amounts(label: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
     let all = before.0.iter().chain(after.0);
     let kinds: BTreeSet<&str> = all.map(|amount| amount.kind.as_str()).collect();
     let changes = kinds.into_iter().filter_map(|kind| {
-        let shown = |(amounts, percent): Amounts<'_>| {
+        let describe = |(amounts, percent): Amounts<'_>| {
             let amount = match (amount_of(amounts, kind), kind.parse::<Counted>()) {
                 (Some(amount), Ok(counted)) => counted.amount(amount),
                 (Some(amount), Err(_)) => format!("{amount} {kind}"),
@@ -86,7 +90,7 @@ fn amounts(what: &str, before: Amounts<'_>, after: Amounts<'_>) -> Vec<String> {
             };
             with_percent(amount, amount_of(percent, kind))
         };
-        arrow(what, shown(before), shown(after))
+        transition(label, describe(before), describe(after))
     });
     changes.collect()
 }
@@ -117,23 +121,23 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_is_told_with_both_values() {
+    fn lists_only_changed_settings() {
         let slow = types::RoleQuota {
             grace_ms: Some(60_000),
             ..quota("cpu", 8000, 1000)
         };
-        let known = edit(Some(quota("cpu", 4000, 1000)), Some(slow));
+        let updated = edit(Some(quota("cpu", 4000, 1000)), Some(slow));
         assert_eq!(
-            changes(&known),
+            changes(&updated),
             ["guarantee 4 cpu -> 8 cpu", "grace  -> 1m"]
         );
-        let made = edit(None, Some(quota("dev/gpu", 2000, 2000)));
+        let created = edit(None, Some(quota("dev/gpu", 2000, 2000)));
         assert_eq!(
-            changes(&made),
+            changes(&created),
             ["made", "guarantee unset -> 2 gpu", "weight 1 -> 2"]
         );
-        let gone = edit(Some(quota("cpu", 1, 1)), None);
-        assert_eq!(changes(&gone), ["removed"]);
-        assert!(RoleEditView::new(&gone).removed);
+        let removal = edit(Some(quota("cpu", 1, 1)), None);
+        assert_eq!(changes(&removal), ["removed"]);
+        assert!(RoleEditView::new(&removal).removed);
     }
 }

@@ -39,12 +39,12 @@ view! {
 /// # Errors
 /// A call fails or is refused.
 pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
-    let answer = fetch(client, flags.role.unwrap_or_default(), flags.limit).await?;
-    let changes = answer.changes.iter();
+    let response = fetch(client, flags.role.unwrap_or_default(), flags.limit).await?;
+    let changes = response.changes.iter();
     let changes: Vec<_> = changes
         .filter_map(|it| Some((it, it.edit.as_ref()?)))
         .collect();
-    let footer = answer
+    let footer = response
         .more
         .then_some("older changes exist; use --limit 1000 to see them");
     Table::new("QuotaHistory", &changes, |(it, edit)| {
@@ -56,7 +56,7 @@ pub(super) async fn history(client: &Client, flags: QuotaHistory) -> Outcome {
     .column("ROLE", |(_, edit)| &edit.path)
     .column("CHANGE", |(_, edit)| edits::changes(edit).join(", "))
     .footer(footer.unwrap_or_default())
-    .finish(answer.revision)
+    .finish(response.revision)
     .print(&client.style)
 }
 
@@ -75,11 +75,11 @@ pub(super) async fn last_change(client: &Client, role: &str) -> Option<String> {
     let changes = fetch(client, role.to_owned(), 0).await.ok()?.changes;
     changes.into_iter().find_map(|changed| {
         let edit = changed.edit.filter(|edit| edit.path == role)?;
-        let what = edits::changes(&edit).join(", ");
+        let summary = edits::changes(&edit).join(", ");
         let (ago, actor) = (display::ago(changed.at_ms), changed.actor);
         let revision = changed.revision;
         Some(format!(
-            "changed {ago} ago by {actor} (revision {revision}): {what}\n"
+            "changed {ago} ago by {actor} (revision {revision}): {summary}\n"
         ))
     })
 }

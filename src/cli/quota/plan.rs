@@ -62,11 +62,11 @@ pub struct QuotaPlan {
 /// Prints the forecast for a change.
 ///
 /// # Errors
-/// The refusal; with `--check` exit codes say whether it is possible, and whether anything changes.
-pub(super) async fn plan(client: &Client, wanted: QuotaPlan) -> Outcome {
-    let request = request::build(client, wanted).await?;
+/// The leader refuses. With `--check`, an impossible or non-empty change has its own exit code.
+pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
+    let request = request::build(client, args).await?;
     let check = client.style.check;
-    let plan = ask(client, request).await.map_err(|error| {
+    let plan = request_plan(client, request).await.map_err(|error| {
         let is_impossible = check && (error.is(Code::Invalid) || error.is(Code::InUse));
         let exit = if is_impossible {
             exit::INFEASIBLE
@@ -79,11 +79,11 @@ pub(super) async fn plan(client: &Client, wanted: QuotaPlan) -> Outcome {
     if !check || plan.edits.is_empty() {
         return Ok(());
     }
-    let sentence = format!("{} would change", count(plan.edits.len(), "role"));
-    Err(CliError::new(Code::CheckFailed, sentence).exit(exit::CHANGES))
+    let message = format!("{} would change", count(plan.edits.len(), "role"));
+    Err(CliError::new(Code::CheckFailed, message).exit(exit::CHANGES))
 }
 
-async fn ask(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
+async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
     let call = |channel| async { admin(channel).plan_roles(request.clone()).await };
     Ok(client.cluster.read(call).await?.plan.unwrap_or_default())
 }
@@ -91,7 +91,7 @@ async fn ask(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
 /// Plans a roles file and applies that plan.
 ///
 /// # Errors
-/// What is wrong with the file; as [`apply`].
+/// The file is invalid; as [`apply`].
 pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
     let (roles, root) = super::change::request(super::scenario::roles(file)?, client).await?;
     let request = PlanRolesRequest {
@@ -99,7 +99,7 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
         root,
         ..PlanRolesRequest::default()
     };
-    let plan = ask(client, request).await?;
+    let plan = request_plan(client, request).await?;
     apply(client, &plan.id, &plan.reclaims).await
 }
 
@@ -107,7 +107,7 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
 /// If the plan is out of date, plans it again and prints the new plan.
 ///
 /// # Errors
-/// `CONFLICT` with the new plan to look at; the refusal.
+/// `CONFLICT` if the plan is out of date; any other refusal by the leader.
 pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]) -> Outcome {
     confirm_protected(client, &[format!("plan {plan} will be applied")])?;
     let request = ApplyPlanRequest {
@@ -115,18 +115,18 @@ pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]
         dry_run: client.globals.dry_run,
     };
     let call = |channel| async { admin(channel).apply_plan(request.clone()).await };
-    let answer = match client.cluster.call(call).await {
+    let response = match client.cluster.call(call).await {
         Err(error) if error.is(Code::Conflict) => return Err(replan(client, plan, error).await),
-        answer => answer?,
+        response => response?,
     };
     let word = client.word("applied", "would be applied");
     let mut text = format!("plan {plan} {word}\n");
-    if answer.edits.is_empty() {
+    if response.edits.is_empty() {
         text += "no changes\n";
     }
-    text += &part("changes", changed(&answer.edits));
-    text += &part("reclaims", reclaims(unseen));
-    QuotaAppliedView::new(&request, &answer.edits).print(&client.style, answer.revision, &text)
+    text += &section("changes", edit_lines(&response.edits));
+    text += &section("reclaims", reclaims(unseen));
+    QuotaAppliedView::new(&request, &response.edits).print(&client.style, response.revision, &text)
 }
 
 /// Prints a fresh plan for the same changes, and adds its apply command to the error.
@@ -135,7 +135,7 @@ async fn replan(client: &Client, stale: &str, error: CliError) -> CliError {
         again: stale.to_owned(),
         ..PlanRolesRequest::default()
     };
-    let Ok(plan) = ask(client, request).await else {
+    let Ok(plan) = request_plan(client, request).await else {
         return error;
     };
     if print(client, &plan).is_err() {
@@ -200,7 +200,7 @@ view! {
     }
 }
 
-/// A plan as people read it.
+/// Formats a plan as text.
 fn text(plan: &RolePlan) -> String {
     let mut text = format!(
         "plan {} of revision {} (a forecast; actual results may differ)\n",
@@ -209,11 +209,11 @@ fn text(plan: &RolePlan) -> String {
     if plan.edits.is_empty() {
         return text + "no changes\n";
     }
-    text += &part("changes", changed(&plan.edits));
-    text += &part("reclaims", reclaims(&plan.reclaims));
-    text += &part("starts", plan.starts.iter().map(starts).collect());
-    text += &part("then waits", plan.waits.iter().map(waits).collect());
-    text += &part("roles", plan.roles.iter().filter_map(used).collect());
+    text += &section("changes", edit_lines(&plan.edits));
+    text += &section("reclaims", reclaims(&plan.reclaims));
+    text += &section("starts", plan.starts.iter().map(starts).collect());
+    text += &section("then waits", plan.waits.iter().map(waits).collect());
+    text += &section("roles", plan.roles.iter().filter_map(used).collect());
     if plan.reclaims_total == 0 {
         text += "no task would be preempted\n";
     }
@@ -225,11 +225,11 @@ fn text(plan: &RolePlan) -> String {
 }
 
 /// A section: its lines, with the name in front of the first.
-fn part(name: &str, lines: Vec<String>) -> String {
+fn section(name: &str, lines: Vec<String>) -> String {
     let more = lines.len().saturating_sub(MAX_SECTION_LINES);
     let mut text = String::new();
-    for (at, line) in lines.iter().take(MAX_SECTION_LINES).enumerate() {
-        let head = if at == 0 { name } else { "" };
+    for (index, line) in lines.iter().take(MAX_SECTION_LINES).enumerate() {
+        let head = if index == 0 { name } else { "" };
         text += &format!("{head:<11} {line}\n");
     }
     if more > 0 {
@@ -238,14 +238,14 @@ fn part(name: &str, lines: Vec<String>) -> String {
     text
 }
 
-fn changed(edits: &[RoleEdit]) -> Vec<String> {
+fn edit_lines(edits: &[RoleEdit]) -> Vec<String> {
     let lines = edits.iter();
     let lines = lines.map(|edit| format!("{}  {}", edit.path, edits::changes(edit).join(", ")));
     lines.collect()
 }
 
 /// `FRAMEWORK/JOB`, or `FRAMEWORK/CLAIM` if there is no job.
-fn called(framework: &str, job: &str, claim: &str) -> String {
+fn job_label(framework: &str, job: &str, claim: &str) -> String {
     let name = if job.is_empty() { claim } else { job };
     format!("{framework}/{name}")
 }
@@ -254,7 +254,7 @@ fn called(framework: &str, job: &str, claim: &str) -> String {
 fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     let mut groups: BTreeMap<(String, &str, &str, u64), Vec<&PlannedReclaim>> = BTreeMap::new();
     for reclaim in reclaims {
-        let name = called(&reclaim.framework, &reclaim.job, &reclaim.claim);
+        let name = job_label(&reclaim.framework, &reclaim.job, &reclaim.claim);
         let key = (
             name,
             reclaim.role.as_str(),
@@ -265,7 +265,7 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     }
     let lines = groups
         .into_iter()
-        .map(|((name, role, whom, grace), tasks)| {
+        .map(|((name, role, beneficiary, grace), tasks)| {
             let mut sum = types::Resources::default();
             for resources in tasks.iter().filter_map(|task| task.resources.as_ref()) {
                 sum.cpu_milli = sum.cpu_milli.saturating_add(resources.cpu_milli);
@@ -277,13 +277,13 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
             let running = running.map_or_else(String::new, |since| {
                 format!(", running {}", display::ago(since))
             });
-            let whom = if whom.is_empty() {
+            let beneficiary = if beneficiary.is_empty() {
                 "to enforce its limit".to_owned()
             } else {
-                format!("for {whom}")
+                format!("for {beneficiary}")
             };
             format!(
-                "{name}  {} of {role}, {}   grace {}{running}   {whom}",
+                "{name}  {} of {role}, {}   grace {}{running}   {beneficiary}",
                 count(tasks.len(), "task"),
                 display::amounts(&Some(sum)),
                 display::span(grace),
@@ -294,7 +294,7 @@ fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
 
 /// `batch/train-41  8 tasks of ml`.
 fn subject(tasks: &PlannedTasks) -> String {
-    let name = called(&tasks.framework, &tasks.job, &tasks.claim);
+    let name = job_label(&tasks.framework, &tasks.job, &tasks.claim);
     format!("{name}  {} of {}", count(tasks.tasks, "task"), tasks.role)
 }
 
@@ -320,14 +320,14 @@ fn used(role: &RoleOutlook) -> Option<String> {
         let Ok(kind) = after.kind.parse::<mete_model::quota::Kind>() else {
             continue;
         };
-        for (what, was, is) in [
+        for (verb, old, new) in [
             ("uses", before.used, after.used),
             ("borrows", before.borrowed, after.borrowed),
             ("lends", before.lent, after.lent),
         ] {
-            if was != is {
-                let (was, is) = (kind.amount(was), kind.amount(is));
-                changes.push(format!("{what} {was} -> {is}"));
+            if old != new {
+                let (old, new) = (kind.amount(old), kind.amount(new));
+                changes.push(format!("{verb} {old} -> {new}"));
             }
         }
     }

@@ -16,7 +16,7 @@ use super::history::last_change;
 use super::settings::value_text;
 use super::tree::{by_kind, problem};
 use super::views::RoleView;
-use super::{insist_of, promised, warnings};
+use super::{amounts_text, insist_of, warnings};
 use crate::cli::framework;
 
 view! {
@@ -30,23 +30,23 @@ view! {
 
 /// Finds a role by its path or unique last component. Prefixes do not match, because a prefix names
 /// an ancestor.
-fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
-    let mut below = Vec::new();
+fn find_role(objects: Vec<Object>, name: &str) -> Outcome<Role> {
+    let mut candidates = Vec::new();
     for role in objects.into_iter().filter_map(role_of) {
         if role.path == name {
             return Ok(role);
         }
         if role.path.rsplit('/').next() == Some(name) {
-            below.push(role);
+            candidates.push(role);
         }
     }
-    if below.len() > 1 {
-        let paths = below.iter().take(5).map(|role| role.path.as_str());
+    if candidates.len() > 1 {
+        let paths = candidates.iter().take(5).map(|role| role.path.as_str());
         let paths: Vec<&str> = paths.collect();
-        let sentence = format!("'{name}' is ambiguous: it matches {}", paths.join(", "));
-        return Err(CliError::new(Code::Ambiguous, sentence));
+        let message = format!("'{name}' is ambiguous: it matches {}", paths.join(", "));
+        return Err(CliError::new(Code::Ambiguous, message));
     }
-    below.pop().ok_or_else(|| {
+    candidates.pop().ok_or_else(|| {
         CliError::new(Code::NotFound, format!("no role '{name}'"))
             .next("mete quota tree", "list the roles")
     })
@@ -55,7 +55,7 @@ fn pick(objects: Vec<Object>, name: &str) -> Outcome<Role> {
 /// Runs the command.
 ///
 /// # Errors
-/// `NOT_FOUND`, `AMBIGUOUS`; the refusal.
+/// `NOT_FOUND`, `AMBIGUOUS`; a read fails.
 pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     let (revision, objects) = if path == ROOT {
         let (revision, object) = client.cluster.get(Kind::Role, ROOT).await?;
@@ -63,7 +63,7 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     } else {
         client.cluster.list(Kind::Role, Filter::default()).await?
     };
-    let role = pick(objects.clone(), path)?;
+    let role = find_role(objects.clone(), path)?;
     if let Some(behind) = client.cluster.behind() {
         note(&format!("warning: {behind}"));
     }
@@ -105,15 +105,15 @@ fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
         let insist = insist_of(role.quota?.insist())?;
         (rest.is_empty() || rest.starts_with('/')).then_some((role.path, insist))
     });
-    let of_root = || Some((ROOT.to_owned(), insist_of(root?.root?.insist())?));
-    match set.max_by_key(|(from, _)| from.len()).or_else(of_root) {
+    let root_value = || Some((ROOT.to_owned(), insist_of(root?.root?.insist())?));
+    match set.max_by_key(|(from, _)| from.len()).or_else(root_value) {
         Some((from, insist)) if from == path => insist.to_string(),
         Some((from, insist)) => format!("{insist} (inherited from {from})"),
         None => String::new(),
     }
 }
 
-/// What is set for a role.
+/// Formats a role's settings and status.
 fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     let mut scalars = read_scalar_settings(quota);
     // A row without a quota still shows these.
@@ -123,7 +123,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     let mut lines = vec![("role", role.path.clone())];
     lines.extend(SETTINGS.iter().filter_map(|setting| {
         let text = match (setting.value_type, scalars.get(setting)) {
-            (ValueType::Amounts(amounts), _) => promised(amounts_of(amounts, quota)),
+            (ValueType::Amounts(amounts), _) => amounts_text(amounts_of(amounts, quota)),
             (ValueType::Insist, _) => insist.clone(),
             (_, Some(SettingValue::Switch(is_on))) => is_on.then_some(setting.on_text)?.to_owned(),
             _ => value_text(&scalars, setting),
@@ -150,7 +150,7 @@ fn root(role: &Role) -> String {
     let insist = insist_of(root.insist()).map(|it| it.to_string());
     display::sheet(&[
         ("root", overcommit.to_owned()),
-        ("counted", promised((&root.counted, &[]))),
+        ("counted", amounts_text((&root.counted, &[]))),
         ("insist", insist.unwrap_or_default()),
         ("offered", display::amounts(&role.offered)),
     ])
@@ -192,17 +192,17 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_named_by_its_path_or_its_last_part_and_never_by_a_beginning() {
+    fn matches_path_or_last_component() {
         let roles = || ["a/b/c", "ml", "ml/vision", "x/d", "y/d"].map(role).into();
-        let picked = |name: &str| pick(roles(), name).map(|role| role.path);
-        assert_eq!(picked("ml").expect("a path"), "ml");
-        assert_eq!(picked("vision").expect("the last part"), "ml/vision");
+        let path_of = |name: &str| find_role(roles(), name).map(|role| role.path);
+        assert_eq!(path_of("ml").expect("a path"), "ml");
+        assert_eq!(path_of("vision").expect("the last part"), "ml/vision");
         for (name, code) in [
             ("a", Code::NotFound),
             ("a/b", Code::NotFound),
             ("d", Code::Ambiguous),
         ] {
-            assert!(picked(name).expect_err(name).is(code), "{name}");
+            assert!(path_of(name).expect_err(name).is(code), "{name}");
         }
     }
 }

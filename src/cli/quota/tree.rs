@@ -10,7 +10,7 @@ use mete_proto::admin::v1::{Object, Role, RoleNumbers};
 
 use super::change::{AmountSetting, amount_of, amounts_of};
 use super::views::RoleView;
-use super::{promised, warnings};
+use super::{amounts_text, warnings};
 
 /// Maximum number of lenders named in a row.
 const MAX_LENDERS: usize = 3;
@@ -23,7 +23,7 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         let parts = role.path.split('/').map(str::to_owned);
         (role.path != ROOT, parts.collect::<Vec<String>>())
     });
-    let unknown = resource.and_then(|wanted| unknown(wanted, &roles));
+    let unknown = resource.and_then(|selected| unknown(selected, &roles));
     let known = roles
         .first()
         .filter(|it| it.path == ROOT)
@@ -61,7 +61,7 @@ fn table(revision: u64, roles: &[Role], resource: Option<&Counted>) -> Listing {
         .wide()
         .column("TARGET", all(|it| Some(it.target)))
         .column("RESERVE", |(role, _)| {
-            promised(amounts_of(AmountSetting::Reserve, &quota(role)))
+            amounts_text(amounts_of(AmountSetting::Reserve, &quota(role)))
         })
         .column("WEIGHT", |(role, _)| MilliCpu(u64::from(role.weight_milli)))
         .column("TIER", |(role, _)| quota(role).tier.unwrap_or(0))
@@ -74,53 +74,59 @@ fn table(revision: u64, roles: &[Role], resource: Option<&Counted>) -> Listing {
 }
 
 /// A warning for a `--resource` kind that no role has.
-fn unknown(wanted: &Counted, roles: &[Role]) -> Option<String> {
+fn unknown(selected: &Counted, roles: &[Role]) -> Option<String> {
     let kinds = roles.iter().flat_map(|role| &role.numbers);
     let kinds: BTreeSet<&str> = kinds.map(|numbers| numbers.kind.as_str()).collect();
-    let is_known = |kind: &&str| kind.parse::<Counted>().is_ok_and(|kind| kind == *wanted);
+    let is_known = |kind: &&str| kind.parse::<Counted>().is_ok_and(|kind| kind == *selected);
     if kinds.iter().any(is_known) {
         return None;
     }
     let kinds: Vec<&str> = kinds.into_iter().collect();
     let kinds = kinds.join(", ");
     Some(format!(
-        "the cluster has no resource {wanted}; known kinds: {kinds}"
+        "the cluster has no resource {selected}; known kinds: {kinds}"
     ))
 }
 
 /// The index of a role's nearest listed ancestor.
-fn above(path: &str, places: &BTreeMap<&str, usize>) -> Option<usize> {
-    let mut ends = path.rmatch_indices('/').map(|(at, _)| at);
-    let known = ends.find_map(|end| places.get(path.get(..end)?).copied());
-    known.or_else(|| places.get(ROOT).copied().filter(|_| path != ROOT))
+fn ancestor(path: &str, indexes: &BTreeMap<&str, usize>) -> Option<usize> {
+    let mut ends = path.rmatch_indices('/').map(|(index, _)| index);
+    let known = ends.find_map(|end| indexes.get(path.get(..end)?).copied());
+    known.or_else(|| indexes.get(ROOT).copied().filter(|_| path != ROOT))
 }
 
 /// Each role's name, with its branch of the tree in front of it.
 fn names(roles: &[Role]) -> Vec<String> {
-    let places = roles.iter().enumerate();
-    let places: BTreeMap<&str, usize> = places.map(|(at, role)| (role.path.as_str(), at)).collect();
-    let parents: Vec<Option<usize>> = roles.iter().map(|it| above(&it.path, &places)).collect();
+    let indexes = roles.iter().enumerate();
+    let indexes: BTreeMap<&str, usize> = indexes
+        .map(|(index, role)| (role.path.as_str(), index))
+        .collect();
+    let parents: Vec<Option<usize>> = roles
+        .iter()
+        .map(|it| ancestor(&it.path, &indexes))
+        .collect();
     // Each parent's last child, after which the vertical line ends.
     let mut last: BTreeMap<usize, usize> = BTreeMap::new();
-    for (at, parent) in parents.iter().enumerate() {
+    for (index, parent) in parents.iter().enumerate() {
         if let Some(parent) = parent {
-            last.insert(*parent, at);
+            last.insert(*parent, index);
         }
     }
-    let parent_of = |at: usize| parents.get(at).copied().flatten();
-    let is_last = |at: usize| parent_of(at).is_some_and(|parent| last.get(&parent) == Some(&at));
-    let names = roles.iter().enumerate().map(|(at, role)| {
-        let Some(parent) = parent_of(at) else {
+    let parent_of = |index: usize| parents.get(index).copied().flatten();
+    let is_last =
+        |index: usize| parent_of(index).is_some_and(|parent| last.get(&parent) == Some(&index));
+    let names = roles.iter().enumerate().map(|(index, role)| {
+        let Some(parent) = parent_of(index) else {
             let is_root = role.path == ROOT;
             return if is_root { "root" } else { role.path.as_str() }.to_owned();
         };
-        let branch = if is_last(at) { "`- " } else { "|- " };
-        let mut name = branch.to_owned() + below(&role.path, roles.get(parent));
+        let branch = if is_last(index) { "`- " } else { "|- " };
+        let mut name = branch.to_owned() + relative_path(&role.path, roles.get(parent));
         let mut next = parent;
-        while let Some(above) = parent_of(next) {
+        while let Some(ancestor) = parent_of(next) {
             let bar = if is_last(next) { "   " } else { "|  " };
             name.insert_str(0, bar);
-            next = above;
+            next = ancestor;
         }
         name
     });
@@ -128,7 +134,7 @@ fn names(roles: &[Role]) -> Vec<String> {
 }
 
 /// The part of a path that its parent does not have.
-fn below<'a>(path: &'a str, parent: Option<&Role>) -> &'a str {
+fn relative_path<'a>(path: &'a str, parent: Option<&Role>) -> &'a str {
     let parent = parent.map_or("", |parent| parent.path.as_str());
     let rest = path.strip_prefix(parent).unwrap_or(path);
     rest.strip_prefix('/').unwrap_or(rest)
@@ -157,12 +163,12 @@ pub(super) fn by_kind<'a>(
 ) -> impl Iterator<Item = (Counted, &'a RoleNumbers)> {
     role.numbers.iter().filter_map(move |numbers| {
         let kind: Counted = numbers.kind.parse().ok()?;
-        let is_wanted = resource.is_none_or(|wanted| *wanted == kind);
-        is_wanted.then_some((kind, numbers))
+        let is_selected = resource.is_none_or(|selected| *selected == kind);
+        is_selected.then_some((kind, numbers))
     })
 }
 
-/// One of the numbers, of each kind that has one: `8 cpu, 16 GiB mem`.
+/// Formats one figure for each kind that has it: `8 cpu, 16 GiB mem`.
 fn cell(
     role: &Role,
     resource: Option<&Counted>,
@@ -209,11 +215,14 @@ fn notes(role: &Role, all: &[Role], resource: Option<&Counted>) -> String {
 
 /// Siblings whose idle guarantee of a kind others use.
 fn lenders<'a>(role: &Role, all: &'a [Role], kind: &str) -> Vec<&'a str> {
-    let family = |path: &str| path.rsplit_once('/').map(|(above, _)| above.to_owned());
-    let own = family(&role.path);
+    let parent_path = |path: &str| {
+        path.rsplit_once('/')
+            .map(|(ancestor, _)| ancestor.to_owned())
+    };
+    let own = parent_path(&role.path);
     let lends = |other: &&Role| {
         let lent = other.numbers.iter().find(|numbers| numbers.kind == kind);
-        let is_sibling = other.path != ROOT && family(&other.path) == own;
+        let is_sibling = other.path != ROOT && parent_path(&other.path) == own;
         is_sibling && lent.is_some_and(|numbers| numbers.lent > 0)
     };
     let lenders = all.iter().filter(lends).take(MAX_LENDERS);
@@ -251,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_nobody_has_is_said_to_be_none() {
+    fn unknown_kind_warns() {
         let numbers = |kind: &str| RoleNumbers {
             kind: kind.to_owned(),
             ..RoleNumbers::default()
@@ -265,15 +274,15 @@ mod tests {
             tree(1, vec![object(with_kinds.clone())], Some(&kind)).warnings
         };
         assert!(warnings("cpu").is_empty() && warnings("gpu").is_empty());
-        let said = warnings("bogus").concat();
+        let warning = warnings("bogus").concat();
         assert!(
-            said.contains("bogus") && said.contains("cpu, dev/gpu"),
-            "{said}"
+            warning.contains("bogus") && warning.contains("cpu, dev/gpu"),
+            "{warning}"
         );
     }
 
     #[test]
-    fn roles_stand_below_their_parents() {
+    fn children_follow_their_parents() {
         let paths = ["ml/vision", "ml-old", "ml", "/", "k8s/web", "ml/lab"];
         let names: Vec<String> = lines(paths.map(role).into(), None)
             .iter()
@@ -286,12 +295,12 @@ mod tests {
         let whole = lines(paths.map(role).into(), None).join("\n");
         assert!(whole.contains("|  |- lab"), "{whole}");
         assert!(whole.contains("|  `- vision"), "{whole}");
-        // A master that does not lead knows no root.
+        // A follower does not list the root.
         assert!(lines(vec![role("k8s/web")], None)[0].starts_with("k8s/web"));
     }
 
     #[test]
-    fn who_borrows_says_from_whom_and_a_reserve_says_what_it_keeps() {
+    fn notes_list_lenders_and_reserve() {
         let with = |path: &str, numbers: RoleNumbers| Role {
             numbers: vec![RoleNumbers {
                 kind: "dev/gpu".to_owned(),
@@ -310,7 +319,7 @@ mod tests {
             lent: 8_000,
             ..RoleNumbers::default()
         };
-        let mut keeper = with(
+        let mut reserver = with(
             "ml/web",
             RoleNumbers {
                 guarantee: 24_000,
@@ -318,14 +327,14 @@ mod tests {
                 ..RoleNumbers::default()
             },
         );
-        keeper.quota = Some(types::RoleQuota {
+        reserver.quota = Some(types::RoleQuota {
             reserve: vec![types::Amount {
                 kind: "dev/gpu".to_owned(),
                 amount: Some(24_000),
             }],
             ..types::RoleQuota::default()
         });
-        let roles = vec![with("ml/nlp", borrower), with("ml/lab", lender), keeper];
+        let roles = vec![with("ml/nlp", borrower), with("ml/lab", lender), reserver];
         let gpu: Counted = "gpu".parse().expect("a kind");
         let lines = lines(roles, Some(&gpu));
         assert!(lines[0].starts_with("ml/lab"), "{lines:?}");

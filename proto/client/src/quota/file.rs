@@ -46,7 +46,7 @@ pub fn roles(
 ) -> Result<(), String> {
     for (name, value) in in_order(named(value, "roles")?) {
         match (RolePath::new(name), value.get_ref().as_table()) {
-            (Err(bad), _) => mistakes.reject(value, bad),
+            (Err(error), _) => mistakes.reject(value, error),
             (_, None) => mistakes.reject(value, format!("a role must be a table: [roles.{name}]")),
             (Ok(path), Some(table)) => drop(change.roles.insert(path, role(mistakes, table))),
         }
@@ -84,7 +84,7 @@ fn read_setting(
         ValueType::Count => SettingValue::Count(text()?.parse::<u32>().map_err(|_| not_whole)?),
         // The master bounds these times, not the length of a scenario.
         ValueType::Time => {
-            SettingValue::Time(text()?.parse::<Span>().map_err(|bad| bad.to_string())?)
+            SettingValue::Time(text()?.parse::<Span>().map_err(|error| error.to_string())?)
         }
         ValueType::Switch => SettingValue::Switch(boolean(value)?),
         ValueType::Reclaim => SettingValue::Reclaim(values::reclaim_policy(&text()?)?),
@@ -129,7 +129,7 @@ fn each_amount<T>(
     let table = value.get_ref().as_table().ok_or(form)?;
     let amounts = table.iter().map(|(kind, value)| {
         let text = format!("{}={}", kind.get_ref(), plain(value.get_ref())?);
-        read(&text).map_err(|fault| format!("{text} is not a valid amount: {fault}"))
+        read(&text).map_err(|error| format!("{text} is not a valid amount: {error}"))
     });
     amounts.collect()
 }

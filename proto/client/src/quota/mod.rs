@@ -31,7 +31,7 @@ pub fn amount_of(amounts: &[types::Amount], kind: &str) -> Option<u64> {
     amounts.iter().find(|it| it.kind == kind)?.amount
 }
 
-/// What changes of one role.
+/// A change to one role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleChange {
     /// The new values.
@@ -73,7 +73,7 @@ impl RoleChange {
     }
 }
 
-/// What changes of several roles and the root.
+/// A change to several roles and the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// By role; `None` removes the role.
@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
 
-    /// The limits that `entries` change of a role that has stored a limit on `stored`.
+    /// The limit patch that `entries` give for a role with a limit on the kind `stored`.
     fn limits(entries: &str, stored: &str) -> Vec<(String, Option<u64>)> {
         let mut role = RoleChange::default();
         for entry in entries.split(',') {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn unsetting_an_alias_prefers_a_stored_device_class_of_that_name() {
+    fn alias_unset_prefers_stored_class() {
         let unset = |kind: &str| (kind.to_owned(), None);
         let four = ("cpu".to_owned(), Some(4000));
         assert_eq!(limits("cpus=none", "dev/cpus"), [unset("dev/cpus")]);

@@ -20,8 +20,10 @@ pub type Kinds = BTreeSet<String>;
 #[must_use]
 pub fn kinds(root: &Role) -> Kinds {
     let counted = root.root.iter().flat_map(|root| &root.counted);
-    let of_nodes = root.numbers.iter().map(|numbers| numbers.kind.clone());
-    of_nodes.chain(counted.map(|it| it.kind.clone())).collect()
+    let node_kinds = root.numbers.iter().map(|numbers| numbers.kind.clone());
+    node_kinds
+        .chain(counted.map(|it| it.kind.clone()))
+        .collect()
 }
 
 /// The warnings for all roles of a change.
@@ -61,8 +63,8 @@ pub fn of_role(path: &str, quota: &types::RoleQuota, known: Option<&Kinds>) -> V
                 ),
                 Kind::Device(class) if is_known != Some(true) && class.as_str() != "gpu" => {
                     match quota_kind(class.as_str()) {
-                        Ok(meant) if meant != kind => format!(
-                            "names a device class, not {meant}; remove it with `mete quota set \
+                        Ok(intended) if intended != kind => format!(
+                            "names a device class, not {intended}; remove it with `mete quota set \
                              {path} --{name} {kind}=none`"
                         ),
                         _ if is_known.is_none() => continue,

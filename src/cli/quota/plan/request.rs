@@ -19,42 +19,42 @@ pub(super) type Guarantees = BTreeMap<String, BTreeMap<Counted, u64>>;
 /// Builds the request.
 ///
 /// # Errors
-/// What is wrong with the flags or the file; the refusal of the list of roles.
-pub(super) async fn build(client: &Client, wanted: QuotaPlan) -> Outcome<PlanRolesRequest> {
-    if wanted.role.is_none() && wanted.flags != RoleFlags::default() {
-        let sentence = "missing ROLE: quota options need a role";
-        return Err(CliError::new(Code::Usage, sentence)
+/// The flags or the file are invalid, or the roles cannot be listed.
+pub(super) async fn build(client: &Client, args: QuotaPlan) -> Outcome<PlanRolesRequest> {
+    if args.role.is_none() && args.flags != RoleFlags::default() {
+        let message = "missing ROLE: quota options need a role";
+        return Err(CliError::new(Code::Usage, message)
             .next("mete quota plan ROLE …", "name a role, or / for the root"));
     }
-    if let Some(again) = wanted.again {
+    if let Some(again) = args.again {
         return Ok(PlanRolesRequest {
             again,
             ..PlanRolesRequest::default()
         });
     }
-    let mut change = match &wanted.file {
+    let mut change = match &args.file {
         Some(file) => crate::cli::quota::scenario::roles(file)?,
         None => Change::default(),
     };
-    if wanted.allow_overcommit {
+    if args.allow_overcommit {
         change.root.overcommit = Some(true);
     }
-    for path in &wanted.remove {
+    for path in &args.remove {
         change::add(&mut change, path, None)?;
     }
-    if let Some(path) = &wanted.role {
-        change::add_flags(&mut change, path, &wanted.flags)?;
+    if let Some(path) = &args.role {
+        change::add_flags(&mut change, path, &args.flags)?;
     }
     let mut basis = None;
-    if !wanted.moves.is_empty() {
+    if !args.moves.is_empty() {
         let (revision, guarantees) = guarantees(client).await?;
         basis = Some(revision);
-        for (path, amounts) in moved(guarantees, &wanted.moves)? {
-            let role = RolePath::new(&path).map_err(|bad| CliError::flag("ROLE", bad))?;
+        for (path, amounts) in apply_moves(guarantees, &args.moves)? {
+            let role = RolePath::new(&path).map_err(|error| CliError::flag("ROLE", error))?;
             let role = change.roles.entry(role);
             let Some(role) = role.or_insert_with(|| Some(RoleChange::default())) else {
-                let sentence = format!("role '{path}' cannot be in both --remove and --move");
-                return Err(CliError::new(Code::Usage, sentence));
+                let message = format!("role '{path}' cannot be in both --remove and --move");
+                return Err(CliError::new(Code::Usage, message));
             };
             for (kind, amount) in amounts {
                 let value = amount.map_or(QuotaValue::Unset, QuotaValue::Amount);
@@ -91,15 +91,18 @@ async fn guarantees(client: &Client) -> Outcome<(u64, Guarantees)> {
 
 /// The new guarantees after the `--move` flags. An ancestor with an explicit guarantee changes too,
 /// unless it is an ancestor of both roles.
-pub(super) fn moved(
+pub(super) fn apply_moves(
     mut guarantees: Guarantees,
     moves: &[String],
 ) -> Outcome<BTreeMap<String, AmountsPatch>> {
     let mut changes: BTreeMap<String, AmountsPatch> = BTreeMap::new();
-    for one in moves.chunks(3) {
-        let [amount, from, to] = one else { continue };
-        let read = values::quota_amount(amount).map_err(|fault| CliError::flag("--move", fault))?;
-        let (kind, Some(amount)) = read else {
+    for arguments in moves.chunks(3) {
+        let [amount, from, to] = arguments else {
+            continue;
+        };
+        let parsed =
+            values::quota_amount(amount).map_err(|error| CliError::flag("--move", error))?;
+        let (kind, Some(amount)) = parsed else {
             return Err(CliError::flag(
                 "--move",
                 "expected an amount, such as gpu=8",
@@ -111,52 +114,53 @@ pub(super) fn moved(
                     .next("mete quota tree", "list the roles"));
             }
         }
-        let gives: Vec<&str> = above(from)
+        let debits: Vec<&str> = ancestors(from)
             .filter(|path| !is_at_or_below(to, path))
             .collect();
-        let takes: Vec<&str> = above(to)
+        let credits: Vec<&str> = ancestors(to)
             .filter(|path| !is_at_or_below(from, path))
             .collect();
-        for (path, gives) in gives
+        for (path, is_debit) in debits
             .into_iter()
             .map(|path| (path, true))
-            .chain(takes.into_iter().map(|path| (path, false)))
+            .chain(credits.into_iter().map(|path| (path, false)))
         {
             let is_end = path == from || path == to;
-            let Some(known) = guarantees.get_mut(path) else {
+            let Some(amounts) = guarantees.get_mut(path) else {
                 continue;
             };
             // An ancestor without its own guarantee uses the sum of its children's.
-            if !is_end && !known.contains_key(&kind) {
+            if !is_end && !amounts.contains_key(&kind) {
                 continue;
             }
-            let has = known.entry(kind.clone()).or_default();
-            let left = if gives {
-                has.checked_sub(amount)
+            let current = amounts.entry(kind.clone()).or_default();
+            let updated = if is_debit {
+                current.checked_sub(amount)
             } else {
-                has.checked_add(amount)
+                current.checked_add(amount)
             };
-            let Some(left) = left else {
-                let (has, amount) = (kind.amount(*has), kind.amount(amount));
-                let sentence = format!("cannot move {amount}: role '{path}' is guaranteed {has}");
-                return Err(CliError::new(Code::Usage, sentence));
+            let Some(updated) = updated else {
+                let (current, amount) = (kind.amount(*current), kind.amount(amount));
+                let message =
+                    format!("cannot move {amount}: role '{path}' is guaranteed {current}");
+                return Err(CliError::new(Code::Usage, message));
             };
-            *has = left;
+            *current = updated;
             let change = changes.entry(path.to_owned()).or_default();
-            change.insert(kind.clone(), Some(left));
+            change.insert(kind.clone(), Some(updated));
         }
     }
     Ok(changes)
 }
 
 /// The role and its ancestors.
-fn above(path: &str) -> impl Iterator<Item = &str> {
-    let ends = path.match_indices('/').map(|(at, _)| at);
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    let ends = path.match_indices('/').map(|(index, _)| index);
     let ends = ends.chain([path.len()]);
     ends.filter_map(|end| path.get(..end))
 }
 
-fn is_at_or_below(path: &str, top: &str) -> bool {
-    let rest = path.strip_prefix(top);
+fn is_at_or_below(path: &str, ancestor: &str) -> bool {
+    let rest = path.strip_prefix(ancestor);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -1,4 +1,4 @@
-use super::request::{Guarantees, moved};
+use super::request::{Guarantees, apply_moves};
 use super::*;
 
 fn guarantees(roles: &[(&str, Option<u64>)]) -> Guarantees {
@@ -18,7 +18,7 @@ fn moves(line: &str) -> Vec<String> {
 
 /// `ml=32` for each role that changes, in whole CPUs.
 fn after(roles: &[(&str, Option<u64>)], line: &str) -> Result<Vec<String>, CliError> {
-    let changes = moved(guarantees(roles), &moves(line))?;
+    let changes = apply_moves(guarantees(roles), &moves(line))?;
     let shown = changes.iter().map(|(path, amounts)| {
         let amount = amounts.values().flatten().sum::<u64>();
         format!("{path}={}", amount / 1000)
@@ -27,7 +27,7 @@ fn after(roles: &[(&str, Option<u64>)], line: &str) -> Result<Vec<String>, CliEr
 }
 
 #[test]
-fn a_part_moves_between_two_roles_and_those_above_them_follow_where_they_have_their_own() {
+fn move_updates_explicit_ancestor_guarantees() {
     let roles = [
         ("ml", Some(40)),
         ("ml/lab", Some(8)),
@@ -35,18 +35,21 @@ fn a_part_moves_between_two_roles_and_those_above_them_follow_where_they_have_th
         ("web", None),
         ("web/shop", None),
     ];
-    let done = |line| after(&roles, line).expect(line);
-    assert_eq!(done("cpu=8 ml/lab ml/vision"), ["ml/lab=0", "ml/vision=24"]);
+    let result_of = |line| after(&roles, line).expect(line);
     assert_eq!(
-        done("cpu=8 ml/lab web/shop"),
+        result_of("cpu=8 ml/lab ml/vision"),
+        ["ml/lab=0", "ml/vision=24"]
+    );
+    assert_eq!(
+        result_of("cpu=8 ml/lab web/shop"),
         ["ml=32", "ml/lab=0", "web/shop=8"]
     );
     assert_eq!(
-        done("cpu=4 ml/lab web cpu=4 ml/lab ml/vision"),
+        result_of("cpu=4 ml/lab web cpu=4 ml/lab ml/vision"),
         ["ml=36", "ml/lab=0", "ml/vision=20", "web=4"]
     );
-    let much = after(&roles, "cpu=9 ml/lab web").expect_err("too much");
-    assert!(much.message.contains("is guaranteed 8 cpu"), "{much}");
+    let refusal = after(&roles, "cpu=9 ml/lab web").expect_err("too much");
+    assert!(refusal.message.contains("is guaranteed 8 cpu"), "{refusal}");
     assert!(after(&roles, "cpu=1 ml/lab gone").is_err_and(|error| error.is(Code::NotFound)));
     assert!(after(&roles, "cpu=none ml/lab web").is_err());
 }
@@ -71,7 +74,7 @@ fn reclaim(task: &str) -> PlannedReclaim {
 }
 
 #[test]
-fn tasks_of_one_job_that_make_room_are_one_line_with_their_sum() {
+fn preemptions_are_summed_per_job() {
     let plan = RolePlan {
         id: "p-3-1".to_owned(),
         edits: vec![RoleEdit {
@@ -91,7 +94,7 @@ fn tasks_of_one_job_that_make_room_are_one_line_with_their_sum() {
 }
 
 #[test]
-fn a_plan_that_changes_nothing_says_so() {
+fn empty_plan_prints_no_changes() {
     let text = text(&RolePlan::default());
     assert!(text.contains("no changes"), "{text}");
     assert!(!text.contains("apply"), "{text}");

@@ -54,20 +54,20 @@ struct Line<'a> {
     role: &'a str,
     /// `None` for a refusal.
     kinds: Option<&'a BTreeMap<Kind, Numbers>>,
-    what: String,
+    text: String,
 }
 
 fn lines(step: &Step) -> impl Iterator<Item = Line<'_>> {
     let roles = step.roles.iter();
-    let roles = roles.map(|(role, kinds)| (role.as_str(), Some(kinds), happens(step, role)));
+    let roles = roles.map(|(role, kinds)| (role.as_str(), Some(kinds), events_text(step, role)));
     let refusals = step.refused.iter();
     let refusals = refusals.map(|it| ("-", None, format!("refused: {}", it.detail)));
     let mut at = Some(when(step.at));
-    roles.chain(refusals).map(move |(role, kinds, what)| Line {
+    roles.chain(refusals).map(move |(role, kinds, text)| Line {
         at: at.take().unwrap_or_else(|| " ".to_owned()),
         role,
         kinds,
-        what,
+        text,
     })
 }
 
@@ -86,7 +86,7 @@ fn table(lines: &[Line<'_>]) -> Listing {
         .column("USED", number("-", |it| Some(it.used)))
         .column("BORROWED", number("-", |it| Some(it.borrowed)))
         .column("LENT", number("-", |it| Some(it.lent)))
-        .column("WHAT HAPPENS", |line| &line.what)
+        .column("WHAT HAPPENS", |line| &line.text)
         .wide()
         .column("GUARANTEE", number(" ", |it| Some(it.guarantee)))
         .column("LIMIT", number(" ", |it| it.limit))
@@ -94,7 +94,7 @@ fn table(lines: &[Line<'_>]) -> Listing {
         .finish(None)
 }
 
-/// One of the numbers, of each kind that has one: `8 cpu, 4 gpu`.
+/// Formats one figure for each kind that has it: `8 cpu, 4 gpu`.
 fn cell(kinds: &BTreeMap<Kind, Numbers>, number: fn(&Numbers) -> Option<u64>) -> String {
     let amounts = kinds.iter().filter_map(|(kind, numbers)| {
         let amount = number(numbers)?;
@@ -103,9 +103,9 @@ fn cell(kinds: &BTreeMap<Kind, Numbers>, number: fn(&Numbers) -> Option<u64>) ->
     amounts.collect::<Vec<String>>().join(", ")
 }
 
-/// What a role's tasks do: `150 of first start; 30 of back wait (ORDER)`.
-fn happens(step: &Step, role: &RolePath) -> String {
-    let of = |tasks: &Tasks, verb: &str| {
+/// A role's events: `150 of first start; 30 of back wait (ORDER)`.
+fn events_text(step: &Step, role: &RolePath) -> String {
+    let describe = |tasks: &Tasks, verb: &str| {
         let s = if tasks.tasks == 1 { "s" } else { "" };
         format!("{} of {} {verb}{s}", tasks.tasks, tasks.claim)
     };
@@ -115,30 +115,30 @@ fn happens(step: &Step, role: &RolePath) -> String {
         .waiting
         .iter()
         .filter(|waits| waits.tasks.role == *role);
-    let waits = |waits: &Waiting| format!("{} ({})", of(&waits.tasks, "wait"), waits.reason);
+    let waits = |waits: &Waiting| format!("{} ({})", describe(&waits.tasks, "wait"), waits.reason);
     let notices = step.notices.iter();
     let notices = notices.filter(|notice| notice.tasks.role == *role);
     let notices = notices.map(|notice| {
         let (tasks, claim) = (notice.tasks.tasks, &notice.tasks.claim);
-        let (cause, by) = (notice.cause.label(), when(notice.deadline));
-        format!("{tasks} of {claim} to be preempted by {by}: {cause}")
+        let (cause, deadline) = (notice.cause.label(), when(notice.deadline));
+        format!("{tasks} of {claim} to be preempted by {deadline}: {cause}")
     });
     let all = started
-        .map(|tasks| of(tasks, "start"))
-        .chain(ended.map(|tasks| of(tasks, "end")))
-        .chain(taken(step, role))
+        .map(|tasks| describe(tasks, "start"))
+        .chain(ended.map(|tasks| describe(tasks, "end")))
+        .chain(preemption_counts(step, role))
         .chain(notices)
         .chain(waiting.map(waits));
     all.collect::<Vec<String>>().join("; ")
 }
 
 /// Counts the preempted tasks by outcome: `30 evicted`.
-fn taken(step: &Step, role: &RolePath) -> impl Iterator<Item = String> {
+fn preemption_counts(step: &Step, role: &RolePath) -> impl Iterator<Item = String> {
     let outcomes = [(true, "handed back"), (false, "evicted")].into_iter();
-    outcomes.filter_map(move |(is_handed_back, what)| {
+    outcomes.filter_map(move |(is_handed_back, text)| {
         let matches = |it: &&Reclaimed| it.role == *role && it.is_handed_back == is_handed_back;
         let count = step.reclaimed.iter().filter(matches).count();
-        (count > 0).then(|| format!("{count} {what}"))
+        (count > 0).then(|| format!("{count} {text}"))
     })
 }
 
@@ -215,6 +215,6 @@ fn seconds(at: Span) -> Value {
     if at.0.is_multiple_of(1000) {
         return Value::from(at.0 / 1000);
     }
-    // A week of milliseconds, the longest scenario, is far below.
+    // The longest scenario, a week, fits in 32 bits of milliseconds.
     Value::from(f64::from(u32::try_from(at.0).unwrap_or(u32::MAX)) / 1000.0)
 }
