@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from mete._connection import Connection, Stream
 from mete._errors import MeteError, error, from_verdict, invalid
-from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings
-from mete.admin._quota import Amounts, add_amounts
+from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings, whole
+from mete.admin._quota import Amounts, add_amounts, change_request, counted, insist_value, switch
 from mete.admin._resume import Subscription, deadline_after
 from mete.admin._streams import Change, EventReader, Informer, key_of, names_of, pages, rows_of
 from mete.admin._warnings import warn
@@ -32,6 +32,9 @@ READS = ("Get", "List", "Explain", "Preview", "Check", "Plan", "WhoAmI")
 """Prefixes of the requests that change nothing."""
 
 WATCHED = ("node", "framework", "role", "claim", "task", "ticket")
+
+QUOTA_LEVELS = {"insist": 2, "guarantee_percent": 2, "reserve_percent": 2, "limit_percent": 2}
+"""The feature level of each quota field that an older leader would silently ignore."""
 
 
 class Filter(TypedDict, total=False):
@@ -258,7 +261,7 @@ class Admin:
         return self.call(request, accounting_pb2.GetUsageResponse)
 
     def quota(self, role: str) -> types_pb2.RoleQuota:
-        """A role's settings. `role(name).numbers` has its usage."""
+        """A role's settings. `role(name).numbers` has its usage, and `role("/").root` the root's settings."""
         return self.role(role).quota
 
     def set_quota(
@@ -273,19 +276,44 @@ class Admin:
         grace: Duration | None = None,
         reclaim: Literal["never", "guarantee", "fair"] | None = None,
         max_band: str | None = None,
+        min_runtime: Duration | None = None,
+        strict_owner: bool | None = None,
+        insist: bool | Literal["inherit"] | None = None,
+        movable: bool | None = None,
+        limit_delay: Duration | None = None,
+        starve_after: Duration | None = None,
+        reserve_depth: int | None = None,
+        overcommit: bool | None = None,
+        count: Mapping[str, int | None] | None = None,
         dry_run: bool = False,
     ) -> pb.ChangeRolesResponse:
-        """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`."""
+        """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
+
+        The root, `"/"`, takes only `overcommit`, `count` and `insist`. Raises `UNSUPPORTED` if a
+        master is too old for a setting.
+        """
         quota = types_pb2.RoleQuota(
             weight_milli=None if weight is None else milli(weight, "weight"),
             tier=tier,
             grace_ms=optional_ms(grace, "grace"),
             reclaim=enum_value(types_pb2.ReclaimPolicy, reclaim, "reclaim"),
             max_band=enum_value(types_pb2.Band, max_band, "max_band"),
+            min_runtime_ms=optional_ms(min_runtime, "min_runtime"),
+            strict_owner=switch(strict_owner, "strict_owner"),
+            insist=insist_value(insist),
+            movable=switch(movable, "movable"),
+            limit_delay_ms=optional_ms(limit_delay, "limit_delay"),
+            starve_after_ms=optional_ms(starve_after, "starve_after"),
+            reserve_depth=None if reserve_depth is None else whole(reserve_depth, "reserve_depth"),
         )
         for setting, amounts in (("guarantee", guarantee), ("reserve", reserve), ("limit", limit)):
             add_amounts(quota, setting, amounts)
-        request = pb.ChangeRolesRequest(roles=[types_pb2.RoleChange(path=role, quota=quota)], dry_run=dry_run)
+        root = types_pb2.RootQuota(overcommit=switch(overcommit, "overcommit"), counted=counted(count))
+        request = change_request(role, quota, root, dry_run)
+        if gated := [it.name for it, _ in (*quota.ListFields(), *root.ListFields()) if it.name in QUOTA_LEVELS]:
+            level = self.call(pb.GetRaftRequest(), pb.GetRaftResponse).level
+            if names := ", ".join(it for it in gated if QUOTA_LEVELS[it] > level):
+                raise error("UNSUPPORTED", f"setting {names} needs a newer release on every master; upgrade them first")
         return self.call(request, pb.ChangeRolesResponse)
 
     def remove_role(self, role: str, *, dry_run: bool = False) -> None:

@@ -1,9 +1,11 @@
-"""Converts quota amounts from the spellings of `mete quota set`."""
+"""Converts role settings from the spellings of `mete quota set`."""
 
+import re
 from collections.abc import Mapping
 
 from mete._errors import invalid
 from mete._units import memory_bytes, milli, size_bytes
+from mete.admin.v1 import admin_pb2
 from mete.types.v1 import types_pb2
 
 Amounts = Mapping[str, float | str | None]
@@ -42,6 +44,46 @@ def add_amounts(quota: types_pb2.RoleQuota, setting: str, amounts: Amounts | Non
         else:
             amount = whole(number(value, field), field)
         getattr(quota, target).add(kind=kind, amount=amount)
+
+
+def counted(counts: Mapping[str, int | None] | None) -> list[types_pb2.Amount]:
+    amounts = []
+    for name, value in (counts or {}).items():
+        field = f"count[{name}]"
+        amount = None if value is None else whole(number(value, field), field)
+        amounts.append(types_pb2.Amount(kind=f"count/{name.removeprefix('count/')}", amount=amount))
+    return amounts
+
+
+def switch(value: object, field: str) -> bool | None:
+    if value is None or isinstance(value, bool):
+        return value
+    raise invalid(field, f"expected True or False, not {value!r}")
+
+
+def insist_value(value: object) -> str | None:
+    if isinstance(value, bool):
+        return "INSIST_ON" if value else "INSIST_OFF"
+    if value not in (None, "inherit"):
+        raise invalid("insist", f"expected True, False or 'inherit', not {value!r}")
+    return None if value is None else "INSIST_INHERIT"
+
+
+def change_request(
+    role: str, quota: types_pb2.RoleQuota, root: types_pb2.RootQuota, dry_run: bool
+) -> admin_pb2.ChangeRolesRequest:
+    """Builds the request for a role or the root, and refuses the settings of the other."""
+    if role != "/":
+        if root.ListFields():
+            raise invalid("count" if root.counted else "overcommit", "applies only to the root, '/'")
+        return admin_pb2.ChangeRolesRequest(roles=[types_pb2.RoleChange(path=role, quota=quota)], dry_run=dry_run)
+    for field, _ in quota.ListFields():
+        if field.name != "insist":
+            argument = re.sub(r"_(ms|milli|percent)$", "", field.name)
+            raise invalid(argument, "needs a role; the root accepts only overcommit, count and insist")
+    request = admin_pb2.ChangeRolesRequest(root=root, dry_run=dry_run)
+    request.root.insist = quota.insist
+    return request
 
 
 def number(value: float | str, field: str) -> float:

@@ -1,0 +1,154 @@
+"""The command line, roles files, the protobuf messages and Python offer the same role settings."""
+
+import inspect
+import json
+import os
+import re
+import subprocess
+
+import pytest
+
+import mete
+from mete.admin import Admin
+from mete.admin.v1 import admin_pb2
+from mete.types.v1 import types_pb2
+
+# The settings of feature level 1. No sample is the default value.
+FIRST_LEVEL = {
+    "guarantee": {"cpu": 0.1},
+    "reserve": {"cpu": 0},
+    "limit": {"mem": "1GiB"},
+    "weight": 2.5,
+    "tier": -1,
+    "grace": "90s",
+    "min_runtime": "5m",
+    "reclaim": "never",
+    "max_band": "production",
+    "strict_owner": True,
+    "movable": True,
+    "limit_delay": "2m",
+    "starve_after": "1h",
+    "reserve_depth": 3,
+}
+LATER = [
+    ("insist", True),
+    ("insist", False),
+    ("guarantee", {"cpu": "5%"}),
+    ("reserve", {"cpu": "50%"}),
+    ("limit", {"cpu": "12.5%"}),
+]
+SAMPLES = [*FIRST_LEVEL.items(), *LATER]
+
+
+@pytest.fixture
+def admin(cluster):
+    with Admin() as admin:
+        yield admin
+
+
+def output_of(*args):
+    result = subprocess.run([os.environ["METE_BINARY"], *args], capture_output=True, text=True, check=False)
+    return result.stdout + result.stderr
+
+
+def setting_of(field):
+    return "count" if field.name == "counted" else re.sub(r"_(ms|milli|percent)$", "", field.name)
+
+
+ROLE = {setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields}
+ROOT = {setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields}
+
+
+def test_python_matches_protobuf():
+    assert set(inspect.signature(Admin.set_quota).parameters) - {"self", "role", "dry_run"} == ROLE | ROOT
+
+
+def test_flags_match_protobuf():
+    options = output_of("quota", "set", "--help").split("Global options:")[0]
+    assert {it.replace("-", "_") for it in re.findall(r"(?m)^ {6}--([\w-]+)", options)} == ROLE | ROOT
+
+
+def test_file_keys_match_protobuf(cluster, tmp_path):
+    file = tmp_path / "roles.toml"
+    file.write_text("[roles.a]\nzzzzzzzz = 1\n")
+    refusal = output_of("quota", "plan", "-f", file)
+    keys = re.search(r"guarantee(, \w+)+", refusal)
+    assert keys, refusal
+    assert set(keys[0].split(", ")) - {"remove"} == ROLE
+    file.write_text("[root]\nzzzzzzzz = 1\n")
+    assert set(re.findall(r"(?<!{) (\w+) = ", output_of("quota", "plan", "-f", file))) == ROOT
+
+
+def test_samples_cover_every_setting():
+    assert {name for name, _ in SAMPLES} == ROLE
+
+
+@pytest.mark.parametrize(("name", "value"), SAMPLES)
+def test_interfaces_store_equal_values(cluster, admin, tmp_path, name, value):
+    roles = ("python", "flag", "file")
+    for role in roles:
+        admin.set_quota(role, guarantee={"cpu": 0.2})
+    before = admin.quota("python")
+    try:
+        admin.set_quota("python", **{name: value})
+        stored = admin.quota("python")
+        changed = [it for it in stored.DESCRIPTOR.fields if getattr(stored, it.name) != getattr(before, it.name)]
+        assert {setting_of(it) for it in changed} == {name}
+
+        toml = json.dumps(value, separators=(",", "="))
+        cluster.run("quota", "set", "flag", f"--{name.replace('_', '-')}=" + re.sub('[{}"]', "", toml))
+        file = tmp_path / "roles.toml"
+        file.write_text(f"[roles.file]\n{name} = {toml}\n")
+        cluster.run("quota", "apply", "-f", os.fspath(file))
+        assert admin.quota("flag") == admin.quota("file") == stored
+
+        file.write_text(output_of("quota", "export"))
+        admin.remove_role("file")
+        cluster.run("quota", "apply", "-f", os.fspath(file))
+        assert admin.quota("file") == stored
+    finally:
+        for role in roles:
+            admin.remove_role(role)
+
+
+def test_sets_and_resets_the_root(admin):
+    before = admin.role("/").root
+    admin.set_quota("/", overcommit=True, insist=True, count={"matlab": 20})
+    counted = [{"kind": "count/matlab", "amount": 20}]
+    assert admin.role("/").root == types_pb2.RootQuota(overcommit=True, insist="INSIST_ON", counted=counted)
+    admin.set_quota("/", overcommit=False, insist="inherit", count={"matlab": None})
+    assert admin.role("/").root == before
+
+
+@pytest.mark.parametrize(
+    ("role", "name", "value"),
+    [
+        ("/", "weight", 0),
+        ("a", "overcommit", False),
+        ("a", "count", {"matlab": 1}),
+        ("a", "insist", "yes"),
+        ("a", "movable", "false"),
+        ("a", "reserve_depth", -1),
+    ],
+)
+def test_invalid_argument_is_named(admin, role, name, value):
+    with pytest.raises(mete.InvalidError, match=name):
+        admin.set_quota(role, **{name: value})
+
+
+def test_older_leader_gets_no_later_setting(admin, monkeypatch):
+    changes = []
+
+    def older_leader(request, response):
+        if isinstance(request, admin_pb2.GetRaftRequest):
+            return response(level=1)
+        changes.append(request)
+        return response()
+
+    monkeypatch.setattr(admin, "call", older_leader)
+    for role, name, value in [("/", "insist", "inherit"), *(("a", *it) for it in LATER)]:
+        with pytest.raises(mete.MeteError, match="UNSUPPORTED"):
+            admin.set_quota(role, **{name: value})
+    assert not changes
+    admin.set_quota("a", **FIRST_LEVEL)
+    assert len(changes) == 1
