@@ -73,6 +73,8 @@ pub(crate) struct Blocked {
     /// `HELD`, `BEGIN_TIME` or `DEPENDENCY`.
     pub code: Code,
     pub detail: String,
+    /// The job's dependency can never be met.
+    pub never_met: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -405,6 +407,7 @@ impl Job {
                 .map_or("", |it| it.code.as_str())
                 .to_owned(),
             waits_detail: self.blocked.as_ref().map_or("", |it| &it.detail).to_owned(),
+            dependency_never_met: Some(self.blocked.as_ref().is_some_and(|it| it.never_met)),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),

@@ -35,10 +35,13 @@ impl Queue {
             self.conditions.remove(number, &job.depends);
             return;
         }
-        let (blocked, never, later) = conditions::blocked(&self.jobs, job, now);
+        let (blocked, later) = conditions::blocked(&self.jobs, job, now);
         self.conditions.set_timer(number, again);
         self.conditions.set_timer(number, later);
-        if let Some(blocked) = blocked.as_ref().filter(|_| never && !job.keeps_unmet()) {
+        if let Some(blocked) = blocked
+            .as_ref()
+            .filter(|it| it.never_met && !job.keeps_unmet())
+        {
             let text = blocked.detail.clone();
             self.end_waiting(number, State::Cancelled, (Code::Dependency, &text), now);
             return;

@@ -332,32 +332,42 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
             ),
         )
     };
-    Some(Blocked { code, detail })
+    Some(Blocked {
+        code,
+        detail,
+        never_met: false,
+    })
 }
 
-/// Why the job is blocked, whether that is permanent, and when time alone may change it.
+/// Why the job is blocked, and when time alone may change it.
 pub(super) fn blocked(
     jobs: &JobTable,
     job: &Job,
     now: Timestamp,
-) -> (Option<Blocked>, bool, Option<Timestamp>) {
+) -> (Option<Blocked>, Option<Timestamp>) {
     let conditions = job.spec.conditions.clone().unwrap_or_default();
-    let because = |code, detail: String| Some(Blocked { code, detail });
+    let because = |code, detail: String| {
+        Some(Blocked {
+            code,
+            detail,
+            never_met: false,
+        })
+    };
     if job.ownership == Ownership::Claimed {
-        return (because(Code::Held, unconfirmed(job)), false, None);
+        return (because(Code::Held, unconfirmed(job)), None);
     }
     if conditions.held {
         let detail = format!(
             "the job is held; release it with mete batch release {}",
             job.name
         );
-        return (because(Code::Held, detail), false, None);
+        return (because(Code::Held, detail), None);
     }
     let begin = Timestamp(conditions.begin_ms);
     if begin > now {
         let left = begin.since(now).rough();
         let detail = format!("the job's begin time is in {left}");
-        return (because(Code::BeginTime, detail), false, Some(begin));
+        return (because(Code::BeginTime, detail), Some(begin));
     }
     let mut later = None;
     let mut open = None;
@@ -384,14 +394,19 @@ pub(super) fn blocked(
         open.is_none() && never.is_none()
     };
     if job.depends.conditions.is_empty() || done {
-        return (None, false, None);
+        return (None, None);
     }
     let detail = match (never_met, never, open) {
         (true, Some(condition), _) => format!("{condition} can never be met"),
         (_, _, Some(condition)) => format!("the job waits for {condition}"),
         (_, _, None) => format!("the job waits for {}", job.depends),
     };
-    (because(Code::Dependency, detail), never_met, later)
+    let blocked = Blocked {
+        code: Code::Dependency,
+        detail,
+        never_met,
+    };
+    (Some(blocked), later)
 }
 
 /// Explains who can confirm a job's owner, and how.

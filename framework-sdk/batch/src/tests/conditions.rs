@@ -389,3 +389,16 @@ fn recent_usage_lowers_priority() {
     let ada = queue.find(&names[0]).expect("it is there");
     assert_eq!(again.priority(ada), -28);
 }
+
+#[test]
+fn row_reports_unsatisfiable_dependency() {
+    let mut queue = Queue::new();
+    let first = submit(&mut queue, "first", wire::JobSpec::default());
+    let mut spec = after("afterok:1");
+    spec.conditions.get_or_insert_default().keep_unmet = true;
+    let second = submit(&mut queue, "second", spec);
+    let row = |queue: &Queue| queue.find(&second).expect("the job").row();
+    assert_eq!(row(&queue).dependency_never_met, Some(false));
+    run_all(&mut queue, &first, 1);
+    assert_eq!(row(&queue).dependency_never_met, Some(true));
+}
