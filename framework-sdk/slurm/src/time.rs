@@ -1,8 +1,8 @@
 //! Durations and points in time, in milliseconds, as Slurm's status commands print and read them.
 
-use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan as _, ZonedDateTime};
+use jiff::{Timestamp, ZonedDateTime};
+use mete_batch::submit::moments::{self, Dialect};
 
 /// `00:05:00` or `2-00:05:00`, as in `sacct` and `scontrol`.
 pub fn clock(ms: u64) -> String {
@@ -44,69 +44,7 @@ pub fn strftime(format: &str, ms: u64) -> Option<String> {
 /// Parses a bound of an accounting period. Unlike a job's start time, `16:00` and `07/01` mean the
 /// most recent such time.
 pub fn past_moment(text: &str, now: &ZonedDateTime) -> Option<u64> {
-    const UNITS: [(&str, i64); 5] = [
-        ("seconds", 1),
-        ("minutes", 60),
-        ("hours", 3_600),
-        ("days", 86_400),
-        ("weeks", 604_800),
-    ];
-    let text = text.to_lowercase();
-    let ms = if let Some(offset) = text.strip_prefix("now") {
-        let count = offset.trim_end_matches(char::is_alphabetic);
-        let unit = UNITS
-            .iter()
-            .find(|it| it.0.starts_with(&offset[count.len()..]))?;
-        let count: i64 = if offset.is_empty() {
-            0
-        } else {
-            count.parse().ok()?
-        };
-        count
-            .checked_mul(unit.1 * 1_000)?
-            .checked_add(now.timestamp().as_millisecond())?
-    } else {
-        let local = past_local_time(&text, now.date(), now.time())?;
-        local
-            .to_zoned_datetime(now.time_zone().clone())
-            .ok()?
-            .timestamp()
-            .as_millisecond()
-    };
-    Some(u64::try_from(ms).unwrap_or(0))
-}
-
-fn past_local_time(text: &str, today: Date, now: Time) -> Option<DateTime> {
-    let day = |offset: i64, time| Some(today.checked_add(offset.days()).ok()?.to_datetime(time));
-    let text = match text {
-        "today" | "midnight" => return day(0, Time::midnight()),
-        "tomorrow" => return day(1, Time::midnight()),
-        "noon" => "12:00",
-        other => other,
-    };
-    let clock = |text: &str| {
-        text.parse::<Time>()
-            .or_else(|_| format!("0{text}").parse())
-            .ok()
-    };
-    let (date, time) = match text.rsplit_once(['t', '-', ' ']) {
-        _ if !text.contains(':') => (text, Time::midnight()),
-        Some((date, time)) => (date, clock(time)?),
-        None => return clock(text).and_then(|time| day(-i64::from(time > now), time)),
-    };
-    if date.contains('-') {
-        return Some(date.parse::<Date>().ok()?.to_datetime(time));
-    }
-    let digits = date.replace(['/', '.'], "");
-    let (month, day): (i8, i8) = (
-        digits.get(..2)?.parse().ok()?,
-        digits.get(2..4)?.parse().ok()?,
-    );
-    let year = match digits.get(4..)? {
-        "" => today.year() - i16::from((month, day) > (today.month(), today.day())),
-        year => 2000 + i16::from(year.parse::<u8>().ok()?),
-    };
-    Some(Date::new(year, month, day).ok()?.to_datetime(time))
+    moments::parse(text, Dialect::SlurmPast, now).map(|it| it.0)
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Parsers for the values of Slurm's options. An error says what is expected.
 
-use jiff::civil::Date;
 use mete_batch::hostlist;
-use mete_batch::submit::moments::Moment;
+use mete_batch::submit::moments::{self, Moment};
 use mete_sdk::model::Bytes;
 
 /// Ten years.
@@ -65,62 +64,8 @@ pub fn moment(text: &str) -> Result<u64, String> {
 
 /// Rewrites Slurm's spellings of a point in time as those of [`Moment`].
 pub(super) fn moment_text(text: &str) -> Result<String, String> {
-    let lower = text.to_lowercase();
-    let day_and_time = || {
-        let (day, time) = lower.split_once([' ', '-']).unwrap_or((&lower, "0:00"));
-        Some(format!("{}T{}", date(day)?, time_of_day(time)?))
-    };
-    let rewritten = match lower.as_str() {
-        "tomorrow" | "midnight" => "midnight".to_owned(),
-        relative if relative.starts_with("now") || relative == "today" => lower.clone(),
-        other => time_of_day(other)
-            .or_else(day_and_time)
-            .unwrap_or_else(|| text.to_owned()),
-    };
+    let rewritten = moments::from_slurm(text, jiff::ZonedDateTime::now().date());
     rewritten.parse::<Moment>().map(|_| rewritten)
-}
-
-/// `today`, `tomorrow`, `MM/DD[/YY]`, `MM.DD[.YY]` or `MMDD[YY]`.
-fn date(text: &str) -> Option<Date> {
-    let today = jiff::ZonedDateTime::now().date();
-    let digits = text.replace(['/', '.'], "");
-    let in_year = |year: i16| Date::strptime("%m%d%Y", format!("{digits}{year}")).ok();
-    match (text, digits.len()) {
-        ("today", _) => Some(today),
-        ("tomorrow", _) => today.tomorrow().ok(),
-        (_, 4) => in_year(today.year())
-            .filter(|day| *day >= today)
-            .or(in_year(today.year() + 1)),
-        (_, 6) => Date::strptime("%m%d%y", &digits).ok(),
-        _ => None,
-    }
-}
-
-/// `4pm`, `4:30 pm`, `9:00:30` or a name, as `HH:MM[:SS]`.
-fn time_of_day(text: &str) -> Option<String> {
-    const NAMED: [(&str, u8); 4] = [
-        ("elevenses", 11),
-        ("noon", 12),
-        ("fika", 15),
-        ("teatime", 16),
-    ];
-    if let Some((_, hour)) = NAMED.iter().find(|it| it.0 == text) {
-        return Some(format!("{hour}:00"));
-    }
-    let half_day = text
-        .strip_suffix("am")
-        .or(text.strip_suffix("pm"))
-        .map(str::trim_end);
-    let (hour, rest) = half_day
-        .unwrap_or(text)
-        .split_once(':')
-        .or(half_day.zip(Some("00")))?;
-    let hour = match (hour.parse::<u8>().ok()?, half_day) {
-        (hour, None) => hour,
-        (hour @ 1..=12, Some(_)) => hour % 12 + if text.ends_with("pm") { 12 } else { 0 },
-        (_, Some(_)) => return None,
-    };
-    Some(format!("{hour:02}:{rest}"))
 }
 
 /// Converts `--nice` to a priority. A priority point is worth ten minutes of waiting, so 100 nice
