@@ -24,8 +24,8 @@ const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 The job id goes to stdout, and hints go to stderr.
-A script can set these flags in #BATCH lines before its first command. Slurm's #SBATCH lines are
-translated; an unsupported one is rejected with its line number.
+A script can set these flags in #BATCH lines before its first command. For a script with #SBATCH
+lines, use `mete slurm sbatch`; their translation by this command is frozen.
 
 Examples:
   mete submit --array 0-99%8 --cpus 2 --time 1h -- ./simulate
