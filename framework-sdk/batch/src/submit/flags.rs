@@ -1,5 +1,5 @@
-//! The flags that describe a job, on the command line and in `#BATCH` lines. Doc comments on flags
-//! are the help text.
+//! The options of a job. Each field declares a flag for the command line and `#BATCH` lines, and
+//! through `file_keys` the key of a job file. Its doc comment is the help text of both.
 
 use std::path::PathBuf;
 
@@ -9,8 +9,47 @@ use mete_sdk::model::constraints::DevicePredicate;
 use mete_sdk::model::quota::{Band, CountedName};
 use mete_sdk::model::{Align, Bytes, Level, MilliCpu, PortSet, Span};
 
+use super::image::{Network, Pull};
 use super::rules;
 use super::values::{self, DeviceCount};
+
+/// The job-file key of each field for which it is not `task.FIELD`.
+pub(super) const FILE_KEYS: &[(&str, &str)] = &[
+    ("name", "name"),
+    ("role", "role"),
+    ("environment", "run.env"),
+    ("export_all", "run.export_all"),
+    ("slurm_names", "run.slurm_names"),
+    ("chdir", "run.chdir"),
+    ("stdin", "run.stdin"),
+    ("tty", "run.tty"),
+    ("image", "run.image"),
+    ("pull", "run.pull"),
+    ("entrypoint", "run.entrypoint"),
+    ("network", "run.network"),
+    ("mounts", "run.mounts"),
+    ("shm_size", "run.shm_size"),
+    ("retries", "limits.retries"),
+    ("time", "limits.time"),
+    ("time_min", "limits.time_min"),
+    ("kill_grace", "limits.kill_grace"),
+    ("cpu_limit", "limits.cpus"),
+    ("pids_limit", "limits.pids"),
+];
+
+/// Fields without a derived key. The first two are about the file itself, and `job_file` reads the
+/// others in a form that only files have.
+pub(super) const WITHOUT_FILE_KEY: &[&str] = &[
+    "file",
+    "lenient",
+    "cores",
+    "fixed_ports",
+    "gang",
+    "gang_min",
+    "gpus",
+    "gpu_model",
+    "gpu_memory",
+];
 
 /// Resources, role and environment of each element of a job, or of each executor of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -142,6 +181,9 @@ pub struct JobFlags {
     /// holds the granted limit in seconds
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub time_min: Option<Span>,
+    /// Time between SIGTERM and SIGKILL when an element is stopped [default: 10s]
+    #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
+    pub kill_grace: Option<Span>,
     /// Run the elements one after another in at most N long-lived executors; for short elements
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub reuse: Option<u32>,
@@ -160,6 +202,15 @@ pub struct JobFlags {
     /// Run in a container of this image; the command is appended to the image's entry point
     #[arg(long, value_name = "IMAGE", value_parser = values::some_text)]
     pub image: Option<String>,
+    /// When to pull the image [default: missing]
+    #[arg(long, value_name = "WHEN", value_enum)]
+    pub pull: Option<Pull>,
+    /// Replace the image's entry point; may be repeated, once for each word
+    #[arg(long, value_name = "WORD")]
+    pub entrypoint: Vec<String>,
+    /// Whether the containers use the node's network or get their own address [default: host]
+    #[arg(long, value_name = "MODE", value_enum)]
+    pub network: Option<Network>,
     /// Mount a directory of the node in the container, such as /data or /srv/out:/out:ro; may be
     /// repeated
     #[arg(long = "mount", value_name = "DIR[:TARGET][:ro]", value_parser = values::mount)]

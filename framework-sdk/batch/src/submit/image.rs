@@ -1,13 +1,16 @@
-//! Builds a job's container group from the image keys of a job file or from `--image`.
+//! Builds a job's container group from its options and a job file's further containers.
 
 use std::collections::BTreeMap;
 
+use clap::ValueEnum;
+use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::write_group;
 use mete_proto::types::v1::{Container, ContainerGroup, GroupNetwork, Mount, PullImage, Restart};
 use mete_sdk::model::{self, Bytes, Code};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::flags::JobFlags;
 use super::{Outcome, SubmitError, values};
 
 /// The name of the job's main container.
@@ -46,9 +49,9 @@ pub(super) struct ExtraContainer {
 }
 
 /// When an image is pulled.
-#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Pull {
+pub enum Pull {
     /// When the node does not have it.
     #[default]
     Missing,
@@ -68,11 +71,9 @@ enum RestartWhen {
 }
 
 /// The network of all containers.
-#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Network {
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Network {
     /// The node's.
-    #[default]
     Host,
     /// With an address of its own.
     Own,
@@ -90,19 +91,6 @@ impl TryFrom<String> for Size {
     }
 }
 
-/// A size in the syntax of `--shm-size`.
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "String")]
-pub(super) struct ShmSize(Bytes);
-
-impl TryFrom<String> for ShmSize {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        shm_size(&text).map(Self)
-    }
-}
-
 pub(super) fn shm_size(text: &str) -> Result<Bytes, String> {
     match values::bytes(text)? {
         Bytes(0) => Err("must be greater than zero, such as 8GiB".to_owned()),
@@ -111,7 +99,7 @@ pub(super) fn shm_size(text: &str) -> Result<Bytes, String> {
 }
 
 /// Mounts a memory volume at `/dev/shm` in all containers. A job has no other volumes.
-pub(super) fn set_shm_size(group: &mut ContainerGroup, size: Bytes) {
+fn set_shm_size(group: &mut ContainerGroup, size: Bytes) {
     let sized = model::ContainerGroup::single(model::Container::default()).with_shm_size(size);
     let sized = write_group(&sized);
     for container in group.init.iter_mut().chain(&mut group.containers) {
@@ -153,7 +141,7 @@ pub(super) fn check_shm_size(group: &ContainerGroup) -> Outcome {
 /// A mount in the syntax of `--mount`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct MountText(Mount);
+struct MountText(Mount);
 
 impl TryFrom<String> for MountText {
     type Error = String;
@@ -163,73 +151,49 @@ impl TryFrom<String> for MountText {
     }
 }
 
-/// The container settings of a job file's `[run]` table.
-#[derive(Debug, Default)]
-pub(super) struct ContainerSettings {
-    /// The main container's image; empty if there is none.
-    pub(super) image: String,
-    /// When it is pulled.
-    pub(super) pull: Pull,
-    /// Overrides the image's entry point.
-    pub(super) entrypoint: Vec<String>,
-    /// The main container's mounts.
-    pub(super) mounts: Vec<MountText>,
-    pub(super) shm_size: Option<ShmSize>,
-    /// The network that all containers share.
-    pub(super) network: Network,
-    /// Init containers, which run in order before the main container.
-    pub(super) init: Vec<ExtraContainer>,
-    /// Sidecars.
-    pub(super) beside: Vec<ExtraContainer>,
-}
-
-impl ContainerSettings {
-    /// The container group, if the job has an image. The batch framework adds the job's command at
-    /// launch.
-    #[must_use]
-    pub(super) fn group(self) -> Option<ContainerGroup> {
-        if self.image.is_empty()
-            && self.init.is_empty()
-            && self.beside.is_empty()
-            && self.shm_size.is_none()
-        {
-            return None;
-        }
-        let mut task = single(self.image, Vec::new());
-        task.pull = write_pull(self.pull).into();
-        task.command = self.entrypoint;
-        task.mounts = self.mounts.into_iter().map(|mount| mount.0).collect();
-        let network = match self.network {
-            Network::Host => GroupNetwork::Unspecified,
-            Network::Own => GroupNetwork::Own,
-        };
-        let named = |what: &'static str| {
-            move |(at, step): (usize, ExtraContainer)| step.container(format!("{what}-{}", at + 1))
-        };
-        let init = self.init.into_iter().enumerate().map(named("init"));
-        let beside = self.beside.into_iter().enumerate().map(named("beside"));
-        let mut group = ContainerGroup {
-            init: init.collect(),
-            containers: std::iter::once(task).chain(beside).collect(),
-            network: network.into(),
-            ..ContainerGroup::default()
-        };
-        if let Some(size) = self.shm_size {
-            set_shm_size(&mut group, size.0);
-        }
-        Some(group)
-    }
-}
-
-/// The job's main container.
-#[must_use]
-pub(super) fn single(image: String, mounts: Vec<Mount>) -> Container {
-    Container {
+/// A group with these containers, and a main container that [`apply`] fills in. The batch framework
+/// adds the job's command at launch.
+pub(super) fn group(init: Vec<ExtraContainer>, sidecars: Vec<ExtraContainer>) -> ContainerGroup {
+    let main = Container {
         name: MAIN_CONTAINER.to_owned(),
-        image,
-        mounts,
         ..Container::default()
+    };
+    let named = |prefix: &'static str| {
+        move |(at, extra): (usize, ExtraContainer)| extra.container(format!("{prefix}-{}", at + 1))
+    };
+    let sidecars = sidecars.into_iter().enumerate().map(named("beside"));
+    ContainerGroup {
+        init: init.into_iter().enumerate().map(named("init")).collect(),
+        containers: std::iter::once(main).chain(sidecars).collect(),
+        ..ContainerGroup::default()
     }
+}
+
+/// Applies the container options, and keeps the settings that they do not name. Mounts are added.
+pub(super) fn apply(flags: &JobFlags, spec: &mut JobSpec) {
+    let empty = group(Vec::new(), Vec::new());
+    let mut group = spec.containers.take().unwrap_or_else(|| empty.clone());
+    if let Some(main) = group.containers.first_mut() {
+        if let Some(image) = &flags.image {
+            main.image.clone_from(image);
+        }
+        if let Some(pull) = flags.pull {
+            main.pull = write_pull(pull).into();
+        }
+        if !flags.entrypoint.is_empty() {
+            main.command.clone_from(&flags.entrypoint);
+        }
+        main.mounts.extend(flags.mounts.clone());
+    }
+    match flags.network {
+        Some(Network::Host) => group.network = GroupNetwork::Unspecified.into(),
+        Some(Network::Own) => group.network = GroupNetwork::Own.into(),
+        None => {}
+    }
+    if let Some(size) = flags.shm_size {
+        set_shm_size(&mut group, size);
+    }
+    spec.containers = (group != empty).then_some(group);
 }
 
 fn write_pull(pull: Pull) -> PullImage {
@@ -241,14 +205,14 @@ fn write_pull(pull: Pull) -> PullImage {
 }
 
 impl ExtraContainer {
-    fn container(self, usual_name: String) -> Container {
+    fn container(self, default_name: String) -> Container {
         let restart = match self.restart {
             RestartWhen::Never => Restart::Unspecified,
             RestartWhen::OnFailure => Restart::OnFailure,
             RestartWhen::Always => Restart::Always,
         };
         Container {
-            name: self.name.unwrap_or(usual_name),
+            name: self.name.unwrap_or(default_name),
             image: self.image,
             pull: write_pull(self.pull).into(),
             command: self.entrypoint,

@@ -80,31 +80,9 @@ fn build(
     Ok(spec)
 }
 
-/// `--image` replaces the file's main image and keeps its other container settings.
-fn apply_image(flags: &JobFlags, spec: &mut JobSpec) {
-    if flags.image.is_none() && flags.mounts.is_empty() && flags.shm_size.is_none() {
-        return;
-    }
-    let group = spec.containers.get_or_insert_default();
-    if group.containers.is_empty() {
-        group
-            .containers
-            .push(image::single(String::new(), Vec::new()));
-    }
-    if let Some(task) = group.containers.first_mut() {
-        if let Some(image) = &flags.image {
-            task.image.clone_from(image);
-        }
-        task.mounts.extend(flags.mounts.clone());
-    }
-    if let Some(size) = flags.shm_size {
-        image::set_shm_size(group, size);
-    }
-}
-
 /// Applies flags to `spec`, overriding what it already contains.
 pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
-    apply_image(flags, spec);
+    image::apply(flags, spec);
     let set = |to: &mut String, from: &Option<String>| {
         if let Some(from) = from {
             to.clone_from(from);
@@ -177,6 +155,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     spec.retries = flags.retries.unwrap_or(spec.retries);
     spec.time_limit_ms = flags.time.map_or(spec.time_limit_ms, |time| time.0);
     spec.time_min_ms = flags.time_min.map_or(spec.time_min_ms, |time| time.0);
+    spec.kill_grace_ms = flags.kill_grace.map_or(spec.kill_grace_ms, |time| time.0);
     spec.priority = flags.needs.priority.unwrap_or(spec.priority);
     if let Some(band) = flags.needs.band {
         spec.set_band(write_band(band));
@@ -188,7 +167,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
 
 /// Adds the submitter's variables that `spec` does not set, except those that select devices or
 /// describe the submitter's own job.
-pub(super) fn export_all(spec: &mut JobSpec) {
+fn export_all(spec: &mut JobSpec) {
     let all = export::environment();
     let is_in_job = all.contains_key("SLURM_JOB_ID");
     for (name, value) in export::listed(None, &all).unwrap_or_default() {

@@ -1,23 +1,22 @@
 //! Parses TOML job files into a `JobSpec`. Unknown and unsupported keys are rejected with their
 //! name and line number.
 //!
-//! The doc comments on the keys are the text of `docs/reference/job-files.md`.
+//! Most keys come from the flags, through `file_keys`. Only those whose form no flag has are
+//! declared here; their doc comments are the text of `docs/reference/job-files.md`.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::num::{NonZeroU16, NonZeroU32};
+use std::num::NonZeroU16;
 use std::path::Path;
 
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::convert::{write_band, write_ports};
-use mete_proto::types::v1::{Layout, Shape};
-use mete_sdk::model::{Align, Bytes, Code, Level, MilliCpu, Span};
+use mete_sdk::model::{Code, Level, MilliCpu};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 
-use super::flags::Needs;
-use super::image::{ContainerSettings, ExtraContainer, MountText, Network, Pull, ShmSize};
+use super::file_keys::{self, Amount};
+use super::flags::{JobFlags, Needs};
+use super::image::{self, ExtraContainer};
 use super::rules::{self, Ends, Files, Places, When};
 use super::values::{self, DeviceCount};
 use super::{Outcome, SubmitError, Submitter, gpus, job, script, text_file};
@@ -30,10 +29,6 @@ const SCHEMA: &str = "mete.job/v1";
 struct File {
     /// Version of the format; only `mete.job/v1` exists
     schema: Option<Spanned<String>>,
-    /// Name of the job; by default the name of the command
-    name: Option<String>,
-    /// Role to charge the resources to
-    role: Option<String>,
     /// What the job runs
     run: Run,
     /// How many elements the job has, and the resources of each
@@ -60,27 +55,6 @@ struct Run {
     command: Vec<String>,
     /// A script to run; its path is relative to the job file
     script: Option<Spanned<String>>,
-    /// Environment variables
-    env: BTreeMap<String, String>,
-    /// Pass on the submitter's whole environment; `env` overrides it
-    export_all: bool,
-    /// Working directory, relative to the submitter's. In a container it must be absolute, and is
-    /// the image's by default
-    chdir: Option<String>,
-    /// Run in a container of this image
-    image: String,
-    /// When to pull the image; by default only if the node does not have it
-    pull: Pull,
-    /// Replaces the image's entry point
-    entrypoint: Vec<String>,
-    /// Directories of the node to mount in the container, such as `/data` or `/srv/out:/out:ro`
-    #[schemars(with = "Vec<String>")]
-    mounts: Vec<MountText>,
-    /// Size of the containers' shared `/dev/shm`, whose contents count as memory; by default `64MiB`
-    #[schemars(with = "String")]
-    shm_size: Option<ShmSize>,
-    /// Whether the containers use the node's network (the default) or get their own address
-    network: Network,
     /// Init containers, which run in order before the main container and must exit with 0
     init: Vec<ExtraContainer>,
     /// Sidecars, which end with the main container
@@ -94,64 +68,21 @@ struct Task {
     count: Option<Spanned<u32>>,
     /// Start the elements together or not at all
     gang: Option<Spanned<bool>>,
-    /// Run the command only on rank 0 of the gang and let it start the other ranks, as mpirun does
-    launcher: Option<Spanned<bool>>,
     /// Minimum number of elements to start the gang; by default all
     min: Option<Spanned<u32>>,
-    /// Indices of the elements: `0-99`, `0-99:2` or `1,3,7`
-    array: Option<Spanned<String>>,
-    /// Maximum number of elements that run at a time
-    throttle: Option<Spanned<u32>>,
-    /// Run the elements one after another in at most this many long-lived executors
-    reuse: Option<NonZeroU32>,
-    /// CPUs, such as 2, 0.5 or `500m`; by default 0.5
-    cpus: Option<Spanned<Amount>>,
     /// Make the CPUs exclusive, as `--cores` does; `cpus` must be a whole number
     pinned: Option<Spanned<bool>>,
-    /// Allocate exclusive CPUs as whole physical cores
-    whole_cores: bool,
-    /// Keep cores, memory, huge pages and devices within one `core`, `cache`, `numa` or `socket`; a
-    /// trailing `?` makes this a preference
-    align: Option<Spanned<String>>,
-    /// Spread exclusive CPUs evenly over this level: `core`, `cache`, `numa` or `socket`
-    spread_cores: Option<Spanned<String>>,
-    /// Huge pages by size, such as `{ 2MiB = 512 }`
-    pages: BTreeMap<String, Spanned<u64>>,
-    /// Memory, such as `2GiB` or `2G`
-    memory: Option<Spanned<Amount>>,
-    /// Disk space
-    disk: Option<Spanned<Amount>>,
-    /// Number of network ports, which the master picks
-    ports: Option<u16>,
     /// Specific network ports, such as `[8080]`
     fixed_ports: Vec<NonZeroU16>,
     /// GPUs, such as 1, 0.5 or `{ count = 2, model = "a100" }`. In the table,
     /// `model = ["v100", "t4"]` accepts any of several, `memory = "40GB"` is the minimum of each
     /// GPU, and `same_numa = true` means `align = "numa"`
     gpus: Option<Spanned<Gpus>>,
-    /// Devices by class, such as `{ fpga = 1 }`
-    devices: BTreeMap<String, Spanned<Amount>>,
-    /// Licences from the cluster's pool, such as `{ matlab = 1 }`
-    licences: BTreeMap<String, Spanned<Amount>>,
-    /// Priority within the role; higher starts first
-    priority: Option<i32>,
-    /// Priority across roles: `spill`, `batch` (the default), `production` or `system`
-    band: Option<Spanned<String>>,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 struct Limits {
-    /// Time limit, such as `1h30m` or `01:30:00`
-    time: Option<Spanned<String>>,
-    /// Accept a time limit as short as this if the job can then start earlier
-    time_min: Option<Spanned<String>>,
-    /// Number of retries after the command fails
-    retries: Option<u32>,
-    /// Hard limit on shared CPU, as `--cpu-limit`
-    cpus: Option<Spanned<Amount>>,
-    /// Maximum number of processes and threads
-    pids: Option<NonZeroU32>,
     #[schemars(skip)]
     stop_time: Option<Spanned<String>>,
     #[schemars(skip)]
@@ -189,26 +120,6 @@ impl<T: JsonSchema> JsonSchema for Spanned<T> {
     }
 }
 
-/// A whole number, a decimal one, or a text with a unit.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(untagged)]
-enum Amount {
-    Whole(u64),
-    Decimal(f64),
-    Text(String),
-}
-
-impl Amount {
-    /// The value as text, for the parsers that also read flags.
-    fn text(&self) -> String {
-        match self {
-            Self::Whole(number) => number.to_string(),
-            Self::Decimal(number) => number.to_string(),
-            Self::Text(text) => text.clone(),
-        }
-    }
-}
-
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(
     untagged,
@@ -239,7 +150,10 @@ enum Models {
 #[must_use]
 pub fn schema() -> Schema {
     let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
-    settings.into_generator().into_root_schema_for::<File>()
+    let mut schema = settings.into_generator().into_root_schema_for::<File>();
+    let properties = schema.ensure_object().get_mut("properties");
+    properties.into_iter().for_each(file_keys::describe);
+    schema
 }
 
 /// Parses the text of a job file or a script.
@@ -256,8 +170,11 @@ pub(super) fn parse(
     if script::is_script(text) {
         return script::read(path, text, lenient, submitter);
     }
-    let file: File = toml::from_str(text).map_err(|error| SubmitError::toml(path, text, &error))?;
-    Reader { path, text }.job(file)
+    let invalid = |error: toml::de::Error| SubmitError::toml(path, text, &error);
+    let mut document = text_file::DeTable::parse(text).map_err(invalid)?;
+    let flags = file_keys::take(path, text, document.get_mut(), schema().as_value())?;
+    let file = File::deserialize(toml::de::Deserializer::from(document)).map_err(invalid)?;
+    Reader { path, text }.job(file, flags)
 }
 
 struct Reader<'a> {
@@ -266,7 +183,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn job(&self, file: File) -> Outcome<JobSpec> {
+    fn job(&self, file: File, mut flags: JobFlags) -> Outcome<JobSpec> {
         if let Some(schema) = file.schema.filter(|schema| schema.get_ref() != SCHEMA) {
             let fault = format!(
                 "unknown schema '{}'; expected \"{SCHEMA}\"",
@@ -277,54 +194,29 @@ impl Reader<'_> {
         self.refuse(&file.limits.stop_time, "limits.stop_time")?;
         self.refuse(&file.limits.no_reclaim, "limits.no_reclaim")?;
         self.refuse(&file.logs.keep, "logs.keep")?;
-        // Zero is rejected, as for `--time`, because it would mean no limit.
-        let span = |time: &Option<Spanned<String>>, name: &str| match time {
-            Some(time) => values::some_time(time.get_ref())
-                .map_err(|fault| self.wrong(time, format!("limits.{name}: {fault}"))),
-            None => Ok(Span::ZERO),
-        };
-        let (text, name) = self.script(&file.run)?;
-        let images = ContainerSettings {
-            image: file.run.image,
-            pull: file.run.pull,
-            entrypoint: file.run.entrypoint,
-            mounts: file.run.mounts,
-            shm_size: file.run.shm_size,
-            network: file.run.network,
-            init: file.run.init,
-            beside: file.run.beside,
-        };
-        let launcher = file.task.launcher.as_ref();
+        self.count(&file.task, &mut flags)?;
+        self.pin(&file.task, &mut flags.needs)?;
+        flags.needs.fixed_ports = Some(file.task.fixed_ports.iter().map(|it| it.get()).collect());
+        let (script, name) = self.script(&file.run)?;
+        let has_extra = !file.run.init.is_empty() || !file.run.beside.is_empty();
+        let directory = flags.needs.chdir.take().unwrap_or_default();
         let mut spec = JobSpec {
-            containers: images.group(),
-            name: file.name.unwrap_or_default(),
-            role: file.role.unwrap_or_default(),
+            containers: Some(image::group(file.run.init, file.run.beside)),
             command: name.into_iter().chain(file.run.command).collect(),
-            script: text,
-            launcher: launcher.is_some_and(|launcher| *launcher.get_ref()),
-            environment: file.run.env,
-            working_directory: file.run.chdir.unwrap_or_default(),
-            array: self.array(&file.task)?,
-            throttle: self.throttle(&file.task)?,
+            script,
+            environment: flags.needs.environment.iter().cloned().collect(),
+            working_directory: directory.display().to_string(),
             gang: file.task.gang.as_ref().is_some_and(|gang| *gang.get_ref()),
-            gang_min: self.least(&file.task)?,
-            priority: file.task.priority.unwrap_or(0),
-            shape: Some(self.shape(&file.task)?),
-            retries: file.limits.retries.unwrap_or(0),
-            time_limit_ms: span(&file.limits.time, "time")?.0,
-            time_min_ms: span(&file.limits.time_min, "time_min")?.0,
-            reuse: file.task.reuse.map_or(0, u32::from),
-            cpu_limit_milli: self.cpu_limit(&file.limits)?,
-            pids_limit: file.limits.pids.map_or(0, u32::from),
+            gang_min: self.gang_min(&file.task)?,
             ..JobSpec::default()
         };
-        if file.run.export_all {
-            job::export_all(&mut spec);
+        job::apply(&flags, &mut spec);
+        // A file without containers may still have `mounts` and the like, which have no effect.
+        if !has_extra && flags.image.is_none() && flags.shm_size.is_none() {
+            spec.containers = None;
         }
-        if let Some(text) = &file.task.band {
-            let band = values::band(text.get_ref())
-                .map_err(|fault| self.wrong(text, format!("task.band: {fault}")))?;
-            spec.set_band(write_band(band));
+        if let Some(gpus) = &file.task.gpus {
+            self.add_gpus(gpus, &mut spec)?;
         }
         gpus::apply(&self.gpu_constraints(&file.task)?, &mut spec);
         let rules = (&file.when, &file.ends, &file.files, &file.places);
@@ -346,17 +238,8 @@ impl Reader<'_> {
         Ok((text, Some(name.to_owned())))
     }
 
-    fn cpu_limit(&self, limits: &Limits) -> Outcome<u64> {
-        let Some(cpus) = &limits.cpus else {
-            return Ok(0);
-        };
-        let read = values::some_cpus(&cpus.get_ref().text());
-        read.map(|limit| limit.0)
-            .map_err(|fault| self.wrong(cpus, format!("limits.cpus: {fault}")))
-    }
-
     /// Reads `task.min`. Zero is rejected, as for `--gang-min`, because it would mean all.
-    fn least(&self, task: &Task) -> Outcome<u32> {
+    fn gang_min(&self, task: &Task) -> Outcome<u32> {
         let Some(min) = &task.min else { return Ok(0) };
         let is_gang = task.gang.as_ref().is_some_and(|gang| *gang.get_ref());
         match *min.get_ref() {
@@ -365,118 +248,56 @@ impl Reader<'_> {
                 "task.min must be at least 1; omit it to require all elements".to_owned(),
             )),
             _ if !is_gang => Err(self.wrong(min, "task.min requires task.gang = true".to_owned())),
-            least => Ok(least),
-        }
-    }
-
-    /// Reads `task.throttle`. Zero is rejected, as for `--throttle`, because it would mean none.
-    fn throttle(&self, task: &Task) -> Outcome<u32> {
-        match &task.throttle {
-            Some(throttle) if *throttle.get_ref() == 0 => {
-                let fault = "task.throttle must be at least 1; omit it for no limit".to_owned();
-                Err(self.wrong(throttle, fault))
-            }
-            Some(throttle) => Ok(*throttle.get_ref()),
-            None => Ok(0),
+            min => Ok(min),
         }
     }
 
     /// `count = 4` is the array `0-3`.
-    fn array(&self, task: &Task) -> Outcome<String> {
-        match (&task.array, &task.count) {
-            (Some(_), Some(count)) => Err(self.wrong(
-                count,
-                "task.count and task.array cannot be combined; remove one".to_owned(),
-            )),
-            (Some(array), None) => Ok(array.get_ref().clone()),
-            (None, Some(count)) => match *count.get_ref() {
-                0 => Err(self.wrong(count, "task.count must be at least 1".to_owned())),
-                1 => Ok(String::new()),
-                count => Ok(format!("0-{}", count.saturating_sub(1))),
-            },
-            (None, None) => Ok(String::new()),
-        }
-    }
-
-    fn shape(&self, task: &Task) -> Outcome<Shape> {
-        let mut shape = Shape::default();
-        let pinned = task.pinned.as_ref().filter(|pinned| *pinned.get_ref());
-        if let Some(cpus) = &task.cpus {
-            let MilliCpu(milli) = values::some_cpus(&cpus.get_ref().text())
-                .map_err(|fault| self.wrong(cpus, format!("task.cpus: {fault}")))?;
-            match pinned {
-                Some(pinned) if !milli.is_multiple_of(1000) => {
-                    let fault = "task.pinned requires a whole number in task.cpus".to_owned();
-                    return Err(self.wrong(pinned, fault));
-                }
-                Some(_) => shape.cores = u32::try_from(milli / 1000).unwrap_or(u32::MAX),
-                None => shape.cpu_milli = milli,
-            }
-        } else if let Some(pinned) = pinned {
-            return Err(self.wrong(pinned, "task.pinned needs task.cpus".to_owned()));
-        }
-        if let Some(memory) = &task.memory {
-            shape.memory_bytes = self.bytes(memory)?.0;
-        }
-        if let Some(disk) = &task.disk {
-            shape.disk_bytes = self.bytes(disk)?.0;
-        }
-        if let Some(gpus) = &task.gpus {
-            shape.devices.push(job::want(&self.gpus(gpus)?));
-        }
-        for (class, amount) in &task.devices {
-            let text = format!("{class}={}", amount.get_ref().text());
-            let device = values::device_count(&text).map_err(|fault| self.wrong(amount, fault))?;
-            shape.devices.push(job::want(&device));
-        }
-        for (size, count) in &task.pages {
-            let text = format!("{size}={}", count.get_ref());
-            let pages = values::pages(&text).map_err(|fault| self.wrong(count, fault))?;
-            shape.pages.push(job::want_pages(&pages));
-        }
-        shape.layout = self.layout(task)?;
-        for (name, amount) in &task.licences {
-            let text = format!("{name}={}", amount.get_ref().text());
-            let licence = values::licence(&text).map_err(|fault| self.wrong(amount, fault))?;
-            shape.counted.push(job::want_licence(&licence));
-        }
-        let fixed = task.fixed_ports.iter().map(|port| port.get()).collect();
-        shape
-            .counted
-            .extend(write_ports(task.ports.unwrap_or(0), &fixed));
-        Ok(shape)
-    }
-
-    fn layout(&self, task: &Task) -> Outcome<Option<Layout>> {
-        let mut layout = Layout {
-            whole_cores: task.whole_cores,
-            ..Layout::default()
+    fn count(&self, task: &Task, flags: &mut JobFlags) -> Outcome {
+        let Some(count) = &task.count else {
+            return Ok(());
         };
-        if let Some(align) = &task.align {
-            let read: Result<Align, _> = align.get_ref().parse();
-            let read = read.map_err(|bad| self.wrong(align, format!("task.align: {bad}")))?;
-            layout.align = read.to_string();
-        }
-        if let Some(gpus) = &task.gpus
-            && matches!(gpus.get_ref(), Gpus::Table(table) if table.same_numa == Some(true))
-        {
-            if task.align.is_some() {
+        let fault = match *count.get_ref() {
+            _ if flags.array.is_some() => {
+                "task.count and task.array cannot be combined; remove one"
+            }
+            0 => "task.count must be at least 1",
+            count => {
+                flags.array = (count > 1).then(|| format!("0-{}", count - 1));
+                return Ok(());
+            }
+        };
+        Err(self.wrong(count, fault.to_owned()))
+    }
+
+    /// `pinned = true` turns the CPUs into exclusive ones.
+    fn pin(&self, task: &Task, needs: &mut Needs) -> Outcome {
+        let Some(pinned) = task.pinned.as_ref().filter(|it| *it.get_ref()) else {
+            return Ok(());
+        };
+        let fault = match needs.cpus.take() {
+            Some(MilliCpu(milli)) if milli.is_multiple_of(1000) => {
+                needs.cores = Some(u32::try_from(milli / 1000).unwrap_or(u32::MAX));
+                return Ok(());
+            }
+            Some(_) => "task.pinned requires a whole number in task.cpus",
+            None => "task.pinned needs task.cpus",
+        };
+        Err(self.wrong(pinned, fault.to_owned()))
+    }
+
+    fn add_gpus(&self, gpus: &Spanned<Gpus>, spec: &mut JobSpec) -> Outcome {
+        let shape = spec.shape.get_or_insert_default();
+        shape.devices.insert(0, job::want(&self.gpus(gpus)?));
+        if matches!(gpus.get_ref(), Gpus::Table(table) if table.same_numa == Some(true)) {
+            let layout = shape.layout.get_or_insert_default();
+            if !layout.align.is_empty() {
                 let fault = "task.gpus.same_numa and task.align cannot be combined".to_owned();
                 return Err(self.wrong(gpus, fault));
             }
             layout.align = Level::Numa.to_string();
         }
-        if let Some(spread) = &task.spread_cores {
-            let read: Result<Level, _> = spread.get_ref().parse();
-            let read =
-                read.map_err(|bad| self.wrong(spread, format!("task.spread_cores: {bad}")))?;
-            layout.spread = read.to_string();
-        }
-        Ok((layout != Layout::default()).then_some(layout))
-    }
-
-    fn bytes(&self, amount: &Spanned<Amount>) -> Outcome<Bytes> {
-        values::bytes(&amount.get_ref().text()).map_err(|fault| self.wrong(amount, fault))
+        Ok(())
     }
 
     fn gpus(&self, gpus: &Spanned<Gpus>) -> Outcome<DeviceCount> {
@@ -511,20 +332,20 @@ impl Reader<'_> {
         Ok(needs)
     }
 
-    fn line(&self, place: &Spanned<impl Sized>) -> usize {
-        text_file::line_of(self.text, place.span().start)
+    fn line(&self, value: &Spanned<impl Sized>) -> usize {
+        text_file::line_of(self.text, value.span().start)
     }
 
-    fn wrong(&self, place: &Spanned<impl Sized>, fault: String) -> SubmitError {
-        let line = self.line(place);
+    fn wrong(&self, value: &Spanned<impl Sized>, fault: String) -> SubmitError {
+        let line = self.line(value);
         SubmitError::new(
             Code::Usage,
             format!("{}, line {line}: {fault}", self.path.display()),
         )
     }
 
-    fn later(&self, place: &Spanned<impl Sized>, key: &str) -> SubmitError {
-        let line = self.line(place);
+    fn unsupported(&self, value: &Spanned<impl Sized>, key: &str) -> SubmitError {
+        let line = self.line(value);
         let message = format!(
             "{}, line {line}: this release does not support {key}",
             self.path.display()
@@ -534,12 +355,14 @@ impl Reader<'_> {
 
     fn refuse<T>(&self, key: &Option<Spanned<T>>, name: &str) -> Outcome {
         key.as_ref()
-            .map_or(Ok(()), |place| Err(self.later(place, name)))
+            .map_or(Ok(()), |value| Err(self.unsupported(value, name)))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mete_sdk::model::Bytes;
+
     use super::*;
     use crate::submit::SUBMITTER;
 
@@ -552,6 +375,16 @@ mod tests {
         let path = folder.path().join("job.toml");
         std::fs::write(&path, text).expect("written");
         read(&path)
+    }
+
+    #[test]
+    fn empty_and_unused_keys_are_ignored() {
+        let text = "name = ''\nrole = ''\n[run]\nimage = ''\nchdir = ''\nmounts = ['/a']\n\
+                    [task]\narray = ''\nlauncher = false\n";
+        assert_eq!(
+            read_text(text).expect("a job"),
+            read_text("").expect("a job")
+        );
     }
 
     #[test]

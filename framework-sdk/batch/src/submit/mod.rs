@@ -6,6 +6,7 @@
 
 pub mod directives;
 pub mod export;
+mod file_keys;
 pub mod flags;
 mod gpus;
 mod image;

@@ -5,6 +5,7 @@ import difflib
 import getpass
 import os
 import re
+import signal
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
@@ -14,12 +15,13 @@ from typing import Any, Literal, TypedDict
 from mete._claim import Claim
 from mete._errors import invalid
 from mete._task import Task
-from mete._units import Duration, Size, milliseconds, strings, whole
+from mete._units import Duration, Size, enum_value, milliseconds, size_bytes, string_map, strings, whole
 from mete.batch._job import Job
 from mete.batch.v1 import batch_pb2
 from mete.types.v1 import types_pb2
 
 DEFAULT_CPUS = 0.5
+MAX_SCRIPT_BYTES = 240 << 10
 INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR")
 
 
@@ -61,11 +63,30 @@ class TaskOptions(TypedDict, total=False):
     pids_limit: int
 
 
+class ContainerOptions(TypedDict, total=False):
+    """These need an `image`."""
+
+    pull: Literal["missing", "always", "never"]
+    entrypoint: str | Sequence[str]
+    network: Literal["host", "own"]
+    shm_size: Size
+    init: Sequence[types_pb2.Container]
+    sidecars: Sequence[types_pb2.Container]
+
+
 class WorkerOptions(ClaimOptions, TaskOptions, total=False):
     name: str
 
 
-class JobOptions(WorkerOptions, total=False):
+class JobOptions(WorkerOptions, ContainerOptions, total=False):
+    script: str | os.PathLike[str]
+    export_all: bool
+    slurm_names: bool
+    stdin: bool
+    tty: bool
+    time_min: Duration
+    signal: int | str
+    end_with_device: bool
     array: int | str | Iterable[int]
     throttle: int
     reuse: int
@@ -100,6 +121,7 @@ def job_spec(command: Sequence[str | os.PathLike[str]], given: Mapping[str, Any]
     options = {name: value for name, value in given.items() if value is not None}
     spec = batch_pb2.JobSpec(user=user_name())
     add_program(spec, command, options)
+    add_containers(spec, options)
     add_resources(spec, options)
     add_elements(spec, options)
     add_rules(spec, options)
@@ -120,6 +142,13 @@ def user_name() -> str:
 def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str]], options: dict[str, Any]) -> None:
     own = {name: options[name] for name in TaskOptions.__annotations__ if name in options}
     image = own.get("image")
+    script = Path(options["script"]) if "script" in options else None
+    if script:
+        if isinstance(command, str):
+            raise invalid("command", "expected a list of arguments for the script")
+        spec.script, command = read_script(script), [script.name, *command]
+    if options.get("export_all"):
+        own["env"] = exported_variables() | string_map(own.get("env"), "env")
     if not command and not image:
         raise invalid("command", "must name a program, as in ['echo', 'hi']")
     if not image:
@@ -131,6 +160,8 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
     spec.environment.update(task.environment)
     spec.command.extend(os.fspath(it) for it in command)
     spec.working_directory = os.fspath(own.get("cwd", ""))
+    spec.stdin, spec.terminal = options.get("stdin", False), options.get("tty", False)
+    spec.slurm_names = options.get("slurm_names", False)
     for field in ("time_limit_ms", "kill_grace_ms", "cpu_limit_milli", "pids_limit"):
         setattr(spec, field, getattr(task, field))
     if image:
@@ -138,9 +169,61 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
         task.containers.containers[0].ClearField("command")
         spec.containers.CopyFrom(task.containers)
     base = re.split("[:@]", os.path.basename(image))[0] if image else os.path.basename(spec.command[0])
+    base = script.stem if script else base
     spec.name = options.get("name") or re.sub(r"[^A-Za-z0-9_.]", "-", base)[:64].strip("-.") or "job"
     if "name" not in options and base != spec.name and base.isprintable():
         spec.full_name = base
+
+
+def read_script(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_SCRIPT_BYTES + 1)
+        if len(data) > MAX_SCRIPT_BYTES:
+            raise invalid("script", f"{path} is larger than {MAX_SCRIPT_BYTES >> 10} KiB")
+        text = data.decode("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as cause:
+        raise invalid("script", f"cannot read {path}: {cause}") from cause
+    if not text.startswith("#!") or text.partition("\n")[0].endswith("\r"):
+        raise invalid("script", f"{path} must start with a #! line and have Unix line endings")
+    if directive := re.search(r"(?m)^#S?BATCH\b", text):
+        raise invalid("script", f"{directive[0]} lines are not read; replace them with keyword arguments")
+    return text
+
+
+def exported_variables() -> dict[str, str]:
+    """The environment, without variables that select devices, describe this process's job or are not UTF-8."""
+    prefixes = ("METE_", "SLURM") if "SLURM_JOB_ID" in os.environ else ("METE_",)
+    launcher_files = tuple(filter(None, map(os.environ.get, ("METE_HOSTFILE", "METE_REMOTE"))))
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name and not name.startswith(prefixes) and not name.endswith("_VISIBLE_DEVICES")
+        if not value.startswith(launcher_files) and not re.search(r"[\udc80-\udcff]", name + value)
+    }
+
+
+def add_containers(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
+    if not spec.HasField("containers"):
+        for name in sorted(options.keys() & ContainerOptions.__annotations__.keys()):
+            raise invalid(name, "needs an image")
+        return
+    group, main = spec.containers, spec.containers.containers[0]
+    main.command.extend(strings(options.get("entrypoint", ())))
+    main.pull = enum_value(types_pb2.PullImage, options.get("pull"), "pull")
+    group.network = enum_value(types_pb2.GroupNetwork, options.get("network"), "network")
+    for option, prefix, containers in (("init", "init", group.init), ("sidecars", "beside", group.containers)):
+        for number, container in enumerate(options.get(option, ()), 1):
+            containers.add(name=f"{prefix}-{number}").MergeFrom(container)
+    if "shm_size" in options:
+        if not (size := size_bytes(options["shm_size"], "shm_size")):
+            raise invalid("shm_size", "must be above 0")
+        volume = group.volumes.add(name="dev-shm")
+        volume.empty.memory, volume.empty.size_bytes = True, size
+        for container in (*group.init, *group.containers):
+            if any(it.target.rstrip("/") == "/dev/shm" for it in container.mounts):
+                raise invalid("shm_size", "cannot be combined with a mount at /dev/shm")
+            container.mounts.add(target="/dev/shm", volume=volume.name)
 
 
 def add_resources(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
@@ -190,8 +273,28 @@ def future_ms(value: datetime | Duration | None, field: str) -> int:
     return 0 if value is None else int(time.time() * 1000) + milliseconds(value, field)
 
 
+def positive_ms(value: Duration, field: str) -> int:
+    if not (result := milliseconds(value, field)):
+        raise invalid(field, "must be above 0")
+    return result
+
+
+def warning_signal(value: int | str) -> dict[str, int]:
+    text = value if isinstance(value, str) else str(whole(value, "signal"))
+    name, has_time, before = text.partition("@")
+    name = name.upper().removeprefix("SIG")
+    number = int(name) if name.isdecimal() else signal.Signals.__members__.get(f"SIG{name}", 0)
+    if not 1 <= number <= 64:
+        raise invalid("signal", f"expected a signal and optionally a time, such as 'USR1@5m', not {value!r}")
+    return {"signal": number, "before_ms": positive_ms(before if has_time else 60, "signal")}
+
+
 def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
     get = options.get
+    if "time_min" in options:
+        spec.time_min_ms = positive_ms(options["time_min"], "time_min")
+    if "signal" in options:
+        spec.MergeFrom(batch_pb2.JobSpec(warning=warning_signal(options["signal"])))
     after = [f"afterok:{job}" for job in listed(get("after", ()))]
     parts = {
         "conditions": batch_pb2.Conditions(
@@ -205,6 +308,7 @@ def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
             success_codes=[whole(it, "success_codes", 0, 255) for it in get("success_codes", ())],
             retry_on=listed(get("retry_on", ())),
             no_requeue=not get("requeue", True),
+            end_with_device=get("end_with_device", False),
         ),
         "files": batch_pb2.OutputFiles(
             output=os.fspath(get("out", "")), error=os.fspath(get("err", "")), append=get("append", False)

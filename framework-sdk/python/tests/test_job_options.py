@@ -1,0 +1,143 @@
+"""`mete submit`, job files and `Batch.submit` offer the same options, with the same effect."""
+
+import re
+import signal
+
+import pytest
+
+import mete
+from mete.batch import Batch
+from mete.batch._spec import JobOptions
+from mete.batch.v1 import batch_pb2
+from mete.types.v1 import types_pb2
+
+# An option has one name everywhere, apart from these spellings. None marks what is not a job option.
+FLAG_NAMES = {
+    **dict.fromkeys(["lenient", "wait", "session"]),
+    "file": "script",
+    "device": "devices",
+    "licence": "licences",
+    "mount": "mounts",
+}
+KEY_NAMES = {
+    **dict.fromkeys(["schema", "run.command"]),
+    "run.beside": "sidecars",
+    "task.count": "array",
+    "task.min": "gang_min",
+    "task.pinned": "cores",
+    "limits.cpus": "cpu_limit",
+    "limits.pids": "pids_limit",
+}
+PYTHON_NAMES = {
+    "cwd": "chdir",
+    "huge_pages": "pages",
+    "requeue": "no_requeue",
+    "time_limit": "time",
+    "where": "constraint",
+}
+# These are tables, so the command line takes them from a file.
+WITHOUT_FLAG = {"init", "sidecars"}
+IN_GPUS_KEY = {"gpu_model", "gpu_memory"}
+
+
+@pytest.fixture
+def batch(cluster, monkeypatch):
+    monkeypatch.chdir(cluster.directory)
+    with Batch() as batch:
+        yield batch
+
+
+@pytest.fixture
+def flags(cluster):
+    text = cluster.run("submit", "--help").stdout.partition("The job:")[2].partition("Global options:")[0]
+    names = [it.replace("-", "_") for it in re.findall(r"(?m)^  (?:-\w,|   ) --([\w-]+)", text)]
+    return {FLAG_NAMES.get(it, it) for it in names} - {None} | WITHOUT_FLAG
+
+
+def spec(batch, job):
+    result = batch.call(batch_pb2.GetRequest(job=str(job).strip()), batch_pb2.GetResponse).spec
+    # `Cluster.run` prepends the directory of its binary.
+    result.environment.pop("PATH", None)
+    return result
+
+
+def test_python_matches_flags(flags):
+    assert {PYTHON_NAMES.get(it, it) for it in JobOptions.__annotations__} == flags
+
+
+def test_job_files_match_flags(cluster, flags, tmp_path):
+    def known_keys(prefix):
+        path = tmp_path / "job.toml"
+        path.write_text(f"{prefix}zzz = 1")
+        error = cluster.run("submit", str(path), check=False).stderr
+        return [prefix + it for it in re.findall(r"`(\w+)`", error.partition("expected")[2])]
+
+    keys = [key for top in known_keys("") for key in known_keys(f"{top}.") or [top]]
+    assert {KEY_NAMES.get(it, it.rpartition(".")[2]) for it in keys} - {None} | IN_GPUS_KEY == flags
+
+
+CASES = [
+    ("--time 1h --time-min 5m", "limits = {time = '1h', time_min = '5m'}", {"time_limit": "1h", "time_min": 300}),
+    ("--kill-grace 1m", "limits.kill_grace = '1m'", {"kill_grace": 60}),
+    ("--signal usr2@5m", "ends.signal = 'USR2@5m'", {"signal": "usr2@5m"}),
+    ("--signal USR1", "ends.signal = '10'", {"signal": signal.SIGUSR1}),
+    ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),
+    ("-it", "run = {stdin = true, tty = true}", {"stdin": True, "tty": True}),
+    ("--slurm-names", "run.slurm_names = true", {"slurm_names": True}),
+    ("--gang 2 --launcher", "task = {count = 2, gang = true, launcher = true}", {"gang": 2, "launcher": True}),
+    ("--priority -3 --cpus 0.2", "task = {priority = -3, cpus = 0.2}", {"priority": -3, "cpus": 0.2}),
+    ("--device fpga=2", "task.devices = {fpga = 2}", {"devices": {"fpga": 2}}),
+    ("--env A=b=c --chdir d", "run = {env = {A = 'b=c'}, chdir = 'd'}", {"env": {"A": "b=c"}, "cwd": "d"}),
+    ("--image a --shm-size 1G", "run = {image = 'a', shm_size = '1G'}", {"image": "a", "shm_size": "1G"}),
+    (
+        "--image a --pull never --network own --entrypoint sh --entrypoint=-c",
+        "run = {image = 'a', pull = 'never', network = 'own', entrypoint = ['sh', '-c']}",
+        {"image": "a", "pull": "never", "network": "own", "entrypoint": ["sh", "-c"]},
+    ),
+    (
+        None,
+        "run = {image = 'a', shm_size = '1G', init = [{image = 'b'}], beside = [{image = 'c'}]}",
+        {
+            "image": "a",
+            "shm_size": "1G",
+            "init": [types_pb2.Container(image="b")],
+            "sidecars": [types_pb2.Container(image="c")],
+        },
+    ),
+]
+
+
+@pytest.mark.parametrize(("words", "toml", "options"), CASES, ids=["-".join(it[2]) for it in CASES])
+@pytest.mark.filterwarnings("ignore:the gang")
+def test_same_job(cluster, batch, tmp_path, words, toml, options):
+    path = tmp_path / "job.toml"
+    path.write_text(toml)
+    expected = spec(batch, batch.submit(["true"], hold=True, **options))
+    for arguments in filter(None, [[str(path)], words and words.split()]):
+        assert spec(batch, cluster.run("submit", "--hold", *arguments, "--", "true").stdout) == expected
+
+
+def test_script(cluster, batch, tmp_path):
+    path = tmp_path / "a+b.sh"
+    path.write_text("#!/bin/sh\necho $1\n")
+    job = batch.submit(["hi"], script=path)
+    assert spec(batch, job) == spec(batch, cluster.run("submit", str(path), "--", "hi").stdout)
+    assert list(job.follow()) == ["hi"]
+    for text in ("", "#!/bin/sh\r\n", "#!/bin/sh\n#SBATCH -c 2\n"):
+        path.write_text(text)
+        with pytest.raises(mete.InvalidError, match="script"):
+            batch.submit(script=path)
+
+
+def test_export_all(batch, monkeypatch):
+    names = ["A", "B", "METE_A", "CUDA_VISIBLE_DEVICES", "SLURM_JOB_ID"]
+    for name in names:
+        monkeypatch.setenv(name, "1")
+    exported = spec(batch, batch.submit(["true"], hold=True, export_all=True, env={"B": "2"})).environment
+    assert {it: exported[it] for it in names if it in exported} == {"A": "1", "B": "2"}
+
+
+def test_invalid_options(batch):
+    for name, value in [("signal", "USR9"), ("signal", "USR1@0s"), ("shm_size", "1G"), ("time_min", 0)]:
+        with pytest.raises(mete.InvalidError, match=name):
+            batch.submit(["true"], **{name: value})
