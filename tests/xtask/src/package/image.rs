@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use super::binary::Binary;
 use super::toolchain::Arch;
-use super::{default_revision, with_parent};
+use super::{default_revision, licenses, with_parent};
 use crate::build;
 use crate::process::{cargo, command, output, root};
 
@@ -37,7 +37,10 @@ pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
         .clone()
         .unwrap_or(format!("localhost/mete:{version}"));
     let archive = root().join("target/image/mete.tar");
-    let mut script = command(root().join("src/package/image"));
+    let notices = archive.with_file_name("licenses");
+std::fs::write(with_parent(&notices)?, licenses::collect(binary.arch)?)?;
+let mut script = command(root().join("src/package/image"));
+script.env("LICENSES", notices);
     output(
         script
             .arg(binary.path)
