@@ -111,7 +111,7 @@ async fn report(client: &Client, flags: Report) -> Outcome {
     let now = display::now().0;
     if flags.since.unwrap_or(0) >= flags.until.unwrap_or(now).min(now) {
         let message = "the period is empty: --since must be in the past and before --until";
-        return Err(CliError::new(Code::Usage, message).fact("usage is recorded in whole hours"));
+        return Err(CliError::new(Code::Usage, message).detail("usage is recorded in whole hours"));
     }
     let request = GetUsageRequest {
         since_ms: flags.since,

@@ -170,7 +170,7 @@ async fn gather(
         let all = listed.map(|(revision, objects)| rows(kind, revision, objects));
         lines.put_all(part, all)?;
     }
-    progress.say(&format!("{} lines written, fetching events", lines.count));
+    progress.report(&format!("{} lines written, fetching events", lines.count));
     let latest = events::latest(client, EVENTS_BACK_MS, MAX_EVENTS);
     let latest = tokio::time::timeout(client.cluster.timeout(), latest).await;
     let late = || CliError::new(Code::TimedOut, "timed out fetching events");

@@ -236,15 +236,15 @@ impl Reader<'_> {
                 }
                 ("current", _) => self
                     .mistakes
-                    .say(at, "current must be a string that names a context"),
+                    .record(at, "current must be a string that names a context"),
                 ("contexts", DeValue::Table(contexts)) => self.contexts(contexts),
                 ("contexts", _) => self
                     .mistakes
-                    .say(at, "contexts must be a table: [contexts.NAME]"),
+                    .record(at, "contexts must be a table: [contexts.NAME]"),
                 ("slurm_roles", DeValue::Table(roles)) => self.slurm_roles(roles),
                 ("slurm_roles", _) => self
                     .mistakes
-                    .say(at, "slurm_roles must be a table: [slurm_roles]"),
+                    .record(at, "slurm_roles must be a table: [slurm_roles]"),
                 (other, _) => {
                     let known = ["current", "contexts", "slurm_roles"];
                     self.mistakes.unknown(at, other, &known);
@@ -255,7 +255,7 @@ impl Reader<'_> {
             && !self.contexts.contains(&name)
         {
             self.mistakes
-                .say(at, format!("current = '{name}': there is no such context"));
+                .record(at, format!("current = '{name}': there is no such context"));
         }
     }
 
@@ -265,7 +265,7 @@ impl Reader<'_> {
             self.contexts.push(name.get_ref().to_string());
             let DeValue::Table(context) = value.get_ref() else {
                 self.mistakes
-                    .say(at, "a context must be a table: [contexts.NAME]");
+                    .record(at, "a context must be a table: [contexts.NAME]");
                 continue;
             };
             let mut masters = false;
@@ -277,7 +277,7 @@ impl Reader<'_> {
                         self.masters(at, value);
                     }
                     ("protected", DeValue::Boolean(_)) => {}
-                    ("protected", _) => self.mistakes.say(at, "protected must be true or false"),
+                    ("protected", _) => self.mistakes.record(at, "protected must be true or false"),
                     (other, _) => {
                         self.mistakes.unknown(at, other, &["masters", "protected"]);
                     }
@@ -285,7 +285,7 @@ impl Reader<'_> {
             }
             if !masters {
                 self.mistakes
-                    .say(at, format!("contexts.{} has no masters", name.get_ref()));
+                    .record(at, format!("contexts.{} has no masters", name.get_ref()));
             }
         }
     }
@@ -298,7 +298,7 @@ impl Reader<'_> {
             };
             if let Some(fault) = fault {
                 let text = format!("slurm_roles.{}: {fault}", name.get_ref());
-                self.mistakes.say(role.span().start, text);
+                self.mistakes.record(role.span().start, text);
             }
         }
     }
@@ -307,10 +307,11 @@ impl Reader<'_> {
         let DeValue::Array(masters) = value else {
             return self
                 .mistakes
-                .say(at, "masters must be a list of HOST:PORT strings");
+                .record(at, "masters must be a list of HOST:PORT strings");
         };
         if masters.is_empty() {
-            self.mistakes.say(at, "masters is empty: list at least one");
+            self.mistakes
+                .record(at, "masters is empty: list at least one");
         }
         for master in masters {
             let fault = match master.get_ref().as_str() {
@@ -320,7 +321,7 @@ impl Reader<'_> {
                 None => Some("a master must be a HOST:PORT string".to_owned()),
             };
             if let Some(fault) = fault {
-                self.mistakes.say(master.span().start, fault);
+                self.mistakes.record(master.span().start, fault);
             }
         }
     }

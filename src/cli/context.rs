@@ -159,7 +159,7 @@ fn missing(config: &ClientConfig, name: &str) -> CliError {
         known.join(", ")
     };
     CliError::new(Code::NotFound, format!("no context '{name}'{near}"))
-        .fact(format!("known: {have}"))
+        .detail(format!("known: {have}"))
         .next("mete context set NAME --master HOST:PORT", "create one")
 }
 

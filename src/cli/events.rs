@@ -106,7 +106,7 @@ async fn check_reached(client: &Client, revision: u64, follow: bool) -> Outcome 
             Ok(())
         }
         Some(message) => Err(CliError::new(Code::Invalid, message)
-            .fact(
+            .detail(
                 "the revision may be from another cluster, or from before this one was re-created",
             )
             .next("mete events --since 1h", "show the last hour")

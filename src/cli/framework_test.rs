@@ -174,7 +174,7 @@ async fn run_scripts(
         loop {
             if !*stopped.borrow() {
                 progress.set_fraction(rows.len() as u64, total as u64);
-                progress.say(&format!("{} of {total} done", rows.len()));
+                progress.report(&format!("{} of {total} done", rows.len()));
             }
             let Some(row) = results.next().await else {
                 break;

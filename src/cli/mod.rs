@@ -519,12 +519,12 @@ fn report_panics() {
             Code::Internal,
             format!("mete panicked at {location}: {text}"),
         )
-        .fact(format!(
+        .detail(format!(
             "mete {}, {}",
             env!("CARGO_PKG_VERSION"),
             std::env::consts::ARCH
         ))
-        .fact("this is a bug; please report it with these lines and the command line")
+        .detail("this is a bug; please report it with these lines and the command line")
         .next("RUST_BACKTRACE=1 mete …", "rerun with a backtrace")
         .exit(exit::FAILED);
         show_error(&error, Format::Table, Color::Auto, 0);

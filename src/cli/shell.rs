@@ -38,7 +38,7 @@ pub fn completion(shell: &str) -> Outcome {
             Code::Usage,
             format!("no completion script for shell '{shell}'"),
         )
-        .fact(format!("supported shells: {}", known.join(", ")))
+        .detail(format!("supported shells: {}", known.join(", ")))
     })?;
     // The script calls this binary, which fetches current names from the cluster.
     let program = std::env::current_exe().ok();

@@ -70,7 +70,7 @@ pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
     let mut progress = Progress::new(mode, "simulating", "Ctrl-C stops");
     for (done, seed) in (0..).zip(from..from.saturating_add(count)) {
         progress.set_fraction(done, count);
-        progress.say(&format!("seed {seed}, {} failed", sums.failed.len()));
+        progress.report(&format!("seed {seed}, {} failed", sums.failed.len()));
         let mut report = run(seed, &options);
         if flags.trace || !report.violations.is_empty() {
             progress.clear();
@@ -131,7 +131,7 @@ fn error(first: &Report, failed: &[Report]) -> CliError {
     );
     for report in failed.iter().skip(1).take(MAX_LISTED_FAILURES) {
         let what = report.violations.first().map(ToString::to_string);
-        error = error.fact(format!(
+        error = error.detail(format!(
             "seed {}: {}",
             report.seed,
             what.unwrap_or_default()

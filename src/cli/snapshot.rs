@@ -218,7 +218,7 @@ async fn receive(
                 bytes = bytes.saturating_add(piece.len() as u64);
                 sum = backup::sum(sum, &piece);
                 out.write(&piece)?;
-                progress.say(&format!("{} received", Bytes(bytes)));
+                progress.report(&format!("{} received", Bytes(bytes)));
             }
             Some(Some(Message::End(end))) => {
                 let head = head.ok_or_else(|| broken("the header is missing"))?;

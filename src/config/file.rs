@@ -71,14 +71,14 @@ impl<S: Daemon> Reader<'_, S> {
                     .and_then(|given| setting.take(self.settings, &given));
                 match result {
                     Ok(()) => drop(self.lines.insert(setting.key, line_of(self.text, at))),
-                    Err(fault) => self.mistakes.say(at, format!("{key}: {fault}")),
+                    Err(fault) => self.mistakes.record(at, format!("{key}: {fault}")),
                 }
             } else if self.names().any(|name| name.starts_with(&below)) {
                 match value.get_ref().as_table() {
                     Some(inner) => self.table(&below, inner),
                     None => self
                         .mistakes
-                        .say(at, format!("{key} must be a table: [{key}]")),
+                        .record(at, format!("{key} must be a table: [{key}]")),
                 }
             } else {
                 self.report_unknown(at, above, &key);
@@ -97,7 +97,7 @@ impl<S: Daemon> Reader<'_, S> {
         if let Some((_, why)) = self.fixed.iter().find(|(fixed, _)| *fixed == key) {
             return self
                 .mistakes
-                .say(at, format!("{key} is not configurable: it is {why}"));
+                .record(at, format!("{key} is not configurable: it is {why}"));
         }
         let settings = self.known.iter().map(|setting| setting.key);
         let here = settings.filter_map(|name| name.strip_prefix(above));

@@ -368,7 +368,7 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
             Code::Usage,
             format!("'{listen}' is not a valid listen address"),
         )
-        .fact("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
+        .detail("expected IP:PORT, such as 127.0.0.1:7443; port 0 picks a free port")
     })?;
     if !insecure && !address.ip().is_loopback() {
         let message = format!("{address} is not loopback, and connections are not encrypted");
@@ -377,7 +377,7 @@ pub fn listener_at(listen: &str, insecure: bool) -> Outcome<SocketAddr> {
                 format!("--listen 127.0.0.1:{}", address.port()),
                 "listen on this machine only",
             )
-            .fact("a secure cluster listens anywhere: see --secure of `master init` and `dev`, and `mete join`")
+            .detail("a secure cluster listens anywhere: see --secure of `master init` and `dev`, and `mete join`")
             .next(
                 "--insecure",
                 "listen anyway: anyone who can reach the port controls the cluster",

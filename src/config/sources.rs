@@ -245,7 +245,7 @@ pub fn load<S: Daemon>(flags: &Flags<S>, globals: &Globals) -> Outcome<Resolved<
 
 fn with_key(error: CliError, name: &str) -> CliError {
     if error.is(Code::NoContext) {
-        return error.fact(format!("{DIRECTORY}/{name}.toml names no masters either"));
+        return error.detail(format!("{DIRECTORY}/{name}.toml names no masters either"));
     }
     error
 }

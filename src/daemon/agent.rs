@@ -76,7 +76,7 @@ pub fn variables(masters: &[String]) -> BTreeMap<String, String> {
 pub fn from_start(error: &StartError) -> CliError {
     let text = error.to_string();
     match text.split_once("; ") {
-        Some((facts, advice)) => CliError::new(error.code(), facts).fact(advice),
+        Some((facts, advice)) => CliError::new(error.code(), facts).detail(advice),
         None => CliError::new(error.code(), text),
     }
 }

@@ -67,7 +67,7 @@ fn read(file: &Path) -> Outcome<Backup> {
 fn from_backup(error: &BackupError) -> CliError {
     let mut shown = CliError::new(error.code(), error.to_string());
     if let BackupError::Io { source, .. } = error {
-        shown = shown.fact(source.to_string());
+        shown = shown.detail(source.to_string());
     }
     shown
 }
@@ -272,7 +272,7 @@ async fn check_old_cluster_is_down(backup: &Backup, old: Uuid) -> Outcome {
                  compete with it for the same agents"
             );
             return Err(CliError::new(Code::InUse, message)
-                .fact("if only one of several masters is lost, replace it instead of restoring")
+                .detail("if only one of several masters is lost, replace it instead of restoring")
                 .next(
                     "mete master init --join HOST:PORT --advertise HOST:PORT --replaces mN …",
                     "replace the lost master",

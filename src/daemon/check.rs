@@ -299,7 +299,7 @@ async fn holder(masters: &[String], name: &str) -> Option<Option<Node>> {
 
 /// The leader's view of a running agent.
 fn registration_row(name: &str, node: Option<Node>) -> Check {
-    let row = |found, fact: String, fix: &str| Check::new("registration", found, detail, fix);
+    let row = |found, detail: String, fix: &str| Check::new("registration", found, detail, fix);
     let is_connected = |it: &Node| {
         it.connected
             .unwrap_or(!["unreachable", "gone"].contains(&it.state.as_str()))

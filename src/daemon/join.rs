@@ -75,7 +75,7 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
         .map_err(usage)?;
     let invitation = Invitation::check(token, flags.kind.unwrap_or_default()).await;
     let hint = "a daemon that has already joined needs no token: use its own start command";
-    let invitation = invitation.map_err(|error| CliError::from(error).fact(hint))?;
+    let invitation = invitation.map_err(|error| CliError::from(error).detail(hint))?;
     let (kind, fixed) = (invitation.profile.kind(), &invitation.profile.name);
     let (home, configured, daemon) = match kind {
         MemberKind::Master => (master::state_directory(None)?, None, Some("master")),

@@ -371,5 +371,5 @@ pub fn from_run(error: &RunError) -> CliError {
         shown.trace = below.to_string();
         cause = below.source();
     }
-    shown.fact(error.next.clone())
+    shown.detail(error.next.clone())
 }

@@ -118,8 +118,8 @@ impl CliError {
 
     /// Adds a fact.
     #[must_use]
-    pub fn fact(mut self, fact: impl Into<String>) -> Self {
-        self.facts.push(fact.into());
+    pub fn detail(mut self, detail: impl Into<String>) -> Self {
+        self.facts.push(detail.into());
         self
     }
 
@@ -205,9 +205,9 @@ impl CliError {
         };
         if let Some(bad) = status.get_details_bad_request() {
             for violation in bad.field_violations.iter().take(5) {
-                let fact = format!("{}: {}", violation.field, violation.description);
+                let detail = format!("{}: {}", violation.field, violation.description);
                 if !error.message.contains(&violation.description) {
-                    error.facts.push(fact);
+                    error.facts.push(detail);
                 }
             }
         }
@@ -327,8 +327,8 @@ impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error[{}]: {}", self.code, self.message)?;
         let shown = if self.facts_printed { 0 } else { 3 };
-        for fact in self.facts.iter().take(shown) {
-            write!(f, "\n  {fact}")?;
+        for detail in self.facts.iter().take(shown) {
+            write!(f, "\n  {detail}")?;
         }
         let widest = self
             .next
@@ -363,7 +363,7 @@ impl From<AdminError> for CliError {
                 base.next("mete dev", "start a local cluster")
                     .next("mete context list", "list the configured clusters")
             }
-            AdminError::Unreachable { cause, .. } => base.fact(cause),
+            AdminError::Unreachable { cause, .. } => base.detail(cause),
             AdminError::TimedOut {
                 last, may_apply, ..
             } => {
@@ -372,14 +372,14 @@ impl From<AdminError> for CliError {
                 base.facts.extend(may_apply.then(|| MAY_APPLY.to_owned()));
                 base.next("mete status --timeout 60s", "wait longer")
             }
-            AdminError::MayHaveApplied(last) => Self::from(*last).fact(
+            AdminError::MayHaveApplied(last) => Self::from(*last).detail(
                 "an earlier attempt may have succeeded, but its response was lost; \
                  check before retrying",
             ),
             AdminError::NoBatchFramework => base
                 .next("mete batch start", "start one for this cluster")
                 .next("mete framework list", "list the frameworks"),
-            AdminError::BatchTimedOut(_) => base.fact(MAY_APPLY),
+            AdminError::BatchTimedOut(_) => base.detail(MAY_APPLY),
             AdminError::RedirectLoop
             | AdminError::Unresponsive(_)
             | AdminError::NotFound(_)
@@ -394,7 +394,7 @@ impl From<JoinError> for CliError {
         match error {
             JoinError::Cluster(error) => error.into(),
             JoinError::File(error) => Self::new(Code::File, error.to_string()),
-            JoinError::WrongAuthority => Self::new(Code::Denied, error.to_string()).fact(
+            JoinError::WrongAuthority => Self::new(Code::Denied, error.to_string()).detail(
                 "the token belongs to another cluster, or another server answers at its address",
             ),
         }
@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn renders_code_details_and_commands() {
         let error = CliError::new(Code::NoContext, "no cluster configured")
-            .fact("looked at --master (unset)")
+            .detail("looked at --master (unset)")
             .next("mete dev", "local cluster");
         let text = error.to_string();
         assert_eq!(

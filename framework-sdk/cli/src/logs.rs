@@ -137,7 +137,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
             match logs.next().await {
                 Ok(Some(LogChunk::Preparing(preparing))) => {
                     progress.set_fraction(preparing.done_bytes, preparing.total_bytes);
-                    progress.say(&state_of(&preparing));
+                    progress.report(&state_of(&preparing));
                 }
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
@@ -179,7 +179,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
             continue;
         }
         if let Some(detail) = ended {
-            return Err(from_sdk(&source, &error).fact(detail));
+            return Err(from_sdk(&source, &error).detail(detail));
         }
         if !is_unreachable || !options.reading.follow {
             return Err(from_sdk(&source, &error));
@@ -337,7 +337,7 @@ pub fn from_sdk(source: &Source, error: &mete_sdk::Error) -> CliError {
         (error.code().unwrap_or(Code::Internal), error.to_string())
     };
     let message = format!("the output of {} is missing: {what}", source.label);
-    CliError::new(code, message).fact(format!("agent address: {}", source.node_address))
+    CliError::new(code, message).detail(format!("agent address: {}", source.node_address))
 }
 
 /// Prints why the log ended, on stderr.

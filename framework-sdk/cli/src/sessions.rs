@@ -64,7 +64,7 @@ pub fn refused(source: &Source, error: &Error) -> CliError {
     };
     let error = CliError::new(code.unwrap_or(Code::Unreachable), message).with_cause_of(error);
     if error.is(Code::Unreachable) {
-        return error.fact(format!("agent address: {}", source.node_address));
+        return error.detail(format!("agent address: {}", source.node_address));
     }
     error
 }

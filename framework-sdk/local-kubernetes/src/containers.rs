@@ -66,7 +66,7 @@ fn missing(what: &str, package: &str) -> CliError {
 pub fn check() -> Outcome {
     if !rustix::process::geteuid().is_root() {
         let message = "starting a private containerd needs root";
-        return Err(CliError::new(Code::Denied, message).fact("run the command again with sudo"));
+        return Err(CliError::new(Code::Denied, message).detail("run the command again with sudo"));
     }
     for (program, package) in REQUIRED_PROGRAMS {
         installed(program).ok_or_else(|| missing(program, package))?;

@@ -343,7 +343,7 @@ impl ControlPlane {
                 .try_for_each(LoggedProcess::check)?;
             if Instant::now() > until {
                 let message = format!("timed out after {} s waiting for {what}", TIMEOUT.as_secs());
-                return Err(CliError::new(Code::TimedOut, message).fact(error.message));
+                return Err(CliError::new(Code::TimedOut, message).detail(error.message));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

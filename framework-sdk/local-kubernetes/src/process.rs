@@ -75,7 +75,7 @@ impl LoggedProcess {
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..);
         let last = last.unwrap_or_default();
-        last.iter().fold(error, |error, line| error.fact(*line))
+        last.iter().fold(error, |error, line| error.detail(*line))
     }
 
     /// Its log so far.

@@ -91,11 +91,11 @@ fn report(
     let message = format!("{}, {first}", path.display());
     let mut error = SubmitError::new(Code::Unsupported, message);
     for diagnostic in others.iter().take(MAX_LISTED_LINES) {
-        error = error.fact(diagnostic.clone());
+        error = error.detail(diagnostic.clone());
     }
     if others.len() > MAX_LISTED_LINES {
         let more = others.len().saturating_sub(MAX_LISTED_LINES);
-        error = error.fact(format!("and {more} more: mete batch convert shows them"));
+        error = error.detail(format!("and {more} more: mete batch convert shows them"));
     }
     let command = format!("mete submit --lenient {}", path.display());
     Err(error.next(command, "ignore these lines"))

@@ -115,7 +115,7 @@ impl Builder {
             ..Config::single(Storage::Memory)
         };
         let cluster = [7; 16];
-        let store = MemoryStore::found(&disk, cluster, config.node).expect("an empty disk");
+        let store = MemoryStore::bootstrap(&disk, cluster, config.node).expect("an empty disk");
         let ids = SeededIds::new(self.seed);
         let opened = server::open_on(&config, Box::new(store), Box::new(ids)).expect("a good disk");
         let faults = Faults::default();

@@ -114,7 +114,7 @@ impl<'a> Mistakes<'a> {
         let (document, errors) = DeTable::parse_recoverable(self.text);
         for error in &errors {
             let at = error.span().map_or(0, |span| span.start);
-            self.say(at, toml_fault(self.text, error));
+            self.record(at, toml_fault(self.text, error));
         }
         if errors.is_empty() {
             document.into_inner()
@@ -131,7 +131,7 @@ impl<'a> Mistakes<'a> {
     }
 
     /// Records an error at a byte offset.
-    pub fn say(&mut self, at: usize, what: impl Display) {
+    pub fn record(&mut self, at: usize, what: impl Display) {
         self.found.push((at, what.to_string()));
     }
 
@@ -139,7 +139,7 @@ impl<'a> Mistakes<'a> {
     pub fn unknown(&mut self, at: usize, key: &str, known: &[&str]) {
         let near = did_you_mean(key, known);
         let known = known.join(", ");
-        self.say(at, format!("unknown key '{key}'{near} (known: {known})"));
+        self.record(at, format!("unknown key '{key}'{near} (known: {known})"));
     }
 
     /// The errors in file order, each prefixed with its line.
@@ -177,7 +177,7 @@ pub trait Parser<'a>: Sized {
 
     /// Records an error at a value.
     fn reject(&mut self, value: &Value<'_>, what: impl Display) {
-        self.mistakes().say(value.span().start, what);
+        self.mistakes().record(value.span().start, what);
     }
 
     /// Calls `take` for each key of a table, in file order, and records its errors. `take` returns

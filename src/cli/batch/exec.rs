@@ -72,7 +72,7 @@ async fn find_running(client: &Client, job: &str) -> Outcome<Source> {
     let named = running.iter().take(MAX_LISTED_ELEMENTS);
     let named: Vec<String> = named.map(|element| label(&row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
-    let mut error = CliError::new(Code::Ambiguous, message).fact(named.join(", ") + more);
+    let mut error = CliError::new(Code::Ambiguous, message).detail(named.join(", ") + more);
     if let Some(first) = named.first() {
         let command = format!("mete batch exec {first} -- …");
         error = error.next(command, "run the command in the first one");

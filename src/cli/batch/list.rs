@@ -117,7 +117,7 @@ fn state(word: &str) -> Outcome<i32> {
         .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
     Err(
         CliError::new(Code::Usage, format!("unknown job state '{word}'{near}"))
-            .fact(format!("valid states: {}", known.join(", "))),
+            .detail(format!("valid states: {}", known.join(", "))),
     )
 }
 

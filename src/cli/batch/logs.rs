@@ -144,11 +144,11 @@ async fn no_log_error(client: &Client, row: &JobRow) -> CliError {
     );
     if row.ended_ms != 0 {
         return error
-            .fact("the job never ran, or ran only on simulated nodes, which keep no logs")
+            .detail("the job never ran, or ran only on simulated nodes, which keep no logs")
             .next(format!("mete batch show {}", row.job), "see how it ended");
     }
     if let Some(reason) = show::waiting_reason(client, row).await {
-        error = error.fact(reason);
+        error = error.detail(reason);
     }
     error
         .next(format!("mete logs -f {}", row.job), "wait for its output")

@@ -240,11 +240,11 @@ impl<'a> JobFollower<'a> {
         };
         let fact = format!("job {} is {}", self.job, state_name(row.state()));
         match self.missing.into_error() {
-            Some(error) if self.detach_only => Err(error.fact(fact)),
+            Some(error) if self.detach_only => Err(error.detail(fact)),
             // A failed command keeps its own code; success would claim that the output is there.
-            Some(error) if ending.code == 0 && error.is(Code::File) => Err(error.fact(fact)),
+            Some(error) if ending.code == 0 && error.is(Code::File) => Err(error.detail(fact)),
             Some(error) if ending.code == 0 => Err(error
-                .fact(fact)
+                .detail(fact)
                 .next(format!("mete logs {}", self.job), "try again")
                 .exit(exit::METE_FAILED)),
             Some(_) | None => Ok(Some((row, ending))),
@@ -315,7 +315,7 @@ impl<'a> JobFollower<'a> {
     /// Shows on the progress line why the job has not started.
     async fn show_waiting_reason(&mut self) {
         if let Some(stage) = self.preparing().await {
-            self.progress.say(&stage);
+            self.progress.report(&stage);
             return;
         }
         let Some(row) = self.row.clone().filter(|row| row.started_ms == 0) else {
@@ -323,7 +323,7 @@ impl<'a> JobFollower<'a> {
         };
         let request = show::waiting_reason(self.client, &row);
         if let Ok(Some(reason)) = tokio::time::timeout(REASON_INTERVAL, request).await {
-            self.progress.say(&format!("waits: {reason}"));
+            self.progress.report(&format!("waits: {reason}"));
         }
     }
 

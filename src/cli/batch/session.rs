@@ -188,7 +188,7 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
         if let Err(error) = serde_json::from_str::<IgnoredAny>(line) {
             let message = format!("{}, line {}: {error}", path.display(), at + 1);
             return Err(CliError::new(Code::Usage, message)
-                .fact("each line is the input of one task, in JSON: 7, \"text\", {\"seed\":7}"));
+                .detail("each line is the input of one task, in JSON: 7, \"text\", {\"seed\":7}"));
         }
     }
     let stem = path.file_stem().and_then(|stem| stem.to_str());

@@ -114,7 +114,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let (job, elements) = (&answer.job, answer.elements);
     // A user who does not see the id might submit the job again.
     print_id(client, &answer)
-        .map_err(|error| error.fact(format!("job {job} was submitted anyway")))?;
+        .map_err(|error| error.detail(format!("job {job} was submitted anyway")))?;
     if let Some(claim) = &answer.claim {
         let warnings = async {
             if !is_checked {

@@ -97,11 +97,11 @@ fn interrupted(job: &str) -> CliError {
 /// Reports the progress of a running job.
 fn report(progress: &mut Progress, row: &JobRow) {
     if !row.array {
-        return progress.say("running");
+        return progress.report("running");
     }
     let (done, total, running) = (done(row), row.elements, row.running);
     progress.set_fraction(done.into(), total.into());
-    progress.say(&format!(
+    progress.report(&format!(
         "{done} of {total} elements ended, {running} running"
     ));
 }
@@ -147,7 +147,7 @@ async fn wait_for_job(
                         let request = show::waiting_reason(client, row);
                         let request = tokio::time::timeout(REASON_INTERVAL, request);
                         if let Ok(Some(reason)) = request.await {
-                            progress.say(&format!("waits: {reason}"));
+                            progress.report(&format!("waits: {reason}"));
                         }
                         last_fetch = Instant::now();
                     }

@@ -142,7 +142,7 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
         );
         let deadline = node.drain_deadline_ms.unwrap_or(0).cast_signed();
         let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
-        progress.say(&format!(
+        progress.report(&format!(
             "is draining: {} of {} tasks left, deadline {deadline:.0}",
             tasks_left(&node),
             drain.runs
@@ -170,7 +170,7 @@ fn is_drained(node: &Node) -> Outcome<bool> {
         let text =
             format!("node {name} is unreachable, and {tasks} of its tasks may still be running");
         Err(CliError::new(Code::NodeUnreachable, text)
-            .fact("the drain continues when its agent returns")
+            .detail("the drain continues when its agent returns")
             .next(
                 format!("mete node rm {name}"),
                 "remove it if the machine is down for good",

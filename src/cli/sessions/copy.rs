@@ -95,7 +95,7 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
         (from @ (Side::Archive | Side::Local(_)), Side::Remote(task, path)) => {
             tar(source(client, task).await?).upload(from, path).await?
         }
-        (Side::Remote(..), Side::There(..)) => {
+        (Side::Remote(..), Side::Remote(..)) => {
             let message = "cannot copy directly between two tasks";
             let piped = format!("mete task cp {from} - | mete task cp - {to}");
             return Err(CliError::new(Code::Usage, message).next(piped, "copy through a pipe"));
@@ -239,7 +239,7 @@ impl Tar<'_> {
             }
             let message = format!("{label} has no `tar`, which is needed to copy files");
             CliError::new(Code::Unsupported, message)
-                .fact(error.message)
+                .detail(error.message)
                 .next(
                     format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
                     "copy one file without tar",

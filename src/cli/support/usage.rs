@@ -78,7 +78,7 @@ fn clap_message(error: &clap::Error) -> CliError {
     lines
         .filter(|line| line.starts_with("tip:") || line.starts_with("Usage:"))
         .fold(CliError::new(Code::Usage, message), |error, line| {
-            error.fact(line)
+            error.detail(line)
         })
 }
 

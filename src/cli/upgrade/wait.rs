@@ -78,7 +78,7 @@ async fn until_stable(
             .map(|it| format!("{}: {}", it.name, it.fact))
             .collect();
         if let Some(first) = pending.first() {
-            progress.say(first);
+            progress.report(first);
             passing_since = None;
         } else if passing_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
             return Ok(checks);

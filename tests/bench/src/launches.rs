@@ -355,7 +355,7 @@ impl RealAgent {
             if ended.is_some() || Instant::now() >= deadline {
                 let output = std::fs::read_to_string(&log).unwrap_or_default();
                 let message = "the benchmark's real agent did not register";
-                return Err(CliError::new(Code::TimedOut, message).fact(output.trim()));
+                return Err(CliError::new(Code::TimedOut, message).detail(output.trim()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -70,7 +70,7 @@ fn wait_for_directory_ids(trio: &Trio) {
         trio.site.mete(&save).done();
         let backup = mete_broker::backup::read(std::path::Path::new(&file));
         let state = backup.expect("a whole backup").state;
-        let unknown = state.masters().filter(|master| master.birth == 0);
+        let unknown = state.masters().filter(|master| master.store_id == 0);
         let unknown: Vec<u64> = unknown.map(|master| master.node).collect();
         holds(unknown.is_empty(), || format!("{unknown:?}"))
     });

@@ -59,7 +59,7 @@ fn settings(rng: &mut Generator) -> FrameworkSettings {
 }
 
 fn launch(rng: &mut Generator) -> Launch {
-    let specs = [Arc::new(rng.spec()), Arc::new(rng.spec())];
+    let specs = [Arc::new(rng.spec().into()), Arc::new(rng.spec().into())];
     let claims = [rng.claim_id(), rng.claim_id()];
     Launch {
         caller: caller(rng),
@@ -157,7 +157,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             let frameworks = [rng.framework(), rng.framework()];
             Command::RecordStatuses {
                 agent: rng.agent(),
-                statuses: rng.list(5, |rng| (rng.of(&frameworks), rng.status())),
+                statuses: rng.list(5, |rng| (rng.of(&frameworks), rng.status().into())),
             }
         },
         Command::Acknowledge {
@@ -452,7 +452,7 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
             replaced_by: rng.maybe(Generator::run),
         }),
         revision: rng.next_u64(),
-        statuses: statuses.collect(),
+        statuses: statuses.map(Into::into).collect(),
         id,
     })
 }
@@ -508,8 +508,8 @@ fn restored(rng: &mut Generator) -> Restored {
 
 /// One record of every kind, some twice.
 fn parts(rng: &mut Generator) -> Vec<Part> {
-    let spec = Arc::new(rng.spec());
-    let other = Arc::new(rng.spec());
+    let spec = Arc::new(rng.spec().into());
+    let other = Arc::new(rng.spec().into());
     let mut parts = vec![
         Part::Meta(Meta {
             revision: rng.next_u64(),

@@ -72,8 +72,8 @@ impl SubmitError {
 
     /// Adds a detail.
     #[must_use]
-    pub fn fact(mut self, fact: impl Into<String>) -> Self {
-        self.facts.push(fact.into());
+    pub fn detail(mut self, detail: impl Into<String>) -> Self {
+        self.facts.push(detail.into());
         self
     }
 

@@ -148,7 +148,7 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluste
             let text =
                 format!("the credentials at {path} are missing or unreadable, or name no master");
             return Err(CliError::new(Code::NoContext, text)
-                .fact("check METE_CREDENTIALS, or pass --master"));
+                .detail("check METE_CREDENTIALS, or pass --master"));
         }
         return Ok(SelectedCluster {
             masters,
@@ -163,11 +163,11 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluste
             "missing"
         };
         return Err(CliError::new(Code::NoContext, "no cluster configured")
-            .fact(format!(
+            .detail(format!(
                 "checked --master (unset), METE_MASTER (unset), {} ({seen})",
                 path.display()
             ))
-            .fact("no master or login daemon of a secure cluster runs on this host")
+            .detail("no master or login daemon of a secure cluster runs on this host")
             .next("mete dev", "start a local cluster")
             .next(
                 "mete context set prod --master m1:7443",
@@ -189,7 +189,7 @@ pub fn choose(flags: &[String], context: Option<&str>) -> Outcome<SelectedCluste
                 .map_or_else(String::new, |near| format!("; did you mean '{near}'?"));
             Err(
                 CliError::new(Code::NoContext, format!("no context '{chosen}'{near}"))
-                    .fact(format!(
+                    .detail(format!(
                         "contexts in {}: {}",
                         path.display(),
                         known.join(", ")

@@ -121,7 +121,7 @@ async fn call(
                 return Err(error);
             }
             return Err(error
-                .fact("the job may have been accepted anyway")
+                .detail("the job may have been accepted anyway")
                 .next("mete ps", "check whether it was"));
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -108,7 +108,7 @@ impl<'a> JobWatch<'a> {
             Instant::now()
         });
         if since.elapsed() > RECONNECT_TIMEOUT {
-            return Err(error.fact(format!("job {} was not cancelled", self.request.job)));
+            return Err(error.detail(format!("job {} was not cancelled", self.request.job)));
         }
         Ok(())
     }

@@ -134,7 +134,7 @@ pub struct Row {
 }
 
 impl Row {
-    fn fact(&self, field: &str) -> String {
+    fn field(&self, field: &str) -> String {
         match find(&self.facts, field) {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Null) | None => String::new(),
@@ -207,7 +207,7 @@ impl Listing {
                 .filter
                 .iter()
                 // States are upper case in JSON and lower case in tables.
-                .all(|(field, wanted)| row.fact(field).eq_ignore_ascii_case(wanted))
+                .all(|(field, wanted)| row.field(field).eq_ignore_ascii_case(wanted))
         });
         if let Some(field) = &style.sort {
             self.rows.sort_by_key(|row| {
@@ -215,7 +215,7 @@ impl Listing {
                 // Non-negative floats are ordered like their bits.
                 let number = number.filter(|it| it.is_sign_positive()).map(f64::to_bits);
                 // Break ties by name to keep the order stable between runs.
-                (number, row.fact(field), row.name.clone())
+                (number, row.field(field), row.name.clone())
             });
         }
         Ok(())
@@ -284,12 +284,12 @@ impl Listing {
             }
             let message = format!("{} has no field '{field}'", self.kind);
             let mut error = CliError::new(mete_model::Code::Usage, message)
-                .fact(format!("fields are {}", known.join(", ")));
+                .detail(format!("fields are {}", known.join(", ")));
             if let Some(near) = nearest(field, &known) {
                 error.message = format!("{}; did you mean '{near}'?", error.message);
             }
             if style.is_change {
-                error = error.fact("the change has been made; only its output is missing");
+                error = error.detail("the change has been made; only its output is missing");
             }
             return Err(error);
         }
@@ -338,7 +338,7 @@ impl Listing {
                 .iter()
                 .map(|field| field.to_uppercase())
                 .collect();
-            let picked = |row: &Row| style.fields.iter().map(|field| row.fact(field)).collect();
+            let picked = |row: &Row| style.fields.iter().map(|field| row.field(field)).collect();
             (heads, self.rows.iter().map(picked).collect())
         };
         grid.set_header(heads);

@@ -60,7 +60,7 @@ impl Progress {
     }
 
     /// Reports the state if it has changed. A bar is always redrawn.
-    pub fn say(&mut self, state: &str) {
+    pub fn report(&mut self, state: &str) {
         let new = state != self.state;
         state.clone_into(&mut self.state);
         match self.mode {
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn line_shows_state_and_hint() {
         let mut progress = Progress::new(Mode::None, "train-41", "Ctrl-C leaves it running");
-        progress.say("waits: NO_CAPACITY");
+        progress.report("waits: NO_CAPACITY");
         assert_eq!(
             progress.line(),
             "-- train-41 waits: NO_CAPACITY   0s   Ctrl-C leaves it running --"

@@ -117,7 +117,7 @@ pub async fn feed(stdin: Option<mpsc::Receiver<Vec<u8>>>, input: SessionInput, m
 }
 
 fn broken(source: &Source, error: &mete_sdk::Error) -> CliError {
-    refused(source, error).fact("the session ended because its connection was lost")
+    refused(source, error).detail("the session ended because its connection was lost")
 }
 
 /// The exit code that a shell would report.

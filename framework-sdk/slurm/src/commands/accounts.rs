@@ -57,7 +57,7 @@ pub(super) async fn sacctmgr(globals: &Globals, words: &[String]) -> Outcome<u8>
             "'{what}' is not supported; use {}",
             SACCTMGR.operands
         ))
-        .fact("`mete quota` manages accounts, which are roles")
+        .detail("`mete quota` manages accounts, which are roles")
     };
     let command = options
         .operands

@@ -31,7 +31,7 @@ pub(super) fn run(Link { directory }: &Link) -> Outcome {
     if let Some(path) = paths.iter().find(is_foreign) {
         let message = format!("{} exists and is not a link to mete", path.display());
         return Err(CliError::new(Code::AlreadyExists, message)
-            .fact("nothing was changed; choose another directory and put it first on PATH"));
+            .detail("nothing was changed; choose another directory and put it first on PATH"));
     }
     std::fs::create_dir_all(directory)
         .map_err(|error| CliError::file("create", directory, &error))?;

@@ -64,7 +64,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&format::accounting_help(JOB)).map(|()| 0);
     }
     let table = accounting_table(&options, JOB, &columns(&options));
-    let table = table.map_err(|it| it.fact("--helpformat lists the supported fields"))?;
+    let table = table.map_err(|it| it.detail("--helpformat lists the supported fields"))?;
     let (unit, (from, to)) = (unit(&options)?, period(&options)?);
     let client = Client::new(globals)?;
     let mut filter = query::filter(&client, &options).await?;

@@ -66,7 +66,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             "Submitted batch job "
         };
         out(&format!("{words}{id}\n"))
-            .map_err(|error| error.fact(format!("job {id} was submitted anyway")))?;
+            .map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
     }
     if options.has("wait") {
         return wait(&client, &answer.job).await;

@@ -66,6 +66,6 @@ fn keyword(given: &str, known: &'static str) -> Outcome<&'static str> {
         .find(|it| lower.len() >= 3 && it.to_lowercase().starts_with(&lower));
     found.ok_or_else(|| {
         usage(format!("invalid or unsupported keyword: {given}"))
-            .fact(format!("supported here: {known}"))
+            .detail(format!("supported here: {known}"))
     })
 }

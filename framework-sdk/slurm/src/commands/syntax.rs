@@ -34,7 +34,7 @@ impl Syntax {
     pub(super) fn parse(&self, words: &[String]) -> Outcome<Option<Parsed>> {
         let table: Vec<Opt> = self.all().map(|it| it.0).collect();
         let usage_error = |text| {
-            usage(text).fact(format!(
+            usage(text).detail(format!(
                 "`{} --help` lists the supported options",
                 self.name
             ))
@@ -114,7 +114,7 @@ pub(super) fn table<T>(
         Some((_, letters)) => Table::from_letters(fields, letters),
         None => Table::from_letters(fields, default),
     };
-    table.map_err(|text| usage(text).fact("--helpformat lists the supported fields"))
+    table.map_err(|text| usage(text).detail("--helpformat lists the supported fields"))
 }
 
 /// A table in `sacct`'s format, with `--parsable`, `--parsable2` and `--delimiter` applied.

@@ -96,7 +96,7 @@ pub(super) fn read<T>(
     let (delimiter, header_row, header) = best.unwrap_or_default();
     if let Some(name) = missing(&header).first() {
         let columns = format!("required columns: {}", required.join(", "));
-        return Err(invalid(&format!(" has no column '{name}'")).fact(columns));
+        return Err(invalid(&format!(" has no column '{name}'")).detail(columns));
     }
     let mut names = BTreeSet::new();
     if let Some(name) = header

@@ -122,7 +122,7 @@ impl Line<'_> {
     fn error(&self, what: &str) -> CliError {
         let message = format!("{}, line {}: {what}", self.path.display(), self.at);
         CliError::new(Code::Usage, message)
-            .fact("expected the Standard Workload Format: 18 numbers for each job")
+            .detail("expected the Standard Workload Format: 18 numbers for each job")
     }
 
     /// The whole number in a column, counted from 1; `None` = -1, not known.

@@ -134,7 +134,7 @@ impl Reader<'_> {
         let until = match self.until {
             Some((at, until)) if until < last => {
                 let fault = format!("until is {until}, but the last step is at {last}");
-                self.mistakes.say(at, fault);
+                self.mistakes.record(at, fault);
                 until
             }
             Some((_, until)) => until,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_agent::core::RunKey;
-use mete_model::{Code, ExtendedStatus, FrameworkId, RunId, TaskPhase};
+use mete_model::{Code, FrameworkId, RunId, Status, TaskPhase};
 use mete_state::State;
 
 use crate::event_queue::Time;
@@ -76,7 +76,7 @@ impl Statuses {
         &mut self,
         client: usize,
         framework: FrameworkId,
-        status: &ExtendedStatus,
+        status: &Status,
     ) -> Vec<String> {
         let (sequence, phase) = (status.sequence, status.phase);
         let name = named(framework, &status.run);

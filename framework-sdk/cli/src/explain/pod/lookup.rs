@@ -65,7 +65,7 @@ async fn ask(framework: &Framework, pod: PodName<'_>) -> Outcome<Known> {
             Code::Unreachable,
             "the Kubernetes framework does not answer",
         )
-        .fact(why),
+        .detail(why),
     })
 }
 
@@ -95,7 +95,7 @@ async fn assemble(client: &Client, framework: &Framework, pod: PodName<'_>) -> O
         (Err(Unknown::Away(why)), None) => {
             let message = format!("the masters have no task or claim for pod {namespace}/{name}");
             return Err(CliError::new(Code::NotFound, message)
-                .fact(format!("your kubeconfig cannot read the pod: {why}"))
+                .detail(format!("your kubeconfig cannot read the pod: {why}"))
                 .next(
                     format!("kubectl describe pod {name} -n {namespace}"),
                     "see the reason in its events",
