@@ -38,9 +38,9 @@ pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
         .unwrap_or(format!("localhost/mete:{version}"));
     let archive = root().join("target/image/mete.tar");
     let notices = archive.with_file_name("licenses");
-std::fs::write(with_parent(&notices)?, licenses::collect(binary.arch)?)?;
-let mut script = command(root().join("src/package/image"));
-script.env("LICENSES", notices);
+    std::fs::write(with_parent(&notices)?, licenses::collect(binary.arch)?)?;
+    let mut script = command(root().join("src/package/image"));
+    script.env("LICENSES", notices);
     output(
         script
             .arg(binary.path)
