@@ -75,6 +75,8 @@ pub(crate) struct Blocked {
     pub detail: String,
     /// The job's dependency can never be met.
     pub never_met: bool,
+    /// The condition of its dependency that blocks it.
+    pub unmet: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -408,6 +410,12 @@ impl Job {
                 .to_owned(),
             waits_detail: self.blocked.as_ref().map_or("", |it| &it.detail).to_owned(),
             dependency_never_met: Some(self.blocked.as_ref().is_some_and(|it| it.never_met)),
+            unmet_dependency: Some(
+                self.blocked
+                    .as_ref()
+                    .and_then(|it| it.unmet.clone())
+                    .unwrap_or_default(),
+            ),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),

@@ -336,6 +336,7 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
         code,
         detail,
         never_met: false,
+        unmet: None,
     })
 }
 
@@ -351,6 +352,7 @@ pub(super) fn blocked(
             code,
             detail,
             never_met: false,
+            unmet: None,
         })
     };
     if job.ownership == Ownership::Claimed {
@@ -405,6 +407,10 @@ pub(super) fn blocked(
         code: Code::Dependency,
         detail,
         never_met,
+        unmet: never
+            .filter(|_| never_met)
+            .or(open)
+            .map(ToString::to_string),
     };
     (Some(blocked), later)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::legacy;
 use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::exec::STEP_HELPER;
 use mete_proto::types::v1::exit::How;
@@ -65,10 +66,10 @@ impl Job {
 
     /// Whether it waits for a dependency that can never be met.
     pub(super) fn dependency_never_met(&self) -> bool {
-        // Older frameworks report this only in the message.
-        self.summary
-            .dependency_never_met
-            .unwrap_or_else(|| self.summary.waits_detail.ends_with("can never be met"))
+        legacy::errors::read_never_met(
+            self.summary.dependency_never_met,
+            &self.summary.waits_detail,
+        )
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use mete_batch::dependency::{Condition, Dependency};
 use mete_batch::hostlist;
 use mete_batch::pattern::Names;
+use mete_model::legacy;
 use mete_proto::batch::v1::{Conditions, JobState};
 
 use super::CLUSTER;
@@ -267,7 +268,11 @@ fn dependency(row: &Row) -> Value {
         .unwrap_or_default();
     let conditions = given.conditions.into_iter().map(|mut condition| {
         let original = condition.to_string();
-        let is_reported = summary.waits_detail.split(' ').any(|it| it == original);
+        let is_reported = legacy::errors::is_unmet(
+            summary.unmet_dependency.as_deref(),
+            &summary.waits_detail,
+            &original,
+        );
         let status = match (is_reported, row.job.dependency_never_met()) {
             (true, true) => "(failed)",
             (true, false) => "(unfulfilled)",

@@ -41,6 +41,21 @@ pub fn read_space_low(field: Option<bool>, warnings: &[String]) -> bool {
     field.unwrap_or_else(|| warnings.iter().any(is_full))
 }
 
+/// Whether a job's dependency can never be met: its `field` or, without one, its waiting `detail`.
+#[must_use]
+pub fn read_never_met(field: Option<bool>, detail: &str) -> bool {
+    field.unwrap_or_else(|| detail.ends_with("can never be met"))
+}
+
+/// Whether `condition` blocks a job: by its `field` or, without one, its waiting `detail`.
+#[must_use]
+pub fn is_unmet(field: Option<&str>, detail: &str, condition: &str) -> bool {
+    match field {
+        Some(unmet) => unmet == condition,
+        None => detail.split(' ').any(|word| word == condition),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
