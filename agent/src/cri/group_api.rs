@@ -112,7 +112,7 @@ impl CriRuntime {
             let changed = changed(&agent, &name, &spec, &supplies);
             let stored = supplies::keep(&record, &record.files(&spec), supplies);
             let written = match &changed {
-                Ok(Some(spec)) => stored.and_then(|()| record.write_extended_spec(spec)),
+                Ok(Some(spec)) => stored.and_then(|()| record.write_spec(spec)),
                 Ok(None) | Err(_) => stored,
             };
             written.map_err(|error| {

@@ -34,7 +34,7 @@ const SUPPLIES: &str = "supplies";
 pub(super) struct Record(pub(super) RunDirectory);
 
 impl Record {
-    pub(super) fn write_extended_spec(&self, spec: &ContainerRun) -> io::Result<()> {
+    pub(super) fn write_spec(&self, spec: &ContainerRun) -> io::Result<()> {
         self.0.write(SPEC, spec)
     }
 

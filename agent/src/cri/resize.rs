@@ -190,7 +190,7 @@ async fn rewrite(
     let written = run.blocking(move || {
         let describe = |error: std::io::Error| format!("cannot record the new size: {error}");
         let spec = change(record.spec().map_err(describe)?)?;
-        record.write_extended_spec(&spec).map_err(describe)
+        record.write_spec(&spec).map_err(describe)
     });
     Ok(written.await.ok_or(Stop::Halt(None))??)
 }
