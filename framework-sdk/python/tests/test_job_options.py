@@ -141,3 +141,22 @@ def test_invalid_options(batch):
     for name, value in [("signal", "USR9"), ("signal", "USR1@0s"), ("shm_size", "1G"), ("time_min", 0)]:
         with pytest.raises(mete.InvalidError, match=name):
             batch.submit(["true"], **{name: value})
+    with pytest.raises(mete.InvalidError, match="shm_size"):
+        batch.submit(["true"], image="a", shm_size=64)
+
+
+def test_zero_kill_grace(batch):
+    assert spec(batch, batch.submit(["true"], hold=True, kill_grace=0)).kill_grace_ms == 1
+
+
+def test_image_flag_keeps_file_keys(cluster, batch, tmp_path):
+    path = tmp_path / "job.toml"
+    path.write_text("run = {entrypoint = ['e'], mounts = ['/data']}")
+    job = cluster.run("submit", "--hold", "--image=a", str(path)).stdout
+    [main] = spec(batch, job).containers.containers
+    assert (main.image, list(main.command), len(main.mounts)) == ("a", ["e"], 1)
+
+
+@pytest.mark.parametrize("flag", ["--pull=missing", "--network=own", "--entrypoint=e"])
+def test_flag_needs_image(cluster, flag):
+    assert "need an --image" in cluster.run("submit", "--hold", flag, "--", "true", check=False).stderr

@@ -138,6 +138,23 @@ pub(super) fn check_shm_size(group: &ContainerGroup) -> Outcome {
     ))
 }
 
+/// Refuses the flags that mean nothing without an image.
+pub(super) fn require_image(flags: &JobFlags, spec: &JobSpec) -> Outcome {
+    let main = spec
+        .containers
+        .as_ref()
+        .and_then(|it| it.containers.first());
+    let needs_image =
+        flags.pull.is_some() || flags.network.is_some() || !flags.entrypoint.is_empty();
+    if needs_image && main.is_none_or(|it| it.image.is_empty()) {
+        return Err(SubmitError::new(
+            Code::Usage,
+            "--pull, --entrypoint and --network need an --image",
+        ));
+    }
+    Ok(())
+}
+
 /// A mount in the syntax of `--mount`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]

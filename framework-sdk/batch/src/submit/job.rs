@@ -57,7 +57,7 @@ fn build(
     submitter: Submitter,
 ) -> Outcome<JobSpec> {
     let mut spec = match file {
-        Some((path, text)) => job_file::parse(path, text, flags.lenient, submitter)?,
+        Some((path, text)) => job_file::parse(path, text, flags, submitter)?,
         None => JobSpec::default(),
     };
     if !command.is_empty() && spec.script.is_empty() {
@@ -75,6 +75,7 @@ fn build(
     apply(flags, &mut spec);
     crate::submit::overrides::apply_overrides(&mut spec)?;
     spec.containers.iter().try_for_each(image::check_shm_size)?;
+    image::require_image(flags, &spec)?;
     fill_defaults(&mut spec);
     add_submitter_context(flags, &mut spec)?;
     Ok(spec)

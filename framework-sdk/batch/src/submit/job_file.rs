@@ -164,15 +164,17 @@ pub fn schema() -> Schema {
 pub(super) fn parse(
     path: &Path,
     text: &str,
-    lenient: bool,
+    command_line: &JobFlags,
     submitter: Submitter,
 ) -> Outcome<JobSpec> {
     if script::is_script(text) {
-        return script::read(path, text, lenient, submitter);
+        return script::read(path, text, command_line.lenient, submitter);
     }
     let invalid = |error: toml::de::Error| SubmitError::toml(path, text, &error);
     let mut document = text_file::DeTable::parse(text).map_err(invalid)?;
-    let flags = file_keys::take(path, text, document.get_mut(), schema().as_value())?;
+    let mut flags = file_keys::take(path, text, document.get_mut(), schema().as_value())?;
+    // The file's container keys also apply to an image from the command line.
+    flags.image = flags.image.or_else(|| command_line.image.clone());
     let file = File::deserialize(toml::de::Deserializer::from(document)).map_err(invalid)?;
     Reader { path, text }.job(file, flags)
 }
@@ -367,7 +369,12 @@ mod tests {
     use crate::submit::SUBMITTER;
 
     fn read(path: &Path) -> Outcome<JobSpec> {
-        parse(path, &text_file::read(path, "job file")?, false, SUBMITTER)
+        parse(
+            path,
+            &text_file::read(path, "job file")?,
+            &JobFlags::default(),
+            SUBMITTER,
+        )
     }
 
     fn read_text(text: &str) -> Outcome<JobSpec> {

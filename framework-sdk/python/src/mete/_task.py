@@ -74,7 +74,8 @@ class Task:
             user=self.user,
             labels=string_map(self.labels, "labels"),
             time_limit_ms=optional_ms(self.time_limit, "time_limit"),
-            kill_grace_ms=optional_ms(self.kill_grace, "kill_grace"),
+            # On the wire, 0 means the default.
+            kill_grace_ms=None if self.kill_grace is None else optional_ms(self.kill_grace, "kill_grace") or 1,
             launch_timeout_ms=optional_ms(self.launch_timeout, "launch_timeout"),
             cpu_limit_milli=milli(self.cpu_limit, "cpu_limit"),
             pids_limit=whole(self.pids_limit, "pids_limit"),

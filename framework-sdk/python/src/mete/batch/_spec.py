@@ -15,7 +15,7 @@ from typing import Any, Literal, TypedDict
 from mete._claim import Claim
 from mete._errors import invalid
 from mete._task import Task
-from mete._units import Duration, Size, enum_value, milliseconds, size_bytes, string_map, strings, whole
+from mete._units import Duration, Size, enum_value, memory_bytes, milliseconds, string_map, strings, whole
 from mete.batch._job import Job
 from mete.batch.v1 import batch_pb2
 from mete.types.v1 import types_pb2
@@ -216,7 +216,7 @@ def add_containers(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
         for number, container in enumerate(options.get(option, ()), 1):
             containers.add(name=f"{prefix}-{number}").MergeFrom(container)
     if "shm_size" in options:
-        if not (size := size_bytes(options["shm_size"], "shm_size")):
+        if not (size := memory_bytes(options["shm_size"], "shm_size")):
             raise invalid("shm_size", "must be above 0")
         volume = group.volumes.add(name="dev-shm")
         volume.empty.memory, volume.empty.size_bytes = True, size
