@@ -58,7 +58,7 @@ async fn agent_cannot_impersonate() {
     let dialer = Dialer::new(Some(n2.clone()));
     assert_refused(
         dialer.dial_as(MemberKind::Master, &node.1).await,
-        "TLS handshake failed",
+        "NotValidForName",
     );
     if let Ok(peer) = dialer.peer().dial_as(MemberKind::Master, &master.1).await {
         call(&peer, HEALTH, 0)
