@@ -166,7 +166,7 @@ async fn deploy(plane: &ControlPlane, slots: Slots, count: u32) -> Outcome {
             },
         },
     });
-    Ok(plane.apply(&deployment).await?)
+    plane.apply(&deployment).await
 }
 
 /// The name of a pending pod, if there is one.
