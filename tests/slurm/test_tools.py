@@ -2,6 +2,7 @@
 
 import shutil
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,10 @@ def user(mete):
     """
     shutil.copytree(WORKFLOWS, mete.directory, dirs_exist_ok=True)
     mete.env |= {"HOME": str(mete.directory), "PATH": f"{installed('workflows')}/bin:{mete.env['PATH']}"}
-    return mete
+    # Cancelled workers leave temporary files. Some are sockets, so the path must be short.
+    with tempfile.TemporaryDirectory() as temporary:
+        mete.env["TMPDIR"] = temporary
+        yield mete
 
 
 def assert_states(site, **expected):
