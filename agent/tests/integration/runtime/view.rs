@@ -27,16 +27,16 @@ fn in_own_view(scenario: impl AsyncFn(Groups, std::path::PathBuf)) {
 fn processes_dev_and_tmp_are_private() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let foreign = directory
-            .parent()
-            .expect("/tmp")
-            .join("seen-by-the-host-only");
+        let parent = directory.parent().expect("/tmp or a directory in it");
+        let foreign = parent.join("seen-by-the-host-only");
         std::fs::write(&foreign, "").expect("writable");
-        let script = "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
-                      $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A /tmp; \
-                      echo mine > /tmp/mine && cat /tmp/mine; hostname";
+        let script = format!(
+            "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
+             $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A {parent:?}; \
+             echo mine > /tmp/mine && cat /tmp/mine; hostname"
+        );
 
-        let ended = node.run("look", script).await;
+        let ended = node.run("look", &script).await;
 
         std::fs::remove_file(&foreign).expect("still there");
         assert_eq!(ended.ending, Ending::Code(0));
