@@ -578,6 +578,6 @@ mod tests {
 
         let settled = backoff_after(BACKOFF_RESET + short, last, 8);
         assert_eq!(settled, Duration::ZERO);
-        assert_eq!(backoff_after(short, Some(settled), 9), BACKOFF.0, "as anew");
+        assert_eq!(backoff_after(short, Some(settled), 9), BACKOFF.0, "reset");
     }
 }

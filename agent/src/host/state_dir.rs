@@ -143,7 +143,7 @@ mod tests {
             "an agent died before its first checkpoint"
         );
         make("CURRENT");
-        let error = check(directory.path()).expect_err("somebody else's");
+        let error = check(directory.path()).expect_err("foreign files");
         assert!(error.to_string().contains("'CURRENT'"), "{error}");
         make("checkpoint");
         assert!(

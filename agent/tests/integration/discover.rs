@@ -369,7 +369,7 @@ fn existing_directory_is_reused_safely() {
     let file = victim.path().join("file");
     std::fs::write(&file, "precious").expect("writable");
     std::os::unix::fs::symlink(victim.path(), foreign.path().join("run")).expect("a link");
-    let error = runtime_directory_of(foreign.path()).expect_err("somebody else's");
+    let error = runtime_directory_of(foreign.path()).expect_err("a foreign link");
     assert!(
         error.to_string().contains("not one of this user's"),
         "{error}"

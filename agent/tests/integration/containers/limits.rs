@@ -171,7 +171,7 @@ fn oom_kill_names_the_limit() {
             let ended = node.end_of(&run).await;
             assert_eq!(ended.ending, Ending::Signal(9), "{run}: {ended:?}");
             let cause = ended.stats.out_of_memory();
-            let cause = cause.expect("told as such");
+            let cause = cause.expect("a cause");
             assert_ne!(
                 cause,
                 mete_agent::runtime::OutOfMemory::Node,

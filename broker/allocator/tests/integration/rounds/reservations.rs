@@ -358,7 +358,7 @@ proptest! {
         let max = agents.iter().max().unwrap() * part / 100;
         let large = max.min(agents.iter().sum::<u64>() / 2).max(1);
         let (waited, predicted) = wait_of_large_task(&agents, &smalls, large, Some(0)).unwrap();
-        prop_assert!(waited <= predicted, "{waited} s, and it was told {predicted}");
+        prop_assert!(waited <= predicted, "{waited} s, but predicted {predicted}");
     }
 }
 
