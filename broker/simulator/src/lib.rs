@@ -14,6 +14,7 @@ mod disk;
 mod event_queue;
 mod network;
 mod plan;
+pub mod properties;
 pub mod quota;
 mod random;
 pub mod scenario;

@@ -2,6 +2,7 @@
 
 mod closed;
 mod load;
+mod properties;
 mod quota;
 mod seeds;
 mod variants;

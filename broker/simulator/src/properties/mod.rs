@@ -1,0 +1,90 @@
+//! Judges a scenario by the properties that the users of a shared cluster rely on.
+//!
+//! The scenario runs on the real master. The judges read only what users see: nodes, roles, tasks,
+//! tickets and waiting reasons. They know no targets and no rule of the planner. A finding rests on
+//! a concrete alternative, such as a placement without one victim. The searches for those are
+//! greedy, so they can miss a fault but not invent one.
+
+mod allocation;
+mod comparisons;
+mod generate;
+mod history;
+mod ownership;
+mod progress;
+mod recorder;
+mod returns;
+mod site;
+mod stability;
+#[cfg(test)]
+mod tests;
+mod truth;
+mod victims;
+
+use crate::scenario::{Scenario, Stuck};
+pub use generate::{Workload, generate};
+use history::History;
+
+/// What users rely on. Where no schedule satisfies two of these, the earlier one wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Property {
+    /// Preemption comes to an end, and nothing starts only to be preempted.
+    Stability,
+    /// An owner gets what it owns on time, and keeps it.
+    Return,
+    /// Victims are chosen by ownership, then band, then the work lost.
+    Order,
+    /// Every victim is needed.
+    Necessity,
+    /// Separate jobs fare like one array.
+    Splitting,
+    /// Idle roles and the names of roles do not matter.
+    Independence,
+    /// A job that fits eventually starts.
+    Progress,
+    /// Waiting reasons and quota plans are true.
+    Truth,
+}
+
+impl Property {
+    /// All of them, in order.
+    pub const ALL: [Self; 8] = [
+        Self::Stability,
+        Self::Return,
+        Self::Order,
+        Self::Necessity,
+        Self::Splitting,
+        Self::Independence,
+        Self::Progress,
+        Self::Truth,
+    ];
+
+    fn violation(self, scenario: &Scenario, history: &History) -> Result<Option<String>, Stuck> {
+        Ok(match self {
+            Self::Stability => stability::check(history),
+            Self::Return => returns::check(history),
+            Self::Order => victims::check_order(history),
+            Self::Necessity => victims::check_necessity(history),
+            Self::Splitting => comparisons::check_splitting(scenario, history)?,
+            Self::Independence => comparisons::check_independence(scenario, history)?,
+            Self::Progress => progress::check(history),
+            Self::Truth => truth::check(history),
+        })
+    }
+}
+
+/// Runs a scenario and describes one violation of each of `properties` that does not hold.
+///
+/// # Errors
+/// The simulated cluster failed.
+pub fn check(
+    scenario: &Scenario,
+    properties: &[Property],
+) -> Result<Vec<(Property, String)>, Stuck> {
+    let history = recorder::record(scenario)?;
+    let mut findings = Vec::new();
+    for &property in properties {
+        let violation = property.violation(scenario, &history)?;
+        findings.extend(violation.map(|detail| (property, detail)));
+    }
+    Ok(findings)
+}

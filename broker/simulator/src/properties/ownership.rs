@@ -1,0 +1,135 @@
+//! Which tasks of an allocation are owned, and which are borrowed.
+//!
+//! A task is one or the other as a whole, by its leading kinds. Where those disagree, each judge
+//! takes the reading that favours the master.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use mete_model::RolePath;
+use mete_model::device::WHOLE;
+use mete_model::quota::Kind;
+
+use super::allocation::Allocation;
+use super::history::Task;
+use super::site::class_of;
+
+/// How fractions of devices are counted.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Fractions {
+    Exact,
+    /// A device that one role alone occupies counts whole. This applies against an owner.
+    Occupied,
+}
+
+impl Allocation<'_> {
+    /// A task's device classes if it has any, or else its kinds that are guaranteed on its path.
+    pub(super) fn leading_kinds<'t>(&self, task: &'t Task) -> Vec<&'t Kind> {
+        let is_guaranteed = |kind: &Kind| {
+            let mut path = self.site.path(task.job.role());
+            path.any(|(_, role)| role.guarantee.get(kind) > 0)
+        };
+        let leads = |kind: &&Kind| match kind {
+            Kind::Device(_) => class_of(kind).is_none(),
+            _ if !task.resources.devices.is_empty() => false,
+            Kind::PinnedCpu => is_guaranteed(kind) && !is_guaranteed(&Kind::Cpu),
+            Kind::Cpu | Kind::Memory | Kind::Disk | Kind::Counted(_) => is_guaranteed(kind),
+        };
+        task.charge.iter().map(|it| it.0).filter(leads).collect()
+    }
+
+    /// What counts against a role's guarantee: tasks on reachable nodes, and reserves below it.
+    fn counted(&self, role: &RolePath, kind: &Kind, fractions: Fractions) -> u64 {
+        let mut sum = self.reserved(Some(role), kind);
+        // By device: the role's fractions, and whether another role has any.
+        let mut devices: BTreeMap<_, (u64, bool)> = BTreeMap::new();
+        for task in &self.tasks {
+            let is_own = task.job.role().is_within(role)
+                && self
+                    .site
+                    .nodes
+                    .get(&task.node)
+                    .is_some_and(|it| it.is_reachable);
+            sum += if is_own { task.charge.get(kind) } else { 0 };
+            let (Kind::Device(class), Fractions::Occupied) = (kind, fractions) else {
+                continue;
+            };
+            let shares = task.resources.devices.iter();
+            for share in shares.filter(|it| it.milli < WHOLE && it.class.is_within(class)) {
+                let (own, is_shared) = devices.entry((task.node, &share.id)).or_default();
+                *own += u64::from(share.milli);
+                *is_shared |= !is_own;
+            }
+        }
+        let alone = devices.values().filter(|(_, is_shared)| !is_shared);
+        sum + alone
+            .map(|(own, _)| u64::from(WHOLE).saturating_sub(*own))
+            .sum::<u64>()
+    }
+
+    /// The part of a role's guarantee that it uses. A device draws on the guarantee of its model,
+    /// and then on the part of its class that names no model.
+    pub(super) fn owned(&self, role: &RolePath, kind: &Kind, fractions: Fractions) -> u64 {
+        let guarantee = &self.site.roles[role].guarantee;
+        let mut usable = guarantee.get(kind);
+        if usable == 0 {
+            return 0;
+        }
+        for (model, amount) in guarantee.iter() {
+            if class_of(model).as_ref() == Some(kind) {
+                usable -= amount.saturating_sub(self.counted(role, model, fractions));
+            }
+        }
+        usable.min(self.counted(role, kind, fractions))
+    }
+
+    fn borrowed(&self, role: &RolePath, kind: &Kind, fractions: Fractions) -> u64 {
+        self.counted(role, kind, fractions) - self.owned(role, kind, fractions)
+    }
+
+    /// Whether one more task would be within the guarantee of `owner`, its role or an ancestor.
+    pub(super) fn is_entitled(&self, owner: &RolePath, task: &Rc<Task>) -> bool {
+        let (kinds, after) = (
+            self.leading_kinds(task),
+            self.with(std::slice::from_ref(task)),
+        );
+        let is_covered = |kind: &&Kind| {
+            let mut both = [Fractions::Exact, Fractions::Occupied].into_iter();
+            both.all(|it| after.borrowed(owner, kind, it) <= self.borrowed(owner, kind, it))
+        };
+        !kinds.is_empty() && kinds.iter().all(is_covered)
+    }
+
+    /// How much of their guarantees roles lose with these victims, in the victims' leading kinds.
+    /// Roles that contain the claimant protect nothing against it.
+    pub(super) fn losses<'s>(
+        &'s self,
+        victims: &'s [Rc<Task>],
+        claimant: Option<&RolePath>,
+    ) -> BTreeMap<(&'s RolePath, &'s Kind), u64> {
+        let (after, mut losses) = (self.without(victims), BTreeMap::new());
+        for victim in victims {
+            let path = self.site.path(victim.job.role()).map(|it| it.0);
+            for role in path.filter(|role| !claimant.is_some_and(|it| it.is_within(role))) {
+                for kind in self.leading_kinds(victim) {
+                    let owned = |it: &Self| it.owned(role, kind, Fractions::Occupied);
+                    let loss = || owned(self).saturating_sub(owned(&after));
+                    losses.entry((role, kind)).or_insert_with(loss);
+                }
+            }
+        }
+        losses.retain(|_, loss| *loss > 0);
+        losses
+    }
+
+    /// Whether some role owns all of a group of equal tasks, in each leading kind.
+    pub(super) fn is_owned(&self, group: &[Rc<Task>], claimant: Option<&RolePath>) -> bool {
+        let losses = self.losses(group, claimant);
+        losses.keys().any(|(role, _)| {
+            self.leading_kinds(&group[0]).into_iter().all(|kind| {
+                let held: u64 = group.iter().map(|task| task.charge.get(kind)).sum();
+                losses.get(&(*role, kind)).is_some_and(|loss| *loss >= held)
+            })
+        })
+    }
+}

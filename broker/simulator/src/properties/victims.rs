@@ -1,0 +1,161 @@
+//! Judges that each victim is needed, and that no better victims would do.
+
+use std::rc::Rc;
+
+use mete_model::quota::Charge;
+
+use super::allocation::Allocation;
+use super::history::{Frame, History, Task, Tasks, Ticket, describe, total};
+
+/// Starts a ticket's tasks anywhere; `None` unless all fit. An owner's tasks must stay owned.
+fn serve(all: &mut Allocation<'_>, ticket: &Ticket) -> Option<Tasks> {
+    let tasks = all.start(&ticket.job, ticket.slots.len(), &|all, task| {
+        let mut owners = all.site.path(task.job.role());
+        !ticket.is_for_guarantee() || owners.any(|(owner, _)| all.is_entitled(owner, task))
+    });
+    (tasks.len() == ticket.slots.len()).then_some(tasks)
+}
+
+/// No victim is signalled without which all open tickets could be served by their deadlines.
+pub(super) fn check_necessity(history: &History) -> Option<String> {
+    history.changes().find_map(|(before, frame)| {
+        let mut tickets: Vec<&Ticket> = before.tickets.iter().collect();
+        tickets.sort_by_key(|ticket| ticket.deadline);
+        frame.preempted.iter().find_map(|(victim, reclaimed)| {
+            before.ticket(reclaimed.ticket)?;
+            let spared = survivors(before, victim);
+            let (mut all, mut started) = (Allocation::of(before), Vec::new());
+            for due in tickets.chunk_by(|one, other| one.deadline == other.deadline) {
+                let ends = |task| due.iter().any(|it| it.victims.contains(task));
+                let ended = before
+                    .running
+                    .iter()
+                    .filter(|it| ends(*it) && !spared.contains(it));
+                all = all.without(&ended.cloned().collect::<Tasks>());
+                for ticket in due {
+                    started.extend(serve(&mut all, ticket)?);
+                }
+            }
+            Some(format!(
+                "at {}, {} is signalled, although all tickets could be served without that: {}",
+                frame.at,
+                describe(&before.site, &spared),
+                describe(&before.site, &started)
+            ))
+        })
+    })
+}
+
+/// The fewest victims that must be spared for one to survive: a gang needs its minimum.
+fn survivors(frame: &Frame, victim: &Rc<Task>) -> Tasks {
+    let all = Allocation::of(frame);
+    let is_victim = |task: &&Rc<Task>| frame.tickets.iter().any(|it| it.victims.contains(task));
+    let others: Tasks = all
+        .members(&victim.job)
+        .filter(is_victim)
+        .cloned()
+        .collect();
+    let needed = all.without(&others).next_size(&victim.job);
+    let others = others.iter().filter(|task| *task != victim);
+    [victim]
+        .into_iter()
+        .chain(others)
+        .take(needed)
+        .cloned()
+        .collect()
+}
+
+/// An owner's ticket takes borrowed work before owned, lower bands first, and then the least work.
+pub(super) fn check_order(history: &History) -> Option<String> {
+    history.new_tickets().find_map(|(frame, ticket)| {
+        if !ticket.is_for_guarantee() || !frame.site.guarantees_fit(&Charge::default()) {
+            return None;
+        }
+        let all = Allocation::after(frame, |other| other.id != ticket.id);
+        let (why, better) =
+            better_victims(&all, ticket).or_else(|| cheaper_victims(&all, ticket))?;
+        Some(format!(
+            "at {}, {} preempts {}, although {why} would do, out of {}",
+            frame.at,
+            ticket.job.id(),
+            describe(&frame.site, &ticket.victims),
+            describe(&frame.site, &better)
+        ))
+    })
+}
+
+/// Victims that are all borrowed where the ticket's are not, or in lower bands.
+fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str, Tasks)> {
+    // A department that stays within its guarantee with the new tasks owns its other tasks too.
+    let full = all.with(&ticket.slots);
+    let takes_owned = ticket
+        .victims
+        .iter()
+        .any(|it| full.is_owned(&all.group(it), None));
+    let band = |task: &Rc<Task>| task.job.work.claim.terms.band;
+    let highest = ticket.victims.iter().map(band).max()?;
+    let mut sets = all.victim_sets(&[], |victims| {
+        let is_better =
+            |it: &Rc<Task>| (takes_owned || band(it) < highest) && may_take(all, ticket, it);
+        victims.iter().all(is_better) && full.losses(victims, None).is_empty()
+    });
+    let better = sets.find(|it| !it.is_empty() && serve(&mut all.without(it), ticket).is_some())?;
+    Some((
+        if takes_owned {
+            "borrowed work"
+        } else {
+            "a lower band"
+        },
+        better,
+    ))
+}
+
+/// Whether a task lies outside a role whose guarantee covers all of the ticket's tasks.
+fn may_take(all: &Allocation<'_>, ticket: &Ticket, task: &Task) -> bool {
+    ticket.slots.split_last().is_some_and(|(last, others)| {
+        all.site.path(ticket.job.role()).any(|(owner, _)| {
+            !task.job.role().is_within(owner) && all.with(others).is_entitled(owner, last)
+        })
+    })
+}
+
+/// The ticket's victims, with one replaced by younger work of its role that is no larger.
+fn cheaper_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str, Tasks)> {
+    let started = |task: &Rc<Task>| task.run.as_ref().map(|(_, started)| *started);
+    let left = all.without(&ticket.victims);
+    let cheaper = ticket.victims.iter().find_map(|victim| {
+        let old = all.group(victim);
+        if left.next_size(&victim.job) > old.len() {
+            return None;
+        }
+        let is_cheaper = |task: &Rc<Task>| {
+            let (terms, own) = (&task.job.work.claim.terms, &victim.job.work.claim.terms);
+            task.job.role() == victim.job.role()
+                && terms.band <= own.band
+                && !terms.no_reclaim
+                && old.iter().all(|it| started(task) > started(it))
+        };
+        left.tasks
+            .iter()
+            .filter(|it| is_cheaper(it))
+            .find_map(|task| {
+                let mut victims = left.group(task);
+                let mut more = total(&victims);
+                more.subtract(&total(&old));
+                if !more.is_zero() || !victims.iter().all(is_cheaper) {
+                    return None;
+                }
+                victims.extend(
+                    ticket
+                        .victims
+                        .iter()
+                        .filter(|it| !old.contains(it))
+                        .cloned(),
+                );
+                serve(&mut all.without(&victims), ticket)?;
+                let is_borrowed = all.losses(&victims, Some(ticket.job.role())).is_empty();
+                is_borrowed.then_some(victims)
+            })
+    });
+    Some(("younger work", cheaper?))
+}

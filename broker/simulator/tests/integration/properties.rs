@@ -1,0 +1,72 @@
+//! Runs the property judges on the scenarios in `tests/properties` and on random ones.
+//!
+//! `violations.txt` there lists the faults that the master still has. A test fails on any other
+//! violation, and on a listed one that is gone. `METE_SCENARIOS` sets the number of seeds.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mete_simulator::properties::{Property, Workload, check, generate};
+use mete_simulator::scenario::file;
+use mete_test_support::env_number;
+
+fn directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/properties")
+}
+
+fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
+    let listed = fs::read_to_string(directory().join("violations.txt")).expect("the list");
+    let mut differences = Vec::new();
+    for path in files {
+        let text = fs::read_to_string(&path).expect("a file");
+        let scenario = file::read(&text).expect("a valid scenario").scenario;
+        let findings = check(&scenario, properties).expect("the cluster runs");
+        let findings = BTreeMap::from_iter(findings);
+        for property in properties {
+            let line = format!(
+                "{} {property:?}",
+                path.file_stem().expect("a name").display()
+            );
+            match (findings.get(property), listed.lines().any(|it| it == line)) {
+                (Some(why), false) => differences.push(format!("{line}: {why}, in {path:?}")),
+                (None, true) => differences.push(format!("{line} holds; remove it from the list")),
+                (Some(_), true) | (None, false) => {}
+            }
+        }
+    }
+    assert!(differences.is_empty(), "\n{}", differences.join("\n"));
+}
+
+fn judge_seeds(workload: Workload, seeds: u64) {
+    let files = (0..env_number("METE_SCENARIOS").unwrap_or(seeds)).map(|seed| {
+        let name = format!("{workload:?}-{seed}.toml").to_lowercase();
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        fs::write(&path, generate(workload, seed)).expect("a writable directory");
+        path
+    });
+    judge(files, workload.properties());
+}
+
+#[test]
+fn written_scenarios() {
+    let entries = fs::read_dir(directory()).expect("a directory");
+    let paths = entries.map(|entry| entry.expect("an entry").path());
+    let files = paths.filter(|path| path.extension().is_some_and(|it| it == "toml"));
+    judge(files, &Property::ALL);
+}
+
+#[test]
+fn owners() {
+    judge_seeds(Workload::Owners, 60);
+}
+
+#[test]
+fn large_clusters() {
+    judge_seeds(Workload::Large, 4);
+}
+
+#[test]
+fn backlogs() {
+    judge_seeds(Workload::Backlogs, 12);
+}
