@@ -3,7 +3,7 @@
 
 mod request;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -18,8 +18,8 @@ use mete_cli::output::view::Time;
 use mete_cli::output::{View, view};
 use mete_model::Code;
 use mete_proto::admin::v1::{
-    ApplyPlanRequest, PlanRolesRequest, PlannedReclaim, PlannedTasks, RoleEdit, RoleOutlook,
-    RolePlan,
+    ApplyPlanRequest, PlanRolesRequest, PlannedReclaim, PlannedTasks, RoleEdit, RoleNumbers,
+    RoleOutlook, RolePlan,
 };
 use mete_proto::types::v1 as types;
 
@@ -214,7 +214,11 @@ fn text(plan: &RolePlan) -> String {
     text += &section("starts", plan.starts.iter().map(starts).collect());
     text += &section("then waits", plan.waits.iter().map(waits).collect());
     text += &section("roles", plan.roles.iter().filter_map(used).collect());
-    if plan.reclaims_total == 0 {
+    let surplus = above_target(&plan.roles);
+    if !surplus.is_empty() {
+        text += &section("fair share", surplus);
+        text += "fair share may gradually preempt tasks that this plan does not list\n";
+    } else if plan.reclaims_total == 0 {
         text += "no task would be preempted\n";
     }
     if plan.partial {
@@ -309,6 +313,37 @@ fn waits(tasks: &PlannedTasks) -> String {
         tasks.reason,
         tasks.reason_detail
     )
+}
+
+/// The roles that would stay above their targets while others wait below theirs.
+fn above_target(roles: &[RoleOutlook]) -> Vec<String> {
+    let below = deepest(roles, |it| it.waiting > 0 && it.used < it.target);
+    let above = deepest(roles, |it| it.used > it.target);
+    let lines = above.into_iter().filter_map(|(role, numbers)| {
+        let (other, _) = below.iter().find(|(_, it)| it.kind == numbers.kind)?;
+        let kind = numbers.kind.parse::<mete_model::quota::Kind>().ok()?;
+        let (used, target) = (kind.amount(numbers.used), kind.amount(numbers.target));
+        Some(format!(
+            "{role}  uses {used}, above its target of {target}, while {other} waits"
+        ))
+    });
+    lines.collect()
+}
+
+/// The selected figures after the change, except where a descendant's are selected too.
+fn deepest(roles: &[RoleOutlook], selects: fn(&RoleNumbers) -> bool) -> Vec<(&str, &RoleNumbers)> {
+    let (mut selected, mut ancestors) = (Vec::new(), BTreeSet::new());
+    for role in roles {
+        let path = role.path.as_str();
+        for numbers in role.after.iter().filter(|it| selects(it)) {
+            selected.push((path, numbers));
+            for (end, _) in path.match_indices('/') {
+                ancestors.insert((&path[..end], numbers.kind.as_str()));
+            }
+        }
+    }
+    selected.retain(|&(path, numbers)| !ancestors.contains(&(path, numbers.kind.as_str())));
+    selected
 }
 
 /// How a role's used, borrowed and lent amounts would change.

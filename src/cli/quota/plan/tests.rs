@@ -99,3 +99,37 @@ fn empty_plan_prints_no_changes() {
     assert!(text.contains("no changes"), "{text}");
     assert!(!text.contains("apply"), "{text}");
 }
+
+#[test]
+fn warns_of_fair_share() {
+    let role = |path: &str, used, target, waiting| RoleOutlook {
+        path: path.to_owned(),
+        before: Vec::new(),
+        after: vec![RoleNumbers {
+            kind: "cpu".to_owned(),
+            used,
+            target,
+            waiting,
+            ..RoleNumbers::default()
+        }],
+    };
+    let mut plan = RolePlan {
+        edits: vec![RoleEdit::default()],
+        roles: vec![
+            role("ml", 4000, 1000, 0),
+            role("ml/lab", 4000, 1000, 0),
+            role("web", 0, 3000, 3000),
+        ],
+        ..RolePlan::default()
+    };
+    let line = "ml/lab  uses 4 cpu, above its target of 1 cpu, while web waits";
+    assert_eq!(above_target(&plan.roles), [line]);
+    let shown = text(&plan);
+    assert!(
+        shown.contains(line) && !shown.contains("no task"),
+        "{shown}"
+    );
+
+    plan.roles.pop();
+    assert!(text(&plan).contains("no task would be preempted"));
+}
