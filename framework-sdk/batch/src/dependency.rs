@@ -109,7 +109,7 @@ impl fmt::Display for Dependency {
 
 impl Dependency {
     /// Whether any condition is `aftercorr`.
-    pub(crate) fn is_per_element(&self) -> bool {
+    pub fn is_per_element(&self) -> bool {
         let wanted = After::Corresponding;
         let is_aftercorr =
             |it: &Condition| matches!(it, Condition::Job { after, .. } if *after == wanted);

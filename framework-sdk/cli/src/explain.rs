@@ -3,16 +3,22 @@
 
 mod pod;
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use mete_model::Code;
-use mete_proto::batch::v1::{JobRow, JobState};
-use mete_proto::explain::v1::{Amount, ExplainRequest, ExplainResponse, Help, Subject};
+use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
+use mete_proto::explain::v1::{Amount, ExplainRequest, ExplainResponse, Help, Reason, Subject};
 
 use crate::client::explain;
 use crate::command::Client;
 use crate::error::Outcome;
-use crate::jobs::reasons::{claimant, held_back};
+use crate::jobs::reasons::{claimant, held_back, unclaimed};
 use crate::jobs::{self, unreachable};
+use crate::output::display;
+
+/// How long an answer waits for a job's counts. The batch framework may be what the job waits for.
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of object that `why` explains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -42,29 +48,74 @@ pub async fn answered(
 ) -> Outcome<ExplainResponse> {
     let subject = match kind {
         Kind::Pod => return pod::answered(client, name, nodes).await,
-        Kind::Job => Subject::Job,
+        Kind::Job => return Box::pin(job(client, name, nodes)).await,
         Kind::Task => Subject::Task,
         Kind::Framework => Subject::Framework,
         Kind::Node => Subject::Node,
         Kind::Role => Subject::Role,
         Kind::Claim => Subject::Claim,
     };
-    let mut answer = query_by_prefix(client, subject, name, nodes).await?;
-    let first = answer.reasons.first();
-    let nothing = first.is_some_and(|first| first.code == Code::NothingWaits.as_str());
-    if subject == Subject::Job && nothing {
-        // The master sees only claims. The batch framework knows what a job is holding back; for
-        // another framework's job the lookup fails and adds nothing.
-        if let Ok((row, spec, elements)) = jobs::get(client, name).await {
-            if elements.iter().any(|it| it.state() == JobState::Pending) {
-                answer.reasons.splice(0..0, held_back(&row));
-                answer.helps.splice(0..0, unblock(&row));
-            }
-            explain_failure(&mut answer, &row);
-            unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
+    ask(client, subject, name, nodes).await
+}
+
+/// Explains a job. The master sees only its claims; the batch framework knows its counts and what
+/// it holds back. For another framework's job the lookups fail and add nothing.
+async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainResponse> {
+    let (mut answer, mut row) = match ask(client, Subject::Job, name, nodes).await {
+        // The master knows whole names only; the batch framework knows what a prefix means.
+        Err(error) if error.is(Code::NotFound) => {
+            let row = jobs::summary(client, name).await?;
+            (by_row(client, &row, nodes).await.ok_or(error)?, Some(row))
         }
+        answer => (answer?, None),
+    };
+    if answer.reasons.first().is_some_and(is_nothing) {
+        if let Ok((latest, spec, elements)) = jobs::get(client, name).await {
+            explain_unclaimed(&mut answer, &latest, &spec, &elements);
+            explain_failure(&mut answer, &latest);
+            unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
+            row = Some(latest);
+        }
+    } else if row.is_none() {
+        let found = tokio::time::timeout(COUNTS_TIMEOUT, jobs::summary(client, name)).await;
+        row = found.ok().and_then(Result::ok).filter(|it| it.job == name);
+    }
+    if let Some(row) = row.filter(|it| it.ended_ms == 0 && !it.is_session) {
+        answer.title = title(&row);
     }
     Ok(answer)
+}
+
+fn is_nothing(reason: &Reason) -> bool {
+    reason.code == Code::NothingWaits.as_str()
+}
+
+/// The header of a job that has not ended.
+fn title(row: &JobRow) -> String {
+    let progress = match row.pending {
+        0 => "running".to_owned(),
+        pending => format!("{pending} of {} waiting", row.elements),
+    };
+    let age = display::ago(row.submitted_ms);
+    format!("{}  {progress}  {age}  role {}", row.job, row.role)
+}
+
+/// Replaces the master's `NOTHING_WAITS` if elements are pending.
+fn explain_unclaimed(
+    answer: &mut ExplainResponse,
+    row: &JobRow,
+    spec: &JobSpec,
+    elements: &[Element],
+) {
+    let Some(reason) = unclaimed(row, spec, elements) else {
+        return;
+    };
+    answer.reasons.retain(|it| !is_nothing(it));
+    answer.reasons.insert(0, reason);
+    answer.helps.splice(0..0, unblock(row));
+    if row.running == 0 {
+        "waiting".clone_into(&mut answer.state);
+    }
 }
 
 /// Says that a job has failed. The master knows only that it has no waiting tasks.
@@ -104,32 +155,26 @@ fn unblock(row: &JobRow) -> Option<Help> {
     })
 }
 
-async fn query_by_prefix(
-    client: &Client,
-    subject: Subject,
-    name: &str,
-    nodes: bool,
-) -> Outcome<ExplainResponse> {
-    match ask(client, subject, name, nodes).await {
-        // The master knows whole names only; the batch framework knows what a prefix means.
-        Err(error) if subject == Subject::Job && error.is(Code::NotFound) => {
-            let (row, _, _) = jobs::get(client, name).await?;
-            // A job that is held back entirely has no claim at the master.
-            if let Some(held) = held_back(&row) {
-                return Ok(ExplainResponse {
-                    helps: unblock(&row).into_iter().collect(),
-                    title: row.job,
-                    state: "waiting".to_owned(),
-                    reasons: vec![held],
-                    ..ExplainResponse::default()
-                });
+/// Explains a job that the master does not know by the name given.
+async fn by_row(client: &Client, row: &JobRow, nodes: bool) -> Option<ExplainResponse> {
+    // A job that is held back entirely has no claim at the master.
+    let reason = match held_back(row) {
+        Some(held) => held,
+        None => match ask(client, Subject::Job, claimant(row), nodes).await {
+            Err(error) if error.is(Code::NotFound) => {
+                let (row, spec, elements) = jobs::get(client, &row.job).await.ok()?;
+                unclaimed(&row, &spec, &elements)?
             }
-            ask(client, subject, claimant(&row), nodes)
-                .await
-                .map_err(|_| error)
-        }
-        answer => answer,
-    }
+            answer => return answer.ok(),
+        },
+    };
+    Some(ExplainResponse {
+        helps: unblock(row).into_iter().collect(),
+        title: row.job.clone(),
+        state: "waiting".to_owned(),
+        reasons: vec![reason],
+        ..ExplainResponse::default()
+    })
 }
 
 /// Asks the leader.
@@ -171,6 +216,45 @@ fn shown(kind: &str, amount: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The state and codes of a one-element job for which the master has no waiting claim.
+    fn without_claim(state: JobState, attempt: u32, dependency: &str) -> String {
+        let row = JobRow {
+            elements: 1,
+            pending: u32::from(state == JobState::Pending),
+            ..JobRow::default()
+        };
+        let mut spec = JobSpec::default();
+        spec.conditions.get_or_insert_default().dependency = dependency.to_owned();
+        let element = Element {
+            state: state.into(),
+            attempt,
+            ..Element::default()
+        };
+        let mut answer = ExplainResponse {
+            state: "ended".to_owned(),
+            reasons: vec![Reason {
+                code: Code::NothingWaits.to_string(),
+                ..Reason::default()
+            }],
+            ..ExplainResponse::default()
+        };
+        explain_unclaimed(&mut answer, &row, &spec, &[element]);
+        let codes: Vec<&str> = answer.reasons.iter().map(|it| it.code.as_str()).collect();
+        format!("{} {}", answer.state, codes.join(" "))
+    }
+
+    #[test]
+    fn pending_elements_have_a_reason() {
+        for (state, attempt, dependency, expected) in [
+            (JobState::Pending, 1, "", "waiting BEGIN_TIME"),
+            (JobState::Pending, 0, "aftercorr:a-1", "waiting DEPENDENCY"),
+            (JobState::Pending, 0, "", "waiting NOT_DECIDED"),
+            (JobState::Completed, 1, "", "ended NOTHING_WAITS"),
+        ] {
+            assert_eq!(without_claim(state, attempt, dependency), expected);
+        }
+    }
 
     #[test]
     fn amounts_use_their_unit() {

@@ -115,6 +115,10 @@ pub async fn waits_of(
             .get(reasons::claimant(job))
             .cloned()
             .unwrap_or_else(|| {
+                if reasons::is_between_attempts(job) {
+                    let retry = reasons::retry();
+                    return (retry.code, retry.detail);
+                }
                 let detail = "the leader has not evaluated the job's claim yet";
                 (Code::NotDecided.to_string(), detail.to_owned())
             });
@@ -209,6 +213,19 @@ pub struct JobDetails {
     pub past: Vec<PastAttempt>,
     /// The paths of the output files, if there is one element and it was launched.
     pub files: Option<OutputFiles>,
+}
+
+/// A job without its elements.
+pub(crate) async fn summary(client: &Client, name: &str) -> Outcome<JobRow> {
+    let request = GetRequest {
+        job: name.to_owned(),
+        page_token: String::new(),
+        page_size: 1,
+    };
+    let page = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.get(request).await });
+    page.await?.row.ok_or_else(|| no_job(name))
 }
 
 /// A job and all its elements.

@@ -14,7 +14,6 @@ use mete_cli::output::view::{Time, non_empty};
 use mete_cli::output::{Listing, Table, View, view};
 use mete_model::Bytes;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState, PastAttempt};
-use mete_proto::explain::v1::Subject;
 
 use super::list::{self, JobSummary};
 
@@ -111,7 +110,7 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     let first = match reasons::held_back(row) {
         Some(held) => held,
         None => {
-            let answer = explain::ask(client, Subject::Job, reasons::claimant(row), false).await;
+            let answer = explain::answered(client, explain::Kind::Job, &row.job, false).await;
             answer.ok()?.reasons.into_iter().next()?
         }
     };

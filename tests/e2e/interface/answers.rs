@@ -3,6 +3,28 @@
 use crate::support::{Site, holds, until};
 
 #[test]
+fn header_counts_elements() {
+    let site = Site::dev(&["--nodes", "1"]);
+    let job = site
+        .cli("submit --array 0-99%8 --cpus 10000 -- true")
+        .done();
+    site.wait_for_reason(&job, "INFEASIBLE");
+    site.wait_for_reason(&job, "  100 of 100 waiting  ");
+}
+
+#[test]
+fn retry_is_reported() {
+    let site = Site::dev(&["--nodes", "1"]);
+    let job = site.cli("submit --retries 10 -- false").done();
+    for args in [&["ps"][..], &["batch", "show", &job], &["why", "job", &job]] {
+        until("the job to wait for a retry", || {
+            let shown = site.mete(args);
+            holds(shown.stdout.contains("BEGIN_TIME"), || shown.to_string())
+        });
+    }
+}
+
+#[test]
 fn throttle_and_unknown_names_are_reported() {
     let site = Site::dev(&["--nodes", "1"]);
     let flags = [
@@ -16,6 +38,8 @@ fn throttle_and_unknown_names_are_reported() {
         let is_throttled = why.stdout.contains("8 wait: at most 2 run at a time");
         holds(is_throttled, || why.to_string())
     });
+    let why = site.mete(&["why", "job", &job]).done();
+    assert!(why.contains("  8 of 10 waiting  "), "{why}");
     for args in [&["ps"][..], &["batch", "show", &job]] {
         let shown = site.mete(args).done();
         assert!(shown.contains("THROTTLED"), "{shown}");

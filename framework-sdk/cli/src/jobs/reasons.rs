@@ -1,7 +1,8 @@
 //! Why a job waits, as far as only the batch framework knows.
 
+use mete_batch::dependency::Dependency;
 use mete_model::Code;
-use mete_proto::batch::v1::JobRow;
+use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
 use mete_proto::explain::v1::Reason;
 
 /// A reason without amounts.
@@ -29,6 +30,44 @@ pub fn held_back(row: &JobRow) -> Option<Reason> {
     let run = if max == 1 { "runs" } else { "run" };
     let detail = format!("{waiting} {verb}: at most {max} {run} at a time");
     Some(reason(Code::Throttled.as_str(), "framework", detail))
+}
+
+/// Whether the row alone shows that an attempt has ended and another follows.
+pub(crate) fn is_between_attempts(row: &JobRow) -> bool {
+    row.started_ms != 0 && row.pending > 0 && row.pending == row.elements
+}
+
+/// The reason during a retry's backoff, which acts as a begin time.
+pub(crate) fn retry() -> Reason {
+    let detail = "it waits for a retry; attempts are up to a minute apart";
+    reason(Code::BeginTime.as_str(), "framework", detail.to_owned())
+}
+
+/// Why these elements are pending although no claim of their job waits; `None` if none is pending.
+pub(crate) fn unclaimed(row: &JobRow, spec: &JobSpec, elements: &[Element]) -> Option<Reason> {
+    let pending = || elements.iter().filter(|it| it.state() == JobState::Pending);
+    if row.pending == 0 || pending().next().is_none() {
+        return None;
+    }
+    if let Some(held) = held_back(row) {
+        return Some(held);
+    }
+    if pending().any(|it| it.attempt > 0) {
+        return Some(retry());
+    }
+    let conditions = spec.conditions.as_ref();
+    let dependency = conditions.and_then(|it| it.dependency.parse::<Dependency>().ok());
+    let (code, detail) = if dependency.is_some_and(|it| it.is_per_element()) {
+        (
+            Code::Dependency,
+            "its elements wait for those of another job",
+        )
+    } else if row.in_session.is_empty() {
+        (Code::NotDecided, "its pending elements have no claim yet")
+    } else {
+        (Code::Throttled, "it waits for a free executor")
+    };
+    Some(reason(code.as_str(), "framework", detail.to_owned()))
 }
 
 /// The job that owns the claim: the session for a session's job, otherwise the job itself.

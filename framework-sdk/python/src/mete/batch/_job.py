@@ -151,9 +151,12 @@ class Job:
             return explain_pb2.Reason(code="THROTTLED", detail=f"the job's throttle is {row.throttle}")
         request = explain_pb2.ExplainRequest(subject="SUBJECT_JOB", name=row.in_session or row.job)
         try:
-            return self._service.connection.call(request, explain_pb2.ExplainResponse, timeout=timeout).reasons[0]
+            reason = self._service.connection.call(request, explain_pb2.ExplainResponse, timeout=timeout).reasons[0]
         except NotFoundError:
             return explain_pb2.Reason(code="NOT_DECIDED", detail="the job has not asked for resources yet")
+        if reason.code == "NOTHING_WAITS" and row.started_ms and row.pending == row.elements:
+            return explain_pb2.Reason(code="BEGIN_TIME", detail="the job waits for a retry")
+        return reason
 
     def logs(self, index: int | None = None, *, stream: Output = None, tail: int | None = None) -> str:
         """The output so far of the latest attempt: of one element, or of all in index order."""
