@@ -9,10 +9,14 @@ use crate::place::{min_tasks, starts_when_empty};
 use crate::reasons::{infeasible, short, short_of};
 use crate::round::Short;
 use crate::scratch::Scratch;
-use crate::view::{AgentView, ClaimView, View};
+use crate::unavailable::tasks_when_empty;
+use crate::view::{AgentView, ClaimView, QueueKey, View};
 
 /// Agents named for each group.
 const SAMPLES: usize = 5;
+
+/// Claims that [`ahead`] compares on every agent.
+const MAX_COMPARED: usize = 8;
 
 /// Why a claim waits, and what each agent lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +96,35 @@ pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<E
         reason,
         short,
         groups,
+    })
+}
+
+/// The first claim before this one in its framework's queue that could use one of its agents, among
+/// those that `competes` selects. It scans every agent, so rounds do not use it.
+#[must_use]
+pub fn ahead(
+    view: &View,
+    framework: FrameworkId,
+    id: &ClaimId,
+    competes: impl Fn(&ClaimId) -> bool,
+) -> Option<ClaimId> {
+    let claim = view.claim(framework, id)?;
+    let own = QueueKey::of(id, claim);
+    let sources = view.queue_of(framework, &claim.role)?.sources.iter();
+    let firsts = sources.filter_map(|source| source.keys.first());
+    let mut earlier: Vec<&QueueKey> = firsts
+        .filter(|key| **key < own && competes(&key.claim))
+        .collect();
+    earlier.sort_unstable();
+    let fits = |claim: &ClaimView, agent: AgentId| {
+        tasks_when_empty(view, &claim.shape, &claim.terms, agent) > 0
+    };
+    earlier.into_iter().take(MAX_COMPARED).find_map(|key| {
+        let other = view.claim(framework, &key.claim)?;
+        let mut ready = view.agents().filter(|(_, agent)| agent.schedulable);
+        ready
+            .any(|(agent, _)| fits(claim, agent) && fits(other, agent))
+            .then(|| key.claim.clone())
     })
 }
 

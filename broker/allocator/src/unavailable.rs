@@ -87,7 +87,12 @@ fn refine_infeasible(view: &View, waiting: &mut [Waiting]) {
             })
         });
         if *would_start {
-            (entry.reason, entry.short) = (Code::NoAgents, None);
+            entry.reason = Code::NoAgents;
+            // Keep the part of a gang that fits on the ready agents.
+            entry.short = entry
+                .short
+                .take()
+                .filter(|it| it.kind == "tasks" && it.have > 0);
         }
     }
 }

@@ -66,6 +66,12 @@ fn placement_text(code: Code, short: &Short) -> Option<String> {
         "sets" => Some(format!(
             "{want} sets of its super-gang must start together, but only {have} are declared and fit"
         )),
+        "tasks" if code == Code::GangBelowMinimum => Some(format!(
+            "{want} tasks must start together to reach its minimum, but it asks for only {have}"
+        )),
+        "tasks" if code == Code::NoAgents => Some(format!(
+            "{want} tasks must start together, but only {have} would fit on the ready nodes"
+        )),
         "tasks" if never => Some(format!(
             "{want} tasks must start together, but only {have} would fit on an idle cluster"
         )),
@@ -216,7 +222,7 @@ fn fixed_text(code: Code) -> String {
         ),
         (
             Code::FairWait,
-            "its role has used its guarantee, and other roles are ahead for the idle capacity",
+            "other roles hold its role's fair share, which preemption returns only gradually",
         ),
         (
             Code::QuotaBorrowExhausted,

@@ -114,7 +114,8 @@ fn help(audience: &str, text: impl Into<String>, command: impl Into<String>) -> 
 
 /// The layer that a waiting reason belongs to.
 fn layer(code: Code) -> &'static str {
-    const FRAMEWORK: [Code; 6] = [
+    const FRAMEWORK: [Code; 7] = [
+        Code::GangBelowMinimum,
         Code::FrameworkAway,
         Code::Declined,
         Code::Throttled,
@@ -345,12 +346,16 @@ fn helps(
             help("admin", "clear the framework's declines", revive),
         ];
     }
+    if code == Code::GangBelowMinimum {
+        let text = "ask for more tasks, or lower the gang's minimum";
+        return vec![help("change", text, show)];
+    }
     if code == Code::NoAgents {
         let has_nodes = state
             .agents()
             .any(|it| it.condition != mete_state::AgentCondition::Gone);
         return vec![if has_nodes {
-            help("admin", "see why no node accepts tasks", "mete node list")
+            help("admin", "see which nodes are not ready", "mete node list")
         } else {
             help("admin", "start an agent", "mete agent start")
         }];

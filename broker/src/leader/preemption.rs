@@ -18,7 +18,7 @@ mod super_gangs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mete_allocator::reclaim::{self, MAX_TASKS, NoPlan, Rules};
-use mete_allocator::{Short, Targets, Waiting as StillWaiting};
+use mete_allocator::{Short, Targets, View, Waiting as StillWaiting};
 use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy, RoleQuota};
 use mete_model::{Code, FrameworkId, RolePath, Span, Timestamp};
 use mete_state::{ClaimRecord, Command, OpenTicket, QuotaKinds, State, Ticket, TicketPhase};
@@ -68,6 +68,22 @@ struct Verdict {
     round: u64,
     /// The claim asked for resources that its role owned but did not have.
     is_owned: bool,
+    /// The rate limit on fair share deferred its plan.
+    is_deferred: bool,
+}
+
+impl Verdict {
+    /// The planner's reason, if it is more informative than the allocator's.
+    fn instead_of(&self, reason: Code) -> Option<&(Code, Option<Short>)> {
+        self.why
+            .as_ref()
+            .filter(|(found, _)| match (reason, *found) {
+                (Code::QuotaLimit, Code::NoShape) => self.is_deferred,
+                // The allocator's is newer, and names the bound.
+                (Code::FairWait | Code::QuotaBorrowExhausted, Code::FairWait) => false,
+                _ => true,
+            })
+    }
 }
 
 impl Preemption {
@@ -88,7 +104,7 @@ impl Preemption {
         &self,
         mut waiting: StillWaiting,
         state: &State,
-        (targets, free): (&Targets, &Charge),
+        cluster: (&Targets, &View, &Charge),
     ) -> StillWaiting {
         let ticket = state
             .tickets_of_claim(waiting.framework, &waiting.claim)
@@ -102,17 +118,34 @@ impl Preemption {
             (waiting.short, waiting.behind, waiting.bound) = (None, None, None);
             return waiting;
         }
+        if !wants_room(waiting.reason) {
+            return waiting;
+        }
+        let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
+            return waiting;
+        };
+        let together = state.start_together(record);
         let key = (waiting.framework, waiting.claim);
-        let why = self.verdicts.get(&key).and_then(|it| it.why.as_ref());
+        let verdict = self.verdicts.get(&key);
         waiting.claim = key.1;
-        if let Some((code, short)) = why.filter(|(code, _)| overrides(*code, waiting.reason)) {
+        if record.remaining() < together && waiting.reason != Code::QuotaLimit {
+            waiting.reason = Code::GangBelowMinimum;
+            waiting.short = Some(Short {
+                kind: "tasks".to_owned(),
+                want: together.into(),
+                have: record.remaining().into(),
+            });
+            (waiting.behind, waiting.bound) = (None, None);
+        } else if let Some((code, short)) = verdict.and_then(|it| it.instead_of(waiting.reason)) {
             waiting.reason = *code;
             // The planner has no numbers for a gang that fits only in part.
             let of_gang = waiting.short.take();
             let of_gang = of_gang.filter(|it| *code == Code::NoShape && it.kind == "tasks");
             waiting.short = short.clone().or(of_gang);
             (waiting.behind, waiting.bound) = (None, None);
-        } else if let Some(bound) = fair_wait(&waiting, state, (targets, free)) {
+        } else if matches!(waiting.reason, Code::NoCapacity | Code::NoShape)
+            && let Some(bound) = fair_wait(record, together, cluster)
+        {
             waiting.reason = Code::FairWait;
             (waiting.short, waiting.behind) = (None, None);
             waiting.bound = Some(bound);
@@ -297,11 +330,6 @@ impl Preemption {
     }
 }
 
-/// Whether the planner's reason is more informative than the allocator's.
-fn overrides(found: Code, reason: Code) -> bool {
-    wants_room(reason) && (reason, found) != (Code::QuotaLimit, Code::NoShape)
-}
-
 /// Whether every master can apply a ticket whose victims free quota and not only room.
 fn knows_quota_tickets(state: &State) -> bool {
     state.level() >= QuotaKinds::LEVEL
@@ -405,8 +433,15 @@ fn plan_all<'a>(
             }
             candidate.tasks = part;
         }
-        let mut round = now;
-        let why = match planning.plan(&candidate) {
+        let found = planning.plan(&candidate);
+        let is_deferred = matches!(found, Found::Nothing(NoPlan::Later));
+        // A deferred claim keeps its place in the queue.
+        let round = if is_deferred {
+            candidate.last_planned
+        } else {
+            now
+        };
+        let why = match found {
             Found::Ticket(open) => {
                 // One plan follows one rule and scope. The rest of what is owned need not wait.
                 let slots = open
@@ -425,13 +460,10 @@ fn plan_all<'a>(
             }
             Found::Room => None,
             Found::Ending => Some((Code::Ending, None)),
-            Found::Nothing(why) => {
-                if why == NoPlan::Later {
-                    // It keeps its place in the queue.
-                    round = candidate.last_planned;
-                }
-                reason(&why, candidate.is_owned)
-            }
+            Found::Nothing(NoPlan::Later) if candidate.is_owned => planning
+                .guarantee_obstacle(&candidate)
+                .or(Some((Code::FairWait, None))),
+            Found::Nothing(why) => reason(&why),
         };
         let is_owned = candidate.is_owned;
         verdicts.push((
@@ -440,6 +472,7 @@ fn plan_all<'a>(
                 why,
                 round,
                 is_owned,
+                is_deferred,
             },
         ));
     }
@@ -499,7 +532,7 @@ impl Candidate<'_> {
 }
 
 /// The reason to show for a claim that gets no ticket; `None` = the allocator's own.
-fn reason(why: &NoPlan, is_owned: bool) -> Option<(Code, Option<Short>)> {
+fn reason(why: &NoPlan) -> Option<(Code, Option<Short>)> {
     let short = |kind: &Kind, want, have| {
         let kind = kind.to_string();
         Some(Short { kind, want, have })
@@ -513,9 +546,6 @@ fn reason(why: &NoPlan, is_owned: bool) -> Option<(Code, Option<Short>)> {
             let closest = closest.map(|(kind, want, have)| Short { kind, want, have });
             Some((Code::NoShape, closest))
         }
-        // A sibling holds what it owns, in a victim too large to preempt. Its fair share may come
-        // from others later.
-        NoPlan::Later if is_owned => Some((Code::LumpBlocked, None)),
         NoPlan::Later => Some((Code::FairWait, None)),
         NoPlan::Invalid(_) | NoPlan::Limit(_) | NoPlan::NotEntitled(_) | NoPlan::Unmanaged(_) => {
             None

@@ -43,5 +43,6 @@ mod shrunk;
 mod slow_disk;
 mod trio;
 mod why;
+mod why_causes;
 mod why_preemption;
 mod world;

@@ -372,7 +372,10 @@ impl<'a> Checker<'a> {
             let key = (record.framework, record.claim.id.clone());
             let reason = leader.reasons().get(key.0, &key.1);
             let reason = reason.map_or(Code::NotDecided, |record| record.reason);
-            let is_excused = matches!(reason, Code::LumpBlocked | Code::NoShape);
+            let is_excused = matches!(
+                reason,
+                Code::LumpBlocked | Code::NoShape | Code::GangBelowMinimum
+            );
             let wanted = record.claim.shape.cpu.0 * u64::from(record.remaining());
             let known = before.remove(&key).filter(|_| !is_excused);
             let mut wait = known.unwrap_or(Wait {

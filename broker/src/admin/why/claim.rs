@@ -1,6 +1,6 @@
 //! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
-use mete_allocator::explain::{Explanation, explain};
+use mete_allocator::explain::{Explanation, ahead, explain};
 use mete_allocator::{Reservation, Short};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
@@ -47,7 +47,9 @@ struct ClaimDetails {
     numbers: ByRole,
     /// The claim's position in its role's queue, and the queue's length.
     position: Option<(usize, usize)>,
-    /// The claim's backfill reservation.
+    /// An earlier claim of its queue that waits for the same nodes.
+    ahead: Option<ClaimId>,
+    /// The claim's backfill reservation, unless the claim ahead may take that capacity.
     shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
     forecast: Option<Finding>,
@@ -66,6 +68,14 @@ impl ClaimDetails {
     }
 }
 
+/// Whether a claim with this reason can use capacity as soon as it is freed.
+fn waits_for_capacity(code: Code) -> bool {
+    matches!(
+        code,
+        Code::NoCapacity | Code::NoShape | Code::FairWait | Code::QuotaBorrowExhausted
+    )
+}
+
 async fn details(
     handle: &Handle,
     framework: FrameworkId,
@@ -82,6 +92,17 @@ async fn details(
             .flatten();
         let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
         let now = master.now().at;
+        let view = leader.view();
+        let competes = |other: &ClaimId| {
+            let record = leader.reasons().get(framework, other);
+            record.is_some_and(|it| waits_for_capacity(it.reason) || it.reason == Code::Offered)
+        };
+        let ahead = waits_for_capacity(code)
+            .then(|| ahead(view, framework, &claim, competes))
+            .flatten();
+        let is_overtaken = ahead
+            .as_ref()
+            .is_some_and(|it| view.reservation(framework, it).is_none());
         Some(ClaimDetails {
             unavailable: if code == Code::NoAgents || explanation.is_some() {
                 master
@@ -100,8 +121,12 @@ async fn details(
                 .take(MAX_EARLIER_REASONS)
                 .cloned()
                 .collect(),
-            position: leader.view().position(framework, &claim),
-            shadow: leader.view().reservation(framework, &claim).cloned(),
+            position: view.position(framework, &claim),
+            ahead,
+            shadow: view
+                .reservation(framework, &claim)
+                .filter(|_| !is_overtaken)
+                .cloned(),
             offered: leader.book().slots_of(framework, &claim),
             connected: leader.framework_is_connected(framework),
             stop_reason: if leader.are_offers_stopped() {
@@ -204,6 +229,14 @@ fn build_response(
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
     let bound = details.record.as_ref().and_then(|it| it.bound.as_ref());
+    if let Some(bound) = bound.filter(|_| code != Code::QuotaLimit)
+        && let Some(text) = quota::uncovered(state, record, &bound.kind, &details.numbers)
+    {
+        first.detail += &format!("; {text}");
+    }
+    if let Some(ahead) = &details.ahead {
+        first.detail += &format!("; {name}/{ahead} is ahead in the queue for freed capacity");
+    }
     first.amounts = quota::arithmetic(short.as_ref(), bound);
     first.since_ms = details.record.as_ref().map_or(0, |record| record.since.0);
     let stop_reason = details.stop_reason.iter();
@@ -225,6 +258,11 @@ fn build_response(
             reasons.push(reason);
             advice.extend(helps);
         }
+    } else if details.ahead.is_some() && bound.is_none() {
+        advice = vec![
+            help("wait", "the claims ahead of it are served first", ""),
+            help("change", "raise the claim's priority inside its role", ""),
+        ];
     } else {
         advice = helps(state, code, (short.as_ref(), bound), &name, role);
     }
@@ -321,7 +359,7 @@ fn others(
         list.push(reason(Code::Offered.as_str(), "offer", text));
     }
     if record.launched > 0 {
-        let text = format!("{} of {} launched", record.launched, record.claim.count);
+        let text = format!("{} launched for this claim", record.launched);
         list.push(reason("OK", "launch", text));
     }
     for earlier in &details.earlier {

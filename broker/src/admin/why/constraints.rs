@@ -9,7 +9,8 @@ const MAX_NAMED: usize = 3;
 
 /// Whether constraints may be behind this reason, which is then worth a pass over all nodes.
 pub(in crate::admin) fn may_cause(code: Code, short: Option<&Short>) -> bool {
-    code == Code::Infeasible || short.is_some_and(|it| it.kind == "nodes" || it.kind == "tasks")
+    let lacks_nodes = short.is_some_and(|it| it.kind == "nodes" || it.kind == "tasks");
+    code == Code::Infeasible || lacks_nodes && code != Code::GangBelowMinimum
 }
 
 /// Completes the message of such a reason.

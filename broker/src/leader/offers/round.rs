@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{Limits, Placement, Round, Targets, Waiting, allocate, unavailable};
+use mete_allocator::{Limits, Placement, Round, Targets, View, Waiting, allocate, unavailable};
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
@@ -39,11 +39,11 @@ pub(crate) enum RoundEnd {
 
 impl Offers {
     /// Updates the view and makes offers. `explain` refines the reason of each claim that still
-    /// waits, given the targets and the free capacity.
+    /// waits, given the targets, the view and the free capacity after this round's offers.
     pub(crate) fn round(
         &mut self,
         cx: Context<'_>,
-        explain: impl Fn(Waiting, &Targets, &Charge) -> Waiting,
+        explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
         counters: &mut Counters,
     ) -> RoundEnd {
         self.cache.set_clock(cx.now.at);
@@ -80,14 +80,10 @@ impl Offers {
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
         counters.agents_examined = counters.agents_examined.saturating_add(examined);
         let unfinished = round.unfinished;
-        let examined_claims = dirty.claims;
-        self.apply_round(round, cx, explain);
-        for (framework, claim) in examined_claims {
-            self.maybe_served(framework, &claim, cx.state);
-        }
+        let waiting = self.apply_round(round, cx);
         self.patch(cx, PatchMode::Quiet);
         self.publish_targets(cx.state, cx.now);
-        if unfinished {
+        let end = if unfinished {
             self.cache.mark_all_dirty();
             RoundEnd::Unfinished
         } else if dirty.all {
@@ -95,7 +91,17 @@ impl Offers {
             RoundEnd::Full
         } else {
             RoundEnd::Partial
+        };
+        let view = self.cache.view();
+        let free = view.free();
+        for waiting in waiting {
+            let waiting = explain(waiting, (&self.published.targets, view, &free));
+            self.reasons.note(waiting, cx.now.at);
         }
+        for (framework, claim) in dirty.claims {
+            self.maybe_served(framework, &claim, cx.state);
+        }
+        end
     }
 
     pub(super) fn patch(&mut self, cx: Context<'_>, patching: PatchMode) {
@@ -124,12 +130,8 @@ impl Offers {
         self.published.is_stale |= counted != self.cache.view().counted().total;
     }
 
-    fn apply_round(
-        &mut self,
-        mut round: Round,
-        cx: Context<'_>,
-        explain: impl Fn(Waiting, &Targets, &Charge) -> Waiting,
-    ) {
+    /// Makes the round's offers, and returns the claims that still wait.
+    fn apply_round(&mut self, mut round: Round, cx: Context<'_>) -> Vec<Waiting> {
         let Context { state, now, .. } = cx;
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<OfferSpec>> = BTreeMap::new();
@@ -165,12 +167,8 @@ impl Offers {
         for (framework, offers) in by_framework {
             self.send_offers(framework, (&offers, &round.backfill_windows), cx);
         }
-        let free = self.cache.view().free();
         unavailable::refine(self.cache.view(), &mut round.waiting);
-        for waiting in round.waiting {
-            let waiting = explain(waiting, &self.published.targets, &free);
-            self.reasons.note(waiting, now.at);
-        }
+        round.waiting
     }
 
     /// Clears a claim's waiting reason if all its tasks have offers.

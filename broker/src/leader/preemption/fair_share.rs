@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::Pace;
-use mete_allocator::{Bound, Targets, Waiting};
+use mete_allocator::{Bound, Targets, View};
 use mete_model::quota::{Cause, Charge};
-use mete_model::{Code, RolePath, Span, Timestamp};
-use mete_state::{State, Ticket};
+use mete_model::{RolePath, Span, Timestamp};
+use mete_state::{ClaimRecord, State, Ticket};
 
 /// Rounds for which a role must have been below its target.
 const SETTLE_ROUNDS: u64 = 3;
@@ -135,30 +135,26 @@ fn taken_by(ticket: &Ticket, state: &State) -> Charge {
 /// The bound to report for a claim that is within its role's target and waits only because other
 /// roles exceed their share. The allocator reports this itself for kinds with a guarantee or limit.
 pub(super) fn fair_wait(
-    waiting: &Waiting,
-    state: &State,
-    (targets, free): (&Targets, &Charge),
+    record: &ClaimRecord,
+    together: u32,
+    (targets, view, free): (&Targets, &View, &Charge),
 ) -> Option<Bound> {
-    if !matches!(waiting.reason, Code::NoCapacity | Code::NoShape) {
-        return None;
-    }
-    let record = state.claim(waiting.framework, &waiting.claim)?;
     let claim = &record.claim;
-    let tasks = u64::from(state.start_together(record).max(1));
-    let task = Charge::of_shape(&claim.shape);
-    let wanted = task
-        .iter()
-        .map(|(kind, amount)| (kind.clone(), amount.saturating_mul(tasks)));
-    let wanted: Charge = wanted.collect();
-    let (kind, want) = wanted
-        .iter()
-        .find(|(kind, want)| free.get(kind) < *want)
-        .filter(|_| targets.is_due(&claim.role, &wanted))?;
+    let (task, tasks) = (Charge::of_shape(&claim.shape), u64::from(together.max(1)));
+    let wanted = || {
+        task.iter()
+            .map(move |(kind, amount)| (kind, amount.saturating_mul(tasks)))
+    };
+    let (kind, want) = wanted().find(|(kind, want)| free.get(kind) < *want)?;
     let role = targets.of_work(&claim.role)?;
-    Some(Bound {
+    // The targets are cached, so the usage in them may predate the role's latest offers.
+    let held = view.held(&claim.role);
+    let is_due =
+        wanted().all(|(kind, want)| held.get(kind).saturating_add(want) <= role.target.get(kind));
+    is_due.then(|| Bound {
         role: claim.role.clone(),
         kind: kind.clone(),
-        held: role.held.get(kind),
+        held: held.get(kind),
         want,
         most: role.owned.get(kind),
     })

@@ -6,13 +6,14 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::{
-    self, Agent, Cluster, Ending, NoPlan, Pace, Plan, Planner, Role, Unit, over_limit,
+    self, Agent, Cluster, Ending, NoPlan, Pace, Plan, Planner, Role, Rules, Unit, over_limit,
 };
-use mete_allocator::{Targets, View};
+use mete_allocator::{Short, Targets, View};
 use mete_model::fit::fit_on;
 use mete_model::quota::{Cause, Charge, RoleQuota};
 use mete_model::{
-    AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Shape, Span, Timestamp, Topology,
+    AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, RunId, Shape, Span, Timestamp,
+    Topology,
 };
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
 use mete_state::{Claimant, OpenTicket, PlacePlan, QuotaKinds, Run, State};
@@ -21,11 +22,14 @@ use super::domains::{Group, groups};
 use super::fair_share::{MOVE_AFTER, moves, pace};
 use super::overcommit::Overcommit;
 use super::roles::Roles;
-use super::{Candidate, Preemption, knows_quota_tickets};
+use super::{Candidate, Preemption, knows_quota_tickets, reason};
 use crate::leader::offers::balance::Balance;
 use crate::leader::offers::book::OfferBook;
 use crate::leader::offers::declines::Declines;
 use crate::leader::offers::earmarks::Earmarks;
+
+/// Rounds between two searches that only explain why a claim waits.
+const EXPLAIN_INTERVAL: u64 = 5;
 
 /// The inputs of a planning round.
 #[derive(Clone, Copy, Debug)]
@@ -307,6 +311,27 @@ impl<'a> Planning<'a> {
             kill_grace: EVICTION_GRACE,
             targets: self.sources.revision,
         }))
+    }
+
+    /// Why the guarantee gives no plan to an owner whose fair share is deferred.
+    pub(super) fn guarantee_obstacle(
+        &self,
+        candidate: &Candidate<'_>,
+    ) -> Option<(Code, Option<Short>)> {
+        let preemption = self.sources.preemption;
+        if let Some(last) = preemption.verdicts.get(&candidate.key())
+            && last.is_deferred
+            && !preemption.rounds.is_multiple_of(EXPLAIN_INTERVAL)
+        {
+            return last.why.clone();
+        }
+        let role = self.roles.leaf(&candidate.record.claim.role)?;
+        let as_owner = Candidate {
+            rules: Rules::Guarantee,
+            ..*candidate
+        };
+        let (_, plan) = self.search(&as_owner, role)?;
+        reason(&plan.err()?)
     }
 
     /// Whether a ticket must keep its idle room and its victims whatever else becomes free. One for

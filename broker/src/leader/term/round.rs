@@ -26,7 +26,7 @@ impl LeaderTerm {
         let (timer, rounds) = (start_timer(), self.counters.rounds);
         let end = self.offers.round(
             cx,
-            |waiting, targets, free| preemption.explained(waiting, state, (targets, free)),
+            |waiting, cluster| preemption.explained(waiting, state, cluster),
             &mut self.counters,
         );
         if let Some(start) = timer.filter(|_| self.counters.rounds > rounds) {
