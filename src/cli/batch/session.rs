@@ -141,35 +141,33 @@ fn spec(flags: StartSession) -> Outcome<JobSpec> {
     Ok(spec)
 }
 
+/// The flags that apply to a session's tasks. All others, and so each new one, are refused.
+fn task_flags(flags: JobFlags) -> JobFlags {
+    JobFlags {
+        name: flags.name,
+        lenient: flags.lenient,
+        throttle: flags.throttle,
+        retries: flags.retries,
+        needs: Needs {
+            priority: flags.needs.priority,
+            ..Needs::default()
+        },
+        when: flags.when,
+        ends: flags.ends,
+        files: flags.files,
+        places: flags.places,
+        ..JobFlags::default()
+    }
+}
+
 /// Reads a task file and returns the job for a session, with its input.
 ///
 /// # Errors
 /// `FILE` if it cannot be read; `USAGE` for an inapplicable flag or a line that is not JSON.
 pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, Vec<u8>)> {
-    let others = Needs {
-        priority: flags.needs.priority,
-        ..Needs::default()
-    };
-    let inapplicable = [
-        ("resource, role or environment flags", flags.needs != others),
-        ("--array", flags.array.is_some()),
-        ("--gang", flags.gang.is_some()),
-        ("--reuse", flags.reuse.is_some()),
-        (
-            "--cpu-limit or --pids-limit",
-            flags.cpu_limit.is_some() || flags.pids_limit.is_some(),
-        ),
-        ("--time", flags.time.is_some()),
-        ("--kill-grace", flags.kill_grace.is_some()),
-        ("--pull", flags.pull.is_some()),
-        ("--entrypoint", !flags.entrypoint.is_empty()),
-        ("--network", flags.network.is_some()),
-        ("--image", flags.image.is_some()),
-        ("--shm-size", flags.shm_size.is_some()),
-    ];
-    if let Some((what, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
-        let message =
-            format!("cannot use {what} with --session: tasks run with the session's settings");
+    if *flags != task_flags(flags.clone()) {
+        let message = "cannot use flags for resources, the role, the environment, arrays, gangs, \
+            limits, terminals or containers with --session: tasks run with the session's settings";
         return Err(CliError::new(Code::Usage, message)
             .next("mete batch session start --help", "see the session's flags"));
     }
@@ -262,4 +260,22 @@ fn line(job: &str, answer: &Answer) -> String {
         "{{\"task\":\"{job}/{index}\",\"attempt\":{},\"output\":{output}}}\n",
         answer.attempt
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_apply_or_are_refused() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let mut flags = JobFlags {
+            retries: Some(2),
+            ..JobFlags::default()
+        };
+        let (spec, _) = tasks(&flags, "price", file.path()).expect("a job");
+        assert_eq!(spec.retries, 2);
+        flags.tty = true;
+        assert!(tasks(&flags, "price", file.path()).is_err());
+    }
 }

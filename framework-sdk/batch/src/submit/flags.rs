@@ -129,7 +129,7 @@ pub struct Needs {
 }
 
 /// The flags that describe a job, shared by `submit`, `run` and `#BATCH` lines.
-#[derive(Clone, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "The job")]
 pub struct JobFlags {
     /// Read the job from a job file (TOML) or script; flags override the file

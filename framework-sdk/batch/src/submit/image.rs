@@ -49,7 +49,7 @@ pub(super) struct ExtraContainer {
 }
 
 /// When an image is pulled.
-#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Deserialize, JsonSchema, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Pull {
     /// When the node does not have it.
@@ -71,7 +71,7 @@ enum RestartWhen {
 }
 
 /// The network of all containers.
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Network {
     /// The node's.
     Host,
