@@ -242,7 +242,11 @@ pub(super) fn write_counts(counts: &Counts) -> Vec<wire::Amount> {
     counts.iter().map(write).collect()
 }
 
-fn read_time(milliseconds: Option<u64>, at: At<'_>, faults: &mut Faults) -> Option<Option<Span>> {
+pub(super) fn read_time(
+    milliseconds: Option<u64>,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Option<Span>> {
     match milliseconds {
         None => Some(None),
         Some(time) => Some(Some(Span(read_amount(time, at, faults)?))),

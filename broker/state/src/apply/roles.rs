@@ -4,7 +4,9 @@
 
 use std::borrow::Cow;
 
-use mete_model::quota::settings::{QUOTAS, required_feature};
+use mete_model::quota::settings::{
+    QUOTAS, SETTINGS, SettingValue, SettingsPatch, required_feature,
+};
 use mete_model::quota::{
     HUNDRED_PERCENT, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
 };
@@ -158,6 +160,11 @@ fn validate(change: &ChangeRoles) -> Result<(), Rejection> {
     for (path, patch) in &change.roles {
         if let Some(patch) = patch {
             check_ranges(&format!("{path}: "), patch, &mut faults);
+            let settings = SettingsPatch {
+                patch: patch.clone(),
+                extras: change.extras.roles.get(path).cloned().unwrap_or_default(),
+            };
+            check_durations(path, &settings, &mut faults);
         }
     }
     for (path, extras) in &change.extras.roles {
@@ -216,16 +223,16 @@ fn check_ranges(role: &str, patch: &RolePatch, faults: &mut Faults) {
         let fault = format!("is {depth}, but must be 0 to {LARGEST_RESERVE_DEPTH}");
         faults.add(field("reserve_depth"), fault);
     }
-    for (name, span) in [
-        ("grace_ms", patch.grace),
-        ("min_runtime_ms", patch.min_runtime),
-        ("limit_delay_ms", patch.limit_delay),
-        ("starve_after_ms", patch.starve_after),
-    ] {
-        let Span(span) = span.unwrap_or_default();
-        if span > MAX_QUOTA_SPAN.0 {
-            let max = MAX_QUOTA_SPAN.0;
-            faults.add(field(name), format!("is {span}, but must be at most {max}"));
+}
+
+fn check_durations(role: &RolePath, settings: &SettingsPatch, faults: &mut Faults) {
+    let Span(max) = MAX_QUOTA_SPAN;
+    for setting in SETTINGS {
+        if let Some(SettingValue::Time(Span(span))) = settings.get(setting)
+            && span > max
+        {
+            let field = format!("{role}: {}_ms", setting.key);
+            faults.add(field, format!("is {span}, but must be at most {max}"));
         }
     }
 }
