@@ -30,6 +30,11 @@ fn gpu_alternatives_respect_quotas() {
     simulate_all("tests/e2e/scenarios/models", 10);
 }
 
+#[test]
+fn no_job_starves() {
+    simulate_all("tests/e2e/scenarios/progress", 6);
+}
+
 fn simulate_all(directory: &str, min_files: usize) {
     let site = Site::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);

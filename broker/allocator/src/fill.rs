@@ -7,10 +7,12 @@
 
 mod backfill;
 mod booking;
+mod elastic;
 mod passes;
 mod sets;
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -48,6 +50,8 @@ pub(crate) struct ExaminedClaim<'a> {
     pub(crate) over_budget: bool,
     /// Its placements start together or not at all.
     pub(crate) bundle: bool,
+    /// Its bundle may grow during the round.
+    is_elastic: bool,
     /// The framework is disconnected or suppressed.
     pub(crate) inactive: bool,
     /// Nothing more can be done for it in this round.
@@ -89,6 +93,10 @@ pub(crate) struct Fill<'a> {
     pub(crate) outstanding: Vec<Outstanding<'a>>,
     /// `None` if the roles set nothing but weights.
     pub(crate) role_table: Option<RoleTable>,
+    /// Stands in for a missing `role_table` where targets are needed.
+    targets: OnceCell<RoleTable>,
+    /// The contender and examined claim of each elastic bundle.
+    elastic: Vec<(usize, usize)>,
     pass: Pass,
     pub(crate) examined: Vec<ExaminedClaim<'a>>,
     /// Claims with a reservation that were served in this round, so their reservation is stale.
@@ -127,6 +135,8 @@ impl<'a> Fill<'a> {
             order: BinaryHeap::new(),
             outstanding: Vec::new(),
             role_table: (view.roles_with_quota > 0).then(|| RoleTable::of(view)),
+            targets: OnceCell::new(),
+            elastic: Vec::new(),
             pass: Pass::Spill,
             examined: Vec::new(),
             served: Vec::new(),
@@ -351,6 +361,7 @@ impl<'a> Fill<'a> {
             blocked_by_reservation: false,
             over_budget: false,
             bundle: false,
+            is_elastic: false,
             inactive,
             done: inactive,
         });
@@ -508,6 +519,15 @@ impl<'a> Fill<'a> {
                 |examined: &ExaminedClaim<'_>| examined.placed == 0 && examined.shortfall.is_none();
             if self.examined.get(examined).is_some_and(is_fresh) {
                 self.place_sets(index, examined);
+                self.move_front(index, examined);
+                self.mark_dead();
+            } else if self
+                .examined
+                .get(examined)
+                .is_some_and(ExaminedClaim::can_grow)
+            {
+                let tasks = self.fair_tasks(index, examined).unwrap_or(u32::MAX);
+                self.place_together(index, examined, booking::Part::Growth(tasks));
                 self.move_front(index, examined);
                 self.mark_dead();
             }

@@ -25,7 +25,7 @@
 //! - **P4** Every claim that a full round leaves waiting has exactly one reason, which a search
 //!   over all agents confirms.
 //! - **P5** A framework's outstanding offers are at most a quarter of the cluster, halved as often
-//!   as the view says, or one task if that is more.
+//!   as the view says, or one task if that is more. Only a gang's bundle may exceed this.
 //! - **P6** A disconnected or suppressed framework gets nothing, and nothing is placed on an agent
 //!   that is unschedulable or declined.
 //! - **P7** Fairness: where roles compete, a served role's share ÷ weight is at most that of any
@@ -36,9 +36,13 @@
 //!   have placed nothing before the change and [`Dirty`] names every improvement.
 //! - **P9** The same view and dirty set give the same round, whatever patches led there.
 //! - **P10** A gang is placed whole: a round brings it to its minimum or leaves it unchanged, and
-//!   respects its constraints.
+//!   respects its constraints. Its bundle holds all tasks that fit, within its quota and the shares
+//!   of other waiting roles.
 //! - **P11** Capacity with a backfill reservation ([`reservation`]) goes to no task that would
-//!   delay the reserving claim.
+//!   delay the reserving claim, unless that task has precedence.
+//! - **P12** Progress: if running tasks end, a claim that fits its limits and the agents starts,
+//!   unless owners, higher tiers or higher bands keep using what it needs. Counted resources are
+//!   not reserved, so this does not cover a wait for them.
 //!
 //! # Cost
 //!

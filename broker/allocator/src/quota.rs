@@ -4,6 +4,7 @@
 //! computation; see [`targets()`].
 
 mod budget;
+mod ceiling;
 mod classes;
 pub(crate) mod companions;
 mod divide;

@@ -5,26 +5,34 @@
 //! computed from the declared run times of the running tasks. Until then, rounds admit only tasks
 //! that do not delay it. See [`Reservation`], and "Backfill" in `docs/internals/allocation.md`.
 //!
-//! A claim that could not start anyway gets no reservation: it fits nowhere, or its role is at its
-//! target or limit with tasks that do not end soon.
+//! An ordinary reservation must fit the role's target. A claim that starves gets one within its
+//! limits, unless it could not start anyway.
 
+mod depth;
+mod quota;
 mod sets;
+mod starvation;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::{Charge, Kind, RoleQuota};
+use mete_model::quota::{Band, Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
 
 use crate::place::{self, PlacementRequest};
-use crate::quota::Targets;
-use crate::quota::{Budget, subclass_of};
+use crate::quota::{Budget, RoleTable, Targets, subclass_of};
 use crate::scratch::{Exclusions, Scratch, ShapeState};
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{
-    Change, ClaimView, QuotaReservation, Reservation, ReservedSlots, RoleEntry, View, rank_in_role,
+    Binds, Change, ClaimView, Reservation, ReservedSlots, RoleEntry, View, rank_in_role,
 };
+use depth::{Depth, Holder};
+use starvation::Status;
 
+/// Claims examined per role once it has `reserve_depth` reservations, in case they need other
+/// agents.
+const EXTRA_CLAIMS_PER_ROLE: usize = 256;
 /// Claims examined per queue and shape, beyond the role's `reserve_depth`.
 const EXTRA_CLAIMS_PER_QUEUE: usize = 3;
 /// Agents ranked for one claim. The best `CANDIDATE_AGENTS` are then examined in detail.
@@ -32,6 +40,8 @@ const MAX_SCANNED_AGENTS: usize = 4096;
 const CANDIDATE_AGENTS: usize = 64;
 /// The maximum number of searches per call. Other claims keep their agents until the next call.
 const MAX_SEARCHES: usize = 64;
+/// The same for claims beyond their role's first `reserve_depth`.
+const MAX_EXTRA_SEARCHES: usize = 32;
 /// The end time of a run that declares none.
 pub const NEVER: Timestamp = Timestamp(u64::MAX);
 
@@ -40,6 +50,10 @@ pub const NEVER: Timestamp = Timestamp(u64::MAX);
 pub struct End<'a> {
     /// When it will have ended; [`NEVER`] if that is unknown.
     pub at: Timestamp,
+    /// When it began.
+    pub started: Timestamp,
+    /// Its band.
+    pub band: Band,
     /// The role that is charged.
     pub role: &'a RolePath,
     /// The resources that it frees.
@@ -72,6 +86,7 @@ pub fn compute(view: &mut View, all: bool, input: ReservationInput<'_>) -> Vec<A
     if !all && stale.is_empty() {
         return Vec::new();
     }
+    starvation::advance(view, input.targets);
     let heads = heads(view, (!all).then_some(&stale));
     let mut obsolete: BTreeSet<Key> = BTreeSet::new();
     if all {
@@ -85,19 +100,24 @@ pub fn compute(view: &mut View, all: bool, input: ReservationInput<'_>) -> Vec<A
         }
     }
     let mut released = Vec::new();
+    let mut seen = BTreeSet::new();
     if !heads.is_empty() {
         let mut reserver = Reserver::new(view, input, all);
         for (role, claims) in heads {
             let quota = view.roles.get(&role).map(|role| role.quota.clone());
             let quota = quota.unwrap_or_default();
-            let mut left = quota.reserve_depth;
-            let mut seen = BTreeSet::new();
+            let (mut holders, mut extra) = (Vec::new(), 0..EXTRA_CLAIMS_PER_ROLE);
             for key in claims {
-                if left == 0 {
+                if holders.len() >= depth_of(&quota)
+                    && (holders.is_empty() || extra.next().is_none())
+                {
                     break;
                 }
-                let reserved = reserver.reserve(view, (key, &quota), &mut seen, &mut released);
-                left = left.saturating_sub(u32::from(!reserved.is_empty()));
+                let reserved =
+                    reserver.reserve(view, (key, &quota), &holders, &mut seen, &mut released);
+                if !reserved.is_empty() {
+                    holders.push(Holder::of(view, &reserved));
+                }
                 for key in &reserved {
                     obsolete.remove(key);
                 }
@@ -107,7 +127,13 @@ pub fn compute(view: &mut View, all: bool, input: ReservationInput<'_>) -> Vec<A
     for key in obsolete {
         put(view, key, None, &mut released);
     }
+    let waits = &mut view.waits.claims;
+    waits.retain(|key, wait| seen.contains(key) || !all && !stale.contains(&wait.role));
     released
+}
+
+fn depth_of(quota: &RoleQuota) -> usize {
+    usize::try_from(quota.reserve_depth).unwrap_or(usize::MAX)
 }
 
 /// Whether a claim is due for a reservation but is missing from the demand behind `targets`. With
@@ -186,6 +212,7 @@ fn heads(view: &View, roles: Option<&BTreeSet<RolePath>>) -> Vec<(RolePath, Vec<
 }
 
 /// A claim for which a reservation is being computed.
+#[derive(Clone, Copy)]
 struct Head<'a> {
     key: &'a Key,
     claim: &'a ClaimView,
@@ -193,6 +220,23 @@ struct Head<'a> {
     /// Tasks that have to start together.
     min_tasks: u32,
     quota: &'a RoleQuota,
+    /// Whether to plan as if [permanent](Self::is_permanent) runs never ended.
+    skips_permanent: bool,
+}
+
+impl Head<'_> {
+    fn counts_on(&self, end: &End<'_>, now: Timestamp) -> bool {
+        !self.skips_permanent || !self.is_permanent(end, now)
+    }
+}
+
+/// Where a claim may reserve.
+#[derive(Clone, Copy)]
+struct Scope<'a> {
+    /// Sorted; `None` for all.
+    agents: Option<&'a [AgentId]>,
+    /// Its role already has `reserve_depth` reservations.
+    is_extra: bool,
 }
 
 /// Where tasks could start together.
@@ -217,7 +261,11 @@ struct Reserver<'a> {
     held: Vec<Amounts>,
     /// By kind: whether some role has a guarantee or limit for it. If none has, all kinds count.
     managed: Vec<bool>,
-    searches: usize,
+    /// Built on first use.
+    role_table: OnceCell<RoleTable>,
+    depth: Depth,
+    searches_left: usize,
+    extra_searches_left: usize,
     /// Ignore the results of earlier calls.
     recompute: bool,
 }
@@ -254,12 +302,21 @@ impl<'a> Reserver<'a> {
             of_roles: BTreeMap::new(),
             held,
             managed,
-            searches: 0,
+            role_table: OnceCell::new(),
+            depth: Depth::default(),
+            searches_left: MAX_SEARCHES,
+            extra_searches_left: MAX_EXTRA_SEARCHES,
             recompute,
         }
     }
 
-    fn compute(&mut self, view: &View, key: &Key, quota: &RoleQuota) -> Option<Reservation> {
+    fn compute(
+        &mut self,
+        view: &View,
+        (key, quota): (&Key, &RoleQuota),
+        status: Status,
+        scope: Scope<'_>,
+    ) -> Option<Reservation> {
         let claim = view.claim(key.0, &key.1)?;
         let (want, entry) = view.want(claim)?;
         let scratch = Scratch::new(view);
@@ -270,44 +327,31 @@ impl<'a> Reserver<'a> {
             shape: &shape,
             min_tasks: place::min_tasks(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
+            skips_permanent: status.is_wide,
         };
         // It is unknown when counted resources become free, so the reserved agents would idle.
         if view.tasks_within_counted(entry, &scratch.taken) < head.min_tasks {
             return None;
         }
-        let before = view.reservation(key.0, &key.1);
-        let known = before.map(|it| it.due).filter(|due| *due > view.now);
-        let before = before.map(|it| it.places.keys().copied().collect());
-        let before: Vec<AgentId> = before.unwrap_or_default();
-        let soon = view.now.after(quota.grace);
-        let mut found = self.search(view, &head, &before);
-        let is_soon = found.as_ref().is_some_and(|found| found.at <= soon);
-        if !is_soon && self.searches < MAX_SEARCHES {
-            self.searches = self.searches.saturating_add(1);
-            let closest = closest(view, &head, (&scratch, &before));
-            let other = self.search(view, &head, &closest);
-            let keeps_agents = match (&found, &other) {
-                (Some(found), Some(other)) => {
-                    (found.at, found.idle) <= (other.at, other.idle) && found.at < NEVER
-                }
-                (found, None) => found.is_some(),
-                (None, Some(_)) => false,
-            };
-            found = if keeps_agents { found } else { other };
+        let Found {
+            mut placement, at, ..
+        } = self.find(view, &head, (&scratch, scope))?;
+        let hold = self.overdue_hold(view, &head, status, (&placement, at));
+        let hold = hold.or_else(|| self.ordinary_hold(view, &head, (&placement, at)))?;
+        if !hold.has_agents {
+            placement.clear();
         }
-        let Found { placement, at, .. } = found?;
+        let (due, soon) = (hold.due, view.now.after(quota.grace));
         let charge = times(&Charge::of_shape(&claim.shape), head.min_tasks);
-        if !self.is_permitted(view, &head, (&placement, at)) {
-            return None;
-        }
-        // An early end moves the start forward, so backfilled tasks must not rely on the old time.
-        let due = known.filter(|_| !self.recompute && claim.terms.reserve_after.is_none());
-        let due = due.unwrap_or_else(|| self.due_at(view, &head));
-        let in_role = self.in_role(view, &head, (&placement, at.max(due)), soon);
         let start = Some(at.max(due)).filter(|start| *start < NEVER);
         // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
         let until = at.max(due);
+        let in_role = if hold.has_quota {
+            self.in_role(view, &head, (&placement, until))
+        } else {
+            Vec::new()
+        };
         let reserved = |(agent, tasks): (AgentId, u32)| {
             let freed = self.freed_by(agent, until);
             (agent, ReservedSlots { tasks, freed })
@@ -319,6 +363,8 @@ impl<'a> Reserver<'a> {
             start,
             due,
             in_role,
+            binds: hold.binds,
+            bound: hold.bound,
             owner_grace: self
                 .input
                 .targets
@@ -327,56 +373,55 @@ impl<'a> Reserver<'a> {
         })
     }
 
-    /// The earliest time at which the tasks fit within the role's target and the limits on its
-    /// path.
-    fn due_at(&mut self, view: &View, head: &Head<'_>) -> Timestamp {
-        let role = &head.claim.role;
-        let mut due = view.now;
-        for (path, number, entry) in role_path(view, role) {
-            let target = (path == role).then(|| self.input.targets.roles.get(role));
-            let target = target.flatten();
-            let excess = head.shape.entry.charge.iter().filter_map(|(kind, task)| {
-                let name = view.kind_name(*kind)?;
-                let is_managed = self.managed.get(*kind) == Some(&true);
-                let target = target.filter(|_| is_managed);
-                let target = target.map_or(u64::MAX, |target| target.target.get(name));
-                let max = target.min(entry.limit(*kind));
-                let wanted = task.saturating_mul(u64::from(head.min_tasks));
-                let then = self.held_by(number, *kind).saturating_add(wanted);
-                (then > max).then(|| (name, then.saturating_sub(max)))
-            });
-            let excess: Vec<(&Kind, u64)> = excess.collect();
-            if !excess.is_empty() {
-                due = due.max(self.free_at(path, excess));
-            }
+    /// The best placement: on the agents that the claim has reserved, or on the closest ones.
+    fn find(
+        &mut self,
+        view: &View,
+        head: &Head<'_>,
+        (scratch, scope): (&Scratch<'_>, Scope<'_>),
+    ) -> Option<Found> {
+        let reservation = view.reservation(head.key.0, &head.key.1);
+        let before = reservation
+            .into_iter()
+            .flat_map(|it| it.places.keys().copied());
+        let is_open = |agent: &AgentId| {
+            scope
+                .agents
+                .is_none_or(|it| it.binary_search(agent).is_ok())
+        };
+        let before: Vec<AgentId> = before.filter(is_open).collect();
+        let found = self.search(view, head, &before);
+        let soon = view.now.after(head.quota.grace);
+        let left = if scope.is_extra {
+            &mut self.extra_searches_left
+        } else {
+            &mut self.searches_left
+        };
+        if *left == 0 || found.as_ref().is_some_and(|found| found.at <= soon) {
+            return found;
         }
-        due
+        *left = left.saturating_sub(1);
+        let agents = scope
+            .agents
+            .map_or_else(|| large_enough(view, head, scratch), <[_]>::to_vec);
+        let other = self.search(view, head, &closest(view, head, agents, &before));
+        match (found, other) {
+            (Some(found), Some(other)) => {
+                let keeps_agents = if other.at == NEVER {
+                    // Moving would give up what has drained so far.
+                    found.at < NEVER || reservation.is_some_and(|it| it.binds != Binds::Borrowers)
+                } else {
+                    (found.at, found.idle) <= (other.at, other.idle)
+                };
+                Some(if keeps_agents { found } else { other })
+            }
+            (found, other) => found.or(other),
+        }
     }
 
-    /// When the role's ending runs will have freed `excess`.
-    fn free_at(&mut self, role: &RolePath, mut excess: Vec<(&Kind, u64)>) -> Timestamp {
-        for end in self.ends_of(role).into_iter().flatten() {
-            let freed = Charge::of(end.resources);
-            for (kind, amount) in &mut excess {
-                *amount = amount.saturating_sub(freed.get(kind));
-            }
-            if excess.iter().all(|(_, amount)| *amount == 0) {
-                return end.at;
-            }
-        }
-        NEVER
-    }
-
-    /// The runs of a role and its descendants, sorted by end time.
-    fn ends_of(&mut self, role: &RolePath) -> Option<&Vec<End<'a>>> {
-        if !self.of_roles.contains_key(role) {
-            let mut ends = (self.input.of_role)(role);
-            if let Some(ends) = &mut ends {
-                ends.sort_by_key(|end| end.at);
-            }
-            self.of_roles.insert(role.clone(), ends);
-        }
-        self.of_roles.get(role)?.as_ref()
+    /// Whether targets bound a kind.
+    fn is_bounded(&self, kind: usize) -> bool {
+        self.managed.get(kind) == Some(&true) || !self.managed.contains(&true)
     }
 
     fn held_by(&self, role: usize, kind: usize) -> u64 {
@@ -433,18 +478,25 @@ impl<'a> Reserver<'a> {
         });
         let mut capacities: Vec<Capacity> = capacities.filter(|(_, _, then)| *then > 0).collect();
         // Prefer a few entirely free agents to many partly free ones.
-        capacities.sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), *agent));
-        let mut best = placement;
         // Without declared ends, capacity accumulates on the agents that are closest to fitting.
-        let steps = if at < NEVER { capacities.len() } else { 0 };
-        let (mut low, mut high) = (0, steps);
+        let is_known = at < NEVER;
+        capacities
+            .sort_by_key(|(agent, now, _)| (std::cmp::Reverse(*now), is_known.then_some(*agent)));
+        let mut best = placement;
+        let (mut low, mut high) = (0, capacities.len());
         while low < high {
             let middle = low.midpoint(high);
             let spared = capacities
                 .iter()
                 .enumerate()
                 .map(|(index, (agent, now, then))| {
-                    let spared = if index < middle { 0 } else { *now };
+                    let spared = if index < middle {
+                        0
+                    } else if is_known {
+                        *now
+                    } else {
+                        *then
+                    };
                     (*agent, then.saturating_sub(spared))
                 });
             let spared: Vec<(AgentId, u32)> = spared.filter(|(_, tasks)| *tasks > 0).collect();
@@ -507,7 +559,10 @@ impl<'a> Reserver<'a> {
     ) -> Option<u32> {
         let known = view.agent(agent).filter(|agent| agent.schedulable)?;
         let mut free = known.free.clone();
-        for end in self.ends_by(agent, at) {
+        for end in self
+            .ends_by(agent, at)
+            .filter(|end| head.counts_on(end, view.now))
+        {
             free.add(end.resources);
             // Unlike CPUs, a port does not accumulate: the agent would idle behind a service.
             if end.at == NEVER && !end.resources.ports().is_empty() {
@@ -515,6 +570,7 @@ impl<'a> Reserver<'a> {
             }
         }
         let before = view.reservations_on(agent);
+        let before = before.filter(|other| view.concerns(other, &head.claim.role));
         for other in before.filter(|other| view.goes_before(other, head.key)) {
             let end = view.planned_end(other, &head.claim.role);
             if end.is_none_or(|end| at < end) {
@@ -548,91 +604,6 @@ impl<'a> Reserver<'a> {
         }
         budget
     }
-
-    /// Whether the quota permits the tasks: they exceed no limit, and neither they nor the current
-    /// usage exceed a target on the role's path. Runs that end within the grace or before the start
-    /// do not count.
-    ///
-    /// Targets are checked only once, so a reservation survives if the role borrows meanwhile.
-    fn is_permitted(
-        &mut self,
-        view: &View,
-        head: &Head<'_>,
-        (placement, at): (&BTreeMap<AgentId, u32>, Timestamp),
-    ) -> bool {
-        let soon = view.now.after(head.quota.grace);
-        let then = if at < NEVER { at.max(soon) } else { soon };
-        let all_count = !self.managed.contains(&true);
-        let has_reservation = view.reservation(head.key.0, &head.key.1).is_some();
-        role_path(view, &head.claim.role).all(|(path, number, entry)| {
-            let target = self.input.targets.roles.get(path).map(|role| &role.target);
-            let mut ended: Option<Charge> = None;
-            head.shape.entry.charge.iter().all(|(kind, task)| {
-                let Some(name) = view.kind_name(*kind) else {
-                    return true;
-                };
-                let wanted = task.saturating_mul(u64::from(head.min_tasks));
-                let is_bounded = all_count || self.managed.get(*kind) == Some(&true);
-                let part =
-                    (is_bounded && !has_reservation).then(|| target.map_or(0, |it| it.get(name)));
-                let fits = |held: u64| {
-                    part.is_none_or(|part| held.max(wanted) <= part)
-                        && held.saturating_add(wanted) <= entry.limit(*kind)
-                };
-                let held = self.held_by(number, *kind);
-                fits(held) || {
-                    let ended = ended.get_or_insert_with(|| self.ended_by((path, placement), then));
-                    fits(held.saturating_sub(ended.get(name)))
-                }
-            })
-        })
-    }
-
-    /// The role quota that a claim reserves. This holds up the role's other claims, so it needs a
-    /// known start, within the grace unless the claim asked for the reservation.
-    fn in_role(
-        &mut self,
-        view: &View,
-        head: &Head<'_>,
-        (placement, until): (&BTreeMap<AgentId, u32>, Timestamp),
-        soon: Timestamp,
-    ) -> Vec<QuotaReservation> {
-        let is_requested = head.claim.terms.reserve_after.is_some();
-        if until == NEVER || !is_requested && until > soon {
-            return Vec::new();
-        }
-        let ended = self.ended_by((&head.claim.role, placement), until);
-        let charge = head.shape.entry.charge.iter();
-        let reserved = charge.map(|(kind, task)| QuotaReservation {
-            kind: *kind,
-            wanted: task.saturating_mul(u64::from(head.min_tasks)),
-            ended: view.kind_name(*kind).map_or(0, |name| ended.get(name)),
-        });
-        reserved.collect()
-    }
-
-    /// The part of a role's usage that ends by `then`. If the role has too many runs, only those on
-    /// these agents count.
-    fn ended_by(
-        &mut self,
-        (role, placement): (&RolePath, &BTreeMap<AgentId, u32>),
-        then: Timestamp,
-    ) -> Charge {
-        let mut ended = Charge::default();
-        if let Some(ends) = self.ends_of(role) {
-            for end in ends.iter().take_while(|end| end.at <= then) {
-                ended.add(&Charge::of(end.resources));
-            }
-            return ended;
-        }
-        let ends = placement
-            .keys()
-            .flat_map(|agent| self.ends_by(*agent, then));
-        for end in ends.filter(|end| end.role.is_within(role)) {
-            ended.add(&Charge::of(end.resources));
-        }
-        ended
-    }
 }
 
 /// Places the tasks, given how many fit on each agent: a single task on the first, a gang together.
@@ -652,6 +623,7 @@ fn place_on(
         members: view.members(head.key.0, &head.key.1),
         min_tasks: head.min_tasks,
         max_tasks: head.min_tasks,
+        goal: None,
     };
     place::choose_by_capacity(view, &request, capacities)
 }
@@ -679,15 +651,10 @@ fn times(charge: &Charge, tasks: u32) -> Charge {
     all.collect()
 }
 
-/// The agents that are closest to fitting. Currently reserved ones win ties.
-fn closest(
-    view: &View,
-    head: &Head<'_>,
-    (scratch, before): (&Scratch<'_>, &[AgentId]),
-) -> Vec<AgentId> {
+/// The agents that are large enough for a task, up to the bound of a scan.
+fn large_enough(view: &View, head: &Head<'_>, scratch: &Scratch<'_>) -> Vec<AgentId> {
     let need = &head.shape.entry.need;
-    let mut agents: Vec<AgentId> = before.to_vec();
-    agents.extend(scratch.nearest(head.shape).map(|entry| entry.agent));
+    let mut agents = Vec::from_iter(scratch.nearest(head.shape).map(|entry| entry.agent));
     let mut scanned: usize = 0;
     let groups = view.groups.values().enumerate();
     for (_, group) in groups.filter(|(at, _)| head.shape.groups.contains(at)) {
@@ -701,7 +668,18 @@ fn closest(
             }
         });
     }
-    let role = &head.claim.role;
+    agents
+}
+
+/// The agents that are closest to fitting. Currently reserved ones win ties.
+fn closest(
+    view: &View,
+    head: &Head<'_>,
+    mut agents: Vec<AgentId>,
+    before: &[AgentId],
+) -> Vec<AgentId> {
+    agents.extend(before);
+    let (role, need) = (&head.claim.role, &head.shape.entry.need);
     let rank = |agent: AgentId| {
         let known = view.agent(agent)?;
         let requester = (head.key.0, role);

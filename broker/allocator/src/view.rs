@@ -19,14 +19,17 @@ mod roles;
 mod site;
 mod store;
 mod taints;
+pub(crate) mod waits;
 
 pub use counted::CountedView;
 pub(crate) use feasible::{fits, has_classes, runs_when_empty};
 pub(crate) use patch::classes_of;
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
-pub(crate) use reservations::{QuotaReservation, Requester, ReservedQuota, rank_in_role};
+pub(crate) use reservations::{
+    Binds, QuotaBound, QuotaReservation, Requester, ReservedQuota, rank_in_role,
+};
 pub use reservations::{Reservation, ReservedSlots};
-pub(crate) use roles::RoleEntry;
+pub(crate) use roles::{RoleEntry, tier};
 pub use site::Site;
 pub(crate) use site::Want;
 pub(crate) use store::AgentEntry;

@@ -14,6 +14,8 @@ pub(super) enum Part {
     All,
     FirstSet,
     FurtherSet,
+    /// Up to this many more tasks for a bundle of this round.
+    Growth(u32),
 }
 
 impl<'a> ExaminedClaim<'a> {
@@ -222,39 +224,68 @@ impl Fill<'_> {
         }
     }
 
-    /// Places a claim with gang, affinity or spread terms. It gets a single turn per round.
-    pub(super) fn place_together(&mut self, index: usize, head: usize, part: Part) {
-        let permitted_tasks = self.permitted_tasks(index, head);
-        let permitted_tasks = self.after_reservations(index, head, permitted_tasks);
-        let budget = self.budget(head);
-        let (Some(contender), Some(examined)) =
-            (self.contenders.get_mut(index), self.examined.get_mut(head))
-        else {
-            return;
-        };
-        let (Some(shape), Some(outstanding)) = (
-            self.shapes.get(examined.shape),
-            self.outstanding.get(contender.outstanding),
-        ) else {
-            return;
-        };
-        let view = self.view;
-        let members = view.members(examined.framework, examined.id);
+    /// The fewest and most tasks that a turn may place together; `None` at the offer cap.
+    fn turn_size(&mut self, index: usize, head: usize, part: Part) -> Option<(u32, u32)> {
+        let examined = self.examined.get_mut(head)?;
+        let room = examined.room_in_bundle();
+        if let Part::Growth(tasks) = part {
+            return (tasks > 0).then_some((1, tasks.min(room)));
+        }
+        let outstanding = self
+            .outstanding
+            .get(self.contenders.get(index)?.outstanding)?;
+        let entry = self.shapes.get(examined.shape)?.entry;
+        let members = self.view.members(examined.framework, examined.id);
         let min_tasks = place::min_tasks(examined.claim, members);
         let mut under_cap =
             self.scale
-                .tasks_under_cap(&outstanding.amounts, shape.entry, outstanding.halvings);
+                .tasks_under_cap(&outstanding.amounts, entry, outstanding.halvings);
         if part == Part::FurtherSet || outstanding.amounts.iter().all(|amount| *amount == 0) {
             // A gang's minimum may exceed the offer cap, or it would never start.
             under_cap = under_cap.max(min_tasks);
         }
-        if part != Part::All {
-            under_cap = under_cap.min(min_tasks);
-        }
         examined.capped = under_cap < min_tasks;
-        if examined.capped || permitted_tasks < min_tasks {
-            return;
+        if examined.capped {
+            return None;
         }
+        // A framework that lets offers expire stays under its cap.
+        examined.is_elastic =
+            (min_tasks > 1 || part != Part::All) && room > min_tasks && outstanding.halvings == 0;
+        let max_tasks = if part != Part::All {
+            min_tasks
+        } else if examined.is_elastic {
+            self.fair_tasks(index, head)
+                .map_or(room, |fair| fair.clamp(min_tasks, room))
+        } else {
+            under_cap
+        };
+        Some((min_tasks, max_tasks))
+    }
+
+    /// Places a claim with gang, affinity or spread terms. It gets a single turn per round, unless
+    /// its bundle can grow.
+    pub(super) fn place_together(&mut self, index: usize, head: usize, part: Part) {
+        let permitted_tasks = self.permitted_tasks(index, head);
+        let permitted_tasks = self.after_reservations(index, head, permitted_tasks);
+        let size = self.turn_size(index, head, part);
+        let Some((min_tasks, max_tasks)) = size.filter(|(min, _)| *min <= permitted_tasks) else {
+            return;
+        };
+        let (budget, grown) = (self.budget(head), self.members_with_drafts(head));
+        let within_limits = self.tasks_within_limits(index, head).unwrap_or(u32::MAX);
+        let Some(examined) = self.examined.get_mut(head) else {
+            return;
+        };
+        let Some(shape) = self.shapes.get(examined.shape) else {
+            return;
+        };
+        let view = self.view;
+        let members = grown
+            .as_ref()
+            .or_else(|| view.members(examined.framework, examined.id));
+        let remaining = examined.claim.remaining.saturating_sub(examined.placed);
+        // A set takes the tightest domain, to leave room for the others.
+        let has_goal = examined.is_elastic && matches!(part, Part::All | Part::Growth(_));
         let exclusions = Exclusions {
             budget: budget.as_ref(),
             ..examined.exclusions(view, self.pass)
@@ -264,10 +295,12 @@ impl Fill<'_> {
             exclusions,
             members,
             min_tasks,
-            max_tasks: examined.claim.remaining.min(under_cap).min(permitted_tasks),
+            max_tasks: remaining.min(max_tasks).min(permitted_tasks),
+            goal: has_goal.then(|| examined.room_in_bundle().min(within_limits)),
         };
         let chosen = match place::choose(&mut self.scratch, &request) {
             Ok(chosen) => chosen,
+            Err(_) if grown.is_some() => return,
             Err(shortfall) => {
                 examined.shortfall = Some(shortfall);
                 if request.exclusions.requester.take().is_some() {
@@ -283,11 +316,11 @@ impl Fill<'_> {
         examined.bundle = min_tasks > 1 || part != Part::All;
         let all = chosen.iter().map(|(_, tasks)| *tasks);
         let all = all.fold(0, u32::saturating_add);
-        if all < request.max_tasks {
-            examined.shortfall = Some(GangShortfall::ONE);
-        } else {
-            // The claim has one turn per round, so the rest waits for the answer to this offer.
-            examined.capped = all < examined.claim.remaining;
+        examined.shortfall = (all < request.max_tasks).then_some(GangShortfall::ONE);
+        // The rest waits for the answer to this offer.
+        examined.capped = examined.shortfall.is_none() && all < remaining;
+        if examined.is_elastic && grown.is_none() {
+            self.elastic.push((index, head));
         }
         let (entry, has_names) = (shape.entry, shape.has_names());
         let mut placed: u32 = 0;

@@ -22,6 +22,9 @@ impl<'a> Fill<'a> {
             }
         }
         self.run_pass(Pass::Spill);
+        if !self.unfinished {
+            self.grow_bundles();
+        }
         if self.role_table.is_some() && !self.unfinished {
             self.finish_served();
         }

@@ -37,6 +37,16 @@ pub(crate) struct PlacementRequest<'a> {
     /// Nothing is placed unless this many tasks fit.
     pub(crate) min_tasks: u32,
     pub(crate) max_tasks: u32,
+    /// For an elastic gang: the size that it may grow to in this round. More tasks then count for
+    /// more than a preferred affinity.
+    pub(crate) goal: Option<u32>,
+}
+
+impl PlacementRequest<'_> {
+    /// The tasks that the chosen domain should have room for.
+    fn wanted(&self) -> u32 {
+        self.goal.unwrap_or(self.max_tasks)
+    }
 }
 
 /// How many tasks or sets must start together, and how many fit.
@@ -121,11 +131,11 @@ pub(crate) fn choose(
                     shape.shape,
                     &free,
                     scratch.view.topology_to_count(shape.shape, entry.agent),
-                    request.max_tasks,
+                    request.wanted(),
                 )
                 .1
             } else {
-                entry.free.how_many(need, request.max_tasks)
+                entry.free.how_many(need, request.wanted())
             };
             Some(scratch.tasks_admitted(shape, entry, request.exclusions, tasks))
         };
@@ -182,6 +192,7 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
         members: None,
         min_tasks,
         max_tasks: min_tasks,
+        goal: None,
     };
     let tasks = |entry: &Entry| {
         let agent = view.agent(entry.agent)?;
@@ -239,24 +250,38 @@ fn choose_among(
     } else {
         &*DEFAULT_LEVELS
     };
-    let mut max_tasks: u32 = 0;
+    let whole = PlacementRequest {
+        max_tasks: request.wanted(),
+        ..*request
+    };
+    let enough = request.goal.unwrap_or(request.min_tasks);
+    let size = |domain: &[&Candidate]| match pack::pack(view, &whole, domain) {
+        Ok(chosen) => chosen.iter().map(|(_, tasks)| *tasks).sum(),
+        Err(found) => found,
+    };
+    // The first domain that holds the most tasks.
+    let mut best = (0, Vec::new());
     for level in levels {
         for domain in domains(view, request, candidates, &level.label) {
-            match pack::pack(view, request, &domain) {
-                Ok(chosen) => return Ok(chosen),
-                Err(found) => max_tasks = max_tasks.max(found),
+            let (tasks, sum) = (size(&domain), sum_of(&domain));
+            if tasks > best.0 {
+                best = (tasks, domain);
             }
-            if sum_of(&domain) < u64::from(request.min_tasks) {
-                // The remaining domains are smaller.
+            // The remaining domains are no better.
+            if tasks >= enough || sum < u64::from(request.min_tasks) {
                 break;
             }
         }
-        if level.required {
-            return Err(max_tasks);
+        if level.required || best.0 >= enough {
+            return pack::pack(view, request, &best.1);
         }
     }
     let all: Vec<&Candidate> = candidates.iter().collect();
-    pack::pack(view, request, &all).map_err(|found| max_tasks.max(found))
+    pack::pack(
+        view,
+        request,
+        if size(&all) > best.0 { &all } else { &best.1 },
+    )
 }
 
 fn sum_of(domain: &[&Candidate]) -> u64 {
@@ -288,7 +313,7 @@ fn domains<'a>(
         .into_values()
         .map(|domain| (sum_of(&domain), domain))
         .collect();
-    let wanted = u64::from(request.max_tasks);
+    let wanted = u64::from(request.wanted());
     domains.sort_by_key(|(sum, _)| {
         let is_short = *sum < wanted;
         let rest = if is_short {

@@ -9,7 +9,7 @@ use super::role_table::RoleTable;
 use crate::round::{Bound, Pass};
 use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
-use crate::view::{Requester, ReservedQuota, View};
+use crate::view::{QuotaBound, Requester, ReservedQuota, View};
 
 /// One turn gives a role this fraction of its entitlement, or one task if that is more.
 const TURNS_PER_PASS: u64 = 8;
@@ -160,8 +160,11 @@ impl RoleTable {
         if !view.has_reserved_quota() {
             return u32::MAX;
         }
-        let reserved = |path: &RolePath| view.reserved_quota(requester, path, served);
-        let under_target = self.under_target(role, task, &reserved(requester.role));
+        let reserved =
+            |path: &RolePath| view.reserved_quota((requester, served), path, QuotaBound::Limit);
+        let of_target =
+            view.reserved_quota((requester, served), requester.role, QuotaBound::Target);
+        let under_target = self.under_target(role, task, &of_target);
         let all = |path: &RolePath| view.total_reserved_quota(path);
         under_target.min(self.under_limits(view, (role, task), (all, reserved)))
     }
@@ -461,7 +464,7 @@ impl RoleTable {
 
     /// Whether a task stops within the grace of every role that may have lent to it. A task without
     /// a stop time is stopped at once.
-    fn stops_in_time(&self, terms: &ClaimTerms, task: &[(usize, u64)]) -> bool {
+    pub(super) fn stops_in_time(&self, terms: &ClaimTerms, task: &[(usize, u64)]) -> bool {
         let graces = task.iter().filter_map(|(kind, _)| *self.graces.get(*kind)?);
         let stop = terms.stop_time.unwrap_or(Span::ZERO);
         graces.min().is_none_or(|grace| stop <= grace)

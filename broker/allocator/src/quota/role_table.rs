@@ -282,7 +282,7 @@ impl RoleTable {
     }
 
     /// The children of a row, or the top-level rows.
-    fn children(&self, row: Option<usize>) -> impl Iterator<Item = usize> + '_ {
+    pub(super) fn children(&self, row: Option<usize>) -> impl Iterator<Item = usize> + '_ {
         let first = match row {
             Some(row) => self.nodes.get(row).and_then(|node| node.first_child),
             None => self.first,

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use mete_model::AgentId;
 use mete_model::quota::RoleQuota;
 
-use super::{Key, Reserver, put, role_path};
+use super::depth::Holder;
+use super::{Key, Reserver, Scope, depth_of, put, role_path};
 use crate::place;
 use crate::view::kinds::add;
 use crate::view::{View, rank_in_role};
@@ -39,16 +40,33 @@ impl Reserver<'_> {
         &mut self,
         view: &mut View,
         (key, quota): (Key, &RoleQuota),
+        holders: &[Holder],
         seen: &mut BTreeSet<Key>,
         released: &mut Vec<AgentId>,
     ) -> Vec<Key> {
         let (mut sets, missing) = with_sets(view, key);
-        sets.retain(|key| seen.insert(key.clone()));
-        let held = (missing > 1 && !sets.is_empty()).then(|| self.held.clone());
+        sets.retain(|key| !seen.contains(key));
+        let depth = depth_of(quota);
+        let open = sets
+            .iter()
+            .map(|key| self.depth.open_agents(view, key, (holders, depth)));
+        let open: Vec<Option<Vec<AgentId>>> = open.collect();
+        if open.iter().all(|it| it.as_ref().is_some_and(Vec::is_empty)) {
+            return Vec::new();
+        }
+        seen.extend(sets.iter().cloned());
+        let status = self
+            .assess(view, (&sets, missing), quota)
+            .unwrap_or_default();
+        let held = (missing > 1).then(|| self.held.clone());
         let mut reserved = Vec::new();
-        for key in sets {
+        for (key, open) in sets.into_iter().zip(open) {
+            let scope = Scope {
+                agents: open.as_deref(),
+                is_extra: holders.len() >= depth,
+            };
             if reserved.len() < missing
-                && let Some(reservation) = self.compute(view, &key, quota)
+                && let Some(reservation) = self.compute(view, (&key, quota), status, scope)
             {
                 put(view, key.clone(), Some(reservation), released);
                 if held.is_some() {

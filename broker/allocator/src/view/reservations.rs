@@ -32,6 +32,32 @@ pub struct Reservation {
     /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
     /// backfill.
     pub owner_grace: Option<Span>,
+    pub(crate) binds: Binds,
+    /// What `in_role` is reserved under.
+    pub(crate) bound: QuotaBound,
+}
+
+/// Whom a reservation holds back, besides the later claims of its role. It never holds back other
+/// roles' guarantees or higher bands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Binds {
+    /// Nobody.
+    Role,
+    /// Roles beyond their targets.
+    Borrowers,
+    /// All roles that are not in a higher tier.
+    Peers,
+    /// Both of these.
+    PeersAndBorrowers,
+}
+
+/// A bound under which quota is reserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QuotaBound {
+    /// The limits on the role's path.
+    Limit,
+    /// The role's target as well.
+    Target,
 }
 
 /// The role quota of one kind that a reservation holds.
@@ -212,14 +238,47 @@ impl View {
         Some((Reverse(claim.terms.band), since, *framework, id))
     }
 
-    /// Whether one claim is planned before another: in a role by that role's order.
+    /// Whether one claim is planned before another: in a role by that role's order. Between roles,
+    /// a starving claim yields only to owners, higher bands and tiers, and earlier starvation.
     pub(crate) fn goes_before(&self, one: &Key, other: &Key) -> bool {
         match (self.claim(one.0, &one.1), self.claim(other.0, &other.1)) {
             (Some(first), Some(second)) if first.role == second.role => {
                 rank_in_role(one.0, &one.1, first) < rank_in_role(other.0, &other.1, second)
             }
-            _ => self.reservation_rank(one) < self.reservation_rank(other),
+            (Some(first), Some(second)) => {
+                let since = [one, other].map(|key| self.starving_since(key));
+                let by_age = self
+                    .reservation_rank(one)
+                    .cmp(&self.reservation_rank(other));
+                if since == [None, None] {
+                    return by_age.is_lt();
+                }
+                let [own, others] = since.map(|since| (since.is_none(), since));
+                let is_owned = |key| self.waits.claims.get(key).is_some_and(|it| it.is_owned);
+                (is_owned(other), second.terms.band)
+                    .cmp(&(is_owned(one), first.terms.band))
+                    .then_with(|| self.compare_tiers(&second.role, &first.role))
+                    .then(own.cmp(&others))
+                    .then(by_age)
+                    .is_lt()
+            }
+            (first, second) => first.is_none() && second.is_some(),
         }
+    }
+
+    /// Since when a claim starves, unless it could get only an ordinary reservation.
+    fn starving_since(&self, key: &Key) -> Option<Timestamp> {
+        let since = self.waits.claims.get(key)?.starving_since?;
+        let reservation = self.reservations.by_claim.get(key);
+        reservation
+            .is_none_or(|it| it.binds != Binds::Borrowers)
+            .then_some(since)
+    }
+
+    /// Whether a claim's reservation concerns a role at all.
+    pub(crate) fn concerns(&self, key: &Key, role: &RolePath) -> bool {
+        let reservation = self.reservations.by_claim.get(key);
+        reservation.is_some_and(|it| it.binds != Binds::Role || it.role == *role)
     }
 
     /// When a reservation's tasks will end, if they belong to `role`. That role's later claims are
@@ -363,6 +422,7 @@ impl View {
                 self.planned_end(other, &reservation.role)
                     .is_some_and(|end| end <= reservation.until)
             };
+            let others = others.filter(|other| self.concerns(other, requester.role));
             let mut others = others.filter(|other| !requester.is(other) && !has_ended(*other));
             if others.any(|other| !self.leaves_reserved(requester, other, (agent, &mut rest))) {
                 return Some(key);
@@ -395,9 +455,9 @@ impl View {
     /// in `served`.
     pub(crate) fn reserved_quota(
         &self,
-        requester: &Requester<'_>,
+        (requester, served): (&Requester<'_>, &[(FrameworkId, &ClaimId)]),
         role: &RolePath,
-        served: &[(FrameworkId, &ClaimId)],
+        bound: QuotaBound,
     ) -> ReservedQuota {
         let mut reserved = ReservedQuota::default();
         if !self.reservations.in_roles.contains_key(role) {
@@ -410,7 +470,8 @@ impl View {
         for key in keys.flat_map(|(_, keys)| keys) {
             let reservation = self.reservations.by_claim.get(key);
             let is_served = served.contains(&(key.0, &key.1));
-            let reservation = reservation.filter(|it| !it.in_role.is_empty() && !is_served);
+            let reservation =
+                reservation.filter(|it| !it.in_role.is_empty() && it.bound >= bound && !is_served);
             if let Some(reservation) =
                 reservation.filter(|reservation| !self.may_ignore(requester, key, reservation))
             {
@@ -431,7 +492,7 @@ impl View {
                 claim: Some((id, claim)),
                 pass: Pass::Spill,
             };
-            self.reserved_quota(&requester, &claim.role, &[])
+            self.reserved_quota((&requester, &[]), &claim.role, QuotaBound::Target)
         });
         let reserved = reserved.unwrap_or_default();
         self.charge_of(|kind| reserved.beyond_ends(kind))
@@ -550,10 +611,9 @@ impl View {
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };
-        if head.terms.reserve_in_role
-            && *requester.role != head.role
-            && self.now < self.binds_others_since(head)
-        {
+        let is_role_only = reservation.binds == Binds::Role
+            || head.terms.reserve_in_role && self.now < self.binds_others_since(head);
+        if is_role_only && *requester.role != head.role {
             return true;
         }
         let Some((id, claim)) = requester.claim else {
@@ -569,9 +629,26 @@ impl View {
         }
         let stop_time = claim.terms.stop_time.filter(|_| !claim.terms.no_reclaim);
         let stop_time = stop_time.zip(reservation.owner_grace);
-        requester.pass != Pass::Spill
+        let is_peer = || {
+            requester.pass != Pass::Owned && self.compare_tiers(requester.role, &head.role).is_le()
+        };
+        let is_bound = match reservation.binds {
+            Binds::Role => false,
+            Binds::Borrowers => requester.pass == Pass::Spill,
+            Binds::Peers => is_peer(),
+            Binds::PeersAndBorrowers => requester.pass == Pass::Spill || is_peer(),
+        };
+        // Otherwise two reservations could each keep the other's claim from starting.
+        let starves_first = || {
+            let mut own = self
+                .reservations_of(requester.role)
+                .filter(|own| requester.is(own));
+            own.any(|own| self.starving_since(own).is_some() && self.goes_before(own, key))
+        };
+        !is_bound
             || claim.terms.band > head.terms.band
             || stop_time.is_some_and(|(stop, within)| stop <= within)
+            || starves_first()
     }
 }
 

@@ -60,7 +60,30 @@ impl RoleEntry {
     }
 }
 
+/// A role's precedence for idle capacity among its siblings. Weight zero is below every tier.
+pub(crate) fn tier(entry: Option<&RoleEntry>) -> Option<i32> {
+    let settings = entry.and_then(|it| it.settings.as_deref());
+    entry
+        .is_none_or(|it| it.weight.milli > 0)
+        .then(|| settings.map_or(0, |it| it.tier))
+}
+
 impl View {
+    /// Compares the tiers of two roles where their paths part.
+    pub(super) fn compare_tiers(&self, one: &RolePath, other: &RolePath) -> std::cmp::Ordering {
+        let branch = |role: &RolePath, other: &RolePath| {
+            let first = self.role_entries.find(role).map(|(_, number)| number);
+            let path = std::iter::successors(first, |it| self.role_entries.at(*it)?.parent);
+            let apart = path.take_while(|it| {
+                self.role_entries
+                    .key(*it)
+                    .is_some_and(|path| !other.is_within(path))
+            });
+            tier(apart.last().and_then(|it| self.role_entries.at(it)))
+        };
+        branch(one, other).cmp(&branch(other, one))
+    }
+
     /// Sets or clears a role's quota.
     pub(super) fn set_role_quota(&mut self, path: &RolePath, quota: Option<&RoleQuota>) {
         let settings = quota.and_then(|quota| self.settings(quota)).map(Box::new);

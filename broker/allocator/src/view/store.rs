@@ -33,6 +33,7 @@ pub struct View {
     pub(super) sites: BTreeMap<AgentId, Site>,
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
     pub(super) reservations: Reservations,
+    pub(crate) waits: super::waits::Waits,
     pub(super) counted: CountedView,
     pub(crate) promised: super::Promised,
     /// The time of the last clock patch.

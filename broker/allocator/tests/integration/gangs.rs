@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{Change, ClaimView, Round, Site, View, reference};
+use mete_allocator::{Change, ClaimView, RoleView, Round, Site, View, reference};
 use mete_model::{AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, RolePath, Terms};
 use proptest::prelude::*;
 
-use crate::support::{cases, claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent};
+use crate::support::{
+    cases, claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent, owning,
+};
 
 /// Free CPUs and the rack of each agent.
 type Agents = Vec<(u64, u8)>;
@@ -110,6 +112,34 @@ proptest! {
         let racks = placed.keys().map(|agent| &view.site(*agent).expect("a site").labels["rack"]);
         prop_assert!(racks.collect::<std::collections::BTreeSet<_>>().len() <= 1);
         prop_assert_eq!(round.waiting.len(), usize::from(!fits));
+    }
+
+    #[test]
+    fn bundle_has_all_that_fit(
+        agents in agents(),
+        (min, more) in (2..6_u32, 0..30_u32),
+        (in_one_rack, one_per_node) in any::<(bool, bool)>(),
+        guarantee in prop::option::of(0..12_u64),
+    ) {
+        let mut view = view(&agents);
+        let role = guarantee.map(|cpus| RoleView { quota: owning(cpus * 1000) });
+        view.patch(Change::Role(RolePath::new("a").expect("a role"), role));
+        let mut constraints = if in_one_rack { together("rack") } else { Constraints::default() };
+        constraints.spread = one_per_node.then(|| "node:1".parse().expect("a spread"));
+        let claim = gang(min, min + more, constraints);
+        view.patch(Change::Claim(framework(), claim_id(0), Some(claim)));
+
+        let round = full_round(&view);
+
+        let mut domains: BTreeMap<Option<u8>, u64> = BTreeMap::new();
+        for (cpus, rack) in agents {
+            let tasks = if one_per_node { cpus.min(1) } else { cpus };
+            *domains.entry(in_one_rack.then_some(rack)).or_default() += tasks;
+        }
+        let fit = domains.into_values().max().filter(|fit| *fit >= u64::from(min));
+        let tasks: u32 = placed(&round, &claim_id(0)).values().sum();
+        prop_assert_eq!(u64::from(tasks), fit.unwrap_or(0).min(u64::from(min + more)));
+        prop_assert_eq!(round.bundles.len(), usize::from(tasks > 0));
     }
 
     #[test]

@@ -82,6 +82,8 @@ fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
     let expected = hole.or(expected).map(|end| not_before(now, end));
     End {
         at: stopped.chain(expected).min().unwrap_or(NEVER),
+        started,
+        band: run.terms.band,
         role: &run.role,
         resources: &run.resources,
     }
@@ -94,6 +96,10 @@ fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> 
     let runtime = claim.and_then(|it| it.claim.terms.shortest.or(it.claim.expected_runtime));
     End {
         at: runtime.map_or(NEVER, |runtime| now.after(runtime)),
+        started: now,
+        band: claim
+            .map(|it| state.terms_of(&it.claim).band)
+            .unwrap_or_default(),
         role: &offer.role,
         resources: &offer.resources,
     }

@@ -78,8 +78,16 @@ fn agent_loss_rescinds_whole_bundle() {
 }
 
 #[test]
+fn elastic_gang_starts_with_all_that_fit() {
+    let (mut world, _agents, mut framework) = with_gang(2, 5);
+    let offers = framework.offers();
+    let verdicts = world.accept(&mut framework, &[offers[0].0], launches(&offers));
+    assert_eq!(codes(&verdicts), [Code::Ok; 4]);
+}
+
+#[test]
 fn lost_and_elastic_tasks_are_offered() {
-    let (mut world, agents, mut framework) = with_gang(2, 3);
+    let (mut world, agents, mut framework) = with_gang(2, 2);
     let offers = framework.offers();
     let all = launches(&offers);
     assert_eq!(all.len(), 2, "one agent has room for two: {offers:?}");
@@ -89,7 +97,8 @@ fn lost_and_elastic_tasks_are_offered() {
         [Code::Ok; 2]
     );
 
-    // The third starts alone, wherever it fits.
+    // A third that is added later starts alone, wherever it fits.
+    want(&mut world, &mut framework, 2, 3);
     let third = framework.offers();
     assert_eq!(third.len(), 1, "{third:?}");
     assert_eq!((third[0].1.slots, third[0].1.bundle), (1, None));

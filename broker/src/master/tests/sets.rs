@@ -178,7 +178,7 @@ fn owner_preempts_for_all_sets_or_none() {
 }
 
 #[test]
-fn elastic_tasks_wait_for_bundle() {
+fn elastic_tasks_join_bundle() {
     let mut world = World::new();
     let _agent = world.agent("n1", 64_000);
     let mut framework = world.framework("f", &["b"]);
@@ -188,8 +188,7 @@ fn elastic_tasks_wait_for_bundle() {
     };
     world.demand(&mut framework, vec![set("a", ("ab", 2), 1, 2), elastic]);
     world.pass(2000);
-    assert_eq!(take(&mut world, &mut framework, "ab").unwrap(), "abb");
-    assert_eq!(take(&mut world, &mut framework, "ab").unwrap(), "bb");
+    assert_eq!(take(&mut world, &mut framework, "ab").unwrap(), "abbbb");
 }
 
 #[test]

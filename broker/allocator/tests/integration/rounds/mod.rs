@@ -3,7 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cases;
+mod elastic;
 mod invariants;
+mod progress;
 mod reasons;
 mod reservations;
 mod spill;

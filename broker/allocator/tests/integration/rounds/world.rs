@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_allocator::reference::{accept_all, agent_id, book, framework_id};
 use mete_allocator::reservation::{End, NEVER, ReservationInput, compute};
 use mete_allocator::{Change, ClaimView, Reservation, RoleView, Round, View, targets};
-use mete_model::quota::{Charge, RoleQuota};
+use mete_model::quota::{Band, Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath, Span, Timestamp};
 
 use crate::support::{claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent};
@@ -18,13 +18,29 @@ struct Run {
     role: RolePath,
     agent: AgentId,
     resources: Resources,
+    started: Timestamp,
+    band: Band,
     ends: Timestamp,
+}
+
+impl Run {
+    fn end(&self, is_hidden: bool) -> End<'_> {
+        End {
+            at: if is_hidden { NEVER } else { self.ends },
+            started: self.started,
+            band: self.band,
+            role: &self.role,
+            resources: &self.resources,
+        }
+    }
 }
 
 pub(crate) struct World {
     pub(crate) view: View,
     runs: Vec<Run>,
     pub(crate) now: u64,
+    /// Runs end on time, but the allocator is not told when.
+    pub(crate) hides_ends: bool,
 }
 
 pub(crate) fn path(role: &str) -> RolePath {
@@ -61,6 +77,7 @@ impl World {
             view: View::new(),
             runs: Vec::new(),
             now: START,
+            hides_ends: false,
         };
         for amount in agents {
             world.add_agent(*amount);
@@ -104,6 +121,8 @@ impl World {
             role: path(role),
             agent: agent_id(agent),
             resources: cpu(amount),
+            started: now,
+            band: Band::default(),
             ends: ends.map_or(NEVER, |seconds| now.after(Span::seconds(seconds))),
         });
     }
@@ -165,21 +184,11 @@ impl World {
         let runs = &self.runs;
         let ends = |agent: AgentId| -> Vec<End<'_>> {
             let on_agent = runs.iter().filter(|run| run.agent == agent);
-            let ends = on_agent.map(|run| End {
-                at: run.ends,
-                role: &run.role,
-                resources: &run.resources,
-            });
-            ends.collect()
+            on_agent.map(|run| run.end(self.hides_ends)).collect()
         };
         let of_role = |role: &RolePath| -> Option<Vec<End<'_>>> {
             let own = runs.iter().filter(|run| run.role.is_within(role));
-            let ends = own.map(|run| End {
-                at: run.ends,
-                role: &run.role,
-                resources: &run.resources,
-            });
-            Some(ends.collect())
+            Some(own.map(|run| run.end(self.hides_ends)).collect())
         };
         let input = ReservationInput {
             targets: &targets,
@@ -206,18 +215,21 @@ impl World {
             let runtime = round.placements.iter().map(|placement| {
                 let claim = placement.claim.as_ref().unwrap();
                 *started.entry(claim.to_string()).or_default() += placement.slots;
-                self.view.claim(placement.framework, claim).unwrap().lasts
+                let claim = self.view.claim(placement.framework, claim).unwrap();
+                (claim.lasts, claim.terms.band)
             });
-            let runtime: Vec<Option<Span>> = runtime.collect();
+            let runtime: Vec<(Option<Span>, Band)> = runtime.collect();
             book(&mut self.view, &round);
             accept_all(&mut self.view);
             let now = Timestamp(self.now);
-            for (placement, runtime) in round.placements.into_iter().zip(runtime) {
+            for (placement, (runtime, band)) in round.placements.into_iter().zip(runtime) {
                 self.runs.push(Run {
                     framework: placement.framework,
                     role: placement.role,
                     agent: placement.agent,
                     resources: placement.resources,
+                    started: now,
+                    band,
                     ends: runtime.map_or(NEVER, |runtime| now.after(runtime)),
                 });
             }

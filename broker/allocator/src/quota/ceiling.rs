@@ -1,0 +1,64 @@
+//! The most that a role could get by waiting: what limits, reserves, owners and higher tiers leave.
+
+use mete_model::ClaimTerms;
+
+use super::pass_bounds::RoleTask;
+use super::role_table::RoleTable;
+use crate::view::View;
+use crate::view::kinds::amount;
+
+impl RoleTable {
+    /// Whether some pass would admit `need` once the role's own work and its peers' borrowed work
+    /// have ended.
+    pub(crate) fn is_attainable(
+        &self,
+        view: &View,
+        (role, need): RoleTask<'_>,
+        terms: &ClaimTerms,
+    ) -> bool {
+        let Some(row) = self.row(role) else {
+            return false;
+        };
+        let is_within = |counts: fn(&Self, usize) -> bool, max: &dyn Fn(usize) -> u64| {
+            let mut kinds = need
+                .iter()
+                .filter(|(kind, _)| counts(self, *kind))
+                .peekable();
+            kinds.peek().is_some() && kinds.all(|(kind, need)| *need <= max(*kind))
+        };
+        let terms_permit = if terms.no_reclaim {
+            is_within(Self::is_guaranteed, &|kind| self.protected(row, kind))
+        } else {
+            self.stops_in_time(terms, need)
+                || is_within(Self::is_managed, &|kind| self.target.get(row, kind))
+        };
+        terms_permit
+            && need
+                .iter()
+                .all(|(kind, need)| *need <= self.ceiling(view, row, *kind))
+    }
+
+    fn ceiling(&self, view: &View, row: usize, kind: usize) -> u64 {
+        let parent = self.parent(row);
+        let all = match parent {
+            Some(parent) => self.ceiling(view, parent, kind),
+            None => amount(&self.capacity, kind),
+        };
+        let tier = |row| crate::view::tier(self.entry(view, row));
+        let own = tier(row);
+        let siblings = self.children(parent).filter(|other| *other != row);
+        let kept = siblings.map(|other| {
+            let max = if tier(other) > own {
+                u64::MAX
+            } else {
+                self.owned.get(other, kind)
+            };
+            self.held
+                .get(other, kind)
+                .min(max)
+                .max(self.reserve.get(other, kind))
+        });
+        kept.fold(all, u64::saturating_sub)
+            .min(self.limit(row, kind))
+    }
+}
