@@ -613,6 +613,17 @@ impl Master {
         leader.round(&state, now)
     }
 
+    /// For a simulation in which nothing fails and no input arrives before `until`: passes over
+    /// the iterations that would decide nothing. Returns when the next one is due, which may be
+    /// in the past; `None` if that is after `until`. Later iterations must not come before then.
+    pub fn skip_idle(&mut self, until: Monotonic) -> Option<Monotonic> {
+        let now = self.now();
+        match &mut self.leader {
+            Some(leader) => leader.skip_idle(&self.state.read(), now, until),
+            None => Some(now.monotonic),
+        }
+    }
+
     /// Reads the applied state.
     pub fn read_state<T>(&self, query: impl FnOnce(&mete_state::State) -> T) -> T {
         query(&self.state.read())

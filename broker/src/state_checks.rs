@@ -65,6 +65,10 @@ impl StateChecks {
         self.0.lock().enabled = true;
     }
 
+    pub(crate) fn disable(&self) {
+        self.0.lock().enabled = false;
+    }
+
     /// The result of the last check.
     #[must_use]
     pub fn newest(&self) -> Option<StateDigest> {

@@ -13,6 +13,7 @@ mod declining;
 pub(crate) mod earmarks;
 pub mod free;
 pub mod grants;
+mod idle;
 pub(crate) mod launches;
 pub(crate) mod overcommit;
 mod pacing;

@@ -13,8 +13,10 @@ mod lapses;
 mod overcommit;
 mod planning;
 mod roles;
+mod rotation;
 mod super_gangs;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mete_allocator::reclaim::{self, MAX_TASKS, NoPlan, Rules};
@@ -31,8 +33,10 @@ use fair_share::{BelowTarget, fair_wait, is_due, is_within};
 use history::History;
 use lapses::RecentLapses;
 use planning::{Found, Planning, Sources};
+use rotation::Rotation;
 
 pub(crate) use excess::excess;
+pub(crate) use fair_share::MOVE_AFTER;
 pub(crate) use lapses::cancel_declined;
 
 /// Claims planned in one round, least recently examined first.
@@ -57,7 +61,21 @@ pub(crate) struct Preemption {
     lacking: BelowTarget,
     /// Recent preemptions.
     past: History,
+    /// Set in a simulated master that skips idle time.
+    rotation: Option<Rotation>,
 }
+
+/// How long after its end a ticket still affects planning. A simulated master that skips idle time
+/// wakes when one of these windows closes.
+pub(crate) const TICKET_WINDOWS: [Span; 7] = [
+    fair_share::WINDOW,
+    fair_share::MOVE_WINDOW,
+    history::MEMORY,
+    history::THRASH_WINDOW,
+    lapses::MEMORY,
+    cycles::MEMORY,
+    cycles::MIN_PAUSE,
+];
 
 type ClaimKey = (FrameworkId, mete_model::ClaimId);
 
@@ -136,25 +154,21 @@ impl Preemption {
     /// their limit for too long.
     pub(crate) fn plan(&mut self, offers: &Offers, state: &State, now: Now) -> Vec<Command> {
         let limits = self.limits_passed(state, now);
-        let candidates = self.candidates(offers, state, now);
+        self.store_skipped_verdicts();
+        let mut candidates = self.candidates(offers, state, now);
         self.forget_verdicts(offers, state);
         let overcommitted = overcommit::unresolved(offers, state);
-        if limits.is_empty() && overcommitted.is_empty() && candidates.is_empty() {
+        let is_for_claims = limits.is_empty() && overcommitted.is_empty();
+        if is_for_claims && self.begin_rotation(&candidates, (offers, state), now) {
             return Vec::new();
         }
-        let graces = candidates.iter().map(|candidate| candidate.grace);
-        let mut planning = Planning::of(Sources {
-            state,
-            view: offers.view(),
-            targets: &offers.published().targets,
-            revision: offers.published().revision,
-            book: offers.book(),
-            declines: offers.declines(),
-            earmarks: offers.earmarks(),
-            preemption: self,
-            now: now.at,
-            soon: graces.min().unwrap_or_default(),
-        });
+        candidates.retain(|it| has_turn(it.is_owed, it.last_planned, self.rounds));
+        let candidates = select_for_round(offers, candidates, state);
+        if is_for_claims && candidates.is_empty() {
+            return Vec::new();
+        }
+        let soon = candidates.iter().map(|candidate| candidate.grace).min();
+        let mut planning = self.planning((offers, state), now.at, soon.unwrap_or_default());
         let relief = overcommitted.iter().filter_map(|it| planning.relieve(it));
         let mut commands: Vec<Command> = relief.map(Command::OpenTicket).collect();
         for role in &limits {
@@ -169,6 +183,27 @@ impl Preemption {
         commands.extend(super_gangs::enough_or_none(planned, state).map(Command::OpenTicket));
         self.verdicts.extend(verdicts);
         commands
+    }
+
+    /// Takes the planner's snapshot of the cluster.
+    fn planning<'a>(
+        &'a self,
+        (offers, state): (&'a Offers, &'a State),
+        now: Timestamp,
+        soon: Span,
+    ) -> Planning<'a> {
+        Planning::of(Sources {
+            state,
+            view: offers.view(),
+            targets: &offers.published().targets,
+            revision: offers.published().revision,
+            book: offers.book(),
+            declines: offers.declines(),
+            earmarks: offers.earmarks(),
+            preemption: self,
+            now,
+            soon,
+        })
     }
 
     /// Forgets the results for claims that have stopped waiting or lost their entitlement.
@@ -258,9 +293,7 @@ impl Preemption {
             let Some(rules) = rules(lacks_part && is_settled, starves, is_owed) else {
                 continue;
             };
-            let last_planned = self.last_planned(record, state);
-            let is_turn = is_due(last_planned, round) && is_within(&pace, &task);
-            if !is_owed && !is_turn {
+            if !is_owed && !is_within(&pace, &task) {
                 continue;
             }
             let together = state.start_together(record);
@@ -274,12 +307,13 @@ impl Preemption {
                 grace: quota.grace,
                 rules,
                 band,
-                last_planned,
+                last_planned: self.last_planned(record, state),
                 is_owned,
+                is_owed,
             });
         }
         self.lacking.note(lacking, round);
-        select_for_round(offers, candidates, state)
+        candidates
     }
 
     /// Roles that have exceeded their limit for longer than their `limit_delay`.
@@ -350,22 +384,24 @@ fn select_for_round<'a>(
     mut candidates: Vec<Candidate<'a>>,
     state: &State,
 ) -> Vec<Candidate<'a>> {
-    candidates.sort_by_key(|candidate| {
-        let claim = &candidate.record.claim;
-        let ahead = if candidate.is_owned {
-            OWNER_HEAD_START
-        } else {
-            0
-        };
-        (
-            candidate.last_planned.saturating_sub(ahead),
-            std::cmp::Reverse((candidate.band, claim.priority)),
-            candidate.record.submitted,
-        )
-    });
-    let agents = offers.view().agents().count();
-    let max = MAX_AGENTS.checked_div(agents).unwrap_or(MAX_CLAIMS);
-    super_gangs::with_one_super_gang(candidates, max.clamp(1, MAX_CLAIMS), state)
+    candidates.sort_by_key(|it| (queue_position(it.is_owned, it.last_planned), it.urgency()));
+    super_gangs::with_one_super_gang(candidates, max_claims(offers), state)
+}
+
+/// Whether a candidate may be planned in this round.
+fn has_turn(is_owed: bool, last_planned: u64, round: u64) -> bool {
+    is_owed || is_due(last_planned, round)
+}
+
+/// Candidates are planned in this order, and then by urgency.
+fn queue_position(is_owned: bool, last_planned: u64) -> u64 {
+    last_planned.saturating_sub(if is_owned { OWNER_HEAD_START } else { 0 })
+}
+
+/// The number of claims that one round plans.
+fn max_claims(offers: &Offers) -> usize {
+    let max = MAX_AGENTS.checked_div(offers.view().agents().count());
+    max.unwrap_or(MAX_CLAIMS).clamp(1, MAX_CLAIMS)
 }
 
 /// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
@@ -394,10 +430,9 @@ fn plan_all<'a>(
         candidates.into_iter().map(|it| (it, true)).collect();
     while let Some((mut candidate, is_first)) = queue.pop_front() {
         let (whole, end) = (candidate, queue.len().saturating_sub(sets));
-        let part = planning.inherited_tasks(&candidate);
         if is_first
             && !is_set(&candidate)
-            && part < planning.owned_tasks(&candidate).min(candidate.tasks)
+            && let Some(part) = planning.first_part(&candidate)
         {
             if part < candidate.together.max(1) {
                 queue.insert(end, (candidate, false));
@@ -471,11 +506,21 @@ struct Candidate<'a> {
     last_planned: u64,
     /// It asks for resources that its role owns.
     is_owned: bool,
+    /// It may preempt by guarantee or band, and not only by fair share.
+    is_owed: bool,
 }
 
 impl Candidate<'_> {
     fn key(&self) -> ClaimKey {
         (self.record.framework, self.record.claim.id.clone())
+    }
+
+    /// The most urgent sorts first.
+    fn urgency(&self) -> (Reverse<(Band, i32)>, Timestamp) {
+        (
+            Reverse((self.band, self.record.claim.priority)),
+            self.record.submitted,
+        )
     }
 
     /// The planner's description of the claim. `role` is the role's index.

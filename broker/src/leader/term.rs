@@ -7,6 +7,7 @@ mod agents;
 mod applied;
 mod calls;
 mod frameworks;
+mod idle;
 mod round;
 pub(crate) mod simulation;
 
@@ -58,6 +59,8 @@ pub struct LeaderTerm {
 
     next_due_check: Monotonic,
     next_liveness_check: Monotonic,
+    /// Set in a simulated master that skips idle time.
+    idle: Option<idle::Idle>,
 }
 
 impl LeaderTerm {
@@ -88,6 +91,7 @@ impl LeaderTerm {
             counters: Counters::default(),
             next_due_check: now.monotonic,
             next_liveness_check: now.monotonic,
+            idle: None,
         }
     }
 
@@ -149,6 +153,7 @@ impl LeaderTerm {
 
     /// Runs timers: offer expiry, heartbeats, timeouts and time-driven commands.
     pub fn on_time(&mut self, state: &State, now: Now) {
+        self.wake(state, now);
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
         self.offers.expire(cx);
         self.refuse_gaps(state, now);

@@ -52,6 +52,11 @@ impl Health {
 }
 
 impl Master {
+    /// Stops the periodic checks of the state, which would dominate a simulation of months.
+    pub fn disable_state_checks(&mut self) {
+        self.health.checks.disable();
+    }
+
     /// Recent flush latencies of this master's disk.
     #[must_use]
     pub fn flush_times(&self) -> FlushTimes {

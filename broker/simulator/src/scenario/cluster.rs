@@ -1,9 +1,11 @@
 //! The scenario cluster: drives one master, its agents and its frameworks on virtual time.
 
+pub(super) mod testbed;
+
 use std::collections::BTreeMap;
 
 use mete_agent::core::{Ending, RunEnd, RunKey};
-use mete_broker::config::{Config, Storage};
+use mete_broker::config::{Config, Storage, Timing};
 use mete_broker::event::{Event, LinkId, LoopInput, Monotonic, StreamId};
 use mete_broker::ids::SeededIds;
 use mete_broker::master::Master;
@@ -78,18 +80,28 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// A new cluster without nodes.
     pub(crate) fn new() -> Result<Self, Stuck> {
+        let mut cluster = Self::open(Timing::default())?;
+        cluster
+            .queue
+            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
+        cluster.advance(WARM_UP, &mut |_| ())?;
+        Ok(cluster)
+    }
+
+    fn open(timing: Timing) -> Result<Self, Stuck> {
         let disk = MemoryDisk::new();
         let failed = |error: String| Stuck::Master(error);
         let store =
             MemoryStore::bootstrap(&disk, CLUSTER, 1).map_err(|error| failed(error.to_string()))?;
         let mut config = Config::single(Storage::Memory);
+        config.timing = timing;
         config.replica = replica::Config {
             encoding: Encoding::Inline,
             ..config.replica
         };
         let mint = Box::new(SeededIds::new(1));
         let master = Master::open(&config, Box::new(store), mint, "simulated:1".to_owned());
-        let mut cluster = Self {
+        let cluster = Self {
             master: master.map_err(|error| failed(error.to_string()))?,
             queue: EventQueue::new(),
             inbox: Vec::new(),
@@ -104,10 +116,6 @@ impl Cluster {
             observed_revision: 0,
             ignores_kills: false,
         };
-        cluster
-            .queue
-            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
-        cluster.advance(WARM_UP, &mut |_| ())?;
         Ok(cluster)
     }
 
@@ -202,10 +210,13 @@ impl Cluster {
     }
 
     fn each_machine(&mut self, mut action: impl FnMut(&mut Machine) -> Effects) {
-        let done = self.machines.iter_mut();
-        let done: Vec<(String, Effects)> = done
-            .map(|(name, machine)| (name.clone(), action(machine)))
-            .collect();
+        let mut done = Vec::new();
+        for (name, machine) in &mut self.machines {
+            let effects = action(machine);
+            if !effects.events.is_empty() || !effects.ends.is_empty() {
+                done.push((name.clone(), effects));
+            }
+        }
         for (name, effects) in done {
             self.add(&name, effects);
         }
@@ -227,37 +238,46 @@ impl Cluster {
                     self.dispatch(due);
                 }
             }
-            let turn = LoopInput {
-                now: self.wall(),
-                monotonic: Monotonic(self.clock().0),
-                tick: turn == 0,
-                events: std::mem::take(&mut self.inbox),
-            };
-            for output in self.master.step(turn)? {
-                match output {
-                    // Some replies have no receiver.
-                    Output::Reply { to, answer } => drop(to.send(answer)),
-                    Output::Subscribed { to, answer } => drop(to.send(answer)),
-                    Output::SnapshotTaken { to } => drop(to.send(())),
-                    Output::Removed { .. } | Output::Stopped => {}
-                }
-            }
-            let now = self.wall();
-            self.each_machine(|machine| machine.poll(now));
-            for (role, framework) in &mut self.frameworks {
-                self.inbox.extend(framework.poll(now));
-                for (after, runs) in framework.notices.drain(..) {
-                    let due = Due::HandBack(role.clone(), runs);
-                    self.queue.after(after.0.saturating_mul(MILLISECOND), due);
-                }
-            }
-            self.poll_answers();
-            let is_due = self.queue.next().is_some_and(|due| due <= self.queue.now());
-            if self.inbox.is_empty() && !is_due {
+            self.step(turn == 0)?;
+            if self.is_settled() {
                 return Ok(());
             }
         }
         Err(Stuck::Unsettled(self.now()))
+    }
+
+    fn is_settled(&self) -> bool {
+        self.inbox.is_empty() && self.queue.next().is_none_or(|due| due > self.queue.now())
+    }
+
+    /// Runs one iteration of the master, and lets agents and frameworks respond.
+    fn step(&mut self, tick: bool) -> Result<(), Stuck> {
+        let turn = LoopInput {
+            now: self.wall(),
+            monotonic: Monotonic(self.clock().0),
+            tick,
+            events: std::mem::take(&mut self.inbox),
+        };
+        for output in self.master.step(turn)? {
+            match output {
+                // Some replies have no receiver.
+                Output::Reply { to, answer } => drop(to.send(answer)),
+                Output::Subscribed { to, answer } => drop(to.send(answer)),
+                Output::SnapshotTaken { to } => drop(to.send(())),
+                Output::Removed { .. } | Output::Stopped => {}
+            }
+        }
+        let now = self.wall();
+        self.each_machine(|machine| machine.poll(now));
+        for (role, framework) in &mut self.frameworks {
+            self.inbox.extend(framework.poll(now));
+            for (after, runs) in framework.notices.drain(..) {
+                let due = Due::HandBack(role.clone(), runs);
+                self.queue.after(after.0.saturating_mul(MILLISECOND), due);
+            }
+        }
+        self.poll_answers();
+        Ok(())
     }
 
     fn poll_answers(&mut self) {

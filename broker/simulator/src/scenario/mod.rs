@@ -22,6 +22,7 @@ use mete_broker::store::Fault;
 use mete_model::Span;
 
 pub(crate) use cluster::Cluster;
+pub use cluster::testbed::{Pace, Testbed};
 pub use definition::{Moment, Scenario, ScenarioAction, Work};
 pub use observe::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 

@@ -17,9 +17,9 @@ use super::ClaimKey;
 const MAX_LOSSES: u32 = 2;
 /// How many tickets in a row a claim may lose whole.
 const MAX_WASTED: u32 = 4;
-const MEMORY: Span = Span::minutes(60);
+pub(super) const MEMORY: Span = Span::minutes(60);
 /// The shortest pause. Preemption itself moves the targets until it has settled.
-const MIN_PAUSE: Span = Span::minutes(10);
+pub(super) const MIN_PAUSE: Span = Span::minutes(10);
 
 /// The rules by which a claim may not preempt for now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -32,6 +32,17 @@ fn members(state: &State, view: &View, record: &ClaimRecord) -> Vec<(AgentId, u3
     all.filter(|(_, tasks)| *tasks > 0).collect()
 }
 
+/// Whether the [`groups`] of a claim may differ from round to round.
+pub(super) fn take_turns(view: &View, record: &ClaimRecord) -> bool {
+    let mut levels = record.claim.terms.constraints.together.iter();
+    levels.find(|level| level.required).is_some_and(|level| {
+        let domains = view
+            .agents()
+            .filter_map(|(agent, _)| view.label(agent, &level.label));
+        domains.collect::<BTreeSet<_>>().len() > DOMAINS
+    })
+}
+
 /// The groups of agents to try for a claim in a round.
 pub(super) fn groups(
     (state, view): (&State, &View),

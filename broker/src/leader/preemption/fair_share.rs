@@ -23,13 +23,13 @@ const ROUND_INTERVAL: u64 = 5;
 const CLAIM_INTERVAL: u64 = 30;
 
 /// The sliding window of the fair-share budget, counted from each ticket's end.
-const WINDOW: Span = Span::minutes(1);
+pub(super) const WINDOW: Span = Span::minutes(1);
 
 /// The sliding window of the move budget.
-const MOVE_WINDOW: Span = Span::minutes(60);
+pub(super) const MOVE_WINDOW: Span = Span::minutes(60);
 
 /// How long a claim waits before other tasks are moved for it.
-pub(super) const MOVE_AFTER: Span = Span::minutes(1);
+pub(crate) const MOVE_AFTER: Span = Span::minutes(1);
 
 /// Each budget is the cluster's capacity divided by this.
 const BUDGET_DIVISOR: u64 = 50;
@@ -62,6 +62,15 @@ impl BelowTarget {
             is_left_out: true,
             ..Self::default()
         };
+    }
+
+    /// The first round after this one in which a further role is settled.
+    pub(super) fn next_settled(&self, round: u64) -> Option<u64> {
+        let rounds = self
+            .since
+            .values()
+            .map(|since| since.saturating_add(SETTLE_ROUNDS));
+        rounds.filter(|settled| *settled > round).min()
     }
 
     /// Whether the role has been below its target for long enough.

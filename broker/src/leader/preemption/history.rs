@@ -13,13 +13,13 @@ use super::cycles::Cycles;
 use super::lapses::is_lapse;
 use super::super_gangs::are_one;
 
-const MEMORY: Span = Span::minutes(60);
+pub(super) const MEMORY: Span = Span::minutes(60);
 
 /// A task preempted this often within [`MEMORY`] is exempt from fair share.
 const MAX_PREEMPTIONS: usize = 3;
 
 /// The window in which repeated or mutual preemption counts as thrashing.
-const THRASH_WINDOW: Span = Span::minutes(10);
+pub(super) const THRASH_WINDOW: Span = Span::minutes(10);
 
 /// The oldest entries are dropped first.
 const MAX_ENTRIES: usize = 100_000;

@@ -18,7 +18,7 @@ const DECLINED: &str = "the claim declined what was set aside for it";
 const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
 /// How long a lapse is remembered.
-const MEMORY: Span = Span::minutes(10);
+pub(super) const MEMORY: Span = Span::minutes(10);
 
 /// This many recent lapses without a launch since block a framework's tickets.
 const MAX_LAPSES: usize = 3;

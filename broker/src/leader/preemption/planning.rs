@@ -246,7 +246,7 @@ impl<'a> Planning<'a> {
             Ok(plan) => plan,
             Err(why) => {
                 if why == NoPlan::Later {
-                    self.planner.stop_fairness();
+                    self.stop_fairness();
                 }
                 let Some(plan) = self.move_for(candidate, &claimant) else {
                     return Found::Nothing(why);
@@ -403,7 +403,7 @@ impl<'a> Planning<'a> {
     }
 
     /// Tasks of a claim that its role gets when the ancestors' guarantees are divided by weight.
-    pub(super) fn inherited_tasks(&self, candidate: &Candidate<'_>) -> u32 {
+    fn inherited_tasks(&self, candidate: &Candidate<'_>) -> u32 {
         let claim = &candidate.record.claim;
         let both = self
             .path(candidate)
@@ -412,6 +412,17 @@ impl<'a> Planning<'a> {
         both.map_or(0, |(role, it)| {
             self.tasks_within(role, &claim.shape, &it.inherited)
         })
+    }
+
+    /// The inherited tasks of a claim, if it owns and wants more than those.
+    pub(super) fn first_part(&self, candidate: &Candidate<'_>) -> Option<u32> {
+        let part = self.inherited_tasks(candidate);
+        (part < self.owned_tasks(candidate).min(candidate.tasks)).then_some(part)
+    }
+
+    /// Ends fair-share preemption for this round.
+    pub(super) fn stop_fairness(&mut self) {
+        self.planner.stop_fairness();
     }
 
     /// Plans moves that make room for one task of a long-waiting claim, within the budget.

@@ -21,6 +21,7 @@ impl LeaderTerm {
         for ticket in self.offers.take_declined_earmarks() {
             self.log_preemption(preemption::cancel_declined(ticket, state), state, now);
         }
+        let inputs = self.begin_idle_check(state, now);
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
         let preemption = &self.preemption;
         let (timer, rounds) = (start_timer(), self.counters.rounds);
@@ -34,7 +35,10 @@ impl LeaderTerm {
         }
         match end {
             RoundEnd::Partial => {}
-            RoundEnd::Full => self.plan_preemption(state, now),
+            RoundEnd::Full => {
+                self.plan_preemption(state, now);
+                self.end_idle_check(inputs, state, now);
+            }
             RoundEnd::Unfinished => return true,
         }
         false

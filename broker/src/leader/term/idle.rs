@@ -1,0 +1,199 @@
+//! Lets a simulated leader skip the time in which it would decide nothing.
+//!
+//! A full round that changes none of its own inputs would repeat until a command applies or a rule
+//! that depends on time takes effect. [`next_threshold`] lists those rules, and a new one must be
+//! added there. Heartbeats and failures are not covered.
+
+use std::collections::BTreeSet;
+
+use mete_allocator::View;
+use mete_model::{AgentId, ClaimId, Span, Timestamp};
+use mete_state::limits::TICKETS_IN_HISTORY;
+use mete_state::{Run, State};
+
+use super::LeaderTerm;
+use crate::event::Monotonic;
+use crate::leader::clock::Now;
+use crate::leader::preemption::{MOVE_AFTER, TICKET_WINDOWS};
+
+#[derive(Debug, Default)]
+pub(super) struct Idle {
+    /// Full rounds before this time repeat the last one, while the revision and the number of
+    /// allocation rounds are these.
+    until: Option<(Timestamp, (u64, u64))>,
+    /// The last round that was skipped since the leader ran.
+    skipped: Option<Now>,
+}
+
+/// What a full round reads and may also change, besides the state and the offers.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RoundInputs {
+    reserved: Vec<(ClaimId, AgentId, u32)>,
+    verdicts: usize,
+}
+
+impl LeaderTerm {
+    /// See [`crate::master::Master::skip_idle`].
+    pub(crate) fn skip_idle(
+        &mut self,
+        state: &State,
+        now: Now,
+        until: Monotonic,
+    ) -> Option<Monotonic> {
+        let Some(idle) = &mut self.idle else {
+            self.idle = Some(Idle::default());
+            self.preemption.enable_skipping();
+            return Some(now.monotonic);
+        };
+        if self.offers.is_busy(state) || state.next_due().is_some_and(|due| due <= now.at) {
+            return Some(now.monotonic);
+        }
+        let monotonic = |at: Timestamp| now.monotonic.after(at.since(now.at).0);
+        // The state's other timers only prune its history, which can wait.
+        let deadlines = state
+            .open_tickets()
+            .flat_map(|it| [Some(it.deadline), it.earmarked_until]);
+        let deadline = deadlines
+            .flatten()
+            .filter(|at| *at > now.at)
+            .min()
+            .map(monotonic);
+        if let Some(first) = self.offers.next_full_round()
+            && let Some((threshold, version)) = idle.until
+            && version == (state.revision(), self.counters.rounds)
+        {
+            let end = monotonic(threshold).min(until.after(1));
+            let end = deadline.map_or(end, |deadline| deadline.min(end));
+            let interval = self.timing.full_round.0;
+            let rounds = self
+                .preemption
+                .skip_rounds((&self.offers, state), end.since(first).div_ceil(interval));
+            if let Some(further) = rounds.checked_sub(1) {
+                let last = first.after(further.saturating_mul(interval));
+                self.offers.skip_full_rounds(last);
+                idle.skipped = Some(Now {
+                    at: now.at.after(Span(last.since(now.monotonic))),
+                    monotonic: last,
+                });
+            }
+        }
+        let next = deadline.into_iter().chain(self.offers.next_full_round());
+        next.min().filter(|next| *next <= until)
+    }
+
+    /// Catches up with skipped rounds, before any command applies.
+    pub(super) fn wake(&mut self, state: &State, now: Now) {
+        if let Some(then) = self.idle.as_mut().and_then(|idle| idle.skipped.take())
+            && !self.is_full_round_due(now)
+        {
+            self.offers.renew_reservations(state, then);
+        }
+    }
+
+    fn is_full_round_due(&self, now: Now) -> bool {
+        self.offers
+            .next_full_round()
+            .is_some_and(|next| next <= now.monotonic)
+    }
+
+    /// The inputs of a full round that is about to run; `None` if they are still changing.
+    pub(super) fn begin_idle_check(&self, state: &State, now: Now) -> Option<RoundInputs> {
+        (self.idle.is_some() && self.is_full_round_due(now) && !self.offers.is_busy(state))
+            .then(|| self.round_inputs(state))
+    }
+
+    /// Records until when the full round that has just run would repeat.
+    pub(super) fn end_idle_check(&mut self, before: Option<RoundInputs>, state: &State, now: Now) {
+        if before.is_some_and(|before| before == self.round_inputs(state))
+            && !self.offers.is_busy(state)
+            && let Some(idle) = &mut self.idle
+        {
+            let threshold = next_threshold(self.offers.view(), state, now.at);
+            idle.until = Some((threshold, (state.revision(), self.counters.rounds)));
+        }
+    }
+
+    fn round_inputs(&self, state: &State) -> RoundInputs {
+        let reserved = self.view().reservations().flat_map(|(_, claim, it)| {
+            it.places
+                .iter()
+                .map(move |(agent, slots)| (claim.clone(), *agent, slots.tasks))
+        });
+        RoundInputs {
+            reserved: reserved.collect(),
+            verdicts: self.preemption.verdicts_under_limits(state),
+        }
+    }
+}
+
+/// The first time after `now` at which a rule of allocation or preemption may answer differently.
+fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
+    let mut next = Timestamp(u64::MAX);
+    let mut add = |at: Timestamp| {
+        if now < at && at < next {
+            next = at;
+        }
+    };
+    let before = |at: Timestamp, span: Span| Timestamp(at.0.saturating_sub(span.0));
+    let quotas = || state.roles().map(|role| &role.quota);
+    let graces = distinct(quotas().map(|it| it.grace));
+    let min_runtimes = distinct(quotas().map(|it| it.min_runtime));
+    let moves = quotas().any(|it| it.movable).then_some(MOVE_AFTER);
+    let waits = distinct(quotas().map(|it| it.starve_after).chain(moves));
+    let starts: Vec<Timestamp> = view
+        .reservations()
+        .filter_map(|(.., it)| it.start)
+        .collect();
+
+    for (.., claim) in view.claims().filter(|(.., claim)| claim.remaining > 0) {
+        for wait in waits.iter().chain(&claim.terms.reserve_after) {
+            add(Timestamp(claim.submitted).after(*wait));
+        }
+        // A backfill window becomes too short.
+        if let Some(runtime) = claim.terms.shortest.or(claim.lasts) {
+            starts
+                .iter()
+                .for_each(|start| add(before(*start, runtime).after(Span(1))));
+        }
+    }
+    let mut ends = starts;
+    for run in state.all_runs() {
+        let started = run.started.unwrap_or(run.launched);
+        min_runtimes.iter().for_each(|it| add(started.after(*it)));
+        ends.extend(
+            stop_time(run, started)
+                .into_iter()
+                .flat_map(|at| [at, at.after(run.kill_grace())]),
+        );
+    }
+    // An end comes within a grace period.
+    for end in ends {
+        add(end);
+        graces.iter().for_each(|grace| add(before(end, *grace)));
+    }
+    let windows = distinct(graces.into_iter().chain(TICKET_WINDOWS));
+    let longest = windows.last().copied().unwrap_or_default();
+    let closed = state
+        .closed_tickets()
+        .rev()
+        .filter_map(|ticket| ticket.ended);
+    for (count, ended) in (1..).zip(closed.take_while(|ended| ended.after(longest) > now)) {
+        if count == TICKETS_IN_HISTORY {
+            // The state has dropped tickets whose windows may still be open.
+            return now;
+        }
+        windows.iter().for_each(|window| add(ended.after(*window)));
+    }
+    next
+}
+
+/// When a run gets SIGTERM, if that is known.
+fn stop_time(run: &Run, started: Timestamp) -> Option<Timestamp> {
+    let killed = run.kill.as_ref().map(|kill| kill.since);
+    killed.or(run.spec.time_limit.map(|limit| started.after(limit)))
+}
+
+/// In ascending order.
+fn distinct(spans: impl Iterator<Item = Span>) -> Vec<Span> {
+    spans.collect::<BTreeSet<_>>().into_iter().collect()
+}
