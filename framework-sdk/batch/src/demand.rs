@@ -4,7 +4,7 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::convert::{At, Faults, read_claim, read_shape, whole};
 use mete_proto::types::v1 as types;
 use mete_sdk::model::container::RUNTIME;
-use mete_sdk::{Claim, Shape};
+use mete_sdk::{Shape, model};
 
 use crate::argv::needs_exec;
 use crate::job::Job;
@@ -23,7 +23,7 @@ pub(crate) fn claim(
     count: u32,
     priority: i32,
     has_old_agents: bool,
-) -> Result<Claim, Faults> {
+) -> Result<model::Claim, Faults> {
     let claim = types::Claim {
         priority,
         ..wire_claim(job, count)
@@ -41,14 +41,13 @@ pub(crate) fn checked(
     job: &Job,
     mut claim: types::Claim,
     has_old_agents: bool,
-) -> Result<Claim, Faults> {
+) -> Result<model::Claim, Faults> {
     if has_old_agents && needs_exec(&job.spec) {
         let terms = claim.terms.get_or_insert_default();
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(mete_proto::exec::LABEL.to_owned());
     }
-    let claim = whole(|faults| read_claim(claim, At::root("claim"), faults))?;
-    Ok(Claim::from(&claim))
+    whole(|faults| read_claim(claim, At::root("claim"), faults))
 }
 
 /// The claim in protobuf form.

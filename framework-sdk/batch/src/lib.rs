@@ -35,6 +35,7 @@ mod roles;
 mod service;
 mod shared;
 mod signals;
+pub mod simulated;
 pub mod standby;
 pub mod step_helper;
 pub mod submit;

@@ -40,7 +40,7 @@ pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
-pub(crate) use reclaim::ReclaimAnswer;
+pub use reclaim::ReclaimAnswer;
 pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};

@@ -226,18 +226,23 @@ impl Api {
             // A session's tasks make no claim.
             return Ok(spec);
         }
-        demand::shape(&spec).map_err(|faults| {
-            let first = faults.list().first();
-            let detail = first.map_or_else(|| faults.to_string(), |first| first.fault.clone());
-            Refused::field("spec.shape", detail)
-        })?;
-        // Reject now what the broker would reject at launch.
-        let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
-        crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
-        demand::claim(&job, 1, 0, false)
-            .map_err(|faults| Refused::field("spec", faults.to_string()))?;
+        check_launch(&spec)?;
         Ok(spec)
     }
+}
+
+/// Rejects at submission what the broker would reject at launch.
+pub(crate) fn check_launch(spec: &wire::JobSpec) -> Result<(), Refused> {
+    demand::shape(spec).map_err(|faults| {
+        let first = faults.list().first();
+        let detail = first.map_or_else(|| faults.to_string(), |first| first.fault.clone());
+        Refused::field("spec.shape", detail)
+    })?;
+    let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
+    crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
+    demand::claim(&job, 1, 0, false)
+        .map_err(|faults| Refused::field("spec", faults.to_string()))?;
+    Ok(())
 }
 
 /// The claim from which clients forecast a job's start. An allocation of several nodes counts as a

@@ -175,7 +175,8 @@ impl EventLoop {
                         .or_default()
                         .insert(id.clone());
                     claims.extend(
-                        demand::checked(job, claim, self.has_old_agents).map(|it| (id, it)),
+                        demand::checked(job, claim, self.has_old_agents)
+                            .map(|it| (id, Claim::from(&it))),
                     );
                 }
             }

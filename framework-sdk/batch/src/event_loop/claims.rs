@@ -104,7 +104,7 @@ impl EventLoop {
                 demand::claim(job, count, queue.priority(job), self.has_old_agents).ok()
             });
             if let Some(claim) = claim {
-                upsert.insert(name, claim);
+                upsert.insert(name, Claim::from(&claim));
             }
         }
         self.change_demand(remove, upsert).await

@@ -20,13 +20,14 @@ const MAX_AGENTS: usize = 100;
 
 /// The answer to a preemption notice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReclaimAnswer {
+pub enum ReclaimAnswer {
     /// Accept the suggested victims.
     Accept,
     /// These runs in place of the suggested ones.
     Others(Vec<RunId>),
     /// Preempt on these agents instead.
     Elsewhere(Vec<String>),
+    /// Object, for this reason.
     Decline(String),
 }
 
