@@ -9,6 +9,7 @@
 //! limits, unless it could not start anyway.
 
 mod depth;
+pub mod idle;
 mod quota;
 mod sets;
 mod starvation;

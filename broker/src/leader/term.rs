@@ -153,7 +153,7 @@ impl LeaderTerm {
 
     /// Runs timers: offer expiry, heartbeats, timeouts and time-driven commands.
     pub fn on_time(&mut self, state: &State, now: Now) {
-        self.wake(state, now);
+        self.wake(state);
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
         self.offers.expire(cx);
         self.refuse_gaps(state, now);

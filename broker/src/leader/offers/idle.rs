@@ -1,5 +1,7 @@
 //! The timers of allocation rounds, for a simulated master that skips idle time.
 
+use mete_allocator::reservation::idle;
+use mete_model::{Span, Timestamp};
 use mete_state::State;
 
 use super::Offers;
@@ -34,12 +36,26 @@ impl Offers {
         self.last_full_round = Some(last);
     }
 
-    /// Moves the reservations' times forward, as a full round at `then` would have.
-    pub(crate) fn renew_reservations(&mut self, state: &State, then: Now) {
-        if self.view().reservations().next().is_some() {
-            self.cache.set_clock(then.at);
+    /// Updates the reservations as the skipped rounds would have, the last of which was at `last`.
+    pub(crate) fn catch_up(&mut self, state: &State, rounds: u64, last: Now) {
+        let (view, interval) = (self.cache.view_mut(), self.timing.full_round.0);
+        let times = (0..rounds)
+            .rev()
+            .map(|ago| Timestamp(last.at.0 - ago * interval));
+        idle::charge_rounds(view, &self.published.targets, times);
+        if view.reservations().next().is_none() {
+            return;
+        }
+        if view.claims().all(|(.., it)| it.lasts.is_none())
+            && state
+                .all_runs()
+                .all(|it| it.spec.time_limit.is_none() && it.kill.is_none())
+        {
+            idle::postpone(view, Span(rounds * interval));
+        } else {
+            self.cache.set_clock(last.at);
             self.cache.mark_all_dirty();
-            self.update_reservations(state, then);
+            self.update_reservations(state, last);
             self.cache.take_dirty();
         }
     }

@@ -303,6 +303,11 @@ impl ViewCache {
         &self.view
     }
 
+    /// For changes that no round needs to consider.
+    pub(super) fn view_mut(&mut self) -> &mut View {
+        &mut self.view
+    }
+
     /// The agents that pods have overcommitted, or that still have a ticket for that.
     pub(super) fn overcommitted(&self) -> impl Iterator<Item = AgentId> {
         self.overcommitted.iter().copied()

@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use mete_allocator::View;
-use mete_model::{AgentId, ClaimId, Span, Timestamp};
+use mete_allocator::reservation::idle::{Fingerprint, thresholds};
+use mete_model::{Span, Timestamp};
 use mete_state::limits::TICKETS_IN_HISTORY;
 use mete_state::{Run, State};
 
@@ -21,14 +22,14 @@ pub(super) struct Idle {
     /// Full rounds before this time repeat the last one, while the revision and the number of
     /// allocation rounds are these.
     until: Option<(Timestamp, (u64, u64))>,
-    /// The last round that was skipped since the leader ran.
-    skipped: Option<Now>,
+    /// The number of rounds skipped since the leader ran, and the last one.
+    skipped: Option<(u64, Now)>,
 }
 
 /// What a full round reads and may also change, besides the state and the offers.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RoundInputs {
-    reserved: Vec<(ClaimId, AgentId, u32)>,
+    reservations: Fingerprint,
     verdicts: usize,
 }
 
@@ -71,10 +72,15 @@ impl LeaderTerm {
             if let Some(further) = rounds.checked_sub(1) {
                 let last = first.after(further.saturating_mul(interval));
                 self.offers.skip_full_rounds(last);
-                idle.skipped = Some(Now {
-                    at: now.at.after(Span(last.since(now.monotonic))),
-                    monotonic: last,
-                });
+                let at = now.at.after(Span(last.since(now.monotonic)));
+                let rounds = rounds + idle.skipped.map_or(0, |(earlier, _)| earlier);
+                idle.skipped = Some((
+                    rounds,
+                    Now {
+                        at,
+                        monotonic: last,
+                    },
+                ));
             }
         }
         let next = deadline.into_iter().chain(self.offers.next_full_round());
@@ -82,11 +88,9 @@ impl LeaderTerm {
     }
 
     /// Catches up with skipped rounds, before any command applies.
-    pub(super) fn wake(&mut self, state: &State, now: Now) {
-        if let Some(then) = self.idle.as_mut().and_then(|idle| idle.skipped.take())
-            && !self.is_full_round_due(now)
-        {
-            self.offers.renew_reservations(state, then);
+    pub(super) fn wake(&mut self, state: &State) {
+        if let Some((rounds, last)) = self.idle.as_mut().and_then(|idle| idle.skipped.take()) {
+            self.offers.catch_up(state, rounds, last);
         }
     }
 
@@ -114,13 +118,8 @@ impl LeaderTerm {
     }
 
     fn round_inputs(&self, state: &State) -> RoundInputs {
-        let reserved = self.view().reservations().flat_map(|(_, claim, it)| {
-            it.places
-                .iter()
-                .map(move |(agent, slots)| (claim.clone(), *agent, slots.tasks))
-        });
         RoundInputs {
-            reserved: reserved.collect(),
+            reservations: Fingerprint::of(self.view()),
             verdicts: self.preemption.verdicts_under_limits(state),
         }
     }
@@ -156,16 +155,16 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
                 .for_each(|start| add(before(*start, runtime).after(Span(1))));
         }
     }
-    let mut ends = starts;
+    let (mut ends, mut unlimited) = (starts, Vec::new());
     for run in state.all_runs() {
         let started = run.started.unwrap_or(run.launched);
         min_runtimes.iter().for_each(|it| add(started.after(*it)));
-        ends.extend(
-            stop_time(run, started)
-                .into_iter()
-                .flat_map(|at| [at, at.after(run.kill_grace())]),
-        );
+        match stop_time(run, started) {
+            Some(at) => ends.extend([at, at.after(run.kill_grace())]),
+            None => unlimited.push(started),
+        }
     }
+    thresholds(view, &unlimited, &mut add);
     // An end comes within a grace period.
     for end in ends {
         add(end);

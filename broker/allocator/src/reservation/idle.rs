@@ -1,0 +1,83 @@
+//! How reservations change with time alone, for a simulation that skips idle rounds.
+
+use mete_model::{AgentId, Span, Timestamp};
+
+use super::{Key, starvation};
+use crate::quota::Targets;
+use crate::view::{Binds, Change, View};
+
+/// What one computation of the reservations passes on to the next, apart from times.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Fingerprint {
+    reservations: Vec<(Key, Binds)>,
+    places: Vec<(AgentId, u32)>,
+    waits: Vec<(Key, [bool; 3])>,
+    cooldowns: usize,
+}
+
+impl Fingerprint {
+    /// That of the view's reservations.
+    #[must_use]
+    pub fn of(view: &View) -> Self {
+        let places = view.reservations().flat_map(|(.., it)| &it.places);
+        let waits = view.waits.claims.iter().map(|(key, it)| {
+            (
+                key.clone(),
+                [it.is_owned, it.starving_since.is_some(), it.width.is_some()],
+            )
+        });
+        Self {
+            reservations: view
+                .reservations()
+                .map(|(framework, id, it)| ((framework, id.clone()), it.binds))
+                .collect(),
+            places: places.map(|(agent, slots)| (*agent, slots.tasks)).collect(),
+            waits: waits.collect(),
+            cooldowns: view.waits.cooldowns.len(),
+        }
+    }
+}
+
+/// Reports the times at which a rule against starvation may answer differently. `unlimited` has
+/// the start of each run without a known end.
+pub fn thresholds(view: &View, unlimited: &[Timestamp], add: &mut dyn FnMut(Timestamp)) {
+    view.waits
+        .cooldowns
+        .values()
+        .for_each(|it| add(it.until.max(view.now.after(Span(1)))));
+    for ((framework, id), wait) in &view.waits.claims {
+        let Some((claim, role)) = view.claim(*framework, id).zip(view.role(&wait.role)) else {
+            continue;
+        };
+        let starve_after = role.quota.starve_after;
+        add(wait.first_seen.after(starve_after));
+        // From this age on, a wide claim takes a run for permanent.
+        for started in unlimited.iter().take_while(|_| wait.width.is_some()) {
+            let max_age = starve_after.max(started.since(Timestamp(claim.submitted)));
+            add(started.after(max_age).after(Span(1)));
+        }
+    }
+}
+
+/// Advances the cooldowns as rounds at these times would.
+pub fn charge_rounds(view: &mut View, targets: &Targets, rounds: impl Iterator<Item = Timestamp>) {
+    if view.waits.cooldowns.values().any(|it| it.running.is_some()) {
+        for now in rounds {
+            view.patch(Change::Clock(now));
+            starvation::advance(view, targets);
+        }
+    }
+}
+
+/// Postpones all reservations. Their times are relative to the present if no task declares an end.
+pub fn postpone(view: &mut View, by: Span) {
+    let later = view.reservations().map(|(framework, id, it)| {
+        let mut it = it.clone();
+        (it.until, it.due) = (it.until.after(by), it.due.after(by));
+        it.start = it.start.map(|start| start.after(by));
+        Change::Reservation(framework, id.clone(), Some(it))
+    });
+    for change in later.collect::<Vec<_>>() {
+        view.patch(change);
+    }
+}
