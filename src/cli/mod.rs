@@ -48,6 +48,7 @@ pub mod help;
 pub mod node;
 pub mod offer;
 pub mod quota;
+pub mod replay;
 #[cfg(test)]
 mod rpc_coverage;
 pub mod schema;
@@ -208,6 +209,8 @@ pub enum Command {
     /// Manage the masters: Raft membership, backups and upgrades
     #[command(subcommand)]
     Admin(admin::Command),
+    /// Run a job trace on a simulated cluster, and report waits, utilization and lost work
+    Replay(replay::Replay),
     /// Run a benchmark
     #[command(subcommand)]
     Bench(Bench),
@@ -429,6 +432,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Man(flags) => shell::man(&flags.directory).map(done),
         Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
         Command::Version => version(&globals.style()).map(done),
+        Command::Replay(flags) => replay::run(&flags, &globals.style()).map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(flags) => Box::pin(dev::run(flags, mete_ui::start_embedded))

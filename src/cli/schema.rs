@@ -18,6 +18,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     line::<mete_cli::output::shared::ProgressLine>,
     line::<super::support::watch::Removed>,
     item::<mete_cli::output::checks::CheckView>,
+    item::<mete_replay::report::ReplayView>,
     item::<crate::daemon::backup::SnapshotRestoredView>,
     item::<crate::daemon::backup::SnapshotView>,
     item::<crate::daemon::kube::ManifestsView>,

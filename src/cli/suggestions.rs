@@ -9,9 +9,10 @@ use super::support::guard::guard;
 
 /// Directories, and whether every `mete …` literal in them is a suggestion. Elsewhere it is one
 /// if it follows one of the `MARKERS`.
-const SOURCES: [(&str, bool); 8] = [
+const SOURCES: [(&str, bool); 9] = [
     ("broker/src/admin", true),
     ("framework-sdk/batch/src/submit", false),
+    ("broker/replay/src", false),
     ("broker/ui/src", false),
     ("framework-sdk/cli/src", false),
     ("framework-sdk/local-kubernetes/src", false),

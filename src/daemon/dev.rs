@@ -82,6 +82,12 @@ pub struct Dev {
     /// and 4 GPUs on every fourth node]
     #[arg(long, value_name = "KIND=AMOUNT,…", requires = "fake")]
     pub fake_size: Option<FakeSize>,
+    /// Label of every simulated node; repeatable
+    #[arg(long, value_name = "NAME=VALUE", requires = "fake", value_parser = values::key_value)]
+    pub fake_label: Vec<(String, String)>,
+    /// Put simulated nodes in racks of this size, with the labels rack=r1, rack=r2 and so on
+    #[arg(long, value_name = "N", requires = "fake", value_parser = values::some)]
+    pub fake_rack_size: Option<u32>,
     /// Keep the state in this directory; by default it is deleted on exit
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
@@ -116,6 +122,8 @@ pub struct Settings {
     pub fake_size: Option<FakeSize>,
     /// Describes a simulated node by its number.
     pub fake_node: fn(u32) -> Inventory,
+    /// Further labels of simulated nodes.
+    pub fake_labels: machine::FakeLabels,
     /// Where to keep the state; `None` discards it at shutdown.
     pub state_directory: Option<PathBuf>,
     /// Where the master listens.
@@ -139,6 +147,7 @@ impl Default for Settings {
             fake: 0,
             fake_size: None,
             fake_node: simulated_node,
+            fake_labels: machine::FakeLabels::default(),
             state_directory: None,
             listen: "127.0.0.1:0".to_owned(),
             insecure: false,
@@ -374,10 +383,11 @@ impl DevCluster {
         let (count, size) = (settings.fake, settings.fake_size.as_ref());
         let dial = Arc::new(PooledDial::for_agents(mete_client::dialer(), count));
         for number in 1..=count {
+            let node = size.map_or_else(|| (settings.fake_node)(number), machine::sized);
             let agent = FakeAgent {
                 node_key: NodeKey(Uuid::new_v4()),
                 node_name: format!("f{number:05}"),
-                inventory: size.map_or_else(|| (settings.fake_node)(number), machine::sized),
+                inventory: settings.fake_labels.add_to(node, number),
                 masters: vec![self.address.clone()],
                 dial: dial.clone(),
                 start_delay: Duration::from_millis(5),
@@ -555,12 +565,13 @@ view! {
 /// A component could not start.
 pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     if let Some(size) = &flags.fake_size {
-        machine::check_gpus(size, flags.fake)?;
+        machine::check_gpus("--fake-size", size, flags.fake)?;
     }
     let settings = Settings {
         nodes: flags.nodes,
         fake: flags.fake,
         fake_size: flags.fake_size,
+        fake_labels: machine::FakeLabels::new(flags.fake_label, flags.fake_rack_size)?,
         state_directory: flags.state_dir,
         listen: flags.listen,
         insecure: flags.insecure,

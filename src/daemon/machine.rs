@@ -9,8 +9,11 @@ use mete_agent::discover::{Roots, discover};
 use mete_agent::fake;
 use mete_cli::error::{CliError, Outcome};
 use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
+use mete_proto::convert::{At, read_labels, whole};
+use mete_replay::cluster::RACK;
 
 use super::fake_size::FakeSize;
+use crate::values;
 
 /// The most memory that is reserved for the host.
 const RESERVED: u64 = 1 << 30;
@@ -80,15 +83,48 @@ pub fn sized(size: &FakeSize) -> Inventory {
     inventory
 }
 
+/// The labels of simulated nodes.
+#[derive(Clone, Debug, Default)]
+pub struct FakeLabels {
+    common: BTreeMap<String, String>,
+    rack_size: Option<u32>,
+}
+
+impl FakeLabels {
+    /// Labels for every node, and the number of nodes in each rack.
+    ///
+    /// # Errors
+    /// `USAGE` if a label is invalid or is given twice.
+    pub fn new(labels: Vec<(String, String)>, rack_size: Option<u32>) -> Outcome<Self> {
+        let invalid = |fault: String| CliError::flag("--fake-label", fault);
+        let rack = rack_size.map(|_| (RACK.to_owned(), "r1".to_owned()));
+        let labels = values::once(labels.into_iter().chain(rack)).map_err(invalid)?;
+        let common = whole(|faults| read_labels(labels, At::root("labels"), faults))
+            .map_err(|faults| invalid(faults.to_string()))?;
+        Ok(Self { common, rack_size })
+    }
+
+    /// Labels the node with this number, counted from 1.
+    #[must_use]
+    pub fn add_to(&self, mut node: Inventory, number: u32) -> Inventory {
+        let rack = self
+            .rack_size
+            .map(|size| (RACK.to_owned(), format!("r{}", number.div_ceil(size))));
+        node.labels
+            .extend(self.common.clone().into_iter().chain(rack));
+        node
+    }
+}
+
 /// Checks that `nodes` nodes of this size can be simulated.
 ///
 /// # Errors
 /// `USAGE` if they have too many GPUs in total.
-pub fn check_gpus(size: &FakeSize, nodes: u32) -> Outcome {
+pub fn check_gpus(flag: &str, size: &FakeSize, nodes: u32) -> Outcome {
     let gpus = size.gpus.len().saturating_mul(nodes as usize);
     if gpus > MAX_FAKE_GPUS {
         let fault = format!("{nodes} nodes would have {gpus} GPUs; the maximum is {MAX_FAKE_GPUS}");
-        return Err(CliError::flag("--fake-size", fault));
+        return Err(CliError::flag(flag, fault));
     }
     Ok(())
 }

@@ -316,6 +316,23 @@ fn listings_agree_across_formats() {
 }
 
 #[test]
+fn fake_nodes_take_labels() {
+    let flags = [
+        "--nodes=0",
+        "--fake=3",
+        "--fake-label=zone=a",
+        "--fake-rack-size=2",
+    ];
+    let site = Site::dev(&flags);
+    let nodes = site.json(&["node", "list"]);
+    for (name, rack) in [("f00001", "r1"), ("f00002", "r1"), ("f00003", "r2")] {
+        let labels = &nodes.find("name", name).expect("a node")["labels"];
+        assert_eq!(labels["zone"], "a");
+        assert_eq!(labels["rack"], rack);
+    }
+}
+
+#[test]
 fn unique_prefix_selects_object() {
     let site = Site::dev(&["--nodes", "1", "--fake", "1"]);
     let job = site

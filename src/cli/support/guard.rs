@@ -81,6 +81,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),
     (OUTPUT | READ_ONLY, &[
         "batch convert", "admin snapshot inspect", "context show", "config validate", "version",
+        "replay",
     ]),
     (CLIENT | OUTPUT | ROWS, &["kube check"]),
     (MASTER | CONTEXT | OUTPUT, &["kube manifests"]),

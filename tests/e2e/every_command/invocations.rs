@@ -545,6 +545,12 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("BenchSwf"),
         ),
         ("bench tenants", short, 0, Kind("BenchTenants")),
+        (
+            "replay",
+            vec![&fixture.trace, "--nodes", "2"],
+            0,
+            Kind("Replay"),
+        ),
         ("simulate", seed.to_vec(), 0, Kind("Simulation")),
         (
             "framework test",

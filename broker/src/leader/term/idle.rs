@@ -2,7 +2,8 @@
 //!
 //! A full round that changes none of its own inputs would repeat until a command applies or a rule
 //! that depends on time takes effect. [`next_threshold`] lists those rules, and a new one must be
-//! added there. Heartbeats and failures are not covered.
+//! added there. Heartbeats and failures are not covered, and a search for victims that has failed
+//! is assumed to fail again when they are only older.
 
 use std::collections::BTreeSet;
 

@@ -7,7 +7,6 @@
 
 mod baseline;
 mod framework;
-mod table;
 mod trace;
 
 use std::path::PathBuf;

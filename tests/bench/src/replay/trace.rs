@@ -5,10 +5,9 @@ use std::path::Path;
 use mete_cli::error::Outcome;
 use mete_model::text::{check_node_name, is_word};
 use mete_model::{Bytes, ClaimId, TaskId};
+use mete_replay::table::{self, Row};
 use mete_sdk::Claim;
 use mete_testing::NodeBuilder;
-
-use super::table::{self, Row};
 
 /// The most devices that a master accepts of one node or task.
 const MAX_GPUS: u32 = 4096;

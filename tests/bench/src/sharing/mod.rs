@@ -29,6 +29,9 @@ pub struct Sharing {
     /// Replay this Standard Workload Format trace in virtual time instead
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub trace: Option<PathBuf>,
+    /// Number of processors in the cluster, for --trace [default: those of the widest job]
+    #[arg(long, value_name = "N", requires = "trace")]
+    pub processors: Option<u64>,
 }
 
 /// Runs the benchmark.
@@ -37,7 +40,7 @@ pub struct Sharing {
 /// The trace cannot be read, or a component failed.
 pub async fn run(flags: &Sharing) -> Outcome<Figures> {
     match &flags.trace {
-        Some(path) => trace::run(path),
+        Some(path) => trace::run(path, flags.processors),
         None => load::run(flags).await,
     }
 }

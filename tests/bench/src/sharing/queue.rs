@@ -1,5 +1,5 @@
-//! `mete bench swf`: runs a real cluster's job trace through the real master in virtual time, and
-//! compares it with first come, first served and EASY backfill.
+//! `mete bench swf`: replays a real cluster's job trace, and compares the result with first come,
+//! first served and EASY backfill.
 //!
 //! All jobs belong to one role, so only ordering and backfill affect the result.
 
@@ -7,19 +7,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::output::figures::decimal;
-use mete_model::{Code, Span};
-use mete_simulator::scenario::play;
 use serde_json::{Value, json};
 
-use super::super::{float, percentile, usage};
+use super::super::{float, percentile};
 use super::baseline::{Execution, Job, Policy, schedule};
-use super::swf::{self, Trace};
-use super::trace::{JobTracker, last_end, scenario};
-
-/// Seconds of the trace that are one second of the master.
-const SPEED: u64 = 60;
+use super::swf;
 
 /// The minimum run time for bounded slowdown, in seconds.
 const BOUND: f64 = 10.0;
@@ -49,18 +43,13 @@ pub struct Comparison {
 /// # Errors
 /// The file is invalid, no job fits the cluster, or the master does not settle.
 pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
-    let mut trace = swf::read(path, SPEED)?;
-    let all = trace.jobs.len();
-    trace.jobs.retain(|job| job.width <= processors);
+    let mut trace = swf::read(path)?;
+    let too_wide = trace.limit_to(processors)?;
     trace.jobs.iter_mut().for_each(|job| job.role = 0);
-    trace.roles = vec!["batch".to_owned()];
-    let (jobs, too_wide) = (&trace.jobs, all - trace.jobs.len());
-    if jobs.is_empty() {
-        return Err(usage(format!("no job fits {processors} processors")));
-    }
+    let jobs = &trace.jobs;
     let fifo = schedule(jobs, &[processors], Policy::Fifo);
     let easy = easy(jobs, processors);
-    let mete = mete(&trace, processors, last_end(&fifo))?;
+    let (mete, _) = trace.replay(&[processors])?;
     let policies = [("mete", mete), ("easy", easy), ("fcfs", fifo)];
     let rows = policies
         .iter()
@@ -79,17 +68,6 @@ pub fn run(path: &Path, processors: u64) -> Outcome<Comparison> {
         rows: rows.collect(),
         footer,
     })
-}
-
-/// The same jobs through the real master.
-fn mete(trace: &Trace, processors: u64, last: u64) -> Outcome<Vec<Option<Execution>>> {
-    // A job that is unfinished long after the slowest baseline counts as never run.
-    let until = Span(last.saturating_add(last / 4));
-    let mut tracker = JobTracker::new(trace.jobs.len());
-    let scenario = scenario(trace, processors, &[processors], until, Some(Span::ZERO));
-    play(&scenario, |step| tracker.observe(&step))
-        .map_err(|stuck| CliError::new(Code::Internal, stuck.to_string()))?;
-    Ok(tracker.ran(&trace.jobs))
 }
 
 /// The state of the EASY simulation.
@@ -186,9 +164,9 @@ fn easy(jobs: &[Job], processors: u64) -> Vec<Option<Execution>> {
     }
 }
 
-/// A schedule's metrics, in seconds of the trace.
+/// A schedule's metrics, in seconds.
 fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Execution>]) -> Value {
-    let seconds = |ms: u64| float(ms) * float(SPEED) / 1000.0;
+    let seconds = |ms: u64| float(ms) / 1000.0;
     let done = || {
         jobs.iter()
             .zip(ran)
@@ -208,7 +186,7 @@ fn row(name: &str, jobs: &[Job], processors: u64, ran: &[Option<Execution>]) -> 
     let mean = waits.iter().sum::<f64>() / count;
     let slowdown = slowdowns.sum::<f64>() / count;
     let first = jobs.iter().map(|job| job.at).min().unwrap_or(0);
-    let last = last_end(ran).max(first + 1);
+    let last = done().map(|(_, ran)| ran.ended).fold(first + 1, u64::max);
     let work: f64 = done()
         .map(|(job, _)| float(job.width) * float(job.runtime))
         .sum();
@@ -281,8 +259,7 @@ mod tests {
             .iter()
             .map(|row| row["wait_mean_s"].as_f64().expect("a number"))
             .collect();
-        // One timer check of the master spans a minute of the trace.
-        assert!((waits[0] - waits[1]).abs() < 180.0, "{waits:?}");
+        assert!((waits[0] - waits[1]).abs() < 1.0, "{waits:?}");
         assert!(waits[1] < waits[2], "{waits:?}");
     }
 }

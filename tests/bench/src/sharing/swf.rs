@@ -1,18 +1,29 @@
-//! Strict parser for job traces in the Standard Workload Format. Errors name the line.
+//! An SWF trace as the baseline schedulers see it, and its replay through mete.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use mete_cli::error::{CliError, Outcome};
-use mete_model::Code;
+use mete_agent::fake;
+use mete_cli::error::Outcome;
+use mete_client::quota::{Change, RoleChange};
+use mete_model::quota::Kind;
+use mete_model::{Bytes, MilliCpu, RolePath, Span};
+use mete_replay::cluster::Cluster;
+use mete_replay::schedule::{End, History};
+use mete_replay::{Pace, engine, trace};
 
-use super::baseline::Job;
+use super::super::usage;
+use super::baseline::{Execution, Job};
 
-/// Numbers on a line.
-const COLUMNS: usize = 18;
+/// Processors of a node.
+const NODE: u64 = 8;
 
-/// Processors of one job.
-const MAX_PROCESSORS: u64 = 10_000;
+/// Processors of one job, and of the cluster.
+const MAX_WIDTH: u64 = 10_000;
+const MAX_PROCESSORS: u64 = 1_000_000;
+
+/// The preemption grace period.
+const GRACE: Span = Span::minutes(10);
 
 /// A trace.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +31,7 @@ pub(super) struct Trace {
     /// In the order of their submission, widths in processors.
     pub(super) jobs: Vec<Job>,
     /// Users, in the order of their first job.
-    pub(super) roles: Vec<String>,
+    pub(super) roles: Vec<RolePath>,
     /// Jobs that were skipped because they have no run time.
     pub(super) skipped: usize,
     /// Jobs that were truncated to their time limit.
@@ -31,6 +42,78 @@ impl Trace {
     /// Processors of the smallest cluster that can run every job.
     pub(super) fn widest(&self) -> u64 {
         self.jobs.iter().map(|job| job.width).max().unwrap_or(0)
+    }
+
+    /// Drops the jobs that need more processors, and returns their number.
+    pub(super) fn limit_to(&mut self, processors: u64) -> Outcome<usize> {
+        if processors > MAX_PROCESSORS {
+            return Err(usage(format!(
+                "--processors must be at most {MAX_PROCESSORS}"
+            )));
+        }
+        let all = self.jobs.len();
+        self.jobs.retain(|job| job.width <= processors);
+        if self.jobs.is_empty() {
+            return Err(usage(format!("no job fits {processors} processors")));
+        }
+        Ok(all - self.jobs.len())
+    }
+
+    /// Runs the jobs through the master and the batch queue, on the sum of the roles' guarantees.
+    /// Each job is a gang with a task for each processor. Returns when each job ran, and the number
+    /// of preemptions.
+    pub(super) fn replay(&self, guarantees: &[u64]) -> Outcome<(Vec<Option<Execution>>, usize)> {
+        let jobs = self.jobs.iter().map(|job| trace::Job {
+            user: String::new(),
+            role: self.roles[job.role].clone(),
+            submitted: Span(job.at),
+            runtime: Span(job.runtime),
+            time_limit: Some(Span(job.expected)),
+            size: trace::Size {
+                cpu: MilliCpu(job.width * 1000),
+                tasks: u32::try_from(job.width).ok(),
+                ..trace::Size::default()
+            },
+            priority: job.priority,
+            one_rack: false,
+            no_requeue: false,
+        });
+        let histories = engine::replay(
+            &jobs.collect::<Vec<_>>(),
+            &self.cluster(guarantees),
+            Pace::Skip,
+        )?
+        .jobs;
+        let ran = histories.iter().map(|history| {
+            Some(Execution {
+                started: history.attempts.first()?.started.0,
+                ended: history.ended().filter(|_| history.end == End::Completed)?.0,
+            })
+        });
+        Ok((
+            ran.collect(),
+            histories.iter().map(History::preemptions).sum(),
+        ))
+    }
+
+    fn cluster(&self, guarantees: &[u64]) -> Cluster {
+        let processors: u64 = guarantees.iter().sum();
+        let mut cluster = Cluster::of((0..processors.div_ceil(NODE)).map(|number| {
+            let cpus = NODE.min(processors - number * NODE);
+            fake::node(MilliCpu(cpus * 1000), Bytes(cpus << 30), Vec::new())
+        }));
+        let mut change = Change::default();
+        for (path, cpus) in self.roles.iter().zip(guarantees) {
+            let mut role = RoleChange::default();
+            role.settings
+                .patch
+                .guarantee
+                .insert(Kind::Cpu, Some(cpus * 1000));
+            role.settings.patch.grace = Some(GRACE);
+            change.roles.insert(path.clone(), Some(role));
+        }
+        cluster.change_roles(change);
+        cluster
     }
 
     /// Divides the processors among the roles in proportion to their total work.
@@ -52,91 +135,39 @@ impl Trace {
     }
 }
 
-/// Reads a trace; `speed` seconds of it are one second.
+/// Reads a trace. A job without a time limit declares its exact run time.
 ///
 /// # Errors
 /// The file cannot be read, a line is not of this format, or nothing ran.
-pub(super) fn read(path: &Path, speed: u64) -> Outcome<Trace> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| CliError::file("read", path, &error))?;
-    let mut trace = Trace::default();
-    let mut known: BTreeMap<u64, usize> = BTreeMap::new();
-    let lines = text.lines().enumerate();
-    for (at, line) in lines.filter(|(_, line)| !line.starts_with(';') && !line.trim().is_empty()) {
-        let line = Line {
-            path,
-            at: at + 1,
-            cells: line.split_whitespace().collect(),
-        };
-        line.check()?;
-        let submitted = line.number(2)?.unwrap_or(0);
-        let ran = line.number(4)?;
-        let time_limit = line.number(9)?;
-        let width = line.number(8)?.or(line.number(5)?);
-        let user = line.number(12)?.unwrap_or(0);
-        let (Some(ran), Some(width)) = (ran, width.filter(|width| *width > 0)) else {
-            trace.skipped += 1;
-            continue;
-        };
-        if width > MAX_PROCESSORS {
-            return Err(line.error(&format!("{width} processors; at most {MAX_PROCESSORS}")));
-        }
-        trace.truncated += usize::from(time_limit.is_some_and(|time_limit| time_limit < ran));
-        let next = known.len();
-        let role = *known.entry(user).or_insert_with(|| {
-            trace.roles.push(format!("user-{user}"));
-            next
+pub(super) fn read(path: &Path) -> Outcome<Trace> {
+    let source = trace::Trace::read_swf(path)?;
+    let mut trace = Trace {
+        skipped: source.skipped.values().sum(),
+        ..Trace::default()
+    };
+    let mut known = BTreeMap::new();
+    for job in source.jobs {
+        let role = *known.entry(job.role.clone()).or_insert_with(|| {
+            trace.roles.push(job.role.clone());
+            trace.roles.len() - 1
         });
-        let span = |seconds: u64| (seconds * 1000 / speed).max(1);
+        let expected = job.time_limit.unwrap_or(job.runtime);
+        trace.truncated += usize::from(expected < job.runtime);
         trace.jobs.push(Job {
             role,
-            at: submitted * 1000 / speed,
-            width,
-            runtime: span(ran.min(time_limit.unwrap_or(ran))),
-            expected: span(time_limit.unwrap_or(ran)),
+            at: job.submitted.0,
+            width: job.size.cpu.0 / 1000,
+            runtime: job.runtime.min(expected).0,
+            expected: expected.0,
             priority: 0,
         });
     }
-    if trace.jobs.is_empty() {
-        let message = format!("{} has no job that ran", path.display());
-        return Err(CliError::new(Code::Usage, message));
-    }
-    trace.jobs.sort_by_key(|job| job.at);
-    Ok(trace)
-}
-
-struct Line<'a> {
-    path: &'a Path,
-    at: usize,
-    cells: Vec<&'a str>,
-}
-
-impl Line<'_> {
-    fn check(&self) -> Outcome {
-        if self.cells.len() == COLUMNS {
-            return Ok(());
-        }
-        Err(self.error(&format!("{} numbers, expected {COLUMNS}", self.cells.len())))
-    }
-
-    fn error(&self, what: &str) -> CliError {
-        let message = format!("{}, line {}: {what}", self.path.display(), self.at);
-        CliError::new(Code::Usage, message)
-            .detail("expected the Standard Workload Format: 18 numbers for each job")
-    }
-
-    /// The whole number in a column, counted from 1; `None` = -1, not known.
-    fn number(&self, column: usize) -> Outcome<Option<u64>> {
-        let text = self.cells.get(column - 1).copied().unwrap_or_default();
-        if text == "-1" {
-            return Ok(None);
-        }
-        let number = text.parse::<u32>().map(|number| Some(u64::from(number)));
-        number.map_err(|_| {
-            self.error(&format!(
-                "'{text}' in column {column} is not a whole number"
-            ))
-        })
+    match trace.widest() {
+        ..=MAX_WIDTH => Ok(trace),
+        width => Err(usage(format!(
+            "{} has a job of {width} processors; at most {MAX_WIDTH}",
+            path.display()
+        ))),
     }
 }
 
@@ -148,7 +179,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("jobs.swf");
         std::fs::write(&path, text).expect("written");
-        read(&path, 10)
+        read(&path)
     }
 
     #[test]
@@ -161,14 +192,23 @@ mod tests {
         );
         let trace = trace.expect("a trace");
         assert_eq!((trace.skipped, trace.truncated), (1, 1));
-        assert_eq!(trace.roles, ["user-7", "user-9"]);
+        assert!(
+            trace
+                .roles
+                .iter()
+                .map(RolePath::as_str)
+                .eq(["user-7", "user-9"])
+        );
         let jobs = trace.jobs.iter();
         let jobs: Vec<_> = jobs
             .map(|job| (job.role, job.at, job.width, job.runtime, job.expected))
             .collect();
         assert_eq!(
             jobs,
-            [(0, 0, 4, 10_000, 20_000), (1, 6_000, 2, 20_000, 20_000)]
+            [
+                (0, 0, 4, 100_000, 200_000),
+                (1, 60_000, 2, 200_000, 200_000)
+            ]
         );
         assert_eq!(trace.widest(), 4);
         assert_eq!(trace.guarantees(5), [2, 3]);

@@ -107,6 +107,17 @@ const LOCAL_KUBERNETES: &[&str] = &[
     "mete-kubernetes",
     "mete-cli",
 ];
+const REPLAY: &[&str] = &[
+    "mete-model",
+    "mete-proto",
+    "mete-common",
+    "mete-client",
+    "mete-state",
+    "mete-broker",
+    "mete-batch",
+    "mete-simulator",
+    "mete-cli",
+];
 const BENCH: &[&str] = &[
     "mete-model",
     "mete-proto",
@@ -118,7 +129,7 @@ const BENCH: &[&str] = &[
     "mete-agent",
     "mete-sdk",
     "mete-testing",
-    "mete-simulator",
+    "mete-replay",
     "mete-cli",
     "mete-local-kubernetes",
 ];
@@ -133,6 +144,7 @@ const BINARY: &[&str] = &[
     "mete-sdk",
     "mete-testing",
     "mete-simulator",
+    "mete-replay",
     "mete-bench",
     "mete-batch",
     "mete-service",
@@ -170,6 +182,7 @@ const RULES: &[Rule] = &[
     rule("mete-slurm", FRONT_END, &[], CORE_ONLY),
     rule("mete-ui", FRONT_END, &[], CORE_ONLY),
     rule("mete-local-kubernetes", LOCAL_KUBERNETES, &[], CORE_ONLY),
+    rule("mete-replay", REPLAY, &[], CORE_ONLY),
     rule("mete-bench", BENCH, &[], CORE_ONLY),
     rule("mete", BINARY, TEST_SUPPORT, CORE_ONLY),
     Rule {

@@ -6,30 +6,35 @@ use std::path::Path;
 use std::str::FromStr;
 
 use csv::{ReaderBuilder, StringRecord, Trim};
-use mete_cli::error::{CliError, Outcome};
-use mete_model::Code;
+use mete_cli::error::Outcome;
+
+use crate::input;
 
 /// The header may follow a title, but must be among this many rows.
 const MAX_HEADER_ROW: usize = 10;
 
-pub(super) struct Row<'a> {
-    header: &'a [String],
+/// A row below the header.
+#[derive(Debug)]
+pub struct Row<'a> {
+    pub(crate) header: &'a [String],
     cells: &'a StringRecord,
 }
 
 impl Row<'_> {
     /// A cell's text; empty if the file has no such column.
-    pub(super) fn text(&self, column: &str) -> &str {
+    pub fn text(&self, column: &str) -> &str {
         let at = self.header.iter().position(|name| name == column);
         at.and_then(|at| self.cells.get(at)).unwrap_or_default()
     }
 
-    pub(super) fn number<T: FromStr>(&self, column: &str) -> Result<T, String> {
+    /// A whole number that must be given.
+    pub fn number<T: FromStr>(&self, column: &str) -> Result<T, String> {
         self.optional(column)?
             .ok_or_else(|| format!("{column} is empty"))
     }
 
-    pub(super) fn optional<T: FromStr>(&self, column: &str) -> Result<Option<T>, String> {
+    /// A whole number, or `None` for an empty cell.
+    pub fn optional<T: FromStr>(&self, column: &str) -> Result<Option<T>, String> {
         let text = self.text(column);
         if text.is_empty() {
             return Ok(None);
@@ -64,20 +69,34 @@ fn records(text: &str, delimiter: u8) -> impl Iterator<Item = StringRecord> {
 }
 
 /// Parses each row below the header. The first of the `required` columns must be unique.
-pub(super) fn read<T>(
+pub fn read<T>(
     path: &Path,
     required: &[&str],
     parse: impl Fn(&Row<'_>) -> Result<T, String>,
 ) -> Outcome<Vec<T>> {
-    let invalid =
-        |what: &dyn Display| CliError::new(Code::Usage, format!("{}{what}", path.display()));
-    let bytes = std::fs::read(path).map_err(|error| CliError::file("read", path, &error))?;
-    if bytes.contains(&0) {
-        return Err(invalid(&" is UTF-16 or binary; save it as CSV in UTF-8"));
-    }
-    let text = String::from_utf8_lossy(&bytes);
+    let mut keys = BTreeSet::new();
+    rows(path, &input::read(path)?, required, |row| {
+        let key = row.text(required[0]);
+        if key.eq_ignore_ascii_case("total") {
+            Err("remove this row of totals".to_owned())
+        } else if keys.insert(key.to_owned()) {
+            parse(row)
+        } else {
+            Err(format!("'{key}' is listed twice"))
+        }
+    })
+}
+
+/// Parses each row below the header in the text of a file.
+pub(crate) fn rows<T>(
+    path: &Path,
+    text: &str,
+    required: &[&str],
+    mut parse: impl FnMut(&Row<'_>) -> Result<T, String>,
+) -> Outcome<Vec<T>> {
+    let invalid = |what: &dyn Display| input::invalid(path, what);
     let headers = b",;\t".iter().flat_map(|&delimiter| {
-        let rows = records(&text, delimiter).take(MAX_HEADER_ROW).enumerate();
+        let rows = records(text, delimiter).take(MAX_HEADER_ROW).enumerate();
         rows.map(move |(row, cells)| {
             let names = cells
                 .iter()
@@ -105,13 +124,11 @@ pub(super) fn read<T>(
     {
         return Err(invalid(&format!(" has the column '{name}' twice")));
     }
-    let mut keys = BTreeSet::new();
-    let rows = records(&text, delimiter).skip(header_row + 1).map(|cells| {
+    let rows = records(text, delimiter).skip(header_row + 1).map(|cells| {
         let row = Row {
             header: &header,
             cells: &cells,
         };
-        let key = row.text(required[0]);
         let has_extra = cells.iter().skip(header.len()).any(|cell| !cell.is_empty());
         let parsed = if has_extra || cells.len() < names.len() {
             Err(format!(
@@ -119,14 +136,10 @@ pub(super) fn read<T>(
                 header.len(),
                 cells.len()
             ))
-        } else if key.eq_ignore_ascii_case("total") {
-            Err("remove this row of totals".to_owned())
-        } else if keys.insert(key.to_owned()) {
-            parse(&row)
         } else {
-            Err(format!("'{key}' is listed twice"))
+            parse(&row)
         };
-        parsed.map_err(|what| invalid(&format!(", line {}: {what}", line_of(&text, &cells))))
+        parsed.map_err(|what| invalid(&format!(", line {}: {what}", line_of(text, &cells))))
     });
     let rows = Some(rows.collect::<Outcome<Vec<T>>>()?).filter(|rows| !rows.is_empty());
     rows.ok_or_else(|| invalid(&" has no rows below its header"))

@@ -1,0 +1,131 @@
+//! The nodes and roles of a replay, and the division of jobs into tasks that fit those nodes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use mete_cli::error::Outcome;
+use mete_cli::text_file::{self, refusal};
+use mete_client::quota::Change;
+use mete_model::fit::carve_on;
+use mete_model::{Bytes, DeviceWant, Inventory, MilliCpu, Shape};
+use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, file};
+
+use crate::input;
+use crate::trace::{MAX_TASKS, Size};
+
+/// The node label that names a rack.
+pub const RACK: &str = "rack";
+
+/// A simulated cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    /// Nodes first, then changes of roles.
+    pub(crate) setup: Vec<ScenarioAction>,
+}
+
+impl Cluster {
+    /// A cluster of these nodes, without roles.
+    pub fn of(nodes: impl IntoIterator<Item = Inventory>) -> Self {
+        let join = |(number, inventory)| ScenarioAction::Join {
+            node: format!("n{number:05}"),
+            inventory: Box::new(inventory),
+        };
+        Self {
+            setup: (1_u32..).zip(nodes).map(join).collect(),
+        }
+    }
+
+    /// The nodes and roles with which a scenario file begins.
+    ///
+    /// # Errors
+    /// The file is invalid or has no nodes.
+    pub fn read(path: &Path) -> Outcome<Self> {
+        let (text, name) = (
+            text_file::read(path, "cluster file")?,
+            path.display().to_string(),
+        );
+        let file =
+            file::read(&text).map_err(|errors| refusal(&name, &format!("{name}, "), errors))?;
+        let first = file.scenario.moments.into_iter().next().unwrap_or_default();
+        let mut cluster = Self {
+            setup: first.actions,
+        };
+        cluster.setup.retain(|it| {
+            matches!(
+                it,
+                ScenarioAction::Join { .. } | ScenarioAction::RolesWithExtras { .. }
+            )
+        });
+        if cluster.nodes().next().is_none() {
+            return Err(input::invalid(
+                path,
+                " has no nodes; add a table [nodes.NAME]",
+            ));
+        }
+        Ok(cluster)
+    }
+
+    /// Adds or changes roles.
+    pub fn change_roles(&mut self, change: Change) {
+        let (roles, root, extras) = change.into_parts(&BTreeMap::new());
+        self.setup.push(ScenarioAction::RolesWithExtras {
+            roles,
+            root,
+            extras,
+        });
+    }
+
+    /// Likely mistakes in the roles' amounts.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let moment = Moment {
+            actions: self.setup.clone(),
+            ..Moment::default()
+        };
+        file::suspect_amounts(&Scenario {
+            moments: vec![moment],
+            ..Scenario::default()
+        })
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Inventory> {
+        self.setup.iter().filter_map(|action| {
+            let ScenarioAction::Join { inventory, .. } = action else {
+                return None;
+            };
+            Some(&**inventory)
+        })
+    }
+
+    /// The number and shape of a job's tasks. Unless the trace gives their number, they are the
+    /// fewest that fit the empty cluster, each with the same whole number of GPUs, or else of CPUs.
+    pub(crate) fn divide(&self, size: &Size) -> (u32, Shape) {
+        let milli = size.gpus.as_ref().map_or(size.cpu.0, |(_, milli)| *milli);
+        let fits = |tasks: &u32| {
+            let (shape, mut left) = (shape(size, *tasks), *tasks);
+            self.nodes().any(|node| {
+                left -= carve_on(&shape, &node.total, None, left).1;
+                left == 0
+            })
+        };
+        let mut even =
+            (1..=MAX_TASKS).filter(|it| *it == 1 || milli.is_multiple_of(u64::from(*it) * 1000));
+        let tasks = size.tasks.or_else(|| even.find(fits)).unwrap_or(1);
+        (tasks, shape(size, tasks))
+    }
+}
+
+fn shape(size: &Size, tasks: u32) -> Shape {
+    let part = |total: u64| total.div_ceil(tasks.into());
+    let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    let gpus = size.gpus.iter().map(|(class, milli)| DeviceWant {
+        class: class.clone(),
+        count: narrow(part(*milli).div_ceil(1000)),
+        milli: narrow(part(*milli).min(1000)),
+    });
+    Shape {
+        cpu: MilliCpu(part(size.cpu.0)),
+        memory: Bytes(part(size.memory.0)),
+        devices: gpus.collect(),
+        ..Shape::default()
+    }
+}

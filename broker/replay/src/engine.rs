@@ -1,0 +1,187 @@
+//! Sets up the simulated cluster, submits each job at its time and advances the clock.
+
+mod framework;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_cli::error::{CliError, Outcome};
+use mete_model::quota::{Charge, RootPatch};
+use mete_model::{Code, RolePath, Shape, Span};
+use mete_proto::batch::v1::{Ends, JobSpec};
+use mete_proto::convert::write_shape;
+use mete_proto::types::v1::{Constraints, FakeTask};
+use mete_simulator::scenario::{Pace, ScenarioAction, Testbed};
+use mete_state::limits::ROLES_OF_A_FRAMEWORK;
+
+use self::framework::Framework;
+use crate::cluster::{Cluster, RACK};
+use crate::schedule::Schedule;
+use crate::session::{Session, internal};
+use crate::trace::Job;
+
+/// A replay ends when no job has arrived or ended for this much longer than the longest job runs.
+const STALL_TIMEOUT: Span = Span::days(7);
+
+/// Replays jobs, which are in the order of their submission.
+///
+/// # Errors
+/// The master refuses the nodes or the roles.
+pub fn replay(jobs: &[Job], cluster: &Cluster, pace: Pace) -> Outcome<Schedule> {
+    let (session, schedule) = set_up(jobs, cluster, pace)?;
+    let mut framework = Framework::new(session);
+    let longest = jobs.iter().map(|job| job.runtime.0).max().unwrap_or(0);
+    let mut arrivals = jobs.iter().peekable();
+    let mut divided = BTreeMap::new();
+    loop {
+        let now = framework.elapsed();
+        while let Some(job) = arrivals.next_if(|job| job.submitted <= now) {
+            let tasks = divided
+                .entry(&job.size)
+                .or_insert_with(|| cluster.divide(&job.size));
+            framework.submit(spec(job, tasks));
+        }
+        framework.settle()?;
+        let timeout = Span(framework.last_progress().0 + longest + STALL_TIMEOUT.0);
+        match arrivals.peek() {
+            Some(next) => framework.advance(next.submitted)?,
+            None if framework.has_jobs() && now < timeout => framework.advance(timeout)?,
+            None => {
+                return Ok(Schedule {
+                    jobs: framework.finish(),
+                    ..schedule
+                });
+            }
+        }
+    }
+}
+
+/// Starts the cluster, and describes it in a schedule without jobs.
+fn set_up(jobs: &[Job], cluster: &Cluster, pace: Pace) -> Outcome<(Session, Schedule)> {
+    let roles: BTreeSet<&RolePath> = jobs.iter().map(|job| &job.role).collect();
+    if roles.len() > ROLES_OF_A_FRAMEWORK {
+        let message = format!(
+            "the jobs have {} roles; the batch queue serves at most {ROLES_OF_A_FRAMEWORK}",
+            roles.len()
+        );
+        return Err(CliError::new(Code::Usage, message).next(
+            "mete replay TRACE --nodes 16 --role-by group",
+            "use fewer roles",
+        ));
+    }
+    let mut testbed = Testbed::new(pace).map_err(internal)?;
+    perform(&mut testbed, &cluster.setup)?;
+    let mut schedule = Schedule {
+        warnings: cluster.warnings(),
+        ..Schedule::default()
+    };
+    schedule
+        .warnings
+        .extend(add_missing_roles(&mut testbed, &roles)?);
+    if jobs.iter().any(|job| job.one_rack)
+        && !cluster.nodes().any(|node| node.labels.contains_key(RACK))
+    {
+        schedule.warnings.push(format!(
+            "some jobs need one rack, but no node has the label {RACK}"
+        ));
+    }
+    cluster
+        .nodes()
+        .for_each(|node| schedule.capacity.add(&Charge::of(&node.total)));
+    let mut session = Session::open(testbed, roles.into_iter().cloned().collect())?;
+    // The targets, which resolve percentages and sums of guarantees, are published a tick later.
+    session
+        .testbed
+        .advance(session.testbed.now())
+        .map_err(internal)?;
+    let master = session.testbed.master();
+    for (path, targets) in master
+        .leader()
+        .iter()
+        .flat_map(|it| &it.published().targets.roles)
+    {
+        let grace = master.read_state(|state| state.role(path).map(|role| role.quota.grace));
+        schedule.roles.insert(
+            path.clone(),
+            (targets.guarantee.clone(), grace.unwrap_or_default()),
+        );
+    }
+    Ok((session, schedule))
+}
+
+/// Creates the roles that only the jobs name. Returns a warning if others were configured.
+fn add_missing_roles(
+    testbed: &mut Testbed,
+    roles: &BTreeSet<&RolePath>,
+) -> Outcome<Option<String>> {
+    let known: BTreeSet<RolePath> = testbed
+        .master()
+        .read_state(|state| state.roles().map(|role| role.path.clone()).collect());
+    let missing: Vec<&RolePath> = roles
+        .iter()
+        .copied()
+        .filter(|role| !known.contains(*role))
+        .collect();
+    if missing.is_empty() {
+        return Ok(None);
+    }
+    let roles = missing
+        .iter()
+        .map(|role| ((*role).clone(), Some(Box::default())))
+        .collect();
+    perform(
+        testbed,
+        &[ScenarioAction::Roles {
+            roles,
+            root: RootPatch::default(),
+        }],
+    )?;
+    let names: Vec<&str> = missing.iter().map(|role| role.as_str()).collect();
+    Ok((!known.is_empty()).then(|| {
+        format!(
+            "these roles are not configured and own nothing: {}",
+            names.join(", ")
+        )
+    }))
+}
+
+fn perform(testbed: &mut Testbed, actions: &[ScenarioAction]) -> Outcome {
+    let refused = testbed.perform(actions).map_err(internal)?;
+    refused.first().map_or(Ok(()), |it| {
+        Err(CliError::new(
+            Code::Usage,
+            format!("the simulated master refuses the roles: {}", it.detail),
+        ))
+    })
+}
+
+fn spec(job: &Job, (tasks, shape): &(u32, Shape)) -> JobSpec {
+    let gang = *tasks > 1;
+    JobSpec {
+        name: "job".to_owned(),
+        role: job.role.to_string(),
+        user: job.user.clone(),
+        command: vec!["simulated".to_owned()],
+        shape: Some(write_shape(shape)),
+        gang,
+        array: if gang {
+            format!("1-{tasks}")
+        } else {
+            String::new()
+        },
+        priority: job.priority,
+        time_limit_ms: job.time_limit.unwrap_or_default().0,
+        fake: Some(FakeTask {
+            run_ms: job.runtime.0,
+            exit_code: 0,
+        }),
+        ends: job.no_requeue.then(|| Ends {
+            no_requeue: true,
+            ..Ends::default()
+        }),
+        constraints: (gang && job.one_rack).then(|| Constraints {
+            together: vec![RACK.to_owned()],
+            ..Constraints::default()
+        }),
+        ..JobSpec::default()
+    }
+}

@@ -1,0 +1,203 @@
+//! The figures of a replay, as `mete replay -o json` prints them.
+
+use std::collections::BTreeMap;
+
+use mete_cli::output::display::natural;
+use mete_cli::view;
+use mete_model::ClassPath;
+use mete_model::quota::Kind;
+
+use crate::owners::{self, Ownership};
+use crate::schedule::{End, History, Schedule};
+use crate::trace::{Job, Trace};
+
+const HOUR_MS: f64 = 3_600_000.0;
+
+/// A job and what happened to it.
+#[derive(Clone, Copy, Debug)]
+pub struct Replayed<'a> {
+    job: &'a Job,
+    history: &'a History,
+    ownership: Ownership,
+}
+
+/// A resource that is reported.
+#[derive(Debug)]
+pub struct Resource {
+    name: &'static str,
+    kind: Kind,
+    /// The amount that counts as one.
+    unit: f64,
+}
+
+view! {
+    struct ReplayView(name: &str, trace: &Trace, schedule: &Schedule) as "Replay"
+    where
+        jobs = join(trace, schedule);
+        resources = resources(schedule);
+        duration = duration(schedule);
+    {
+        name: String = name.to_owned(),
+        jobs: usize = jobs.len() + trace.skipped.values().sum::<usize>(),
+        completed: usize = schedule.jobs.iter().filter(|it| it.end == End::Completed).count(),
+        not_completed: Vec<ReplayOutcomeView> = not_completed(trace, schedule),
+        duration_ms: u64 = duration,
+        resources: Vec<ReplayResourceView> = resources
+            .iter()
+            .map(|it| ReplayResourceView::new(it, &jobs, schedule, duration))
+            .collect(),
+        total: ReplayGroupView = ReplayGroupView::new("total", &jobs, &resources),
+        roles: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| job.role.as_str()),
+        users: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| &job.user),
+        warnings: Vec<String> = [&trace.warnings[..], &schedule.warnings].concat(),
+    }
+
+    struct ReplayOutcomeView { outcome: String, reason: String, jobs: usize }
+
+    struct ReplayResourceView(
+        resource: &Resource, jobs: &[Replayed<'_>], schedule: &Schedule, duration: u64
+    )
+    where
+        capacity = schedule.capacity.get(&resource.kind) as f64 / resource.unit;
+        available = capacity * duration.max(1) as f64 / HOUR_MS;
+        useful = resource.hours(jobs, false);
+        lost = resource.hours(jobs, true);
+    {
+        name: String = resource.name.to_owned(),
+        capacity: f64 = rounded(capacity),
+        used_hours: f64 = rounded(useful + lost),
+        lost_hours: f64 = rounded(lost),
+        utilization: f64 = rounded((useful + lost) / available),
+        useful_utilization: f64 = rounded(useful / available),
+    }
+
+    struct ReplayGroupView(name: &str, jobs: &[Replayed<'_>], resources: &[Resource]) {
+        name: String = name.to_owned(),
+        jobs: usize = jobs.len(),
+        wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Borrower)),
+        owner_wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Owner)),
+        late_returns: usize = jobs.iter().filter(|it| it.ownership == Ownership::LateOwner).count(),
+        preemptions: usize = jobs.iter().map(|it| it.history.preemptions()).sum(),
+        lost_hours: BTreeMap<String, f64> = resources
+            .iter()
+            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, true))))
+            .collect(),
+    }
+
+    struct ReplayWaitView(sorted: &[u64]) {
+        jobs: usize = sorted.len(),
+        mean_ms: Option<u64> = sorted.iter().sum::<u64>().checked_div(sorted.len() as u64),
+        p50_ms: Option<u64> = percentile(sorted, 50),
+        p99_ms: Option<u64> = percentile(sorted, 99),
+    }
+}
+
+impl Resource {
+    /// The resource-hours of the attempts that were preempted, or of the others.
+    fn hours(&self, jobs: &[Replayed<'_>], is_preempted: bool) -> f64 {
+        let work = jobs.iter().map(|it| {
+            let attempts = it
+                .history
+                .attempts
+                .iter()
+                .filter(|it| it.is_preempted == is_preempted);
+            let time: u64 = attempts.map(|it| it.ended.0 - it.started.0).sum();
+            u128::from(time) * u128::from(owners::amount(&it.job.size, &self.kind))
+        });
+        work.sum::<u128>() as f64 / self.unit / HOUR_MS
+    }
+}
+
+fn join<'a>(trace: &'a Trace, schedule: &'a Schedule) -> Vec<Replayed<'a>> {
+    let all = trace
+        .jobs
+        .iter()
+        .zip(&schedule.jobs)
+        .zip(owners::classify(&trace.jobs, schedule));
+    all.map(|((job, history), ownership)| Replayed {
+        job,
+        history,
+        ownership,
+    })
+    .collect()
+}
+
+/// The resources that the cluster has, GPUs first.
+fn resources(schedule: &Schedule) -> Vec<Resource> {
+    let gpu = ClassPath::new("gpu").map(|class| ("gpu", Kind::Device(class), 1000.0));
+    let others = [
+        ("cpu", Kind::Cpu, 1000.0),
+        ("memory_gib", Kind::Memory, f64::from(1 << 30)),
+    ];
+    let all = gpu
+        .into_iter()
+        .chain(others)
+        .map(|(name, kind, unit)| Resource { name, kind, unit });
+    all.filter(|it| schedule.capacity.get(&it.kind) > 0)
+        .collect()
+}
+
+/// From the first submission to the last end.
+fn duration(schedule: &Schedule) -> u64 {
+    let attempts = schedule.jobs.iter().flat_map(|it| &it.attempts);
+    attempts.map(|it| it.ended.0).max().unwrap_or(0)
+}
+
+fn not_completed(trace: &Trace, schedule: &Schedule) -> Vec<ReplayOutcomeView> {
+    let skipped = trace
+        .skipped
+        .iter()
+        .map(|(reason, jobs)| (("skipped", *reason), *jobs));
+    let mut counts: BTreeMap<(&str, &str), usize> = skipped.collect();
+    for history in &schedule.jobs {
+        let (outcome, code) = match history.end {
+            End::Completed => continue,
+            End::Stopped(code) => ("stopped", code),
+            End::Refused(code) => ("refused", code),
+            End::Unfinished(code) => ("unfinished", code),
+        };
+        *counts.entry((outcome, code.as_str())).or_default() += 1;
+    }
+    counts
+        .into_iter()
+        .map(|((outcome, reason), jobs)| ReplayOutcomeView::new(outcome, reason, jobs))
+        .collect()
+}
+
+fn groups(
+    jobs: &[Replayed<'_>],
+    resources: &[Resource],
+    name: fn(&Job) -> &str,
+) -> Vec<ReplayGroupView> {
+    let mut groups: BTreeMap<&str, Vec<Replayed<'_>>> = BTreeMap::new();
+    for it in jobs {
+        groups.entry(name(it.job)).or_default().push(*it);
+    }
+    let mut views: Vec<_> = groups
+        .iter()
+        .map(|(name, jobs)| ReplayGroupView::new(name, jobs, resources))
+        .collect();
+    views.sort_by_cached_key(|it| natural(&it.name));
+    views
+}
+
+/// The sorted waits of the ended jobs with at least this ownership.
+fn waits(jobs: &[Replayed<'_>], min: Ownership) -> Vec<u64> {
+    let jobs = jobs.iter().filter(|it| it.ownership >= min);
+    let mut waits: Vec<u64> = jobs
+        .filter_map(|it| Some(it.history.wait(it.job.submitted)?.0))
+        .collect();
+    waits.sort_unstable();
+    waits
+}
+
+/// By nearest rank.
+fn percentile(sorted: &[u64], percent: usize) -> Option<u64> {
+    sorted
+        .get((sorted.len() * percent).div_ceil(100).checked_sub(1)?)
+        .copied()
+}
+
+fn rounded(number: f64) -> f64 {
+    (number * 10_000.0).round() / 10_000.0
+}

@@ -1,0 +1,221 @@
+//! The jobs of a trace, and the choice of its format and of each job's role.
+
+mod csv;
+mod swf;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use clap::{Args, ValueEnum};
+use mete_cli::error::{CliError, Outcome};
+use mete_common::values;
+use mete_model::{Bytes, ClassPath, MilliCpu, RolePath, Span};
+
+use crate::input;
+
+/// The most tasks of a gang.
+pub(crate) const MAX_TASKS: u32 = 10_000;
+
+/// What the processors of an SWF trace are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Processor {
+    /// One CPU
+    #[default]
+    Cpu,
+    /// One GPU and one CPU
+    Gpu,
+}
+
+/// What decides the role of a job that names none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum RoleBy {
+    /// Each user is a role
+    #[default]
+    User,
+    /// Each group is a role
+    Group,
+    /// All jobs are in the role batch
+    None,
+}
+
+/// How to interpret a trace.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Options {
+    /// What a processor of an SWF trace is
+    #[arg(long, value_name = "KIND", value_enum, default_value_t)]
+    pub processor: Processor,
+    /// What decides the role of a job that names none
+    #[arg(long, value_name = "FIELD", value_enum, default_value_t)]
+    pub role_by: RoleBy,
+    /// Put the jobs of this user, group or role of the trace in another role; repeatable
+    #[arg(long, value_name = "NAME=ROLE", value_delimiter = ',', value_parser = values::key_value)]
+    pub map: Vec<(String, String)>,
+}
+
+/// What all tasks of a job need together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Size {
+    /// CPUs.
+    pub cpu: MilliCpu,
+    /// Memory.
+    pub memory: Bytes,
+    /// The class of its GPUs, and their number in thousandths.
+    pub gpus: Option<(ClassPath, u64)>,
+    /// The number of equal tasks; `None` for the fewest that fit the nodes.
+    pub tasks: Option<u32>,
+}
+
+/// One job. Its times are whole seconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    /// Empty if the trace names none.
+    pub user: String,
+    /// The role that is charged.
+    pub role: RolePath,
+    /// Since the first submission.
+    pub submitted: Span,
+    /// How long it runs unless it is stopped.
+    pub runtime: Span,
+    /// The time limit.
+    pub time_limit: Option<Span>,
+    /// Its resources.
+    pub size: Size,
+    /// Higher goes first within the role.
+    pub priority: i32,
+    /// All its tasks need the same value of the node label `rack`.
+    pub one_rack: bool,
+    /// A preemption ends it for good.
+    pub no_requeue: bool,
+}
+
+/// The contents of a trace file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trace {
+    /// In the order of their submission.
+    pub jobs: Vec<Job>,
+    /// The number of records that cannot be replayed, by reason.
+    pub skipped: BTreeMap<&'static str, usize>,
+    /// Likely mistakes.
+    pub warnings: Vec<String>,
+}
+
+/// A job, or why its record is skipped.
+type Record = Result<Job, &'static str>;
+
+const NO_RUNTIME: &str = "no run time";
+const NO_RESOURCES: &str = "no CPUs or GPUs";
+
+impl Trace {
+    /// Reads an SWF or CSV file, by its extension or else by its first line.
+    ///
+    /// # Errors
+    /// The file cannot be read, is too large, has an invalid line or has no job that ran.
+    pub fn read(path: &Path, options: &Options) -> Outcome<Self> {
+        let mut roles = Roles::new(options)?;
+        let text = input::read(path)?;
+        let has = |name: &str| {
+            path.extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case(name))
+        };
+        let starts_like_swf = text
+            .trim_start()
+            .starts_with(|it: char| it == ';' || it.is_ascii_digit());
+        let mut trace = Self::default();
+        let records = if has("swf") || starts_like_swf && !has("csv") {
+            swf::parse(path, &text, options.processor, &mut roles)?
+        } else if options.processor == Processor::Gpu {
+            return Err(CliError::flag(
+                "--processor",
+                "applies only to SWF; a CSV trace has the column gpus",
+            ));
+        } else {
+            csv::parse(path, &text, &mut roles, &mut trace.warnings)?
+        };
+        trace.warnings.extend(
+            roles
+                .unused
+                .iter()
+                .map(|name| format!("--map {name} matches no job")),
+        );
+        trace.with(path, records)
+    }
+
+    /// Reads an SWF file of any name. Processors are CPUs, and each user is a role.
+    ///
+    /// # Errors
+    /// As [`Trace::read`].
+    pub fn read_swf(path: &Path) -> Outcome<Self> {
+        let records = swf::parse(
+            path,
+            &input::read(path)?,
+            Processor::Cpu,
+            &mut Roles::default(),
+        )?;
+        Self::default().with(path, records)
+    }
+
+    fn with(mut self, path: &Path, records: Vec<Record>) -> Outcome<Self> {
+        let mut skip = |reason| *self.skipped.entry(reason).or_default() += 1;
+        self.jobs = records
+            .into_iter()
+            .filter_map(|it| it.map_err(&mut skip).ok())
+            .collect();
+        self.jobs.sort_by_key(|job| job.submitted);
+        let first = self
+            .jobs
+            .first()
+            .ok_or_else(|| input::invalid(path, " has no job that ran"))?
+            .submitted;
+        for job in &mut self.jobs {
+            job.submitted.0 -= first.0;
+            // A simulated task without a run time never ends.
+            job.runtime = job.runtime.max(Span::seconds(1));
+            job.time_limit = job.time_limit.filter(|limit| *limit > Span::ZERO);
+        }
+        Ok(self)
+    }
+}
+
+/// Assigns roles to jobs.
+#[derive(Default)]
+struct Roles {
+    by: RoleBy,
+    map: BTreeMap<String, RolePath>,
+    unused: BTreeSet<String>,
+}
+
+impl Roles {
+    fn new(options: &Options) -> Outcome<Self> {
+        let mut roles = Self {
+            by: options.role_by,
+            ..Self::default()
+        };
+        let map =
+            values::once(options.map.clone()).map_err(|fault| CliError::flag("--map", fault))?;
+        for (name, role) in map {
+            let role = RolePath::new(&role).map_err(|fault| CliError::flag("--map", fault))?;
+            roles.unused.insert(name.clone());
+            roles.map.insert(name, role);
+        }
+        Ok(roles)
+    }
+
+    /// The role of a job with these fields, each of which may be empty.
+    fn of(&mut self, role: &str, user: &str, group: &str) -> Result<RolePath, String> {
+        let (prefix, name) = match self.by {
+            RoleBy::User if role.is_empty() => ("user-", user),
+            RoleBy::Group if role.is_empty() => ("group-", group),
+            RoleBy::User | RoleBy::Group | RoleBy::None => ("", role),
+        };
+        if let Some(role) = self.map.get(name) {
+            self.unused.remove(name);
+            return Ok(role.clone());
+        }
+        let role = match name {
+            "" => RolePath::new("batch"),
+            id if id.parse::<u64>().is_ok() => RolePath::new(&format!("{prefix}{id}")),
+            name => RolePath::new(name),
+        };
+        role.map_err(|fault| format!("{fault}; choose a role with --map NAME=ROLE"))
+    }
+}

@@ -1,0 +1,147 @@
+//! Reports whose figures follow from the comments.
+
+use mete_cli::output::view::to_json;
+use mete_replay::report::ReplayView;
+use mete_replay::{Pace, engine};
+use serde_json::json;
+
+use crate::{cluster, trace};
+
+const NODE: &str = "nodes.n = { cpus = 16, gpus = 8 }\n";
+const OWNER: &str = "[roles.owner]\nguarantee = { gpu = '100%' }\ngrace = '10m'\n";
+
+fn replay(tables: &[&str], jobs: &str) -> ReplayView {
+    let trace = trace(jobs);
+    let schedule = engine::replay(&trace.jobs, &cluster(&tables.concat()), Pace::Skip);
+    ReplayView::new("jobs", &trace, &schedule.expect("a schedule"))
+}
+
+fn outcomes(report: &ReplayView) -> Vec<String> {
+    let outcomes = report.not_completed.iter();
+    outcomes
+        .map(|it| format!("{} {} {}", it.jobs, it.outcome, it.reason))
+        .collect()
+}
+
+#[test]
+fn waits_and_utilization() {
+    // They run from 0 to 100, 150 and 200 s, and use 1,400 of 1,600 GPU-seconds.
+    let jobs = "submit,runtime,user,role,gpus\n0,100,ann,lab,8\n10,50,bob,lab,8\n20,50,ann,lab,4";
+    let report = replay(&[NODE], jobs);
+    assert_eq!((report.completed, report.duration_ms), (3, 200_000));
+    assert_eq!(
+        to_json(&report.roles[0].wait),
+        json!({ "jobs": 3, "mean_ms": 73_333, "p50_ms": 90_000, "p99_ms": 130_000 })
+    );
+    let users: Vec<_> = report
+        .users
+        .iter()
+        .map(|it| (it.name.as_str(), it.wait.mean_ms))
+        .collect();
+    assert_eq!(users, [("ann", Some(65_000)), ("bob", Some(90_000))]);
+    assert_eq!(report.total.owner_wait.jobs, 0);
+    assert_eq!(report.resources[0].utilization, 0.875);
+    assert_eq!(report.warnings, [""; 0]);
+    assert!(report.text().expect("a text").contains("87.5%"));
+}
+
+#[test]
+fn preemption_loses_work() {
+    // The ticket opens at the next tick, so the guest loses 3,600.5 s on 8 GPUs. The owner's second
+    // job exceeds the guarantee when it arrives. The guest waits for both.
+    let jobs = "submit,runtime,role,gpus\n0,2h,guest,8\n50m,1h,owner,8\n70m,1h,owner,8";
+    let report = replay(&[NODE, OWNER], jobs);
+    let total = &report.total;
+    assert_eq!(
+        (total.owner_wait.jobs, total.owner_wait.p99_ms),
+        (1, Some(600_500))
+    );
+    assert_eq!((total.preemptions, total.late_returns), (1, 0));
+    assert_eq!(report.roles[0].lost_hours["gpu"], 8.0011);
+    assert_eq!(report.roles[0].wait.mean_ms, Some(7_200_000));
+    let gpus = &report.resources[0];
+    assert_eq!((gpus.utilization, gpus.useful_utilization), (1.0, 0.8));
+    assert!(report.warnings.concat().ends_with("own nothing: guest"));
+}
+
+#[test]
+fn whole_gang_is_lost() {
+    let nodes = "nodes.n = { count = 2, cpus = 16, gpus = 8 }\n";
+    let jobs = "submit,runtime,role,gpus\n0,2h,guest,16\n50m,1h,owner,1";
+    let report = replay(&[nodes, OWNER], jobs);
+    assert_eq!((report.completed, report.total.preemptions), (2, 1));
+    assert_eq!(report.resources[0].lost_hours, 16.0022);
+}
+
+#[test]
+fn late_return() {
+    // The first of the owner's jobs waits an hour, the second only five minutes.
+    let jobs = "submit,runtime,role,gpus\n0,2h,guest,8\n1h,1h,owner,4\n115m,1h,owner,4";
+    let total = replay(&[NODE, OWNER, "reclaim = 'never'"], jobs).total;
+    assert_eq!((total.owner_wait.jobs, total.late_returns), (2, 1));
+    assert_eq!(total.owner_wait.p99_ms, Some(3_600_000));
+}
+
+#[test]
+fn parent_guarantee_counts() {
+    let jobs = "submit,runtime,role,gpus\n0,1h,owner/a,6\n1,1h,owner/b,4\n3h,1h,owner/b,4";
+    assert_eq!(replay(&[NODE, OWNER], jobs).total.owner_wait.jobs, 2);
+}
+
+#[test]
+fn every_job_is_counted() {
+    let jobs = "submit,runtime,role,gpus,time_limit,no_requeue\n\
+        0,2h,guest,8,,yes\n\
+        0,,guest,1,,\n\
+        0,1h,guest,1,9999d,\n\
+        1,1h,owner,9,,\n\
+        2,2h,owner,4,1h,\n\
+        3,1h,owner,0.5,1h,";
+    let report = replay(&[NODE, OWNER], jobs);
+    assert_eq!(
+        (report.jobs, report.completed, report.total.owner_wait.jobs),
+        (6, 1, 2)
+    );
+    assert_eq!(
+        outcomes(&report),
+        [
+            "1 refused INVALID",
+            "1 skipped no run time",
+            "1 stopped EVICTED",
+            "1 stopped TIME_LIMIT",
+            "1 unfinished INFEASIBLE"
+        ]
+    );
+}
+
+#[test]
+fn racks_and_models() {
+    let nodes = "nodes.a = { count = 2, cpus = 8, gpus = '8:a100', labels = { rack = 'r1' } }\n\
+        nodes.b = { cpus = 8, gpus = '8:v100', labels = { rack = 'r2' } }";
+    // The first job leaves one idle node in each rack.
+    for (one_rack, wait) in [(false, 0), (true, 90_000)] {
+        let jobs =
+            format!("submit,runtime,gpus,gpu_model,one_rack\n0,100,8,a100,\n10,50,16,,{one_rack}");
+        assert_eq!(replay(&[nodes], &jobs).total.wait.p99_ms, Some(wait));
+    }
+}
+
+#[test]
+fn queue_favours_light_users() {
+    // By 2h, only ann has used much. Bob's job overtakes hers at 3h.
+    let jobs = "submit,runtime,user,role,gpus\n0,1,bob,lab,8\n1,3599,ann,lab,8\n1h,2h,ann,lab,8\n\
+        2h,1h,ann,lab,8\n150m,1h,bob,lab,8";
+    assert_eq!(replay(&[NODE], jobs).users[1].wait.p99_ms, Some(1_800_000));
+}
+
+#[test]
+fn excess_guarantee_is_refused() {
+    let cluster = cluster(&format!("{NODE}roles.a.guarantee.gpu = 9"));
+    let error = engine::replay(&trace("submit,runtime\n0,1").jobs, &cluster, Pace::Skip);
+    assert!(
+        error
+            .expect_err("refused")
+            .message
+            .contains("refuses the roles")
+    );
+}
