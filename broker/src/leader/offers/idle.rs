@@ -1,0 +1,62 @@
+//! The timers of allocation rounds, for a simulated master that skips idle time.
+
+use mete_allocator::reservation::idle;
+use mete_model::{Span, Timestamp};
+use mete_state::State;
+
+use super::Offers;
+use super::balance::above_limit;
+use crate::event::Monotonic;
+use crate::leader::clock::Now;
+
+impl Offers {
+    /// Whether the next iteration may have work, apart from a full round for waiting claims.
+    pub(crate) fn is_busy(&self, state: &State) -> bool {
+        self.published.is_stale
+            || self.cache.is_dirty()
+            || !self.stale.is_empty()
+            || !self.book.is_empty()
+            || self.declines.iter().any(|(_, it)| it.until.is_some())
+            || above_limit(state).next().is_some()
+            || self.overcommitted().next().is_some()
+    }
+
+    /// When the next full round is due; `None` while no claim waits.
+    pub(crate) fn next_full_round(&self) -> Option<Monotonic> {
+        let next = self
+            .last_full_round
+            .map(|last| last.after(self.timing.full_round.0));
+        self.reasons
+            .anything_waits()
+            .then(|| next.unwrap_or_default())
+    }
+
+    /// Counts the full rounds up to the one at `last` as done.
+    pub(crate) fn skip_full_rounds(&mut self, last: Monotonic) {
+        self.last_full_round = Some(last);
+    }
+
+    /// Updates the reservations as the skipped rounds would have, the last of which was at `last`.
+    pub(crate) fn catch_up(&mut self, state: &State, rounds: u64, last: Now) {
+        let (view, interval) = (self.cache.view_mut(), self.timing.full_round.0);
+        let times = (0..rounds)
+            .rev()
+            .map(|ago| Timestamp(last.at.0 - ago * interval));
+        idle::charge_rounds(view, &self.published.targets, times);
+        if view.reservations().next().is_none() {
+            return;
+        }
+        if view.claims().all(|(.., it)| it.lasts.is_none())
+            && state
+                .all_runs()
+                .all(|it| it.spec.time_limit.is_none() && it.kill.is_none())
+        {
+            idle::postpone(view, Span(rounds * interval));
+        } else {
+            self.cache.set_clock(last.at);
+            self.cache.mark_all_dirty();
+            self.update_reservations(state, last);
+            self.cache.take_dirty();
+        }
+    }
+}
