@@ -63,7 +63,7 @@ struct Conditions {
 struct Outcome {
     /// An index into the verdicts.
     verdict: usize,
-    code: Option<Code>,
+    code: Option<(Code, bool)>,
     /// The claim waits for the fair-share budget, and keeps its place.
     is_later: bool,
     /// The claim is planned after all others of its round.
@@ -77,7 +77,7 @@ struct Turn {
     claim: usize,
     class: usize,
     last_planned: u64,
-    code: Option<Code>,
+    code: Option<(Code, bool)>,
     /// Set once it has had a turn.
     verdict: Option<usize>,
 }
@@ -319,8 +319,12 @@ impl Rotation {
     }
 }
 
-fn code_of(verdict: &Verdict) -> Option<Code> {
-    verdict.why.as_ref().map(|(code, _)| *code)
+/// The parts of a verdict that decide whether it replaces a waiting reason.
+fn code_of(verdict: &Verdict) -> Option<(Code, bool)> {
+    verdict
+        .why
+        .as_ref()
+        .map(|(code, _)| (*code, verdict.is_deferred))
 }
 
 impl Class {
