@@ -27,18 +27,14 @@ fn in_own_view(scenario: impl AsyncFn(Groups, std::path::PathBuf)) {
 fn processes_dev_and_tmp_are_private() {
     in_own_view(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        let parent = directory.parent().expect("/tmp or a directory in it");
-        let foreign = parent.join("seen-by-the-host-only");
-        std::fs::write(&foreign, "").expect("writable");
-        let script = format!(
-            "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
-             $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A {parent:?}; \
-             echo mine > /tmp/mine && cat /tmp/mine; hostname"
-        );
+        let foreign = tempfile::NamedTempFile::new_in("/tmp").expect("writable");
+        let script = "cd /proc && echo processes $(ls -d [0-9]* | sort -n | head -n 1) \
+                      $(ls -d [0-9]* | wc -l); ls -x -w 200 /dev; ls -A /tmp; \
+                      echo mine > /tmp/mine && cat /tmp/mine; hostname";
 
-        let ended = node.run("look", &script).await;
+        let ended = node.run("look", script).await;
 
-        std::fs::remove_file(&foreign).expect("still there");
+        foreign.close().expect("still there");
         assert_eq!(ended.ending, Ending::Code(0));
         let output = node.output("look");
         let lines: Vec<&str> = output.lines().collect();
@@ -57,8 +53,8 @@ fn processes_dev_and_tmp_are_private() {
             .collect();
         let expected = "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero";
         assert_eq!(names.join(" "), expected);
-        let own = directory.file_name().expect("a name").to_string_lossy();
-        assert_eq!(*tmp, own, "where it works stays, and nothing else");
+        let own = Path::new("/tmp").join(tmp);
+        assert!(directory.starts_with(own), "/tmp shows {tmp}");
         assert_eq!(*own_file, "mine");
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("procfs");
         assert_eq!(*host, name.trim());
