@@ -123,7 +123,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .await
             .map(done),
         Batch::Show(flags) => show::show(&client()?, &flags.job).await.map(done),
-        Batch::Logs(flags) => logs::logs(&client()?, flags).await,
+        Batch::Logs(flags) => Box::pin(logs::logs(&client()?, flags)).await,
         Batch::Wait(flags) => wait::wait(&client()?.with_default_timeout(), flags).await,
         Batch::Cancel(flags) => cancel::cancel(&client()?, flags.jobs, flags.user)
             .await

@@ -10,7 +10,7 @@ const SWF: &str = "; Version: 2.2\n\
     2 150 5 -1 4 -1 -1 4 200 -1 -1 7 1 -1 -1 1 -1 -1\n\
     3 100 5 0 4 99.5 -1 16 -1 -1 1 7 1 -1 -1 1 -1 -1\n";
 
-const CSV: &str = "submit,runtime,user,gpus,gpu_model,one_rack\n0,3600,ann,8,a100,true\n";
+const CSV: &str = "submit,runtime,user,gpus,gpu_model,one_rack\n0,3600,u1,8,a100,true\n";
 
 fn roles(trace: &Trace) -> Vec<&str> {
     trace.jobs.iter().map(|job| job.role.as_str()).collect()
@@ -64,7 +64,7 @@ fn ordinary_spellings() {
             assert_eq!(trace(&text), trace(clean), "{text:?}");
         }
     }
-    let spreadsheet = "GPU Model;User;Submit;Runtime;GPUs;One-Rack\nA100;\"ann\";1.7e9;1h;8.0;TRUE";
+    let spreadsheet = "GPU Model;User;Submit;Runtime;GPUs;One-Rack\nA100;\"u1\";1.7e9;1h;8.0;TRUE";
     assert_eq!(trace(spreadsheet), trace(CSV));
 }
 

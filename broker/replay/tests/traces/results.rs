@@ -26,7 +26,7 @@ fn outcomes(report: &ReplayView) -> Vec<String> {
 #[test]
 fn waits_and_utilization() {
     // They run from 0 to 100, 150 and 200 s, and use 1,400 of 1,600 GPU-seconds.
-    let jobs = "submit,runtime,user,role,gpus\n0,100,ann,lab,8\n10,50,bob,lab,8\n20,50,ann,lab,4";
+    let jobs = "submit,runtime,user,role,gpus\n0,100,u1,lab,8\n10,50,u2,lab,8\n20,50,u1,lab,4";
     let report = replay(&[NODE], jobs);
     assert_eq!((report.completed, report.duration_ms), (3, 200_000));
     assert_eq!(
@@ -38,7 +38,7 @@ fn waits_and_utilization() {
         .iter()
         .map(|it| (it.name.as_str(), it.wait.mean_ms))
         .collect();
-    assert_eq!(users, [("ann", Some(65_000)), ("bob", Some(90_000))]);
+    assert_eq!(users, [("u1", Some(65_000)), ("u2", Some(90_000))]);
     assert_eq!(report.total.owner_wait.jobs, 0);
     assert_eq!(report.resources[0].utilization, 0.875);
     assert_eq!(report.warnings, [""; 0]);
@@ -128,9 +128,9 @@ fn racks_and_models() {
 
 #[test]
 fn queue_favours_light_users() {
-    // By 2h, only ann has used much. Bob's job overtakes hers at 3h.
-    let jobs = "submit,runtime,user,role,gpus\n0,1,bob,lab,8\n1,3599,ann,lab,8\n1h,2h,ann,lab,8\n\
-        2h,1h,ann,lab,8\n150m,1h,bob,lab,8";
+    // By 2h, only u1 has used much. The job of u2 overtakes its job at 3h.
+    let jobs = "submit,runtime,user,role,gpus\n0,1,u2,lab,8\n1,3599,u1,lab,8\n1h,2h,u1,lab,8\n\
+        2h,1h,u1,lab,8\n150m,1h,u2,lab,8";
     assert_eq!(replay(&[NODE], jobs).users[1].wait.p99_ms, Some(1_800_000));
 }
 
