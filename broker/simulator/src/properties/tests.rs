@@ -13,7 +13,7 @@ use crate::scenario::{Scenario, file};
 
 /// The owner takes the younger of a visitor's two tasks.
 const RECLAIM: &str = r#"
-until = "40s"
+until = "60s"
 nodes.n = { count = 2, cpus = 2 }
 roles.owner = { guarantee = { cpu = 2 }, grace = "5s", reclaim = "guarantee" }
 roles.visitor = {}
@@ -43,7 +43,8 @@ fn assert_found(property: Property, history: &History, expected: &str) {
 
 #[test]
 fn correct_run_passes() {
-    let findings = check(&scenario(RECLAIM), &Property::ALL);
+    let text = RECLAIM.replace("visitor = {}", "visitor.guarantee.cpu = 2");
+    let findings = check(&scenario(&text), &Property::ALL);
     assert_eq!(findings.expect("the cluster runs"), []);
 }
 
