@@ -39,7 +39,7 @@ pub(crate) struct World {
     pub(crate) view: View,
     runs: Vec<Run>,
     pub(crate) now: u64,
-    /// Runs end on time, but the allocator is not told when.
+    /// Runs end on time, but the allocator has no end times.
     pub(crate) hides_ends: bool,
 }
 
