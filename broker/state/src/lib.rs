@@ -55,7 +55,10 @@ mod timers;
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
 /// A role setting that declares a higher level raises it.
-pub const LEVEL: u32 = mete_model::quota::settings::max_level(6);
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(SHARING_LEVEL);
+
+/// The feature level of shared victims, preemption costs, role defaults, owned nodes and usage.
+pub const SHARING_LEVEL: u32 = 7;
 
 /// The level from which the [details](mete_model::details) of tasks and statuses are kept. Below it,
 /// some master cannot read them, so all keep only their older forms.
