@@ -8,6 +8,7 @@ mod ceiling;
 mod classes;
 pub(crate) mod companions;
 mod divide;
+pub mod ownership;
 mod pass_bounds;
 pub(crate) mod reserves;
 mod role_table;
@@ -57,6 +58,25 @@ pub struct RoleTargets {
     pub demand: Charge,
     /// The part of its reserve that is idle.
     pub kept: Charge,
+}
+
+impl RoleTargets {
+    /// The guaranteed amounts that preemption returns: the configured ones, reduced in a shortage.
+    #[must_use]
+    pub fn effective_guarantee(&self) -> Charge {
+        let amounts = self.guarantee.iter().map(|(kind, amount)| {
+            let is_reduced = self.owned.get(kind) < amount.min(self.demand.get(kind));
+            (
+                kind.clone(),
+                if is_reduced {
+                    self.owned.get(kind)
+                } else {
+                    amount
+                },
+            )
+        });
+        amounts.collect()
+    }
 }
 
 impl Targets {

@@ -229,6 +229,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::EvictTicket { ticket } => vec![EventKind::TicketEvicts(*ticket)],
         // `tickets` reports these through their effect on the ticket.
         Command::OpenTicket(_)
+        | Command::ReviseTickets(_)
         | Command::ExpireTicket { .. }
         | Command::CancelTicket { .. }
         | Command::Resize { .. }

@@ -26,7 +26,7 @@ use super::read::{
 };
 use super::settings::{put_settings, read_settings};
 use super::status::{put_status, read_status};
-use super::ticket::{put_answer, put_open, read_answer, read_open};
+use super::ticket::{put_answer, put_open, put_revisions, read_answer, read_open, read_revisions};
 use super::{COMMAND_FORMAT, FormatError, check_format};
 
 const WHAT: &str = "command";
@@ -214,6 +214,7 @@ fn put(command: &Command) -> Stored {
         }),
         Command::ChangeRoles(change) => Stored::ChangeRoles(put_change_roles(change)),
         Command::OpenTicket(open) => Stored::OpenTicket(put_open(open)),
+        Command::ReviseTickets(revisions) => Stored::ReviseTickets(put_revisions(revisions)),
         Command::AnswerReclaim {
             caller,
             ticket,
@@ -511,6 +512,9 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
         },
         Stored::ChangeRoles(change) => Command::ChangeRoles(read_change_roles(change, faults)?),
         Stored::OpenTicket(open) => Command::OpenTicket(read_open(open, faults)?),
+        Stored::ReviseTickets(revisions) => {
+            Command::ReviseTickets(read_revisions(revisions, faults)?)
+        }
         Stored::AnswerReclaim(answer) => Command::AnswerReclaim {
             caller: caller(answer.caller, faults)?,
             ticket: TicketId(answer.ticket),

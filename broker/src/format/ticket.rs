@@ -11,7 +11,7 @@ use mete_proto::convert::{
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_said::Said as StoredSaid;
 use mete_proto::types::v1 as wire;
-use mete_state::command::{OpenTicket, PlacePlan};
+use mete_state::command::{OpenTicket, PlacePlan, TicketRevision};
 use mete_state::{
     Answer, AnswerKind, Claimant, Drain, Draining, Place, QuotaKinds, Reclaimed, Ticket,
     TicketPhase, Victim, VictimEnd,
@@ -20,17 +20,59 @@ use mete_state::{
 use super::command::{put_run_ref, read_run_ref, runs};
 use super::read::{agent, each, framework, put_uuid, required};
 
-pub(super) fn put_open(open: &OpenTicket) -> stored::StoredOpenTicket {
-    let places = open.places.iter().map(|place| stored::StoredPlacePlan {
-        agent: put_uuid(place.agent.0),
-        slots: place.slots.iter().map(write_resources).collect(),
-        victims: place.victims.iter().map(put_run_ref).collect(),
+fn put_plan(plan: &PlacePlan) -> stored::StoredPlacePlan {
+    stored::StoredPlacePlan {
+        agent: put_uuid(plan.agent.0),
+        slots: plan.slots.iter().map(write_resources).collect(),
+        victims: plan.victims.iter().map(put_run_ref).collect(),
+    }
+}
+
+fn read_plan(plan: stored::StoredPlacePlan, at: At<'_>, faults: &mut Faults) -> Option<PlacePlan> {
+    Some(PlacePlan {
+        agent: agent(&plan.agent, at.field("agent"), faults)?,
+        slots: read_slots(plan.slots, at.field("slots"), faults)?,
+        victims: each(plan.victims, at.field("victims"), faults, read_run_ref)?,
+    })
+}
+
+pub(super) fn put_revisions(revisions: &[TicketRevision]) -> stored::StoredReviseTickets {
+    let revisions = revisions.iter().map(|it| stored::StoredTicketRevision {
+        ticket: it.ticket.0,
+        basis: it.basis,
+        places: it.places.iter().map(put_plan).collect(),
+        frees_quota: put_kinds(&it.frees_quota),
     });
+    stored::StoredReviseTickets {
+        revisions: revisions.collect(),
+    }
+}
+
+pub(super) fn read_revisions(
+    all: stored::StoredReviseTickets,
+    faults: &mut Faults,
+) -> Option<Vec<TicketRevision>> {
+    each(
+        all.revisions,
+        At::root("revisions"),
+        faults,
+        |it, at, faults| {
+            Some(TicketRevision {
+                ticket: TicketId(it.ticket),
+                basis: it.basis,
+                places: each(it.places, at.field("places"), faults, read_plan)?,
+                frees_quota: read_kinds(it.frees_quota, at.field("frees_quota"), faults)?,
+            })
+        },
+    )
+}
+
+pub(super) fn put_open(open: &OpenTicket) -> stored::StoredOpenTicket {
     stored::StoredOpenTicket {
         cause: open.cause.to_string(),
         claimant: open.claimant.as_ref().map(put_claimant),
         role: put_role(open.role.as_ref()),
-        places: places.collect(),
+        places: open.places.iter().map(put_plan).collect(),
         deadline_ms: open.deadline.0,
         kill_grace_ms: open.kill_grace.0,
         targets: open.targets,
@@ -39,18 +81,7 @@ pub(super) fn put_open(open: &OpenTicket) -> stored::StoredOpenTicket {
 }
 
 pub(super) fn read_open(open: stored::StoredOpenTicket, faults: &mut Faults) -> Option<OpenTicket> {
-    let places = each(
-        open.places,
-        At::root("places"),
-        faults,
-        |place, at, faults| {
-            Some(PlacePlan {
-                agent: agent(&place.agent, at.field("agent"), faults)?,
-                slots: read_slots(place.slots, at.field("slots"), faults)?,
-                victims: each(place.victims, at.field("victims"), faults, read_run_ref)?,
-            })
-        },
-    )?;
+    let places = each(open.places, At::root("places"), faults, read_plan)?;
     Some(OpenTicket {
         cause: word(&open.cause, At::root("cause"), faults)?,
         claimant: read_claimant(open.claimant, At::root("claimant"), faults)?,

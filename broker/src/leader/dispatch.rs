@@ -307,9 +307,9 @@ impl Dispatched {
         let Some(ticket) = state.ticket(id) else {
             return;
         };
-        let runs = ticket
-            .live()
-            .filter(|(_, victim)| victim.framework == framework);
+        let runs = state
+            .notified_by(ticket)
+            .filter(|victim| victim.framework == framework);
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
@@ -318,7 +318,7 @@ impl Dispatched {
                     ticket: id.to_string(),
                     cause: ticket.cause.to_string(),
                     within_ms: ticket.deadline.since(state.clock()).0,
-                    runs: runs.map(|(_, victim)| write_run(&victim.run)).collect(),
+                    runs: runs.map(|victim| write_run(&victim.run)).collect(),
                     because: crate::preemption_text::ticket(ticket),
                 },
             )),

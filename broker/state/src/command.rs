@@ -201,6 +201,8 @@ pub enum Command {
     },
     /// Opens a preemption ticket. Rejected if the plan is stale.
     OpenTicket(OpenTicket),
+    /// Gives open tickets other slots and victims, all or none. Rejected if the plan is stale.
+    ReviseTickets(Vec<TicketRevision>),
     /// Records a new time limit for running tasks.
     RecordTimeLimit {
         /// The calling framework.
@@ -317,6 +319,19 @@ pub struct OpenTicket {
     pub kill_grace: Span,
     /// Identifies the fair-share targets that justified the plan.
     pub targets: u64,
+}
+
+/// The new plan of an open ticket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TicketRevision {
+    /// The ticket.
+    pub ticket: TicketId,
+    /// Its revision that the plan started from.
+    pub basis: u64,
+    /// By agent, each once, in order. The victims must be under notice or stopping already.
+    pub places: Vec<PlacePlan>,
+    /// Kinds in which the victims free quota.
+    pub frees_quota: QuotaKinds,
 }
 
 /// A plan's slots and victims on one agent.
@@ -458,6 +473,7 @@ impl Command {
             | Self::RecordStatuses { .. }
             | Self::ExpireFramework { .. }
             | Self::OpenTicket(_)
+            | Self::ReviseTickets(_)
             | Self::EvictTicket { .. }
             | Self::ExpireTicket { .. }
             | Self::RaiseLevel { .. }

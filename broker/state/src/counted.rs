@@ -4,6 +4,7 @@
 use mete_model::quota::{Charge, TicketId};
 use mete_model::{Counts, Resources};
 
+use crate::shared_victims::Leftovers;
 use crate::state::State;
 use crate::ticket::Ticket;
 
@@ -33,27 +34,31 @@ impl State {
         if self.tickets.open.is_empty() {
             return earmarked;
         }
-        let mut free = self.counted_free();
+        let (mut free, mut leftovers) = (self.counted_free(), Leftovers::default());
         for ticket in self.open_tickets() {
             if free.is_empty() {
                 break;
             }
-            let part = self.counted_to_earmark(ticket).within(&free);
+            let mut wanted = ticket.counted_need();
+            if wanted.is_empty() {
+                continue;
+            }
+            let need = Resources {
+                counted: wanted.clone(),
+                ..Resources::default()
+            };
+            wanted.subtract(
+                &leftovers
+                    .draw(self, ticket.live().map(|(_, it)| it), need)
+                    .counted,
+            );
+            let part = wanted.within(&free);
             if !part.is_empty() {
                 free.subtract(&part);
                 earmarked.push((ticket, part));
             }
         }
         earmarked
-    }
-
-    /// The amounts that a ticket tries to earmark: its need, less what its live victims will free.
-    fn counted_to_earmark(&self, ticket: &Ticket) -> Counts {
-        let mut wanted = ticket.counted_need();
-        if !wanted.is_empty() {
-            wanted.subtract(&self.counted_of_live(ticket));
-        }
-        wanted
     }
 
     pub(crate) fn counted_of_live(&self, ticket: &Ticket) -> Counts {

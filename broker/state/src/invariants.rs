@@ -169,9 +169,11 @@ fn tickets(state: &State, violations: &mut Violations) {
         });
         for (agent, victim) in ticket.live() {
             let (framework, run) = (victim.framework, &victim.run);
-            violations.expect(victims.insert((framework, run)), "I11", || {
-                format!("{run} is a victim of two tickets, including {id}")
-            });
+            violations.expect(
+                victims.insert((framework, run)) || state.level() >= crate::SHARING_LEVEL,
+                "I11",
+                || format!("{run} is a victim of two tickets, including {id}"),
+            );
             let is_live = state.run(framework, run);
             let is_live = is_live.is_some_and(|it| it.agent == agent && !it.phase.is_terminal());
             violations.expect(is_live, "I11", || {

@@ -43,6 +43,7 @@ pub mod owed;
 pub mod record;
 pub mod rejection;
 pub mod restore;
+mod shared_victims;
 pub mod snapshot;
 mod specs;
 mod state;

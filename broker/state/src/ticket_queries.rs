@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ClaimId, Counts, FrameworkId, Resources, RunId};
+use mete_model::{AgentId, ClaimId, Counts, FrameworkId, Resources, RunId, Timestamp};
 
 use crate::record::Run;
+use crate::shared_victims::Leftovers;
 use crate::state::State;
 use crate::ticket::{Claimant, Place, Ticket, common};
 
@@ -28,14 +29,19 @@ impl State {
         open.or_else(closed).map(|ticket| &**ticket)
     }
 
-    /// The open ticket of which a run is a victim.
+    /// The open ticket that will evict a run: of those that name it, the one that is due first.
     #[must_use]
     pub fn ticket_of_run(&self, framework: FrameworkId, run: &RunId) -> Option<&Ticket> {
         // Avoid building the key, since most clusters have no ticket.
         if self.tickets.index.by_run.is_empty() {
             return None;
         }
-        let id = self.tickets.index.by_run.get(&(framework, run.clone()))?;
+        let (_, id) = self
+            .tickets
+            .index
+            .by_run
+            .get(&(framework, run.clone()))?
+            .first()?;
         self.tickets.open.get(id).map(|ticket| &**ticket)
     }
 
@@ -64,10 +70,20 @@ impl State {
             .filter_map(|id| open.get(id).map(|ticket| &**ticket))
     }
 
-    /// Runs on an agent that are being killed outside any ticket.
-    pub fn stopping_on(&self, agent: AgentId) -> impl Iterator<Item = &Run> {
-        self.runs_on(agent).filter(|run| {
-            run.kill.is_some() && self.ticket_of_run(run.framework, &run.id).is_none()
+    /// Runs on an agent that end outside any ticket: they are being killed, or reach their time limit by
+    /// the deadline.
+    pub(crate) fn stopping_on(
+        &self,
+        agent: AgentId,
+        deadline: Timestamp,
+    ) -> impl Iterator<Item = &Run> {
+        self.runs_on(agent).filter(move |run| {
+            let limit = run
+                .started
+                .zip(run.spec.time_limit)
+                .filter(|_| self.level() >= crate::SHARING_LEVEL);
+            (run.kill.is_some() || limit.is_some_and(|(at, limit)| at.after(limit) <= deadline))
+                && self.ticket_of_run(run.framework, &run.id).is_none()
         })
     }
 
@@ -76,7 +92,8 @@ impl State {
     pub fn tickets_against(&self, framework: FrameworkId) -> BTreeSet<TicketId> {
         let runs = self.tickets.index.by_run.iter();
         let own = runs.filter(|((of, _), _)| *of == framework);
-        own.map(|(_, ticket)| *ticket).collect()
+        own.filter_map(|(_, tickets)| Some(tickets.first()?.1))
+            .collect()
     }
 
     /// The free resources that open tickets have earmarked on an agent, oldest ticket first. Only
@@ -88,12 +105,16 @@ impl State {
             return earmarked;
         }
         let mut free = self.free(agent).cloned().unwrap_or_default();
+        let mut leftovers = Leftovers::default();
         for ticket in self.tickets_on(agent) {
-            let mut placements = ticket.places.iter();
-            let Some(placement) = placements.find(|placement| placement.agent == agent) else {
+            let Some(placement) = ticket.placement(agent) else {
                 continue;
             };
-            let part = common(&self.to_earmark(ticket, placement), &free);
+            let mut wanted = leftovers.uncovered(self, placement);
+            if !ticket.earmarks_idle() {
+                wanted = common(&placement.need(), &placement.freed);
+            }
+            let part = common(&wanted, &free);
             if !part.is_zero() {
                 free.saturating_subtract(&part);
                 earmarked.push((ticket, part));
@@ -121,17 +142,6 @@ impl State {
             free.saturating_subtract(&earmarked);
         }
         Some(free)
-    }
-
-    /// The free resources that a ticket tries to earmark on an agent: its need, less what its live
-    /// victims will free.
-    fn to_earmark(&self, ticket: &Ticket, placement: &Place) -> Resources {
-        let mut wanted = placement.need();
-        if ticket.earmarks_idle() {
-            wanted.saturating_subtract(&self.held_by_live(placement));
-            return wanted;
-        }
-        common(&wanted, &placement.freed)
     }
 
     pub(crate) fn held_by_live(&self, placement: &Place) -> Resources {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ClaimId, FrameworkId, RunId};
+use mete_model::{AgentId, ClaimId, FrameworkId, RunId, Timestamp};
 
 use crate::cow_map::CowMap;
 use crate::limits::{TICKETS_IN_HISTORY, VICTIMS_IN_HISTORY};
@@ -27,8 +27,8 @@ pub(crate) struct Tickets {
 pub(crate) struct Index {
     pub(crate) by_agent: CowMap<AgentId, BTreeSet<TicketId>>,
     pub(crate) by_claim: CowMap<(FrameworkId, ClaimId), BTreeSet<TicketId>>,
-    /// The ticket of each live victim.
-    pub(crate) by_run: CowMap<(FrameworkId, RunId), TicketId>,
+    /// The tickets of each live victim, earliest deadline first.
+    pub(crate) by_run: CowMap<(FrameworkId, RunId), BTreeSet<(Timestamp, TicketId)>>,
 }
 
 impl Index {
@@ -44,7 +44,8 @@ impl Index {
         }
         for (_, victim) in ticket.live() {
             let key = (victim.framework, victim.run.clone());
-            self.by_run.insert(key, ticket.id);
+            self.by_run
+                .change(key, |tickets| tickets.insert((ticket.deadline, ticket.id)));
         }
     }
 
@@ -67,7 +68,13 @@ impl Index {
             }
         }
         for (_, victim) in ticket.live() {
-            self.by_run.remove(&(victim.framework, victim.run.clone()));
+            let key = (victim.framework, victim.run.clone());
+            if let Some(tickets) = self.by_run.get_mut(&key) {
+                tickets.remove(&(ticket.deadline, ticket.id));
+                if tickets.is_empty() {
+                    self.by_run.remove(&key);
+                }
+            }
         }
     }
 }

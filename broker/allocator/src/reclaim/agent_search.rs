@@ -8,11 +8,11 @@ use mete_model::fit::Miss;
 use mete_model::fraction::Fraction;
 use mete_model::quota::Cause;
 
-use super::cost::{Cost, cost};
-use super::entitlement::{Contest, is_by_right};
+use super::cost::{Cost, cost, rank};
+use super::entitlement::Contest;
 use super::judge::{Judge, Refusal};
 use super::outcome::{Place, Plan};
-use super::planner::Ownership;
+use super::problem::Claimant;
 use super::shortage::{Short, short_at};
 use super::trial::Trial;
 use super::victim_search::{VictimSearch, missing};
@@ -44,101 +44,110 @@ pub(super) struct AgentSearch<'a> {
     agents: &'a [usize],
     trial: Trial,
     victim_search: VictimSearch<'a>,
-    /// Some role that could give anything runs on the agents.
-    has_givers: bool,
+    failure: Failure,
+}
+
+/// What a search without a plan has met.
+#[derive(Debug, Default)]
+pub(super) struct Failure {
+    pub(super) refusals: Vec<Refusal>,
     /// There are units that the rule may take.
-    pub(super) is_open: bool,
-    /// The agent that comes closest, and what it is short of with all that may be taken from it.
-    pub(super) nearest: Option<(usize, Miss)>,
+    pub(super) has_eligible: bool,
+    /// What the closest agent lacks with all that may be taken from it.
+    pub(super) nearest: Option<Miss>,
+}
+
+impl Failure {
+    pub(super) fn saw(&self, is_wanted: impl Fn(&Refusal) -> bool) -> bool {
+        self.refusals.iter().any(is_wanted)
+    }
+}
+
+/// The most tasks that a plan places.
+fn max_tasks(claim: &Claimant, rule: Cause) -> u32 {
+    if matches!(rule, Cause::R1 | Cause::R1L) {
+        // What a gang owns beyond its minimum comes in the same grace.
+        claim.count.min(super::MAX_TASKS).max(claim.max_tasks())
+    } else if rule == Cause::R2L {
+        // A large claim that exceeds the target gets only its minimum.
+        claim.min_tasks()
+    } else {
+        claim.max_tasks()
+    }
 }
 
 /// Places what needs no victims.
-pub(super) fn fill(judge: &Judge<'_>, agents: &[usize]) -> Trial {
-    let mut trial = Trial::new(judge);
-    let most = judge.claim.most().min(judge.within_limits());
+pub(super) fn fill(judge: &Judge<'_>, agents: &[usize], rule: Cause) -> Trial {
+    let mut trial = Trial::new(judge, rule);
+    let max = max_tasks(judge.claim, rule).min(judge.within_limits());
     let mut budget = judge.budget([].iter());
     for &agent in agents {
-        let rest = most.saturating_sub(trial.placed);
-        if rest == 0 {
-            break;
+        let max = max
+            .saturating_sub(trial.placed)
+            .min(trial.allowed_on(judge, agent));
+        if max == 0 {
+            continue;
         }
-        let free = judge.planner.free(agent, judge.claim.grace);
-        let most = rest.min(trial.allowed_on(judge, agent));
-        let (_, count) = judge.carve_within(&mut budget, agent, (&judge.claim.shape, &free), most);
-        if count > 0 {
+        let free = judge.planner.free(agent, judge.claim);
+        let (_, count) = judge.carve_within(&mut budget, agent, (&judge.claim.shape, &free), max);
+        for count in (1..=count).rev() {
             trial.set_tasks(judge, agent, count);
+            if judge.covers(&trial) {
+                break;
+            }
+            trial.set_tasks(judge, agent, 0);
         }
     }
     trial
 }
 
 impl<'a> AgentSearch<'a> {
-    /// Goes on from what needs no victims.
-    pub(super) fn new(
+    /// Adds tasks with victims to those that need none, by the rule of `idle`.
+    pub(super) fn run(
         judge: &'a Judge<'a>,
         agents: &'a [usize],
         idle: &Trial,
-        (rule, scope): (Cause, usize),
-    ) -> Self {
+    ) -> Result<Trial, Failure> {
         let mut trial = idle.clone();
-        trial.contest = judge.contest((rule, scope), trial.placed, trial.contest.short);
-        trial.begun = trial.placed;
-        Self {
+        trial.contest = judge.contest(&idle.contest, idle.placed, idle.contest.short.clone());
+        trial.without_victims = trial.placed;
+        let mut search = Self {
             judge,
             agents,
             trial,
             victim_search: VictimSearch::new(judge),
-            has_givers: false,
-            is_open: false,
-            nearest: None,
-        }
-    }
-
-    /// The same, and owners may lose more than the claim gains.
-    pub(super) fn without_net(mut self) -> Self {
-        self.trial.is_net = false;
-        self
-    }
-
-    pub(super) fn trial(&self) -> &Trial {
-        &self.trial
-    }
-
-    /// The plan without the siblings that only keep an ancestor within its guarantee or target.
-    /// That they could leave is enough: they would free nothing that the claim needs.
-    pub(super) fn into_needed(mut self) -> Trial {
-        if self.judge.path.len() > 1 {
-            self.trial.bounds_ancestors = false;
-            self.trial.trim(self.judge, 0);
-        }
-        self.trial
-    }
-
-    /// Why the claimant may not ask, or whom it may not ask.
-    pub(super) fn refusal(&self) -> Option<Refusal> {
-        self.victim_search.refusal
-    }
-
-    /// Adds tasks with victims as long as it is legal; says whether the result is a plan.
-    pub(super) fn take_back(&mut self) -> bool {
-        let (claim, rule) = (self.judge.claim, self.trial.contest.rule);
-        let most = if is_by_right(rule) {
-            // What a gang owns beyond its minimum comes in the same grace.
-            claim.count.min(super::MAX_TASKS).max(claim.most())
-        } else if rule == Cause::R2L {
-            // A large claim that exceeds the target gets only its minimum.
-            claim.least()
-        } else {
-            claim.most()
+            failure: Failure::default(),
         };
-        let idle = self.trial.clone();
-        let close = self.closest(most);
-        self.grow(&close, most);
-        if self.trial.placed >= claim.least() {
+        if !search.find() {
+            return Err(Failure {
+                refusals: search.victim_search.refusals,
+                ..search.failure
+            });
+        }
+        // Siblings that only keep an ancestor within its target free nothing that the claim needs.
+        if judge.path.len() > 1 && idle.contest.rule.is_fair() {
+            search.trial.bounds_ancestors = false;
+            search.trial.trim(judge, 0);
+        }
+        Ok(search.trial)
+    }
+
+    fn find(&mut self) -> bool {
+        let (claim, idle) = (self.judge.claim, self.trial.clone());
+        let max = max_tasks(claim, idle.contest.rule);
+        if idle.placed >= max {
+            return false;
+        }
+        let close = self.closest(max);
+        self.grow(&close, max);
+        if self.trial.placed >= claim.min_tasks() {
             self.trial.trim(self.judge, 0);
         }
+        let is_hopeless =
+            !self.failure.has_eligible && close.is_empty() && !idle.contest.takes_owned;
         if self.is_plan()
-            || !self.has_givers && close.is_empty()
+            || is_hopeless
+            || idle.placed >= claim.min
             || !(2..=SMALL_GANG).contains(&claim.min)
         {
             return self.is_plan();
@@ -150,8 +159,8 @@ impl<'a> AgentSearch<'a> {
         self.lay_out(&self.rooms(&close), &mut { MAX_LAYOUTS })
     }
 
-    /// Agents for a gang, with their room if every role left that gives anything. What is short,
-    /// and so who may be taken, depends on the whole layout.
+    /// Agents for a gang, with their room if all units left that might. What is short, and so who may be
+    /// taken, depends on the whole layout.
     fn rooms(&self, close: &[usize]) -> Vec<(usize, u32)> {
         let (judge, planner) = (self.judge, self.judge.planner);
         let agents = if self.agents.len() > CANDIDATE_AGENTS {
@@ -159,16 +168,20 @@ impl<'a> AgentSearch<'a> {
         } else {
             self.agents
         };
+        let contest = self.contest(0, vec![true; judge.shape.len()]);
         let rooms = agents.iter().map(|&agent| {
-            let mut free = planner.free(agent, judge.claim.grace);
-            let units = planner.on_agent[agent]
+            let mut free = planner.free(agent, judge.claim);
+            for unit in planner.on_agent[agent]
                 .iter()
-                .map(|unit| planner.unit(*unit));
-            for unit in units.filter(|it| !it.leaving && judge.gives(it.role, &self.trial.contest))
+                .filter(|it| judge.is_eligible(**it, &contest))
             {
-                free.to_mut().add(&unit.resources);
+                free.to_mut().add(&planner.unit(*unit).resources);
             }
-            (agent, judge.count(agent, &free, judge.claim.least()))
+            let max = judge
+                .claim
+                .min_tasks()
+                .min(self.trial.allowed_on(judge, agent));
+            (agent, judge.count(agent, &free, max))
         });
         rooms.filter(|(_, room)| *room > 0).collect()
     }
@@ -176,17 +189,17 @@ impl<'a> AgentSearch<'a> {
     /// What was put back changes the shares, so all that is kept is judged once more.
     fn is_plan(&self) -> bool {
         let (judge, trial) = (self.judge, &self.trial);
-        trial.placed >= judge.claim.least()
+        trial.placed >= judge.claim.min_tasks()
             && !trial.picks.is_empty()
             && trial.is_legal(judge)
-            && trial.victims_are_open(judge)
+            && trial.victims_are_eligible(judge)
             && trial.rooms_hold(judge, trial.tasks.keys().copied())
     }
 
     /// Tries the ways to put the rest of a gang on agents with room for so many tasks.
     fn lay_out(&mut self, rooms: &[(usize, u32)], layouts: &mut u32) -> bool {
         let judge = self.judge;
-        let rest = judge.claim.least().saturating_sub(self.trial.placed);
+        let rest = judge.claim.min_tasks().saturating_sub(self.trial.placed);
         if rest == 0 {
             *layouts = layouts.saturating_sub(1);
             let agents: Vec<usize> = self.trial.tasks.keys().copied().collect();
@@ -201,8 +214,8 @@ impl<'a> AgentSearch<'a> {
             .iter()
             .map(|(_, room)| *room)
             .fold(0, u32::saturating_add);
-        let most = room.min(rest).min(self.trial.allowed_on(judge, agent));
-        for tasks in (rest.saturating_sub(beyond)..=most).rev() {
+        let max = room.min(rest).min(self.trial.allowed_on(judge, agent));
+        for tasks in (rest.saturating_sub(beyond)..=max).rev() {
             self.trial.set_tasks(judge, agent, tasks);
             if *layouts > 0 && self.lay_out(others, layouts) {
                 return true;
@@ -213,23 +226,28 @@ impl<'a> AgentSearch<'a> {
     }
 
     fn contest(&self, tasks: u32, short: Short) -> Contest {
-        let Contest { rule, scope, .. } = self.trial.contest;
-        self.judge.contest((rule, scope), tasks, short)
+        self.judge.contest(&self.trial.contest, tasks, short)
     }
 
     /// Agents with room for more if all went that may, the best first.
-    fn closest(&mut self, most: u32) -> Vec<usize> {
+    fn closest(&mut self, max: u32) -> Vec<usize> {
         let (judge, planner) = (self.judge, self.judge.planner);
         let roles = 0..planner.cluster().roles.len();
-        let gives: Vec<bool> = roles.map(|r| judge.gives(r, &self.trial.contest)).collect();
+        let gives: Vec<bool> = roles
+            .map(|r| judge.reaches(r, &self.trial.contest))
+            .collect();
         let is_limited = judge.within_limits() <= self.trial.placed;
         let next = self.trial.placed.saturating_add(1);
         let mut contests: BTreeMap<Short, Contest> = BTreeMap::new();
         let mut ranked = Vec::new();
         let mut nearest = Fraction::ZERO;
-        for &agent in self.agents {
+        for &agent in self
+            .agents
+            .iter()
+            .filter(|it| judge.covered_on(&self.trial, **it) > 0)
+        {
             let tasks = self.trial.tasks_on(agent);
-            let mut free = planner.free(agent, judge.claim.grace);
+            let mut free = planner.free(agent, judge.claim);
             let units = planner.on_agent[agent].iter().copied();
             let mut units = units
                 .filter(|unit| gives[planner.unit(*unit).role])
@@ -237,40 +255,53 @@ impl<'a> AgentSearch<'a> {
             // An estimate of the cost, from the cheapest unit.
             let mut cheapest = None;
             if units.peek().is_some() {
-                self.has_givers = true;
                 let short = short_at(judge, agent, tasks.saturating_add(1));
                 let contest = contests.entry(short);
                 let contest = contest.or_insert_with_key(|short| self.contest(next, short.clone()));
-                if let Err(refusal) = judge.may_ask(contest, next, [agent].into_iter()) {
+                if let Err(refusal) = judge.may_ask(contest, next) {
                     self.victim_search.note(refusal);
                     if judge.count(agent, &free, 1) == 0 {
                         continue;
                     }
                 }
                 let missing = missing(judge, agent, &free, tasks.saturating_add(1));
-                let missing = judge.size(&contest.short, |kind| missing[kind]);
-                for place in units.filter(|unit| judge.is_open(*unit, contest)) {
-                    let (unit, ownership) = (planner.unit(place), judge.ownership(place, contest));
-                    self.is_open = true;
+                // The youngest unit of the lowest band stands for the agent.
+                let mut first = None;
+                for index in units.filter(|unit| judge.is_eligible(*unit, contest)) {
+                    let unit = planner.unit(index);
+                    self.failure.has_eligible = true;
                     free.to_mut().add(&unit.resources);
-                    let size = judge.size(&contest.short, |kind| judge.amount(place, kind));
-                    let is_gang = self.trial.broken(judge, place) > 0;
-                    let is_owned = ownership == Ownership::Owned;
-                    let cost = (is_gang, is_owned, unit.band, size.max(missing), ownership);
-                    cheapest = cheapest.into_iter().chain([cost]).min();
+                    let key = (
+                        unit.band,
+                        unit.protected,
+                        self.trial.ending_with(judge, index),
+                        unit.unsaved,
+                        index,
+                    );
+                    first = first.into_iter().chain([key]).min();
                 }
+                cheapest = first
+                    .filter(|_| self.agents.len() > CANDIDATE_AGENTS)
+                    .map(|(.., unit)| rank(judge, &self.trial, (&contest.short, &missing), unit));
             } else if !is_limited && tasks > 0 {
                 continue;
             }
             let allowed = tasks.saturating_add(self.trial.allowed_on(judge, agent));
-            let count = judge.count(agent, &free, most.min(allowed));
+            let count = judge.count(agent, &free, max.min(allowed));
             if count > tasks {
-                ranked.push((0, cheapest.is_none(), cheapest, Reverse(count), agent));
+                ranked.push((
+                    0,
+                    is_off_own_nodes(judge, agent),
+                    cheapest.is_none(),
+                    cheapest,
+                    Reverse(count),
+                    agent,
+                ));
             } else if let Some(miss) = judge.miss(agent, &free) {
                 let (_, want, have) = miss.amounts();
-                if self.nearest.is_none() || Fraction::new(have, want) > nearest {
+                if self.failure.nearest.is_none() || Fraction::new(have, want) > nearest {
                     nearest = Fraction::new(have, want);
-                    self.nearest = Some((agent, miss));
+                    self.failure.nearest = Some(miss);
                 }
             }
         }
@@ -284,18 +315,18 @@ impl<'a> AgentSearch<'a> {
             }
             ranked.sort_unstable();
         }
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        ranked.truncate(most.saturating_mul(2).max(CANDIDATE_AGENTS));
+        let max = usize::try_from(max).unwrap_or(usize::MAX);
+        ranked.truncate(max.saturating_mul(2).max(CANDIDATE_AGENTS));
         ranked.into_iter().map(|(.., agent)| agent).collect()
     }
 
     /// Places tasks, each where it costs least.
-    fn grow(&mut self, close: &[usize], most: u32) {
+    fn grow(&mut self, close: &[usize], max: u32) {
         let judge = self.judge;
         let first = close.iter().filter_map(|agent| self.look(*agent));
         let mut choices: BinaryHeap<Reverse<Choice>> = first.map(Reverse).collect();
         let mut looks = MAX_REEVALUATIONS;
-        while self.trial.placed < most {
+        while self.trial.placed < max {
             let Some(Reverse(mut choice)) = choices.pop() else {
                 break;
             };
@@ -320,6 +351,12 @@ impl<'a> AgentSearch<'a> {
             let mut changed = BTreeSet::from([choice.agent]);
             changed.extend(agents.filter(|agent| self.agents.binary_search(agent).is_ok()));
             self.trial.take_all(judge, choice.picks);
+            // An expected gain pays only for the victims of the first tasks.
+            if self.trial.placed == judge.claim.min_tasks()
+                && self.trial.expected_gain.iter().any(|it| *it > 0)
+            {
+                self.trial.expected_gain = judge.total_loss(judge.losses(&self.trial).0);
+            }
             let again = changed.into_iter().filter_map(|agent| self.look(agent));
             choices.extend(again.map(Reverse));
         }
@@ -335,7 +372,7 @@ impl<'a> AgentSearch<'a> {
         let before = self.trial.contest.clone();
         self.trial.set_tasks(judge, agent, tasks.saturating_add(1));
         let choice = self.clear(&[agent], before.short.clone()).then(|| Choice {
-            cost: cost(judge, &self.trial, mark),
+            cost: cost(judge, &self.trial, mark).off_own_nodes(is_off_own_nodes(judge, agent)),
             agent,
             picks: self.trial.picks[mark..].to_vec(),
             at,
@@ -360,45 +397,34 @@ impl<'a> AgentSearch<'a> {
         let contest = self.contest(self.trial.placed, short);
         let before = std::mem::replace(&mut self.trial.contest, contest);
         let Trial {
-            contest,
-            placed,
-            tasks,
-            ..
+            contest, placed, ..
         } = &self.trial;
-        if let Err(refusal) = judge.may_ask(contest, *placed, tasks.keys().copied()) {
+        if let Err(refusal) = judge.may_ask(contest, *placed) {
             self.victim_search.note(refusal);
             return false;
         }
         // Each victim was open when it was taken; more kinds may be judged now.
-        (before == *contest || self.trial.victims_are_open(judge))
+        (before == *contest || self.trial.victims_are_eligible(judge))
             && self.victim_search.clear(&mut self.trial, agents)
-    }
-
-    /// Why the claimant itself gets nothing, even where nobody had anything to give.
-    pub(super) fn why_not(&self, idle: &Trial) -> Option<Refusal> {
-        let (judge, next) = (self.judge, idle.placed.saturating_add(1));
-        let on_nearest = || {
-            let (agent, _) = *self.nearest.as_ref()?;
-            let short = short_at(judge, agent, idle.tasks_on(agent).saturating_add(1));
-            let contest = self.contest(next, short);
-            judge.may_ask(&contest, next, [agent].into_iter()).err()
-        };
-        let beyond_limits = || {
-            let mut whole = idle.clone();
-            whole.placed = judge.claim.least();
-            let refusal = judge.may_take(&whole).err();
-            refusal.filter(|refusal| matches!(refusal, Refusal::Limit { .. }))
-        };
-        self.refusal().or_else(on_nearest).or_else(beyond_limits)
     }
 }
 
-pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
+/// Whether an owner's task would run outside the nodes of its role.
+fn is_off_own_nodes(judge: &Judge<'_>, agent: usize) -> bool {
+    judge.scope.is_some() && judge.planner.owner(agent).is_none()
+}
+
+pub(super) fn to_plan(judge: &Judge<'_>, trial: &Trial) -> Plan {
     let shape = &judge.claim.shape;
+    let is_plain = trial.contest.rule == Cause::R1L && judge.losses(trial).0.is_empty();
     let mut plan = Plan {
-        rule: (!trial.picks.is_empty()).then_some(trial.contest.rule),
+        rule: (!trial.picks.is_empty()).then_some(if is_plain {
+            Cause::R1
+        } else {
+            trial.contest.rule
+        }),
         frees_quota: judge.quota_kinds(trial.placed),
-        takes_guarantee: !judge.falls(trial).0.is_empty(),
+        cost: cost(judge, trial, 0),
         victims: trial.taken.iter().copied().collect(),
         tasks: trial.placed,
         ..Plan::default()
@@ -409,7 +435,7 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
         let (resources, _) = judge.carve_within(&mut budget, agent, (shape, &free), tasks);
         let endings = judge.planner.cluster().agents[agent].ending.iter();
         let counted: Vec<_> = endings
-            .filter(|ending| ending.within <= judge.claim.grace)
+            .filter(|it| judge.claim.counts_on(it.within, it.is_victim))
             .collect();
         if !counted.is_empty() {
             let mut now = free.into_owned();
@@ -418,7 +444,7 @@ pub(super) fn answer(judge: &Judge<'_>, trial: &Trial) -> Plan {
             }
             if judge.count(agent, &now, tasks) < tasks {
                 let last = counted.iter().map(|ending| ending.within).max();
-                plan.ready = plan.ready.max(last.unwrap_or(0));
+                plan.ready = plan.ready.max(last.unwrap_or(0)).max(1);
             }
         }
         plan.places.push(Place {

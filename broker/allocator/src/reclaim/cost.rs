@@ -1,73 +1,192 @@
-//! The cost of a set of victims, by which the planner ranks alternatives.
+//! The order of victims: by ownership, then band, then protection, then the work lost.
 
 use std::cmp::Reverse;
 
 use mete_model::fraction::Fraction;
-use mete_model::quota::Band;
+use mete_model::quota::{Band, Charge, Kind};
 
+use super::holdings::Ownership;
 use super::judge::Judge;
-use super::planner::Ownership;
+use super::planner::Planner;
+use super::problem::{Credit, Unit};
 use super::trial::Trial;
 
-/// Compared field by field; the smaller set is taken. Sizes are thousandths of a task of the claim.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Cost {
-    /// Gangs that end.
-    gangs: usize,
-    /// Size of what is within guarantees.
-    owned: u64,
-    /// The highest band.
-    band: Band,
+/// The work that a unit is assumed to lose if its framework states no cost: an hour, in ms.
+const UNSTATED_LOSS: u64 = 3_600_000;
+
+/// The dominant share of CPUs, memory, disk or devices, in parts of 2⁶². The shares of equal tasks
+/// add up without rounding.
+#[must_use]
+pub fn share(amounts: &Charge, capacity: &Charge) -> u128 {
+    let shares = amounts.iter().filter_map(|(kind, amount)| {
+        let is_part = matches!(kind, Kind::Counted(_) | Kind::PinnedCpu)
+            || crate::quota::ownership::parent_class(kind).is_some();
+        let unit = (1_u64 << 62)
+            .checked_div(capacity.get(kind).max(1))
+            .filter(|_| !is_part)?;
+        Some(u128::from(unit).saturating_mul(amount.into()))
+    });
+    shares.max().unwrap_or(0)
+}
+
+impl Unit<'_> {
+    fn lost_time(&self) -> u64 {
+        if self.states_cost {
+            self.unsaved
+        } else {
+            UNSTATED_LOSS
+        }
+    }
+}
+
+impl Planner<'_> {
+    fn share(&self, unit: usize) -> u128 {
+        share(self.charge(unit), &self.cluster().capacity)
+    }
+
+    /// What fair share pays for these victims, and how fast that grows.
+    pub fn price(&self, victims: impl Iterator<Item = usize>) -> Credit {
+        let mut price = Credit::default();
+        for index in victims.filter(|it| self.unit(*it).states_cost && self.unit(*it).unsaved > 0) {
+            let lost = self
+                .share(index)
+                .saturating_mul(self.unit(index).unsaved.into());
+            price.balance = price.balance.saturating_add(lost);
+            price.rate = price.rate.saturating_add(self.share(index));
+        }
+        price
+    }
+}
+
+/// The part of a cost that no priority and no saved work outweighs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Severity {
+    /// The shares of the cluster that are held as [`Ownership::Owned`] and [`Ownership::Common`].
+    owned: u128,
+    common: u128,
+    band: Option<Band>,
+    protected: usize,
+}
+
+/// The cost of a set of victims, compared field by field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cost {
+    /// The task runs outside the nodes that its role owns.
+    is_off_own_nodes: bool,
+    pub(super) severity: Severity,
+    has_outsider: bool,
+    /// The priorities in the judge's focus role, highest first.
+    pub(super) priorities: Vec<i32>,
+    /// Share of the cluster × ms.
+    loss: u128,
+    /// In thousandths of a task of the claim.
     size: u64,
     /// Units on agents that get no task. The task then needs idle room, which may be a reserve.
     remote: usize,
-    /// Size of what is within targets.
-    shared: u64,
     /// The fullest roles give first: the least that one of them keeps of its target.
-    keeps: Reverse<Fraction>,
-    /// Size × ms of work that is lost.
-    lost: u64,
-    units: usize,
+    keeps: Option<Reverse<Fraction>>,
+    /// Size × ms.
+    age: u64,
+    gangs: usize,
+    count: usize,
     restarts: u64,
-    places: Vec<usize>,
+    units: Vec<usize>,
+}
+
+impl Cost {
+    pub(super) fn off_own_nodes(self, is_off_own_nodes: bool) -> Self {
+        Self {
+            is_off_own_nodes,
+            ..self
+        }
+    }
+}
+
+impl Judge<'_> {
+    /// Whether a unit lies outside an owner that contains the claimant. Siblings pay first.
+    fn is_outsider(&self, unit: &Unit<'_>) -> bool {
+        let mut above = self
+            .path
+            .iter()
+            .take(self.meets[unit.role])
+            .skip(self.level().saturating_add(1));
+        self.scope.is_some() && above.any(|role| self.leads(*role, &self.task).next().is_some())
+    }
+
+    fn priority(&self, unit: &Unit<'_>) -> Option<i32> {
+        let (role, _) = self.focus.as_ref()?;
+        (unit.role == *role).then_some(unit.priority)
+    }
 }
 
 /// The cost of the picks from the one at `mark` on.
 pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
-    let mut cost = Cost {
-        gangs: 0,
-        owned: 0,
-        shared: 0,
-        band: Band::Spill,
-        remote: 0,
-        keeps: Reverse(Fraction::new(1, 0)),
-        lost: 0,
-        units: 0,
-        size: 0,
-        restarts: 0,
-        places: Vec::new(),
-    };
+    let mut cost = Cost::default();
     for pick in trial.picks.iter().skip(mark) {
         cost.gangs = cost.gangs.saturating_add(usize::from(pick.len() > 1));
-        for &place in pick {
-            let unit = judge.planner.unit(place);
-            let size = judge.size(&trial.contest.short, |kind| judge.amount(place, kind));
-            match judge.ownership(place, &trial.contest) {
-                Ownership::Owned => cost.owned = cost.owned.saturating_add(size),
-                Ownership::Shared => cost.shared = cost.shared.saturating_add(size),
-                Ownership::Spill => {}
+        for &index in pick {
+            let (unit, share) = (judge.planner.unit(index), judge.planner.share(index));
+            let size = judge.size(&trial.contest.short, |kind| judge.amount(index, kind));
+            let severity = &mut cost.severity;
+            match judge.ownership(trial, index) {
+                Ownership::Owned => severity.owned = severity.owned.saturating_add(share),
+                Ownership::Common => severity.common = severity.common.saturating_add(share),
+                Ownership::Borrowed => {}
             }
-            cost.band = cost.band.max(unit.band);
-            let is_remote = trial.tasks_on(unit.agent) == 0;
-            cost.remote = cost.remote.saturating_add(usize::from(is_remote));
-            let keeps = Reverse(judge.saturation(trial, unit.role));
-            cost.keeps = cost.keeps.max(keeps);
-            cost.lost = cost.lost.saturating_add(size.saturating_mul(unit.unsaved));
-            cost.units = cost.units.saturating_add(1);
+            severity.band = severity.band.max(Some(unit.band));
+            severity.protected = severity.protected.saturating_add(unit.protected.into());
+            cost.has_outsider |= judge.is_outsider(unit);
+            cost.priorities.extend(judge.priority(unit));
+            cost.loss = cost
+                .loss
+                .saturating_add(share.saturating_mul(unit.lost_time().into()));
             cost.size = cost.size.saturating_add(size);
-            cost.restarts = cost.restarts.saturating_add(u64::from(unit.restarts));
-            cost.places.push(place);
+            cost.remote = cost
+                .remote
+                .saturating_add(usize::from(trial.tasks_on(unit.agent) == 0));
+            cost.keeps = cost
+                .keeps
+                .max(Some(Reverse(judge.saturation(trial, unit.role))));
+            cost.age = cost.age.saturating_add(size.saturating_mul(unit.unsaved));
+            cost.count = cost.count.saturating_add(1);
+            cost.restarts = cost.restarts.saturating_add(unit.restarts.into());
+            cost.units.push(index);
         }
     }
+    cost.priorities
+        .sort_unstable_by_key(|priority| Reverse(*priority));
     cost
+}
+
+/// The order in which units are tried. It follows [`Cost`], per amount of what is missing.
+pub(super) fn rank(
+    judge: &Judge<'_>,
+    trial: &Trial,
+    (short, missing): (&[bool], &[u64]),
+    index: usize,
+) -> impl Ord + use<> {
+    let (planner, unit) = (judge.planner, judge.planner.unit(index));
+    let members = u64::from(trial.ending_with(judge, index).max(1));
+    let neighbours = planner.on_agent[unit.agent]
+        .iter()
+        .filter(|it| planner.unit(**it).gang == unit.gang);
+    let here = if members > 1 {
+        neighbours.count() as u64
+    } else {
+        1
+    };
+    let amount = |kind, units: u64| judge.amount(index, kind).saturating_mul(units);
+    let size = judge.size(short, |kind| amount(kind, members));
+    let useful = judge.size(short, |kind| amount(kind, here).min(missing[kind]));
+    (
+        (judge.ownership(trial, index), unit.band, unit.protected),
+        (judge.is_outsider(unit), judge.priority(unit)),
+        unit.lost_time()
+            .saturating_mul(size)
+            .checked_div(useful.max(1)),
+        size.saturating_sub(useful),
+        trial.tasks_on(unit.agent) == 0,
+        Reverse(judge.saturation(trial, unit.role)),
+        (unit.unsaved, members, Reverse(size), unit.restarts),
+    )
 }

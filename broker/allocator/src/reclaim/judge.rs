@@ -5,19 +5,20 @@
 //! victims.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::fit::{Miss, fit_on};
 use mete_model::quota::{Charge, Kind};
-use mete_model::{Resources, Shape};
+use mete_model::{DeviceShare, Resources, Shape};
 
-use super::outcome::{Bound, IndivisibleLoss, NoPlan};
+use super::outcome::{IndivisibleLoss, NoPlan};
 use super::planner::Planner;
 use super::problem::{Claimant, Role};
+use super::scope::Scope;
 use super::subclasses::SubclassBound;
 use super::trial::Trial;
 use crate::quota::Budget;
-use crate::quota::companions::{brings, rank};
 use crate::quota::reserves::after_reserves;
 
 /// Amounts by role and kind; zero where there is no cell.
@@ -28,7 +29,7 @@ pub(super) struct Grid {
 }
 
 impl Grid {
-    fn new(roles: usize, kinds: &[Kind], of: impl Fn(usize, &Kind) -> u64) -> Self {
+    pub(super) fn new(roles: usize, kinds: &[Kind], of: impl Fn(usize, &Kind) -> u64) -> Self {
         let of = &of;
         let cells = (0..roles).flat_map(|role| kinds.iter().map(move |kind| of(role, kind)));
         Self {
@@ -45,21 +46,21 @@ impl Grid {
         self.cells.get(self.index(role, kind)).copied().unwrap_or(0)
     }
 
-    fn add(&mut self, role: usize, kind: usize, more: u64) {
+    pub(super) fn add(&mut self, role: usize, kind: usize, more: u64) {
         let index = self.index(role, kind);
         self.cells[index] = self.cells[index].saturating_add(more);
     }
 }
 
-/// Why a set of victims is not legal; places and numbers only.
+/// Why a set of victims is not legal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// A limit on the claimant's path, or the reserves of others.
-    Limit { role: usize, kind: usize, want: u64 },
+    Limit { role: usize, kind: usize },
     /// The claimant would pass what the rule gives it.
-    NotEntitled { role: usize, kind: usize, want: u64 },
-    /// Nobody has a guarantee for what is short.
-    Unmanaged { kind: usize },
+    NotEntitled { role: usize, kind: usize },
+    /// The victims would lose more work than the claimant has credit for.
+    Credit,
     /// A role that is not above its guarantee, or would not stay there.
     Owner,
     /// Owners would lose too much.
@@ -68,21 +69,7 @@ pub(super) enum Refusal {
     Pace,
 }
 
-impl Refusal {
-    /// The smaller says more about the claim.
-    pub(super) fn weight(self) -> u8 {
-        match self {
-            Self::Pace => 0,
-            Self::Limit { .. } => 1,
-            Self::NotEntitled { .. } => 2,
-            Self::Indivisible(_) => 3,
-            Self::Unmanaged { .. } => 4,
-            Self::Owner => 5,
-        }
-    }
-}
-
-/// What owners lose for a lump.
+/// What owners lose with an indivisible victim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Loss {
     pub(super) kind: usize,
@@ -96,13 +83,22 @@ pub(super) struct Loss {
 pub(super) struct Judge<'a> {
     pub(super) planner: &'a Planner<'a>,
     pub(super) claim: &'a Claimant,
-    /// The kinds of the shape, then guaranteed kinds that could bring one of them along.
+    /// The kinds of the shape, then the other guaranteed kinds.
     pub(super) kinds: Vec<Kind>,
     /// What a task wants of each kind of its shape.
     pub(super) shape: Vec<u64>,
-    pub(super) managed: Vec<bool>,
+    pub(super) task: Charge,
+    /// The guarantee that the claim invokes, if it preempts as an owner.
+    pub(super) scope: Option<Scope>,
+    /// A role whose priorities count, and the only units of other roles that may be taken.
+    pub(super) focus: Option<(usize, BTreeSet<usize>)>,
+    /// ms until the credit pays for a set of victims that it was too low for.
+    pub(super) credit_wait: Cell<u64>,
     pub(super) used: Grid,
-    pub(super) guarantee: Grid,
+    /// Corrections of `used` for guarantees; see [`super::holdings`].
+    pub(super) uncounted: Grid,
+    pub(super) padding: Grid,
+    /// These two cover only the kinds of the shape.
     pub(super) target: Grid,
     pub(super) limit: Grid,
     /// The idle reserves below each role. They count as its usage.
@@ -123,7 +119,7 @@ impl<'a> Judge<'a> {
         if claim.role >= cluster.roles.len() {
             return Err(NoPlan::Invalid("the claim's role does not exist"));
         }
-        if claim.shape.is_zero() || claim.most() == 0 {
+        if claim.shape.is_zero() || claim.max_tasks() == 0 {
             return Err(NoPlan::Invalid("the claim asks for nothing"));
         }
         if claim.min > super::MAX_TASKS {
@@ -132,11 +128,13 @@ impl<'a> Judge<'a> {
         let wanted = Charge::of_shape(&claim.shape);
         let (mut kinds, shape): (Vec<Kind>, Vec<u64>) =
             wanted.iter().map(|(kind, n)| (kind.clone(), n)).unzip();
-        let leads = cluster.managed.iter().filter(|lead| {
-            let mut kinds = wanted.iter();
-            wanted.get(lead) == 0 && kinds.any(|(kind, _)| brings(rank(lead), rank(kind)))
-        });
-        kinds.extend(leads.cloned());
+        kinds.extend(
+            planner
+                .guaranteed
+                .iter()
+                .filter(|it| wanted.get(it) == 0)
+                .cloned(),
+        );
 
         let roles = &cluster.roles;
         let path: Vec<usize> = planner.up(claim.role).collect();
@@ -144,9 +142,9 @@ impl<'a> Judge<'a> {
         for (level, role) in path.iter().enumerate() {
             meets[*role] = level;
         }
-        for (place, role) in roles.iter().enumerate() {
+        for (index, role) in roles.iter().enumerate() {
             let above = role.parent.map_or(usize::MAX, |parent| meets[parent]);
-            meets[place] = meets[place].min(above);
+            meets[index] = meets[index].min(above);
         }
         let used = |role: usize, kind: &Kind| {
             let Role {
@@ -168,15 +166,21 @@ impl<'a> Judge<'a> {
         let mut judge = Self {
             planner,
             claim,
-            managed: kinds.iter().map(|k| cluster.managed.contains(k)).collect(),
+            task: wanted,
+            scope: None,
+            focus: None,
+            credit_wait: Cell::new(u64::MAX),
             used: Grid::new(roles.len(), &kinds, used),
-            guarantee: Grid::new(roles.len(), &kinds, |role, kind| {
-                bound(role, roles[role].guarantee.get(kind))
+            uncounted: Grid::new(roles.len(), &kinds, |role, kind| {
+                planner.uncounted(role, kind, path.get(meets[role]) == Some(&role))
             }),
-            target: Grid::new(roles.len(), &kinds, |role, kind| {
+            padding: Grid::default(),
+            target: Grid::new(roles.len(), &kinds[..shape.len()], |role, kind| {
                 bound(role, roles[role].target.get(kind))
             }),
-            limit: Grid::new(roles.len(), &kinds, |role, kind| planner.limit(role, kind)),
+            limit: Grid::new(roles.len(), &kinds[..shape.len()], |role, kind| {
+                planner.limit(role, kind)
+            }),
             reserved: Grid::default(),
             subclass_bounds: Vec::new(),
             path,
@@ -196,19 +200,19 @@ impl<'a> Judge<'a> {
         self.reserved = Grid::new(roles.len(), &self.kinds, |_, _| 0);
         // What is still idle once the tickets of other roles are launched.
         let mut later = Grid::new(roles.len(), &self.kinds, |_, _| 0);
-        for (place, role) in roles.iter().enumerate().rev() {
+        for (index, role) in roles.iter().enumerate().rev() {
             let Some(parent) = role.parent else { continue };
             for kind in 0..self.kinds.len() {
-                let below = self.reserved.at(place, kind);
-                let idle = below.saturating_add(self.unused_reserve(place, kind));
+                let below = self.reserved.at(index, kind);
+                let idle = below.saturating_add(self.unused_reserve(index, kind));
                 self.reserved.add(parent, kind, idle);
-                let promised = if self.is_on_path(place) {
+                let promised = if self.is_on_path(index) {
                     0
                 } else {
                     role.promised.get(&self.kinds[kind])
                 };
-                let below = later.at(place, kind);
-                let own = self.reserve_left(place, kind, (promised, 0), below);
+                let below = later.at(index, kind);
+                let own = self.reserve_left(index, kind, (promised, 0), below);
                 later.add(parent, kind, below.saturating_add(own));
             }
         }
@@ -217,7 +221,7 @@ impl<'a> Judge<'a> {
         for &role in &self.path {
             for kind in 0..self.kinds.len() {
                 let twice = (self.reserved.at(role, kind)).saturating_sub(later.at(role, kind));
-                self.guarantee.add(role, kind, twice);
+                self.uncounted.add(role, kind, twice);
             }
         }
     }
@@ -371,7 +375,7 @@ impl<'a> Judge<'a> {
     pub(super) fn quota_kinds(&self, tasks: u32) -> Vec<Kind> {
         let roles = self.planner.cluster().roles.iter().enumerate();
         let others =
-            roles.filter(|(place, _)| self.planner.has_reserves() && !self.is_on_path(*place));
+            roles.filter(|(index, _)| self.planner.has_reserves() && !self.is_on_path(*index));
         let kinds = (0..self.shape.len()).filter(|kind| {
             let levels = (0..self.path.len()).filter(|it| !self.planner.is_root(self.path[*it]));
             { levels }.any(|level| self.room_at(level, *kind) < tasks)
@@ -399,21 +403,24 @@ impl<'a> Judge<'a> {
 
     fn admitted<'r>(&self, agent: usize, free: &'r Resources) -> Cow<'r, Resources> {
         let mut free = Cow::Borrowed(free);
-        if let Some(unsuitable) = self.claim.unsuitable.get(&agent) {
-            let devices = &mut free.to_mut().devices;
-            devices.retain(|device| !unsuitable.contains(&device.id));
+        let unsuitable = self.claim.unsuitable.get(&agent);
+        let suits = |it: &DeviceShare| {
+            self.covers_device(agent, it) && unsuitable.is_none_or(|ids| !ids.contains(&it.id))
+        };
+        if !free.devices.iter().all(suits) {
+            free.to_mut().devices.retain(suits);
         }
         free
     }
 
-    /// Up to `most` tasks of a shape out of what is free on an agent: their names, and how many.
+    /// Up to `max` tasks of a shape out of what is free on an agent: their names, and how many.
     pub(super) fn carve(
         &self,
         agent: usize,
         (shape, free): (&Shape, &Resources),
-        most: u32,
+        max: u32,
     ) -> (Resources, u32) {
-        self.carve_within(&mut self.budget_on(agent, free), agent, (shape, free), most)
+        self.carve_within(&mut self.budget_on(agent, free), agent, (shape, free), max)
     }
 
     /// The same, charged to a budget that several agents share.
@@ -422,15 +429,15 @@ impl<'a> Judge<'a> {
         budget: &mut Budget,
         agent: usize,
         (shape, free): (&Shape, &Resources),
-        most: u32,
+        max: u32,
     ) -> (Resources, u32) {
         let topology = self.planner.cluster().agents[agent].topology.as_deref();
-        budget.carve(shape, (&self.admitted(agent, free), topology), most)
+        budget.carve(shape, (&self.admitted(agent, free), topology), max)
     }
 
-    /// How many of the claim's tasks fit in what is free on an agent, up to `most`.
-    pub(super) fn count(&self, agent: usize, free: &Resources, most: u32) -> u32 {
-        self.carve(agent, (&self.claim.shape, free), most).1
+    /// How many of the claim's tasks fit in what is free on an agent, up to `max`.
+    pub(super) fn count(&self, agent: usize, free: &Resources, max: u32) -> u32 {
+        self.carve(agent, (&self.claim.shape, free), max).1
     }
 
     pub(super) fn miss(&self, agent: usize, free: &Resources) -> Option<Miss> {
@@ -450,34 +457,21 @@ impl<'a> Judge<'a> {
             .fold(0, u64::saturating_add)
     }
 
-    pub(super) fn explain(&self, refusal: Refusal) -> NoPlan {
-        let bound = |role: usize, kind: usize, want: u64, bounds: &Grid| Bound {
-            role,
-            kind: self.kinds[kind].clone(),
-            want,
-            used: self.used.at(role, kind),
-            bound: bounds.at(role, kind),
+    /// The reason to report for an indivisible victim.
+    pub(super) fn explain(&self, refusal: Refusal) -> Option<NoPlan> {
+        let Refusal::Indivisible(loss) = refusal else {
+            return None;
         };
-        match refusal {
-            Refusal::Limit { role, kind, want } => {
-                NoPlan::Limit(bound(role, kind, want, &self.limit))
-            }
-            Refusal::NotEntitled { role, kind, want } => {
-                NoPlan::NotEntitled(bound(role, kind, want, &self.guarantee))
-            }
-            Refusal::Unmanaged { kind } => NoPlan::Unmanaged(self.kinds[kind].clone()),
-            Refusal::Indivisible(loss) => NoPlan::Indivisible(IndivisibleLoss {
-                kind: self.kinds[loss.kind].clone(),
-                loss: loss.loss,
-                gain: loss.gain,
-                strict_owner: loss.strict,
-            }),
-            Refusal::Pace => NoPlan::Later,
-            Refusal::Owner => NoPlan::NoShape {
-                closest: None,
-                placed: 0,
-                tasks: self.claim.least(),
-            },
-        }
+        Some(NoPlan::Indivisible(IndivisibleLoss {
+            kind: self.kinds[loss.kind].clone(),
+            loss: loss.loss,
+            gain: loss.gain,
+            strict_owner: loss.strict,
+        }))
+    }
+
+    /// The reason to report if the claim's minimum would exceed a limit.
+    pub(super) fn limit_in_the_way(&self) -> Option<NoPlan> {
+        (self.within_limits() < self.claim.min_tasks()).then_some(NoPlan::Limit)
     }
 }

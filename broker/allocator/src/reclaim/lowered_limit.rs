@@ -43,21 +43,21 @@ impl LimitCut<'_> {
     fn units_that_stay(&mut self, role: usize) -> Vec<usize> {
         let cluster = self.cluster;
         let mut stay = Vec::new();
-        for (place, unit) in cluster.units.iter().enumerate() {
+        for (index, unit) in cluster.units.iter().enumerate() {
             if !is_below(cluster, unit.role, role) {
                 continue;
             }
             if unit.leaving {
                 self.used.subtract(&Charge::of(&unit.resources));
             } else {
-                stay.push(place);
+                stay.push(index);
             }
         }
-        let unit = |place: usize| &cluster.units[place];
-        stay.sort_by_key(|place| (unit(*place).preference, unit(*place).age, *place));
-        for &place in &stay {
-            if let Some(gang) = unit(place).gang {
-                self.gangs.entry(gang).or_default().push(place);
+        let unit = |index: usize| &cluster.units[index];
+        stay.sort_by_key(|index| (unit(*index).priority, unit(*index).age, *index));
+        for &index in &stay {
+            if let Some(gang) = unit(index).gang {
+                self.gangs.entry(gang).or_default().push(index);
             }
         }
         let needed = |(gang, members): (&usize, &Vec<usize>)| {
@@ -68,9 +68,14 @@ impl LimitCut<'_> {
         };
         let needed: BTreeSet<usize> = self.gangs.iter().flat_map(needed).collect();
         // Stable: equals keep the order from above.
-        stay.sort_by_key(|place| {
-            let unit = unit(*place);
-            (unit.no_reclaim, unit.band, needed.contains(place))
+        stay.sort_by_key(|index| {
+            let unit = unit(*index);
+            (
+                unit.no_reclaim,
+                unit.band,
+                unit.protected,
+                needed.contains(index),
+            )
         });
         stay
     }
@@ -82,7 +87,7 @@ impl LimitCut<'_> {
         let over = self
             .limit
             .iter()
-            .filter(|(kind, most)| self.used.get(kind) > **most);
+            .filter(|(kind, max)| self.used.get(kind) > **max);
         let over: Vec<&Kind> = over.map(|(kind, _)| kind).collect();
         let branch = |unit: usize| {
             let path = std::iter::successors(Some(units[unit].role), |role| roles[*role].parent);
@@ -113,34 +118,34 @@ impl LimitCut<'_> {
     /// Takes units until all is within the limit; what only leaves together is one pick.
     fn take(&mut self, stay: &[usize]) -> Vec<(Vec<usize>, Charge)> {
         let mut picks = Vec::new();
-        for &place in stay {
+        for &index in stay {
             if is_within(&self.used, self.limit) {
                 break;
             }
-            let unit = &self.cluster.units[place];
+            let unit = &self.cluster.units[index];
             let is_over = |kind: &Kind| {
-                let most = self.limit.get(kind);
-                most.is_some_and(|most| self.used.get(kind) > *most)
+                let max = self.limit.get(kind);
+                max.is_some_and(|max| self.used.get(kind) > *max)
             };
             let helps = Charge::of(&unit.resources)
                 .iter()
                 .any(|(kind, _)| is_over(kind));
             let members = unit.gang.and_then(|gang| self.gangs.get_mut(&gang));
-            let is_gone = members.as_ref().is_some_and(|left| !left.contains(&place));
+            let is_gone = members.as_ref().is_some_and(|left| !left.contains(&index));
             if is_gone || !helps {
                 continue;
             }
             let pick = match members {
                 Some(left) if is_least(self.cluster, unit.gang, left.len()) => std::mem::take(left),
                 Some(left) => {
-                    left.retain(|other| *other != place);
-                    vec![place]
+                    left.retain(|other| *other != index);
+                    vec![index]
                 }
-                None => vec![place],
+                None => vec![index],
             };
             let mut charge = Charge::default();
-            for place in &pick {
-                charge.add(&Charge::of(&self.cluster.units[*place].resources));
+            for index in &pick {
+                charge.add(&Charge::of(&self.cluster.units[*index].resources));
             }
             self.used.subtract(&charge);
             picks.push((pick, charge));
@@ -155,7 +160,7 @@ impl LimitCut<'_> {
             again.add(&charge);
             let gang = pick
                 .first()
-                .and_then(|place| self.cluster.units[*place].gang);
+                .and_then(|index| self.cluster.units[*index].gang);
             let members = gang.and_then(|gang| self.gangs.get_mut(&gang));
             // One member cannot come back to a gang that has ended.
             let has_ended = pick.len() == 1 && members.as_ref().is_some_and(|left| left.is_empty());
@@ -174,7 +179,7 @@ impl LimitCut<'_> {
 }
 
 fn is_within(used: &Charge, limit: &Amounts) -> bool {
-    limit.iter().all(|(kind, most)| used.get(kind) <= *most)
+    limit.iter().all(|(kind, max)| used.get(kind) <= *max)
 }
 
 /// Whether so many units are no more than a gang needs.

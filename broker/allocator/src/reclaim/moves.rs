@@ -10,7 +10,7 @@ use mete_model::{Resources, Shape};
 use super::agent_search::agents_for;
 use super::judge::Judge;
 use super::outcome::{Place, Plan};
-use super::planner::Planner;
+use super::planner::{Planner, Tenure};
 use super::problem::Claimant;
 
 /// Agents that are looked at closely.
@@ -30,12 +30,12 @@ impl Planner<'_> {
             // Counted resources are handled as limits.
             !judge.is_on_agents(kind) || self.idle(&judge.kinds[kind]) >= judge.shape[kind]
         };
-        if claim.least() > 1 || !judge.is_due() || !(0..judge.shape.len()).all(is_idle) {
+        if claim.min_tasks() > 1 || !judge.is_due() || !(0..judge.shape.len()).all(is_idle) {
             return None;
         }
         let mut close: Vec<(Reverse<u64>, usize)> = Vec::new();
         for agent in agents_for(&judge) {
-            let mut free = self.free(agent, claim.grace);
+            let mut free = self.free(agent, claim);
             let before = part(&judge, &free);
             let movable = self.on_agent[agent].iter();
             let movable = movable.filter(|unit| self.may_move(**unit, claim));
@@ -53,7 +53,9 @@ impl Planner<'_> {
 
     fn may_move(&self, place: usize, claim: &Claimant) -> bool {
         let unit = self.unit(place);
-        let is_free = unit.moves.is_some() && unit.gang.is_none() && !unit.no_reclaim;
+        let is_free =
+            unit.moves.is_some() && unit.gang.is_none() && !unit.no_reclaim && !unit.protected;
+        let is_free = is_free && !matches!(self.tenure(place), Tenure::Resident(_));
         is_free
             && !unit.leaving
             && unit.band <= claim.band
@@ -62,7 +64,7 @@ impl Planner<'_> {
 
     fn move_from(&self, agent: usize, judge: &Judge<'_>, looks: &mut u32) -> Option<Plan> {
         let claim = judge.claim;
-        let mut free = self.free(agent, claim.grace).into_owned();
+        let mut free = self.free(agent, claim).into_owned();
         let has_room = |free: &Resources| judge.count(agent, free, 1) > 0;
         let units = self.on_agent[agent].iter().copied();
         let mut units: Vec<usize> = units.filter(|unit| self.may_move(*unit, claim)).collect();

@@ -2,7 +2,9 @@
 
 use mete_model::Resources;
 use mete_model::fit::Miss;
-use mete_model::quota::{Cause, Kind};
+use mete_model::quota::{Cause, Charge, Kind};
+
+use super::cost::Cost;
 
 /// The agents and victims for a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,8 +17,10 @@ pub struct Plan {
     /// Kinds in which the victims must leave even if there is room without them: for a limit, or to
     /// keep a reserve idle.
     pub frees_quota: Vec<Kind>,
-    /// A victim's role falls below its guarantee.
-    pub takes_guarantee: bool,
+    /// What the role's other claims must gain as well, to justify an indivisible victim.
+    pub debt: Charge,
+    /// The cost of the victims.
+    pub cost: Cost,
     /// Tasks that get a place.
     pub tasks: u32,
     /// Where, agent by agent, in order.
@@ -42,12 +46,12 @@ pub enum NoPlan {
     /// The claim says something impossible: a role that is not there, no task, a shape of nothing.
     Invalid(&'static str),
     /// A limit on its path is reached (`QUOTA_LIMIT`).
-    Limit(Bound),
+    Limit,
     /// It would pass what its role, or one above it, may take back (`FAIR_WAIT`, or
     /// `QUOTA_BORROW_EXHAUSTED` if it is above the target too).
-    NotEntitled(Bound),
-    /// Only kinds are short that nobody has a guarantee for (`NO_CAPACITY`).
-    Unmanaged(Kind),
+    NotEntitled,
+    /// Fair share would destroy more work than the role has credit for, for at least so many ms.
+    NoCredit(u64),
     /// The role is entitled by fair share, but the rate limit defers the preemption (`FAIR_WAIT`).
     Later,
     /// The only victims are indivisible, and their roles would lose more guarantee than the claim
@@ -63,21 +67,6 @@ pub enum NoPlan {
         /// Tasks that need one.
         tasks: u32,
     },
-}
-
-/// A quota bound that a claim would exceed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bound {
-    /// Index of the role whose number it is.
-    pub role: usize,
-    /// The kind.
-    pub kind: Kind,
-    /// What the role would use.
-    pub want: u64,
-    /// What it uses now.
-    pub used: u64,
-    /// The bound.
-    pub bound: u64,
 }
 
 /// The guarantee that indivisible victims would lose, compared with the claim's gain.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use mete_model::quota::{Charge, Kind};
 
-use super::planner::Planner;
-use crate::quota::companions::{brings, rank};
+use super::planner::{Planner, Tenure};
+use crate::quota::ownership::{leading_kinds, owned};
 
 impl Planner<'_> {
     /// Indexes of borrowed units that free `excess` on an agent, or as much of it as they can.
@@ -28,13 +28,19 @@ impl Planner<'_> {
         let mut order = self.on_agent.get(agent).cloned().unwrap_or_default();
         order.sort_by_key(|index| {
             let unit = self.unit(*index);
-            (unit.gang.is_some(), is_late(*index), unit.band, unit.age)
+            (
+                unit.gang.is_some(),
+                is_late(*index),
+                unit.band,
+                unit.protected,
+                unit.age,
+            )
         });
         let mut victims = Vec::new();
         for index in order {
             let pick = self.ending_with(index, &victims);
             let with_pick = [&victims[..], &pick].concat();
-            if missing(&with_pick) != missing(&victims) && self.are_borrowed(&with_pick, excess) {
+            if missing(&with_pick) != missing(&victims) && self.are_borrowed(&with_pick) {
                 victims = with_pick;
             }
         }
@@ -62,24 +68,35 @@ impl Planner<'_> {
         whole.unwrap_or_else(|| vec![index])
     }
 
-    /// Whether the victims' roles and their ancestors keep their guarantees of the kinds in
-    /// `excess`, and of the kinds that bring those along.
-    fn are_borrowed(&self, victims: &[usize], excess: &Charge) -> bool {
+    /// Whether the victims' roles and their ancestors keep their guarantees.
+    fn are_borrowed(&self, victims: &[usize]) -> bool {
         let mut losses: BTreeMap<usize, Charge> = BTreeMap::new();
-        for &unit in victims {
+        for &unit in victims
+            .iter()
+            .filter(|it| self.tenure(**it) == Tenure::Counted)
+        {
             for role in self.up(self.unit(unit).role) {
                 losses.entry(role).or_default().add(self.charge(unit));
             }
         }
-        let counts = |kind: &Kind| {
-            let mut short = excess.iter();
-            short.any(|(short, _)| short == kind || brings(rank(kind), rank(short)))
+        let keeps = |role: usize, unit: usize| {
+            let guarantee = &self.cluster().roles[role].guarantee;
+            let before = |kind: &Kind| {
+                self.used(role)
+                    .get(kind)
+                    .saturating_sub(self.uncounted(role, kind, false))
+            };
+            let after = |kind: &Kind| before(kind).saturating_sub(losses[&role].get(kind));
+            let mut leads = leading_kinds(guarantee, self.charge(unit)).into_iter();
+            leads.all(|kind| owned(guarantee, kind, &before) == owned(guarantee, kind, &after))
         };
-        let keeps = |(role, loss): (&usize, &Charge)| {
-            let (used, owned) = (self.used(*role), &self.cluster().roles[*role].guarantee);
-            let mut kinds = loss.iter().filter(|(kind, _)| counts(kind));
-            kinds.all(|(kind, lost)| used.get(kind).saturating_sub(lost) >= owned.get(kind))
-        };
-        victims.iter().all(|unit| !self.unit(*unit).no_reclaim) && losses.iter().all(keeps)
+        victims.iter().all(|&unit| {
+            !self.unit(unit).no_reclaim
+                && match self.tenure(unit) {
+                    Tenure::Counted => self.up(self.unit(unit).role).all(|role| keeps(role, unit)),
+                    Tenure::Resident(_) => false,
+                    Tenure::Guest => true,
+                }
+        })
     }
 }

@@ -1,21 +1,23 @@
-//! The [`Planner`]: indexes that all plans of a round share, and the booking of finished plans.
+//! The [`Planner`]: the cluster with the indexes that all plans of a round share.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use mete_model::device::WHOLE;
 use mete_model::fit::carve_on;
-use mete_model::quota::{Amounts, Band, Cause, Charge, Kind};
-use mete_model::{Resources, Shape};
+use mete_model::quota::{Amounts, Band, Charge, Kind};
+use mete_model::{DeviceId, DeviceShare, Resources, Shape};
 
-use super::outcome::{NoPlan, Plan};
-use super::problem::{Claimant, Cluster, Pace, Role, Unit};
+use super::outcome::NoPlan;
+use super::problem::{Claimant, Cluster, Ending, Pace, Role, Unit};
+use crate::quota::ownership::owned_tasks;
 
-/// Plans preemptions for successive claims on one cluster.
+/// Plans preemptions on one cluster.
 ///
 /// Building it visits every unit once. A plan then costs only the agents and units that it
-/// examines. Book each plan, so that the next one does not count on the same victims.
+/// examines.
 #[derive(Debug, Default)]
 pub struct Planner<'a> {
     cluster: Cluster<'a>,
@@ -32,39 +34,54 @@ pub struct Planner<'a> {
     lowest: Option<Band>,
     /// By unit and by role, worked out when first asked for.
     charges: Vec<OnceCell<Charge>>,
-    edges: Vec<OnceCell<Edges>>,
+    exempt: Vec<OnceCell<BTreeSet<usize>>>,
     totals: Vec<OnceCell<Charge>>,
-    /// By role: room under its limit that tickets free beyond their need, and only at their
-    /// deadline.
-    deferred: BTreeMap<usize, Charge>,
+    /// The kinds of which some role has a guarantee.
+    pub(super) guaranteed: BTreeSet<Kind>,
+    /// The roles that own agents.
+    pub(super) hosts: BTreeSet<usize>,
+    tenures: Vec<Tenure>,
+    /// By role: what its units and its slots hold without counting against its guarantee.
+    uncounted: BTreeMap<usize, [Charge; 2]>,
+    /// By agent and device: the fractions that count against guarantees.
+    pub(super) fractions: BTreeMap<(usize, DeviceId), Vec<Sharer>>,
     has_reserves: bool,
     /// Index of the role above all, where there is one.
     root: Option<usize>,
 }
 
-/// Index of a unit in its role: what stands first is owned first.
-type Rank = (Reverse<(bool, Band, i32, u64)>, usize);
+/// What decides whether a unit is owned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tenure {
+    /// The guaranteed amounts of its role and its ancestors.
+    Counted,
+    /// It runs on a node of this role, which contains it.
+    Resident(usize),
+    /// It is borrowed: it depends on another role's node, or is unreachable.
+    Guest,
+}
 
-/// By kind: the first unit of a role beyond its guarantee, and the first beyond its target.
-type Edges = BTreeMap<Kind, [Option<Rank>; 2]>;
+/// A unit or a promised slot that has a fraction of a device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Sharer {
+    pub(super) role: usize,
+    pub(super) unit: Option<usize>,
+    pub(super) share: DeviceShare,
+}
 
-/// How firmly a role holds a unit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ownership {
-    /// Beyond the target.
-    #[default]
-    Spill,
-    /// Within the target.
-    Shared,
-    /// Within the guarantee.
-    Owned,
+fn add_or_subtract(sum: &mut Charge, amounts: &Charge, is_added: bool) {
+    if is_added {
+        sum.add(amounts);
+    } else {
+        sum.subtract(amounts);
+    }
 }
 
 impl<'a> Planner<'a> {
-    /// Looks a cluster through.
+    /// Indexes a cluster.
     ///
     /// # Errors
-    /// [`NoPlan::Invalid`] if something names a place that is not there.
+    /// [`NoPlan::Invalid`] if an index is out of range.
     pub fn new(mut cluster: Cluster<'a>) -> Result<Self, NoPlan> {
         check(&cluster)?;
         let root = add_root(&mut cluster);
@@ -78,15 +95,29 @@ impl<'a> Planner<'a> {
             idle: Charge::default(),
             lowest: cluster.units.iter().map(|unit| unit.band).min(),
             charges: vec![OnceCell::new(); units],
-            edges: vec![OnceCell::new(); roles],
+            exempt: vec![OnceCell::new(); roles],
             totals: vec![OnceCell::new(); cluster.totals.len()],
-            deferred: BTreeMap::new(),
+            guaranteed: cluster
+                .roles
+                .iter()
+                .flat_map(|role| role.guarantee.iter())
+                .map(|(kind, _)| kind.clone())
+                .collect(),
+            hosts: cluster
+                .agents
+                .iter()
+                .filter_map(|agent| agent.owner)
+                .collect(),
+            tenures: Vec::new(),
+            uncounted: BTreeMap::new(),
+            fractions: BTreeMap::new(),
             has_reserves: cluster.roles.iter().any(|role| !role.reserve.is_zero()),
             root,
             cluster,
         };
-        for place in 0..units {
-            planner.enter(place);
+        planner.tenures = planner.find_tenures();
+        for index in 0..units {
+            planner.enter(index);
         }
         let agents = planner.cluster.agents.iter();
         let mut idle = Charge::default();
@@ -97,27 +128,130 @@ impl<'a> Planner<'a> {
         Ok(planner)
     }
 
-    fn enter(&mut self, place: usize) {
-        let unit = &self.cluster.units[place];
-        let (role, leaving) = (unit.role, unit.leaving);
-        self.on_agent[unit.agent].push(place);
-        self.of_role[role].push(place);
-        if let Some(gang) = unit.gang {
-            self.of_gang[gang].push(place);
-            self.running[gang] = self.running[gang].saturating_add(u32::from(!leaving));
+    /// A gang that needs a guest for its minimum is a guest as a whole.
+    fn find_tenures(&self) -> Vec<Tenure> {
+        let (units, mut missing) = (&self.cluster.units, self.cluster.gangs.clone());
+        let mut has_guest = vec![false; missing.len()];
+        let is_guest = |unit: &Unit<'_>| {
+            unit.host
+                .is_some_and(|host| !self.is_below(unit.role, host))
+        };
+        for unit in units {
+            match unit.gang {
+                Some(gang) if is_guest(unit) => has_guest[gang] = true,
+                Some(gang) => missing[gang] = missing[gang].saturating_sub(1),
+                None => {}
+            }
         }
-        if leaving {
-            self.take_off(place);
+        let tenures = units.iter().map(|unit| {
+            if unit.is_lost
+                || is_guest(unit)
+                || unit.gang.is_some_and(|it| has_guest[it] && missing[it] > 0)
+            {
+                return Tenure::Guest;
+            }
+            unit.host.map_or(Tenure::Counted, Tenure::Resident)
+        });
+        tenures.collect()
+    }
+
+    fn enter(&mut self, index: usize) {
+        let unit = &mut self.cluster.units[index];
+        let (role, is_leaving) = (unit.role, std::mem::take(&mut unit.leaving));
+        self.on_agent[unit.agent].push(index);
+        self.of_role[role].push(index);
+        if let Some(gang) = unit.gang {
+            self.of_gang[gang].push(index);
+            self.running[gang] = self.running[gang].saturating_add(1);
+        }
+        if self.tenures[index] == Tenure::Counted {
+            for share in unit.resources.devices.iter().filter(|it| it.milli < WHOLE) {
+                let sharers = self
+                    .fractions
+                    .entry((unit.agent, share.id.clone()))
+                    .or_default();
+                sharers.push(Sharer {
+                    role,
+                    unit: Some(index),
+                    share: share.clone(),
+                });
+            }
+        } else {
+            let charge = self.charge(index).clone();
+            for role in self.path(role) {
+                self.uncounted.entry(role).or_default()[0].add(&charge);
+            }
+        }
+        self.set_leaving(index, is_leaving);
+    }
+
+    /// Takes a unit off the usage of its role, or puts it back.
+    pub(super) fn set_leaving(&mut self, index: usize, is_leaving: bool) {
+        let unit = &mut self.cluster.units[index];
+        if std::mem::replace(&mut unit.leaving, is_leaving) == is_leaving {
+            return;
+        }
+        if let Some(gang) = unit.gang {
+            self.running[gang] =
+                self.running[gang].saturating_add_signed(if is_leaving { -1 } else { 1 });
+        }
+        let charge = self.charge(index).clone();
+        for role in self.path(self.unit(index).role) {
+            add_or_subtract(&mut self.used[role], &charge, !is_leaving);
+            if self.tenures[index] != Tenure::Counted {
+                add_or_subtract(
+                    &mut self.uncounted.entry(role).or_default()[0],
+                    &charge,
+                    !is_leaving,
+                );
+            }
         }
     }
 
-    /// Takes a unit that leaves off what its role and all above it use.
-    fn take_off(&mut self, place: usize) {
-        let charge = self.charge(place).clone();
-        let path: Vec<usize> = self.up(self.cluster.units[place].role).collect();
-        for role in path {
-            self.used[role].subtract(&charge);
+    /// Promises a slot to a role, or takes the promise back.
+    pub(super) fn promise(
+        &mut self,
+        role: usize,
+        (agent, slot): (usize, &Resources),
+        is_added: bool,
+    ) {
+        let (charge, is_counted) = (Charge::of(slot), self.owner(agent).is_none());
+        for role in self.path(role) {
+            add_or_subtract(&mut self.cluster.roles[role].promised, &charge, is_added);
+            if !is_counted {
+                add_or_subtract(
+                    &mut self.uncounted.entry(role).or_default()[1],
+                    &charge,
+                    is_added,
+                );
+            }
         }
+        for share in slot
+            .devices
+            .iter()
+            .filter(|it| is_counted && it.milli < WHOLE)
+        {
+            let sharers = self.fractions.entry((agent, share.id.clone())).or_default();
+            let sharer = Sharer {
+                role,
+                unit: None,
+                share: share.clone(),
+            };
+            if is_added {
+                sharers.push(sharer);
+            } else if let Some(at) = sharers.iter().position(|it| *it == sharer) {
+                sharers.remove(at);
+            }
+        }
+    }
+
+    pub(super) fn set_free(&mut self, agent: usize, free: Resources, ending: Vec<Ending>) {
+        let agent = &mut self.cluster.agents[agent];
+        if !agent.away && agent.free != free {
+            self.idle.subtract(&Charge::of(&agent.free));
+            self.idle.add(&Charge::of(&free));
+        }
+        (agent.free, agent.ending) = (free, ending);
     }
 
     /// The cluster, with all that was booked.
@@ -126,51 +260,11 @@ impl<'a> Planner<'a> {
         &self.cluster
     }
 
-    /// Books a plan: its victims leave, and what its places take is on its way to the role.
-    ///
-    /// Leave out of `plan.places` what is not kept for the claim. What victims free beyond its need
-    /// is free only when they have left.
-    pub fn book(&mut self, role: usize, plan: &Plan) {
-        let mut freed: BTreeMap<usize, Resources> = BTreeMap::new();
-        for &place in &plan.victims {
-            let Some(unit) = self.cluster.units.get(place).filter(|unit| !unit.leaving) else {
-                continue;
-            };
-            let (owner, gang) = (unit.role, unit.gang);
-            freed.entry(unit.agent).or_default().add(&unit.resources);
-            if let Some(gang) = gang {
-                self.running[gang] = self.running[gang].saturating_sub(1);
-            }
-            self.take_off(place);
-            self.cluster.units[place].leaving = true;
-            self.edges[owner].take();
-        }
-        if plan.rule.is_some_and(Cause::is_fair) {
-            self.slow_down(&plan.victims);
-        }
-        let path: Vec<usize> = match self.cluster.roles.get(role) {
-            Some(_) => self.up(role).collect(),
-            None => Vec::new(),
-        };
-        for place in &plan.places {
-            let charge = Charge::of(&place.resources);
-            for &role in &path {
-                self.cluster.roles[role].promised.add(&charge);
-            }
-            let mut taken = place.resources.clone();
-            if let Some(freed) = freed.get(&place.agent) {
-                taken.saturating_subtract(freed);
-            }
-            if place.agent < self.cluster.agents.len() {
-                let agent = &mut self.cluster.agents[place.agent];
-                agent.free.saturating_subtract(&taken);
-                self.idle.subtract(&Charge::of(&taken));
-            }
-        }
-    }
-
-    /// Charges fair-share victims to the rate limit.
-    fn slow_down(&mut self, victims: &[usize]) {
+    /// Charges fair-share victims to a role's credit and to the rate limit.
+    pub(super) fn pay(&mut self, role: usize, victims: &[usize]) {
+        let price = self.price(victims.iter().copied());
+        let credit = &mut self.cluster.roles[role].credit;
+        credit.balance = credit.balance.saturating_sub(price.balance);
         let Some(mut pace) = self.cluster.pace.take() else {
             return;
         };
@@ -180,26 +274,14 @@ impl<'a> Planner<'a> {
         self.cluster.pace = Some(pace);
     }
 
-    /// Stops fair-share preemption for this round. This saves the budget for a large claim, which
-    /// small ones would otherwise overtake forever.
-    pub fn stop_fairness(&mut self) {
+    pub(super) fn stop_fair_share(&mut self) {
         self.cluster.pace = Some(Pace::default());
-    }
-
-    /// Keeps later plans from counting on room under a role's limit, or in the cluster, that the
-    /// victims of a ticket still hold.
-    pub fn defer(&mut self, role: Option<usize>, amounts: &Charge) {
-        if let Some(role) = role.or(self.root) {
-            self.deferred.entry(role).or_default().add(amounts);
-        }
     }
 
     /// The limit that plans count on; the largest number if there is none.
     pub(super) fn limit(&self, role: usize, kind: &Kind) -> u64 {
         let limit = self.cluster.roles[role].limit.get(kind);
-        limit.map_or(u64::MAX, |limit| {
-            limit.saturating_sub(self.deferred.get(&role).map_or(0, |it| it.get(kind)))
-        })
+        limit.copied().unwrap_or(u64::MAX)
     }
 
     pub(super) fn has_reserves(&self) -> bool {
@@ -218,13 +300,13 @@ impl<'a> Planner<'a> {
     }
 
     /// The role and all above it.
-    pub(super) fn up(&self, role: usize) -> impl Iterator<Item = usize> {
+    pub fn up(&self, role: usize) -> impl Iterator<Item = usize> {
         let roles = &self.cluster.roles;
         std::iter::successors(Some(role), |role| roles[*role].parent)
     }
 
-    pub(super) fn unit(&self, place: usize) -> &Unit<'a> {
-        &self.cluster.units[place]
+    pub(super) fn unit(&self, index: usize) -> &Unit<'a> {
+        &self.cluster.units[index]
     }
 
     pub(super) fn charge(&self, unit: usize) -> &Charge {
@@ -242,85 +324,134 @@ impl<'a> Planner<'a> {
     }
 
     /// Free now or certainly within the grace.
-    pub(super) fn free(&self, agent: usize, grace: u64) -> Cow<'_, Resources> {
+    pub(super) fn free(&self, agent: usize, claim: &Claimant) -> Cow<'_, Resources> {
         let agent = &self.cluster.agents[agent];
         let mut free = Cow::Borrowed(&agent.free);
-        for ending in agent.ending.iter().filter(|ending| ending.within <= grace) {
+        for ending in agent
+            .ending
+            .iter()
+            .filter(|it| claim.counts_on(it.within, it.is_victim))
+        {
             free.to_mut().add(&ending.resources);
         }
         free
     }
 
-    /// Up to `most` tasks of a shape out of what is free on an agent: their names, and how many.
+    /// Up to `max` tasks of a shape out of what is free on an agent: their names, and how many.
     pub(super) fn carve(
         &self,
         agent: usize,
         (shape, free): (&Shape, &Resources),
-        most: u32,
+        max: u32,
     ) -> (Resources, u32) {
         let topology = self.cluster.agents[agent].topology.as_deref();
-        carve_on(shape, free, topology, most)
+        carve_on(shape, free, topology, max)
     }
 
-    fn rank(&self, place: usize) -> Rank {
-        let unit = self.unit(place);
-        let rank = (unit.no_reclaim, unit.band, unit.preference, unit.age);
-        (Reverse(rank), place)
+    fn path(&self, role: usize) -> Vec<usize> {
+        self.up(role).collect()
     }
 
-    /// Ownership is positional: what fits the guarantee is owned, up to the target shared.
-    pub(super) fn ownership(&self, place: usize, kind: &Kind) -> Ownership {
-        let role = self.unit(place).role;
-        let edges = self.edges[role].get_or_init(|| self.find_edges(role));
-        let rank = self.rank(place);
-        let within = |edge: &Option<Rank>| edge.as_ref().is_none_or(|edge| rank < *edge);
-        match edges.get(kind) {
-            Some([owned, _]) if within(owned) => Ownership::Owned,
-            Some([_, shared]) if within(shared) => Ownership::Shared,
-            _ => Ownership::Spill,
-        }
+    /// Whether a role is `top` or one of its descendants.
+    pub(super) fn is_below(&self, role: usize, top: usize) -> bool {
+        self.up(role).any(|above| above == top)
     }
 
-    fn find_edges(&self, role: usize) -> Edges {
-        let stays = |place: &&usize| !self.unit(**place).leaving;
-        let mut order: Vec<Rank> = self.of_role[role]
-            .iter()
-            .filter(stays)
-            .map(|place| self.rank(*place))
-            .collect();
-        order.sort_unstable();
-        let numbers = &self.cluster.roles[role];
-        let edge = |kind: &Kind, bound: u64| {
-            let mut sum = 0_u64;
-            let beyond = order.iter().find(|(_, place)| {
-                sum = sum.saturating_add(self.charge(*place).get(kind));
-                sum > bound
+    pub(super) fn owner(&self, agent: usize) -> Option<usize> {
+        self.cluster.agents[agent].owner
+    }
+
+    pub(super) fn tenure(&self, unit: usize) -> Tenure {
+        self.tenures[unit]
+    }
+
+    pub(super) fn runs_below(&self, band: Band) -> bool {
+        self.lowest.is_some_and(|lowest| lowest < band)
+    }
+
+    /// What a role holds, and optionally is promised, that does not count against its guarantee.
+    pub(super) fn uncounted(&self, role: usize, kind: &Kind, with_slots: bool) -> u64 {
+        self.uncounted.get(&role).map_or(0, |[units, slots]| {
+            units
+                .get(kind)
+                .saturating_add(if with_slots { slots.get(kind) } else { 0 })
+        })
+    }
+
+    /// Those who will have a fraction of a device.
+    pub(super) fn sharers(&self, agent: usize, device: &DeviceId) -> impl Iterator<Item = &Sharer> {
+        let sharers = self
+            .fractions
+            .get(&(agent, device.clone()))
+            .into_iter()
+            .flatten();
+        sharers.filter(|it| it.unit.is_none_or(|unit| !self.unit(unit).leaving))
+    }
+
+    /// Whether `no_reclaim` holds for a unit. It does for the oldest that fit their role's guarantee.
+    pub(super) fn is_exempt(&self, index: usize) -> bool {
+        let role = self.unit(index).role;
+        let find = || {
+            let mut units = self.of_role[role].clone();
+            units.retain(|it| self.unit(*it).no_reclaim && self.tenure(*it) == Tenure::Counted);
+            units.sort_by_key(|it| Reverse(self.unit(*it).age));
+            let (guarantee, mut sum) = (&self.cluster.roles[role].guarantee, Charge::default());
+            units.retain(|unit| {
+                sum.add(self.charge(*unit));
+                self.charge(*unit)
+                    .iter()
+                    .any(|(kind, _)| sum.get(kind) <= guarantee.get(kind))
             });
-            beyond.copied()
+            units.into_iter().collect()
         };
-        let managed = self.cluster.managed.iter();
-        managed
-            .map(|kind| {
-                let guarantee = numbers.guarantee.get(kind);
-                let target = numbers.target.get(kind).max(guarantee);
-                (kind.clone(), [edge(kind, guarantee), edge(kind, target)])
-            })
-            .collect()
+        self.unit(index).no_reclaim
+            && (matches!(self.tenure(index), Tenure::Resident(_))
+                || self.exempt[role].get_or_init(find).contains(&index))
     }
 
-    /// Whether a plan could find a victim at all; a glance at the roles, never wrongly false.
+    /// An upper bound on the further tasks that a role owns itself, with `more` added to its guarantee.
     #[must_use]
-    pub fn may_reclaim(&self, claim: &Claimant) -> bool {
-        let shape = Charge::of_shape(&claim.shape);
-        let kinds: Vec<&Kind> = shape.iter().map(|(kind, _)| kind).collect();
-        let roles = self.cluster.roles.iter().enumerate();
-        let mut roles = roles.filter(|(place, _)| !self.of_role[*place].is_empty());
-        self.lowest.is_some_and(|lowest| lowest < claim.band)
-            || roles.any(|(place, role)| {
-                let used = &self.used[place];
-                let is_over = |kind: &&Kind| used.get(kind) > role.guarantee.get(kind);
-                place != claim.role && kinds.iter().any(is_over)
-            })
+    pub fn owned_tasks(&self, index: usize, task: &Charge, more: &Charge) -> u32 {
+        if self.hosts.contains(&index) {
+            return u32::MAX;
+        }
+        let role = &self.cluster.roles[index];
+        let usage = |kind: &Kind| {
+            let held = [self.used(index), &role.offered, &role.promised].map(|it| it.get(kind));
+            held.into_iter()
+                .fold(0, u64::saturating_add)
+                .saturating_sub(self.uncounted(index, kind, true))
+        };
+        let mut guarantee = role.guarantee.clone();
+        guarantee.add(more);
+        owned_tasks(&guarantee, task, &usage)
+    }
+
+    /// The idle reserves below `top` that a role may not use.
+    pub(super) fn reserved_by_others(&self, role: usize, top: usize, kind: &Kind) -> u64 {
+        if !self.has_reserves {
+            return 0;
+        }
+        let (roles, path) = (&self.cluster.roles, self.path(role));
+        let mut below = vec![0_u64; roles.len()];
+        for (index, other) in roles.iter().enumerate().rev() {
+            if let Some(parent) = other.parent.filter(|_| !path.contains(&index)) {
+                let held = self
+                    .used(index)
+                    .get(kind)
+                    .saturating_add(other.offered.get(kind));
+                let idle = other
+                    .reserve
+                    .get(kind)
+                    .saturating_sub(held)
+                    .max(below[index]);
+                below[parent] = below[parent].saturating_add(idle);
+            }
+        }
+        path.into_iter()
+            .filter(|it| self.is_below(*it, top))
+            .map(|it| below[it])
+            .sum()
     }
 }
 
@@ -351,11 +482,11 @@ fn add_root(cluster: &mut Cluster<'_>) -> Option<usize> {
     Some(root)
 }
 
-/// Every place that is named must be there.
+/// Checks that all indexes are in range.
 fn check(cluster: &Cluster<'_>) -> Result<(), NoPlan> {
     let roles = cluster.roles.len();
     let mut parents = cluster.roles.iter().enumerate();
-    if parents.any(|(place, role)| role.parent.is_some_and(|parent| parent >= place)) {
+    if parents.any(|(index, role)| role.parent.is_some_and(|parent| parent >= index)) {
         return Err(NoPlan::Invalid("a role is listed before its parent"));
     }
     let there = |unit: &Unit<'_>| {

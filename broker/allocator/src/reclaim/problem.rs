@@ -1,11 +1,11 @@
 //! The preemption planner's input: roles, agents, live runs (*units*) and one claim. They refer to
-//! each other by index (*place*), and there is no clock.
+//! each other by index, and there is no clock.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::quota::{Amounts, Band, Charge, Kind};
+use mete_model::quota::{Amounts, Band, Charge};
 use mete_model::{DeviceId, Resources, Shape, Topology};
 
 /// Everything that claims are planned on; built once for a round, used for all its claims.
@@ -13,15 +13,13 @@ use mete_model::{DeviceId, Resources, Shape, Topology};
 pub struct Cluster<'a> {
     /// The tree of roles, parents before their children.
     pub roles: Vec<Role>,
-    /// Kinds for which some role has a guarantee above zero. Others veto nothing.
-    pub managed: BTreeSet<Kind>,
     /// The totals of cluster-wide counted resources, such as licences.
     pub counted: Amounts,
-    /// What all roles together can use. Only kinds with a reserve matter.
+    /// What all roles together can use.
     pub capacity: Charge,
     /// The agents.
     pub agents: Vec<Agent>,
-    /// What each agent has in all. Without it, no kind comes with another there.
+    /// What each agent has in all.
     pub totals: Vec<&'a Resources>,
     /// Every live unit, in the order of their ids: the last tie is broken by it.
     pub units: Vec<Unit<'a>>,
@@ -44,6 +42,15 @@ pub struct Pace {
     pub left: Charge,
     /// Nothing was preempted recently, so one task or gang may exceed the budget.
     pub is_rested: bool,
+}
+
+/// An amount of work that grows with time, as a [`share`](super::share) of the cluster × ms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Credit {
+    /// The amount now.
+    pub balance: u128,
+    /// Its growth per ms.
+    pub rate: u128,
 }
 
 /// The rules by which a claim may take units, besides those that go before them.
@@ -81,6 +88,8 @@ pub struct Role {
     pub limit: Amounts,
     /// An indivisible victim never takes the role below its guarantee.
     pub strict_owner: bool,
+    /// The work that it may destroy for its fair share.
+    pub credit: Credit,
 }
 
 /// One agent.
@@ -88,10 +97,12 @@ pub struct Role {
 pub struct Agent {
     /// Free by name: neither granted, nor offered, nor earmarked for a ticket.
     pub free: Resources,
-    /// What will certainly be free soon and belongs to no ticket. Its units are `leaving`.
+    /// What will certainly be free soon and is promised to no claim. Its units are `leaving`.
     pub ending: Vec<Ending>,
     /// Unreachable, or no place for new tasks: nothing is planned onto it.
     pub away: bool,
+    /// Index of the role that owns it.
+    pub owner: Option<usize>,
     /// The hardware topology, if known.
     pub topology: Option<Arc<Topology>>,
 }
@@ -101,6 +112,8 @@ pub struct Agent {
 pub struct Ending {
     /// In so many ms at the latest.
     pub within: u64,
+    /// They are what the victim of a ticket leaves over.
+    pub is_victim: bool,
     /// What becomes free.
     pub resources: Resources,
 }
@@ -125,7 +138,19 @@ pub struct Unit<'a> {
     /// How often it has restarted.
     pub restarts: u32,
     /// Of units of the same role and band the framework gives up the lower first.
-    pub preference: i32,
+    pub priority: i32,
+    /// Its framework has stated a cost.
+    pub states_cost: bool,
+    /// It cannot be requeued, or a disruption budget forbids ending it.
+    pub protected: bool,
+    /// Index of the role on whose node it runs.
+    pub host: Option<usize>,
+    /// Its agent is unreachable, so it counts only against limits.
+    pub is_lost: bool,
+    /// It is being killed.
+    pub is_stopping: bool,
+    /// It ends in so many ms without any ticket.
+    pub ends: Option<u64>,
     /// Marked as not to be taken; holds as long as the role owns it.
     pub no_reclaim: bool,
     /// It may be ended to begin again elsewhere, and wants this there.
@@ -162,6 +187,10 @@ pub struct Claimant {
     pub insists: bool,
     /// It invokes only the guarantees of so many roles from its own upwards; `None`: all.
     pub levels: Option<usize>,
+    /// It may count on the victims of tickets with a later deadline, which then end at its own.
+    pub shortens_notices: bool,
+    /// What the role's other waiting claims could gain from an indivisible victim.
+    pub other_demand: Charge,
 }
 
 /// A bound on the tasks in each of some domains.
@@ -174,8 +203,13 @@ pub struct Spread {
 }
 
 impl Claimant {
+    /// Whether it waits for resources that become free after so many ms.
+    pub(super) fn counts_on(&self, within: u64, is_victim: bool) -> bool {
+        within <= self.grace || is_victim && self.shortens_notices
+    }
+
     /// Fewer tasks than this are no plan.
-    pub(super) fn least(&self) -> u32 {
+    pub(super) fn min_tasks(&self) -> u32 {
         self.min.max(1)
     }
 
@@ -184,7 +218,7 @@ impl Claimant {
     }
 
     /// More tasks than this are not planned.
-    pub(super) fn most(&self) -> u32 {
+    pub(super) fn max_tasks(&self) -> u32 {
         let most = if self.min > 1 { self.min } else { self.count };
         most.min(super::MAX_TASKS)
     }

@@ -2,10 +2,10 @@
 //! master uses neither.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mete_model::fit::carve;
-use mete_model::quota::{Band, Charge, Kind};
+use mete_model::quota::{Band, Charge};
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
 use crate::reference::XorShift;
@@ -38,7 +38,7 @@ pub fn scenario(agents: u32, gang: u32, seed: u64) -> (Cluster<'static>, Claiman
     (0..gang).for_each(|_| owned.add(&Charge::of_shape(&shape)));
     let mut cluster = Cluster {
         roles: (0..BORROWERS).map(|_| Role::default()).collect(),
-        managed: BTreeSet::from([Kind::Cpu, Kind::Memory]),
+
         agents: (0..agents).map(|_| Agent::default()).collect(),
         ..Cluster::default()
     };
@@ -90,43 +90,39 @@ pub fn naive(problem: Problem<'_>) -> Option<Vec<usize>> {
         .map(|agent| agent.free.clone())
         .collect();
     let mut on: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    for (place, unit) in cluster.units.iter().enumerate() {
-        on.entry(unit.agent).or_default().push(place);
+    for (index, unit) in cluster.units.iter().enumerate() {
+        on.entry(unit.agent).or_default().push(index);
     }
     let mut victims = Vec::new();
-    for _ in 0..claim.least() {
+    for _ in 0..claim.min_tasks() {
         let mut best: Option<(usize, Vec<usize>)> = None;
         for (agent, free) in free.iter().enumerate() {
             let (mut free, mut used) = (free.clone(), used.clone());
             let mut leave = Vec::new();
-            for &place in on.get(&agent).into_iter().flatten() {
+            for &index in on.get(&agent).into_iter().flatten() {
                 if carve(&claim.shape, &free, 1).1 > 0 {
                     break;
                 }
-                let unit = &cluster.units[place];
+                let unit = &cluster.units[index];
                 let charge = Charge::of(&unit.resources);
                 let guarantee = &cluster.roles[unit.role].guarantee;
                 used[unit.role].subtract(&charge);
                 let stays = |(kind, _)| used[unit.role].get(kind) >= guarantee.get(kind);
                 if charge.iter().all(stays) {
                     free.add(&unit.resources);
-                    leave.push(place);
+                    leave.push(index);
                 } else {
                     used[unit.role].add(&charge);
                 }
             }
             let fits = carve(&claim.shape, &free, 1).1 > 0;
-            if fits
-                && best
-                    .as_ref()
-                    .is_none_or(|(_, most)| leave.len() < most.len())
-            {
+            if fits && best.as_ref().is_none_or(|(_, max)| leave.len() < max.len()) {
                 best = Some((agent, leave));
             }
         }
         let (agent, leave) = best?;
-        for &place in &leave {
-            let unit = &cluster.units[place];
+        for &index in &leave {
+            let unit = &cluster.units[index];
             free[agent].add(&unit.resources);
             used[unit.role].subtract(&Charge::of(&unit.resources));
         }
@@ -134,7 +130,7 @@ pub fn naive(problem: Problem<'_>) -> Option<Vec<usize>> {
         free[agent].saturating_subtract(&taken);
         on.entry(agent)
             .or_default()
-            .retain(|place| !leave.contains(place));
+            .retain(|index| !leave.contains(index));
         victims.extend(leave);
     }
     Some(victims)

@@ -1,4 +1,4 @@
-//! Determines which resource kinds an agent lacks for a claim. Only these kinds justify preemption.
+//! Determines which resource kinds an agent lacks for a claim.
 
 use mete_model::Shape;
 use mete_model::quota::{Charge, Kind};
@@ -10,7 +10,7 @@ pub(super) type Short = Vec<bool>;
 
 /// Kinds that an agent is short of for so many tasks, with what is free there now or soon.
 pub(super) fn short_at(judge: &Judge<'_>, agent: usize, tasks: u32) -> Short {
-    let free = judge.planner.free(agent, judge.claim.grace);
+    let free = judge.planner.free(agent, judge.claim);
     let shape = &judge.claim.shape;
     if judge.count(agent, &free, tasks) >= tasks {
         return vec![false; judge.shape.len()];
@@ -42,27 +42,5 @@ pub(super) fn short_at(judge: &Judge<'_>, agent: usize, tasks: u32) -> Short {
             *short = judge.is_on_agents(kind);
         }
     }
-    let spared: Vec<usize> = (0..judge.shape.len())
-        .filter(|kind| short[*kind] && is_elsewhere(judge, *kind, &short))
-        .collect();
-    for kind in spared {
-        short[kind] = false;
-    }
     short
-}
-
-/// A class of devices does not count if the quota names a narrower one of the shape, which is
-/// short, and others of the class are idle elsewhere: who loses the narrow one can have those.
-fn is_elsewhere(judge: &Judge<'_>, kind: usize, short: &[bool]) -> bool {
-    let Kind::Device(class) = &judge.kinds[kind] else {
-        return false;
-    };
-    let is_narrower = |other: usize| {
-        let kind = &judge.kinds[other];
-        matches!(kind, Kind::Device(narrow) if narrow != class && narrow.is_within(class))
-    };
-    let mut others = 0..judge.shape.len();
-    let want = judge.shape[kind].saturating_mul(u64::from(judge.claim.least()));
-    others.any(|other| short[other] && judge.managed[other] && is_narrower(other))
-        && judge.planner.idle(&judge.kinds[kind]) >= want
 }

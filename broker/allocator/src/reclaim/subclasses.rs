@@ -42,14 +42,11 @@ impl Judge<'_> {
                 })
             }));
         }
-        let reserved = planner
-            .cluster()
-            .managed
-            .iter()
-            .filter(|_| planner.has_reserves());
+        let reserved = planner.guaranteed.iter().filter(|_| planner.has_reserves());
         bounds.extend(reserved.filter_map(|kind| {
             let class = subclass_of(shape, kind)?.clone();
-            let used = Some(self.reserved_by_others(kind)).filter(|idle| *idle > 0)?;
+            let used = Some(planner.reserved_by_others(self.claim.role, *self.path.last()?, kind))
+                .filter(|idle| *idle > 0)?;
             let (level, max) = (usize::MAX, planner.idle(kind));
             Some(SubclassBound {
                 class,
@@ -59,28 +56,6 @@ impl Judge<'_> {
             })
         }));
         bounds
-    }
-
-    /// The idle reserves of the roles that are not on the claimant's path.
-    fn reserved_by_others(&self, kind: &Kind) -> u64 {
-        let roles = &self.planner.cluster().roles;
-        let mut below = vec![0_u64; roles.len()];
-        for (place, role) in roles.iter().enumerate().rev() {
-            if let Some(parent) = role.parent.filter(|_| !self.is_on_path(place)) {
-                let held = self
-                    .planner
-                    .used(place)
-                    .get(kind)
-                    .saturating_add(role.offered.get(kind));
-                let idle = role
-                    .reserve
-                    .get(kind)
-                    .saturating_sub(held)
-                    .max(below[place]);
-                below[parent] = below[parent].saturating_add(idle);
-            }
-        }
-        self.path.iter().map(|role| below[*role]).sum()
     }
 
     /// The budget once these units have left.

@@ -8,6 +8,8 @@ use mete_model::quota::Cause;
 
 use super::entitlement::Contest;
 use super::judge::Judge;
+use super::planner::Tenure;
+use crate::quota::ownership::is_gpu;
 
 /// What is taken and placed so far; every change can be taken back. Holds only what was touched.
 #[derive(Clone, Debug)]
@@ -16,37 +18,51 @@ pub(super) struct Trial {
     /// Victims' roles may lose no more guarantee than the claim gains. Cleared only to diagnose a
     /// failure.
     pub(super) is_net: bool,
+    /// By kind: a gain that later tasks are expected to bring.
+    pub(super) expected_gain: Vec<u64>,
     /// The claimant's ancestors may not grow beyond what the rule gives them.
     pub(super) bounds_ancestors: bool,
     /// Tasks that have a place without anybody leaving.
-    pub(super) begun: u32,
+    pub(super) without_victims: u32,
     /// Tasks placed, all and by agent.
     pub(super) placed: u32,
     pub(super) tasks: BTreeMap<usize, u32>,
+    /// Those on agents without an owner.
+    pub(super) counted_tasks: u32,
     /// By domain of the claim's spread constraint.
     in_domain: BTreeMap<usize, u32>,
     /// By role, with all above it, what it loses in each kind.
     pub(super) removed: BTreeMap<usize, Vec<u64>>,
+    /// The same as it counts against guarantees, for roles that have one.
+    released: BTreeMap<(usize, usize), u64>,
     /// Victims; what only leaves together is one pick.
     pub(super) picks: Vec<Vec<usize>>,
     pub(super) taken: BTreeSet<usize>,
     /// By agent that loses units, all that tasks may use there.
     free: BTreeMap<usize, Resources>,
-    /// How many victims there are of each role that hold the same kinds.
-    classes: BTreeMap<(usize, Vec<bool>), u32>,
+    /// How many victims there are of each role that hold the same kinds, and a sample.
+    classes: BTreeMap<(usize, Vec<bool>), (u32, usize)>,
     /// By gang, units taken.
     gone: BTreeMap<usize, u32>,
 }
 
 impl Trial {
-    pub(super) fn new(judge: &Judge<'_>) -> Self {
+    pub(super) fn new(judge: &Judge<'_>, rule: Cause) -> Self {
         Self {
-            contest: judge.contest((Cause::R1, 0), 0, vec![false; judge.shape.len()]),
+            contest: Contest {
+                rule,
+                takes_owned: false,
+                short: vec![false; judge.shape.len()],
+                owns: Vec::new(),
+            },
+            expected_gain: vec![0; judge.kinds.len()],
+            counted_tasks: 0,
+            released: BTreeMap::new(),
             is_net: true,
             bounds_ancestors: true,
             in_domain: BTreeMap::new(),
             classes: BTreeMap::new(),
-            begun: 0,
+            without_victims: 0,
             placed: 0,
             tasks: BTreeMap::new(),
             removed: BTreeMap::new(),
@@ -61,28 +77,59 @@ impl Trial {
         self.tasks.get(&agent).copied().unwrap_or(0)
     }
 
-    /// How many more tasks the claim's spread constraint allows on an agent.
+    /// How many more tasks the claim's guarantee and spread constraint allow on an agent.
     pub(super) fn allowed_on(&self, judge: &Judge<'_>, agent: usize) -> u32 {
+        let covered = judge.covered_on(self, agent);
         let Some(spread) = &judge.claim.spread else {
-            return u32::MAX;
+            return covered;
         };
         judge.claim.domain_of(agent).map_or(0, |domain| {
             let there = self.in_domain.get(&domain).copied().unwrap_or(0);
             let room = spread.room.get(domain).copied().unwrap_or(0);
-            room.saturating_sub(there)
+            room.saturating_sub(there).min(covered)
         })
     }
 
-    /// Each role with victims, once for each set of kinds that they hold.
-    pub(super) fn classes(&self) -> impl Iterator<Item = (usize, &[bool])> {
-        let classes = self.classes.iter().filter(|(_, units)| **units > 0);
-        classes.map(|((role, holds), _)| (*role, holds.as_slice()))
+    /// One unit for each role and set of kinds among the victims that count against guarantees.
+    pub(super) fn samples(&self) -> impl Iterator<Item = usize> {
+        self.classes
+            .values()
+            .filter(|(count, _)| *count > 0)
+            .map(|(_, sample)| *sample)
     }
 
-    fn class_of(&mut self, judge: &Judge<'_>, unit: usize) -> &mut u32 {
+    pub(super) fn released(&self, role: usize, kind: usize) -> u64 {
+        self.released.get(&(role, kind)).copied().unwrap_or(0)
+    }
+
+    /// Records what a unit that is taken or put back means for the guarantees above it.
+    fn release(&mut self, judge: &Judge<'_>, unit: usize, is_taken: bool) {
+        let (planner, role) = (judge.planner, judge.planner.unit(unit).role);
+        let mut owners = planner
+            .up(role)
+            .filter(|it| !judge.guarantee(*it).is_zero())
+            .peekable();
+        if planner.tenure(unit) != Tenure::Counted || owners.peek().is_none() {
+            return;
+        }
         let holds = (0..judge.kinds.len()).map(|kind| judge.amount(unit, kind) > 0);
-        let class = (judge.planner.unit(unit).role, holds.collect());
-        self.classes.entry(class).or_default()
+        let has_gpu = planner.charge(unit).iter().any(|(kind, _)| is_gpu(kind));
+        let (count, _) = self
+            .classes
+            .entry((role, holds.chain([has_gpu]).collect()))
+            .or_insert((0, unit));
+        *count = count.saturating_add_signed(if is_taken { 1 } else { -1 });
+        for owner in owners {
+            for kind in 0..judge.kinds.len() {
+                let amount = judge.releases(&self.taken, unit, owner, kind);
+                let sum = self.released.entry((owner, kind)).or_default();
+                *sum = if is_taken {
+                    sum.saturating_add(amount)
+                } else {
+                    sum.saturating_sub(amount)
+                };
+            }
+        }
     }
 
     /// Places tasks, or takes them back, on an agent.
@@ -93,6 +140,12 @@ impl Trial {
             *there = there.saturating_sub(before).saturating_add(tasks);
         }
         self.placed = self.placed.saturating_sub(before).saturating_add(tasks);
+        if judge.planner.owner(agent).is_none() {
+            self.counted_tasks = self
+                .counted_tasks
+                .saturating_sub(before)
+                .saturating_add(tasks);
+        }
         if tasks == 0 {
             self.tasks.remove(&agent);
         } else {
@@ -104,7 +157,7 @@ impl Trial {
     pub(super) fn free<'t>(&'t self, judge: &'t Judge<'_>, agent: usize) -> Cow<'t, Resources> {
         match self.free.get(&agent) {
             Some(free) => Cow::Borrowed(free),
-            None => judge.planner.free(agent, judge.claim.grace),
+            None => judge.planner.free(agent, judge.claim),
         }
     }
 
@@ -134,7 +187,7 @@ impl Trial {
     }
 
     /// Units of a gang that would have to leave with one of them; 0: it can leave alone.
-    pub(super) fn broken(&self, judge: &Judge<'_>, unit: usize) -> u32 {
+    pub(super) fn ending_with(&self, judge: &Judge<'_>, unit: usize) -> u32 {
         let Some(gang) = judge.planner.unit(unit).gang else {
             return 0;
         };
@@ -147,14 +200,12 @@ impl Trial {
     }
 
     pub(super) fn take(&mut self, judge: &Judge<'_>, at: usize, pick: Vec<usize>) {
-        for &place in &pick {
-            let unit = judge.planner.unit(place);
-            self.taken.insert(place);
-            let class = self.class_of(judge, place);
-            *class = class.saturating_add(1);
-            let grace = judge.claim.grace;
+        for &index in &pick {
+            let unit = judge.planner.unit(index);
+            self.taken.insert(index);
+            self.release(judge, index, true);
             let free = self.free.entry(unit.agent);
-            free.or_insert_with(|| judge.planner.free(unit.agent, grace).into_owned())
+            free.or_insert_with(|| judge.planner.free(unit.agent, judge.claim).into_owned())
                 .add(&unit.resources);
             if let Some(gang) = unit.gang {
                 let gone = self.gone.entry(gang).or_default();
@@ -164,7 +215,7 @@ impl Trial {
                 let none = || vec![0; judge.kinds.len()];
                 let removed = self.removed.entry(role).or_insert_with(none);
                 for (kind, sum) in removed.iter_mut().enumerate() {
-                    *sum = sum.saturating_add(judge.amount(place, kind));
+                    *sum = sum.saturating_add(judge.amount(index, kind));
                 }
             }
         }
@@ -173,11 +224,10 @@ impl Trial {
 
     pub(super) fn put_back(&mut self, judge: &Judge<'_>, at: usize) -> Vec<usize> {
         let pick = self.picks.remove(at);
-        for &place in &pick {
-            let unit = judge.planner.unit(place);
-            self.taken.remove(&place);
-            let class = self.class_of(judge, place);
-            *class = class.saturating_sub(1);
+        for &index in &pick {
+            let unit = judge.planner.unit(index);
+            self.taken.remove(&index);
+            self.release(judge, index, false);
             if let Some(free) = self.free.get_mut(&unit.agent) {
                 free.saturating_subtract(&unit.resources);
             }
@@ -189,7 +239,7 @@ impl Trial {
                     continue;
                 };
                 for (kind, sum) in removed.iter_mut().enumerate() {
-                    *sum = sum.saturating_sub(judge.amount(place, kind));
+                    *sum = sum.saturating_sub(judge.amount(index, kind));
                 }
             }
         }
@@ -223,7 +273,8 @@ impl Trial {
             && judge.may_take(self).is_ok()
             && judge.may_be_taken(self).is_ok()
             && judge.is_within_budget(self)
-            && (self.placed < judge.claim.least() || judge.is_fairer(self))
+            && judge.covers(self)
+            && (self.placed < judge.claim.min_tasks() || judge.is_fairer(self))
     }
 
     /// Whether what was placed on these agents has its room.
@@ -235,9 +286,9 @@ impl Trial {
         agents.all(|agent| self.has_room(judge, agent))
     }
 
-    pub(super) fn victims_are_open(&self, judge: &Judge<'_>) -> bool {
+    pub(super) fn victims_are_eligible(&self, judge: &Judge<'_>) -> bool {
         let mut units = self.taken.iter();
-        units.all(|unit| judge.is_open(*unit, &self.contest))
+        units.all(|unit| judge.is_eligible(*unit, &self.contest))
     }
 
     /// Puts back, last first and from the pick at `mark` on, what is not needed.

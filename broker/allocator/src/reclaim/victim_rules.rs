@@ -4,16 +4,18 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::Cause;
+use mete_model::fraction::Fraction;
+use mete_model::quota::{Cause, Charge};
 
-use super::entitlement::{Contest, Stake};
+use super::entitlement::Contest;
 use super::judge::{Judge, Loss, Refusal};
-use super::planner::Ownership;
-use super::problem::Cluster;
+use super::planner::Tenure;
+use super::problem::{Cluster, Credit};
 use super::trial::Trial;
+use crate::quota::ownership::is_within;
 
-/// By role and kind: how far the role falls below its guarantee.
-type Falls = BTreeMap<(usize, usize), u64>;
+/// By role and kind: how much of its guarantee the role loses.
+type Losses = BTreeMap<(usize, usize), u64>;
 
 impl Judge<'_> {
     /// A role and its ancestors, up to where they meet the claimant's path.
@@ -23,134 +25,184 @@ impl Judge<'_> {
             .take_while(|role| !self.is_on_path(*role))
     }
 
-    /// Whether a role and its branch are above their guarantees in a kind.
-    fn borrows(&self, role: usize, kind: usize) -> bool {
-        let mut branch = self.branch(role);
-        branch.all(|role| self.committed(role, kind) > self.guarantee.at(role, kind))
+    /// Whether the rule reaches the units of a role.
+    pub(super) fn reaches(&self, role: usize, contest: &Contest) -> bool {
+        contest.rule == Cause::R0 || self.meets[role] > self.level()
     }
 
-    /// Whether a role has anything that the rule may take.
-    pub(super) fn gives(&self, role: usize, Contest { rule, scope, .. }: &Contest) -> bool {
-        let gives = |kind: usize| !self.counts(*rule, kind) || self.borrows(role, kind);
-        (*rule == Cause::R0 || self.meets[role] > *scope) && (0..self.shape.len()).any(gives)
-    }
-
-    /// The kinds with a stake of which a unit holds something.
-    fn held<'s>(
-        &'s self,
-        (contest, stake): (&'s Contest, Stake),
-        holds: impl Fn(usize) -> bool + Clone + 's,
-    ) -> impl Iterator<Item = usize> + Clone + 's {
-        (0..self.kinds.len()).filter(move |kind| contest.stakes[*kind] == stake && holds(*kind))
-    }
-
-    /// How firmly a role holds a unit, in the kinds that are short.
-    pub(super) fn ownership(&self, unit: usize, contest: &Contest) -> Ownership {
-        let holds = |kind: usize| self.managed[kind] && self.amount(unit, kind) > 0;
-        let ownership = |kind: usize| self.planner.ownership(unit, &self.kinds[kind]);
-        let owned = self
-            .held((contest, Stake::Owned), holds)
-            .map(ownership)
-            .min();
-        let unowned = self.held((contest, Stake::Unowned), holds).map(ownership);
-        unowned.chain(owned).max().unwrap_or_default()
-    }
-
-    /// Whether the rule may touch a unit at all.
-    pub(super) fn is_open(&self, place: usize, contest: &Contest) -> bool {
-        let (unit, rule) = (self.planner.unit(place), contest.rule);
-        if unit.leaving || !self.is_borrowed(place, contest) {
-            return false;
-        }
-        if rule == Cause::R0 {
-            return unit.band < self.claim.band;
-        }
-        // What a higher band took, fairness does not take back.
-        let Cluster {
-            settling, apart, ..
-        } = self.planner.cluster();
+    /// Whether the rule may preempt a unit in some set of victims.
+    pub(super) fn is_eligible(&self, index: usize, contest: &Contest) -> bool {
+        let (planner, rule) = (self.planner, contest.rule);
+        let (
+            unit,
+            Cluster {
+                settling, apart, ..
+            },
+        ) = (planner.unit(index), planner.cluster());
+        // What a higher band took, fair share does not take back.
         let is_spared = || {
             unit.band > self.claim.band
-                || settling.contains(&place)
+                || settling.contains(&index)
                 || apart.contains(&(self.claim.role, unit.role))
         };
-        if rule.is_fair() && is_spared() || self.meets[unit.role] <= contest.scope {
+        let is_out_of_focus = self
+            .focus
+            .as_ref()
+            .is_some_and(|(role, others)| unit.role != *role && !others.contains(&index));
+        if unit.leaving
+            || is_out_of_focus
+            || !self.reaches(unit.role, contest)
+            || rule == Cause::R0 && unit.band >= self.claim.band
+            || rule.is_fair() && is_spared()
+            || planner.is_exempt(index)
+        {
             return false;
         }
-        let may_be_owned = rule == Cause::R1L && !unit.no_reclaim;
-        may_be_owned || self.ownership(place, contest) != Ownership::Owned
-    }
-
-    /// Whether a unit's role borrows what the contest requires; see [`Stake`].
-    fn is_borrowed(&self, unit: usize, contest: &Contest) -> bool {
-        let held = |stake| self.held((contest, stake), |kind| self.amount(unit, kind) > 0);
-        let borrows = |kind| self.borrows(self.planner.unit(unit).role, kind);
-        let mut owned = held(Stake::Owned).peekable();
-        held(Stake::Unowned).all(borrows)
-            && match owned.peek() {
-                Some(_) => owned.any(borrows),
-                None => held(Stake::Lead).all(borrows),
-            }
-    }
-
-    /// Where a trial takes roles below their guarantees in kinds that protect its victims, and the
-    /// first `strict_owner` that this hits.
-    pub(super) fn falls(&self, trial: &Trial) -> (Falls, Option<(usize, usize)>) {
-        let reserved = self.reserved_after(trial);
-        let lost = |role: usize, kind: usize| {
-            let left = self.committed_after((trial, &reserved), role, kind);
-            self.guarantee.at(role, kind).saturating_sub(left)
+        let borrows = |role| {
+            self.leads(role, planner.charge(index))
+                .all(|kind| self.borrows(role, kind))
         };
-        let (mut falls, mut strict) = (Falls::new(), None);
-        for (role, holds) in trial.classes() {
-            let held = |stake| self.held((&trial.contest, stake), |kind| holds[kind]);
-            let owned = held(Stake::Owned);
-            let is_whole = |kind: usize| self.branch(role).all(|role| lost(role, kind) == 0);
-            let (has_owned, is_excused) =
-                (owned.clone().next().is_some(), owned.clone().any(is_whole));
-            let owned = owned.filter(|kind| !is_excused && self.borrows(role, *kind));
-            let leads = held(Stake::Lead).filter(|_| !has_owned);
-            for kind in held(Stake::Unowned).chain(owned).chain(leads) {
-                let mut insists = None;
-                for role in self.branch(role) {
-                    let is_strict = self.planner.cluster().roles[role].strict_owner;
-                    insists = insists.or(is_strict.then_some((role, kind)));
-                    if lost(role, kind) > 0 {
-                        falls.insert((role, kind), lost(role, kind));
-                        strict = strict.or(insists);
-                    }
-                }
+        match planner.tenure(index) {
+            Tenure::Guest => true,
+            Tenure::Resident(owner) => {
+                self.is_on_path(owner) || rule == Cause::R1L && unit.gang.is_some()
+            }
+            Tenure::Counted => {
+                self.branch(unit.role).all(borrows)
+                    || self.yields(index, contest, |role, kind| self.borrows(role, kind))
             }
         }
-        (falls, strict)
+    }
+
+    /// Whether an owned unit gives way: it holds a kind that its role borrows, and the claimant owns
+    /// that kind or the unit hoards it. `can_give` says whether a role keeps its guarantee of a kind.
+    fn yields(
+        &self,
+        index: usize,
+        contest: &Contest,
+        can_give: impl Fn(usize, usize) -> bool,
+    ) -> bool {
+        if !contest.takes_owned {
+            return false;
+        }
+        let held = || {
+            let is_short = |kind: usize| {
+                contest
+                    .short_kinds()
+                    .any(|it| is_within(&self.kinds[kind], &self.kinds[it]))
+            };
+            (0..self.kinds.len())
+                .filter(move |kind| is_short(*kind) && self.amount(index, *kind) > 0)
+        };
+        let gives = |kind| {
+            self.branch(self.planner.unit(index).role)
+                .all(|role| can_give(role, kind))
+        };
+        held().all(|kind| contest.owns[kind] || gives(kind))
+            && held().any(|kind| gives(kind) && (contest.owns[kind] || self.hoards(index, kind)))
+    }
+
+    /// Whether a unit holds more of a kind than its agent has for its leading kinds, and the claim
+    /// does not.
+    fn hoards(&self, index: usize, kind: usize) -> bool {
+        let (unit, held) = (self.planner.unit(index), self.planner.charge(index));
+        let Some(total) = self
+            .planner
+            .total(unit.agent)
+            .filter(|_| self.is_on_agents(kind))
+        else {
+            return false;
+        };
+        let exceeds = |task: &Charge, leads: Vec<usize>| {
+            let part = |kind: usize| {
+                Fraction::new(task.get(&self.kinds[kind]), total.get(&self.kinds[kind]))
+            };
+            let leads = leads.into_iter().filter(|it| self.is_on_agents(*it));
+            leads.map(part).max().map(|lead| part(kind) > lead)
+        };
+        let of_unit = self
+            .branch(unit.role)
+            .flat_map(|role| self.leads(role, held));
+        let of_claim = self.leads(self.path[self.level()], &self.task);
+        exceeds(held, of_unit.collect()) == Some(true)
+            && exceeds(&self.task, of_claim.collect()) == Some(false)
+    }
+
+    /// What roles lose of their guarantees in the victims' leading kinds, and the first
+    /// `strict_owner` that this hits.
+    pub(super) fn losses(&self, trial: &Trial) -> (Losses, Option<(usize, usize)>) {
+        let (planner, reserved) = (self.planner, self.reserved_after(trial));
+        let loss = |role: usize, kind: usize| self.loss((trial, &reserved), role, kind);
+        let (mut losses, mut strict) = (Losses::new(), None);
+        let mut on_own_nodes = Losses::new();
+        let is_by_unit = trial.contest.takes_owned || !planner.hosts.is_empty();
+        let all = is_by_unit.then(|| trial.taken.iter().copied());
+        for unit in all
+            .into_iter()
+            .flatten()
+            .chain(trial.samples().filter(|_| !is_by_unit))
+        {
+            if self.yields(unit, &trial.contest, |role, kind| loss(role, kind) == 0) {
+                continue;
+            }
+            let mut strict_below = None;
+            for role in self.branch(planner.unit(unit).role) {
+                strict_below =
+                    strict_below.or(planner.cluster().roles[role].strict_owner.then_some(role));
+                let mut hit = None;
+                if planner.tenure(unit) == Tenure::Resident(role) {
+                    for kind in self.leads(self.path[self.level()], &self.task) {
+                        let sum = on_own_nodes.entry((role, kind)).or_default();
+                        *sum = sum.saturating_add(self.amount(unit, kind));
+                        hit = Some(kind);
+                    }
+                } else if planner.tenure(unit) == Tenure::Counted {
+                    for kind in self
+                        .leads(role, planner.charge(unit))
+                        .filter(|it| loss(role, *it) > 0)
+                    {
+                        losses.insert((role, kind), loss(role, kind));
+                        hit = Some(kind);
+                    }
+                }
+                strict = strict.or(strict_below.zip(hit));
+            }
+        }
+        for (key, amount) in on_own_nodes {
+            let sum = losses.entry(key).or_default();
+            *sum = sum.saturating_add(amount);
+        }
+        (losses, strict)
     }
 
     /// Whether the victims' roles may lose what a trial takes. More victims never cure a refusal.
     pub(super) fn may_be_taken(&self, trial: &Trial) -> Result<(), Refusal> {
-        let Contest { rule, stakes, .. } = &trial.contest;
-        let (falls, strict) = self.falls(trial);
-        for (&(role, kind), &lost) in &falls {
-            let may_fall =
-                *rule == Cause::R0 || *rule == Cause::R1L && stakes[kind] == Stake::Owned;
-            if !may_fall || !self.is_indivisible(trial, (role, kind), lost) {
+        let Contest { rule, owns, .. } = &trial.contest;
+        let (losses, strict) = self.losses(trial);
+        for (&(role, kind), &lost) in &losses {
+            if *rule != Cause::R1L || !owns[kind] || !self.is_indivisible(trial, (role, kind), lost)
+            {
                 return Err(Refusal::Owner);
             }
         }
-        if rule.is_fair() && !self.keeps_pace(trial) {
-            return Err(Refusal::Pace);
+        if rule.is_fair() {
+            self.check_credit(trial)?;
+            if !self.keeps_pace(trial) {
+                return Err(Refusal::Pace);
+            }
         }
-        if falls.is_empty() || !trial.is_net {
+        if losses.is_empty() || !trial.is_net {
             return Ok(());
         }
-        let total = self.total_loss(falls);
-        let is_bounded = !(*rule == Cause::R1L && self.claim.insists);
-        let mut kinds = (0..self.kinds.len()).filter(|_| is_bounded);
-        let high = kinds.find(|kind| total[*kind] > self.worth(trial, *kind));
+        let total = self.total_loss(losses);
+        let mut kinds = (0..self.kinds.len()).filter(|_| !self.claim.insists);
+        let high = kinds
+            .find(|kind| total[*kind] > self.gain(trial, *kind).max(trial.expected_gain[*kind]));
         match strict.map(|(_, kind)| kind).or(high) {
             Some(kind) => Err(Refusal::Indivisible(Loss {
                 kind,
                 loss: total[kind],
-                gain: self.worth(trial, kind),
+                gain: self.gain(trial, kind),
                 strict: strict.map(|(role, _)| role),
             })),
             None => Ok(()),
@@ -158,9 +210,9 @@ impl Judge<'_> {
     }
 
     /// By kind, what owners lose together. What a parent loses with its children counts once.
-    fn total_loss(&self, own: Falls) -> Vec<u64> {
+    pub(super) fn total_loss(&self, own: Losses) -> Vec<u64> {
         let mut total = vec![0_u64; self.kinds.len()];
-        // What the role loses itself, and what its children do. They stand behind their parents.
+        // The role's own loss and its children's. Children have higher indexes than their parents.
         let mut open: BTreeMap<_, _> = own.into_iter().map(|(at, own)| (at, (own, 0))).collect();
         while let Some(((role, kind), (own, below))) = open.pop_last() {
             let sum = match self.branch(role).nth(1) {
@@ -172,58 +224,63 @@ impl Judge<'_> {
         total
     }
 
-    /// The gain that offsets the victims' lost guarantee. Under the band rule only guaranteed
-    /// capacity counts, since the victims would reclaim the rest at once.
-    fn worth(&self, trial: &Trial, kind: usize) -> u64 {
-        // A gang counts whole from its first member on: fewer are no plan.
-        let gain = self.want(kind, trial.placed.max(self.claim.least()));
-        if trial.contest.rule != Cause::R0 {
-            return gain;
-        }
-        let role = self.claim.role;
-        let (used, owned) = (self.used.at(role, kind), self.guarantee.at(role, kind));
-        let removed = trial.removed.get(&role).map_or(0, |removed| removed[kind]);
-        let after = used.saturating_add(gain).saturating_sub(removed);
-        after.min(owned).saturating_sub(used.min(owned))
+    /// What the claim gains. A gang counts whole from its first member on.
+    pub(super) fn gain(&self, trial: &Trial, kind: usize) -> u64 {
+        self.want(kind, trial.placed.max(self.claim.min_tasks()))
     }
 
-    /// Whether no more is taken than the pace permits. After a rest that is one task or one
-    /// gang at least, however large.
+    /// Whether the role's credit pays for the work that the victims lose. If not, notes when it will.
+    fn check_credit(&self, trial: &Trial) -> Result<(), Refusal> {
+        let Credit { balance, rate } = self.planner.cluster().roles[self.claim.role].credit;
+        let price = self.planner.price(trial.taken.iter().copied());
+        if price.balance <= balance {
+            return Ok(());
+        }
+        let wait = price
+            .balance
+            .saturating_sub(balance)
+            .checked_div(rate.saturating_sub(price.rate));
+        let wait = wait
+            .and_then(|wait| u64::try_from(wait).ok())
+            .unwrap_or(u64::MAX);
+        self.credit_wait.set(self.credit_wait.get().min(wait));
+        Err(Refusal::Credit)
+    }
+
+    /// Whether the rate limit holds. After a pause it admits one task or gang, however large.
     fn keeps_pace(&self, trial: &Trial) -> bool {
         let cluster = self.planner.cluster();
         let Some(pace) = &cluster.pace else {
             return true;
         };
-        let first = self.claim.least().max(trial.begun.saturating_add(1));
+        let first = self
+            .claim
+            .min_tasks()
+            .max(trial.without_victims.saturating_add(1));
         if pace.is_rested && trial.placed <= first {
             return true;
         }
         let at_top = |role: &usize| cluster.roles[*role].parent.is_none();
-        self.judged(&trial.contest).all(|kind| {
+        trial.contest.short_kinds().all(|kind| {
             let removed = trial.removed.iter().filter(|(role, _)| at_top(role));
             let taken = removed.map(|(_, removed)| removed[kind]);
             taken.fold(0, u64::saturating_add) <= pace.left.get(&self.kinds[kind])
         })
     }
 
-    /// Whether a role falls below its guarantee only because a victim cannot be split: without its
-    /// largest victim the role would still borrow. For a band this must hold of each victim, or the
-    /// role would reclaim that one at once.
+    /// Whether a role loses a part of its guarantee only because a victim cannot be split: without
+    /// its largest victim the role would still borrow.
     fn is_indivisible(&self, trial: &Trial, (role, kind): (usize, usize), lost: u64) -> bool {
-        let is_below = |unit: &usize| {
-            let mut above = self.planner.up(self.planner.unit(*unit).role);
-            above.any(|above| above == role)
+        let counts = |unit: &&usize| {
+            self.planner.is_below(self.planner.unit(**unit).role, role)
+                && self.planner.tenure(**unit) != Tenure::Guest
         };
-        let picks = trial.picks.iter().filter(|pick| pick.iter().any(is_below));
-        let amounts = picks.map(|pick| {
-            let amounts = pick.iter().map(|unit| self.amount(*unit, kind));
-            amounts.fold(0, u64::saturating_add)
-        });
-        let mut amounts = amounts.filter(|amount| *amount > 0);
-        if trial.contest.rule == Cause::R0 {
-            amounts.all(|amount| amount > lost)
-        } else {
-            amounts.any(|amount| amount > lost)
-        }
+        trial.picks.iter().any(|pick| {
+            let amounts = pick
+                .iter()
+                .filter(counts)
+                .map(|unit| self.amount(*unit, kind));
+            amounts.fold(0, u64::saturating_add) > lost
+        })
     }
 }

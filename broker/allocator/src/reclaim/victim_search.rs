@@ -1,17 +1,15 @@
 //! Chooses victims for tasks whose agents are fixed, by a depth-first branch-and-bound search.
 //!
-//! The first descent is greedy, in the order of [`victim_rank`]. The search backtracks if that
+//! The first descent is greedy, in the order of [`rank`]. The search backtracks if that
 //! fails or frees more than is missing, until its budget runs out.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 
 use mete_model::quota::Charge;
 
-use super::cost::{Cost, cost};
-use super::entitlement::is_by_right;
+use super::cost::{Cost, cost, rank};
 use super::judge::{Judge, Refusal};
-use super::planner::Ownership;
 use super::trial::Trial;
 
 /// Backtracking steps for one claim and rule.
@@ -37,8 +35,8 @@ pub(super) struct VictimSearch<'a> {
     /// By role and kind: units at or below the role, the cheapest first.
     elsewhere: BTreeMap<(usize, usize), Vec<usize>>,
     backtracks: u32,
-    /// Why the claimant may not ask, or whom it may not ask.
-    pub(super) refusal: Option<Refusal>,
+    /// The first refusal of each sort.
+    pub(super) refusals: Vec<Refusal>,
 }
 
 impl<'a> VictimSearch<'a> {
@@ -47,15 +45,17 @@ impl<'a> VictimSearch<'a> {
             judge,
             elsewhere: BTreeMap::new(),
             backtracks: MAX_BACKTRACKS,
-            refusal: None,
+            refusals: Vec::new(),
         }
     }
 
-    /// Keeps the reason that says most about the claim.
     pub(super) fn note(&mut self, refusal: Refusal) {
-        let kept = self.refusal.map(Refusal::weight);
-        if kept.is_none_or(|kept| refusal.weight() < kept) {
-            self.refusal = Some(refusal);
+        if self
+            .refusals
+            .iter()
+            .all(|it| discriminant(it) != discriminant(&refusal))
+        {
+            self.refusals.push(refusal);
         }
     }
 
@@ -72,7 +72,8 @@ impl<'a> VictimSearch<'a> {
         loop {
             if let Some(need) = self.need(trial, agents) {
                 if let Some(unit) = self.cheapest(trial, &need, (agents, &excluded)) {
-                    let is_wasteful = trial.broken(judge, unit) > 0 || self.overshoots(unit, &need);
+                    let is_wasteful =
+                        trial.ending_with(judge, unit) > 0 || self.overshoots(unit, &need);
                     let bound = best.as_ref().map(|(cost, _)| (cost, mark));
                     if self.pick(trial, unit, bound) {
                         branch.push((unit, excluded.len(), is_wasteful));
@@ -112,7 +113,10 @@ impl<'a> VictimSearch<'a> {
     fn pick(&mut self, trial: &mut Trial, unit: usize, bound: Option<(&Cost, usize)>) -> bool {
         let (judge, end) = (self.judge, trial.picks.len());
         let pick = trial.bundle(judge, unit);
-        if !pick.iter().all(|unit| judge.is_open(*unit, &trial.contest)) {
+        if !pick
+            .iter()
+            .all(|unit| judge.is_eligible(*unit, &trial.contest))
+        {
             return false;
         }
         trial.take(judge, end, pick);
@@ -172,6 +176,7 @@ impl<'a> VictimSearch<'a> {
             };
             let mut kinds = (0..judge.shape.len()).filter(is_wanted);
             !trial.taken.contains(unit)
+                && !judge.planner.unit(*unit).is_lost
                 && kinds.any(|kind| {
                     judge.amount(*unit, kind) > 0
                         && (need.place.is_err() || judge.is_usable(*unit, kind))
@@ -179,27 +184,46 @@ impl<'a> VictimSearch<'a> {
                 && !excluded
                     .iter()
                     .any(|other| are_alike(judge, agents, *unit, *other))
-                && judge.is_open(*unit, &trial.contest)
+                && judge.is_eligible(*unit, &trial.contest)
         };
         let on = |agent: &usize| judge.planner.on_agent[*agent].iter().copied();
-        let victim_rank = |unit: &usize| victim_rank(judge, trial, &need.missing, *unit);
+        let victim_rank = |unit: &usize| {
+            (
+                rank(judge, trial, (&trial.contest.short, &need.missing), *unit),
+                *unit,
+            )
+        };
         let refusal = match need.place {
-            Ok(agent) => return on(&agent).filter(may_pick).min_by_key(victim_rank),
+            Ok(agent) => {
+                let units: Vec<usize> = on(&agent).filter(may_pick).collect();
+                // A partition of a device can block more than it holds.
+                let has_partitions = units
+                    .iter()
+                    .any(|it| !judge.planner.unit(*it).resources.counters.is_empty());
+                let could_suffice = has_partitions
+                    || !judge.subclass_bounds.is_empty()
+                    || need.missing.iter().enumerate().all(|(kind, missing)| {
+                        units.iter().map(|it| judge.amount(*it, kind)).sum::<u64>() >= *missing
+                    });
+                return units
+                    .into_iter()
+                    .filter(|_| could_suffice)
+                    .min_by_key(victim_rank);
+            }
             Err(refusal) => refusal,
         };
-        let (Refusal::Limit { role, kind, .. } | Refusal::NotEntitled { role, kind, .. }) = refusal
-        else {
+        let (Refusal::Limit { role, kind } | Refusal::NotEntitled { role, kind }) = refusal else {
             return None;
         };
-        let is_below = |unit: usize| judge.planner.up(unit).any(|above| above == role);
+        let is_below = |other: usize| judge.planner.is_below(other, role);
         let elsewhere = self.elsewhere.entry((role, kind)).or_insert_with(|| {
             let roles = (0..judge.planner.of_role.len()).filter(|role| is_below(*role));
-            let roles = roles.filter(|role| judge.gives(*role, &trial.contest));
+            let roles = roles.filter(|role| judge.reaches(*role, &trial.contest));
             let units = roles.flat_map(|role| judge.planner.of_role[role].iter().copied());
             let mut units: Vec<usize> =
                 units.filter(|unit| judge.amount(*unit, kind) > 0).collect();
             units.sort_by_cached_key(|unit| {
-                (!judge.is_open(*unit, &trial.contest), victim_rank(unit))
+                (!judge.is_eligible(*unit, &trial.contest), victim_rank(unit))
             });
             units.truncate(MAX_REMOTE_UNITS);
             units
@@ -211,9 +235,7 @@ impl<'a> VictimSearch<'a> {
             .filter(may_pick)
             .chain(elsewhere)
             .min_by_key(victim_rank);
-        // An owner is entitled even if its siblings have nothing to give.
-        let is_limit = matches!(refusal, Refusal::Limit { .. });
-        if found.is_none() && (is_limit || !is_by_right(trial.contest.rule)) {
+        if found.is_none() {
             self.note(refusal);
         }
         found
@@ -257,33 +279,14 @@ fn are_alike(judge: &Judge<'_>, agents: &[usize], one: usize, other: usize) -> b
             || !unit.resources.cores.is_empty()
             || holds_wanted_ports(judge, place);
         let identity = agent.filter(|_| has_names).map(|_| place);
-        (unit.role, unit.band, unit.gang, agent, identity)
+        (
+            unit.role,
+            unit.band,
+            unit.gang,
+            judge.planner.tenure(place),
+            agent,
+            identity,
+        )
     };
     class(one) == class(other) && judge.planner.charge(one) == judge.planner.charge(other)
-}
-
-/// The order in which units are tried. It follows [`Cost`], with what a unit frees beyond the need
-/// in place of its size.
-fn victim_rank(
-    judge: &Judge<'_>,
-    trial: &Trial,
-    missing: &[u64],
-    place: usize,
-) -> impl Ord + use<> {
-    let (unit, short) = (judge.planner.unit(place), &trial.contest.short);
-    let ownership = judge.ownership(place, &trial.contest);
-    let amount = |kind| judge.amount(place, kind);
-    (
-        trial.broken(judge, place),
-        ownership == Ownership::Owned,
-        unit.band,
-        judge.size(short, |kind| amount(kind).saturating_sub(missing[kind])),
-        trial.tasks_on(unit.agent) == 0,
-        ownership,
-        Reverse(judge.saturation(trial, unit.role)),
-        unit.unsaved,
-        Reverse(judge.size(short, amount)),
-        unit.restarts,
-        place,
-    )
 }

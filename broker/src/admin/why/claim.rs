@@ -229,8 +229,9 @@ fn build_response(
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
     let bound = details.record.as_ref().and_then(|it| it.bound.as_ref());
-    if let Some(bound) = bound.filter(|_| code != Code::QuotaLimit)
-        && let Some(text) = quota::uncovered(state, record, &bound.kind, &details.numbers)
+    if bound.is_some()
+        && code != Code::QuotaLimit
+        && let Some(text) = quota::uncovered(record, &details.numbers)
     {
         first.detail += &format!("; {text}");
     }

@@ -136,9 +136,9 @@ pub(super) fn notices(
     selects: impl Fn(&Run) -> bool,
 ) -> Vec<Finding> {
     let findings = state.open_tickets().filter_map(|ticket| {
-        let runs = ticket
-            .live()
-            .filter_map(|(_, victim)| run_of(state, victim));
+        let runs = state
+            .notified_by(ticket)
+            .filter_map(|victim| run_of(state, victim));
         let count = runs.filter(|run| selects(run)).count();
         (count > 0).then(|| {
             let detail = format!(

@@ -1,12 +1,13 @@
 //! The quota part of `mete why`: shortfalls, borrowers, reserves, who set a limit, and the `mete
 //! quota plan` command that would help.
 
+use mete_allocator::quota::ownership::leading_kinds;
 use mete_allocator::{Bound, Short};
 use mete_model::quota::{Charge, Kind, RolePatch, RoleQuota, RootPatch};
 use mete_model::{Code, DeviceMilli, MilliCpu, RolePath};
 use mete_proto::explain::v1 as wire;
 use mete_state::limits::LARGEST_WEIGHT_MILLI;
-use mete_state::{AgentCondition, ChangeRoles, ClaimRecord, Command, Edited, Role, Stamped, State};
+use mete_state::{ChangeRoles, ClaimRecord, Command, Edited, Role, Stamped, State};
 
 use super::reason;
 use crate::leader::LeaderTerm;
@@ -81,57 +82,14 @@ pub(super) fn reasons(state: &State, record: &Record, numbers: &ByRole) -> Vec<w
     entries
 }
 
-/// Why the role's unused guarantee of another kind does not cover the claim's need of `kind`.
-pub(super) fn uncovered(
-    state: &State,
-    record: &ClaimRecord,
-    kind: &Kind,
-    numbers: &ByRole,
-) -> Option<String> {
-    let own = numbers.get(&record.claim.role)?;
+/// Says so if the role's guarantee cannot cover the claim, because that asks for GPUs.
+pub(super) fn uncovered(record: &ClaimRecord, numbers: &ByRole) -> Option<&'static str> {
+    let own = numbers.get(&record.claim.role)?.iter();
+    let guarantee: Charge = own.map(|(kind, it)| (kind.clone(), it.guarantee)).collect();
     let task = Charge::of_shape(&record.claim.shape);
-    let tasks = u64::from(state.start_together(record).max(1));
-    let unused = |kind: &Kind| {
-        own.get(kind)
-            .map_or(0, |it| it.guarantee.saturating_sub(it.used))
-    };
-    let is_owned = |kind: &Kind| task.get(kind).saturating_mul(tasks) <= unused(kind);
-    let mut roles = numbers.values().filter_map(|kinds| kinds.get(kind));
-    if is_owned(kind) || roles.all(|it| it.guarantee == 0) {
-        return None;
-    }
-    let mut owned = task.iter().filter(|(lead, _)| is_owned(lead));
-    owned.find_map(|(lead, need)| {
-        let subject = format!("its unused guarantee of {}", lead.amount(unused(lead)));
-        match (lead, kind) {
-            (Kind::Counted(_), _) | (Kind::Cpu, Kind::PinnedCpu) => {
-                Some(format!("{subject} does not cover {kind}"))
-            }
-            (Kind::Device(_), Kind::Cpu | Kind::PinnedCpu)
-            | (Kind::Device(_) | Kind::Cpu | Kind::PinnedCpu, Kind::Memory | Kind::Disk) => {
-                let max =
-                    in_proportion(state, (lead, need), kind).filter(|max| *max < task.get(kind))?;
-                let max = kind.amount(max);
-                Some(format!(
-                    "{subject} covers at most {max} per task, the nodes' ratio"
-                ))
-            }
-            _ => None,
-        }
-    })
-}
-
-/// The largest amount of `kind` that a ready node has for `need` of `lead`.
-fn in_proportion(state: &State, (lead, need): (&Kind, u64), kind: &Kind) -> Option<u64> {
-    let ready = state
-        .agents()
-        .filter(|it| it.condition == AgentCondition::Ready);
-    let amounts = ready.filter_map(|agent| {
-        let total = Charge::of(&agent.inventory.total);
-        let product = u128::from(total.get(kind)).saturating_mul(u128::from(need));
-        u64::try_from(product.checked_div(u128::from(total.get(lead)))?).ok()
-    });
-    amounts.max()
+    let is_uncovered = leading_kinds(&guarantee, &task).is_empty()
+        && task.iter().any(|(kind, _)| guarantee.get(kind) > 0);
+    is_uncovered.then_some("only a guarantee of GPUs covers a task with GPUs")
 }
 
 /// The roles that borrow a resource kind or keep it idle as a reserve.

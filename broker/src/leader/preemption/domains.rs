@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::View;
 use mete_allocator::reclaim::Spread;
+use mete_model::quota::TicketId;
 use mete_model::{AgentId, DeviceId};
 use mete_state::{ClaimRecord, State};
 
@@ -20,12 +21,18 @@ pub(super) struct Group {
     pub(super) unsuitable: BTreeMap<usize, BTreeSet<DeviceId>>,
 }
 
-/// Where the tasks of a claim are or will be: live, offered, or in a ticket.
-fn members(state: &State, view: &View, record: &ClaimRecord) -> Vec<(AgentId, u32)> {
+/// Where the tasks of a claim are or will be: live, offered, or in a ticket other than `moved`.
+fn members(
+    state: &State,
+    view: &View,
+    record: &ClaimRecord,
+    moved: Option<TicketId>,
+) -> Vec<(AgentId, u32)> {
     let (framework, claim) = (record.framework, &record.claim.id);
     let there = view.members(framework, claim).into_iter().flatten();
     let places = state
         .tickets_of_claim(framework, claim)
+        .filter(|it| Some(it.id) != moved)
         .flat_map(|it| &it.places);
     let places = places.map(|it| (it.agent, u32::try_from(it.slots.len()).unwrap_or(u32::MAX)));
     let all = there.map(|(agent, tasks)| (*agent, *tasks)).chain(places);
@@ -46,12 +53,12 @@ pub(super) fn take_turns(view: &View, record: &ClaimRecord) -> bool {
 /// The groups of agents to try for a claim in a round.
 pub(super) fn groups(
     (state, view): (&State, &View),
-    record: &ClaimRecord,
+    (record, moved): (&ClaimRecord, Option<TicketId>),
     (agents, declined): (&[AgentId], &BTreeSet<AgentId>),
     round: u64,
 ) -> Vec<Group> {
     let constraints = &record.claim.terms.constraints;
-    let members = members(state, view, record);
+    let members = members(state, view, record, moved);
     let together = constraints.together.iter().find(|level| level.required);
     let domain_of = |agent: AgentId| together.map_or(Some(""), |it| view.label(agent, &it.label));
     let taken: BTreeSet<&str> = members.iter().filter_map(|it| domain_of(it.0)).collect();

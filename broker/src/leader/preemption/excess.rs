@@ -9,7 +9,8 @@ use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Timestamp};
 use mete_state::{Command, Run, State, Ticket, TicketPhase};
 
-use crate::leader::offers::balance::Balance;
+use super::guarantees::Guarantees;
+use crate::leader::offers::balance::net_needs;
 
 /// The reason recorded in the ticket.
 const SERVED: &str = "its role obtained the resources elsewhere";
@@ -26,7 +27,7 @@ pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
     }
 }
 
-fn shrink(ticket: &Ticket, keep: usize, reason: &str) -> Command {
+pub(super) fn shrink(ticket: &Ticket, keep: usize, reason: &str) -> Command {
     Command::CancelTicket {
         ticket: ticket.id,
         keep: u32::try_from(keep).unwrap_or(u32::MAX),
@@ -54,12 +55,8 @@ fn beyond_limits(state: &State) -> Vec<Command> {
             above.collect()
         };
         let mut held = state.used_by_role(role);
-        let mut grows = Vec::new();
-        for ticket in tickets {
-            let (mut need, freed) = Balance::of(ticket, state).under(Some(role));
-            held.add(&need);
-            need.subtract(&freed);
-            grows.push((ticket, need));
+        for placement in tickets.iter().flat_map(|ticket| &ticket.places) {
+            held.add(&Charge::of(&placement.need()));
         }
         if above(&held).is_zero() {
             return None;
@@ -72,7 +69,7 @@ fn beyond_limits(state: &State) -> Vec<Command> {
             held.subtract(less);
         }
         let mut over = above(&held);
-        let (ticket, _) = grows.into_iter().rev().find(|(_, more)| {
+        let (ticket, _) = net_needs(state, role).into_iter().rev().find(|(_, more)| {
             let mut kinds = more.iter();
             kinds.any(|(kind, more)| more > 0 && over.get(kind) > 0)
         })?;
@@ -98,71 +95,51 @@ fn beyond_limits(state: &State) -> Vec<Command> {
 /// Shrinks guarantee tickets, newest first. Those whose victims are already stopping stay as they
 /// are.
 fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
-    let by_right = |ticket: &&Ticket| {
-        let is_waiting = ticket.phase < TicketPhase::Releasing;
-        is_waiting && matches!(ticket.cause, Cause::R1 | Cause::R1L)
+    let tickets: Vec<&Ticket> = state
+        .open_tickets()
+        .filter(|it| matches!(it.cause, Cause::R1 | Cause::R1L))
+        .collect();
+    let shrunk = |scans_runs| {
+        let mut guarantees = Guarantees::of(state, targets, scans_runs);
+        for (role, slot) in tickets.iter().flat_map(|it| counted_slots(state, it)) {
+            guarantees.change(role, &slot, Charge::add);
+        }
+        let waiting = tickets
+            .iter()
+            .rev()
+            .filter(|it| it.phase < TicketPhase::Releasing);
+        let commands = waiting.filter_map(|ticket| {
+            let mut keep = ticket.slots();
+            for (role, slot) in counted_slots(state, ticket) {
+                if !guarantees.covers(role, &slot) {
+                    guarantees.change(role, &slot, Charge::subtract);
+                    keep -= 1;
+                }
+            }
+            (keep < ticket.slots()).then(|| shrink(ticket, keep, SERVED))
+        });
+        commands.collect::<Vec<_>>()
     };
-    let mut tickets: Vec<&Ticket> = state.open_tickets().filter(by_right).collect();
-    tickets.reverse();
-    let mut commands = Vec::new();
-    let mut held: BTreeMap<RolePath, Charge> = BTreeMap::new();
-    let leaving = OnceCell::new();
-    for ticket in tickets {
-        let path = ticket.role.iter().flat_map(RolePath::with_ancestors);
-        let path: Vec<RolePath> = path.filter_map(|path| RolePath::new(path).ok()).collect();
-        for role in &path {
-            let known = held.entry(role.clone());
-            known.or_insert_with(|| will_hold(state, (targets, &leaving), role));
-        }
-        let mut keep = ticket.slots();
-        let slots = ticket.places.iter().flat_map(|place| &place.slots);
-        for slot in slots.map(Charge::of) {
-            let is_beyond = |role| {
-                held.get(role)
-                    .is_some_and(|it| is_beyond(targets, role, it, &slot))
-            };
-            if !path.iter().all(is_beyond) {
-                break;
-            }
-            for role in &path {
-                held.entry(role.clone()).or_default().subtract(&slot);
-            }
-            keep = keep.saturating_sub(1);
-        }
-        if keep < ticket.slots() {
-            commands.push(shrink(ticket, keep, SERVED));
-        }
+    // Scanning all runs rarely matters.
+    if tickets.is_empty() || shrunk(false).is_empty() {
+        return Vec::new();
     }
-    commands
+    shrunk(true)
 }
 
-/// The resources of stopping and preempted runs by role, descendants included. Computed lazily.
-type Leaving = OnceCell<BTreeMap<RolePath, Charge>>;
-
-/// What a role will hold: its remaining usage plus its open guarantee tickets. Band and fair-share
-/// tickets are not counted.
-fn will_hold(state: &State, (targets, leaving): (&Targets, &Leaving), role: &RolePath) -> Charge {
-    let mut held = state.used_by_role(role);
-    let own = state.open_tickets();
-    let own = own.filter(|it| {
-        it.claimant.is_some()
-            && !(it.cause.is_fair() || it.cause == Cause::R0)
-            && it.role.as_ref().is_some_and(|it| it.is_within(role))
+/// A ticket's slots outside the nodes that its role owns.
+fn counted_slots<'a>(state: &State, ticket: &'a Ticket) -> Vec<(&'a RolePath, Charge)> {
+    let slots = ticket.role.iter().flat_map(|role| {
+        let counted = ticket.places.iter().filter(move |it| {
+            !state
+                .node_owner(it.agent)
+                .is_some_and(|owner| role.is_within(owner))
+        });
+        counted
+            .flat_map(|it| &it.slots)
+            .map(move |slot| (role, Charge::of(slot)))
     });
-    for place in own.flat_map(|ticket| &ticket.places) {
-        held.add(&Charge::of(&place.need()));
-    }
-    let owned = targets.roles.get(role).map(|numbers| &numbers.owned);
-    let is_more = |(kind, held)| owned.is_some_and(|owned| held > owned.get(kind));
-    // This scans all runs, and rarely matters.
-    if held.iter().any(is_more)
-        && let Some(less) = leaving
-            .get_or_init(|| all_that_leaves(state, None))
-            .get(role)
-    {
-        held.subtract(less);
-    }
-    held
+    slots.collect()
 }
 
 /// Sums the runs that are being killed, are victims of an open ticket, or reach their time limit
@@ -173,8 +150,8 @@ fn all_that_leaves(state: &State, until: Option<Timestamp>) -> BTreeMap<RolePath
         run.kill.is_some() || end.is_some_and(|(at, limit)| Some(at.after(limit)) <= until)
     };
     let killed = state.all_runs().filter(ends);
-    let asked = state.open_tickets().flat_map(Ticket::live);
-    let asked = asked.filter_map(|(_, victim)| state.run(victim.framework, &victim.run));
+    let asked = state.open_tickets().flat_map(|it| state.notified_by(it));
+    let asked = asked.filter_map(|victim| state.run(victim.framework, &victim.run));
     let asked = asked.filter(|run| !ends(run));
     let mut leaving: BTreeMap<RolePath, Charge> = BTreeMap::new();
     for run in killed.chain(asked).filter(|run| !run.phase.is_terminal()) {
@@ -185,16 +162,4 @@ fn all_that_leaves(state: &State, until: Option<Timestamp>) -> BTreeMap<RolePath
         }
     }
     leaving
-}
-
-/// Whether the role holds more than it owns of every guaranteed kind in the slot.
-fn is_beyond(targets: &Targets, role: &RolePath, held: &Charge, slot: &Charge) -> bool {
-    let Some(numbers) = targets.roles.get(role) else {
-        return false;
-    };
-    let counted = slot.iter().map(|(kind, _)| kind);
-    let mut counted = counted
-        .filter(|kind| targets.guaranteed.contains(kind))
-        .peekable();
-    counted.peek().is_some() && counted.all(|kind| held.get(kind) > numbers.owned.get(kind))
 }

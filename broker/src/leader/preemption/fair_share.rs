@@ -1,4 +1,4 @@
-//! Rate limits for fair-share preemption and moves.
+//! Credit and rate limits for fair-share preemption and moves.
 //!
 //! Fair share is not a promise and many tasks end by themselves, so it is damped. A role must stay
 //! below its target for several rounds first, and any minute preempts at most 2% of the cluster, or
@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::reclaim::Pace;
+use mete_allocator::reclaim::{Credit, Pace, share};
 use mete_allocator::{Bound, Targets, View};
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Span, Timestamp};
@@ -17,10 +17,7 @@ const SETTLE_ROUNDS: u64 = 3;
 
 /// Fair share is planned only every fifth round, because it examines the whole cluster. Guarantees
 /// are planned in every round.
-const ROUND_INTERVAL: u64 = 5;
-
-/// Rounds between two fair-share plans for the same claim.
-const CLAIM_INTERVAL: u64 = 30;
+pub(super) const ROUND_INTERVAL: u64 = 5;
 
 /// The sliding window of the fair-share budget, counted from each ticket's end.
 pub(super) const WINDOW: Span = Span::minutes(1);
@@ -34,26 +31,52 @@ pub(crate) const MOVE_AFTER: Span = Span::minutes(1);
 /// Each budget is the cluster's capacity divided by this.
 const BUDGET_DIVISOR: u64 = 50;
 
-/// Roles that wait below their targets, and since which round.
+/// Roles that wait below their targets. Each earns its shortfall as credit, with which it pays for the
+/// work that it destroys.
 #[derive(Debug, Default)]
 pub(super) struct BelowTarget {
-    since: BTreeMap<RolePath, u64>,
+    /// The first round of each role's unbroken streak, and its credit at `updated`.
+    roles: BTreeMap<RolePath, (u64, Credit)>,
+    updated: Timestamp,
     is_left_out: bool,
 }
 
 impl BelowTarget {
-    /// Records the roles that are below their targets in this round. Each keeps the first round of
-    /// its unbroken streak.
-    pub(super) fn note(&mut self, roles: BTreeSet<RolePath>, round: u64) {
-        if self.is_left_out {
-            return;
+    /// Records the roles that are below their targets in this round. The others lose their credit.
+    pub(super) fn note(
+        &mut self,
+        roles: BTreeSet<&RolePath>,
+        targets: &Targets,
+        (round, now): (u64, Timestamp),
+    ) {
+        let before = std::mem::take(&mut self.roles);
+        let elapsed = now.since(std::mem::replace(&mut self.updated, now));
+        for role in roles.into_iter().filter(|_| !self.is_left_out) {
+            let (since, Credit { balance, rate }) = before
+                .get(role)
+                .copied()
+                .unwrap_or((round, Credit::default()));
+            let balance = balance.saturating_add(rate.saturating_mul(elapsed.0.into()));
+            let rate = targets.of_work(role).map_or(0, |it| {
+                let mut shortfall = it.target.clone();
+                shortfall.subtract(&it.held);
+                share(&shortfall, &targets.capacity)
+            });
+            self.roles
+                .insert(role.clone(), (since, Credit { balance, rate }));
         }
-        let before = std::mem::take(&mut self.since);
-        let since = |role: &RolePath| before.get(role).copied().unwrap_or(round);
-        self.since = roles
-            .into_iter()
-            .map(|role| (role.clone(), since(&role)))
-            .collect();
+    }
+
+    pub(super) fn credits(&self) -> impl Iterator<Item = (&RolePath, Credit)> {
+        self.roles.iter().map(|(role, (_, credit))| (role, *credit))
+    }
+
+    pub(super) fn spend(&mut self, spent: Vec<(RolePath, u128)>) {
+        for (role, price) in spent {
+            if let Some((_, credit)) = self.roles.get_mut(&role) {
+                credit.balance = credit.balance.saturating_sub(price);
+            }
+        }
     }
 
     /// Disables fair-share preemption.
@@ -64,26 +87,15 @@ impl BelowTarget {
         };
     }
 
-    /// The first round after this one in which a further role is settled.
-    pub(super) fn next_settled(&self, round: u64) -> Option<u64> {
-        let rounds = self
-            .since
-            .values()
-            .map(|since| since.saturating_add(SETTLE_ROUNDS));
-        rounds.filter(|settled| *settled > round).min()
+    pub(super) fn has_unsettled(&self, round: u64) -> bool {
+        self.roles.keys().any(|role| !self.is_settled(role, round))
     }
 
     /// Whether the role has been below its target for long enough.
     pub(super) fn is_settled(&self, role: &RolePath, round: u64) -> bool {
-        let since = self.since.get(role);
-        since.is_some_and(|since| round.saturating_sub(*since) >= SETTLE_ROUNDS)
+        let since = self.roles.get(role);
+        since.is_some_and(|(since, _)| round.saturating_sub(*since) >= SETTLE_ROUNDS)
     }
-}
-
-/// Whether fair share is planned for a claim in this round. `last_planned` is 0 for never.
-pub(super) fn is_due(last_planned: u64, round: u64) -> bool {
-    let is_new = last_planned == 0 || round.saturating_sub(last_planned) >= CLAIM_INTERVAL;
-    is_new && round.is_multiple_of(ROUND_INTERVAL)
 }
 
 /// Whether the budget allows preempting for one such task.

@@ -7,8 +7,9 @@ use mete_allocator::Targets;
 use mete_allocator::reclaim::{Cluster, Role};
 use mete_model::RolePath;
 use mete_model::quota::Charge;
+use mete_state::State;
 
-use super::planning::Sources;
+use crate::leader::offers::Offers;
 
 /// The indexes of roles in the planner's list.
 #[derive(Debug)]
@@ -20,20 +21,20 @@ pub(super) struct Roles<'a> {
 
 impl<'a> Roles<'a> {
     /// Lists the roles and adds them to `cluster`.
-    pub(super) fn of(sources: Sources<'a>, cluster: &mut Cluster<'a>) -> Self {
-        let Sources { state, targets, .. } = sources;
+    pub(super) fn of(state: &State, offers: &'a Offers, cluster: &mut Cluster<'a>) -> Self {
+        let targets = &offers.published().targets;
         let mut roles = Self {
             paths: targets.roles.keys().collect(),
             own_work: BTreeMap::new(),
         };
-        cluster.managed.extend(targets.guaranteed.iter().cloned());
+
         for (path, numbers) in &targets.roles {
             let quota = state.role(path).map(|role| &role.quota);
             let above = path.as_str().rsplit_once('/');
             cluster.roles.push(Role {
-                parent: above.and_then(|(above, _)| roles.place(above)),
+                parent: above.and_then(|(above, _)| roles.index(above)),
                 used: state.used_by_role(path),
-                guarantee: numbers.owned.clone(),
+                guarantee: numbers.effective_guarantee(),
                 reserve: numbers.reserve.clone(),
                 target: numbers.target.clone(),
                 limit: quota.map(|quota| quota.limit.clone()).unwrap_or_default(),
@@ -41,72 +42,65 @@ impl<'a> Roles<'a> {
                 ..Role::default()
             });
         }
-        manage_limited_classes(targets, cluster);
+
         for (path, numbers) in &targets.own_work {
-            let Some(place) = roles.place(path.as_str()) else {
+            let Some(index) = roles.index(path.as_str()) else {
                 continue;
             };
             let mut used = state.used_by_role(path);
-            let children = cluster.roles.iter().filter(|it| it.parent == Some(place));
+            let children = cluster.roles.iter().filter(|it| it.parent == Some(index));
             children.for_each(|child| used.subtract(&child.used));
-            roles.own_work.insert(place, cluster.roles.len());
+            roles.own_work.insert(index, cluster.roles.len());
             cluster.roles.push(Role {
-                parent: Some(place),
+                parent: Some(index),
                 used,
                 target: numbers.target.clone(),
                 ..Role::default()
             });
         }
-        roles.add_promised(sources, cluster);
+        roles.add_offered(state, offers, cluster);
         roles
     }
 
-    pub(super) fn paths(&self) -> &[&'a RolePath] {
-        &self.paths
+    pub(super) fn is_own_work(&self, index: usize) -> bool {
+        index >= self.paths.len()
     }
 
     /// The index of a role, descendants included.
-    pub(super) fn place(&self, path: &str) -> Option<usize> {
+    pub(super) fn index(&self, path: &str) -> Option<usize> {
         self.paths
             .binary_search_by(|role| role.as_str().cmp(path))
             .ok()
     }
 
     /// The index that this role's own work is charged to.
-    pub(super) fn leaf_of(&self, place: usize) -> usize {
-        self.own_work.get(&place).copied().unwrap_or(place)
+    pub(super) fn leaf_of(&self, index: usize) -> usize {
+        self.own_work.get(&index).copied().unwrap_or(index)
     }
 
     /// Like [`Self::leaf_of`], by path.
     pub(super) fn leaf(&self, path: &RolePath) -> Option<usize> {
-        Some(self.leaf_of(self.place(path.as_str())?))
+        Some(self.leaf_of(self.index(path.as_str())?))
     }
 
-    /// Adds outstanding offers and open tickets to each role and its ancestors. An offered earmark
-    /// counts once.
-    fn add_promised(&self, sources: Sources<'_>, cluster: &mut Cluster<'_>) {
+    /// Adds outstanding offers to each role and its ancestors. An offered earmark counts with its ticket.
+    fn add_offered(&self, state: &State, offers: &Offers, cluster: &mut Cluster<'_>) {
         let mut on_path = |path: &RolePath, change: &dyn Fn(&mut Role)| {
             let mut next = self.leaf(path);
-            while let Some(role) = next.and_then(|place| cluster.roles.get_mut(place)) {
+            while let Some(role) = next.and_then(|index| cluster.roles.get_mut(index)) {
                 change(role);
                 next = role.parent;
             }
         };
-        for (path, charge) in sources.book.offered_by_role() {
+        for (path, charge) in offers.book().offered_by_role() {
             on_path(path, &|role| role.offered.add(charge));
         }
-        for ticket in sources
-            .state
-            .open_tickets()
-            .filter(|it| it.claimant.is_some())
-        {
+        for ticket in state.open_tickets().filter(|it| it.claimant.is_some()) {
             let Some(path) = &ticket.role else { continue };
-            for place in &ticket.places {
-                let need = Charge::of(&place.need());
-                on_path(path, &|role| role.promised.add(&need));
-                if let Some(offered) = sources.earmarks.offered(ticket.id, place.agent) {
+            for placement in &ticket.places {
+                if let Some(offered) = offers.earmarks().offered(ticket.id, placement.agent) {
                     let offered = Charge::of(offered);
-                    on_path(path, &|role| role.promised.subtract(&offered));
+                    on_path(path, &|role| role.offered.subtract(&offered));
                 }
             }
         }
@@ -136,19 +130,4 @@ impl<'a> Roles<'a> {
             }
         }
     }
-}
-
-/// A guarantee for `gpu/a100` also counts as one for `gpu` where some role has a limit on `gpu`.
-fn manage_limited_classes(targets: &Targets, cluster: &mut Cluster<'_>) {
-    let limited = cluster.roles.iter().flat_map(|role| role.limit.keys());
-    let limited: std::collections::BTreeSet<_> = limited.collect();
-    let is_owned = |kind: &&_| {
-        targets
-            .roles
-            .values()
-            .any(|role| role.guarantee.get(kind) > 0)
-    };
-    cluster
-        .managed
-        .extend(limited.into_iter().filter(is_owned).cloned());
 }

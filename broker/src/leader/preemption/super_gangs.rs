@@ -5,17 +5,8 @@ use mete_model::{FrameworkId, RolePath, Sets};
 use mete_state::command::OpenTicket;
 use mete_state::{ClaimRecord, Command, State, Ticket};
 
-use super::Candidate;
-
-/// The number of tasks to preempt for. A set of a super-gang that has not started asks only for its
-/// minimum.
-pub(super) fn wanted(record: &ClaimRecord, state: &State) -> u32 {
-    if state.missing_sets(record) > 1 {
-        record.remaining().min(record.claim.terms.min)
-    } else {
-        record.remaining()
-    }
-}
+use super::candidates::Candidate;
+use super::fair_share::ROUND_INTERVAL;
 
 fn victims(ticket: &OpenTicket) -> usize {
     ticket.places.iter().map(|place| place.victims.len()).sum()
@@ -24,13 +15,13 @@ fn victims(ticket: &OpenTicket) -> usize {
 /// The planned tickets to open. A super-gang's are dropped if they cover too few sets, or if none
 /// needs a victim.
 pub(super) fn enough_or_none(
-    planned: Vec<(&ClaimRecord, OpenTicket)>,
+    planned: Vec<(Option<&ClaimRecord>, OpenTicket)>,
     state: &State,
 ) -> impl Iterator<Item = OpenTicket> {
     let (mut sets, others): (Vec<_>, Vec<_>) = planned
         .into_iter()
-        .partition(|(record, _)| state.missing_sets(record) > 1);
-    let missing = sets.first().map_or(0, |(record, _)| {
+        .partition(|(record, _)| record.is_some_and(|it| state.missing_sets(it) > 1));
+    let missing = sets.first().and_then(|it| it.0).map_or(0, |record| {
         if with_tickets(record, state) > 0 {
             0
         } else {
@@ -92,18 +83,16 @@ fn gang_of(record: &ClaimRecord) -> Option<(FrameworkId, &RolePath, &Sets)> {
     ))
 }
 
-/// The first `max` candidates, then the sets of the first super-gang. The sets go last because
+/// The ordinary candidates, and the sets of the super-gang whose turn it is. The sets go last because
 /// their bookings may be dropped, and later claims could not use what they booked.
-pub(super) fn with_one_super_gang<'a>(
-    candidates: Vec<Candidate<'a>>,
-    max: usize,
-    state: &State,
-) -> Vec<Candidate<'a>> {
-    let (sets, mut candidates): (Vec<_>, Vec<_>) = candidates
-        .into_iter()
-        .partition(|it| state.missing_sets(it.record) > 1);
-    candidates.truncate(max);
-    let first = sets.first().and_then(|it| gang_of(it.record));
-    candidates.extend(sets.iter().filter(|it| gang_of(it.record) == first));
-    candidates
+pub(super) fn apart(candidates: Vec<Candidate<'_>>, round: u64) -> [Vec<Candidate<'_>>; 2] {
+    let (mut sets, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.is_set);
+    let mut gangs: Vec<_> = sets.iter().map(|it| gang_of(it.record)).collect();
+    gangs.sort_unstable();
+    gangs.dedup();
+    // Fair-share rounds count apart, so that each gang gets one.
+    let turn = round / ROUND_INTERVAL + round % ROUND_INTERVAL;
+    let turn = usize::try_from(turn).unwrap_or(0);
+    sets.retain(|it| gang_of(it.record) == gangs[turn % gangs.len()]);
+    [others, sets]
 }

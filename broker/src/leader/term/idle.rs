@@ -27,13 +27,6 @@ pub(super) struct Idle {
     skipped: Option<(u64, Now)>,
 }
 
-/// What a full round reads and may also change, besides the state and the offers.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct RoundInputs {
-    reservations: Fingerprint,
-    verdicts: usize,
-}
-
 impl LeaderTerm {
     /// See [`crate::master::Master::skip_idle`].
     pub(crate) fn skip_idle(
@@ -69,7 +62,7 @@ impl LeaderTerm {
             let interval = self.timing.full_round.0;
             let rounds = self
                 .preemption
-                .skip_rounds((&self.offers, state), end.since(first).div_ceil(interval));
+                .skip_rounds(end.since(first).div_ceil(interval), Span(interval));
             if let Some(further) = rounds.checked_sub(1) {
                 let last = first.after(further.saturating_mul(interval));
                 self.offers.skip_full_rounds(last);
@@ -101,27 +94,20 @@ impl LeaderTerm {
             .is_some_and(|next| next <= now.monotonic)
     }
 
-    /// The inputs of a full round that is about to run; `None` if they are still changing.
-    pub(super) fn begin_idle_check(&self, state: &State, now: Now) -> Option<RoundInputs> {
+    /// The reservations before a full round; `None` if they are still changing.
+    pub(super) fn begin_idle_check(&self, state: &State, now: Now) -> Option<Fingerprint> {
         (self.idle.is_some() && self.is_full_round_due(now) && !self.offers.is_busy(state))
-            .then(|| self.round_inputs(state))
+            .then(|| Fingerprint::of(self.view()))
     }
 
     /// Records until when the full round that has just run would repeat.
-    pub(super) fn end_idle_check(&mut self, before: Option<RoundInputs>, state: &State, now: Now) {
-        if before.is_some_and(|before| before == self.round_inputs(state))
+    pub(super) fn end_idle_check(&mut self, before: Option<Fingerprint>, state: &State, now: Now) {
+        if before.is_some_and(|before| before == Fingerprint::of(self.view()))
             && !self.offers.is_busy(state)
             && let Some(idle) = &mut self.idle
         {
             let threshold = next_threshold(self.offers.view(), state, now.at);
             idle.until = Some((threshold, (state.revision(), self.counters.rounds)));
-        }
-    }
-
-    fn round_inputs(&self, state: &State) -> RoundInputs {
-        RoundInputs {
-            reservations: Fingerprint::of(self.view()),
-            verdicts: self.preemption.verdicts_under_limits(state),
         }
     }
 }
@@ -137,7 +123,7 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
     let before = |at: Timestamp, span: Span| Timestamp(at.0.saturating_sub(span.0));
     let quotas = || state.roles().map(|role| &role.quota);
     let graces = distinct(quotas().map(|it| it.grace));
-    let min_runtimes = distinct(quotas().map(|it| it.min_runtime));
+    let min_runtimes = distinct(quotas().map(|it| it.min_runtime).chain(state.protect_for()));
     let moves = quotas().any(|it| it.movable).then_some(MOVE_AFTER);
     let waits = distinct(quotas().map(|it| it.starve_after).chain(moves));
     let starts: Vec<Timestamp> = view

@@ -70,7 +70,10 @@ pub(crate) fn answer(
             format!("the framework has no victims in an open ticket {id}"),
         ));
     };
+    // Other tickets count on a shared victim, so the original victims stand.
+    let is_fixed = ticket.live().any(|(_, it)| state.is_shared(id, it));
     let placements = match kind {
+        _ if is_fixed => ticket.places.clone(),
         AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
         AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
             relocate(state, framework, ticket, agents)
@@ -101,7 +104,7 @@ fn constraints_of<'a>(state: &'a State, ticket: &Ticket) -> Option<&'a Constrain
 }
 
 /// Whether tasks with these constraints may run on an agent, with any of its devices.
-fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
+pub(super) fn admits(state: &State, constraints: &Constraints, agent: AgentId) -> bool {
     state.agent(agent).is_some_and(|known| {
         let mut labels = known.inventory.labels.clone();
         labels.insert(NODE.to_owned(), known.node_name.clone());
@@ -252,11 +255,11 @@ fn refit(
     Ok(())
 }
 
-fn rules(state: &State) -> Rules {
+pub(super) fn rules(state: &State) -> Rules {
     Rules::at_level(state.level())
 }
 
-fn topology(state: &State, agent: AgentId) -> Option<Arc<Topology>> {
+pub(super) fn topology(state: &State, agent: AgentId) -> Option<Arc<Topology>> {
     let inventory = &state.agent(agent)?.inventory;
     if state.level() >= DEVICES_LEVEL {
         inventory.linked_topology()

@@ -68,6 +68,7 @@ macro_rules! plan {
             Command::ChangeRoles(change) => roles::change($state, change)?,
             Command::RemoveRole { path, actor } => roles::remove($state, path, actor)?,
             Command::OpenTicket(open) => tickets::open($state, open)?,
+            Command::ReviseTickets(revisions) => super::revise::revise($state, revisions)?,
             Command::RecordTimeLimit { caller, runs, limit, labels } =>
                 time_limit::record($state, *caller, runs, *limit, labels)?,
             Command::Resize { caller, run, size } => resize::resize($state, *caller, run, size)?,

@@ -70,7 +70,8 @@ fn touched(state: &State, ctx: &ApplyContext) -> BTreeSet<TicketId> {
         match change {
             Change::Agent(agent) => touched.extend(index.by_agent.get(agent).into_iter().flatten()),
             Change::Run(framework, run) => {
-                touched.extend(index.by_run.get(&(*framework, run.clone())));
+                let tickets = index.by_run.get(&(*framework, run.clone()));
+                touched.extend(tickets.into_iter().flatten().map(|(_, id)| *id));
             }
             Change::Claim(framework, claim) => {
                 let tickets = index.by_claim.get(&(*framework, claim.clone()));
@@ -132,6 +133,7 @@ pub(crate) fn reconcile_ticket(state: &State, ctx: &ApplyContext, ticket: &mut T
         ticket.phase = TicketPhase::Releasing;
     }
     if ticket.claimant.is_some() {
+        super::successor::pass_on(state, ticket);
         shrink_to_demand(state, ticket);
         if close_if_empty(ticket, "the claim does not wait for it any more") {
             return;
@@ -217,8 +219,8 @@ fn drop_lost_agents(state: &State, ticket: &mut Ticket) {
     let mut lost = false;
     for placement in &mut ticket.places {
         let serves = super::launch::unavailable(state, placement.agent).is_none();
-        let has_capacity =
-            !earmarks_idle || with_stopping(state, placement).contains(&placement.need());
+        let has_capacity = !earmarks_idle
+            || with_stopping(state, placement, ticket.deadline).contains(&placement.need());
         if !(placement.slots.is_empty() || serves && has_capacity) {
             placement.slots.clear();
             lost = true;
@@ -264,13 +266,13 @@ fn pool(state: &State, placement: &Place) -> Resources {
 
 /// Like [`pool`], plus runs that are stopping outside any ticket. These keep a placement viable but
 /// spare no victim, since another ticket may count on them too.
-fn with_stopping(state: &State, placement: &Place) -> Resources {
+fn with_stopping(state: &State, placement: &Place, deadline: mete_model::Timestamp) -> Resources {
     let mut pool = pool(state, placement);
     let is_own = |run: &&Run| {
         let mut own = placement.live();
         own.any(|victim| (victim.framework, &victim.run) == (run.framework, &run.id))
     };
-    let others = state.stopping_on(placement.agent);
+    let others = state.stopping_on(placement.agent, deadline);
     others
         .filter(|run| !is_own(run))
         .for_each(|run| pool.add(&run.resources));
@@ -313,7 +315,17 @@ fn spare(state: &State, ticket: &mut Ticket) {
     };
     counted.add(&state.counted_of_live(ticket));
     let mut quota = FreedQuota::of(state, ticket);
-    for placement in &mut ticket.places {
+    // Only a part of a shared victim is this ticket's. The leader's review handles those.
+    let id = ticket.id;
+    let shares = |placement: &Place| placement.live().any(|it| state.is_shared(id, it));
+    if !(wanted.is_empty() && ticket.frees_quota.is_empty()) && ticket.places.iter().any(shares) {
+        return;
+    }
+    for placement in ticket
+        .places
+        .iter_mut()
+        .filter(|it| it.slots.is_empty() || !shares(it))
+    {
         let (need, mut pool) = (placement.need(), pool(state, placement));
         for victim in placement.victims.iter_mut().rev() {
             if victim.end != VictimEnd::Live {
@@ -353,7 +365,7 @@ fn spare_rest(state: &State, ticket: &mut Ticket) {
 }
 
 fn is_gang_member(run: &Run) -> bool {
-    run.terms.min > 1
+    run.terms.min > 1 || run.preemption_cost().is_some_and(|it| it.group.is_some())
 }
 
 /// Advances the phase as far as possible.
@@ -423,20 +435,17 @@ pub(crate) fn finish(
     let spared = ticket.victims().filter(|(_, victim)| {
         victim.end == VictimEnd::Spared && old.contains(&(victim.framework, victim.run.clone()))
     });
-    let spared = spared.map(|(_, victim)| victim.framework);
-    let added = new.difference(&old).map(|(framework, _)| *framework);
-    let concerned: BTreeSet<FrameworkId> = spared.chain(added).collect();
-    for framework in concerned {
-        ctx.owe(Effect::NotifyTicket {
-            framework,
-            ticket: id,
-        });
-    }
+    let spared = spared.map(|(_, it)| (it.framework, &it.run, false));
+    let added = new
+        .difference(&old)
+        .map(|(framework, run)| (*framework, run, true));
+    notify(state, ctx, &ticket, spared.chain(added));
     ctx.ticket_changed(&ticket);
     // Its earmarks may have changed, and with them the agents' available resources.
     let agents: BTreeSet<AgentId> = ticket
         .places
         .iter()
+        .chain(&before.places)
         .map(|placement| placement.agent)
         .collect();
     state.tickets.put(ticket);
@@ -444,6 +453,28 @@ pub(crate) fn finish(
         ctx.changed(Change::Agent(agent));
     }
     state.refresh_timer(Timer::Ticket(id));
+}
+
+/// Notifies the frameworks of runs that a taken-out ticket has added (true) or spared. A run that passes
+/// to another ticket gets its new notice before the old one is withdrawn.
+pub(crate) fn notify<'a>(
+    state: &State,
+    ctx: &mut ApplyContext,
+    ticket: &Ticket,
+    runs: impl Iterator<Item = (FrameworkId, &'a mete_model::RunId, bool)>,
+) {
+    let [mut first, mut own, mut last] = [(); 3].map(|()| BTreeSet::new());
+    for (framework, run, is_added) in runs {
+        let other = state.ticket_of_run(framework, run);
+        if other.is_none_or(|it| (ticket.deadline, ticket.id) < (it.deadline, it.id)) {
+            own.insert((framework, ticket.id));
+            let others = if is_added { &mut last } else { &mut first };
+            others.extend(other.map(|it| (framework, it.id)));
+        }
+    }
+    for (framework, ticket) in [first, own, last].into_iter().flatten() {
+        ctx.owe(Effect::NotifyTicket { framework, ticket });
+    }
 }
 
 type RunKey = (FrameworkId, mete_model::RunId);

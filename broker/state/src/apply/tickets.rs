@@ -9,15 +9,16 @@ use mete_model::quota::{Cause, TicketId};
 use mete_model::{Code, FrameworkId, Resources, RunId, Span};
 
 use super::gangs::stranded_members;
-use super::settle::{can_notify, finish, reconcile_ticket, shrink};
+use super::settle::{can_notify, finish, notify, reconcile_ticket, shrink};
 use super::validate::Faults;
 use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs};
 use crate::command::{OpenTicket, PlacePlan};
 use crate::counted::counted_of;
-use crate::effect::{Change, Effect, Verdict};
+use crate::effect::{Change, Verdict};
 use crate::limits::{ITEMS_OF_A_CALL, TICKETS};
 use crate::record::{Kill, Run};
 use crate::rejection::Rejection;
+use crate::shared_victims::Leftovers;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, QuotaKinds, Ticket, TicketPhase, Victim, VictimEnd};
 use crate::timers::Timer;
@@ -29,36 +30,9 @@ pub(crate) struct Open<'a> {
 }
 
 pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, Rejection> {
-    let mut faults = Faults::default();
-    let slots: usize = open
-        .places
-        .iter()
-        .map(|placement| placement.slots.len())
-        .sum();
-    let victims: usize = open
-        .places
-        .iter()
-        .map(|placement| placement.victims.len())
-        .sum();
-    faults.list("slots", slots, ITEMS_OF_A_CALL);
-    faults.list("victims", victims, ITEMS_OF_A_CALL);
     // One set's idle capacity is earmarked while the other sets preempt.
-    if victims == 0 && !state.is_for_a_set(open.claimant.as_ref()) {
-        faults.add("victims", "at least one is needed");
-    }
-    if open.claimant.is_some() != (slots > 0) {
-        faults.add("slots", "must be given if and only if there is a claim");
-    }
-    let mut agents = open.places.windows(2);
-    if agents.any(|pair| matches!(pair, [a, b] if a.agent >= b.agent)) {
-        faults.add("places", "each agent must be listed once, in order");
-    }
-    for (at, placement) in open.places.iter().enumerate() {
-        for slot in &placement.slots {
-            faults.grant(&format!("places[{at}].slots"), slot);
-        }
-    }
-    faults.result()?;
+    let may_be_idle = state.is_for_a_set(open.claimant.as_ref());
+    let slots = check_form(&open.places, open.claimant.is_some(), may_be_idle)?;
     roles::require_quota_level(state)?;
     if !open.frees_quota.is_empty() {
         masters::require_level(state, QuotaKinds::LEVEL, "preemption under a limit")?;
@@ -72,13 +46,42 @@ pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, 
     claimant(state, open, slots)?;
     let mut named: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();
     for placement in &open.places {
-        check_placement(state, placement, &mut named)?;
+        check_placement(state, (placement, open.deadline), &mut named)?;
     }
     check_counted(state, open)?;
     Ok(Open { open })
 }
 
-fn stale(detail: String) -> Rejection {
+/// Checks what does not depend on the state, and returns the number of slots.
+pub(super) fn check_form(
+    places: &[PlacePlan],
+    has_claim: bool,
+    may_be_idle: bool,
+) -> Result<usize, Rejection> {
+    let mut faults = Faults::default();
+    let slots: usize = places.iter().map(|placement| placement.slots.len()).sum();
+    let victims: usize = places.iter().map(|placement| placement.victims.len()).sum();
+    faults.list("slots", slots, ITEMS_OF_A_CALL);
+    faults.list("victims", victims, ITEMS_OF_A_CALL);
+    if victims == 0 && !may_be_idle {
+        faults.add("victims", "at least one is needed");
+    }
+    if has_claim != (slots > 0) {
+        faults.add("slots", "must be given if and only if there is a claim");
+    }
+    let mut agents = places.windows(2);
+    if agents.any(|pair| matches!(pair, [a, b] if a.agent >= b.agent)) {
+        faults.add("places", "each agent must be listed once, in order");
+    }
+    for (at, placement) in places.iter().enumerate() {
+        for slot in &placement.slots {
+            faults.grant(&format!("places[{at}].slots"), slot);
+        }
+    }
+    faults.result().map(|()| slots)
+}
+
+pub(super) fn stale(detail: String) -> Rejection {
     Rejection::new(Ticket::REFUSED, detail)
 }
 
@@ -101,10 +104,10 @@ fn claimant(state: &State, open: &OpenTicket, slots: usize) -> Result<(), Reject
     Ok(())
 }
 
-/// Checks that the victims run on the agent, are in no other ticket, and free enough.
+/// Checks that the victims run on the agent, and free enough beyond what other tickets take.
 fn check_placement<'a>(
     state: &State,
-    placement: &'a PlacePlan,
+    (placement, deadline): (&'a PlacePlan, mete_model::Timestamp),
     named: &mut BTreeSet<(FrameworkId, &'a RunId)>,
 ) -> Result<(), Rejection> {
     if !placement.slots.is_empty()
@@ -116,19 +119,28 @@ fn check_placement<'a>(
     for (framework, id) in &placement.victims {
         let run = state.run(*framework, id);
         let run = run.filter(|run| run.agent == placement.agent && !run.phase.is_terminal());
-        let Some(run) = run else {
+        if run.is_none() {
             return Err(stale(format!("{id} no longer runs on that agent")));
-        };
-        if let Some(other) = state.ticket_of_run(*framework, id) {
+        }
+        if let Some(other) = state.ticket_of_run(*framework, id)
+            && state.level() < crate::SHARING_LEVEL
+        {
             return Err(stale(format!("{id} is already a victim of {}", other.id)));
         }
         if !named.insert((*framework, id)) {
             return Err(stale(format!("{id} is named twice")));
         }
-        pool.add(&run.resources);
     }
+    let (own, mut leftovers) = (victims(&placement.victims), Leftovers::default());
+    for other in state
+        .tickets_on(placement.agent)
+        .filter_map(|it| it.placement(placement.agent))
+    {
+        leftovers.uncovered(state, other);
+    }
+    pool.add(&leftovers.draw(state, own.iter(), Resources::default()));
     // Runs that are already stopping outside any ticket free their resources too.
-    let stopping = state.stopping_on(placement.agent);
+    let stopping = state.stopping_on(placement.agent, deadline);
     for run in stopping.filter(|run| !named.contains(&(run.framework, &run.id))) {
         pool.add(&run.resources);
     }
@@ -171,19 +183,13 @@ impl Plan for Open<'_> {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let open = self.open;
-        let placements = open.places.iter().map(|placement| Place {
-            agent: placement.agent,
-            slots: placement.slots.clone(),
-            victims: victims(&placement.victims),
-            freed: Resources::default(),
-        });
         let id = state.next_ticket();
         let ticket = Ticket {
             id,
             cause: open.cause,
             claimant: open.claimant.clone(),
             role: open.role.clone(),
-            places: placements.collect(),
+            places: open.places.iter().map(new_placement).collect(),
             frees_quota: open.frees_quota.clone(),
             phase: TicketPhase::Planned,
             opened: ctx.at,
@@ -200,6 +206,15 @@ impl Plan for Open<'_> {
         };
         begin(state, ctx, ticket);
         Verdict::TicketOpened(id)
+    }
+}
+
+pub(super) fn new_placement(plan: &PlacePlan) -> Place {
+    Place {
+        agent: plan.agent,
+        slots: plan.slots.clone(),
+        victims: victims(&plan.victims),
+        freed: Resources::default(),
     }
 }
 
@@ -225,13 +240,12 @@ pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticke
     };
     let notified = ticket.live().map(|(_, victim)| victim);
     let notified = notified.filter(|victim| is_running(victim.framework, &victim.run));
-    let frameworks: BTreeSet<FrameworkId> = notified.map(|victim| victim.framework).collect();
-    for framework in frameworks {
-        ctx.owe(Effect::NotifyTicket {
-            framework,
-            ticket: id,
-        });
-    }
+    notify(
+        state,
+        ctx,
+        &ticket,
+        notified.map(|it| (it.framework, &it.run, true)),
+    );
     ctx.ticket_changed(&ticket);
     for placement in &ticket.places {
         ctx.changed(Change::Agent(placement.agent));

@@ -261,6 +261,16 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             targets: rng.next_u64(),
             frees_quota: quota_kinds(rng),
         }),
+        Command::ReviseTickets(rng.list(3, |rng| mete_state::command::TicketRevision {
+            ticket: TicketId(rng.next_u64()),
+            basis: rng.next_u64(),
+            places: rng.list(3, |rng| PlacePlan {
+                agent: rng.agent(),
+                slots: rng.list(3, Generator::resources),
+                victims: rng.list(3, |rng| (rng.framework(), rng.run())),
+            }),
+            frees_quota: quota_kinds(rng),
+        })),
         Command::AnswerReclaim {
             caller: caller(rng),
             ticket: TicketId(rng.next_u64()),

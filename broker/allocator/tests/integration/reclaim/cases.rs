@@ -11,8 +11,8 @@ use mete_model::topology::Core;
 use mete_model::{Align, Bytes, Level, MilliCpu, Resources, Shape, Topology};
 
 use crate::reclaim::world::{
-    bind, claim, claim_gpus, cluster, device, gang, gpus, plan_fairly, plan_for, run, start,
-    urgent, victim_count, with_targets,
+    Sequence, bind, claim, claim_gpus, cluster, device, gang, gpus, plan_fairly, plan_for, run,
+    start, urgent, victim_count, with_targets,
 };
 use crate::support::cpu;
 
@@ -82,13 +82,12 @@ fn large_tasks_are_shared_evenly() {
 fn two_owners_converge_in_one_round() {
     let mut cluster = cluster(&[10, 10, 10], &[30]);
     run(&mut cluster, 0, 0, 1, 30);
-    let mut planner = Planner::new(cluster).expect("a cluster");
+    let mut planner = Sequence::new(cluster);
 
     let mut moved = 0;
     for role in [1, 2, 1, 2] {
         if let Ok(plan) = planner.plan(&claim(role, 1, 10), Rules::Starved) {
             moved += plan.victims.len();
-            planner.book(role, &plan);
         }
     }
 
@@ -121,6 +120,7 @@ fn ending_runs_spare_victims() {
     run(&mut cluster, 1, 1, 1, 4);
     cluster.units[0].leaving = true;
     cluster.agents[0].ending.push(Ending {
+        is_victim: false,
         within: 5,
         resources: cpu(3),
     });
@@ -220,17 +220,15 @@ fn guarantee_precedes_fair_share() {
             1,
             usize::try_from(capacity).expect("small"),
         );
-        let mut planner = Planner::new(cluster).expect("a cluster");
+        let mut planner = Sequence::new(cluster);
         let wanted = |count| claim(1, 1, count);
         let max_tasks = u32::try_from(capacity).expect("small");
 
         let owed = planner
             .plan(&wanted(max_tasks), Rules::Fair)
             .expect("a plan");
-        planner.book(1, &owed);
         let fair = planner.plan(&wanted(max_tasks - owed.tasks), Rules::Fair);
         let fair = fair.expect("a plan");
-        planner.book(1, &fair);
         let more = planner.plan(&wanted(1), Rules::Fair);
 
         assert_eq!((owed.rule, owed.victims.len()), (Some(Cause::R1), moved[0]));
@@ -256,10 +254,7 @@ fn unmanaged_kind_does_not_block() {
 
     wanted.shape.cpu = MilliCpu(0);
     let refused = plan_for(&cluster, &wanted);
-    assert!(
-        matches!(refused, Err(NoPlan::Unmanaged(Kind::Memory))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(NoPlan::NotEntitled)), "{refused:?}");
 }
 
 /// A role that exceeds its guarantee in one kind yields that kind, whatever it holds of others. The
@@ -277,7 +272,6 @@ fn only_short_kinds_count() {
         ..Role::default()
     };
     let mut cluster = cluster(&[], &[]);
-    cluster.managed.insert(device("gpu"));
     cluster.roles = vec![role(numbers(2, 8)), role(numbers(2, 2))];
     let mut free = gpus("a", 0, 4);
     free.cpu = MilliCpu(10);
@@ -339,7 +333,7 @@ fn claim_above_limit_preempts_nothing() {
     run(&mut cluster, 1, 0, 1, 2);
 
     let refused = plan_for(&cluster, &claim(0, 4, 1));
-    assert!(matches!(refused, Err(NoPlan::Limit(_))), "{refused:?}");
+    assert!(matches!(refused, Err(NoPlan::Limit)), "{refused:?}");
     assert_eq!(victim_count(&plan_for(&cluster, &claim(0, 3, 1))), 2);
 }
 
@@ -359,6 +353,7 @@ fn waits_for_runs_ending_within_grace() {
     cluster.units[2].leaving = true;
     cluster.units[3].leaving = true;
     cluster.agents[1].ending = vec![Ending {
+        is_victim: false,
         within: 900,
         resources: cpu(2),
     }];
@@ -380,7 +375,6 @@ fn waits_for_runs_ending_within_grace() {
 #[test]
 fn bands_work_without_quota() {
     let mut cluster = cluster(&[0, 0], &[2]);
-    cluster.managed.clear();
     run(&mut cluster, 0, 0, 1, 2);
 
     assert_eq!(
@@ -440,7 +434,7 @@ fn limit_excludes_victims() {
 
         assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R0), 2));
         let refused = plan_for(&cluster, &claim(0, 2, 1));
-        assert!(matches!(refused, Err(NoPlan::Limit(_))), "{refused:?}");
+        assert!(matches!(refused, Err(NoPlan::Limit)), "{refused:?}");
     }
 }
 

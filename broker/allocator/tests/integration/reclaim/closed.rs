@@ -261,28 +261,19 @@ fn check(cluster: &Cluster<'_>, claim: &Claimant, plan: &Plan) -> Result<(), Str
             return Err(format!("I14 gang {gang} runs with {left} of {min}"));
         }
     }
-    if matches!(plan.rule, Some(Cause::R0 | Cause::R1L)) {
-        return Ok(());
-    }
-    for &unit in &plan.victims {
-        if is_owned(cluster, unit) {
-            return Err(format!("I7 unit {unit} is within its guarantee"));
+    let roles = plan.victims.iter().map(|unit| cluster.units[*unit].role);
+    for role in roles.filter(|role| *role != claim.role && plan.rule != Some(Cause::R1L)) {
+        let own = plan
+            .victims
+            .iter()
+            .filter(|unit| cluster.units[**unit].role == role);
+        if used(cluster, role) - own.map(|unit| size(cluster, *unit)).sum::<u64>()
+            < owned(cluster, role)
+        {
+            return Err(format!("I7 role {role} falls below its guarantee"));
         }
     }
     Ok(())
-}
-
-/// Of a role's units the highest bands, and of those the oldest, are within the guarantee.
-fn is_owned(cluster: &Cluster<'_>, unit: usize) -> bool {
-    let key = |unit: usize| {
-        let found = &cluster.units[unit];
-        (std::cmp::Reverse((found.band, found.age)), unit)
-    };
-    let role = cluster.units[unit].role;
-    let before = (0..cluster.units.len())
-        .filter(|other| cluster.units[*other].role == role && key(*other) <= key(unit));
-    let sum: u64 = before.map(|other| size(cluster, other)).sum();
-    sum <= owned(cluster, role)
 }
 
 /// Any set of victims that would be legal for an owner, found by trying them all.
@@ -327,7 +318,6 @@ fn legal_set(cluster: &Cluster<'_>, claim: &Claimant) -> Option<Vec<usize>> {
 pub(crate) fn without_guarantees(cluster: &Cluster<'_>, claimant: usize) -> Cluster<'static> {
     let mut other = Cluster {
         roles: cluster.roles.clone(),
-        managed: cluster.managed.clone(),
         agents: cluster.agents.clone(),
         gangs: cluster.gangs.clone(),
         ..Cluster::default()

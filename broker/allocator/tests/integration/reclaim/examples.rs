@@ -1,11 +1,11 @@
 //! Worked examples of preemption.
 
-use mete_allocator::reclaim::{Agent, Cluster, NoPlan, Pace, Planner, Role, Rules};
+use mete_allocator::reclaim::{Agent, Cluster, NoPlan, Pace, Role, Rules};
 use mete_model::quota::{Band, Cause, Charge, Kind};
 
 use crate::reclaim::world::{
-    bind, claim, claim_gpus, cluster, device, gang, gpus, plan_fairly, plan_for, run, start,
-    urgent, victim_count, with_targets,
+    Sequence, bind, claim, claim_gpus, cluster, device, gang, gpus, plan_fairly, plan_for, run,
+    start, urgent, victim_count, with_targets,
 };
 use crate::support::cpu;
 
@@ -39,10 +39,7 @@ fn takes_nothing_beyond_guarantee() {
 
     let refused = plan_fairly(&cluster, &claim(1, 1, 50), Rules::Starved);
 
-    assert!(
-        matches!(refused, Err(NoPlan::NotEntitled(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(NoPlan::NotEntitled)), "{refused:?}");
 }
 
 #[test]
@@ -53,14 +50,12 @@ fn only_fairness_preempts_without_guarantees() {
         let wanted = claim(1, 1, 150);
 
         // Fair share needs neither a guarantee nor a limit.
-        cluster.managed.clear();
         let fair = plan_fairly(&cluster, &wanted, Rules::Fair).expect("a plan");
-        cluster.managed.insert(Kind::Cpu);
 
         assert_eq!((fair.rule, fair.victims.len()), (Some(Cause::R2), moved));
         assert!(matches!(
             plan_for(&cluster, &wanted),
-            Err(NoPlan::NotEntitled(_))
+            Err(NoPlan::NotEntitled)
         ));
     }
 }
@@ -131,22 +126,20 @@ fn losses_of_owners_add_up() {
 fn two_owners_preempt_one_borrower() {
     let mut cluster = cluster(&[4, 4, 4], &[12]);
     run(&mut cluster, 0, 0, 6, 2);
-    let mut planner = Planner::new(cluster).expect("a cluster");
+    let mut planner = Sequence::new(cluster);
 
     let first = planner
         .plan(&claim(1, 4, 1), Rules::Guarantee)
         .expect("a plan");
-    planner.book(1, &first);
     let second = planner
         .plan(&claim(2, 4, 1), Rules::Guarantee)
         .expect("a plan");
-    planner.book(2, &second);
 
     assert_eq!((first.rule, first.victims.len()), (Some(Cause::R1), 1));
     assert_eq!((second.rule, second.victims.len()), (Some(Cause::R1L), 1));
     assert_ne!(first.victims, second.victims);
     let used = |role: usize| {
-        let role = &planner.cluster().roles[role];
+        let role = &planner.0.planner().cluster().roles[role];
         role.used.get(&Kind::Cpu) + role.promised.get(&Kind::Cpu)
     };
     // The first role's 12 units still run; both victims are under notice.
@@ -168,19 +161,13 @@ fn fairness_must_help_the_worst_off() {
         let plan = plan_fairly(&cluster, &gang(1, 1, size), Rules::Fair).expect("a plan");
         assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R2), 4));
         let refused = plan_for(&cluster, &gang(1, 1, size));
-        assert!(
-            matches!(refused, Err(NoPlan::NotEntitled(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(NoPlan::NotEntitled)), "{refused:?}");
     }
 
     let cluster = four_gangs([4, 4]);
     let wanted = gang(1, 1, 5);
     let refused = plan_fairly(&cluster, &wanted, Rules::Fair);
-    assert!(
-        matches!(refused, Err(NoPlan::NotEntitled(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(NoPlan::NotEntitled)), "{refused:?}");
     let plan = plan_fairly(&cluster, &wanted, Rules::Starved).expect("a plan");
     assert_eq!((plan.rule, plan.victims.len()), (Some(Cause::R2L), 6));
 }
@@ -193,10 +180,7 @@ fn cluster_sized_gangs_do_not_preempt() {
 
     let refused = plan_fairly(&cluster, &gang(1, 1, 10), Rules::Starved);
 
-    assert!(
-        matches!(refused, Err(NoPlan::NotEntitled(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(NoPlan::NotEntitled)), "{refused:?}");
 }
 
 #[test]
@@ -208,10 +192,9 @@ fn fairness_respects_rate_limit() {
         left: Charge::of(&cpu(2)),
         is_rested: true,
     });
-    let mut planner = Planner::new(cluster).expect("a cluster");
+    let mut planner = Sequence::new(cluster);
 
     let first = planner.plan(&claim(1, 1, 6), Rules::Fair).expect("a plan");
-    planner.book(1, &first);
     let second = planner.plan(&claim(1, 1, 4), Rules::Fair);
 
     assert_eq!((first.rule, first.victims.len()), (Some(Cause::R2), 2));
@@ -320,7 +303,6 @@ fn two_models() -> Cluster<'static> {
     };
     Cluster {
         roles: vec![role(amounts(10_000, 0)), role(amounts(10_000, 5_000))],
-        managed: ["gpu", "gpu/a100", "gpu/v100"].map(device).into(),
         agents: vec![agent("a100"), agent("v100")],
         ..Cluster::default()
     }

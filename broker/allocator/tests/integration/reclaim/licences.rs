@@ -19,7 +19,6 @@ fn finds_licence_holder_among_many_tasks() {
     };
     let mut cluster = cluster(&[0, 0, 0], &[5000]);
     cluster.counted = [(Kind::Counted(name.clone()), 2)].into();
-    cluster.managed.insert(Kind::Counted(name.clone()));
     let owner = &mut cluster.roles[1];
     owner.guarantee.add(&charge(1));
     owner.target.add(&charge(1));

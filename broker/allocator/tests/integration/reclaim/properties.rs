@@ -253,20 +253,7 @@ fn detects_missing_plan() {
 
 #[test]
 fn detects_guaranteed_victim() {
-    is_caught(
-        "I7",
-        &corrupted(|cluster, plan| {
-            for victim in &mut plan.victims {
-                let same = |unit: &usize| {
-                    let (one, other) = (&cluster.units[*unit], &cluster.units[*victim]);
-                    (one.role, one.agent, &one.resources)
-                        == (other.role, other.agent, &other.resources)
-                };
-                *victim = (0..cluster.units.len()).find(same).unwrap_or(*victim);
-            }
-            plan.victims.dedup();
-        }),
-    );
+    is_caught("I7", &corrupted(|_, plan| plan.rule = Some(Cause::R1)));
 }
 
 #[test]
@@ -298,7 +285,11 @@ fn detects_unnecessary_victims() {
 #[test]
 fn detects_ignored_guarantees() {
     is_caught("I15", &|cluster, claim| {
-        plan_for(&without_guarantees(cluster, claim.role), claim)
+        let plan = plan_for(&without_guarantees(cluster, claim.role), claim)?;
+        Ok(Plan {
+            rule: Some(Cause::R1L),
+            ..plan
+        })
     });
 }
 

@@ -1,10 +1,9 @@
 //! Builders for small test clusters.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use mete_allocator::reclaim::{
-    Agent, Claimant, Cluster, NoPlan, Plan, Planner, Problem, Role, Rules, Unit, may_reclaim, plan,
+    Agent, Claimant, Cluster, NoPlan, Plan, Planner, Role, Rules, Schedule, Unit,
 };
 use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{ClassPath, DeviceId, DeviceShare, DeviceWant, Resources, Shape};
@@ -42,7 +41,6 @@ pub(crate) fn cluster(guarantees: &[u64], sizes: &[u64]) -> Cluster<'static> {
     };
     Cluster {
         roles: guarantees.iter().map(role).collect(),
-        managed: BTreeSet::from([Kind::Cpu]),
         agents: sizes.iter().map(agent).collect(),
         ..Cluster::default()
     }
@@ -135,12 +133,26 @@ pub(crate) fn claim_gpus(role: usize, class: &str, count: u32) -> Claimant {
 
 /// A plan by the rules of the guarantee.
 pub(crate) fn plan_for(cluster: &Cluster<'_>, claim: &Claimant) -> Result<Plan, NoPlan> {
-    let problem = Problem { cluster, claim };
-    let answer = plan(problem);
-    if answer.as_ref().is_ok_and(|plan| !plan.victims.is_empty()) {
-        assert!(may_reclaim(problem), "the filter hides a plan");
+    plan_fairly(cluster, claim, Rules::Guarantee)
+}
+
+/// Plans claims one after another.
+pub(crate) struct Sequence<'a>(pub(crate) Schedule<'a>);
+
+impl<'a> Sequence<'a> {
+    pub(crate) fn new(cluster: Cluster<'a>) -> Self {
+        Self(Schedule::new(
+            Planner::new(cluster).expect("a cluster"),
+            Vec::new(),
+            true,
+        ))
     }
-    answer
+
+    pub(crate) fn plan(&mut self, claim: &Claimant, rules: Rules) -> Result<Plan, NoPlan> {
+        let plan = self.0.planner().plan(claim, rules)?;
+        self.0.book(claim, &plan, [plan.tasks]);
+        Ok(plan)
+    }
 }
 
 /// A plan with fairness.

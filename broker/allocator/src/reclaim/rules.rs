@@ -1,0 +1,240 @@
+//! Tries the preemption rules for one claim in their order, and says why none applies.
+
+use mete_model::quota::{Cause, Charge};
+
+use super::agent_search::{AgentSearch, Failure, agents_for, fill, to_plan};
+use super::cost::cost;
+use super::judge::{Judge, Refusal};
+use super::outcome::{NoPlan, Plan};
+use super::planner::Planner;
+use super::problem::{Claimant, Rules};
+use super::trial::Trial;
+
+/// Roles whose victims are chosen again by their stated priorities, in one plan.
+const MAX_FOCUS_ROLES: usize = 8;
+
+impl Planner<'_> {
+    /// Plans by the first rule that gives the claim anything.
+    ///
+    /// # Errors
+    /// Why there is no plan.
+    pub fn plan(&self, claim: &Claimant, rules: Rules) -> Result<Plan, NoPlan> {
+        self.plan_owned(claim).or_else(|as_owner| {
+            let causes = [&[Cause::R0], rules.fair_causes()].concat();
+            let other = self.plan_by(claim, &causes);
+            other.map_err(|why| {
+                if as_owner == NoPlan::NotEntitled {
+                    why
+                } else {
+                    as_owner
+                }
+            })
+        })
+    }
+
+    /// Plans for the tasks that a guarantee covers.
+    ///
+    /// # Errors
+    /// Why there is no plan.
+    pub fn plan_owned(&self, claim: &Claimant) -> Result<Plan, NoPlan> {
+        let mut judge = Judge::new(self, claim)?;
+        judge.padding = judge.find_padding();
+        let agents = agents_for(&judge);
+        let (mut best, mut blocked) = (None::<Plan>, Vec::new());
+        for scope in judge.scopes() {
+            judge.scope = Some(scope.clone());
+            let idle = fill(&judge, &agents, Cause::R1);
+            let plan = match search(&mut judge, &agents, &idle) {
+                Ok(trial) => to_plan(&judge, &trial),
+                Err(_) if idle.placed >= claim.min_tasks() => to_plan(&judge, &idle),
+                Err(failure) => {
+                    blocked.push((scope, idle, failure));
+                    continue;
+                }
+            };
+            if plan.tasks >= claim.count {
+                return Ok(plan);
+            }
+            best = best.filter(|best| best.tasks >= plan.tasks).or(Some(plan));
+        }
+        if let Some(plan) = best {
+            return Ok(plan);
+        }
+        let mut reason = None;
+        for (scope, idle, failure) in blocked {
+            judge.scope = Some(scope);
+            match take_from_owners(&mut judge, &agents, idle, failure) {
+                Ok(plan) => return Ok(plan),
+                Err(why) => reason = reason.or(Some(why)),
+            }
+        }
+        Err(reason.unwrap_or(NoPlan::NotEntitled))
+    }
+
+    /// Plans by band or fair share.
+    ///
+    /// # Errors
+    /// Why there is no plan.
+    pub fn plan_by(&self, claim: &Claimant, causes: &[Cause]) -> Result<Plan, NoPlan> {
+        let mut judge = Judge::new(self, claim)?;
+        let agents = agents_for(&judge);
+        let mut idle = fill(&judge, &agents, Cause::R0);
+        let mut reason = judge.limit_in_the_way().unwrap_or(NoPlan::NotEntitled);
+        for &rule in causes
+            .iter()
+            .filter(|it| it.is_fair() || self.runs_below(claim.band))
+        {
+            idle.contest.rule = rule;
+            let failure = match search(&mut judge, &agents, &idle) {
+                Ok(trial) => return Ok(to_plan(&judge, &trial)),
+                Err(failure) => failure,
+            };
+            if failure.saw(|it| *it == Refusal::Pace) {
+                reason = NoPlan::Later;
+            } else if failure.saw(|it| *it == Refusal::Credit) && reason != NoPlan::Later {
+                reason = NoPlan::NoCredit(judge.credit_wait.get());
+            } else if rule == Cause::R0 && failure.has_eligible {
+                reason = obstacle(&judge, &idle, failure);
+            }
+        }
+        if idle.placed >= claim.min_tasks() {
+            return Ok(to_plan(&judge, &idle));
+        }
+        Err(reason)
+    }
+
+    /// Places the claim's minimum without a further victim, within a guarantee if `as_owner`.
+    #[must_use]
+    pub fn place(&self, claim: &Claimant, as_owner: bool) -> Option<Plan> {
+        let mut judge = Judge::new(self, claim).ok()?;
+        let (agents, mut scopes) = (agents_for(&judge), vec![None]);
+        if as_owner {
+            judge.padding = judge.find_padding();
+            scopes = judge.scopes().into_iter().map(Some).collect();
+        }
+        scopes.into_iter().find_map(|scope| {
+            judge.scope = scope;
+            let idle = fill(&judge, &agents, Cause::R0);
+            (idle.placed >= claim.min_tasks()).then(|| to_plan(&judge, &idle))
+        })
+    }
+}
+
+/// Searches for victims. Priorities compare only within a role, so they are applied afterwards, to
+/// one role at a time.
+fn search(judge: &mut Judge<'_>, agents: &[usize], idle: &Trial) -> Result<Trial, Failure> {
+    let planner = judge.planner;
+    let mut best = AgentSearch::run(judge, agents, idle)?;
+    let mut highest: Vec<_> = best.taken.iter().map(|it| planner.unit(*it)).collect();
+    highest.sort_by_key(|unit| (unit.role, std::cmp::Reverse(unit.priority)));
+    highest.dedup_by_key(|unit| unit.role);
+    highest.retain(|unit| {
+        planner.of_role[unit.role]
+            .iter()
+            .any(|it| planner.unit(*it).priority < unit.priority)
+    });
+    for unit in highest.into_iter().take(MAX_FOCUS_ROLES) {
+        judge.focus = Some((unit.role, best.taken.clone()));
+        if let Ok(other) = AgentSearch::run(judge, agents, idle) {
+            let (old, new) = (cost(judge, &best, 0), cost(judge, &other, 0));
+            if other.placed >= best.placed
+                && (new.severity, new.priorities) < (old.severity, old.priorities)
+            {
+                best = other;
+            }
+        }
+    }
+    judge.focus = None;
+    Ok(best)
+}
+
+/// Plans for an owner for whom no borrowed work makes room.
+fn take_from_owners(
+    judge: &mut Judge<'_>,
+    agents: &[usize],
+    mut idle: Trial,
+    failure: Failure,
+) -> Result<Plan, NoPlan> {
+    idle.contest.rule = Cause::R1L;
+    let mut too_large = None;
+    if failure.saw(|it| *it == Refusal::Owner) || !judge.planner.hosts.is_empty() {
+        match search(judge, agents, &idle) {
+            Ok(trial) => return Ok(to_plan(judge, &trial)),
+            Err(failure) if failure.saw(|it| matches!(it, Refusal::Indivisible(_))) => {
+                if let Some(plan) = plan_with_joint_gain(judge, agents, idle.clone()) {
+                    return Ok(plan);
+                }
+                too_large = indivisible_loss(judge, agents, idle.clone());
+            }
+            Err(_) => {}
+        }
+    }
+    idle.contest.takes_owned = true;
+    match search(judge, agents, &idle) {
+        Ok(trial) => Ok(to_plan(judge, &trial)),
+        Err(_) => Err(too_large.unwrap_or_else(|| obstacle(judge, &idle, failure))),
+    }
+}
+
+/// A victim that is too large for the first task may be justified by all that follow.
+fn plan_with_joint_gain(judge: &mut Judge<'_>, agents: &[usize], mut idle: Trial) -> Option<Plan> {
+    let claim = judge.claim;
+    for (kind, gain) in idle.expected_gain.iter_mut().enumerate() {
+        let others = claim.other_demand.get(&judge.kinds[kind]);
+        *gain = judge
+            .want(kind, claim.count)
+            .saturating_add(others)
+            .min(judge.unused(judge.level(), kind));
+    }
+    let trial = search(judge, agents, &idle).ok()?;
+    let losses = judge
+        .total_loss(judge.losses(&trial).0)
+        .into_iter()
+        .enumerate();
+    let debt: Charge = losses
+        .map(|(kind, loss)| {
+            (
+                judge.kinds[kind].clone(),
+                loss.saturating_sub(judge.gain(&trial, kind)),
+            )
+        })
+        .collect();
+    let is_payable = debt
+        .iter()
+        .all(|(kind, debt)| debt <= claim.other_demand.get(kind));
+    is_payable.then(|| Plan {
+        debt,
+        ..to_plan(judge, &trial)
+    })
+}
+
+/// What owners would lose, if that alone is in the way.
+fn indivisible_loss(judge: &Judge<'_>, agents: &[usize], mut idle: Trial) -> Option<NoPlan> {
+    idle.is_net = false;
+    let mut trial = AgentSearch::run(judge, agents, &idle).ok()?;
+    trial.is_net = true;
+    judge.explain(judge.may_be_taken(&trial).err()?)
+}
+
+fn obstacle(judge: &Judge<'_>, idle: &Trial, failure: Failure) -> NoPlan {
+    let is_limited =
+        failure.refusals.is_empty() || failure.saw(|it| matches!(it, Refusal::Limit { .. }));
+    let limit = judge.limit_in_the_way().filter(|_| is_limited);
+    limit.unwrap_or(NoPlan::NoShape {
+        closest: failure.nearest,
+        placed: idle.placed,
+        tasks: judge.claim.min_tasks(),
+    })
+}
+
+impl Rules {
+    /// The fair-share rules among these.
+    #[must_use]
+    pub fn fair_causes(self) -> &'static [Cause] {
+        match self {
+            Self::Guarantee => &[],
+            Self::Fair => &[Cause::R2],
+            Self::Starved => &[Cause::R2, Cause::R2L],
+        }
+    }
+}

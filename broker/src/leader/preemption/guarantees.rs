@@ -1,0 +1,108 @@
+//! How much of its guarantee each role uses, without a snapshot of the whole cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_allocator::Targets;
+use mete_allocator::quota::ownership::{leading_kinds, owned, owned_tasks};
+use mete_model::RolePath;
+use mete_model::quota::{Charge, Kind};
+use mete_state::{AgentCondition, Run, State};
+
+/// A role and its ancestors.
+pub(super) fn path_of(role: &RolePath) -> impl Iterator<Item = RolePath> {
+    role.with_ancestors()
+        .filter_map(|it| RolePath::new(it).ok())
+}
+
+#[derive(Debug)]
+pub(super) struct Guarantees<'a> {
+    state: &'a State,
+    targets: &'a Targets,
+    hosts: BTreeSet<&'a RolePath>,
+    /// By role: its guarantee and what counts against it. Filled on first use.
+    roles: BTreeMap<RolePath, (Charge, Charge)>,
+}
+
+impl<'a> Guarantees<'a> {
+    /// Leaves out victims, and runs on owned or unreachable nodes. `scans_runs` also leaves out those
+    /// that are being killed or reach their time limit before any ticket is due, which takes a pass over
+    /// all runs.
+    pub(super) fn of(state: &'a State, targets: &'a Targets, scans_runs: bool) -> Self {
+        let hosts = state.owned_nodes().map(|(_, role)| role).collect();
+        let mut guarantees = Self {
+            state,
+            targets,
+            hosts,
+            roles: BTreeMap::new(),
+        };
+        let deadline = state
+            .open_tickets()
+            .filter(|it| it.claimant.is_some())
+            .map(|it| it.deadline)
+            .min();
+        for agent in state.agents().filter(|_| !targets.guaranteed.is_empty()) {
+            let is_lost = agent.condition != AgentCondition::Ready;
+            let has_tickets = state.tickets_on(agent.id).next().is_some();
+            if !(scans_runs || is_lost || has_tickets || state.node_owner(agent.id).is_some()) {
+                continue;
+            }
+            let is_left_out = |run: &&Run| {
+                is_lost
+                    || run.kill.is_some()
+                    || run
+                        .started
+                        .zip(run.spec.time_limit)
+                        .is_some_and(|(at, limit)| scans_runs && Some(at.after(limit)) <= deadline)
+                    || state.host_of(run).is_some()
+                    || has_tickets && state.ticket_of_run(run.framework, &run.id).is_some()
+            };
+            for run in state.runs_on(agent.id).filter(is_left_out) {
+                guarantees.change(&run.role, &Charge::of(&run.resources), Charge::subtract);
+            }
+        }
+        guarantees
+    }
+
+    fn role(&mut self, path: RolePath) -> &mut (Charge, Charge) {
+        self.roles.entry(path).or_insert_with_key(|path| {
+            let guarantee = self
+                .targets
+                .roles
+                .get(path)
+                .map(|it| it.effective_guarantee());
+            (guarantee.unwrap_or_default(), self.state.used_by_role(path))
+        })
+    }
+
+    /// Changes the usage of a role and its ancestors.
+    pub(super) fn change(
+        &mut self,
+        role: &RolePath,
+        amounts: &Charge,
+        apply: fn(&mut Charge, &Charge),
+    ) {
+        path_of(role).for_each(|path| apply(&mut self.role(path).1, amounts));
+    }
+
+    /// Whether a role or an ancestor may own one more such task.
+    pub(super) fn has_room(&mut self, role: &RolePath, task: &Charge) -> bool {
+        path_of(role).any(|path| {
+            self.hosts.contains(&path) || {
+                let (guarantee, used) = self.role(path);
+                owned_tasks(guarantee, task, &|kind| used.get(kind)) > 0
+            }
+        })
+    }
+
+    /// Whether a role or an ancestor owns a task that is part of its usage.
+    pub(super) fn covers(&mut self, role: &RolePath, task: &Charge) -> bool {
+        path_of(role).any(|path| {
+            let (guarantee, used) = &*self.role(path);
+            let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));
+            leading_kinds(guarantee, task).into_iter().any(|lead| {
+                let all = owned(guarantee, lead, &|kind| used.get(kind));
+                all.saturating_sub(owned(guarantee, lead, &without)) >= task.get(lead)
+            })
+        })
+    }
+}

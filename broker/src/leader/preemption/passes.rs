@@ -1,0 +1,394 @@
+//! The order of planning: owners, then bands, then fair share, then moves. Each pass takes the claims
+//! in queue order, and each claim uses what earlier victims leave over before it takes a new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_allocator::reclaim::{Booking, NoPlan, Rules};
+use mete_model::Span;
+use mete_model::fraction::Fraction;
+use mete_model::quota::{Cause, Charge};
+
+use super::candidates::{Candidate, Class};
+use super::fair_share::{MOVE_AFTER, is_within, moves};
+use super::planning::{Planned, Planning, is_for_guarantee};
+use super::verdicts::{Outcome, Verdict};
+use super::{domains, super_gangs};
+
+/// Searches in one round, for each class that it may plan.
+const SEARCHES_PER_CLASS: usize = 4;
+
+/// The guarantees that an owner invokes. Children divide a parent's guarantee by weight before any
+/// of them takes more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reach {
+    Own,
+    Inherited,
+    All,
+}
+
+#[derive(Debug)]
+pub(super) struct Passes<'a> {
+    pub(super) planning: Planning<'a>,
+    pub(super) verdicts: BTreeMap<Class, Verdict>,
+    /// The candidates that still wait.
+    waiting: Vec<Candidate<'a>>,
+    searches_left: usize,
+    /// The time until some role's credit pays for a victim.
+    credit_wait: Span,
+}
+
+impl<'a> Passes<'a> {
+    pub(super) fn new(
+        planning: Planning<'a>,
+        verdicts: BTreeMap<Class, Verdict>,
+        max_classes: usize,
+    ) -> Self {
+        Self {
+            planning,
+            verdicts,
+            waiting: Vec::new(),
+            searches_left: max_classes * SEARCHES_PER_CLASS,
+            credit_wait: Span(u64::MAX),
+        }
+    }
+
+    pub(super) fn run(&mut self, candidates: Vec<Candidate<'a>>, is_fair_round: bool) {
+        let preemption = self.planning.sources.preemption;
+        for mut queue in super_gangs::apart(candidates, preemption.rounds) {
+            for candidate in &queue {
+                self.verdict(candidate).keep(false, false, !is_fair_round);
+            }
+            // A super-gang is planned whole.
+            self.searches_left += queue.iter().filter(|it| it.is_set).count() * SEARCHES_PER_CLASS;
+            for reach in [Reach::Own, Reach::Inherited, Reach::All] {
+                self.serve_owners(queue.iter_mut(), reach);
+            }
+            self.serve_jointly(&mut queue);
+            self.displace_borrowers(&mut queue);
+            self.serve_bands(&mut queue);
+            if is_fair_round {
+                let is_settled = |it: &&mut Candidate<'_>| {
+                    preemption
+                        .lacking
+                        .is_settled(&it.record.claim.role, preemption.rounds)
+                };
+                self.serve_fair_share(queue.iter_mut().filter(is_settled).collect());
+                self.make_moves(&mut queue);
+            }
+            self.waiting.extend(queue);
+        }
+    }
+
+    /// How long no fair-share round would open a ticket; `None` if any round might. This spoils the
+    /// working copy.
+    pub(super) fn fair_share_wait(&mut self, is_fair_round: bool) -> Option<Span> {
+        let (sources, mut queue) = (self.planning.sources, std::mem::take(&mut self.waiting));
+        if sources
+            .preemption
+            .lacking
+            .has_unsettled(sources.preemption.rounds)
+        {
+            self.credit_wait = Span::ZERO;
+        } else if !is_fair_round {
+            self.serve_fair_share(queue.iter_mut().collect());
+            self.make_moves(&mut queue);
+        }
+        let varies =
+            |it: &Candidate<'_>| it.is_set || domains::take_turns(sources.offers.view(), it.record);
+        let is_repeated = self.searches_left > 0 && !queue.iter().any(varies);
+        is_repeated.then(|| {
+            if self.planning.commands().is_empty() {
+                self.credit_wait
+            } else {
+                Span::ZERO
+            }
+        })
+    }
+
+    fn verdict(&mut self, candidate: &Candidate<'_>) -> &mut Verdict {
+        self.verdicts.entry(candidate.class).or_default()
+    }
+
+    /// Books plans for a candidate until it is served. Returns the obstacle otherwise.
+    fn serve(
+        &mut self,
+        candidate: &mut Candidate<'a>,
+        (outcome, fallback): (fn(&mut Verdict) -> &mut Outcome, Option<Cause>),
+        search: impl Fn(&Planning<'a>, &Candidate<'a>) -> Option<Result<Planned, NoPlan>>,
+    ) -> Option<NoPlan> {
+        while candidate.tasks() > 0 && self.searches_left > 0 {
+            let Some(found) = search(&self.planning, candidate) else {
+                return Some(NoPlan::NotEntitled);
+            };
+            self.searches_left -= 1;
+            match found {
+                Ok(planned) => {
+                    let ending = self.planning.book(candidate, planned, fallback);
+                    outcome(self.verdict(candidate))
+                        .ending
+                        .extend(ending.iter().map(|it| it.claim.id.clone()));
+                }
+                Err(why) => {
+                    outcome(self.verdict(candidate)).obstacle = Some(why.clone());
+                    return Some(why);
+                }
+            }
+        }
+        None
+    }
+
+    fn serve_owners<'c>(&mut self, queue: impl Iterator<Item = &'c mut Candidate<'a>>, reach: Reach)
+    where
+        'a: 'c,
+    {
+        let mut failed = BTreeSet::new();
+        for candidate in queue.filter(|it| it.is_owned) {
+            let search = |planning: &Planning<'a>, it: &Candidate<'a>| {
+                search_owned(planning, it, reach, &Charge::default())
+            };
+            if !failed.contains(&candidate.class)
+                && self
+                    .serve(candidate, (|it| &mut it.as_owner, Some(Cause::R1)), search)
+                    .is_some()
+            {
+                failed.insert(candidate.class);
+            }
+        }
+    }
+
+    /// Takes an indivisible victim for which a role's different claims gain enough together.
+    fn serve_jointly(&mut self, queue: &mut [Candidate<'a>]) {
+        let mut tried = BTreeSet::new();
+        for first in 0..queue.len() {
+            let role = &queue[first].record.claim.role;
+            let is_blocked = matches!(
+                self.verdict(&queue[first]).as_owner.obstacle,
+                Some(NoPlan::Indivisible(_))
+            );
+            if !is_blocked || queue[first].tasks() == 0 || !tried.insert(role) {
+                continue;
+            }
+            let mut own: Vec<_> = queue[first..]
+                .iter_mut()
+                .filter(|it| it.is_owned && it.record.claim.role == *role)
+                .collect();
+            let (mut copy, mut demand): (Vec<Candidate<'a>>, _) = (
+                own.iter().map(|it| (**it).clone()).collect(),
+                Charge::default(),
+            );
+            for other in &copy[1..] {
+                let (task, tasks) = (
+                    Charge::of_shape(&other.record.claim.shape),
+                    u64::from(other.tasks()),
+                );
+                demand.add(
+                    &task
+                        .iter()
+                        .map(|(kind, it)| (kind.clone(), it.saturating_mul(tasks)))
+                        .collect(),
+                );
+            }
+            let mut reaches = [Reach::Own, Reach::All]
+                .into_iter()
+                .filter(|_| !demand.is_zero());
+            let Some(planned) =
+                reaches.find_map(|it| search_owned(&self.planning, &copy[0], it, &demand)?.ok())
+            else {
+                continue;
+            };
+            let (mut debt, start) = (
+                planned.1.debt.clone(),
+                self.planning.schedule.bookings().len(),
+            );
+            self.planning.book(&mut copy[0], planned, Some(Cause::R1));
+            let (others, verdicts) = (
+                self.planning.schedule.bookings().len(),
+                std::mem::take(&mut self.verdicts),
+            );
+            self.serve_owners(copy.iter_mut(), Reach::Own);
+            self.serve_owners(copy.iter_mut(), Reach::All);
+            self.verdicts = verdicts;
+            self.planning.schedule.bookings()[others..]
+                .iter()
+                .for_each(|it| debt.subtract(&it.charge()));
+            if debt.is_zero() {
+                own.iter_mut().zip(copy).for_each(|(old, new)| **old = new);
+            } else {
+                self.planning.withdraw(start);
+            }
+        }
+    }
+
+    /// Gives blocked owners the room that open tickets are making for borrowers.
+    fn displace_borrowers(&mut self, queue: &mut [Candidate<'a>]) {
+        let mut blocked: Vec<_> = queue
+            .iter_mut()
+            .filter(|it| it.tasks() > 0 && self.verdict(it).as_owner.obstacle.is_some())
+            .collect();
+        let mut suspended = Vec::new();
+        for (index, ticket) in self
+            .planning
+            .open
+            .iter()
+            .enumerate()
+            .filter(|_| !blocked.is_empty())
+        {
+            let is_own = blocked
+                .iter()
+                .any(|it| Some(&it.record.claim.role) == ticket.role.as_ref());
+            if ticket.claimant.is_some() && !is_for_guarantee(ticket.cause) && !is_own {
+                let schedule = &mut self.planning.schedule;
+                let victims = Booking {
+                    slots: Vec::new(),
+                    ..schedule.bookings()[index].clone()
+                };
+                suspended.push((index, schedule.replace(index, victims)));
+            }
+        }
+        let drafts = self.planning.drafts.len();
+        for reach in [Reach::Own, Reach::All]
+            .into_iter()
+            .filter(|_| !suspended.is_empty())
+        {
+            self.serve_owners(blocked.iter_mut().map(|it| &mut **it), reach);
+        }
+        for (index, booking) in suspended {
+            self.planning.schedule.replace(index, booking);
+            if self.planning.drafts.len() > drafts && !self.planning.schedule.fits(index) {
+                self.planning.schedule.replace(index, Booking::default());
+                self.planning.revised.insert(index);
+            }
+        }
+    }
+
+    /// A set of a super-gang also books idle room here.
+    fn serve_bands(&mut self, queue: &mut [Candidate<'a>]) {
+        let mut failed = BTreeSet::new();
+        for candidate in queue.iter_mut().filter(|it| it.outranks || it.is_set) {
+            let search = |planning: &Planning<'a>, it: &Candidate<'a>| {
+                Some(planning.search(it, |planner, claimant| {
+                    planner.plan_by(claimant, &[Cause::R0])
+                }))
+            };
+            if !failed.contains(&candidate.class)
+                && self
+                    .serve(candidate, (|it| &mut it.by_band, Some(Cause::R0)), search)
+                    .is_some()
+            {
+                failed.insert(candidate.class);
+            }
+        }
+    }
+
+    /// The role that has the least of its target goes first.
+    fn serve_fair_share(&mut self, mut queue: Vec<&mut Candidate<'a>>) {
+        let targets = &self.planning.sources.offers.published().targets;
+        queue.retain(|it| it.rules != Rules::Guarantee);
+        queue.sort_by_cached_key(|it| {
+            let role = targets.of_work(&it.record.claim.role)?;
+            role.target
+                .iter()
+                .map(|(kind, target)| Fraction::new(role.held.get(kind), target))
+                .min()
+        });
+        let mut failed = BTreeSet::new();
+        for candidate in queue {
+            if failed.contains(&(candidate.class, candidate.rules)) {
+                continue;
+            }
+            let search = |planning: &Planning<'a>, it: &Candidate<'a>| {
+                Some(planning.search(it, |planner, claimant| {
+                    planner.plan_by(claimant, it.rules.fair_causes())
+                }))
+            };
+            let Some(why) = self.serve(candidate, (|it| &mut it.by_fair_share, None), search)
+            else {
+                continue;
+            };
+            failed.insert((candidate.class, candidate.rules));
+            if let NoPlan::NoCredit(wait) = why {
+                self.credit_wait = self.credit_wait.min(Span(wait));
+            } else if why == NoPlan::Later {
+                self.planning.schedule.stop_fair_share();
+            }
+        }
+    }
+
+    /// Moves tasks to make room for one task of each long-waiting claim, within the budget.
+    fn make_moves(&mut self, queue: &mut [Candidate<'a>]) {
+        let sources = self.planning.sources;
+        if !sources.state.roles().any(|role| role.quota.movable) {
+            return;
+        }
+        let mut budget = moves(
+            sources.state,
+            &sources.offers.view().capacity(),
+            sources.now,
+        );
+        let mut tried = BTreeSet::new();
+        for candidate in queue
+            .iter_mut()
+            .filter(|it| it.tasks() > 0 && !it.record.claim.terms.no_reclaim)
+        {
+            if candidate.record.submitted.after(MOVE_AFTER) <= sources.now
+                && tried.insert(candidate.class)
+                && let Ok(planned) = self.planning.search(candidate, |planner, it| {
+                    planner.move_for(it).ok_or(NoPlan::NotEntitled)
+                })
+            {
+                let mut moved = Charge::default();
+                for unit in &planned.1.victims {
+                    moved.add(&Charge::of(&self.planning.snapshot.runs[*unit].resources));
+                }
+                if is_within(&budget, &moved) {
+                    budget.left.subtract(&moved);
+                    budget.is_rested = false;
+                    self.planning.book(candidate, planned, None);
+                }
+            }
+        }
+    }
+}
+
+/// Plans for an owner; `None` if the guarantees in reach cannot cover the claim's minimum.
+fn search_owned(
+    planning: &Planning<'_>,
+    candidate: &Candidate<'_>,
+    reach: Reach,
+    other_demand: &Charge,
+) -> Option<Result<Planned, NoPlan>> {
+    let (planner, claim) = (planning.planner(), &candidate.record.claim);
+    let (role, task) = (
+        planning.snapshot.roles.leaf(&claim.role)?,
+        Charge::of_shape(&claim.shape),
+    );
+    let owned = |role| planner.owned_tasks(role, &task, &Charge::default());
+    let of_ancestors = planner.up(role).skip(1).map(owned).max().unwrap_or(0);
+    let max = match reach {
+        Reach::Own => owned(role),
+        Reach::Inherited => {
+            let targets = planning
+                .sources
+                .offers
+                .published()
+                .targets
+                .of_work(&claim.role)?;
+            Some(
+                planner
+                    .owned_tasks(role, &task, &targets.inherited)
+                    .min(of_ancestors),
+            )
+            .filter(|it| *it > owned(role))?
+        }
+        Reach::All => of_ancestors,
+    };
+    (max >= candidate.together.max(1)).then(|| {
+        planning.search(candidate, |planner, claimant| {
+            claimant.count = claimant.count.min(max);
+            claimant.levels = (reach == Reach::Own).then_some(1).or(claimant.levels);
+            claimant.shortens_notices = true;
+            claimant.other_demand.clone_from(other_demand);
+            planner.plan_owned(claimant)
+        })
+    })
+}

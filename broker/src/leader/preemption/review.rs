@@ -1,0 +1,202 @@
+//! Spares the victims that all tickets together can do without.
+//!
+//! Claims are planned one after another, so a later victim or a task that has ended may leave room
+//! for an earlier claim. Its ticket then moves there, and keeps its deadline.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_allocator::reclaim::{Booking, Claimant};
+use mete_model::quota::Cause;
+use mete_state::{ClaimRecord, Command, SHARING_LEVEL, State, Ticket, TicketPhase, VictimEnd};
+
+use super::excess::shrink;
+use super::planning::{Planning, is_for_guarantee};
+
+/// Bookings that one review places again.
+const MAX_PLACEMENTS: usize = 256;
+
+/// With at most so many bookings, all may move to spare a victim. Otherwise only its own do.
+const FEW_BOOKINGS: usize = 32;
+
+pub(super) fn is_revisable(ticket: &Ticket) -> bool {
+    ticket.claimant.is_some() && ticket.phase < TicketPhase::Releasing
+}
+
+/// The claims and causes of the bookings that may move, by index.
+type Movable<'a> = BTreeMap<usize, (&'a ClaimRecord, Cause)>;
+
+impl<'a> Planning<'a> {
+    /// Reviews the bookings, if there are new ones or the cluster has changed.
+    pub(super) fn review(&mut self, has_changed: bool) {
+        let has_victims = |index: &usize| !self.schedule.bookings()[*index].victims.is_empty();
+        let is_due = has_changed || self.drafts.keys().any(has_victims);
+        if !is_due || self.sources.state.level() < SHARING_LEVEL {
+            return;
+        }
+        for index in (self.open.len()..self.schedule.bookings().len())
+            .filter(|it| !self.drafts.contains_key(it))
+        {
+            self.schedule.replace(index, Booking::default());
+        }
+        let (movable, mut tried, mut budget) = (self.movable(), BTreeSet::new(), MAX_PLACEMENTS);
+        let mut sets = self.schedule.dispensable().into_iter();
+        while let Some(units) = sets.next() {
+            let own: BTreeSet<usize> = units
+                .iter()
+                .flat_map(|it| self.schedule.bookings_of(*it))
+                .collect();
+            if !tried.insert(units[0]) || !own.iter().all(|it| movable.contains_key(it)) {
+                continue;
+            }
+            let all = (own.len() < movable.len() && movable.len() <= FEW_BOOKINGS)
+                .then(|| movable.keys().copied().collect());
+            for indexes in [own].into_iter().chain(all) {
+                let Some(left) = budget.checked_sub(indexes.len()) else {
+                    break;
+                };
+                budget = left;
+                if self.spare(&units, indexes, &movable) {
+                    sets = self.schedule.dispensable().into_iter();
+                    break;
+                }
+            }
+        }
+    }
+
+    fn movable(&self) -> Movable<'a> {
+        let (state, earmarks) = (self.sources.state, self.sources.offers.earmarks());
+        let open = self.open.iter().enumerate().filter_map(|(index, ticket)| {
+            let is_free = is_revisable(ticket)
+                && earmarks.slots_of(&[*ticket]) == 0
+                && !self.revised.contains(&index);
+            let claimant = ticket.claimant.as_ref().filter(|_| is_free)?;
+            Some((
+                index,
+                (
+                    state.claim(claimant.framework, &claimant.claim)?,
+                    ticket.cause,
+                ),
+            ))
+        });
+        let drafts = self
+            .drafts
+            .iter()
+            .filter_map(|(index, it)| Some((*index, (it.record?, it.cause))));
+        let all: Movable<'a> = open.chain(drafts).collect();
+        // Two bookings of one spread could move to the same domain.
+        let is_independent = |record: &ClaimRecord| {
+            state.missing_sets(record) <= 1
+                && (!record.claim.terms.constraints.mind_others()
+                    || all.values().filter(|it| std::ptr::eq(it.0, record)).count() == 1)
+        };
+        all.iter()
+            .filter(|(_, it)| is_independent(it.0))
+            .map(|(index, it)| (*index, *it))
+            .collect()
+    }
+
+    /// Places some bookings again without these victims. Changes nothing unless all fit.
+    fn spare(&mut self, units: &[usize], indexes: BTreeSet<usize>, movable: &Movable<'a>) -> bool {
+        // Meanwhile, bookings without slots keep the other victims under notice.
+        let (first, mut old) = (self.schedule.bookings().len(), Vec::new());
+        for index in indexes {
+            let booking = self.schedule.replace(index, Booking::default());
+            let victims = booking
+                .victims
+                .iter()
+                .copied()
+                .filter(|it| !units.contains(it))
+                .collect();
+            self.schedule.add(Booking {
+                within: booking.within,
+                victims,
+                ..Booking::default()
+            });
+            old.push((index, booking));
+        }
+        old.sort_by_key(|(_, booking)| booking.within);
+        let is_placed = old.iter().all(|(index, old)| {
+            let new = self.place_again(*index, old, movable[index]);
+            new.map(|new| self.schedule.replace(*index, new)).is_some()
+        });
+        self.withdraw(first);
+        let fits = is_placed && old.iter().all(|(index, _)| self.schedule.fits(*index));
+        for (index, booking) in old {
+            if !fits {
+                self.schedule.replace(index, booking);
+            } else if index < self.open.len() && self.schedule.bookings()[index] != booking {
+                self.revised.insert(index);
+            }
+        }
+        fits
+    }
+
+    fn place_again(
+        &self,
+        index: usize,
+        old: &Booking,
+        (record, cause): (&ClaimRecord, Cause),
+    ) -> Option<Booking> {
+        let (tasks, ticket) = (
+            u32::try_from(old.slots.len()).ok()?,
+            self.open.get(index).map(|it| it.id),
+        );
+        self.claimants(record, ticket)
+            .into_iter()
+            .find_map(|claimant| {
+                let shortens_notices = ticket.is_none() && is_for_guarantee(cause);
+                let claimant = Claimant {
+                    count: tasks,
+                    min: tasks,
+                    grace: old.within,
+                    shortens_notices,
+                    ..claimant
+                };
+                let mut plan = self.planner().place(&claimant, is_for_guarantee(cause))?;
+                plan.frees_quota.clone_from(&old.frees_quota);
+                Some(self.schedule.booking_for(&claimant, &plan))
+                    .filter(|new| new.within == old.within && new.slots.len() == old.slots.len())
+            })
+    }
+}
+
+/// Cancels the tickets that shared a victim with a ticket of another role, which has now spared it,
+/// if that victim may be owned. They are planned again by their own rights.
+pub(super) fn cancel_orphaned(state: &State) -> impl Iterator<Item = Command> {
+    let oldest = state.open_tickets().map(|it| it.opened).min();
+    let closed = state
+        .closed_tickets()
+        .rev()
+        .take_while(|it| oldest.is_some() && it.ended >= oldest);
+    let mut orphans = BTreeMap::new();
+    for first in closed {
+        for (_, victim) in first
+            .victims()
+            .filter(|(_, it)| it.end == VictimEnd::Spared)
+        {
+            if let Some(heir) = state.ticket_of_run(victim.framework, &victim.run)
+                && let Some(run) = state.run(victim.framework, &victim.run)
+                && is_revisable(heir)
+                && heir.id > first.id
+                && heir.role != first.role
+                && first.ended.is_some_and(|ended| heir.opened < ended)
+                && (first.cause != Cause::R1 && !first.cause.is_fair()
+                    || is_relative(heir, &run.role))
+                && state
+                    .roles_above(&run.role)
+                    .any(|it| !it.quota.guarantee.is_empty())
+            {
+                orphans.insert(heir.id, heir);
+            }
+        }
+    }
+    orphans
+        .into_values()
+        .map(|it| shrink(it, 0, "the ticket whose victim it shared has ended"))
+}
+
+/// Whether a role is in the same top-level subtree as a ticket's.
+fn is_relative(ticket: &Ticket, role: &mete_model::RolePath) -> bool {
+    let mut own = ticket.role.iter();
+    own.any(|own| own.as_str().split('/').next() == role.as_str().split('/').next())
+}
