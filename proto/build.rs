@@ -31,6 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.types.v1.Status.details")
         .boxed(".mete.internal.v1.StoredStatus.details")
         .boxed(".mete.admin.v1.Task.details")
+        .boxed(".mete.admin.v1.Task.preemption_cost")
         .boxed(".mete.batch.v1.Element.details")
         .boxed(".mete.batch.v1.EndedElement.details")
         .include_file("mete.rs")

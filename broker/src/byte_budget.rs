@@ -150,6 +150,7 @@ impl FrameworkAction {
                     .map(|(name, value)| name.len().saturating_add(value.len()));
                 texts.fold(runs.len().saturating_mul(64), usize::saturating_add)
             }
+            Self::SetPreemptionCost { runs, .. } => runs.len().saturating_mul(64),
             Self::Resize { size, .. } => size
                 .group
                 .containers

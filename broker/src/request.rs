@@ -6,7 +6,8 @@ use std::sync::Arc;
 use mete_model::cause::ErrorCause;
 use mete_model::quota::TicketId;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RolePath, RunId, Size, Span,
+    AgentId, Claim, ClaimId, Code, ExtendedSpec, OfferId, PreemptionCost, Resources, RolePath,
+    RunId, Size, Span,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{AnswerKind, Caller, Command, FieldFault, ItemVerdict, Rejection, Verdict};
@@ -111,6 +112,13 @@ pub enum FrameworkAction {
         limit: Option<Span>,
         /// New values for labels that they have.
         labels: BTreeMap<String, String>,
+    },
+    /// Replaces the preemption cost of live runs.
+    SetPreemptionCost {
+        /// The runs.
+        runs: Vec<RunId>,
+        /// `None` = no longer stated.
+        cost: Option<PreemptionCost>,
     },
     /// Resizes a run.
     Resize {

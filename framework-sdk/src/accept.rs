@@ -199,8 +199,7 @@ pub(crate) async fn begin<C: Launching>(
     let runs: Vec<RunId> = runs.collect();
     let permit = acquire_permit(core).await?;
     // No await follows, so a cancelled caller cannot leave a launch half recorded.
-    core.view()
-        .launching(run_infos(launches, details, location));
+    record_launching(core, launches, details, location);
     let pending = start(core, permit, call);
     let (sender, answer) = oneshot::channel();
     let accepting = Accepting {
@@ -218,6 +217,16 @@ pub(crate) async fn begin<C: Launching>(
         let _ = sender.send(answer);
     });
     Ok(accepting)
+}
+
+fn record_launching(core: &Core, launches: &[Placed], details: &DetailsByRun, location: &Place) {
+    let mut view = core.view();
+    view.launching(run_infos(launches, details, location));
+    for run in launches.iter().map(|placed| &placed.launch.run) {
+        if let Some(details) = details.get(run) {
+            view.set_launch_cost(run, details.preemption_cost.as_ref());
+        }
+    }
 }
 
 fn run_infos(

@@ -84,6 +84,7 @@ calls! {
     KillRequest => KillResponse, kill, true, Kill;
     ResizeRequest => ResizeResponse, resize, true, Resize;
     RecordTimeLimitRequest => RecordTimeLimitResponse, record_time_limit, true;
+    SetPreemptionCostRequest => SetPreemptionCostResponse, set_preemption_cost, true;
     AnswerReclaimRequest => AnswerReclaimResponse, answer_reclaim, true, AnswerReclaim;
     StoreWriteRequest => StoreWriteResponse, store_write, true, StoreWrite;
     TeardownRequest => TeardownResponse, teardown, true, Teardown;

@@ -70,7 +70,8 @@ pub struct Replaceable {
 }
 
 /// A preemption notice. Victims still running at the deadline are evicted with reason `EVICTED`.
-/// The notice is sent again whenever the victims change.
+/// The notice is sent again whenever the victims change. A victim can pass to another ticket, with
+/// another deadline; the notices of the two tickets then arrive in either order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reclaim {
     /// The ticket to name when answering the notice.

@@ -107,6 +107,7 @@ mod claims;
 pub mod client;
 mod config;
 mod core;
+mod cost;
 mod demand;
 mod driver;
 pub mod error;
@@ -155,4 +156,6 @@ pub use task::{
 pub use task_pool::{GroupStatus, PoolHandle, TaskPool, Wanted};
 
 pub use mete_model as model;
-pub use mete_model::{Bytes, Code, Exit, MilliCpu, Resources, RunId, Shape, TaskId, TaskPhase};
+pub use mete_model::{
+    Bytes, Code, Exit, MilliCpu, PreemptionCost, Resources, RunId, Shape, TaskId, TaskPhase,
+};

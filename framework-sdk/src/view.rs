@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use mete_model::{ClaimId, Code, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp};
+use mete_model::{
+    ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
+};
 
 use crate::event::{AgentChanged, Replaceable, Snapshot};
 use crate::task::{AgentCondition, ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
@@ -30,6 +32,8 @@ pub(crate) enum Receipt {
 #[derive(Debug)]
 struct Run {
     info: RunInfo,
+    /// The preemption cost that the masters are known to have.
+    cost: Option<PreemptionCost>,
     /// The highest sequence number received.
     received: u64,
     /// Highest sequence whose handler returned.
@@ -62,6 +66,8 @@ pub(crate) struct View {
     pub(crate) revision: u64,
     /// All events up to this revision were received.
     complete: u64,
+    /// The masters have accepted a preemption cost, so they also keep those of launches.
+    pub(crate) keeps_costs: bool,
     pub(crate) suppressed: Vec<String>,
 }
 
@@ -232,6 +238,26 @@ impl View {
             self.not_replaceable(&old);
         }
         self.confirm(run, true);
+    }
+
+    pub(crate) fn cost(&self, run: &RunId) -> Option<&PreemptionCost> {
+        self.runs.get(run)?.cost.as_ref()
+    }
+
+    /// Records the cost that the masters have; `None` = none, or unknown.
+    pub(crate) fn set_cost(&mut self, run: &RunId, cost: Option<&PreemptionCost>) {
+        if let Some(known) = self.runs.get_mut(run) {
+            known.cost = cost.cloned();
+        }
+    }
+
+    /// Records the cost of a launch in flight, unless the masters may drop it.
+    pub(crate) fn set_launch_cost(&mut self, run: &RunId, cost: Option<&PreemptionCost>) {
+        if self.keeps_costs
+            && let Some(known) = self.runs.get_mut(run).filter(|it| it.launching)
+        {
+            known.cost = cost.cloned();
+        }
     }
 
     pub(crate) fn resized(&mut self, run: &RunId, size: &mete_model::Size) {
@@ -483,6 +509,7 @@ impl Run {
     fn new(info: RunInfo, launching: bool) -> Self {
         Self {
             info,
+            cost: None,
             received: 0,
             handled: 0,
             details: BTreeMap::new(),

@@ -179,6 +179,12 @@ view! {
         memory_peak_bytes: u64 = usage.memory_mib.0 << 20,
         memory_mean_bytes: u64 = usage.memory_mib.1 << 20,
     }
+    struct PreemptionCostView(cost: &types::PreemptionCost) {
+        protected: bool,
+        priority: i32,
+        group: Option<String> = cost.group.clone(),
+        keeps_work: bool,
+    }
     struct TaskView(task: &Task) as "Task" | "TaskList"
     where run = task.run.clone().unwrap_or_default();
     {
@@ -218,6 +224,7 @@ view! {
         usage: UsageView,
         gpu_usage: Option<GpuUsageView> = complete_status_details(task.details.as_deref(), &task.reason, &task.message)
             .gpu_usage.as_deref().map(GpuUsageView::new),
+        preemption_cost: Option<PreemptionCostView> = task.preemption_cost.as_deref().map(PreemptionCostView::new),
     }
 }
 
@@ -268,6 +275,21 @@ fn policy(task: &Task) -> String {
         let silence = display::span(task.stop_if_silent_ms);
         parts.push(format!("stops after {silence} without contact"));
     }
+    parts.join("; ")
+}
+
+/// The cost that the task's framework has stated, if any.
+fn preemption_cost(task: &Task) -> String {
+    let Some(cost) = &task.preemption_cost else {
+        return String::new();
+    };
+    let verb = if cost.keeps_work { "keeps" } else { "loses" };
+    let mut parts = vec![
+        format!("{verb} its work"),
+        format!("priority {}", cost.priority),
+    ];
+    parts.extend(cost.protected.then(|| "protected".to_owned()));
+    parts.extend(cost.group.iter().map(|it| format!("ends with group {it}")));
     parts.join("; ")
 }
 
@@ -360,6 +382,7 @@ fn sheet(task: &Task) -> String {
             display::elapsed(task.launched_ms, task.running_ms),
         ),
         ("ran", display::elapsed(task.running_ms, task.ended_ms)),
+        ("if preempted", preemption_cost(task)),
         ("if unreachable", policy(task)),
         ("labels", display::labels(&task.labels)),
         ("command", task.command.join(" ")),

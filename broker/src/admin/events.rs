@@ -233,6 +233,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::CancelTicket { .. }
         | Command::Resize { .. }
         | Command::RecordTimeLimit { .. }
+        | Command::SetPreemptionCost { .. }
         | Command::AnswerReclaim { .. } => Vec::new(),
         Command::DrainAgent { agent, .. } => vec![EventKind::NodeDrained(*agent, true, actor())],
         Command::EndDrain { agent, .. } => vec![EventKind::NodeDrained(*agent, false, actor())],

@@ -6,8 +6,8 @@ use mete_model::quota::{Charge, Kind as Counted};
 use mete_model::{AgentId, ClaimId, Counts, FrameworkId, Resources, RolePath, RunId, Timestamp};
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
 use mete_proto::convert::{
-    write_claim, write_device, write_enforcement, write_exit, write_phase, write_resources,
-    write_run, write_status_details, write_usage,
+    write_claim, write_cost, write_device, write_enforcement, write_exit, write_phase,
+    write_resources, write_run, write_status_details, write_usage,
 };
 use mete_proto::types::v1 as types;
 use mete_state::{Agent, AgentCondition, Change, ClaimRecord, Framework, Role, Run, State};
@@ -281,6 +281,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .unwrap_or_default(),
         usage: last.and_then(|status| status.usage).map(write_usage),
         details: last.and_then(|status| write_status_details(&status.details)),
+        preemption_cost: run.preemption_cost().map(write_cost).map(Box::new),
         grant_id: run.grant.0,
         agent_state: unready_agent
             .map(|agent| condition(agent.condition).to_owned())

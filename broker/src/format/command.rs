@@ -3,9 +3,9 @@
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, ExtendedStatus, FrameworkId, RunId, Span, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_extras_change, read_inventory, read_phase, read_role,
-    read_role_change, read_root_patch, read_run, read_size, write_claim, write_inventory,
-    write_phase, write_run, write_size, write_tree_change,
+    At, Faults, read_claim, read_cost, read_extras_change, read_inventory, read_phase, read_role,
+    read_role_change, read_root_patch, read_run, read_size, write_claim, write_cost,
+    write_inventory, write_phase, write_run, write_size, write_tree_change,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -234,6 +234,13 @@ fn put(command: &Command) -> Stored {
             time_limit_ms: put_span(*limit),
             labels: labels.clone(),
         }),
+        Command::SetPreemptionCost { caller, runs, cost } => {
+            Stored::SetPreemptionCost(stored::StoredSetPreemptionCost {
+                caller: put_caller(caller),
+                runs: runs.iter().map(write_run).collect(),
+                cost: cost.as_ref().map(write_cost),
+            })
+        }
         Command::Resize { caller, run, size } => Stored::Resize(stored::StoredResize {
             caller: put_caller(caller),
             run: Some(write_run(run)),
@@ -521,6 +528,11 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             runs: runs(record.runs, root("runs"), faults)?,
             limit: span(record.time_limit_ms),
             labels: record.labels,
+        },
+        Stored::SetPreemptionCost(set) => Command::SetPreemptionCost {
+            caller: caller(set.caller, faults)?,
+            runs: runs(set.runs, root("runs"), faults)?,
+            cost: read_cost(set.cost, root("cost"), faults)?,
         },
         Stored::Resize(resize) => Command::Resize {
             caller: caller(resize.caller, faults)?,

@@ -72,6 +72,9 @@ pub(crate) fn framework_command(caller: Caller, action: FrameworkAction) -> Opti
             limit,
             labels,
         },
+        FrameworkAction::SetPreemptionCost { runs, cost } => {
+            Command::SetPreemptionCost { caller, runs, cost }
+        }
         FrameworkAction::Resize { run, size } => Command::Resize { caller, run, size },
         FrameworkAction::AnswerReclaim {
             ticket,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use mete_model::quota::TicketId;
 use mete_model::{Counters, Resources, RunId, Span, legacy};
 use mete_proto::convert::{
-    At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_extended_spec,
-    read_framework, read_labels, read_offer_id, read_resources, read_role, read_roles, read_run,
-    read_size, read_span, read_text, whole,
+    At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_cost,
+    read_extended_spec, read_framework, read_labels, read_offer_id, read_resources, read_role,
+    read_roles, read_run, read_size, read_span, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
@@ -391,6 +391,18 @@ pub(super) fn record_time_limit(
         runs: runs?,
         limit: limit?,
         labels: labels?,
+    })
+}
+
+pub(super) fn set_preemption_cost(
+    request: wire::SetPreemptionCostRequest,
+    faults: &mut Faults,
+) -> Option<FrameworkAction> {
+    let runs = runs(request.runs, faults);
+    let cost = read_cost(request.cost, At::root("cost"), faults);
+    Some(FrameworkAction::SetPreemptionCost {
+        runs: runs?,
+        cost: cost?,
     })
 }
 

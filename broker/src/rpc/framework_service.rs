@@ -275,6 +275,19 @@ impl FrameworkService for Frameworks {
         Ok(Response::new(wire::RecordTimeLimitResponse { revision }))
     }
 
+    async fn set_preemption_cost(
+        &self,
+        request: Request<wire::SetPreemptionCostRequest>,
+    ) -> Result<Response<wire::SetPreemptionCostResponse>, Status> {
+        let client = self.client(&request);
+        let mut request = request.into_inner();
+        let header = request.header.take();
+        let (revision, _) = client
+            .change(header, request, read::set_preemption_cost)
+            .await?;
+        Ok(Response::new(wire::SetPreemptionCostResponse { revision }))
+    }
+
     async fn resize(
         &self,
         request: Request<wire::ResizeRequest>,

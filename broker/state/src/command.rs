@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, NodeKey,
-    Resources, RolePath, RunId, Size, Span, TaskPhase, Timestamp,
+    PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Timestamp,
 };
 
 use crate::access::AccessWrite;
@@ -211,6 +211,15 @@ pub enum Command {
         limit: Option<Span>,
         /// New values for labels that they have.
         labels: BTreeMap<String, String>,
+    },
+    /// Replaces the preemption cost of live runs.
+    SetPreemptionCost {
+        /// The calling framework.
+        caller: Caller,
+        /// The runs.
+        runs: Vec<RunId>,
+        /// `None` = no longer stated.
+        cost: Option<PreemptionCost>,
     },
     /// Resizes a running container group.
     Resize {
@@ -428,6 +437,7 @@ impl Command {
             | Self::Kill { caller, .. }
             | Self::Resize { caller, .. }
             | Self::RecordTimeLimit { caller, .. }
+            | Self::SetPreemptionCost { caller, .. }
             | Self::Acknowledge { caller, .. }
             | Self::WriteStore { caller, .. }
             | Self::AnswerReclaim { caller, .. }

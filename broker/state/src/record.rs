@@ -9,7 +9,8 @@ use mete_model::quota::{RoleExtras, RoleQuota, RootQuota, TicketId};
 use mete_model::task::KILL_GRACE;
 use mete_model::{
     AgentId, Claim, ClaimId, Code, ExtendedSpec, ExtendedStatus, FrameworkId, GrantId, Inventory,
-    NodeKey, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp, legacy,
+    NodeKey, PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp,
+    legacy,
 };
 
 use crate::command::{AgentCondition, DesiredMembership, FrameworkSettings};
@@ -263,6 +264,12 @@ impl Run {
     #[must_use]
     pub fn is_overhead(&self) -> bool {
         legacy::task::is_node_overhead(&self.spec, |label| self.labels.get(label).is_some())
+    }
+
+    /// What preempting it would cost, if its framework has stated that.
+    #[must_use]
+    pub fn preemption_cost(&self) -> Option<&PreemptionCost> {
+        self.spec.details.preemption_cost.as_ref()
     }
 
     /// Statuses that the framework has not acknowledged, in order.

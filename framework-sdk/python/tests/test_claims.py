@@ -4,6 +4,7 @@ import pytest
 from recorder import Recorder, running, small
 
 import mete
+from mete.admin import Admin
 from mete.testing import Cluster, wait_until
 
 FOREVER = mete.Task("t", fake_runtime="1h")
@@ -71,6 +72,25 @@ def test_launches_that_exceed_one_message_all_run(cluster):
         session.want("c", small(6, together="node"))
         recorder.reached("finished", 6)
         assert session.claims["c"].launched == 6
+
+
+def test_preemption_cost(cluster):
+    recorder = Recorder(mete.Task("costly", fake_runtime="1h", preemption_cost=mete.PreemptionCost()))
+    with running(recorder) as session, Admin() as admin:
+        session.want("c", small(1))
+        run = recorder.reached("running")[0].run
+        assert admin.task(run.task).HasField("preemption_cost")
+        session.set_preemption_cost([run], mete.PreemptionCost(protected=True, priority=-3, group="g"))
+        shown = cluster.run("task", "show", run.task).stdout
+        assert "loses its work; priority -3; protected; ends with group g" in shown
+        session.set_preemption_cost([run], None)
+        assert not admin.task(run.task).HasField("preemption_cost")
+
+
+@pytest.mark.parametrize("fields", [{"group": ""}, {"group": "g" * 257}, {"group": "a\n"}, {"priority": 2**31}])
+def test_invalid_cost(fields):
+    with pytest.raises(mete.InvalidError):
+        mete.PreemptionCost(**fields)
 
 
 def test_reclaim_notice_and_answers(cluster):

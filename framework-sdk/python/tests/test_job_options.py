@@ -79,6 +79,7 @@ def test_job_files_match_flags(cluster, flags, tmp_path):
 CASES = [
     ("--time 1h --time-min 5m", "limits = {time = '1h', time_min = '5m'}", {"time_limit": "1h", "time_min": 300}),
     ("--kill-grace 1m", "limits.kill_grace = '1m'", {"kill_grace": 60}),
+    ("--no-reclaim", "limits.no_reclaim = true", {"no_reclaim": True}),
     ("--signal usr2@5m", "ends.signal = 'USR2@5m'", {"signal": "usr2@5m"}),
     ("--signal USR1", "ends.signal = '10'", {"signal": signal.SIGUSR1}),
     ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),

@@ -546,6 +546,18 @@ impl TestBroker {
         master.as_ref().map(|master| master.handle.clone())
     }
 
+    /// The preemption cost that the master has for a run of any framework; `None` if it has none, or
+    /// if no master is up.
+    pub async fn preemption_cost(
+        &self,
+        run: &mete_model::RunId,
+    ) -> Option<mete_model::PreemptionCost> {
+        let master = self.master().await?;
+        let state = master.state();
+        let found = state.all_runs().find(|it| it.id == *run)?;
+        found.preemption_cost().cloned()
+    }
+
     /// Opens a channel to the master that bypasses the proxy, for the admin API.
     ///
     /// # Errors

@@ -98,6 +98,14 @@ macro_rules! proxied {
                 self.broker.clone().record_time_limit(request.into_inner()).await
             }
 
+            async fn set_preemption_cost(
+                &self,
+                request: Request<fw::SetPreemptionCostRequest>,
+            ) -> Result<Response<fw::SetPreemptionCostResponse>, Status> {
+                self.faults.while_silent().await;
+                self.broker.clone().set_preemption_cost(request.into_inner()).await
+            }
+
             $(async fn $method(
                 &self,
                 request: Request<fw::$request>,

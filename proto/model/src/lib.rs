@@ -46,7 +46,8 @@ pub use counts::{Amounts, Counts};
 pub use cpu_set::CpuSet;
 pub use demand::{Claim, Demand, DeviceWant, Shape};
 pub use details::{
-    ClaimDetails, Extended, ExtendedSpec, ExtendedStatus, StatusDetails, TaskDetails,
+    ClaimDetails, Extended, ExtendedSpec, ExtendedStatus, PreemptionCost, StatusDetails,
+    TaskDetails,
 };
 pub use device::{ClassPath, Device, DeviceId, DeviceShare};
 pub use fit::{Miss, fit, fit_on};

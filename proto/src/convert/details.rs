@@ -6,6 +6,7 @@ use mete_model::details::{
 };
 use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskDetails, legacy};
 
+use super::cost::{read_cost, write_cost};
 use super::faults::{At, Faults};
 use super::status::{read_status, write_status};
 use super::task::{read_spec, write_spec};
@@ -86,6 +87,7 @@ fn read_task_details(
     read.adopted = details.adopted;
     read.trust = value_in(&TRUSTS, details.trust);
     read.pod = read_pod(details.pod.unwrap_or_default(), at.field("pod"), faults)?;
+    read.preemption_cost = read_cost(details.preemption_cost, at.field("preemption_cost"), faults)?;
     Some(read)
 }
 
@@ -99,6 +101,7 @@ fn write_task_details(details: TaskDetails) -> wire::TaskDetails {
         adopted: details.adopted,
         trust: number_in(&TRUSTS, details.trust),
         pod: (details.pod != PodDetails::default()).then(|| write_pod(details.pod)),
+        preemption_cost: details.preemption_cost.as_ref().map(write_cost),
     }
 }
 

@@ -427,9 +427,9 @@ impl Cluster {
         }
         self.settle()?;
         for (role, works) in by_role {
-            let framework = self.frameworks.get_mut(&role);
-            self.inbox
-                .extend(framework.and_then(|framework| framework.claim(works)));
+            if let Some(framework) = self.frameworks.get_mut(&role) {
+                self.inbox.extend(framework.claim(works));
+            }
         }
         Ok(())
     }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use mete_model::quota::{ExtrasChange, RolePatch, RootPatch};
 use mete_model::{
-    Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span,
+    Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, PreemptionCost, Resources, RolePath, Shape,
+    Span,
 };
 
 /// A cluster and its history.
@@ -93,6 +94,8 @@ pub struct Work {
     /// How long after a preemption notice the framework stops the tasks; `None` lets them run until
     /// they are evicted.
     pub hands_back: Option<Span>,
+    /// The preemption cost that its tasks state, including those that already run.
+    pub cost: Option<PreemptionCost>,
 }
 
 impl Work {
@@ -118,6 +121,7 @@ impl Work {
             time_limit: None,
             stops: Span::ZERO,
             hands_back: None,
+            cost: None,
         }
     }
 }

@@ -20,6 +20,7 @@ use mete_proto::convert::{At, read_resources, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
 use mete_proto::types::v1 as types;
 use mete_state::command::FrameworkSettings;
+use mete_state::limits::ITEMS_OF_A_CALL;
 use mete_state::{Caller, Verdict};
 use tokio::sync::oneshot;
 
@@ -115,12 +116,22 @@ impl Framework {
         self.identity.map(|(id, _)| id)
     }
 
-    /// Declares or changes claims.
-    pub(super) fn claim(&mut self, works: Vec<Work>) -> Option<Event> {
+    /// Declares or changes claims, and updates the costs of their live tasks.
+    pub(super) fn claim(&mut self, works: Vec<Work>) -> Vec<Event> {
+        let mut updates = Vec::new();
         let ids: Vec<ClaimId> = works.iter().map(|work| work.claim.id.clone()).collect();
         for work in works {
             let id = work.claim.id.clone();
             if let Some(state) = self.works.get_mut(&id) {
+                if state.work.cost != work.cost {
+                    let live: Vec<RunId> = state.live.iter().cloned().collect();
+                    for runs in live.chunks(ITEMS_OF_A_CALL) {
+                        updates.push(FrameworkAction::SetPreemptionCost {
+                            runs: runs.to_vec(),
+                            cost: work.cost.clone(),
+                        });
+                    }
+                }
                 state.work = work;
                 state.is_withdrawn = false;
                 continue;
@@ -135,7 +146,10 @@ impl Framework {
             };
             self.works.insert(id, state);
         }
-        self.declare(&ids)
+        let updates = updates.into_iter().filter_map(|it| self.request(it));
+        let mut events: Vec<Event> = updates.collect();
+        events.extend(self.declare(&ids));
+        events
     }
 
     /// Withdraws a claim.
@@ -478,7 +492,7 @@ fn read_id(id: types::OfferId) -> OfferId {
 }
 
 fn spec(work: &Work) -> ExtendedSpec {
-    ExtendedSpec::from(TaskSpec {
+    let mut spec = ExtendedSpec::from(TaskSpec {
         command: vec!["simulated".to_owned()],
         time_limit: work.time_limit,
         fake: FakeTask {
@@ -486,5 +500,7 @@ fn spec(work: &Work) -> ExtendedSpec {
             exit_code: 0,
         },
         ..TaskSpec::default()
-    })
+    });
+    spec.details.preemption_cost.clone_from(&work.cost);
+    spec
 }

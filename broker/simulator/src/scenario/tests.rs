@@ -1,7 +1,7 @@
 //! Tests of small scenarios built in code. Scenario files are tested through `mete quota simulate`.
 
 use mete_model::quota::{Kind, RootPatch};
-use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
+use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, PreemptionCost, Resources, RolePath, Span};
 
 use super::{Moment, Scenario, ScenarioAction, Step, Work, play};
 
@@ -98,4 +98,33 @@ fn tasks_survive_node_loss_and_removal() {
     };
     let seen: Vec<u32> = (0..5).map(at).collect();
     assert_eq!(seen, [4, 4, 4, 2, 4]);
+}
+
+#[test]
+fn costs_reach_running_tasks() {
+    let mut cluster = super::Cluster::new().expect("a cluster");
+    cluster
+        .perform(&[node("n", 4), roles(&["a"])])
+        .expect("it settles");
+    let plain = PreemptionCost::default();
+    for cost in [Some(plain.clone()), Some(plain.priority(3)), None] {
+        let mut work = Work::new(
+            claim("c"),
+            role("a"),
+            MilliCpu(1000),
+            1,
+            ClaimTerms::default(),
+        );
+        work.cost.clone_from(&cost);
+        cluster
+            .perform(&[ScenarioAction::Claim(Box::new(work))])
+            .expect("it settles");
+        let stated: Vec<_> = cluster.master().read_state(|state| {
+            state
+                .all_runs()
+                .map(|run| run.preemption_cost().cloned())
+                .collect()
+        });
+        assert_eq!(stated, [cost]);
+    }
 }

@@ -27,6 +27,7 @@ pub(super) fn of(action: &Action) -> Option<u64> {
             limit,
             labels,
         } => (runs, limit, labels).hash(hasher),
+        Action::SetPreemptionCost { runs, cost } => (runs, cost).hash(hasher),
         Action::Resize { run, size } => (run, size).hash(hasher),
         Action::AnswerReclaim {
             ticket,

@@ -188,6 +188,7 @@ impl LeaderTerm {
             | FrameworkAction::Kill { .. }
             | FrameworkAction::Resize { .. }
             | FrameworkAction::RecordTimeLimit { .. }
+            | FrameworkAction::SetPreemptionCost { .. }
             | FrameworkAction::AnswerReclaim { .. }
             | FrameworkAction::Acknowledge { .. }
             | FrameworkAction::WriteStore { .. }

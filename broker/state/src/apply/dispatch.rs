@@ -1,9 +1,9 @@
 //! [`State::apply`] and [`State::check`], which dispatch each command to its rules.
 
 use super::{
-    ApplyContext, Plan, access, accounting, acknowledge, agents, answer, calls, deactivate, demand,
-    drain, frameworks, kill, launch, masters, replace, resize, roles, settle, status, store,
-    teardown, tick, tickets, time_limit,
+    ApplyContext, Plan, access, accounting, acknowledge, agents, answer, calls, cost, deactivate,
+    demand, drain, frameworks, kill, launch, masters, replace, resize, roles, settle, status,
+    store, teardown, tick, tickets, time_limit,
 };
 use crate::command::{Command, Stamped};
 use crate::effect::Outcome;
@@ -70,6 +70,8 @@ macro_rules! plan {
             Command::OpenTicket(open) => tickets::open($state, open)?,
             Command::RecordTimeLimit { caller, runs, limit, labels } =>
                 time_limit::record($state, *caller, runs, *limit, labels)?,
+            Command::SetPreemptionCost { caller, runs, cost } =>
+                cost::set($state, caller.framework, runs, cost.as_ref())?,
             Command::Resize { caller, run, size } => resize::resize($state, *caller, run, size)?,
             Command::AnswerReclaim { caller, ticket, response } =>
                 answer::answer($state, caller.framework, *ticket, response)?,

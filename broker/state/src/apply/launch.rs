@@ -646,6 +646,9 @@ impl State {
         if self.level() < crate::DETAILS_LEVEL && run.spec.details != TaskDetails::default() {
             run.spec = Arc::new(run.spec.base.clone().into());
         }
+        if self.level() < crate::SHARING_LEVEL && run.preemption_cost().is_some() {
+            Arc::make_mut(&mut run.spec).details.preemption_cost = None;
+        }
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);
         let roles = framework.map(|framework| &framework.settings.roles);

@@ -10,6 +10,7 @@ pub(crate) mod acknowledge;
 pub(crate) mod agents;
 pub(crate) mod answer;
 pub(crate) mod calls;
+mod cost;
 pub(crate) mod deactivate;
 pub(crate) mod demand;
 mod dispatch;

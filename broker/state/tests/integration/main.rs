@@ -5,6 +5,7 @@ mod support;
 
 mod access;
 mod accounting;
+mod costs;
 mod details;
 mod golden;
 mod limits;

@@ -301,6 +301,16 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         },
         access::command(),
         accounting::command(),
+        Command::SetPreemptionCost {
+            caller: caller(rng),
+            runs: rng.list(3, Generator::run),
+            cost: Some(
+                mete_model::PreemptionCost::default()
+                    .protected(true)
+                    .priority(-3)
+                    .group("g"),
+            ),
+        },
     ]
 }
 

@@ -5,6 +5,7 @@ See also `mete.admin`, `mete.batch`, `mete.dask` and `mete.testing`.
 """
 
 from mete._claim import Claim
+from mete._cost import PreemptionCost
 from mete._errors import (
     ClosedError,
     ConflictError,
@@ -38,6 +39,7 @@ __all__ = [
     "NotFoundError",
     "Offers",
     "Phase",
+    "PreemptionCost",
     "Reclaim",
     "Resources",
     "RestoredError",

@@ -10,6 +10,7 @@ from typing import Literal, final
 
 from mete._calls import Calls
 from mete._claim import Claim
+from mete._cost import PreemptionCost, write_cost
 from mete._demand import Demand
 from mete._errors import MeteError, TornDownError, error, from_verdict
 from mete._events import ClaimStatus, Reclaim, Run, read_run, write_run
@@ -25,7 +26,7 @@ from mete.types.v1 import types_pb2
 
 log = logging.getLogger("mete")
 
-KILLS_PER_CALL = 4096
+RUNS_PER_CALL = 4096
 STOP_TIMEOUT = 5
 
 
@@ -137,8 +138,8 @@ class Session:
                 else:
                     deferred.append(pb.KillRequest(runs=[run], grace_ms=grace_ms, reason=reason))
         misses = {}
-        for at in range(0, len(sent), KILLS_PER_CALL):
-            request = pb.KillRequest(runs=sent[at : at + KILLS_PER_CALL], grace_ms=grace_ms, reason=reason)
+        for at in range(0, len(sent), RUNS_PER_CALL):
+            request = pb.KillRequest(runs=sent[at : at + RUNS_PER_CALL], grace_ms=grace_ms, reason=reason)
             for run, verdict in zip(request.runs, self._calls.change(request, pb.KillResponse).runs, strict=True):
                 if refusal := from_verdict(verdict):
                     misses[read_run(run)] = refusal
@@ -179,6 +180,17 @@ class Session:
             current.roles[:], current.suppressed_roles[:] = request.roles, request.suppressed_roles
 
         self._calls.change(request, pb.UpdateFrameworkResponse, apply)
+
+    def set_preemption_cost(self, runs: Iterable[Run], cost: PreemptionCost | None) -> None:
+        """Replaces the cost of those of `runs` that are live; `None` withdraws it.
+
+        Fails with the code `UNSUPPORTED` until every master has a release that knows costs.
+        """
+        ids = [write_run(run) for run in runs]
+        stated = None if cost is None else write_cost(cost)
+        for start in range(0, len(ids), RUNS_PER_CALL):
+            request = pb.SetPreemptionCostRequest(runs=ids[start : start + RUNS_PER_CALL], cost=stated)
+            self._calls.change(request, pb.SetPreemptionCostResponse)
 
     def answer_reclaim(self, notice: Reclaim, runs: Iterable[Run] = ()) -> list[Run]:
         """Names other victims on the same nodes, or accepts the suggested ones. Returns the victims.

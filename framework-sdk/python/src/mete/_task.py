@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Literal
 
+from mete._cost import PreemptionCost, write_cost
 from mete._errors import invalid
 from mete._units import Duration, Size, enum_value, milli, optional_ms, size_bytes, string_map, strings, task_id, whole
 from mete.types.v1 import types_pb2
@@ -35,6 +36,7 @@ class Task:
         keep: Which run survives if a replaced one returns; the newest by default.
         stop_if_silent: The run stops when its node has no contact with a leader for this long.
         end_with_device: The run ends if one of its devices fails.
+        preemption_cost: What preempting the run would cost; see also `Session.set_preemption_cost`.
         stdin: Keeps standard input open for clients that attach.
         fake_runtime: How long the task takes on a simulated agent.
         fake_exit_code: How it ends there.
@@ -59,6 +61,7 @@ class Task:
     keep: Literal["newest", "oldest"] | None = None
     stop_if_silent: Duration | None = None
     end_with_device: bool = False
+    preemption_cost: PreemptionCost | None = None
     stdin: bool = False
     terminal: bool = False
     log_file_size: Size = 0
@@ -96,6 +99,8 @@ class Task:
         if self.fake_runtime is not None or self.fake_exit_code:
             spec.fake.run_ms = optional_ms(self.fake_runtime, "fake_runtime") or 0
             spec.fake.exit_code = whole(self.fake_exit_code, "fake_exit_code", 0, 255)
+        if self.preemption_cost is not None:
+            spec.details.preemption_cost.CopyFrom(write_cost(self.preemption_cost))
         self._add_program(spec)
         if spec.ByteSize() > MAX_SPEC_BYTES:
             raise invalid(f"task {self.name}", f"has {spec.ByteSize()} bytes; the maximum is {MAX_SPEC_BYTES}")

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use mete_sdk::model::ClaimId;
 use mete_sdk::{
-    Claim, Code, Connected, Event, Framework, FreeView, Grant, Launch, Offers, Result, RunId,
-    Session, SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate,
+    Claim, Code, Connected, Event, ExtendedLaunch, Framework, FreeView, Grant, Launch, Offers,
+    PreemptionCost, Result, RunId, Session, SessionConfig, Shape, Spot, TaskId, TaskSpec,
+    TaskUpdate,
 };
 use mete_testing::{Expect, TestBroker, broker, conformance};
 
@@ -180,4 +181,36 @@ async fn plain_offer_respects_gpu_models() {
         .map(|it| it.resources.devices[0].class.to_string())
         .collect();
     assert_eq!(Vec::from_iter(classes), ["gpu/t4"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cost_is_stated_and_updated() {
+    let broker = TestBroker::builder()
+        .node("n", |node| {
+            node.cpus(2).tasks_run(std::time::Duration::ZERO, 0)
+        })
+        .start()
+        .await;
+    // A new cluster first raises its feature level.
+    broker.advance(std::time::Duration::from_secs(5)).await;
+    let session = open(&broker, "costs").await;
+    let mut view = session.free().await.expect("a view");
+    let shape = Claim::cpus(1).shape().expect("a shape");
+    let spot = take_from_emptiest(&mut view, &shape).expect("room");
+    let cost = PreemptionCost::default().protected(true).group("g");
+    let mut launch = ExtendedLaunch::from(launch("t"));
+    Arc::make_mut(&mut launch.details).preemption_cost = Some(cost.clone());
+    let run = launch.run.clone();
+    let grant = Grant::new("dev")
+        .expect("a role")
+        .launch_extended(spot, None, launch);
+    session.grant(grant).await.expect("verdicts");
+    assert_eq!(broker.preemption_cost(&run).await, Some(cost));
+
+    let cost = PreemptionCost::default().priority(-2).keeps_work(true);
+    let sync = |cost| session.sync_preemption_costs(vec![(run.clone(), cost)]);
+    sync(cost.clone()).await.expect("an update");
+    let refused = sync(cost.clone().group("")).await.expect_err("no name");
+    assert_eq!(refused.code(), Some(Code::Invalid));
+    assert_eq!(broker.preemption_cost(&run).await, Some(cost));
 }

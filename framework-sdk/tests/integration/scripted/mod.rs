@@ -153,6 +153,7 @@ scripted! {
     kill Kill KillRequest KillResponse;
     resize Resize ResizeRequest ResizeResponse;
     record_time_limit RecordTimeLimit RecordTimeLimitRequest RecordTimeLimitResponse;
+    set_preemption_cost SetPreemptionCost SetPreemptionCostRequest SetPreemptionCostResponse;
     answer_reclaim AnswerReclaim AnswerReclaimRequest AnswerReclaimResponse;
     acknowledge Acknowledge AcknowledgeRequest AcknowledgeResponse;
     reconcile Reconcile ReconcileRequest ReconcileResponse;

@@ -94,7 +94,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
             "Calls" | "UpdateDemand" | "Accept" | "View" | "Grant" | "Decline" | "Kill",
         )
         | (FRAMEWORK, "Suppress" | "Revive" | "UpdateFramework" | "AnswerReclaim" | "Resize")
-        | (FRAMEWORK, "RecordTimeLimit" | "Acknowledge" | "Reconcile")
+        | (FRAMEWORK, "RecordTimeLimit" | "SetPreemptionCost" | "Acknowledge" | "Reconcile")
         | (FRAMEWORK, "StoreGet" | "StoreList" | "StoreWrite")
         | (NODE, "Logs")
         | (GROUP, "Supply" | "Groups" | "Usage" | "Health") => (PersonOrFramework(User), Refusals),

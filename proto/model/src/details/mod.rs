@@ -4,9 +4,11 @@
 //! `non_exhaustive` companion that can, and the daemons pass the two together as [`Extended`]. The
 //! default of every field must mean "as before". Roles have [`RoleExtras`](crate::quota::RoleExtras).
 
+mod cost;
 mod status;
 mod task;
 
+pub use self::cost::PreemptionCost;
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::task::{
     ClaimedDevice, DnsPolicy, Exec, PodDetails, Redirect, TaskDetails, TaskFile, Trust,

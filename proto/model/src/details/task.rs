@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::cost::PreemptionCost;
 use crate::device::DeviceId;
 
 /// How a task runs, beyond its [`TaskSpec`](crate::TaskSpec).
@@ -24,6 +25,8 @@ pub struct TaskDetails {
     pub trust: Option<Trust>,
     /// The Kubernetes pod that the run stands for.
     pub pod: PodDetails,
+    /// What preempting the run would cost; `None` = not stated. Only the masters read it.
+    pub preemption_cost: Option<PreemptionCost>,
 }
 
 /// What the masters allow a run to do on its node.

@@ -199,6 +199,7 @@ impl World {
             time_limit: None,
             stops: job.stops,
             hands_back: job.hands_back,
+            cost: None,
         }
     }
 }

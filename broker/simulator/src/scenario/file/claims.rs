@@ -7,13 +7,17 @@ use mete_common::text_file::{DeTable, Parser, Value, boolean, in_order, named, p
 use mete_common::values::{self, DeviceCount};
 use mete_model::device::ClassPath;
 use mete_model::text::BadText;
-use mete_model::{Claim, ClaimId, ClaimTerms, Counts, DeviceWant, RolePath, Shape, Span};
+use mete_model::{
+    Claim, ClaimId, ClaimTerms, Counts, DeviceWant, PreemptionCost, RolePath, Shape, Span,
+};
+use mete_proto::convert::text::read_name;
+use mete_proto::convert::{At, whole};
 
 use super::node::devices;
 use super::{Reader, texts, time};
 use crate::scenario::{ScenarioAction, Work};
 
-const KEYS: [&str; 24] = [
+const KEYS: [&str; 25] = [
     "role",
     "count",
     "cpus",
@@ -34,6 +38,7 @@ const KEYS: [&str; 24] = [
     "runs",
     "stops",
     "hands_back",
+    "cost",
     "constraint",
     "tolerate",
     "together",
@@ -85,6 +90,7 @@ struct ClaimFields {
     runs: Span,
     stops: Span,
     hands_back: Option<Span>,
+    cost: Option<PreemptionCost>,
 }
 
 fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Work, String> {
@@ -105,10 +111,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
             "gpus" => fields.devices.push(values::gpus(&text()?)?),
             "devices" => fields.devices.extend(devices(value)?),
             "licences" => fields.shape.counted = licences(value)?,
-            "priority" => {
-                let priority = text()?.parse();
-                fields.priority = priority.map_err(|_| "expected a whole number")?;
-            }
+            "priority" => fields.priority = priority(value)?,
             "min" => fields.terms.min = values::some(&text()?)?,
             "band" => fields.terms.band = values::band(&text()?)?,
             "no_reclaim" => fields.terms.no_reclaim = boolean(value)?,
@@ -119,6 +122,7 @@ fn read(reader: &mut Reader<'_>, table: &DeTable<'_>, id: ClaimId) -> Result<Wor
             "runs" => fields.runs = time(value)?,
             "stops" => fields.stops = time(value)?,
             "hands_back" => fields.hands_back = Some(time(value)?),
+            "cost" => fields.cost = Some(cost(reader, value)?),
             "constraint" => {
                 for test in texts(value)? {
                     let added = fields.terms.constraints.add(&test);
@@ -144,6 +148,34 @@ fn parse<T: FromStr<Err = BadText>>(text: &str) -> Result<T, String> {
 
 fn parse_all<T: FromStr<Err = BadText>>(value: &Value<'_>) -> Result<Vec<T>, String> {
     texts(value)?.iter().map(|text| parse(text)).collect()
+}
+
+fn priority(value: &Value<'_>) -> Result<i32, String> {
+    let number = plain(value.get_ref())?.parse::<i32>();
+    number.map_err(|_| "expected a whole number".to_owned())
+}
+
+/// `{ protected = true, priority = 3, group = "g", keeps_work = true }`.
+fn cost(reader: &mut Reader<'_>, value: &Value<'_>) -> Result<PreemptionCost, String> {
+    let table = value.get_ref().as_table();
+    let table = table.ok_or("expected a table, such as { protected = true }")?;
+    let mut cost = PreemptionCost::default();
+    let keys = ["protected", "priority", "group", "keeps_work"];
+    reader.keys(table, &keys, |_, key, value| {
+        match key {
+            "protected" => cost.protected = boolean(value)?,
+            "priority" => cost.priority = priority(value)?,
+            "group" => {
+                let (name, max_len) = (plain(value.get_ref())?, PreemptionCost::MAX_GROUP_LEN);
+                let name = whole(|faults| read_name(name, max_len, At::root("name"), faults));
+                cost.group = Some(name.map_err(|faults| faults.to_string())?);
+            }
+            "keeps_work" => cost.keeps_work = boolean(value)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    });
+    Ok(cost)
 }
 
 /// `{ matlab = 2 }`.
@@ -201,6 +233,7 @@ impl ClaimFields {
             time_limit: self.time_limit,
             stops: self.stops,
             hands_back: self.hands_back,
+            cost: self.cost,
         })
     }
 }

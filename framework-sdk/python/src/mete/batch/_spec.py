@@ -105,6 +105,7 @@ class JobOptions(WorkerOptions, ContainerOptions, total=False):
     retry_on: int | str | Iterable[int | str]
     success_codes: Iterable[int]
     requeue: bool
+    no_reclaim: bool
     out: str | os.PathLike[str]
     err: str | os.PathLike[str]
     append: bool
@@ -162,6 +163,7 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
     spec.working_directory = os.fspath(own.get("cwd", ""))
     spec.stdin, spec.terminal = options.get("stdin", False), options.get("tty", False)
     spec.slurm_names = options.get("slurm_names", False)
+    spec.no_reclaim = options.get("no_reclaim", False)
     for field in ("time_limit_ms", "kill_grace_ms", "cpu_limit_milli", "pids_limit"):
         setattr(spec, field, getattr(task, field))
     if image:

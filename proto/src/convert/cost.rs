@@ -1,0 +1,38 @@
+//! Converts a task's preemption cost.
+
+use mete_model::PreemptionCost;
+
+use super::faults::{At, Faults};
+use super::text::read_name;
+use crate::types::v1 as wire;
+
+/// Reads a cost. The inner `None` means that none is stated.
+pub fn read_cost(
+    cost: Option<wire::PreemptionCost>,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Option<PreemptionCost>> {
+    let Some(cost) = cost else {
+        return Some(None);
+    };
+    let mut read = PreemptionCost::default()
+        .protected(cost.protected)
+        .priority(cost.priority)
+        .keeps_work(cost.keeps_work);
+    if let Some(group) = cost.group {
+        let max_len = PreemptionCost::MAX_GROUP_LEN;
+        read.group = Some(read_name(group, max_len, at.field("group"), faults)?);
+    }
+    Some(Some(read))
+}
+
+/// Writes a cost.
+#[must_use]
+pub fn write_cost(cost: &PreemptionCost) -> wire::PreemptionCost {
+    wire::PreemptionCost {
+        protected: cost.protected,
+        priority: cost.priority,
+        group: cost.group.clone(),
+        keeps_work: cost.keeps_work,
+    }
+}
