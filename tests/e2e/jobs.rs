@@ -375,7 +375,7 @@ fn preemption_stops_executors_between_tasks() {
     std::fs::write(site.path("work/tasks"), "1\n".repeat(2_000)).expect("a file");
     let tasks = site.mete(&["submit", "--session", &session, &site.arg("work/tasks")]);
     site.wait_for_job(&tasks.done(), "state", "RUNNING");
-    // The broker suggests these as victims, being the youngest, but the framework values them most.
+    // These are the youngest, but their priority spares them.
     let important = submit(
         &site,
         &["--array", "0-1", "--priority", "5"],

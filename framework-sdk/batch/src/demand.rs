@@ -80,6 +80,7 @@ pub(crate) fn reserves(job: &Job) -> bool {
 fn terms(job: &Job) -> Option<types::ClaimTerms> {
     let mut terms = types::ClaimTerms {
         band: job.spec.band,
+        no_reclaim: job.spec.no_reclaim,
         ..types::ClaimTerms::default()
     };
     if job.spec.gang {

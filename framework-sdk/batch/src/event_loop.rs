@@ -8,19 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::model::quota::TicketId;
 use mete_sdk::{
     Code, Connected, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason,
     Refuse, Result, RunId, Session, Slot,
 };
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout_at;
 
 use crate::element::Attempt;
 use crate::job::Job;
 use crate::launch::{LaunchTemplate, limit_of};
-use crate::queue::{FAIR_SHARE_KEY, LostNodes, Queue};
+use crate::queue::{Alteration, FAIR_SHARE_KEY, LostNodes, Queue};
 use crate::records::{self, Writes};
 use crate::shared::{Command, Shared};
 use crate::signals;
@@ -57,17 +56,12 @@ const GROUP_COMMIT_WINDOW: Duration = Duration::from_millis(10);
 /// The verdicts of one accept.
 type Verdicts = Vec<LaunchVerdict>;
 
-/// The victims of a ticket as the broker confirmed them, and their deadline.
-type Victims = (TicketId, Vec<RunId>, Timestamp);
-
 pub(crate) struct EventLoop {
     session: Session,
     shared: Arc<Shared>,
     /// Launches without a verdict yet, by job.
     in_flight: HashMap<String, u32>,
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
-    chosen: HashMap<TicketId, reclaim::CounterProposal>,
-    confirmed_victims: (mpsc::Sender<Victims>, mpsc::Receiver<Victims>),
     plans: HashMap<String, Arc<LaunchTemplate>>,
     allocations: allocations::Allocations,
     loaded: bool,
@@ -139,8 +133,6 @@ impl EventLoop {
             shared,
             in_flight: HashMap::new(),
             verdicts: mpsc::channel(1024),
-            chosen: HashMap::new(),
-            confirmed_victims: mpsc::channel(1024),
             plans: HashMap::new(),
             allocations: allocations::Allocations::default(),
             loaded: false,
@@ -179,6 +171,12 @@ impl EventLoop {
         mut events: Events,
         mut commands: mpsc::Receiver<Command>,
     ) -> Result<()> {
+        // Dropping the set stops the task.
+        let mut background = JoinSet::new();
+        background.spawn(reclaim::report_costs(
+            self.session.clone(),
+            Arc::clone(&self.shared),
+        ));
         loop {
             let mut iteration = Iteration::default();
             let now = (self.now)();
@@ -192,7 +190,6 @@ impl EventLoop {
                     self.event(event, &mut events, &mut iteration).await?;
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
-                Some(confirmed_victims) = self.confirmed_victims.1.recv() => self.answered(confirmed_victims),
                 Some(listed) = self.allocations.listing.join_next() => {
                     if let Ok(Some(nodes)) = listed {
                         self.plan_layouts(&nodes);
@@ -251,7 +248,7 @@ impl EventLoop {
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
-            Event::Reclaim(notice) => self.on_reclaim(notice),
+            Event::Reclaim(notice) => self.on_reclaim(&notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
             Event::Rescinded(_) | Event::Waiting(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
@@ -489,6 +486,10 @@ impl EventLoop {
                     jobs.iter().map(one).collect::<Vec<_>>()
                 });
                 iteration.kills.extend(kills);
+                if matches!(&what, Alteration::Change(it) if it.priority.is_some()) {
+                    // No later launch may state the old priority as its cost.
+                    self.plans.clear();
+                }
                 let respond = Box::new(move |failed: Option<&Error>| {
                     let answer = match failed {
                         None => answers,

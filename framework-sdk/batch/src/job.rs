@@ -7,7 +7,7 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::convert::write_status_details;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Timestamp, Usage};
-use mete_sdk::{Code, Exit, RunId, TaskId};
+use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
 use crate::array::Array;
 use crate::dependency::Dependency;
@@ -229,6 +229,17 @@ impl Job {
     /// Whether the job is a gang that may run with fewer than all its elements.
     pub(crate) fn is_elastic(&self) -> bool {
         self.spec.gang && self.min_size() < self.elements.len()
+    }
+
+    /// What preempting one of its elements costs.
+    pub(crate) fn preemption_cost(&self) -> PreemptionCost {
+        let is_final = self.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
+        let mut cost = PreemptionCost::default()
+            .protected(is_final)
+            .priority(self.spec.priority);
+        // A member's final end cancels its gang, even above the minimum that the masters know.
+        cost.group = (is_final && self.is_elastic()).then(|| self.name.clone());
+        cost
     }
 
     /// The number of elements in each state.

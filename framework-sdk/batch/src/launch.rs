@@ -287,6 +287,11 @@ impl LaunchTemplate {
         now: Timestamp,
     ) -> Vec<ExtendedLaunch> {
         let mut first = self.launch_in(start, slot, now);
+        if nodes.len() > 1
+            && let Some(cost) = &mut Arc::make_mut(&mut first.details).preemption_cost
+        {
+            cost.group = Some(start.run.to_string());
+        }
         let shared = variables::of_allocation(self.request.as_ref(), nodes);
         first
             .environment
@@ -304,7 +309,7 @@ impl LaunchTemplate {
             terminal: false,
             ..spec.clone()
         };
-        let companion = idle(companion, &self.details, true);
+        let companion = idle(companion, &first.details, true);
         let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
             let mut launch = first.clone();
             if rank > 0 {

@@ -15,6 +15,7 @@ mod blocking;
 mod companions;
 mod conditions;
 mod confirm;
+mod costs;
 mod detail_budget;
 mod dirty;
 mod end_rules;
@@ -23,7 +24,6 @@ mod gang;
 mod gang_ends;
 mod outbox;
 mod pending;
-mod reclaim;
 mod recover;
 mod reuse;
 mod sessions;
@@ -40,7 +40,6 @@ pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
-pub use reclaim::ReclaimAnswer;
 pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};
@@ -433,23 +432,23 @@ impl Queue {
         self.outbox.take_changed_specs()
     }
 
-    /// Answers a preemption notice that suggests these victims.
-    pub(crate) fn answer(&self, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
-        // The broker knows the sizes of these runs and which of them belong together.
-        let mut attempts = victims
-            .iter()
-            .filter_map(|run| self.live_attempt(&split_run(run).0));
-        if attempts.any(|it| !it.nodes.is_empty()) {
-            return ReclaimAnswer::Accept;
-        }
-        reclaim::answer(&self.jobs, &self.sessions, victims, now)
-    }
-
     /// Schedules warnings for the victims of a preemption, and drains the executors among them.
-    pub(crate) fn evicted_at(&mut self, runs: &[RunId], deadline: Timestamp, because: &str) {
+    pub(crate) fn evicted_at(
+        &mut self,
+        runs: &[RunId],
+        deadline: Timestamp,
+        because: &str,
+        now: Timestamp,
+    ) {
         let firsts: Vec<RunId> = runs.iter().map(|run| split_run(run).0).collect();
-        self.warnings
-            .evicted_at(&self.jobs, &firsts, deadline, because);
+        self.warnings.evicted_at(
+            &mut self.jobs,
+            &mut self.dirty,
+            &firsts,
+            deadline,
+            because,
+            now,
+        );
         self.sessions.drain_executors(&self.jobs, runs);
     }
 

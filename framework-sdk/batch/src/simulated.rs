@@ -3,18 +3,17 @@
 //! It takes the place of the event loop. The caller supplies the time and carries each call to the
 //! master before it makes the next, so nothing is in flight. Nothing is stored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::framework::v1::Offer;
-use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Claim, ClaimId, Status, Timestamp};
 use mete_sdk::{Code, ExtendedLaunch, ExtendedUpdate, RunId, TaskUpdate};
 
 use crate::demand;
 use crate::element::Attempt;
 use crate::launch::LaunchTemplate;
-use crate::queue::{Queue, ReclaimAnswer};
+use crate::queue::Queue;
 use crate::service::check_launch;
 
 /// The batch framework's queue.
@@ -23,8 +22,6 @@ pub struct SimulatedQueue {
     queue: Queue,
     /// Each job's claim as the master has it, and the launches that count against it.
     claims: BTreeMap<String, (Claim, u32)>,
-    /// The tickets for which other victims were proposed.
-    countered: BTreeSet<TicketId>,
 }
 
 /// What the queue needs from the master, and which jobs have ended.
@@ -142,20 +139,5 @@ impl SimulatedQueue {
             claim: None,
         };
         self.queue.update(&ExtendedUpdate::from(base), now);
-    }
-
-    /// Answers a preemption notice. Other victims are proposed only once for a ticket.
-    pub fn answer(&mut self, ticket: TicketId, victims: &[RunId], now: Timestamp) -> ReclaimAnswer {
-        if victims.is_empty() || self.countered.contains(&ticket) {
-            return ReclaimAnswer::Accept;
-        }
-        let answer = self.queue.answer(victims, now);
-        if matches!(
-            answer,
-            ReclaimAnswer::Others(_) | ReclaimAnswer::Elsewhere(_)
-        ) {
-            self.countered.insert(ticket);
-        }
-        answer
     }
 }

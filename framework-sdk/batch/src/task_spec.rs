@@ -95,6 +95,7 @@ pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
         spec = spec.fake(Duration::from_millis(fake.run_ms), code);
     }
     let mut run = ExtendedSpec::from(spec.run);
+    run.details.preemption_cost = Some(job.preemption_cost());
     if job.ownership == Ownership::Verified {
         run.user.clone_from(&job.spec.user);
     } else if !job.spec.user.is_empty() {

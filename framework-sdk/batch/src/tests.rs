@@ -17,10 +17,10 @@ use crate::records;
 
 mod access;
 mod conditions;
+mod costs;
 mod details;
 mod gangs;
 mod names;
-mod reclaim;
 mod sessions;
 mod unreachable;
 

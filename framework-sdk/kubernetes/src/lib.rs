@@ -14,6 +14,7 @@
 //! | `extender_tls`, `access`, `endpoint` | TLS and authorization of the extender and kubelet API |
 //! | `work_queue`, `orphans`, `patch`, `refit` | The common parts of the pod controllers |
 //! | `evict`, `dra` | Preemption; Dynamic Resource Allocation |
+//! | `disruption`, `costs` | What preempting a pod costs; keeps the masters informed of it |
 //! | `pod_group` | Finds a pod's gang and its minimum size |
 //! | `quota` | Mirrors a role's quota as a ResourceQuota |
 //! | `standby`, [`sidecar`] | Leader election among framework processes |
@@ -31,7 +32,9 @@ mod bind;
 mod capacity;
 pub mod check;
 mod config;
+mod costs;
 mod demand;
+mod disruption;
 mod dra;
 mod endpoint;
 mod error;

@@ -18,7 +18,7 @@ use crate::config::{API_TIMEOUT, Config, Mode};
 use crate::error::Error;
 use crate::evict::Evictions;
 use crate::util::throttle;
-use crate::{demand, dra, extender, kubelet, quota, standby, virtual_node, why};
+use crate::{costs, demand, dra, extender, kubelet, quota, standby, virtual_node, why};
 
 /// Minimum and maximum interval between refreshes of the free view, which are incremental.
 const REFRESH_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
@@ -98,6 +98,7 @@ async fn run_until(
         () = watch_pods(&*backend, watch_client) => Ok(()),
         Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(shared)) => Ok(()),
+        () = Box::pin(costs::run(shared)) => Ok(()),
         () = Arc::clone(&backend).run() => Ok(()),
         result = startup => result,
     };

@@ -84,6 +84,7 @@ view! {
         time_limit_ms: Option<u64>,
         priority: i32,
         band: Option<String> = non_empty(band_name(spec.band())),
+        no_reclaim: bool,
         dependency: Option<String> = non_empty(&conditions.dependency),
         held: bool = conditions.held,
         begin: Time = Time(conditions.begin_ms),

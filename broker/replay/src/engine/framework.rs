@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_batch::queue::ReclaimAnswer;
 use mete_batch::simulated::SimulatedQueue;
 use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse, Reply};
 use mete_cli::error::Outcome;
@@ -12,11 +11,11 @@ use mete_model::{
     Timestamp,
 };
 use mete_proto::batch::v1::{JobSpec, JobState};
-use mete_proto::convert::{At, read_run, read_status, whole};
+use mete_proto::convert::{At, read_status, whole};
+use mete_proto::framework::v1::Offer;
 use mete_proto::framework::v1::event::Event;
-use mete_proto::framework::v1::{Offer, Reclaim};
+use mete_state::Verdict;
 use mete_state::limits::ITEMS_OF_A_CALL;
-use mete_state::{AnswerKind, Verdict};
 
 use crate::schedule::{Attempt, End, History};
 use crate::session::{Session, internal};
@@ -140,8 +139,6 @@ impl Framework {
         for event in events {
             if let Event::Offers(more) = event {
                 offers.extend(more.offers);
-            } else if let Event::Reclaim(notice) = event {
-                self.answer(notice)?;
             } else if let Event::Status(status) = event {
                 let (_, status) = whole(|faults| read_status(status, At::root("status"), faults))
                     .map_err(internal)?;
@@ -289,27 +286,6 @@ impl Framework {
                 .map_err(internal)?;
         }
         Ok(())
-    }
-
-    /// Answers a preemption notice. If the master refuses the answer, its own victims stand.
-    fn answer(&mut self, notice: Reclaim) -> Outcome {
-        let ticket = notice.ticket.parse().map_err(internal)?;
-        let runs = notice
-            .runs
-            .into_iter()
-            .map(|run| whole(|faults| read_run(Some(run), At::root("run"), faults)));
-        let runs = runs.collect::<Result<Vec<_>, _>>().map_err(internal)?;
-        let response = match self.queue.answer(ticket, &runs, self.now()) {
-            ReclaimAnswer::Accept => return Ok(()),
-            ReclaimAnswer::Others(runs) => AnswerKind::Accept(runs),
-            ReclaimAnswer::Elsewhere(agents) => {
-                AnswerKind::Counter(agents.iter().filter_map(|it| it.parse().ok()).collect())
-            }
-            ReclaimAnswer::Decline(reason) => AnswerKind::Decline(reason),
-        };
-        self.session
-            .call(FrameworkAction::AnswerReclaim { ticket, response })
-            .map(drop)
     }
 
     fn record_start(&mut self, id: &str, tasks: usize) {

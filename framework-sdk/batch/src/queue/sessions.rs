@@ -255,13 +255,11 @@ impl Sessions {
         self.executor(jobs, run)?.2.work.clone()
     }
 
-    /// When an executor started its current task, which is the only work lost if it is preempted.
-    /// The outer `None` means that the element is not an executor.
-    pub(super) fn works_since(&self, job: &Job, at: usize) -> Option<Option<Timestamp>> {
-        job.spec.session.as_ref()?;
-        let session = self.open.get(&job.number);
-        let executor = session.and_then(|session| session.executors.get(&at));
-        Some(executor.and_then(|it| it.work.as_ref().map(|_| it.since)))
+    /// The current task of an executor, which is the only work lost if it is preempted. The outer
+    /// `None` means that the element is not an executor, is loading, or has not reported yet.
+    pub(super) fn current_work(&self, job: &Job, at: usize) -> Option<Option<&RunId>> {
+        let executor = self.open.get(&job.number)?.executors.get(&at)?;
+        (!executor.awaiting_report && !executor.loading).then_some(executor.work.as_ref())
     }
 
     /// Stops idle executors, kills disconnected ones and closes the session if it is finished.

@@ -59,6 +59,18 @@ fn takes_signals(job: &Job, at: usize) -> bool {
     !job.spec.launcher || at == 0
 }
 
+/// Adds an eviction warning to the job's record.
+fn store_warning(job: &mut Job, at: usize, attempt: u32, (from, until): (Timestamp, Timestamp)) {
+    job.warned.push(Warned {
+        position: u32::try_from(at).unwrap_or(u32::MAX),
+        attempt,
+        from_ms: from.0,
+        until_ms: until.0,
+    });
+    job.warned
+        .drain(..job.warned.len().saturating_sub(MAX_STORED));
+}
+
 impl Warnings {
     /// Restores the eviction warning that an earlier process sent to a run, if any.
     pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
@@ -131,28 +143,41 @@ impl Warnings {
     /// Schedules warnings for runs that will be evicted at `deadline`.
     pub(super) fn evicted_at(
         &mut self,
-        jobs: &JobTable,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
         runs: &[RunId],
         deadline: Timestamp,
         because: &str,
+        now: Timestamp,
     ) {
         for run in runs {
             let Some((number, at)) = jobs.locate(run) else {
                 continue;
             };
-            let warning = jobs.get(&number).and_then(|job| job.spec.warning);
-            // A notice may be repeated, but the run is warned once.
-            let known = self.evicted.get(&(number, at, run.attempt));
-            let is_known =
-                known.is_some_and(|(_, known)| known.0.abs_diff(deadline.0) < SAME_DEADLINE);
-            if let Some(warning) = warning.filter(|_| !is_known) {
-                let when = Timestamp(deadline.0.saturating_sub(warning.before_ms));
-                self.due.insert((when, number, at, run.attempt));
-                self.evicted
-                    .insert((number, at, run.attempt), (when, deadline));
-                let key = (number, at, run.attempt);
-                self.tickets.insert(key, because.to_owned());
+            let Some(job) = jobs.get_mut(&number) else {
+                continue;
+            };
+            let Some(warning) = job.spec.warning else {
+                continue;
+            };
+            let key = (number, at, run.attempt);
+            self.tickets.insert(key, because.to_owned());
+            // A notice may be repeated, or the run may pass to another ticket. It is warned once.
+            if let Some((from, until)) = self.evicted.get_mut(&key) {
+                if until.0.abs_diff(deadline.0) < SAME_DEADLINE {
+                    continue;
+                }
+                let was_sent = !self.due.remove(&(*from, number, at, run.attempt));
+                if was_sent && now <= *until {
+                    *until = deadline.max(*until);
+                    store_warning(job, at, run.attempt, (*from, *until));
+                    dirty.mark_job(number);
+                    continue;
+                }
             }
+            let when = Timestamp(deadline.0.saturating_sub(warning.before_ms));
+            self.due.insert((when, number, at, run.attempt));
+            self.evicted.insert(key, (when, deadline));
         }
     }
 
@@ -190,14 +215,7 @@ impl Warnings {
                 // Stored before it is sent; after a restart, exit code 0 would look like success.
                 let notice = self.evicted.get(&(number, at, attempt));
                 if let Some((from, until)) = notice.filter(|(from, _)| *from == when) {
-                    job.warned.push(Warned {
-                        position: u32::try_from(at).unwrap_or(u32::MAX),
-                        attempt,
-                        from_ms: from.0,
-                        until_ms: until.0,
-                    });
-                    job.warned
-                        .drain(..job.warned.len().saturating_sub(MAX_STORED));
+                    store_warning(job, at, attempt, (*from, *until));
                     dirty.mark_job(number);
                 }
             }

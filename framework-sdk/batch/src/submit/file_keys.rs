@@ -23,7 +23,7 @@ use super::{Outcome, SubmitError};
 const TABLES: [&str; 4] = ["", "run", "task", "limits"];
 
 /// Keys that the schema omits, and that `job_file` reports as unsupported.
-const RESERVED: [&str; 3] = ["logs", "stop_time", "no_reclaim"];
+const RESERVED: [&str; 2] = ["logs", "stop_time"];
 
 /// Keys for which an empty string means the default.
 const MAY_BE_EMPTY: [&str; 5] = ["name", "role", "chdir", "image", "array"];

@@ -33,6 +33,7 @@ pub(super) const FILE_KEYS: &[(&str, &str)] = &[
     ("time", "limits.time"),
     ("time_min", "limits.time_min"),
     ("kill_grace", "limits.kill_grace"),
+    ("no_reclaim", "limits.no_reclaim"),
     ("cpu_limit", "limits.cpus"),
     ("pids_limit", "limits.pids"),
 ];
@@ -184,6 +185,9 @@ pub struct JobFlags {
     /// Time between SIGTERM and SIGKILL when an element is stopped [default: 10s]
     #[arg(long, value_name = "SPAN", value_parser = values::some_time)]
     pub kill_grace: Option<Span>,
+    /// Start only within the role's guarantee, and never be preempted for quota
+    #[arg(long)]
+    pub no_reclaim: bool,
     /// Run the elements one after another in at most N long-lived executors; for short elements
     #[arg(long, value_name = "N", value_parser = values::some)]
     pub reuse: Option<u32>,

@@ -103,6 +103,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
         export_all(spec);
     }
     spec.launcher |= flags.launcher;
+    spec.no_reclaim |= flags.no_reclaim;
     spec.slurm_names |= flags.slurm_names;
     let shape = spec.shape.get_or_insert_default();
     if let Some(MilliCpu(milli)) = flags.needs.cpus {

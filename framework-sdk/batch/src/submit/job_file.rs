@@ -85,8 +85,6 @@ struct Task {
 struct Limits {
     #[schemars(skip)]
     stop_time: Option<Spanned<String>>,
-    #[schemars(skip)]
-    no_reclaim: Option<Spanned<bool>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -194,7 +192,6 @@ impl Reader<'_> {
             return Err(self.wrong(&schema, fault));
         }
         self.refuse(&file.limits.stop_time, "limits.stop_time")?;
-        self.refuse(&file.limits.no_reclaim, "limits.no_reclaim")?;
         self.refuse(&file.logs.keep, "logs.keep")?;
         self.count(&file.task, &mut flags)?;
         self.pin(&file.task, &mut flags.needs)?;
@@ -477,7 +474,6 @@ restart = "on-failure"
     #[test]
     fn unsupported_keys_are_named() {
         for (text, key) in [
-            ("[limits]\nno_reclaim = true\n", "limits.no_reclaim"),
             ("[limits]\nstop_time = \"30s\"\n", "limits.stop_time"),
             ("[logs]\nkeep = \"7d\"\n", "logs.keep"),
         ] {

@@ -308,7 +308,12 @@ fn warns_before_limit_and_eviction() {
     queue.update(&began(&run), NOW);
     let limit = Timestamp(NOW.0 + 58_000);
     assert_eq!(queue.tick(NOW), Some(limit));
-    queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
+    queue.evicted_at(
+        std::slice::from_ref(&run),
+        Timestamp(10_000),
+        "ticket t-1",
+        NOW,
+    );
     assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
     let signal = Signal {
         run,
@@ -327,7 +332,7 @@ fn new_limit_keeps_eviction_warning() {
     let (mut queue, name) = warned_job(60_000);
     let runs = [start(&mut queue, &name).expect("a run")];
     queue.update(&began(&runs[0]), NOW);
-    queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1");
+    queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1", NOW);
     queue.time_limit_changed(&runs, 62_000);
     assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
     let next = queue.tick(Timestamp(8_000));
@@ -341,7 +346,12 @@ fn exit_after_eviction_warning_requeues() {
         let (mut queue, name) = warned_job(0);
         let run = start(&mut queue, &name).expect("a run");
         queue.update(&began(&run), NOW);
-        queue.evicted_at(std::slice::from_ref(&run), Timestamp(10_000), "ticket t-1");
+        queue.evicted_at(
+            std::slice::from_ref(&run),
+            Timestamp(10_000),
+            "ticket t-1",
+            NOW,
+        );
         let mut end = ended(&run, TaskPhase::Finished, None, None);
         end.at = Timestamp(ends);
         queue.tick(end.at);
@@ -350,6 +360,28 @@ fn exit_after_eviction_warning_requeues() {
         assert_eq!(job.is_over(), is_over);
         let named = |past: &wire::PastAttempt| past.message.starts_with("preempted by ticket t-1");
         assert_eq!(job.past.iter().any(named), !is_over);
+    }
+}
+
+#[test]
+fn warning_follows_a_new_ticket() {
+    // The run passes to the second ticket before its warning, or after it.
+    for (passes, next) in [(7_000, Some(Timestamp(18_000))), (9_000, None)] {
+        let (mut queue, name) = warned_job(0);
+        let runs = [start(&mut queue, &name).expect("a run")];
+        queue.update(&began(&runs[0]), NOW);
+        queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1", NOW);
+        let now = Timestamp(passes);
+        queue.tick(now);
+        queue.evicted_at(&runs, Timestamp(20_000), "ticket t-2", now);
+        assert_eq!(queue.tick(now), next);
+        let mut end = finished(&runs[0]);
+        end.at = Timestamp(19_000);
+        queue.tick(end.at);
+        assert_eq!(queue.take_signals().len(), 1);
+        queue.update(&end, end.at);
+        let job = queue.find(&name).expect("the job");
+        assert!(job.past[0].message.starts_with("preempted by ticket t-2"));
     }
 }
 

@@ -59,6 +59,7 @@ pub(crate) fn launch_of(
     details.pod.name = Some(name.to_owned());
     details.pod.namespace = Some(namespace.to_owned());
     details.pod.uid = static_uid(pod).map(str::to_owned);
+    details.preemption_cost = Some(shared.cost_of(pod, None));
     task.labels.insert(NODE_LABEL.to_owned(), node.to_owned());
     let mut launch = Launch::new(run.clone(), Arc::new(task));
     // A new session gets only the labels of the launch.

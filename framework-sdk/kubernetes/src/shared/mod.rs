@@ -16,8 +16,9 @@ use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::runtime::reflector::Store;
 use kube::{Api, Client, Resource as _};
-use mete_sdk::model::DeviceWant;
-use mete_sdk::{Events, RunId, RunInfo, Session, Shape, TaskId};
+use mete_sdk::model::{ClaimId, DeviceWant};
+use mete_sdk::{Events, PreemptionCost, RunId, RunInfo, Session, Shape, TaskId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::grants::Grants;
@@ -28,6 +29,7 @@ use self::requests::Requests;
 use self::runs::Runs;
 use crate::capacity::{CapacityView, node_of_run};
 use crate::config::Config;
+use crate::disruption::Budgets;
 use crate::error::Error;
 use crate::placement::Watched;
 use crate::pod::Obstacle;
@@ -58,6 +60,8 @@ pub(crate) struct Shared {
     pub(crate) capacity: CapacityView,
     pub(crate) requests: Requests,
     pub(crate) grants: Grants,
+    /// The disruption budgets as last listed.
+    pub(crate) budgets: Mutex<Budgets>,
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
@@ -85,6 +89,7 @@ impl Shared {
             capacity: CapacityView::default(),
             requests: Requests::default(),
             grants: Grants::new(),
+            budgets: Mutex::default(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
             recorder: Recorder::new(client.clone(), reporter),
@@ -123,6 +128,11 @@ impl Shared {
     /// The resources that a pod asks for.
     pub(crate) fn shape_of(&self, pod: &Pod) -> Result<Shape, Obstacle> {
         self.policy.shape_of(&self.config, pod)
+    }
+
+    /// The cost to state for a pod whose run counts against `claim`.
+    pub(crate) fn cost_of(&self, pod: &Pod, claim: Option<&ClaimId>) -> PreemptionCost {
+        self.budgets.lock().preemption_cost(pod, claim)
     }
 
     /// The newest run of a pod on one of our nodes, even if it has ended.

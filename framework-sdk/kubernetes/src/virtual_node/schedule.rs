@@ -93,6 +93,7 @@ pub(super) async fn build_launch(
         group.handler = handler_of(shared, pod).await?;
     }
     task.details.node_overhead = is_node_critical(pod).then(|| NODE_CRITICAL.to_owned());
+    task.details.preemption_cost = Some(shared.cost_of(pod, None));
     Ok(ExtendedLaunch {
         base: Launch::new(run.clone(), Arc::new(task.base.run)),
         details: Arc::new(task.details),

@@ -226,7 +226,9 @@ async fn send_grant(
         let (mut run, ending) = shared.runs.run_of(uid_of(pod))?;
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;
-        let launch = build_launch(shared, pod, &run, node).await?;
+        let mut launch = build_launch(shared, pod, &run, node).await?;
+        Arc::make_mut(&mut launch.details).preemption_cost =
+            Some(shared.cost_of(pod, claim.as_ref()));
         let spot = shared.capacity.lock().take_for(
             claim.as_ref(),
             &run,

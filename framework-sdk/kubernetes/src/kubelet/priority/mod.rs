@@ -15,21 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt as _};
+use kube::ResourceExt as _;
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_proto::explain::v1::{ExplainRequest, Subject};
 use mete_sdk::{Code, Connection};
 
 pub(super) use self::nominations::Nominations;
 use self::plan::{Plan, Planner};
-use self::victims::{Budgets, priority};
 use super::KubeletBackend;
 use super::controller::disrupt;
 use super::pending::reached_extender;
 use super::pods::is_overhead;
 use crate::config::API_TIMEOUT;
+use crate::disruption::{Budgets, priority};
 use crate::pod::fields::{is_finished, name_of, node_of, uid_of};
 use crate::shared::Shared;
 
@@ -116,10 +114,7 @@ async fn pass(
     if preemptors.is_empty() || plans(Budgets::default()).is_empty() {
         return Ok(new);
     }
-    let budgets = Api::<PodDisruptionBudget>::all(shared.client.clone())
-        .list(&ListParams::default())
-        .await;
-    let budgets = Budgets::new(budgets.map_err(|error| error.to_string())?.items);
+    let budgets = Budgets::list(&shared.client).await?;
     // A plan may count on the victims of earlier plans for its node.
     let mut postponed = BTreeSet::new();
     for plan in plans(budgets) {

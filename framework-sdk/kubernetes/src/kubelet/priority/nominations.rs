@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-use super::victims::priority;
+use crate::disruption::priority;
 use crate::pod::fields::uid_of;
 use crate::shared::Shared;
 

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::fit_on;
 use mete_sdk::{Code, Resources};
 
-use super::victims::{Budgets, priority, select};
+use super::victims::select;
+use crate::disruption::{Budgets, priority};
 use crate::dra::demand_of;
 use crate::kubelet::KubeletBackend;
 use crate::kubelet::admission::{Amounts, requests};

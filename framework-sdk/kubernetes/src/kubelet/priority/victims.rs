@@ -5,54 +5,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::ResourceExt as _;
-use kube::core::{Selector, SelectorExt as _};
 
-pub(super) fn priority(pod: &Pod) -> i32 {
-    pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0)
-}
-
-/// The evictions that disruption budgets still allow.
-#[derive(Clone, Default)]
-pub(super) struct Budgets(Vec<(Option<String>, Selector, i32)>);
-
-impl Budgets {
-    pub(super) fn new(budgets: Vec<PodDisruptionBudget>) -> Self {
-        let budgets = budgets.into_iter().filter_map(|budget| {
-            let selector = Selector::try_from(budget.spec?.selector?).ok()?;
-            let allowed = budget
-                .status
-                .and_then(|it| it.disruptions_allowed)
-                .unwrap_or(0);
-            Some((budget.metadata.namespace, selector, allowed))
-        });
-        Self(budgets.collect())
-    }
-
-    /// Counts evictions, and returns how many of them violate a budget.
-    pub(super) fn spend(&mut self, pods: &[Arc<Pod>]) -> usize {
-        let mut violations = 0;
-        for (namespace, selector, allowed) in &mut self.0 {
-            for _ in pods.iter().filter(|pod| {
-                pod.metadata.namespace == *namespace && selector.matches(pod.labels())
-            }) {
-                *allowed -= 1;
-                violations += usize::from(*allowed < 0);
-            }
-        }
-        violations
-    }
-
-    /// Orders choices of victims: by violations, their highest priority and their number.
-    pub(super) fn cost(&self, victims: &[Arc<Pod>]) -> (usize, Option<i32>, usize) {
-        (
-            self.clone().spend(victims),
-            victims.iter().map(|it| priority(it)).max(),
-            victims.len(),
-        )
-    }
-}
+use crate::disruption::{Budgets, priority};
 
 /// A minimal choice of `units`, each a pod or a whole gang, without which the preemptor `fits`.
 pub(super) fn select(

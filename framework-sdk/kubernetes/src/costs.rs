@@ -1,0 +1,43 @@
+//! Keeps the pods' preemption costs current at the masters, as budgets and owners change.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::config::Mode;
+use crate::disruption::Budgets;
+use crate::shared::Shared;
+
+/// Budgets are polled, because installed manifests do not permit watching them.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a refusal, which lasts until all masters are upgraded.
+const REFUSED_RETRY: Duration = Duration::from_secs(60);
+
+pub(crate) async fn run(shared: &Shared) {
+    shared.until_ready().await;
+    loop {
+        // The account for virtual nodes may not read budgets.
+        if shared.config.mode == Mode::Kubelet {
+            match Budgets::list(&shared.client).await {
+                Ok(budgets) => *shared.budgets.lock() = budgets,
+                Err(why) => tracing::warn!(why, "cannot list disruption budgets; retrying"),
+            }
+        }
+        let mut runs = Vec::new();
+        shared
+            .session
+            .for_each_run(|info| runs.push((info.run.clone(), info.claim.clone())));
+        let mut costs = Vec::new();
+        for (run, claim) in runs {
+            if let Some(pod) = shared.pods.get(run.task.as_str()) {
+                costs.push((run, shared.cost_of(&pod, claim.as_ref())));
+            }
+        }
+        if let Err(error) = shared.session.sync_preemption_costs(costs).await {
+            tracing::info!(%error, "cannot state preemption costs; retrying");
+            sleep(REFUSED_RETRY).await;
+        }
+        sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,129 @@
+//! What disrupting a pod costs: its priority, its disruption budgets and its gang.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::api::ListParams;
+use kube::core::{Selector, SelectorExt as _};
+use kube::{Api, Client, ResourceExt as _};
+use mete_sdk::PreemptionCost;
+use mete_sdk::model::ClaimId;
+
+use crate::pod_group::{CLAIM_PREFIX, Group};
+
+pub(crate) fn priority(pod: &Pod) -> i32 {
+    pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0)
+}
+
+/// The evictions that disruption budgets still allow.
+#[derive(Clone, Default)]
+pub(crate) struct Budgets(Vec<(Option<String>, Selector, i32)>);
+
+impl Budgets {
+    pub(crate) fn new(budgets: Vec<PodDisruptionBudget>) -> Self {
+        let budgets = budgets.into_iter().filter_map(|budget| {
+            let selector = Selector::try_from(budget.spec?.selector?).ok()?;
+            let allowed = budget
+                .status
+                .and_then(|it| it.disruptions_allowed)
+                .unwrap_or(0);
+            Some((budget.metadata.namespace, selector, allowed))
+        });
+        Self(budgets.collect())
+    }
+
+    /// Reads the budgets of all namespaces.
+    pub(crate) async fn list(client: &Client) -> Result<Self, String> {
+        let api = Api::<PodDisruptionBudget>::all(client.clone());
+        let list = api.list(&ListParams::default()).await;
+        Ok(Self::new(list.map_err(|error| error.to_string())?.items))
+    }
+
+    /// The cost to state for a pod whose run counts against `claim`.
+    pub(crate) fn preemption_cost(&self, pod: &Pod, claim: Option<&ClaimId>) -> PreemptionCost {
+        let is_recreated = pod
+            .owner_references()
+            .iter()
+            .any(|it| it.controller == Some(true));
+        let is_forbidden = self.0.iter().any(|(namespace, selector, allowed)| {
+            *allowed <= 0 && pod.metadata.namespace == *namespace && selector.matches(pod.labels())
+        });
+        let mut cost = PreemptionCost::default()
+            .protected(is_forbidden || !is_recreated)
+            .priority(priority(pod));
+        // Members beyond a gang's minimum have ordinary claims, and can end alone.
+        if claim.is_some_and(|it| it.as_str().starts_with(CLAIM_PREFIX)) {
+            cost.group =
+                Group::of(pod).map(|it| it.claim_prefix().trim_end_matches('-').to_owned());
+        }
+        cost
+    }
+
+    /// Counts evictions, and returns how many of them violate a budget.
+    pub(crate) fn spend(&mut self, pods: &[Arc<Pod>]) -> usize {
+        let mut violations = 0;
+        for (namespace, selector, allowed) in &mut self.0 {
+            for _ in pods.iter().filter(|pod| {
+                pod.metadata.namespace == *namespace && selector.matches(pod.labels())
+            }) {
+                *allowed -= 1;
+                violations += usize::from(*allowed < 0);
+            }
+        }
+        violations
+    }
+
+    /// Orders choices of victims: by violations, their highest priority and their number.
+    pub(crate) fn cost(&self, victims: &[Arc<Pod>]) -> (usize, Option<i32>, usize) {
+        (
+            self.clone().spend(victims),
+            victims.iter().map(|it| priority(it)).max(),
+            victims.len(),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn pod(has_controller: bool) -> Pod {
+        let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "u", "controller": has_controller });
+        let metadata = json!({ "labels": { "mete/gang": "g" }, "ownerReferences": [owner] });
+        from_value(json!({ "metadata": metadata, "spec": { "priority": 7 } })).expect("a pod")
+    }
+
+    #[test]
+    fn budgets_and_bare_pods_protect() {
+        for (has_controller, gang, allowed, protected) in [
+            (true, "g", 1, false),
+            (true, "g", 0, true),
+            (true, "other", 0, false),
+            (false, "g", 1, true),
+        ] {
+            let spec = json!({ "selector": { "matchLabels": { "mete/gang": gang } } });
+            let budgets = json!([{ "spec": spec, "status": { "disruptionsAllowed": allowed } }]);
+            let budgets = Budgets::new(from_value(budgets).expect("budgets"));
+            let expected = PreemptionCost::default().protected(protected).priority(7);
+            assert_eq!(
+                budgets.preemption_cost(&pod(has_controller), None),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn group_is_the_gangs_minimum() {
+        let [launcher, worker, extra] = ["gang-a", "gang-b", "pods"].map(|name| {
+            let claim = ClaimId::new(name).expect("a claim");
+            Budgets::default()
+                .preemption_cost(&pod(true), Some(&claim))
+                .group
+        });
+        assert!(launcher.is_some());
+        assert_eq!((launcher, extra), (worker, None));
+    }
+}
