@@ -27,6 +27,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute(".mete.batch.v1.Element", "#[derive(Eq, Hash)]")
         .message_attribute(".mete.batch.v1.EndedElement", "#[derive(Eq, Hash)]")
         // Rarely set, and larger than the rest of their messages.
+        .boxed(".mete.types.v1.RoleQuota.sharing")
+        .boxed(".mete.types.v1.RootQuota.sharing")
         .boxed(".mete.types.v1.TaskSpec.details")
         .boxed(".mete.types.v1.Status.details")
         .boxed(".mete.internal.v1.StoredStatus.details")

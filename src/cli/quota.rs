@@ -9,6 +9,7 @@ pub(crate) mod history;
 pub(crate) mod plan;
 pub mod scenario;
 pub mod settings;
+pub mod sharing;
 pub(crate) mod show;
 pub mod tree;
 pub(crate) mod views;
@@ -100,7 +101,8 @@ const SET_HELP: &str = "\
 Amounts are comma-separated: cpu=8, mem=16GiB, disk=1TiB, gpu=4, gpu/a100=2, xcpu=8 (exclusive
 CPUs), count/NAME=10. KIND=none unsets one. A percentage such as cpu=25% refers to the parent's
 guarantee or limit, or to the cluster if no ancestor sets one. In --reserve it refers to the role's
-own guarantee.";
+own guarantee. The value none unsets a default, a node setting or a fair-share setting of the root.
+At the root, --reclaim, --grace and --max-band set the defaults of all roles.";
 
 /// `quota set`.
 #[derive(Clone, Debug, Args)]

@@ -66,6 +66,9 @@ fn export_round_trips() {
         "set team/a --guarantee cpu=12.5% --reserve cpu=50% --limit disk=3GiB --insist=false",
         "set team/b.c --guarantee cpu=1.001 --weight 0.125 --tier -2 --grace 1h1m1s --movable",
         "set other --starve-after 20d --limit-delay 0 --reclaim never --max-band system",
+        "set / --grace 1m --protect-for 1d1s --usage-half-life 0 --usage-weights gpu=2.5,mem=0.1",
+        "set team --defaults reclaim=never,max_band=spill --grace 30s",
+        "set other --nodes x,y --pool-nodes 2 --pool site=a|b,!old",
     ] {
         quota(&site, args).done();
     }
@@ -85,7 +88,12 @@ fn export_round_trips() {
         let mut tables = rebuilt.split("\n\n");
         assert!(tables.any(|it| it == table), "no {table} in {rebuilt}");
     }
-    for line in ["cpu = \"12.5%\"", "insist = false", "\"dev/cpus\" = 1"] {
+    for line in [
+        "grace = \"30s\"",
+        "cpu = \"12.5%\"",
+        "insist = false",
+        "\"dev/cpus\" = 1",
+    ] {
         assert!(exported.contains(line), "no {line} in {exported}");
     }
 
@@ -151,4 +159,38 @@ fn excess_demand_waits_below_limit() {
             },
         );
     }
+}
+
+#[test]
+fn sharing_settings_are_reported() {
+    let site = cluster();
+    assert_prints(&site, "plan / --reclaim never", "reclaim fair -> never");
+    quota(&site, "set / --reclaim never").done();
+    assert_prints(&site, "history /", "defaults.reclaim unset -> never");
+    assert_prints(&site, "show team/a", "never (inherited)");
+    assert_prints(
+        &site,
+        "plan team/a --reclaim never",
+        "reclaim inherited -> own",
+    );
+
+    quota(&site, "set team/a --pool-nodes 1 --nodes later").done();
+    let role = || site.json(&["quota", "show", "team/a"]).one().clone();
+    let shown = role();
+    assert_eq!(shown["missing_nodes"], 1);
+    let node = shown["owned_nodes"][0].as_str().expect("a node");
+    assert_eq!(site.json(&["node", "show", node]).one()["owner"], "team/a");
+    let refused = quota(&site, "set other --guarantee cpu=17");
+    refused
+        .refused(2, "INVALID")
+        .stderr_has("outside owned nodes");
+    quota(&site, "set other --nodes 2").refused(2, "USAGE");
+    quota(&site, "set other --protect-for 1h").refused(2, "INVALID");
+
+    site.cli("submit --role team/a --cpus 1 -- sleep 100000")
+        .done();
+    until("the usage to show", || {
+        let usage = role()["recent_usage"].clone();
+        holds(usage["cpu"] == 1000, || usage.to_string())
+    });
 }

@@ -67,11 +67,12 @@ impl Cluster {
 
     /// Adds or changes roles.
     pub fn change_roles(&mut self, change: Change) {
-        let (roles, root, extras) = change.into_parts(&BTreeMap::new());
+        let (roles, root, extras, root_sharing) = change.into_parts(&BTreeMap::new());
         self.setup.push(ScenarioAction::RolesWithExtras {
             roles,
             root,
             extras,
+            root_sharing,
         });
     }
 

@@ -3,6 +3,7 @@
 use mete_model::{AgentId, FrameworkId, OfferId, RunId};
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::write_topology;
+use mete_proto::types::v1::Amount;
 use mete_state::Change;
 
 use super::role_history::ROOT;
@@ -35,7 +36,7 @@ pub async fn get(
             object: Some(wire::Object { revision, object }),
         });
     }
-    let (change, object, revision) = {
+    let (change, mut object, revision) = {
         let state = handle.state();
         let find = if strict {
             find::find_strict
@@ -61,6 +62,17 @@ pub async fn get(
         }
         (change, object, state.revision())
     };
+    if let (Change::Role(path), Some(wire::object::Object::Role(role))) =
+        (&change, &mut object.object)
+    {
+        let now = handle.read(|master| master.now().at).await?;
+        let usage = handle.state().recent_usage(path, now).rounded();
+        let amounts = usage.iter().map(|(kind, amount)| Amount {
+            kind: kind.to_string(),
+            amount: Some(amount),
+        });
+        role.recent_usage = amounts.collect();
+    }
     let mut objects = [object];
     leader_state::add(handle, vec![change], &mut objects).await?;
     let [object] = objects;

@@ -94,6 +94,10 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
         overcommitted: overcommitted(state, agent).as_ref().map(write_resources),
         topology: None,
         problems: Vec::new(),
+        owner: state
+            .node_owner(agent.id)
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         connected: None,
     }
 }
@@ -198,6 +202,9 @@ fn texts(roles: &[RolePath]) -> Vec<String> {
 #[must_use]
 pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
     let names = sums.frameworks.get(&role.path);
+    let nodes = state.nodes_of(role).into_iter();
+    let mut owned_nodes: Vec<String> = nodes.map(|it| it.node_name.clone()).collect();
+    owned_nodes.sort();
     wire::Role {
         path: role.path.as_str().to_owned(),
         weight_milli: role.quota.weight_milli,
@@ -215,6 +222,9 @@ pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
         waiting: sums.waiting.get(&role.path).copied().unwrap_or(0),
         numbers: Vec::new(),
         root: None,
+        owned_nodes,
+        missing_nodes: state.missing_nodes(role),
+        recent_usage: Vec::new(),
         tickets: sums.tickets.get(&role.path).cloned().unwrap_or_default(),
     }
 }

@@ -4,8 +4,8 @@ use mete_model::quota::TicketId;
 use mete_model::{AgentId, ExtendedStatus, FrameworkId, RunId, Span, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_extras_change, read_inventory, read_phase, read_role,
-    read_role_change, read_root_patch, read_run, read_size, write_claim, write_inventory,
-    write_phase, write_run, write_size, write_tree_change,
+    read_role_change, read_root_patch, read_root_sharing, read_run, read_size, write_claim,
+    write_inventory, write_phase, write_run, write_sharing_patch, write_size, write_tree_change,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -577,7 +577,8 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
 }
 
 fn put_change_roles(change: &ChangeRoles) -> stored::StoredChangeRoles {
-    let (roles, root) = write_tree_change(&change.roles, &change.root, &change.extras);
+    let (roles, mut root) = write_tree_change(&change.roles, &change.root, &change.extras);
+    root.sharing = write_sharing_patch(&change.root_sharing);
     stored::StoredChangeRoles {
         roles,
         root: (root != wire::RootQuota::default()).then_some(root),
@@ -591,6 +592,7 @@ fn read_change_roles(
     faults: &mut Faults,
 ) -> Option<ChangeRoles> {
     let extras = read_extras_change(&change.roles, change.root.as_ref(), faults)?;
+    let root_sharing = read_root_sharing(change.root.as_ref(), faults)?;
     let list = At::root("roles");
     let roles = each(change.roles, list, faults, |role, at, faults| {
         let role = read_role_change(role, at, faults)?;
@@ -601,6 +603,7 @@ fn read_change_roles(
         roles: roles.into_iter().collect(),
         root: read_root_patch(root, At::root("root"), faults)?,
         extras,
+        root_sharing,
         basis: change.basis,
         actor: change.actor,
     })

@@ -12,6 +12,7 @@ mod digest;
 mod edit;
 mod launch;
 mod read;
+mod recent_usage;
 mod settings;
 pub mod snapshot;
 mod snapshot_read;

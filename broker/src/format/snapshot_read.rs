@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use mete_model::quota::{RoleQuota, RootQuota, TicketId};
-use mete_model::{ExtendedSpec, GrantId, RunId, TaskId, Timestamp};
+use mete_model::{ExtendedSpec, GrantId, RunId, Span, TaskId, Timestamp};
 use mete_proto::convert::{
     At, Faults, read_claim, read_claim_id, read_extended_spec, read_inventory, read_phase,
     read_resources, read_role, read_role_extras, read_role_patch, read_root_extras,
@@ -14,9 +14,10 @@ use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
 use mete_proto::types::v1 as wire;
 use mete_state::access::AccessRecord;
+use mete_state::recent_usage::UsageDecay;
 use mete_state::{
-    Agent, ClaimRecord, Deactivation, EndedRun, Framework, Kill, Master, Meta, Part, Places,
-    Replacement, Resizing, Restored, Role, Run, StoreRecord, Texts, Tombstone,
+    Agent, ClaimRecord, Deactivation, EndedRun, Framework, Kill, Master, Meta, NodeOwner, Part,
+    Places, Replacement, Resizing, Restored, Role, Run, StoreRecord, Texts, Tombstone,
 };
 
 use super::accounting::{read_usage, read_window};
@@ -25,6 +26,7 @@ use super::read::{
     agent, at_position, code, condition, each, framework, maybe_run, membership, node_key,
     required, roles, span,
 };
+use super::recent_usage::read_role_usage;
 use super::settings::read_settings;
 use super::status::read_status;
 use super::ticket::{read_drain, read_reclaimed, read_ticket};
@@ -133,6 +135,16 @@ fn read_part(
         }),
         Stored::UsageWindow(window) => Part::UsageWindow(read_window(window)),
         Stored::Usage(record) => Part::Usage(read_usage(record, at, faults)?),
+        Stored::NodeOwner(owner) => Part::NodeOwner(NodeOwner {
+            agent: agent(&owner.agent, at.field("agent"), faults)?,
+            role: read_role(&owner.role, at.field("role"), faults)?,
+            revision: owner.revision,
+        }),
+        Stored::UsageDecay(decay) => Part::UsageDecay(UsageDecay {
+            since: Timestamp(decay.since_ms),
+            half_life: Span(decay.half_life_ms),
+        }),
+        Stored::RoleUsage(usage) => Part::RoleUsage(Box::new(read_role_usage(usage, at, faults)?)),
         Stored::RoleEdit(edit) => Part::RoleEdit(Box::new(read_edit(edit, at, faults)?)),
         Stored::Verdict(verdict) => Part::Verdict(read_verdict(verdict, at, faults)?),
     })

@@ -20,6 +20,7 @@ use prost::bytes::Bytes;
 use super::accounting::{put_usage, put_window};
 use super::edit::put_edit;
 use super::read::{Positions, put_condition, put_membership, put_roles, put_span, put_uuid};
+use super::recent_usage::put_role_usage;
 use super::settings::put_settings;
 use super::status::put_status;
 use super::ticket::{put_drain, put_ticket};
@@ -75,6 +76,16 @@ pub(super) fn put_part(
         }),
         Part::UsageWindow(window) => Stored::UsageWindow(put_window(window)),
         Part::Usage(record) => Stored::Usage(put_usage(record)),
+        Part::NodeOwner(owner) => Stored::NodeOwner(stored::SnapshotNodeOwner {
+            agent: put_uuid(owner.agent.0),
+            role: owner.role.as_str().to_owned(),
+            revision: owner.revision,
+        }),
+        Part::UsageDecay(decay) => Stored::UsageDecay(stored::SnapshotUsageDecay {
+            since_ms: decay.since.0,
+            half_life_ms: decay.half_life.0,
+        }),
+        Part::RoleUsage(usage) => Stored::RoleUsage(put_role_usage(usage)),
         Part::RoleEdit(edit) => Stored::RoleEdit(put_edit(edit)),
     };
     stored::SnapshotPart { part: Some(part) }

@@ -131,6 +131,7 @@ fn weight_only(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32
         && *patch == weight
         && change.root == RootPatch::default()
         && change.extras.is_empty()
+        && change.root_sharing.is_empty()
         && change.basis.is_none();
     is_weight_only.then(|| (path.clone(), patch.weight_milli))
 }

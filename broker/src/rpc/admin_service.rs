@@ -11,7 +11,7 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
     At, Faults, read_amount, read_extras_change, read_role, read_role_change, read_roles,
-    read_root_patch, read_run_ref, read_text,
+    read_root_patch, read_root_sharing, read_run_ref, read_text,
 };
 use mete_proto::types::v1::{RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};
@@ -98,6 +98,7 @@ fn read_change(
 ) -> Result<ChangeRoles, Status> {
     validate(|faults| {
         let extras = read_extras_change(&roles, root.as_ref(), faults);
+        let root_sharing = read_root_sharing(root.as_ref(), faults);
         let mut read = BTreeMap::new();
         for (index, change) in roles.into_iter().enumerate() {
             let list = At::root("roles");
@@ -115,6 +116,7 @@ fn read_change(
             roles: read,
             root,
             extras: extras?,
+            root_sharing: root_sharing?,
             basis,
             actor: String::new(),
         })

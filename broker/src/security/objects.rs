@@ -79,7 +79,9 @@ pub(crate) fn check_role_change(caller: &Caller, change: &ChangeRoles) -> Result
         extras,
         ..
     } = change;
-    let mut only_delegated = *root == RootPatch::default() && extras.root_insist.is_none();
+    let mut only_delegated = *root == RootPatch::default()
+        && extras.root_insist.is_none()
+        && change.root_sharing.is_empty();
     for path in roles.keys().chain(extras.roles.keys()) {
         check_role(caller, path)?;
         let settings = SettingsPatch {

@@ -13,6 +13,7 @@ use mete_model::{Code, ExtendedStatus, Resources, RolePath, Span, TaskPhase, Tim
 
 use crate::cow_map::CowMap;
 use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
+use crate::recent_usage::RecentUsage;
 use crate::record::{Restored, Run};
 
 const HOUR: Span = Span::minutes(60);
@@ -131,17 +132,21 @@ pub(crate) struct Accounting {
     opening: CowMap<Account, Amounts>,
     days: CowMap<(Timestamp, Account), Changes>,
     hours: CowMap<(Timestamp, Account), Changes>,
+    /// The decayed usage for fair share, which follows the same changes.
+    pub(crate) recent: RecentUsage,
 }
 
 impl Accounting {
     /// Charges the run's resources from `at` on.
     pub(crate) fn start(&mut self, run: &Run, at: Timestamp) {
         self.change(run, at, 1);
+        self.recent.change(run, at, u64::saturating_add);
     }
 
     /// Stops charging them.
     pub(crate) fn stop(&mut self, run: &Run, at: Timestamp) {
         self.change(run, at, -1);
+        self.recent.change(run, at, u64::saturating_sub);
     }
 
     /// Until when a run that `status` ends is charged. A restored run that turns out lost ended at

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::quota::sharing::SharingPatch;
 use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
 use mete_model::{
     AgentId, Claim, ClaimId, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, NodeKey,
@@ -339,6 +340,8 @@ pub struct ChangeRoles {
     pub root: RootPatch,
     /// Changes of `insist` and percentages.
     pub extras: ExtrasChange,
+    /// The root's defaults and fair-share settings.
+    pub root_sharing: Box<SharingPatch>,
     /// If set, the change is refused with `CONFLICT` when the tree changed after this log index.
     pub basis: Option<u64>,
     /// The requester.

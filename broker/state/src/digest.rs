@@ -51,6 +51,13 @@ impl State {
             window.hash(&mut hash);
             feed(&mut hash, self.accounting.records());
         }
+        if !self.owners.is_empty() {
+            feed(&mut hash, self.owners.values());
+        }
+        if let Some(decay) = &self.accounting.recent.decay {
+            decay.hash(&mut hash);
+            feed(&mut hash, self.accounting.recent.roles.values());
+        }
         hash.finish()
     }
 }

@@ -45,7 +45,7 @@ pub enum Edited {
 }
 
 impl RoleEdit {
-    /// The number of amounts in the edit, which counts against the history's size limit.
+    /// The number of list entries in the edit, which counts against the history's size limit.
     #[must_use]
     pub fn kinds(&self) -> usize {
         let of = |quota: &Option<RoleQuota>| {
@@ -54,12 +54,15 @@ impl RoleEdit {
                 .flat_map(|it| [&it.guarantee, &it.reserve, &it.limit]);
             amounts.fold(0, |sum: usize, it| sum.saturating_add(it.len()))
         };
-        match &self.what {
+        let amounts = match &self.what {
             Edited::Role { before, after, .. } => of(before).saturating_add(of(after)),
             Edited::Root { before, after } => {
                 before.counted.len().saturating_add(after.counted.len())
             }
-        }
+        };
+        let sharing = [&self.extras.0.sharing, &self.extras.1.sharing].into_iter();
+        let lists = sharing.flat_map(|it| [it.nodes.len(), it.pool.len(), it.usage_weights.len()]);
+        lists.fold(amounts, usize::saturating_add)
     }
 }
 

@@ -40,9 +40,11 @@ mod kubelet;
 mod ledger;
 pub mod limits;
 pub mod owed;
+pub mod recent_usage;
 pub mod record;
 pub mod rejection;
 pub mod restore;
+mod sharing_queries;
 pub mod snapshot;
 mod specs;
 mod state;
@@ -88,8 +90,8 @@ pub use edits::{Edited, RoleEdit};
 pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdict, Verdict};
 pub use invariants::Violation;
 pub use record::{
-    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Resizing,
-    Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, NodeOwner, Places, Replacement,
+    Resizing, Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
 };
 pub use rejection::{FieldFault, Rejection};
 pub use restore::RestoreParams;

@@ -37,6 +37,9 @@ pub const LARGEST_WEIGHT_MILLI: u32 = 1_000_000_000;
 pub const ROLES_OF_A_CHANGE: usize = 10_000;
 /// Kinds for which one role has a guarantee, a reserve or a limit.
 pub const KINDS_OF_A_ROLE: usize = 256;
+
+/// Nodes that one role owns by name.
+pub const NAMED_NODES: usize = 2_000;
 /// The largest absolute tier of a role.
 pub const LARGEST_TIER: u32 = 1_000;
 /// Backfill reservations of one role.

@@ -38,7 +38,7 @@ pub struct Meta {
     pub last_ticket: TicketId,
     /// The settings at the root of the role tree.
     pub root: RootQuota,
-    /// The root's `insist`.
+    /// The root's `insist`, defaults and fair-share settings.
     pub root_extras: RoleExtras,
     /// Log index of the last change of the role tree; 0 = none since quotas were enabled.
     pub tree_changed: u64,
@@ -109,6 +109,12 @@ impl Agent {
         self.activity.deactivation()
     }
 
+    /// Whether the agent is reachable and has no drain.
+    #[must_use]
+    pub fn is_in_service(&self) -> bool {
+        self.condition == AgentCondition::Ready && self.drain().is_none()
+    }
+
     /// Whether the agent is neither deactivated nor draining.
     #[must_use]
     pub fn takes_new_work(&self) -> bool {
@@ -171,13 +177,24 @@ impl Framework {
 pub struct Role {
     /// Its path in the tree.
     pub path: RolePath,
-    /// Its quota, with percentages resolved to amounts.
+    /// Its quota, with percentages resolved to amounts and defaults applied.
     pub quota: RoleQuota,
-    /// Its `insist` and percentages.
+    /// Its `insist`, percentages, defaults and node settings.
     pub extras: RoleExtras,
     /// When it was created.
     pub created: Timestamp,
     /// The log index of the last change.
+    pub revision: u64,
+}
+
+/// The assignment of a node to the role that owns it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct NodeOwner {
+    /// The node.
+    pub agent: AgentId,
+    /// Its owner.
+    pub role: RolePath,
+    /// The log index at which it was assigned.
     pub revision: u64,
 }
 

@@ -13,9 +13,10 @@ use crate::accounting::{UsageRecord, UsageWindow};
 use crate::apply;
 use crate::command::AgentCondition;
 use crate::edits::RoleEdit;
+use crate::recent_usage::{RoleUsage, UsageDecay};
 use crate::record::{
-    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, Role, Run, StoreRecord, StoredVerdict,
-    Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, NodeOwner, Role, Run, StoreRecord,
+    StoredVerdict, Tombstone,
 };
 use crate::state::State;
 use crate::ticket::Ticket;
@@ -58,6 +59,12 @@ pub enum Part {
     UsageWindow(UsageWindow),
     /// A usage record, oldest first.
     Usage(UsageRecord),
+    /// An owned node.
+    NodeOwner(NodeOwner),
+    /// How recent usage decays; at most once.
+    UsageDecay(UsageDecay),
+    /// A role's recent usage.
+    RoleUsage(Box<RoleUsage>),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -104,6 +111,7 @@ impl State {
             .calls
             .values()
             .flat_map(|calls| calls.verdicts.values());
+        let usage = self.accounting.recent.roles.values();
         std::iter::once(Part::Meta(self.meta.clone()))
             .chain(self.masters.values().cloned().map(Part::Master))
             .chain(self.roles.values().cloned().map(Part::Role))
@@ -136,6 +144,9 @@ impl State {
             }))
             .chain(self.accounting.window.map(Part::UsageWindow))
             .chain(self.accounting.records().map(Part::Usage))
+            .chain(self.owners.values().cloned().map(Part::NodeOwner))
+            .chain(self.accounting.recent.decay.map(Part::UsageDecay))
+            .chain(usage.map(|it| Part::RoleUsage(Box::new((**it).clone()))))
     }
 
     /// Rebuilds a state from the output of [`State::to_parts`].
@@ -166,6 +177,7 @@ impl State {
                 require_unique(before.is_none(), "a master")
             }
             Part::Role(role) => {
+                self.has_node_requests |= role.extras.sharing.wants_nodes();
                 let key = role.path.clone();
                 require_unique(self.roles.insert(key, role).is_none(), "a role")
             }
@@ -229,6 +241,19 @@ impl State {
             Part::Usage(it) => {
                 self.accounting.add(it.bucket, it.account, it.changes);
                 Ok(())
+            }
+            Part::NodeOwner(owner) => {
+                let before = self.owners.insert(owner.agent, owner);
+                require_unique(before.is_none(), "an owned node")
+            }
+            Part::UsageDecay(decay) => {
+                let before = self.accounting.recent.decay.replace(decay);
+                require_unique(before.is_none(), "the usage decay")
+            }
+            Part::RoleUsage(usage) => {
+                let roles = &mut self.accounting.recent.roles;
+                let before = roles.insert(usage.path.clone(), Arc::from(usage));
+                require_unique(before.is_none(), "a role's usage")
             }
             Part::RoleEdit(edit) => {
                 // It was within its limits when written, so nothing is evicted.

@@ -19,8 +19,8 @@ use crate::effect::Verdict;
 use crate::history::History;
 use crate::ledger::Ledger;
 use crate::record::{
-    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, Restored, Role, Run, StoreRecord,
-    StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Master, Meta, NodeOwner, Restored, Role, Run,
+    StoreRecord, StoredVerdict, Tombstone,
 };
 use crate::specs::Specs;
 use crate::tickets::Tickets;
@@ -76,6 +76,7 @@ pub struct State {
     pub(crate) edits: Edits,
     pub(crate) access: CowMap<String, Vec<u8>>,
     pub(crate) accounting: Accounting,
+    pub(crate) owners: CowMap<AgentId, NodeOwner>,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,
@@ -85,6 +86,8 @@ pub struct State {
     pub(crate) by_name: CowMap<(String, String), FrameworkId>,
     pub(crate) timers: Timers,
     pub(crate) specs: Specs,
+    /// Whether any role is to own nodes.
+    pub(crate) has_node_requests: bool,
 }
 
 impl State {
@@ -343,7 +346,7 @@ impl State {
         &self.meta.root
     }
 
-    /// The root's `insist`.
+    /// The root's `insist`, defaults and fair-share settings.
     #[must_use]
     pub fn root_extras(&self) -> &RoleExtras {
         &self.meta.root_extras

@@ -36,6 +36,8 @@ LATER = [
     ("guarantee", {"cpu": "5%"}),
     ("reserve", {"cpu": "50%"}),
     ("limit", {"cpu": "12.5%"}),
+    ("defaults", {"reclaim": "fair", "grace": "30s"}),
+    ("pool", "rack=a"),
 ]
 SAMPLES = [*FIRST_LEVEL.items(), *LATER]
 
@@ -55,8 +57,10 @@ def setting_of(field):
     return "count" if field.name == "counted" else re.sub(r"_(ms|milli|percent)$", "", field.name)
 
 
-ROLE = {setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields}
-ROOT = {setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields}
+ROLE_SHARING = {"defaults", "inherit", "nodes", "pool_nodes", "pool"}
+ROOT_SHARING = {"defaults", "protect_for", "usage_half_life", "usage_weights"}
+ROLE = ({setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields} - {"sharing"}) | ROLE_SHARING
+ROOT = ({setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields} - {"sharing"}) | ROOT_SHARING
 
 
 def test_python_matches_protobuf():
@@ -80,7 +84,8 @@ def test_file_keys_match_protobuf(cluster, tmp_path):
 
 
 def test_samples_cover_every_setting():
-    assert {name for name, _ in SAMPLES} == ROLE
+    # The other three depend on other roles, and are in test_sets_and_resets_sharing.
+    assert {name for name, _ in SAMPLES} == ROLE - {"inherit", "nodes", "pool_nodes"}
 
 
 @pytest.mark.parametrize(("name", "value"), SAMPLES)
@@ -93,7 +98,7 @@ def test_interfaces_store_equal_values(cluster, admin, tmp_path, name, value):
         admin.set_quota("python", **{name: value})
         stored = admin.quota("python")
         changed = [it for it in stored.DESCRIPTOR.fields if getattr(stored, it.name) != getattr(before, it.name)]
-        assert {setting_of(it) for it in changed} == {name}
+        assert {setting_of(it) for it in changed} == {"sharing" if name in ROLE_SHARING else name}
 
         toml = json.dumps(value, separators=(",", "="))
         cluster.run("quota", "set", "flag", f"--{name.replace('_', '-')}=" + re.sub('[{}"]', "", toml))
@@ -109,6 +114,24 @@ def test_interfaces_store_equal_values(cluster, admin, tmp_path, name, value):
     finally:
         for role in roles:
             admin.remove_role(role)
+
+
+def test_sets_and_resets_sharing(admin):
+    before = admin.role("/").root
+    admin.set_quota("/", defaults={"grace": "1m"}, protect_for="1h", usage_half_life=0, usage_weights={"gpu": 2})
+    assert admin.role("/").root.sharing == types_pb2.SharingSettings(
+        default_grace_ms=60_000,
+        protect_for_ms=3_600_000,
+        usage_half_life_ms=0,
+        usage_weights=[{"kind": "dev/gpu", "amount": 2000}],
+    )
+    admin.set_quota("owner", grace="30s", nodes=["later"], pool_nodes=2, pool="site=new")
+    assert (admin.quota("owner").grace_ms, admin.role("owner").missing_nodes) == (30_000, 3)
+    admin.set_quota("owner", inherit="grace", nodes=[], pool_nodes=0)
+    assert (admin.quota("owner").grace_ms, admin.role("owner").missing_nodes) == (60_000, 0)
+    admin.remove_role("owner")
+    admin.set_quota("/", defaults={"grace": None}, protect_for="none", usage_half_life="none", usage_weights={})
+    assert admin.role("/").root == before
 
 
 def test_sets_and_resets_the_root(admin):

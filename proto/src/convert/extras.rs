@@ -15,6 +15,7 @@ use super::quota::{
     read_amounts, read_role_patch, set, write_amounts, write_role_change, write_role_quota,
     write_root_patch, write_root_quota,
 };
+use super::sharing::{read_sharing, read_sharing_patch, write_sharing, write_sharing_patch};
 use crate::types::v1 as wire;
 
 /// Reads the extras of a change. `read_role_change` reports invalid paths.
@@ -49,6 +50,7 @@ pub fn write_tree_change(
         let mut change = write_role_change(path, patch.as_ref());
         if let (Some(quota), Some(extras)) = (&mut change.quota, extras.roles.get(path)) {
             write_into(quota, extras.insist, &extras.percent);
+            quota.sharing = write_sharing_patch(&extras.sharing);
         }
         change
     });
@@ -68,7 +70,9 @@ pub fn read_role_extras(
     let patch = quota.map_or(Some(ExtrasPatch::default()), |quota| {
         read_patch(quota, at, faults)
     })?;
-    Some(patch.applied_to(&RoleExtras::default(), &RolePatch::default()))
+    let mut extras = patch.applied_to(&RoleExtras::default(), &RolePatch::default());
+    extras.sharing = read_sharing(quota.and_then(|it| it.sharing.as_deref()), at, faults)?.into();
+    Some(extras)
 }
 
 /// Reads a role's settings other than amounts, for display. An enum value of a later release reads
@@ -86,6 +90,7 @@ pub fn read_scalar_settings(quota: &wire::RoleQuota) -> SettingsPatch {
         reclaim: quota.reclaim().into(),
         max_band: quota.max_band().into(),
         insist: quota.insist().into(),
+        sharing: None,
         ..*quota
     };
     let mut faults = Faults::default();
@@ -100,6 +105,7 @@ pub fn read_scalar_settings(quota: &wire::RoleQuota) -> SettingsPatch {
 pub fn write_role_settings(quota: &RoleQuota, extras: &RoleExtras) -> wire::RoleQuota {
     let mut written = write_role_quota(quota);
     write_into(&mut written, own_insist(extras), &extras.percent);
+    written.sharing = write_sharing(&extras.sharing);
     written
 }
 
@@ -112,6 +118,7 @@ pub fn read_root_extras(
     let mut extras = RoleExtras::default();
     extras.insist =
         read_insist(root.map_or(0, |root| root.insist), at, faults)?.unwrap_or_default();
+    extras.sharing = read_sharing(root.and_then(|it| it.sharing.as_deref()), at, faults)?.into();
     Some(extras)
 }
 
@@ -120,6 +127,7 @@ pub fn read_root_extras(
 pub fn write_root_settings(root: &RootQuota, extras: &RoleExtras) -> wire::RootQuota {
     wire::RootQuota {
         insist: write_insist(own_insist(extras)),
+        sharing: write_sharing(&extras.sharing),
         ..write_root_quota(root)
     }
 }
@@ -140,6 +148,7 @@ fn read_patch(quota: &wire::RoleQuota, at: At<'_>, faults: &mut Faults) -> Optio
         limit: read(&quota.limit_percent, "limit_percent")?,
     };
     patch.insist = read_insist(quota.insist, at, faults)?;
+    patch.sharing = read_sharing_patch(quota.sharing.as_deref(), at, faults)?;
     Some(patch)
 }
 

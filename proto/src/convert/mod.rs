@@ -23,6 +23,7 @@ pub mod quantity;
 pub mod quota;
 pub mod resources;
 pub mod shape;
+mod sharing;
 mod size;
 pub mod status;
 pub mod task;
@@ -57,6 +58,8 @@ pub use quota::{
 };
 pub use resources::{read_resources, write_resources};
 pub use shape::{read_shape, write_shape};
+#[doc(hidden)]
+pub use sharing::{read_root_sharing, read_sharing, write_sharing_patch};
 pub use size::{read_group_size, read_size, write_group_size, write_size};
 pub use status::{
     read_exit, read_phase, read_source, read_status, read_usage, write_exit, write_phase,

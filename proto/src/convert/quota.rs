@@ -279,7 +279,11 @@ pub fn write_band(band: Band) -> wire::Band {
     }
 }
 
-fn read_reclaim(policy: i32, at: At<'_>, faults: &mut Faults) -> Option<Option<ReclaimPolicy>> {
+pub(super) fn read_reclaim(
+    policy: i32,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Option<ReclaimPolicy>> {
     match wire::ReclaimPolicy::try_from(policy) {
         Ok(wire::ReclaimPolicy::Unspecified) => Some(None),
         Ok(wire::ReclaimPolicy::Never) => Some(Some(ReclaimPolicy::Never)),
@@ -295,7 +299,7 @@ fn read_reclaim(policy: i32, at: At<'_>, faults: &mut Faults) -> Option<Option<R
     }
 }
 
-fn write_reclaim(policy: ReclaimPolicy) -> wire::ReclaimPolicy {
+pub(super) fn write_reclaim(policy: ReclaimPolicy) -> wire::ReclaimPolicy {
     match policy {
         ReclaimPolicy::Never => wire::ReclaimPolicy::Never,
         ReclaimPolicy::Guarantee => wire::ReclaimPolicy::Guarantee,

@@ -30,6 +30,7 @@ view! {
         version: Option<String>,
         node_address: Option<String>,
         fake: bool,
+        owner: Option<String>,
         admitted: Time = Time(node.admitted_ms),
         enforcement: BTreeMap<String, String> = enforcement(node).collect(),
         devices: Vec<DeviceView> = node.devices.iter().map(DeviceView::new).collect(),
@@ -189,6 +190,7 @@ fn sheet(node: &Node) -> String {
     display::sheet(&[
         ("node", node.name.clone()),
         ("state", state),
+        ("owner", node.owner.clone()),
         ("problems", node.problems.join("; ")),
         ("no new work", no_new_work(node)),
         ("kind", kind.unwrap_or_default().to_owned()),

@@ -14,10 +14,11 @@ pub use mete_model::quota::settings::AmountSetting;
 use mete_model::quota::settings::{Feature, required_feature};
 use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::GetRaftRequest;
-use mete_proto::convert::write_tree_change;
+use mete_proto::convert::{write_sharing_patch, write_tree_change};
 use mete_proto::types::v1 as types;
 
 use super::settings::SettingFlags;
+use super::sharing::SharingFlags;
 use super::{list_roles, warnings};
 
 /// The settings of a role or of the root.
@@ -26,6 +27,9 @@ pub struct RoleFlags {
     /// The settings of a role.
     #[command(flatten)]
     pub setting_flags: SettingFlags,
+    /// Defaults, owned nodes and usage.
+    #[command(flatten)]
+    pub sharing_flags: SharingFlags,
     /// Root only: allow guarantees to exceed the cluster's capacity
     #[arg(long, value_name = "YES", num_args = 0..=1, default_missing_value = "true")]
     pub overcommit: Option<bool>,
@@ -59,12 +63,20 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
             let message = "--overcommit and --count apply only to the root: mete quota set / …";
             return Err(CliError::new(Code::Usage, message));
         }
+        flags
+            .sharing_flags
+            .add_to(&mut role.settings.extras.sharing)?;
         return add(change, path, Some(role));
     }
     let insist = role.settings.extras.insist.take();
+    flags.sharing_flags.add_to(&mut change.root_sharing)?;
+    let (patch, root) = (&mut role.settings.patch, &mut change.root_sharing.set);
+    root.default_reclaim = patch.reclaim.take().or(root.default_reclaim);
+    root.default_grace = patch.grace.take().or(root.default_grace);
+    root.default_max_band = patch.max_band.take().or(root.default_max_band);
     if role != RoleChange::default() {
-        let message =
-            "the root accepts only --overcommit, --count and --insist; other flags need a role";
+        let message = "the root accepts only --overcommit, --count, --insist, --defaults, \
+                       --protect-for, --usage-half-life and --usage-weights; other flags need a role";
         return Err(CliError::new(Code::Usage, message));
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);
@@ -86,11 +98,12 @@ pub async fn request(
     } else {
         BTreeMap::new()
     };
-    let (roles, root, extras) = change.into_parts(&stored);
-    if let Some(feature) = required_feature(&extras) {
+    let (roles, root, extras, root_sharing) = change.into_parts(&stored);
+    if let Some(feature) = required_feature(&extras, &root_sharing) {
         require_feature(client, feature).await?;
     }
-    let (changes, written_root) = write_tree_change(&roles, &root, &extras);
+    let (changes, mut written_root) = write_tree_change(&roles, &root, &extras);
+    written_root.sharing = write_sharing_patch(&root_sharing);
     // Ask for the cluster's kinds only if some kind may be unknown.
     if !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
         let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::quota::Kind as Counted;
 use mete_model::quota::settings::{SETTINGS, ValueType};
+use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
+use mete_model::quota::{Kind as Counted, RoleQuota};
 use mete_proto::admin::v1::RoleEdit;
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
 
 use super::change::{amount_of, amounts_of};
 use super::settings::{insist_text, value_text};
-use super::{insist_of, with_percent};
+use super::{insist_of, sharing, with_percent};
 
 /// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
 #[must_use]
@@ -31,6 +32,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
         &defaults
     });
     let scalars = [before, after].map(read_scalar_settings);
+    let sharing = [before, after].map(|it| sharing::read(it.sharing.as_deref()));
     let mut settings = SETTINGS.to_vec();
     settings.retain(|it| it.is_listed_on_creation || edit.before.is_some());
     settings.sort_by_key(|it| !it.is_listed_on_creation);
@@ -41,10 +43,27 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
             changes.extend(amounts(&name, old, new));
         } else {
             let [old, new] = scalars.each_ref().map(|it| value_text(it, setting));
+            if let Some(setting) = Inheritable::named(setting.key).filter(|_| old == new) {
+                let quota = scalars[0].patch.applied_to(&RoleQuota::default());
+                let [old, new] = sharing.each_ref().map(|it| {
+                    let is_own = it.is_own(setting, &quota);
+                    String::from(if is_own { "own" } else { "inherited" })
+                });
+                changes.extend(transition(&name, old, new));
+            }
             changes.extend(transition(&name, old, new));
         }
     }
+    changes.extend(sharing_changes(&sharing));
     changes
+}
+
+fn sharing_changes(versions: &[Sharing; 2]) -> Vec<String> {
+    let changes = SharingKey::ALL.iter().filter_map(|key| {
+        let text = |it: &Sharing| sharing::text(it, *key).unwrap_or_else(|| "unset".to_owned());
+        transition(key.name(), text(&versions[0]), text(&versions[1]))
+    });
+    changes.collect()
 }
 
 fn root_changes(edit: &RoleEdit) -> Vec<String> {
@@ -65,6 +84,8 @@ fn root_changes(edit: &RoleEdit) -> Vec<String> {
         (&before.counted, &[]),
         (&after.counted, &[]),
     ));
+    let sharing = [&before, &after].map(|it| sharing::read(it.sharing.as_deref()));
+    changes.extend(sharing_changes(&sharing));
     let [old, new] = [before, after].map(|it| insist_text(insist_of(it.insist())));
     changes.extend(transition("insist", old, new));
     changes

@@ -6,15 +6,16 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::objects::root_row;
 use mete_cli::output::{View, view};
-use mete_model::MilliCpu;
+use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
 use mete_model::quota::{Kind, RoleQuota};
+use mete_model::{MilliCpu, Span};
 use mete_proto::convert::write_role_quota;
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
 use super::change::{AmountSetting, amount_of, amounts_of};
 use super::settings::RoleQuotaView;
-use super::{insist_of, list_roles, warnings};
+use super::{insist_of, list_roles, sharing, warnings};
 use crate::values::quota_kind;
 
 const SIZE_UNITS: [(&str, u64); 5] = [
@@ -54,6 +55,7 @@ fn root_table(root: &types::RootQuota) -> String {
     if let Some(insist) = insist_of(root.insist()) {
         text += &format!("insist = {insist}\n");
     }
+    text += &sharing_lines(&sharing::read(root.sharing.as_deref()));
     let counts = root.counted.iter().filter_map(|count| {
         let name = count.kind.strip_prefix("count/")?;
         Some(format!("{} = {}", key(name), count.amount?))
@@ -78,8 +80,14 @@ fn role_table(path: &str, quota: &types::RoleQuota, defaults: &RoleQuotaView) ->
         });
         text += &inline_table(setting.name(), entries.collect());
     }
+    let sharing = sharing::read(quota.sharing.as_deref());
     for (name, value) in RoleQuotaView::new(quota).0 {
-        if value.is_object() || value.is_null() || defaults.0.get(&name) == Some(&value) {
+        let is_own = match Inheritable::named(name.trim_end_matches("_ms")) {
+            Some(setting) if sharing.explicit.contains(&setting) => true,
+            Some(setting) if sharing.inherited.contains(&setting) => false,
+            Some(_) | None => defaults.0.get(&name) != Some(&value),
+        };
+        if value.is_object() || value.is_null() || !is_own {
             continue;
         }
         let number = value.as_u64().unwrap_or(0);
@@ -91,7 +99,32 @@ fn role_table(path: &str, quota: &types::RoleQuota, defaults: &RoleQuotaView) ->
             format!("{name} = {value}\n")
         };
     }
-    text
+    text + &sharing_lines(&sharing)
+}
+
+fn sharing_lines(settings: &Sharing) -> String {
+    let time = |span: Option<Span>| span.map(|span| with_unit(span.0, &TIME_UNITS));
+    let lines = SharingKey::ALL.iter().filter_map(|&setting| {
+        let text = sharing::text(settings, setting)?;
+        let value = match setting {
+            SharingKey::DefaultReclaim | SharingKey::DefaultMaxBand => {
+                Value::from(text).to_string()
+            }
+            SharingKey::DefaultGrace => time(settings.default_grace)?,
+            SharingKey::ProtectFor => time(settings.protect_for)?,
+            SharingKey::UsageHalfLife => time(settings.usage_half_life)?,
+            SharingKey::Nodes | SharingKey::Pool => text.split(',').collect::<Value>().to_string(),
+            SharingKey::PoolNodes => text,
+            SharingKey::UsageWeights => {
+                let weights = settings.usage_weights.iter().map(|(kind, milli)| {
+                    format!("{} = {}", key(&kind.to_string()), MilliCpu(*milli))
+                });
+                return Some(inline_table(setting.name(), weights.collect()));
+            }
+        };
+        Some(format!("{} = {value}\n", setting.name()))
+    });
+    lines.collect()
 }
 
 fn amount(kind: &Kind, amount: u64) -> String {

@@ -19,6 +19,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use super::sharing::{self, SharingView};
+
 /// One flag for each role setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SettingFlags(pub RoleChange);
@@ -163,7 +165,9 @@ impl RoleQuotaView {
             let percent = set_amounts(amounts_of(setting, quota).1);
             (percent_key(setting), to_json(&percent))
         });
-        Self(fields.chain(percentages).collect())
+        let sharing = SharingView::new(&sharing::read(quota.sharing.as_deref()));
+        let sharing = [("sharing".to_owned(), to_json(&sharing))];
+        Self(fields.chain(percentages).chain(sharing).collect())
     }
 }
 
@@ -187,6 +191,8 @@ impl JsonSchema for RoleQuotaView {
             };
             properties.insert(key, schema.to_value());
         }
+        let sharing = generator.subschema_for::<SharingView>();
+        properties.insert("sharing".to_owned(), sharing.to_value());
         let required: Vec<String> = properties.keys().cloned().collect();
         json_schema!({ "type": "object", "properties": properties, "required": required })
     }

@@ -3,6 +3,7 @@
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::objects::{ROOT, role_of, root_row};
+use mete_cli::output::view::Counts;
 use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_model::quota::settings::{SETTINGS, SettingValue, ValueType};
 use mete_model::{Code, Span};
@@ -13,16 +14,17 @@ use serde_json::Value;
 
 use super::change::amounts_of;
 use super::history::last_change;
-use super::settings::value_text;
+use super::settings::{set_amounts, value_text};
 use super::tree::{by_kind, problem};
 use super::views::RoleView;
-use super::{amounts_text, insist_of, warnings};
+use super::{amounts_text, insist_of, sharing, warnings};
 use crate::cli::framework;
 
 view! {
     struct RoleInFullView(role: &Role, claims: Listing) as "Role" {
         #[serde(flatten)]
         role: RoleView = RoleView::new(role),
+        recent_usage: Counts = set_amounts(&role.recent_usage),
         #[schemars(with = "Vec<framework::ClaimView>")]
         claim_list: Vec<Value> = claims.into_items(),
     }
@@ -63,7 +65,12 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     } else {
         client.cluster.list(Kind::Role, Filter::default()).await?
     };
-    let role = find_role(objects.clone(), path)?;
+    let mut role = find_role(objects.clone(), path)?;
+    // Lists omit the recent usage, and only the leader serves single objects.
+    if path != ROOT && !client.globals.local {
+        let (_, object) = client.cluster.get(Kind::Role, &role.path).await?;
+        role.recent_usage = role_of(object).unwrap_or_default().recent_usage;
+    }
     if let Some(behind) = client.cluster.behind() {
         note(&format!("warning: {behind}"));
     }
@@ -120,16 +127,30 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     scalars.patch.weight_milli = Some(role.weight_milli);
     scalars.patch.tier.get_or_insert(0);
     scalars.patch.grace.get_or_insert(Span::ZERO);
+    let sharing = sharing::read(quota.sharing.as_deref());
     let mut lines = vec![("role", role.path.clone())];
     lines.extend(SETTINGS.iter().filter_map(|setting| {
         let text = match (setting.value_type, scalars.get(setting)) {
             (ValueType::Amounts(amounts), _) => amounts_text(amounts_of(amounts, quota)),
             (ValueType::Insist, _) => insist.clone(),
             (_, Some(SettingValue::Switch(is_on))) => is_on.then_some(setting.on_text)?.to_owned(),
+            _ if sharing.inherited.iter().any(|it| it.name() == setting.key) => {
+                format!("{} (inherited)", value_text(&scalars, setting))
+            }
             _ => value_text(&scalars, setting),
         };
         Some((setting.label?, text))
     }));
+    lines.extend(sharing::lines(&sharing));
+    lines.push(("owned nodes", role.owned_nodes.join(", ")));
+    if role.missing_nodes > 0 {
+        let nodes = display::count(role.missing_nodes, "node");
+        lines.push((
+            "lacks",
+            format!("{nodes}: not registered, not free or out of service"),
+        ));
+    }
+    lines.push(("recent usage", amounts_text((&role.recent_usage, &[]))));
     let tickets = role.tickets.iter().map(|ticket| ticket.id.as_str());
     lines.extend([
         ("offered", display::amounts(&role.offered)),
@@ -148,12 +169,14 @@ fn root(role: &Role) -> String {
         "guarantees must fit the cluster's capacity"
     };
     let insist = insist_of(root.insist()).map(|it| it.to_string());
-    display::sheet(&[
+    let mut lines = vec![
         ("root", overcommit.to_owned()),
         ("counted", amounts_text((&root.counted, &[]))),
         ("insist", insist.unwrap_or_default()),
         ("offered", display::amounts(&role.offered)),
-    ])
+    ];
+    lines.extend(sharing::lines(&sharing::read(root.sharing.as_deref())));
+    display::sheet(&lines)
 }
 
 /// The numbers of each kind.

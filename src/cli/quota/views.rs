@@ -6,6 +6,7 @@ use mete_cli::output::view::{Counts, Time};
 use mete_proto::admin::v1::{Role, RoleEdit, RoleNumbers, RoleTicket};
 
 use super::settings::{RoleQuotaView, set_amounts};
+use super::sharing::{self, SharingView};
 use super::{edits, insist_of};
 
 view! {
@@ -24,6 +25,9 @@ view! {
         overcommit: Option<bool> = root.overcommit,
         counted: Counts = set_amounts(&root.counted),
         root_insist: Option<bool> = insist_of(root.insist()),
+        root_sharing: SharingView = SharingView::new(&sharing::read(root.sharing.as_deref())),
+        owned_nodes: Vec<String>,
+        missing_nodes: u32,
         name: String = role.path.clone(),
     }
     struct RoleNumbersView(numbers: &RoleNumbers) {

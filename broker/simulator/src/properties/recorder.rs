@@ -44,6 +44,7 @@ fn planned_victims(cluster: &Cluster, actions: &[ScenarioAction]) -> Option<BTre
             roles,
             root,
             extras,
+            root_sharing,
         },
     ] = actions
     else {
@@ -53,6 +54,7 @@ fn planned_victims(cluster: &Cluster, actions: &[ScenarioAction]) -> Option<BTre
         roles: roles.clone(),
         root: root.clone(),
         extras: extras.clone(),
+        root_sharing: root_sharing.clone(),
         basis: None,
         actor: "oracle".to_owned(),
     };

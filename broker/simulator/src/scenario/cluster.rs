@@ -354,6 +354,7 @@ impl Cluster {
                     roles: roles.collect(),
                     root: root.clone(),
                     extras: ExtrasChange::default(),
+                    root_sharing: Box::default(),
                     basis: None,
                     actor: actor(),
                 }));
@@ -362,11 +363,13 @@ impl Cluster {
                 roles,
                 root,
                 extras,
+                root_sharing,
             } => {
                 self.operate(Command::ChangeRoles(ChangeRoles {
                     roles: roles.clone(),
                     root: root.clone(),
                     extras: extras.clone(),
+                    root_sharing: root_sharing.clone(),
                     basis: None,
                     actor: actor(),
                 }));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::quota::sharing::SharingPatch;
 use mete_model::quota::{ExtrasChange, RolePatch, RootPatch};
 use mete_model::{
     Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, Resources, RolePath, Shape, Span,
@@ -56,6 +57,8 @@ pub enum ScenarioAction {
         root: RootPatch,
         /// The extras of the root and of roles that `roles` names.
         extras: ExtrasChange,
+        /// The root's defaults and fair-share settings.
+        root_sharing: Box<SharingPatch>,
     },
     /// Work is declared, or changed.
     Claim(Box<Work>),

@@ -203,6 +203,7 @@ fn is_accepted<const N: usize>(state: &State, roles: [(&RolePath, RolePatch); N]
     let roles = roles.map(|(path, patch)| (path.clone(), Some(patch)));
     let command = Command::ChangeRoles(ChangeRoles {
         extras: mete_model::quota::ExtrasChange::default(),
+        root_sharing: Box::default(),
         roles: roles.into(),
         root: RootPatch::default(),
         basis: None,

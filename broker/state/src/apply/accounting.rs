@@ -9,6 +9,7 @@ use crate::accounting::UsageWindow;
 use crate::cow_map::CowMap;
 use crate::effect::Verdict;
 use crate::limits::{DEFAULT_USAGE_RETENTION, USAGE_RETENTION_DAYS};
+use crate::recent_usage::{RecentUsage, UsageDecay};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
@@ -61,5 +62,26 @@ impl State {
             }
         }
         self.accounting.trim(now);
+        self.maintain_recent_usage(now);
+    }
+
+    /// Follows the half-life setting. Recording begins once a run holds something.
+    fn maintain_recent_usage(&mut self, now: Timestamp) {
+        let Some(half_life) = self.usage_half_life() else {
+            self.accounting.recent = RecentUsage::default();
+            return;
+        };
+        let recent = &mut self.accounting.recent;
+        recent.set_half_life(half_life, now);
+        if recent.decay.is_none() && !self.ledger.all().is_zero() {
+            recent.decay = Some(UsageDecay {
+                since: now,
+                half_life,
+            });
+            let runs = self.runs.values().flat_map(CowMap::values);
+            for run in runs.filter(|run| !run.phase.is_terminal()) {
+                recent.change(run, now, u64::saturating_add);
+            }
+        }
     }
 }

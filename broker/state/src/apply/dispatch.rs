@@ -114,6 +114,7 @@ impl State {
             self.meta.clock = at;
             plan.write(self, &mut ctx)
         });
+        super::owned_nodes::refresh(self, &mut ctx);
         settle::settle(self, &mut ctx);
         self.maintain_accounting();
         calls::remember(self, command, revision, &verdict);

@@ -16,7 +16,7 @@ use crate::rejection::Rejection;
 use crate::state::State;
 
 /// Checks the tree as it would be after a change of the roles in `changed`. `of_nodes` has the
-/// kinds with a percentage of the nodes' capacity.
+/// kinds with a percentage of the nodes' capacity, and `owned` the capacity of the owned nodes.
 ///
 /// # Errors `INVALID` with the role, the kind and both numbers.
 pub(super) fn check<'a>(
@@ -24,6 +24,7 @@ pub(super) fn check<'a>(
     (mut tree, of_nodes): (Tree<'_>, BTreeSet<Kind>),
     changed: impl Iterator<Item = (&'a RolePath, &'a RoleQuota)>,
     root: &RootQuota,
+    owned: &Charge,
 ) -> Result<(), Rejection> {
     percent::check(&tree, root)?;
     // Without nodes, a percentage of their capacity has no amount to compare yet.
@@ -39,7 +40,7 @@ pub(super) fn check<'a>(
     let mut faults = Faults::default();
     let top = guaranteed(&quotas.collect(), &mut faults);
     if !root.overcommit && !top.is_empty() {
-        fits(state, root, &top, &mut faults);
+        fits(state, root, &top, owned, &mut faults);
     }
     for role in changed {
         misnamed(state, root, role, &mut faults);
@@ -171,19 +172,24 @@ fn with_classes(amounts: &Amounts) -> Amounts {
 }
 
 /// Checks that the guarantees fit the cluster. Node resources are skipped while it has no agents.
-fn fits(state: &State, root: &RootQuota, top: &Amounts, faults: &mut Faults) {
+fn fits(state: &State, root: &RootQuota, top: &Amounts, owned: &Charge, faults: &mut Faults) {
     let sized = has_nodes(state);
     for (kind, guaranteed) in top {
         let has = if matches!(kind, Kind::Counted(_)) {
             root.counted.get(kind).copied().unwrap_or(0)
         } else if sized {
-            state.ledger.capacity(kind)
+            state.ledger.capacity(kind).saturating_sub(owned.get(kind))
         } else {
             continue;
         };
         if *guaranteed > has {
+            let scope = if owned.get(kind) > 0 {
+                " outside owned nodes"
+            } else {
+                ""
+            };
             let fault = format!(
-                "the guarantees add up to {}, but the cluster has {}; lower some, or permit \
+                "the guarantees add up to {}, but the cluster has {}{scope}; lower some, or permit \
                  overcommit at the root",
                 kind.amount(*guaranteed),
                 kind.amount(has)

@@ -3,23 +3,28 @@
 //! A change is atomic, and [`super::role_tree`] validates the tree that would result.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::quota::settings::{
     QUOTAS, SETTINGS, SettingValue, SettingsPatch, required_feature,
 };
+use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
 use mete_model::quota::{
     HUNDRED_PERCENT, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
 };
+use mete_model::text::check_node_name;
 use mete_model::{Code, RolePath, Span};
 
 use super::validate::Faults;
-use super::{ApplyContext, Plan, masters, percent, preview_of, role_tree};
+use super::{ApplyContext, Plan, defaults, masters, owned_nodes, percent, preview_of, role_tree};
 use crate::command::ChangeRoles;
 use crate::edits::{Edited, RoleEdit};
 use crate::effect::{Change, Verdict};
 use crate::limits::{
     KINDS_OF_A_ROLE, LARGEST_RESERVE_DEPTH, LARGEST_TIER, LARGEST_WEIGHT_MILLI, MAX_QUOTA_SPAN,
-    ROLES, ROLES_OF_A_CHANGE,
+    NAMED_NODES, ROLES, ROLES_OF_A_CHANGE,
 };
 use crate::record::Role;
 use crate::rejection::Rejection;
@@ -58,9 +63,10 @@ pub(crate) fn set(
     faults.result()?;
     let current = state.roles.get(path).map(|role| &role.quota);
     check_role_count(state, usize::from(current.is_none()))?;
-    let quota = patch.applied_to(&current.cloned().unwrap_or_default());
+    let (quota, extras) = defaults::effective(state, path);
+    let quota = patch.applied_to(&quota);
     let differs = current != Some(&quota);
-    let put = || (path.clone(), quota, extras_of(state, path));
+    let put = || (path.clone(), quota, extras);
     Ok(Changing {
         verdict: Verdict::RoleSet {
             created: current.is_none(),
@@ -84,7 +90,7 @@ pub(super) fn require_quota_level(state: &State) -> Result<(), Rejection> {
 
 pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Rejection> {
     require_quota_level(state)?;
-    if let Some(feature) = required_feature(&change.extras) {
+    if let Some(feature) = required_feature(&change.extras, &change.root_sharing) {
         masters::require_level(state, feature.level, feature.name)?;
     }
     validate(change)?;
@@ -121,6 +127,19 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     }
     check_role_count(state, created)?;
     let root = change.root.applied_to(&state.meta.root);
+    let mut root_extras = state.meta.root_extras.clone();
+    root_extras.insist = change.extras.root_insist.unwrap_or(root_extras.insist);
+    root_extras.sharing = Arc::new(change.root_sharing.applied_to(&root_extras.sharing));
+    if state.meta.level >= crate::SHARING_LEVEL {
+        apply_defaults(state, change, &root_extras.sharing, &mut named);
+    }
+    let mut requests = owned_nodes::requests(state);
+    requests.retain(|path, _| !change.roles.contains_key(*path));
+    let changed = named
+        .iter()
+        .map(|(path, _, extras)| (*path, &*extras.sharing));
+    requests.extend(changed.filter(|(_, it)| it.wants_nodes()));
+    let owned = owned_nodes::check(state, &requests)?;
     let mut tree = percent::tree(state);
     for path in &removes {
         tree.remove(path.as_str());
@@ -136,9 +155,7 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
     });
     let puts: Vec<_> = puts.collect();
     let changed = puts.iter().map(|(path, quota, _)| (path, quota));
-    role_tree::check(state, (tree, of_nodes), changed, &root)?;
-    let mut root_extras = state.meta.root_extras.clone();
-    root_extras.insist = change.extras.root_insist.unwrap_or(root_extras.insist);
+    role_tree::check(state, (tree, of_nodes), changed, &root, &owned)?;
     let differs = root != state.meta.root || root_extras != state.meta.root_extras;
     let root = differs.then_some((root, root_extras));
     Ok(Changing {
@@ -150,6 +167,91 @@ pub(crate) fn change(state: &State, change: &ChangeRoles) -> Result<Changing, Re
             created: created > 0,
         },
     })
+}
+
+/// Resolves the named roles against the `defaults` tables as they will be after the change.
+fn apply_defaults(
+    state: &State,
+    change: &ChangeRoles,
+    root: &Sharing,
+    named: &mut [(&RolePath, RoleQuota, RoleExtras)],
+) {
+    let tables = named
+        .iter()
+        .map(|(path, _, extras)| ((*path).clone(), Arc::clone(&extras.sharing)));
+    let tables: BTreeMap<RolePath, Arc<Sharing>> = tables.collect();
+    for (path, quota, extras) in named {
+        let path: &RolePath = path;
+        let inherited = defaults::inherited(path, root, |it| {
+            if change.roles.contains_key(it) {
+                tables.get(it).map(|table| &**table)
+            } else {
+                state.role(it).map(|role| &*role.extras.sharing)
+            }
+        });
+        let patch = change.roles.get(path).and_then(Option::as_ref);
+        let dropped = change
+            .extras
+            .roles
+            .get(path)
+            .map(|it| &it.sharing.set.inherited);
+        defaults::resolve(quota, extras, &inherited, |setting: Inheritable| {
+            let is_kept = dropped.is_none_or(|it| !it.contains(&setting));
+            patch.is_some_and(|it| setting.is_set_by(it))
+                || (is_kept && defaults::is_own(state, path, setting))
+        });
+    }
+}
+
+/// Checks the sharing settings of a role with this patch, or of the root if there is none.
+fn check_sharing(
+    role: &str,
+    patch: Option<&RolePatch>,
+    sharing: &SharingPatch,
+    faults: &mut Faults,
+) {
+    let field = |key: SharingKey| format!("{role}: {}", key.name());
+    for key in sharing.keys() {
+        if let Some(fault) = key.misplaced(patch.is_none()) {
+            faults.add(field(key), fault);
+        }
+    }
+    let set = &sharing.set;
+    for setting in &set.inherited {
+        let fault = match patch {
+            None => "needs a role".to_owned(),
+            Some(it) if setting.is_set_by(it) => {
+                format!("{} is also set; give one", setting.name())
+            }
+            Some(_) => continue,
+        };
+        faults.add(format!("{role}: inherit"), fault);
+    }
+    for (key, span) in [
+        (SharingKey::DefaultGrace, set.default_grace),
+        (SharingKey::ProtectFor, set.protect_for),
+        (SharingKey::UsageHalfLife, set.usage_half_life),
+    ] {
+        if span > Some(MAX_QUOTA_SPAN) {
+            faults.add(field(key), format!("must be at most {MAX_QUOTA_SPAN}"));
+        }
+    }
+    faults.list(&field(SharingKey::Nodes), set.nodes.len(), NAMED_NODES);
+    for bad in set.nodes.iter().filter_map(|it| check_node_name(it).err()) {
+        faults.add(field(SharingKey::Nodes), bad.to_string());
+    }
+    faults.list(&field(SharingKey::Pool), set.pool.len(), MOST_CONSTRAINTS);
+    let (weights, name) = (&set.usage_weights, field(SharingKey::UsageWeights));
+    faults.list(&name, weights.len(), KINDS_OF_A_ROLE);
+    let allowed = 1..=u64::from(LARGEST_WEIGHT_MILLI);
+    if weights
+        .values()
+        .max()
+        .is_some_and(|it| !allowed.contains(it))
+    {
+        let max = LARGEST_WEIGHT_MILLI / 1000;
+        faults.add(name, format!("must be at most {max}, and not all 0"));
+    }
 }
 
 /// The validation that does not depend on the tree.
@@ -165,11 +267,18 @@ fn validate(change: &ChangeRoles) -> Result<(), Rejection> {
                 extras: change.extras.roles.get(path).cloned().unwrap_or_default(),
             };
             check_durations(path, &settings, &mut faults);
+            check_sharing(
+                path.as_str(),
+                Some(patch),
+                &settings.extras.sharing,
+                &mut faults,
+            );
         }
     }
     for (path, extras) in &change.extras.roles {
         percentages(path, &extras.percent, &mut faults);
     }
+    check_sharing("root", None, &change.root_sharing, &mut faults);
     faults.list("root.counted", change.root.counted.len(), KINDS_OF_A_ROLE);
     for kind in change.root.counted.keys() {
         if !matches!(kind, mete_model::quota::Kind::Counted(_)) {
@@ -260,7 +369,12 @@ impl Plan for Changing {
             state.meta.tree_changed = ctx.revision;
             self.record_edits(state, ctx);
         }
+        let has_removals = !self.removes.is_empty();
+        let mut affects_defaults = has_removals || self.root.is_some();
         for (path, quota, extras) in self.puts {
+            affects_defaults |=
+                extras.sharing.defaults() != extras_of(state, &path).sharing.defaults();
+            state.has_node_requests |= extras.sharing.wants_nodes();
             let current = state.roles.get(&path);
             let role = Role {
                 path: path.clone(),
@@ -276,11 +390,24 @@ impl Plan for Changing {
             state.roles.remove(&path);
             ctx.changed(Change::Role(path));
         }
+        if has_removals {
+            let paths = state.roles.keys().flat_map(|path| path.with_ancestors());
+            state.accounting.recent.retain(&paths.collect());
+        }
         if let Some(root) = self.root {
+            if root.1.sharing != state.meta.root_extras.sharing {
+                // These settings affect how every role is ranked.
+                for path in state.roles.keys() {
+                    ctx.changed(Change::Role(path.clone()));
+                }
+            }
             (state.meta.root, state.meta.root_extras) = root;
             for ticket in state.tickets_with_counted().collect::<Vec<_>>() {
                 ctx.changed(Change::Ticket(ticket));
             }
+        }
+        if affects_defaults {
+            defaults::refresh(state, ctx);
         }
         percent::refresh(state, ctx);
         self.verdict

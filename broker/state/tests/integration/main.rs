@@ -10,4 +10,5 @@ mod golden;
 mod limits;
 mod properties;
 mod restore;
+mod sharing;
 mod size;

@@ -388,6 +388,7 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
             overcommit: rng.maybe(Generator::yes),
             counted: [("count/licence".parse().unwrap(), Some(rng.upto(99)))].into(),
         },
+        root_sharing: Box::default(),
         extras: Default::default(),
         basis: rng.maybe(Generator::next_u64),
         actor: rng.text(),

@@ -9,7 +9,7 @@ use mete_model::quota::settings::{AmountSetting, RoleSetting, SETTINGS, SettingV
 use mete_model::quota::{AmountsPatch, Kind};
 use mete_model::{RolePath, Span};
 
-use super::{Change, RoleChange};
+use super::{Change, RoleChange, sharing};
 
 /// Reads a file that has roles and nothing else.
 ///
@@ -58,10 +58,18 @@ pub fn roles(
 fn role(mistakes: &mut Mistakes<'_>, table: &DeTable<'_>) -> Option<RoleChange> {
     let mut role = RoleChange::default();
     let mut removed = false;
-    let keys: Vec<&str> = SETTINGS.iter().map(|it| it.key).chain(["remove"]).collect();
+    let keys: Vec<&str> = SETTINGS
+        .iter()
+        .map(|it| it.key)
+        .chain(sharing::ROLE_KEYS)
+        .chain(["remove"])
+        .collect();
     mistakes.keys(table, &keys, |_, key, value| {
         match SETTINGS.iter().find(|it| it.key == key) {
             Some(setting) => read_setting(value, setting, &mut role)?,
+            None if sharing::ROLE_KEYS.contains(&key) => {
+                sharing::set(&mut role.settings.extras.sharing, key, &flag_text(value)?)?;
+            }
             None if key == "remove" => removed = boolean(value)?,
             None => return Ok(false),
         }
@@ -100,10 +108,13 @@ fn read_setting(
 /// # Errors
 /// The first error in the table.
 pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
-    let form = "expected keys such as overcommit = true, insist = true or count = { licence = 10 }";
+    let form = "expected keys such as overcommit = true, insist = true, count = { licence = 10 }, \
+                defaults = { reclaim = \"never\" }, protect_for = \"1d\", usage_half_life = \"7d\" \
+                or usage_weights = { gpu = 1 }";
     let root = &mut change.root;
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
-        match key.get_ref().as_ref() {
+        let key: &str = key.get_ref().as_ref();
+        match key {
             "overcommit" => root.overcommit = Some(boolean(value)?),
             "insist" => change.root_insist = Some(values::insist(&plain(value.get_ref())?)?),
             "count" => {
@@ -114,10 +125,35 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
                     root.counted.insert(kind, amount);
                 }
             }
+            _ if sharing::ROOT_KEYS.contains(&key) => {
+                sharing::set(&mut change.root_sharing, key, &flag_text(value)?)
+                    .map_err(|error| format!("{key}: {error}"))?;
+            }
             _ => return Err(form.to_owned()),
         }
     }
     Ok(())
+}
+
+/// A value, list or table as a flag would take it. An empty one is `none`.
+fn flag_text(value: &Value<'_>) -> Result<String, String> {
+    let mut items: Vec<String> = Vec::new();
+    if let Some(table) = value.get_ref().as_table() {
+        for (key, value) in table {
+            items.push(format!("{}={}", key.get_ref(), plain(value.get_ref())?));
+        }
+    } else if let Some(list) = value.get_ref().as_array() {
+        for item in list {
+            items.push(plain(item.get_ref())?);
+        }
+    } else {
+        return plain(value.get_ref());
+    }
+    Ok(if items.is_empty() {
+        "none".to_owned()
+    } else {
+        items.join(",")
+    })
 }
 
 /// Reads each `KIND = AMOUNT` of a table such as `{ cpu = 8, mem = "16GiB" }`.

@@ -2,6 +2,7 @@
 //! [`warnings`] about likely mistakes.
 
 pub mod file;
+pub mod sharing;
 pub mod warnings;
 
 use std::collections::BTreeMap;
@@ -9,6 +10,7 @@ use std::collections::BTreeMap;
 use mete_common::values::{QuotaEntry, QuotaValue};
 use mete_model::RolePath;
 use mete_model::quota::settings::{AmountSetting, SettingsPatch};
+use mete_model::quota::sharing::SharingPatch;
 use mete_model::quota::{ExtrasChange, Insist, RolePatch, RootPatch};
 use mete_proto::types::v1 as types;
 
@@ -82,6 +84,8 @@ pub struct Change {
     pub root: RootPatch,
     /// The root's `insist`.
     pub root_insist: Option<Insist>,
+    /// The root's defaults and fair-share settings.
+    pub root_sharing: Box<SharingPatch>,
 }
 
 /// A change in the form that the master takes.
@@ -89,6 +93,7 @@ pub type Parts = (
     BTreeMap<RolePath, Option<RolePatch>>,
     RootPatch,
     ExtrasChange,
+    Box<SharingPatch>,
 );
 
 impl Change {
@@ -114,7 +119,7 @@ impl Change {
             });
             (path, patch)
         });
-        (roles.collect(), self.root, extras)
+        (roles.collect(), self.root, extras, self.root_sharing)
     }
 }
 

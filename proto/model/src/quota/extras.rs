@@ -4,7 +4,9 @@
 //! those with struct literals, so they cannot gain fields.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use super::sharing::{Sharing, SharingPatch};
 use super::{Amounts, AmountsPatch, RolePatch};
 use crate::RolePath;
 
@@ -51,7 +53,7 @@ impl Percentages {
     }
 }
 
-/// The settings of a role beyond its `RoleQuota`. The root has only `insist`.
+/// The settings of a role beyond its `RoleQuota`. The root has no percentages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct RoleExtras {
@@ -59,6 +61,9 @@ pub struct RoleExtras {
     pub insist: Insist,
     /// The role's `RoleQuota` holds the amounts that these currently come to.
     pub percent: Percentages,
+    /// Defaults, owned nodes and usage; not a stable API.
+    #[doc(hidden)]
+    pub sharing: Arc<Sharing>,
 }
 
 /// A change of [`RoleExtras`]; what it does not name stays as it is.
@@ -69,6 +74,9 @@ pub struct ExtrasPatch {
     pub insist: Option<Insist>,
     /// Percentages to set. They override amounts of the same kind in the [`RolePatch`].
     pub percent: Percentages,
+    /// Defaults, owned nodes and usage; not a stable API.
+    #[doc(hidden)]
+    pub sharing: Box<SharingPatch>,
 }
 
 impl ExtrasPatch {
@@ -85,6 +93,7 @@ impl ExtrasPatch {
         let (old, new) = (&before.percent, &self.percent);
         RoleExtras {
             insist: self.insist.unwrap_or(before.insist),
+            sharing: Arc::new(self.sharing.applied_to(&before.sharing)),
             percent: Percentages {
                 guarantee: merge(&old.guarantee, &patch.guarantee, &new.guarantee),
                 reserve: merge(&old.reserve, &patch.reserve, &new.reserve),

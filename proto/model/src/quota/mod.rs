@@ -7,6 +7,8 @@ pub mod role;
 // Shared among mete's own crates; not a stable API, because its enums gain variants.
 #[doc(hidden)]
 pub mod settings;
+#[doc(hidden)]
+pub mod sharing;
 pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};

@@ -1,6 +1,7 @@
 //! The table of role settings. Flags, file keys, output, feature levels and the rights of a
 //! subtree's operator all follow from [`SETTINGS`].
 
+use super::sharing::SharingPatch;
 use super::{
     Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, ReclaimPolicy, RolePatch,
 };
@@ -25,6 +26,11 @@ pub const QUOTAS: Feature = Feature {
 const INSIST_AND_PERCENTAGES: Feature = Feature {
     level: 2,
     name: "insist and percentages",
+};
+
+const SHARING: Feature = Feature {
+    level: 7,
+    name: "defaults, owned nodes and fair-share settings",
 };
 
 /// A row with a single value: key, [`ValueType`], field of [`SettingsPatch`] and feature.
@@ -95,7 +101,7 @@ pub const SETTINGS: &[RoleSetting] = &[
     scalar!("starve_after", Time, patch.starve_after, QUOTAS)
         .help("Make a backfill reservation for a claim that has waited this long"),
     scalar!("reserve_depth", Count, patch.reserve_depth, QUOTAS)
-        .help("Maximum number of claims with a backfill reservation"),
+        .help("Maximum backfill reservations among its claims that compete for the same nodes"),
 ];
 
 /// A row of [`SETTINGS`].
@@ -281,7 +287,8 @@ impl SettingsPatch {
 
 /// The newest feature that a change needs beyond [`QUOTAS`].
 #[must_use]
-pub fn required_feature(change: &ExtrasChange) -> Option<Feature> {
+pub fn required_feature(change: &ExtrasChange, root: &SharingPatch) -> Option<Feature> {
+    let has_sharing = !root.is_empty() || change.roles.values().any(|it| !it.sharing.is_empty());
     let features = change.roles.values().flat_map(|extras| {
         let settings = SettingsPatch {
             extras: extras.clone(),
@@ -294,6 +301,7 @@ pub fn required_feature(change: &ExtrasChange) -> Option<Feature> {
     // Percentages and the root's `insist` have no rows of their own.
     features
         .chain((!change.is_empty()).then_some(INSIST_AND_PERCENTAGES))
+        .chain(has_sharing.then_some(SHARING))
         .max()
 }
 
@@ -322,6 +330,9 @@ mod tests {
         settings.patch.limit.insert(Kind::Cpu, None);
         settings.extras.percent.reserve.insert(Kind::Cpu, 1);
         assert!(settings.clone().only_delegated());
+        let mut with_nodes = settings.clone();
+        with_nodes.extras.sharing.set.pool_nodes = 1;
+        assert!(!with_nodes.only_delegated());
         settings.extras.insist = Some(Insist::Inherit);
         assert!(!settings.only_delegated());
     }

@@ -153,6 +153,7 @@ impl World {
             roles: patches.collect(),
             root: RootPatch::default(),
             extras,
+            root_sharing: Box::default(),
         });
         actions
     }

@@ -69,6 +69,7 @@ pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
             roles,
             root,
             extras,
+            ..
         } = action
         {
             known.extend(root.counted.keys().map(ToString::to_string));
@@ -317,11 +318,12 @@ impl StepActions {
     fn in_order(self) -> Vec<ScenarioAction> {
         let mut actions = self.nodes;
         if self.roles != Change::default() {
-            let (roles, root, extras) = self.roles.into_parts(&BTreeMap::new());
+            let (roles, root, extras, root_sharing) = self.roles.into_parts(&BTreeMap::new());
             actions.push(ScenarioAction::RolesWithExtras {
                 roles,
                 root,
                 extras,
+                root_sharing,
             });
         }
         actions.extend(self.others);

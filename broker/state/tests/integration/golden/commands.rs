@@ -55,6 +55,7 @@ pub(crate) fn change_roles(args: &Args) -> Command {
             overcommit: args.get("overcommit").map(|text| text == "true"),
             counted: amounts("counted"),
         },
+        root_sharing: Box::default(),
         extras: ExtrasChange {
             roles: args
                 .words

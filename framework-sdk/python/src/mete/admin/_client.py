@@ -15,6 +15,7 @@ from mete._errors import MeteError, error, from_verdict, invalid
 from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings, whole
 from mete.admin._quota import Amounts, add_amounts, change_request, counted, insist_value, switch
 from mete.admin._resume import Subscription, deadline_after
+from mete.admin._sharing import sharing_settings
 from mete.admin._streams import Change, EventReader, Informer, key_of, names_of, pages, rows_of
 from mete.admin._warnings import warn
 from mete.admin.v1 import accounting_pb2
@@ -33,7 +34,7 @@ READS = ("Get", "List", "Explain", "Preview", "Check", "Plan", "WhoAmI")
 
 WATCHED = ("node", "framework", "role", "claim", "task", "ticket")
 
-QUOTA_LEVELS = {"insist": 2, "guarantee_percent": 2, "reserve_percent": 2, "limit_percent": 2}
+QUOTA_LEVELS = {"insist": 2, "guarantee_percent": 2, "reserve_percent": 2, "limit_percent": 2, "sharing": 7}
 """The feature level of each quota field that an older leader would silently ignore."""
 
 
@@ -285,12 +286,21 @@ class Admin:
         reserve_depth: int | None = None,
         overcommit: bool | None = None,
         count: Mapping[str, int | None] | None = None,
+        defaults: Mapping[str, Duration | None] | None = None,
+        inherit: str | Iterable[str] | None = None,
+        nodes: str | Iterable[str] | None = None,
+        pool_nodes: int | None = None,
+        pool: str | Iterable[str] | None = None,
+        protect_for: Duration | None = None,
+        usage_half_life: Duration | None = None,
+        usage_weights: Mapping[str, float] | Literal["none"] | None = None,
         dry_run: bool = False,
     ) -> pb.ChangeRolesResponse:
         """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
 
-        The root, `"/"`, takes only `overcommit`, `count` and `insist`. Raises `UNSUPPORTED` if a
-        master is too old for a setting.
+        The root, `"/"`, takes only `overcommit`, `count`, `insist`, `defaults`, `protect_for` and
+        `usage_*`. `"none"` unsets a default, `nodes`, `pool`, `protect_for` or `usage_*`. Raises
+        `UNSUPPORTED` if a master is too old for a setting.
         """
         quota = types_pb2.RoleQuota(
             weight_milli=None if weight is None else milli(weight, "weight"),
@@ -309,6 +319,18 @@ class Admin:
         for setting, amounts in (("guarantee", guarantee), ("reserve", reserve), ("limit", limit)):
             add_amounts(quota, setting, amounts)
         root = types_pb2.RootQuota(overcommit=switch(overcommit, "overcommit"), counted=counted(count))
+        sharing = sharing_settings(
+            defaults,
+            inherit,
+            nodes=nodes,
+            pool_nodes=pool_nodes,
+            pool=pool,
+            protect_for=protect_for,
+            usage_half_life=usage_half_life,
+            usage_weights=usage_weights,
+        )
+        if sharing is not None:
+            (root.sharing if role == "/" else quota.sharing).CopyFrom(sharing)
         request = change_request(role, quota, root, dry_run)
         if gated := [it.name for it, _ in (*quota.ListFields(), *root.ListFields()) if it.name in QUOTA_LEVELS]:
             level = self.call(pb.GetRaftRequest(), pb.GetRaftResponse).level

@@ -80,7 +80,7 @@ def change_request(
     for field, _ in quota.ListFields():
         if field.name != "insist":
             argument = re.sub(r"_(ms|milli|percent)$", "", field.name)
-            raise invalid(argument, "needs a role; the root accepts only overcommit, count and insist")
+            raise invalid(argument, "needs a role; the root takes reclaim, grace and max_band in defaults")
     request = admin_pb2.ChangeRolesRequest(root=root, dry_run=dry_run)
     request.root.insist = quota.insist
     return request

@@ -1,0 +1,71 @@
+//! The stored form of the roles' recent usage.
+
+use std::collections::BTreeMap;
+
+use mete_model::Timestamp;
+use mete_model::quota::Kind;
+use mete_proto::convert::{At, Faults};
+use mete_proto::internal::v1 as stored;
+use mete_state::recent_usage::{MeanUsage, Meter, RoleUsage};
+use prost::bytes::Bytes;
+
+pub(super) fn put_role_usage(usage: &RoleUsage) -> stored::SnapshotRoleUsage {
+    stored::SnapshotRoleUsage {
+        path: usage.path.clone(),
+        own: Some(put_meter(&usage.own)),
+        below: Some(put_meter(&usage.below)),
+    }
+}
+
+fn put_meter(meter: &Meter) -> stored::SnapshotMeter {
+    let bytes = |mean: &u128| Bytes::copy_from_slice(&mean.to_le_bytes());
+    stored::SnapshotMeter {
+        at_ms: meter.at.0,
+        held: meter
+            .held
+            .iter()
+            .map(|(kind, it)| (kind.to_string(), *it))
+            .collect(),
+        mean: meter
+            .mean
+            .0
+            .iter()
+            .map(|(kind, it)| (kind.to_string(), bytes(it)))
+            .collect(),
+    }
+}
+
+pub(super) fn read_role_usage(
+    usage: stored::SnapshotRoleUsage,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<RoleUsage> {
+    let (Some(own), Some(below)) = (
+        usage.own.and_then(read_meter),
+        usage.below.and_then(read_meter),
+    ) else {
+        faults.add(at, "needs two meters with valid kinds and 16-byte means");
+        return None;
+    };
+    Some(RoleUsage {
+        path: usage.path,
+        own,
+        below,
+    })
+}
+
+fn read_meter(meter: stored::SnapshotMeter) -> Option<Meter> {
+    let (mut held, mut mean) = (BTreeMap::new(), BTreeMap::new());
+    for (kind, amount) in meter.held {
+        held.insert(kind.parse::<Kind>().ok()?, amount);
+    }
+    for (kind, bytes) in meter.mean {
+        let bytes = <[u8; 16]>::try_from(&bytes[..]).ok()?;
+        mean.insert(kind.parse::<Kind>().ok()?, u128::from_le_bytes(bytes));
+    }
+    Some(Meter {
+        at: Timestamp(meter.at_ms),
+        held,
+        mean: MeanUsage(mean),
+    })
+}
