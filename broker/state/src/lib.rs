@@ -40,10 +40,12 @@ mod kubelet;
 mod ledger;
 pub mod limits;
 pub mod owed;
+pub mod recent_usage;
 pub mod record;
 pub mod rejection;
 pub mod restore;
 mod shared_victims;
+mod sharing_queries;
 pub mod snapshot;
 mod specs;
 mod state;
@@ -89,8 +91,8 @@ pub use edits::{Edited, RoleEdit};
 pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdict, Verdict};
 pub use invariants::Violation;
 pub use record::{
-    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, Places, Replacement, Resizing,
-    Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
+    Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, NodeOwner, Places, Replacement,
+    Resizing, Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
 };
 pub use rejection::{FieldFault, Rejection};
 pub use restore::RestoreParams;

@@ -88,3 +88,41 @@ pub fn check(
     }
     Ok(findings)
 }
+
+/// Runs a scenario and lists its tasks, tickets and waiting jobs whenever they change.
+///
+/// # Errors
+/// The simulated cluster failed.
+pub fn trace(scenario: &Scenario) -> Result<String, Stuck> {
+    let (history, mut lines, mut last) = (recorder::record(scenario)?, Vec::new(), Vec::new());
+    for frame in &history.frames {
+        let list = |tasks| history::describe(&frame.site, tasks);
+        let tickets = frame.tickets.iter().map(|it| {
+            format!(
+                "{} {} {} ends {}",
+                it.id,
+                it.cause,
+                list(&it.slots),
+                list(&it.victims)
+            )
+        });
+        let waiting = frame
+            .waiting
+            .chunk_by(|one, other| one.reason == other.reason);
+        let waiting =
+            waiting.map(|it| format!("{} from {} {}", it.len(), it[0].job.id(), it[0].reason));
+        let parts = vec![
+            format!("running {}", list(&frame.running)),
+            format!("tickets {}", tickets.collect::<Vec<_>>().join("; ")),
+            format!("waiting {}", waiting.collect::<Vec<_>>().join(", ")),
+        ];
+        lines.extend(
+            parts
+                .iter()
+                .filter(|it| !last.contains(*it))
+                .map(|it| format!("{} {it}", frame.at)),
+        );
+        last = parts;
+    }
+    Ok(lines.join("\n"))
+}
