@@ -341,7 +341,7 @@ pub struct TicketRevision {
     /// By agent, each once, in order. The victims must be under notice or stopping already.
     pub places: Vec<PlacePlan>,
     /// Kinds in which the victims free quota.
-    pub frees_quota: QuotaKinds,
+    pub frees_quota: crate::ticket::QuotaKinds,
 }
 
 /// A plan's slots and victims on one agent.
