@@ -177,6 +177,8 @@ pub struct Claimant {
     pub min: u32,
     /// The grace `W` of its role, ms: ends that are certain within it are waited for.
     pub grace: u64,
+    /// Since its submission, ms.
+    pub waited: u64,
     /// Indexes of the agents that may serve it; `None`: all.
     pub agents: Option<Vec<usize>>,
     /// How many tasks may share a node, a rack or another domain.

@@ -52,7 +52,7 @@ impl Judge<'_> {
         if unit.leaving
             || is_out_of_focus
             || !self.reaches(unit.role, contest)
-            || rule == Cause::R0 && unit.band >= self.claim.band
+            || rule == Cause::R0 && (unit.band >= self.claim.band || self.has_overtaken(index))
             || rule.is_fair() && is_spared()
             || planner.is_exempt(index)
         {
@@ -72,6 +72,19 @@ impl Judge<'_> {
                     || self.yields(index, contest, |role, kind| self.borrows(role, kind))
             }
         }
+    }
+
+    /// Whether a unit has started while the claim waited, on a guarantee that the claim cannot use. The
+    /// band would only turn that guarantee into borrowed work.
+    fn has_overtaken(&self, index: usize) -> bool {
+        let unit = self.planner.unit(index);
+        unit.age < self.claim.waited
+            && self.planner.up(unit.role).any(|role| {
+                let mut leads = self.leads(role, self.planner.charge(index));
+                leads.any(|kind| {
+                    !self.borrows(role, kind) && self.leads(role, &self.task).all(|it| it != kind)
+                })
+            })
     }
 
     /// Whether an owned unit gives way: it holds a kind that its role borrows, and the claimant owns

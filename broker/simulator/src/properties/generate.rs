@@ -30,6 +30,7 @@ impl Workload {
 pub fn generate(workload: Workload, seed: u64) -> String {
     let mut generator = Generator {
         rng: Rng::new(seed).fork("properties"),
+        costs: Rng::new(seed).fork("costs"),
         lines: Vec::new(),
         nodes: 0,
         capacity: [0; 4],
@@ -83,6 +84,7 @@ impl Role {
 
 struct Generator {
     rng: Rng,
+    costs: Rng,
     lines: Vec<String>,
     nodes: u64,
     capacity: Amounts,
@@ -281,6 +283,12 @@ impl Generator {
         ];
         self.some_of(&mut keys, &options);
         keys.push(format!("count = {count}"));
+        let costs = [
+            "cost = {}",
+            "cost = { protected = true }",
+            "cost = { keeps_work = true }",
+        ];
+        keys.extend(costs.get(self.costs.index(6)).map(|it| (*it).to_owned()));
         for _ in 0..jobs {
             self.table(&format!("claims.j{:03}", self.jobs), &keys);
             self.jobs += 1;

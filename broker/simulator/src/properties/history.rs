@@ -28,6 +28,10 @@ impl Job {
         &self.work.claim.role
     }
 
+    pub(super) fn cost(&self) -> mete_model::PreemptionCost {
+        self.work.cost.clone().unwrap_or_default()
+    }
+
     /// How long a task runs; `None` if it never ends by itself.
     pub(super) fn runtime(&self) -> Option<Span> {
         let runs = Some(self.work.runs).filter(|runs| *runs > Span::ZERO);
@@ -131,6 +135,18 @@ pub(super) struct Frame {
 impl Frame {
     pub(super) fn waits(&self, job: &Job) -> bool {
         self.waiting.iter().any(|it| it.job.id() == job.id())
+    }
+
+    /// A ticket without the victims that an older one had already chosen.
+    pub(super) fn own_part(&self, ticket: &Ticket) -> Ticket {
+        let mut own = ticket.clone();
+        own.victims.retain(|victim| {
+            !self
+                .tickets
+                .iter()
+                .any(|it| it.id < ticket.id && it.victims.contains(victim))
+        });
+        own
     }
 
     pub(super) fn ticket(&self, id: TicketId) -> Option<&Ticket> {

@@ -31,7 +31,7 @@ pub enum Property {
     Stability,
     /// An owner gets what it owns on time, and keeps it.
     Return,
-    /// Victims are chosen by ownership, then band, then the work lost.
+    /// Victims are chosen by ownership, then band, then protection, then the work lost.
     Order,
     /// Every victim is needed.
     Necessity,

@@ -13,7 +13,7 @@ use super::ownership::Fractions;
 pub(super) fn check(history: &History) -> Option<String> {
     let lost = history
         .new_tickets()
-        .find_map(|(frame, it)| takes_owned_work(frame, it));
+        .find_map(|(frame, it)| takes_owned_work(frame, &frame.own_part(it)));
     let mut owners = history.frames.last()?.site.roles.keys();
     lost.or_else(|| owners.find_map(|owner| late_return(history, owner)))
 }

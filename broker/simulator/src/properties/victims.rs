@@ -71,7 +71,11 @@ pub(super) fn check_order(history: &History) -> Option<String> {
         if !ticket.is_for_guarantee() || !frame.site.guarantees_fit(&Charge::default()) {
             return None;
         }
-        let all = Allocation::after(frame, |other| other.id != ticket.id);
+        let ticket = &frame.own_part(ticket);
+        // Tickets that share its victims could not be carried out without it.
+        let all = Allocation::after(frame, |other| {
+            other.id != ticket.id && !other.victims.iter().any(|it| ticket.victims.contains(it))
+        });
         let (why, better) =
             better_victims(&all, ticket).or_else(|| cheaper_victims(&all, ticket))?;
         Some(format!(
@@ -84,7 +88,7 @@ pub(super) fn check_order(history: &History) -> Option<String> {
     })
 }
 
-/// Victims that are all borrowed where the ticket's are not, or in lower bands.
+/// Victims that are all borrowed where the ticket's are not, or in lower bands, or unprotected.
 fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str, Tasks)> {
     // A department that stays within its guarantee with the new tasks owns its other tasks too.
     let full = all.with(&ticket.slots);
@@ -92,7 +96,7 @@ fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str
         .victims
         .iter()
         .any(|it| full.is_owned(&all.group(it), None));
-    let band = |task: &Rc<Task>| task.job.work.claim.terms.band;
+    let band = |task: &Rc<Task>| (task.job.work.claim.terms.band, task.job.cost().protected);
     let highest = ticket.victims.iter().map(band).max()?;
     let mut sets = all.victim_sets(&[], |victims| {
         let is_better =
@@ -104,7 +108,7 @@ fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str
         if takes_owned {
             "borrowed work"
         } else {
-            "a lower band"
+            "a lower band or unprotected work"
         },
         better,
     ))
@@ -133,6 +137,8 @@ fn cheaper_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static st
             task.job.role() == victim.job.role()
                 && terms.band <= own.band
                 && !terms.no_reclaim
+                && task.job.work.cost == victim.job.work.cost
+                && !task.job.cost().keeps_work
                 && old.iter().all(|it| started(task) > started(it))
         };
         left.tasks

@@ -92,13 +92,20 @@ fn beyond_limits(state: &State) -> Vec<Command> {
     shrunk.collect()
 }
 
-/// Shrinks guarantee tickets, newest first. Those whose victims are already stopping stay as they
-/// are.
+/// Shrinks guarantee tickets, the newest of the lowest band first. Those whose victims are already
+/// stopping stay as they are.
 fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
-    let tickets: Vec<&Ticket> = state
+    let mut tickets: Vec<&Ticket> = state
         .open_tickets()
         .filter(|it| matches!(it.cause, Cause::R1 | Cause::R1L))
         .collect();
+    tickets.sort_by_cached_key(|ticket| {
+        let record = ticket
+            .claimant
+            .as_ref()
+            .and_then(|it| state.claim(it.framework, &it.claim));
+        std::cmp::Reverse(record.map(|it| it.claim.terms.band))
+    });
     let shrunk = |scans_runs| {
         let mut guarantees = Guarantees::of(state, targets, scans_runs);
         for (role, slot) in tickets.iter().flat_map(|it| counted_slots(state, it)) {

@@ -7,10 +7,12 @@ use mete_allocator::reclaim::{Booking, NoPlan, Rules};
 use mete_model::Span;
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
+use mete_state::{State, Ticket};
 
 use super::candidates::{Candidate, Class};
 use super::fair_share::{MOVE_AFTER, is_within, moves};
 use super::planning::{Planned, Planning, is_for_guarantee};
+use super::review::is_relative;
 use super::verdicts::{Outcome, Verdict};
 use super::{domains, super_gangs};
 
@@ -64,8 +66,10 @@ impl<'a> Passes<'a> {
                 self.serve_owners(queue.iter_mut(), reach);
             }
             self.serve_jointly(&mut queue);
-            self.displace_borrowers(&mut queue);
+            self.displace(&mut queue, Some(Reach::Own));
+            self.displace(&mut queue, Some(Reach::All));
             self.serve_bands(&mut queue);
+            self.displace(&mut queue, None);
             if is_fair_round {
                 let is_settled = |it: &&mut Candidate<'_>| {
                     preemption
@@ -219,45 +223,40 @@ impl<'a> Passes<'a> {
         }
     }
 
-    /// Gives blocked owners the room that open tickets are making for borrowers.
-    fn displace_borrowers(&mut self, queue: &mut [Candidate<'a>]) {
-        let mut blocked: Vec<_> = queue
-            .iter_mut()
-            .filter(|it| it.tasks() > 0 && self.verdict(it).as_owner.obstacle.is_some())
-            .collect();
-        let mut suspended = Vec::new();
-        for (index, ticket) in self
-            .planning
-            .open
-            .iter()
-            .enumerate()
-            .filter(|_| !blocked.is_empty())
-        {
-            let is_own = blocked
-                .iter()
-                .any(|it| Some(&it.record.claim.role) == ticket.role.as_ref());
-            if ticket.claimant.is_some() && !is_for_guarantee(ticket.cause) && !is_own {
-                let schedule = &mut self.planning.schedule;
-                let victims = Booking {
-                    slots: Vec::new(),
-                    ..schedule.bookings()[index].clone()
-                };
-                suspended.push((index, schedule.replace(index, victims)));
+    /// Plans blocked claims again without the open tickets whose tasks they would preempt at once: as
+    /// owners with some reach, or else by band. Tickets that no longer fit are cancelled.
+    fn displace(&mut self, queue: &mut [Candidate<'a>], reach: Option<Reach>) {
+        let (state, mut failed) = (self.planning.sources.state, BTreeSet::new());
+        for candidate in queue.iter_mut().filter(|it| it.tasks() > 0 && !it.is_set) {
+            let is_blocked = reach.is_none() || self.verdict(candidate).as_owner.obstacle.is_some();
+            if !is_blocked || self.searches_left == 0 || failed.contains(&candidate.class) {
+                continue;
             }
-        }
-        let drafts = self.planning.drafts.len();
-        for reach in [Reach::Own, Reach::All]
-            .into_iter()
-            .filter(|_| !suspended.is_empty())
-        {
-            self.serve_owners(blocked.iter_mut().map(|it| &mut **it), reach);
-        }
-        for (index, booking) in suspended {
-            self.planning.schedule.replace(index, booking);
-            if self.planning.drafts.len() > drafts && !self.planning.schedule.fits(index) {
-                self.planning.schedule.replace(index, Booking::default());
-                self.planning.revised.insert(index);
+            let mut suspended = Vec::new();
+            for (index, ticket) in self.planning.open.iter().enumerate() {
+                if gives_way(state, ticket, candidate, reach) {
+                    suspended.push((
+                        index,
+                        self.planning.schedule.replace(index, Booking::default()),
+                    ));
+                }
             }
+            let (tasks, verdict) = (candidate.tasks(), std::mem::take(self.verdict(candidate)));
+            if !suspended.is_empty() {
+                self.serve_owners([&mut *candidate].into_iter(), reach.unwrap_or(Reach::Own));
+                if reach.is_none() {
+                    self.serve_bands(std::slice::from_mut(candidate));
+                }
+            }
+            *self.verdict(candidate) = verdict;
+            for (index, booking) in suspended {
+                self.planning.schedule.replace(index, booking);
+                if candidate.tasks() < tasks && !self.planning.schedule.fits(index) {
+                    self.planning.schedule.replace(index, Booking::default());
+                    self.planning.revised.insert(index);
+                }
+            }
+            failed.extend((candidate.tasks() > 0).then_some(candidate.class));
         }
     }
 
@@ -346,6 +345,35 @@ impl<'a> Passes<'a> {
                     self.planning.book(candidate, planned, None);
                 }
             }
+        }
+    }
+}
+
+/// Whether a candidate could preempt the tasks of a ticket, once they run.
+fn gives_way(
+    state: &State,
+    ticket: &Ticket,
+    candidate: &Candidate<'_>,
+    reach: Option<Reach>,
+) -> bool {
+    let Some(other) = ticket
+        .claimant
+        .as_ref()
+        .and_then(|it| state.claim(it.framework, &it.claim))
+    else {
+        return false;
+    };
+    let (role, is_borrower) = (
+        &candidate.record.claim.role,
+        !is_for_guarantee(ticket.cause),
+    );
+    match reach {
+        Some(Reach::Own) => is_borrower && other.claim.role != *role,
+        Some(_) => is_borrower && !is_relative(ticket, role),
+        None => {
+            (is_borrower || other.claim.role == *role)
+                && state.terms_of(&other.claim).band < candidate.band
+                && !other.claim.terms.no_reclaim
         }
     }
 }

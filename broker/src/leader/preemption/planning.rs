@@ -36,7 +36,7 @@ pub(super) struct Planning<'a> {
     /// claims from counting on the same room.
     pub(super) open: Vec<&'a Ticket>,
     pub(super) drafts: BTreeMap<usize, Draft<'a>>,
-    /// Open tickets whose booking has changed. An empty one has given way to an owner.
+    /// Open tickets whose booking has changed. An empty one has given way to another claim.
     pub(super) revised: BTreeSet<usize>,
 }
 
@@ -122,6 +122,7 @@ impl<'a> Planning<'a> {
                 count: candidate.tasks(),
                 min: candidate.together.max(1),
                 grace: candidate.grace.0,
+                waited: self.sources.now.since(candidate.record.submitted).0,
                 ..claimant
             };
             match plan(self.planner(), &mut claimant) {
@@ -272,7 +273,11 @@ impl<'a> Planning<'a> {
             .map(|it| (self.open[*it], &self.schedule.bookings()[*it]))
         {
             if booking.slots.is_empty() {
-                commands.push(super::excess::shrink(ticket, 0, "an owner needs its room"));
+                commands.push(super::excess::shrink(
+                    ticket,
+                    0,
+                    "an owner or a higher band needs its room",
+                ));
             } else {
                 revisions.push(TicketRevision {
                     ticket: ticket.id,

@@ -196,7 +196,7 @@ pub(super) fn cancel_orphaned(state: &State) -> impl Iterator<Item = Command> {
 }
 
 /// Whether a role is in the same top-level subtree as a ticket's.
-fn is_relative(ticket: &Ticket, role: &mete_model::RolePath) -> bool {
+pub(super) fn is_relative(ticket: &Ticket, role: &mete_model::RolePath) -> bool {
     let mut own = ticket.role.iter();
     own.any(|own| own.as_str().split('/').next() == role.as_str().split('/').next())
 }

@@ -54,8 +54,15 @@ impl LeaderTerm {
         for cancel in preemption::cancel_useless(state) {
             self.log_preemption(cancel, state, now);
         }
+        // A ticket may count on an earlier command, so it is checked only when it applies.
+        let mut is_dependent = false;
         for command in self.preemption.plan(&self.offers, state, now) {
-            self.log_preemption(command, state, now);
+            if is_dependent {
+                self.pending.propose(command, now, Waiting::Preemption);
+            } else {
+                is_dependent = !matches!(command, Command::OpenTicket(_));
+                self.log_preemption(command, state, now);
+            }
         }
     }
 

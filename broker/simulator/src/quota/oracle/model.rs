@@ -117,6 +117,13 @@ impl World {
         self.roles[role].guarantee[kind].unwrap_or_else(sum)
     }
 
+    /// Whether all tasks need only CPUs.
+    pub(super) fn has_one_kind(&self) -> bool {
+        self.jobs
+            .iter()
+            .all(|job| job.task[GPU] + job.task[MEMORY] == 0)
+    }
+
     pub(super) fn is_guaranteed(&self, kind: usize) -> bool {
         self.children(None)
             .any(|role| self.guarantee(role, kind) > 0)

@@ -62,8 +62,18 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
             let live = state.run(it.framework, &it.run);
             live.or_else(|| state.past_run(it.framework, &it.run))
         });
-        // One that was stopping before the ticket is only named in it.
-        let own = runs.filter(|run| run.kill.is_none() || killed_by(run) == Some(ticket.id));
+        // One that was stopping before the ticket, or that another evicts, is only named in it.
+        let evicts = |run: &Run| {
+            state
+                .ticket_of_run(run.framework, &run.id)
+                .is_some_and(|it| it.id == ticket.id)
+        };
+        let own = runs.filter(|run| match run.kill {
+            Some(_) => {
+                killed_by(run) == Some(ticket.id) && (run.phase.is_terminal() || evicts(run))
+            }
+            None => evicts(run),
+        });
         own.filter_map(|run| task(state, run)).collect()
     };
     let mut slots = Vec::new();

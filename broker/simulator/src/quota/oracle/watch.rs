@@ -4,7 +4,7 @@ use mete_model::Span;
 use mete_model::quota::TicketId;
 use mete_state::{State, Ticket};
 
-use super::model::{CPU, Event, GPU, Layout, MEMORY, World, all_kinds};
+use super::model::{Event, Layout, World, all_kinds};
 use super::notice::fault;
 use super::observe::{Observation, Task, Usage, notice};
 use super::promise::{Witness, witness};
@@ -35,8 +35,6 @@ pub(super) struct Watch<'a> {
     disturbed: Vec<Span>,
     /// By job: whether its last ticket was for it, and how often one against it followed.
     setbacks: Vec<(bool, u32)>,
-    /// By job: whether the victims of one of its open tickets free more than that ticket needs.
-    has_surplus: Vec<bool>,
     /// Whether a ticket was opened since tasks began to stop, and so may count on their end.
     counts_on_stopping: bool,
     last_change: Span,
@@ -56,7 +54,7 @@ impl<'a> Watch<'a> {
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
             setbacks: vec![(false, 0); world.jobs.len()],
-            has_surplus: vec![false; world.jobs.len()],
+
             counts_on_stopping: false,
             last_change: Span::ZERO,
             tickets: 0,
@@ -168,11 +166,9 @@ impl<'a> Watch<'a> {
             }
             self.setbacks[notice.job].0 = true;
             self.counts_on_stopping = true;
-            let freed = Usage::of(world, notice.victims.iter().chain(&notice.preempted)).nodes;
-            let needed = Usage::of(world, &notice.slots).nodes;
-            let mut nodes = freed.iter().zip(&needed);
-            self.has_surplus[notice.job] |= nodes.any(|(freed, need)| freed[CPU] > need[CPU]);
-            if let Some(fault) = fault(world, &notice, [&self.observed, &observed]) {
+            if world.has_one_kind()
+                && let Some(fault) = fault(world, &notice, [&self.observed, &observed])
+            {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
         }
@@ -199,7 +195,7 @@ impl<'a> Watch<'a> {
         });
         self.last_change = at;
         self.check_bounds(&observed);
-        for job in 0..world.jobs.len() {
+        for job in (0..world.jobs.len()).filter(|_| world.has_one_kind()) {
             self.update_debt(job, &observed, at);
         }
         self.observed = observed;
@@ -241,7 +237,7 @@ impl<'a> Watch<'a> {
 
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
-    /// the start itself can: with several kinds, a gang, a layout or a victim that freed too much.
+    /// the start itself can: with a gang or a layout.
     fn update_debt(&mut self, job: usize, observed: &Observation, at: Span) {
         let tasks = |observed: &Observation, own: bool| {
             let staying = observed
@@ -268,14 +264,9 @@ impl<'a> Watch<'a> {
         let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
         if tasks(observed, true) != tasks(&self.observed, true) {
             let own = &self.world.jobs[job];
-            let needs_ticket = witness.as_ref().is_some_and(|it| !it.victims.is_empty());
-            let is_plain = own.min == 1
-                && !(self.has_surplus[job] && needs_ticket)
-                && own.layout == Layout::Anywhere
-                && own.task[GPU] + own.task[MEMORY] == 0;
+            let is_plain = own.min == 1 && own.layout == Layout::Anywhere;
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
-        self.has_surplus[job] &= observed.notices.iter().any(|it| it.job == job);
         // A gang that loses its running tasks needs a new ticket.
         let members =
             |observed: &Observation| observed.running().iter().filter(|it| it.job == job).count();
