@@ -183,10 +183,13 @@ impl Observer {
                 let before = self
                     .victims
                     .insert(key, is_reclaimed.then_some(ticket.cause));
-                if before.is_none() {
+                // A shared victim counts for the ticket that evicts it.
+                let first = state.ticket_of_run(victim.framework, &victim.run);
+                let is_first = first.is_none_or(|it| it.id == ticket.id);
+                if is_first && before.is_none() {
                     notified.push((claim.clone(), run.role.clone()));
                 }
-                if victim.end == VictimEnd::Live {
+                if is_first && victim.end == VictimEnd::Live {
                     let notified = step.under_notice.entry(claim.clone()).or_default();
                     *notified = notified.saturating_add(1);
                 }
