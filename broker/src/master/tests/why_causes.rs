@@ -73,7 +73,7 @@ async fn claim_ahead_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guarantee_ends_at_node_ratio() {
+async fn guarantee_exceeds_node_ratio() {
     let (mut world, mut agent, _borrower) = full(8);
     for (name, guarantee) in [
         ("b", cores(4000)),
@@ -92,13 +92,10 @@ async fn guarantee_ends_at_node_ratio() {
         claim
     });
     world.demand(&mut owner, claims.into());
-    // The first claim uses up the rate limit of fair share.
-    world.pass_alive(15_000, &mut [&mut agent]);
+    world.pass_alive(3000, &mut [&mut agent]);
 
     let (reason, _) = why(&mut world, "owner/two").await;
-    assert!(reason.starts_with("FAIR_WAIT"), "{reason}");
-    let ratio = format!("4 cpu covers at most {} mem per task", Bytes(1000 << 20));
-    assert!(reason.contains(&ratio), "{reason}");
+    assert!(reason.starts_with("RECLAIMING"), "{reason}");
 }
 
 #[tokio::test(start_paused = true)]

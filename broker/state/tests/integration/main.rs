@@ -13,3 +13,4 @@ mod properties;
 mod restore;
 mod sharing;
 mod size;
+mod tickets;
