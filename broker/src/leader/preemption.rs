@@ -15,6 +15,7 @@ mod lapses;
 mod overcommit;
 mod passes;
 mod planning;
+mod recheck;
 mod review;
 mod roles;
 mod snapshot;
@@ -163,6 +164,9 @@ impl Preemption {
                 now: now.at,
                 soon,
             });
+            if needs_review {
+                planning.recheck();
+            }
             overcommitted.iter().for_each(|it| planning.relieve(it));
             limits.iter().for_each(|role| planning.enforce_limit(role));
             let mut passes = Passes::new(planning, verdicts, max);
@@ -243,11 +247,9 @@ impl Preemption {
     }
 }
 
-/// Cancels tickets that can no longer start their gang or super-gang, whose node has room again, or
-/// that are left with a victim that they may not take.
+/// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
 pub(crate) fn cancel_useless(state: &State) -> impl Iterator<Item = Command> {
     super_gangs::cancel_incomplete(state)
         .chain(lapses::cancel_too_small(state))
         .chain(overcommit::cancel_resolved(state))
-        .chain(review::cancel_orphaned(state))
 }

@@ -372,7 +372,8 @@ impl<'a> AgentSearch<'a> {
         let before = self.trial.contest.clone();
         self.trial.set_tasks(judge, agent, tasks.saturating_add(1));
         let choice = self.clear(&[agent], before.short.clone()).then(|| Choice {
-            cost: cost(judge, &self.trial, mark).off_own_nodes(is_off_own_nodes(judge, agent)),
+            cost: cost(judge, &self.trial, mark)
+                .per_task(self.served_on(agent), is_off_own_nodes(judge, agent)),
             agent,
             picks: self.trial.picks[mark..].to_vec(),
             at,
@@ -382,6 +383,21 @@ impl<'a> AgentSearch<'a> {
         self.trial.contest = before;
         self.trial.set_tasks(judge, agent, tasks);
         choice
+    }
+
+    /// The task that was just placed on an agent, and the waiting ones that fit beside it.
+    fn served_on(&self, agent: usize) -> u32 {
+        let (judge, trial, placed) = (self.judge, &self.trial, self.trial.tasks_on(agent));
+        // The rate limit of fair share may stop after this task.
+        if trial.contest.rule.is_fair() {
+            return 1;
+        }
+        let waiting = max_tasks(judge.claim, trial.contest.rule).saturating_sub(trial.placed);
+        let max = placed.saturating_add(waiting.min(trial.allowed_on(judge, agent)));
+        judge
+            .count(agent, &trial.free(judge, agent), max)
+            .saturating_add(1)
+            .saturating_sub(placed)
     }
 
     /// Makes room for the tasks on some agents, if that is legal. `short` is what others lack.

@@ -94,9 +94,11 @@ pub struct Cost {
 }
 
 impl Cost {
-    pub(super) fn off_own_nodes(self, is_off_own_nodes: bool) -> Self {
+    /// The cost of one of the tasks that the victims make room for on an agent.
+    pub(super) fn per_task(self, tasks: u32, is_off_own_nodes: bool) -> Self {
         Self {
             is_off_own_nodes,
+            loss: self.loss.div_ceil(tasks.max(1).into()),
             ..self
         }
     }

@@ -54,7 +54,19 @@ impl LimitCut<'_> {
             }
         }
         let unit = |index: usize| &cluster.units[index];
-        stay.sort_by_key(|index| (unit(*index).priority, unit(*index).age, *index));
+        stay.sort_by_key(|index| (unit(*index).unsaved, unit(*index).age));
+        // Priorities only reorder the units of one role.
+        let mut by_role: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        for &index in stay.iter().rev() {
+            by_role.entry(unit(index).role).or_default().push(index);
+        }
+        for units in by_role.values_mut() {
+            units.sort_by_key(|index| std::cmp::Reverse(unit(*index).priority));
+        }
+        let mut stay: Vec<usize> = stay
+            .iter()
+            .filter_map(|index| by_role.get_mut(&unit(*index).role)?.pop())
+            .collect();
         for &index in &stay {
             if let Some(gang) = unit(index).gang {
                 self.gangs.entry(gang).or_default().push(index);

@@ -12,7 +12,7 @@ use mete_model::{DeviceId, DeviceShare, Resources, Shape};
 
 use super::outcome::NoPlan;
 use super::problem::{Claimant, Cluster, Ending, Pace, Role, Unit};
-use crate::quota::ownership::owned_tasks;
+use crate::quota::ownership::{is_gpu, owned_tasks};
 
 /// Plans preemptions on one cluster.
 ///
@@ -398,9 +398,12 @@ impl<'a> Planner<'a> {
             let (guarantee, mut sum) = (&self.cluster.roles[role].guarantee, Charge::default());
             units.retain(|unit| {
                 sum.add(self.charge(*unit));
-                self.charge(*unit)
-                    .iter()
-                    .any(|(kind, _)| sum.get(kind) <= guarantee.get(kind))
+                // Where nobody owns GPUs, a task may have been admitted on its other kinds.
+                let held = || self.charge(*unit).iter().map(|(kind, _)| kind);
+                let gpus = held().find(|kind| is_gpu(kind) && self.guaranteed.contains(kind));
+                held().any(|kind| {
+                    gpus.is_none_or(|it| it == kind) && sum.get(kind) <= guarantee.get(kind)
+                })
             });
             units.into_iter().collect()
         };

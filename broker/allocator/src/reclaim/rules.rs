@@ -1,5 +1,7 @@
 //! Tries the preemption rules for one claim in their order, and says why none applies.
 
+use std::collections::BTreeMap;
+
 use mete_model::quota::{Cause, Charge};
 
 use super::agent_search::{AgentSearch, Failure, agents_for, fill, to_plan};
@@ -8,6 +10,9 @@ use super::judge::{Judge, Refusal};
 use super::outcome::{NoPlan, Plan};
 use super::planner::Planner;
 use super::problem::{Claimant, Rules};
+use super::schedule::Booking;
+use super::scope::Scope;
+use super::shortage::short_at;
 use super::trial::Trial;
 
 /// Roles whose victims are chosen again by their stated priorities, in one plan.
@@ -103,21 +108,68 @@ impl Planner<'_> {
         Err(reason)
     }
 
+    /// Whether a claim may take the victims of a booking that is not entered, as an owner or by band. Its
+    /// `other_demand` is all that its role gains.
+    #[must_use]
+    pub fn may_take(&self, claim: &Claimant, booking: &Booking, as_owner: bool) -> bool {
+        let Ok(mut judge) = Judge::new(self, claim) else {
+            return true;
+        };
+        let mut picks: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for &unit in booking.victims.iter().filter(|it| !self.unit(**it).leaving) {
+            picks
+                .entry(self.unit(unit).gang.ok_or(unit))
+                .or_default()
+                .push(unit);
+        }
+        picks.is_empty()
+            || scopes(&mut judge, as_owner).into_iter().any(|scope| {
+                judge.scope = scope;
+                let mut trial = Trial::new(&judge, if as_owner { Cause::R1L } else { Cause::R0 });
+                let mut short = trial.contest.short.clone();
+                for slots in booking.slots.chunk_by(|one, other| one.0 == other.0) {
+                    let here = short_at(
+                        &judge,
+                        slots[0].0,
+                        u32::try_from(slots.len()).unwrap_or(u32::MAX),
+                    );
+                    short
+                        .iter_mut()
+                        .zip(here)
+                        .for_each(|(all, here)| *all |= here);
+                }
+                trial.contest.takes_owned = as_owner;
+                trial.contest = judge.contest(&trial.contest, 1, short);
+                trial.expected_gain = judge
+                    .kinds
+                    .iter()
+                    .map(|it| claim.other_demand.get(it))
+                    .collect();
+                trial.take_all(&judge, picks.values().cloned().collect());
+                trial.victims_are_eligible(&judge) && judge.may_be_taken(&trial).is_ok()
+            })
+    }
+
     /// Places the claim's minimum without a further victim, within a guarantee if `as_owner`.
     #[must_use]
     pub fn place(&self, claim: &Claimant, as_owner: bool) -> Option<Plan> {
         let mut judge = Judge::new(self, claim).ok()?;
-        let (agents, mut scopes) = (agents_for(&judge), vec![None]);
-        if as_owner {
-            judge.padding = judge.find_padding();
-            scopes = judge.scopes().into_iter().map(Some).collect();
-        }
-        scopes.into_iter().find_map(|scope| {
+        let agents = agents_for(&judge);
+        scopes(&mut judge, as_owner).into_iter().find_map(|scope| {
             judge.scope = scope;
             let idle = fill(&judge, &agents, Cause::R0);
             (idle.placed >= claim.min_tasks()).then(|| to_plan(&judge, &idle))
         })
     }
+}
+
+/// The guarantees to try, or one try without any.
+fn scopes(judge: &mut Judge<'_>, as_owner: bool) -> Vec<Option<Scope>> {
+    if !as_owner {
+        return vec![None];
+    }
+    judge.padding = judge.find_padding();
+    judge.scopes().into_iter().map(Some).collect()
 }
 
 /// Searches for victims. Priorities compare only within a role, so they are applied afterwards, to

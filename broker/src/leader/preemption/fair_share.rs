@@ -144,12 +144,13 @@ fn left(
 /// What a ticket has freed, plus what its remaining victims hold.
 fn taken_by(ticket: &Ticket, state: &State) -> Charge {
     let mut taken = Charge::default();
-    for place in &ticket.places {
-        taken.add(&Charge::of(&place.freed));
-        let live = place.live();
-        let live = live.filter_map(|victim| state.run(victim.framework, &victim.run));
-        live.for_each(|run| taken.add(&Charge::of(&run.resources)));
+    for placement in ticket.places.iter().filter(|_| ticket.reclaimed() > 0) {
+        taken.add(&Charge::of(&placement.freed));
     }
+    let live = state
+        .notified_by(ticket)
+        .filter_map(|it| state.run(it.framework, &it.run));
+    live.for_each(|run| taken.add(&Charge::of(&run.resources)));
     taken
 }
 

@@ -12,7 +12,6 @@ use mete_state::{State, Ticket};
 use super::candidates::{Candidate, Class};
 use super::fair_share::{MOVE_AFTER, is_within, moves};
 use super::planning::{Planned, Planning, is_for_guarantee};
-use super::review::is_relative;
 use super::verdicts::{Outcome, Verdict};
 use super::{domains, super_gangs};
 
@@ -253,7 +252,9 @@ impl<'a> Passes<'a> {
                 self.planning.schedule.replace(index, booking);
                 if candidate.tasks() < tasks && !self.planning.schedule.fits(index) {
                     self.planning.schedule.replace(index, Booking::default());
-                    self.planning.revised.insert(index);
+                    self.planning
+                        .cancelled
+                        .insert(index, "an owner or a higher band needs its room");
                 }
             }
             failed.extend((candidate.tasks() > 0).then_some(candidate.class));
@@ -369,7 +370,14 @@ fn gives_way(
     );
     match reach {
         Some(Reach::Own) => is_borrower && other.claim.role != *role,
-        Some(_) => is_borrower && !is_relative(ticket, role),
+        Some(_) => {
+            is_borrower
+                && other
+                    .claim
+                    .role
+                    .with_ancestors()
+                    .all(|it| role.with_ancestors().all(|own| own != it))
+        }
         None => {
             (is_borrower || other.claim.role == *role)
                 && state.terms_of(&other.claim).band < candidate.band

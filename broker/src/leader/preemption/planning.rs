@@ -36,8 +36,10 @@ pub(super) struct Planning<'a> {
     /// claims from counting on the same room.
     pub(super) open: Vec<&'a Ticket>,
     pub(super) drafts: BTreeMap<usize, Draft<'a>>,
-    /// Open tickets whose booking has changed. An empty one has given way to another claim.
+    /// Open tickets whose booking has changed.
     pub(super) revised: BTreeSet<usize>,
+    /// Open tickets whose booking was withdrawn, and why.
+    pub(super) cancelled: BTreeMap<usize, &'static str>,
 }
 
 pub(super) fn is_for_guarantee(cause: Cause) -> bool {
@@ -55,6 +57,7 @@ impl<'a> Planning<'a> {
             open,
             drafts: BTreeMap::new(),
             revised: BTreeSet::new(),
+            cancelled: BTreeMap::new(),
         }
     }
 
@@ -266,27 +269,21 @@ impl<'a> Planning<'a> {
     }
 
     pub(super) fn commands(&self) -> Vec<Command> {
-        let (mut commands, mut revisions) = (Vec::new(), Vec::new());
-        for (ticket, booking) in self
-            .revised
+        let cancelled = self
+            .cancelled
             .iter()
-            .map(|it| (self.open[*it], &self.schedule.bookings()[*it]))
-        {
-            if booking.slots.is_empty() {
-                commands.push(super::excess::shrink(
-                    ticket,
-                    0,
-                    "an owner or a higher band needs its room",
-                ));
-            } else {
-                revisions.push(TicketRevision {
-                    ticket: ticket.id,
-                    basis: ticket.revision,
-                    places: self.snapshot.placements(booking),
-                    frees_quota: QuotaKinds(booking.frees_quota.clone()),
-                });
+            .map(|(index, reason)| super::excess::shrink(self.open[*index], 0, reason));
+        let revisions = self.revised.iter().map(|&index| {
+            let (ticket, booking) = (self.open[index], &self.schedule.bookings()[index]);
+            TicketRevision {
+                ticket: ticket.id,
+                basis: ticket.revision,
+                places: self.snapshot.placements(booking),
+                frees_quota: QuotaKinds(booking.frees_quota.clone()),
             }
-        }
+        });
+        let (mut commands, revisions): (Vec<_>, Vec<_>) =
+            (cancelled.collect(), revisions.collect());
         commands.extend((!revisions.is_empty()).then_some(Command::ReviseTickets(revisions)));
         let tickets = self
             .drafts
@@ -318,8 +315,25 @@ impl<'a> Planning<'a> {
             });
         let mut places = self.snapshot.placements(booking);
         places.retain(|it| is_whole || !it.victims.is_empty());
+        // The review may have moved it to the indivisible victim of a later plan.
+        let mut sharers = booking
+            .victims
+            .iter()
+            .flat_map(|unit| self.schedule.bookings_of(*unit));
+        let is_indivisible = draft.cause == Cause::R1
+            && sharers.any(|it| {
+                it > index
+                    && self
+                        .drafts
+                        .get(&it)
+                        .is_some_and(|it| it.cause == Cause::R1L)
+            });
         Some(OpenTicket {
-            cause: draft.cause,
+            cause: if is_indivisible {
+                Cause::R1L
+            } else {
+                draft.cause
+            },
             claimant: draft.record.map(|it| Claimant {
                 framework: it.framework,
                 claim: it.claim.id.clone(),

@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::{Booking, Claimant};
 use mete_model::quota::Cause;
-use mete_state::{ClaimRecord, Command, SHARING_LEVEL, State, Ticket, TicketPhase, VictimEnd};
+use mete_state::{ClaimRecord, SHARING_LEVEL, Ticket, TicketPhase};
 
-use super::excess::shrink;
 use super::planning::{Planning, is_for_guarantee};
 
 /// Bookings that one review places again.
@@ -68,7 +67,7 @@ impl<'a> Planning<'a> {
         let open = self.open.iter().enumerate().filter_map(|(index, ticket)| {
             let is_free = is_revisable(ticket)
                 && earmarks.slots_of(&[*ticket]) == 0
-                && !self.revised.contains(&index);
+                && !self.cancelled.contains_key(&index);
             let claimant = ticket.claimant.as_ref().filter(|_| is_free)?;
             Some((
                 index,
@@ -158,45 +157,4 @@ impl<'a> Planning<'a> {
                     .filter(|new| new.within == old.within && new.slots.len() == old.slots.len())
             })
     }
-}
-
-/// Cancels the tickets that shared a victim with a ticket of another role, which has now spared it,
-/// if that victim may be owned. They are planned again by their own rights.
-pub(super) fn cancel_orphaned(state: &State) -> impl Iterator<Item = Command> {
-    let oldest = state.open_tickets().map(|it| it.opened).min();
-    let closed = state
-        .closed_tickets()
-        .rev()
-        .take_while(|it| oldest.is_some() && it.ended >= oldest);
-    let mut orphans = BTreeMap::new();
-    for first in closed {
-        for (_, victim) in first
-            .victims()
-            .filter(|(_, it)| it.end == VictimEnd::Spared)
-        {
-            if let Some(heir) = state.ticket_of_run(victim.framework, &victim.run)
-                && let Some(run) = state.run(victim.framework, &victim.run)
-                && is_revisable(heir)
-                && heir.id > first.id
-                && heir.role != first.role
-                && first.ended.is_some_and(|ended| heir.opened < ended)
-                && (first.cause != Cause::R1 && !first.cause.is_fair()
-                    || is_relative(heir, &run.role))
-                && state
-                    .roles_above(&run.role)
-                    .any(|it| !it.quota.guarantee.is_empty())
-            {
-                orphans.insert(heir.id, heir);
-            }
-        }
-    }
-    orphans
-        .into_values()
-        .map(|it| shrink(it, 0, "the ticket whose victim it shared has ended"))
-}
-
-/// Whether a role is in the same top-level subtree as a ticket's.
-pub(super) fn is_relative(ticket: &Ticket, role: &mete_model::RolePath) -> bool {
-    let mut own = ticket.role.iter();
-    own.any(|own| own.as_str().split('/').next() == role.as_str().split('/').next())
 }

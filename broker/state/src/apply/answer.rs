@@ -73,7 +73,6 @@ pub(crate) fn answer(
     // Other tickets count on a shared victim, so the original victims stand.
     let is_fixed = ticket.live().any(|(_, it)| state.is_shared(id, it));
     let placements = match kind {
-        _ if is_fixed => ticket.places.clone(),
         AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
         AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
             relocate(state, framework, ticket, agents)
@@ -85,7 +84,11 @@ pub(crate) fn answer(
     Ok(Answering {
         framework,
         ticket: id,
-        placements,
+        placements: if is_fixed {
+            ticket.places.clone()
+        } else {
+            placements
+        },
         kind: kind.clone(),
     })
 }

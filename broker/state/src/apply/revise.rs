@@ -24,11 +24,11 @@ pub(crate) fn revise(state: &State, revisions: &[TicketRevision]) -> Result<Revi
     masters::require_level(state, SHARING_LEVEL, "revising a ticket")?;
     let (mut tickets, mut agents) = (BTreeMap::new(), BTreeSet::new());
     for revision in revisions {
-        check_form(&revision.places, true, true)?;
+        let slots = check_form(&revision.places, true, true)?;
         let id = revision.ticket;
         let ticket = state.tickets.open.get(&id).filter(|it| {
             it.revision == revision.basis
-                && it.claimant.is_some()
+                && it.slots() == slots
                 && it.phase < TicketPhase::Releasing
         });
         let ticket = revised(
