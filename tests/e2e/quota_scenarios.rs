@@ -35,6 +35,11 @@ fn no_job_starves() {
     simulate_all("tests/e2e/scenarios/progress", 6);
 }
 
+#[test]
+fn usage_ranks_roles() {
+    simulate_all("tests/e2e/scenarios/usage", 6);
+}
+
 fn simulate_all(directory: &str, min_files: usize) {
     let site = Site::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);

@@ -11,6 +11,7 @@ use mete_model::{FrameworkId, RolePath, Span};
 use crate::quota::PassKey;
 use crate::share::{Share, Weight};
 use crate::view::kinds::add;
+use crate::view::priorities::corrected;
 use crate::view::{ClaimView, Queue, QueueKey, RoleEntry};
 
 /// Where a claim may be placed in this round.
@@ -289,7 +290,10 @@ pub(crate) struct RoleState<'a> {
     /// Its number in the view.
     pub(crate) number: usize,
     path: &'a RolePath,
+    /// Corrected by recent usage.
     pub(crate) weight: Weight,
+    /// 0 if roles are not ranked by usage.
+    pub(crate) usage_rank: u32,
     /// Several frameworks have claims in it.
     pub(crate) is_shared: bool,
     pub(crate) held: Held<'a>,
@@ -298,15 +302,20 @@ pub(crate) struct RoleState<'a> {
     pub(crate) share: Share,
 }
 
-/// A role's sort key (its key in the pass, then its path), and its index in the round.
-pub(crate) type Rank<'a> = Reverse<(PassKey, &'a RolePath, usize)>;
+/// A role's sort key and its index in the round. The key is that of the pass with the usage rank
+/// before the claim's age, then the path.
+pub(crate) type Rank<'a> = Reverse<((bool, Share, u32, u64), &'a RolePath, usize)>;
 
 impl<'a> RoleState<'a> {
     pub(crate) fn new((path, number): (&'a RolePath, usize), entry: &'a RoleEntry) -> Self {
         Self {
             number,
             path,
-            weight: entry.weight,
+            weight: match entry.priority.total_steps {
+                0 => entry.weight,
+                steps => Weight::new(corrected(entry.weight.milli, steps)),
+            },
+            usage_rank: entry.priority.rank,
             is_shared: entry.queues > 1,
             held: Cow::Borrowed(&entry.held),
             contenders: ContenderHeap::default(),
@@ -315,12 +324,30 @@ impl<'a> RoleState<'a> {
     }
 
     /// Its sort key by share alone. Roles with weight zero go last.
-    pub(crate) fn pass_key(&mut self, share: Share) -> PassKey {
+    pub(crate) fn pass_key(&mut self, share: Share, submitted: u64) -> PassKey {
         self.share = share;
-        (self.weight.milli == 0, share, 0)
+        let submitted = if self.usage_rank == 0 { 0 } else { submitted };
+        (self.weight.milli == 0, share, submitted)
     }
 
-    pub(crate) fn rank(&self, pass_key: PassKey, number: usize) -> Rank<'a> {
-        Reverse((pass_key, self.path, number))
+    pub(crate) fn rank(&self, (is_last, share, submitted): PassKey, number: usize) -> Rank<'a> {
+        Reverse(((is_last, share, 0, submitted), self.path, number))
+    }
+
+    /// Like [`Self::rank`], above the guarantees. A role of the `best` usage rank that holds nothing
+    /// goes first whatever its task's size, so usage decides between tasks that exclude each other.
+    pub(crate) fn rank_by_usage(
+        &self,
+        (is_last, share, submitted): PassKey,
+        number: usize,
+        best: Option<u32>,
+    ) -> Rank<'a> {
+        let is_first = best == Some(self.usage_rank) && self.held.iter().all(|it| *it == 0);
+        let share = if is_first { Share::ZERO } else { share };
+        Reverse((
+            (is_last, share, self.usage_rank, submitted),
+            self.path,
+            number,
+        ))
     }
 }

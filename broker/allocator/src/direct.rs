@@ -106,6 +106,9 @@ impl Direct {
             pass,
         };
         let mut blocker = view.delayed_reservation(&requester, taking.agent, taking.left);
+        if let Some((0, first)) = view.tasks_beside_counted((&requester, &[]), &task, &self.taken) {
+            blocker = Some(first);
+        }
         if let Some((role_table, number)) = self.role_table.as_mut().zip(number) {
             if role_table.after_reservations(view, (&requester, &[]), (number, &task)) == 0 {
                 blocker = blocker.or_else(|| view.any_delayed_reservation(&requester));

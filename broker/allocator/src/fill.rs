@@ -148,8 +148,17 @@ impl<'a> Fill<'a> {
 
     /// Serves competing roles until no claim fits.
     fn take_turns(&mut self) {
+        let contending = self
+            .roles
+            .iter()
+            .filter(|it| it.contenders.first().is_some());
+        let usage_ranks = contending.map(|it| it.usage_rank).filter(|it| *it > 0);
+        let best = usage_ranks
+            .clone()
+            .min()
+            .filter(|it| Some(*it) < usage_ranks.max());
         let ranks: Vec<Rank<'a>> = (0..self.roles.len())
-            .filter_map(|index| self.rank(index))
+            .filter_map(|index| self.rank(index, best))
             .collect();
         self.order = ranks.into();
         while let Some(Reverse((_, _, role))) = self.order.pop() {
@@ -169,7 +178,7 @@ impl<'a> Fill<'a> {
                 self.turn(contender);
                 self.enter(contender);
             }
-            let rank = self.rank(role);
+            let rank = self.rank(role, best);
             self.order.extend(rank);
         }
     }
@@ -463,7 +472,7 @@ impl<'a> Fill<'a> {
     }
 
     /// The sort key of a role that has contenders.
-    fn rank(&mut self, index: usize) -> Option<Rank<'a>> {
+    fn rank(&mut self, index: usize, best_usage: Option<u32>) -> Option<Rank<'a>> {
         let role = self.roles.get_mut(index)?;
         let (_, _, first) = role.contenders.first()?;
         let contender = self.contenders.get(*first)?;
@@ -476,12 +485,15 @@ impl<'a> Fill<'a> {
             role_table.and_then(|it| it.pass_key(role.number, task, (self.pass, submitted)));
         let pass_key = pass_key.unwrap_or_else(|| {
             let share = self.scale.share(&role.held, task, role.weight);
-            role.pass_key(share)
+            role.pass_key(share, submitted)
         });
-        if self.pass != Pass::Owned && Self::is_repair(self.view, contender, head.key) {
+        if self.pass == Pass::Owned {
+            return Some(role.rank(pass_key, index));
+        }
+        if Self::is_repair(self.view, contender, head.key) {
             return Some(role.rank((false, Share::ZERO, submitted), index));
         }
-        Some(role.rank(pass_key, index))
+        Some(role.rank_by_usage(pass_key, index, best_usage))
     }
 
     /// One turn of a contender: tasks of its head up to the next step, the cap, or what fits.
@@ -646,16 +658,18 @@ impl<'a> Fill<'a> {
         self.scale.tasks_in_step(share, held, &others, 1000)
     }
 
-    /// Caps `permitted` so that the role's target and limits leave room for reservations that go
-    /// first.
+    /// Caps `permitted` so that the role's target and limits, and the counted resources, leave room
+    /// for reservations that go first.
     pub(crate) fn after_reservations(
         &mut self,
         index: usize,
         examined: usize,
         permitted: u32,
     ) -> u32 {
-        let (Some(role_table), Some(contender)) =
-            (&self.role_table, self.contenders.get_mut(index))
+        let Some(contender) = self
+            .contenders
+            .get_mut(index)
+            .filter(|_| self.view.has_reservations())
         else {
             return permitted;
         };
@@ -668,7 +682,15 @@ impl<'a> Fill<'a> {
             return permitted;
         };
         let task = (contender.queue.role, shape.entry.charge.as_slice());
-        let unreserved = role_table.after_reservations(self.view, (&requester, &self.served), task);
+        let request = (&requester, self.served.as_slice());
+        let counted = self
+            .view
+            .tasks_beside_counted(request, task.1, &self.scratch.taken);
+        let counted = counted.map_or(u32::MAX, |(tasks, _)| tasks);
+        examined.blocked_by_reservation |= counted < examined.claim.terms.min.min(permitted);
+        let unreserved = self.role_table.as_ref().map_or(counted, |it| {
+            it.after_reservations(self.view, request, task).min(counted)
+        });
         if unreserved == 0 {
             examined.blocked_by_reservation = true;
             let occupancy = Occupancy::of(examined.claim);

@@ -11,7 +11,8 @@
 //! guarantee or limit only spill runs. Spill serves the role with the smallest dominant share ÷
 //! weight, within it the framework with the smallest share, and within that the most urgent claim
 //! by band, priority and age. A share includes one task of the claim that would be served.
-//! Leftovers go as plain offers to frameworks that opted in.
+//! Leftovers go as plain offers to frameworks that opted in. Recent [`usage`], if the caller supplies
+//! it, corrects the weights and breaks ties.
 //!
 //! # Promises
 //!
@@ -28,7 +29,8 @@
 //!   as the view says, or one task if that is more. Only a gang's bundle may exceed this.
 //! - **P6** A disconnected or suppressed framework gets nothing, and nothing is placed on an agent
 //!   that is unschedulable or declined.
-//! - **P7** Fairness: where roles compete, a served role's share ÷ weight is at most that of any
+//! - **P7** Fairness: where roles compete and no usage is supplied,
+//!   a served role's share ÷ weight is at most that of any
 //!   waiting role with its next task added, plus one grid step. Fragments too small for that task
 //!   do not count. On one agent with tasks larger than a step, a round matches
 //!   [`reference::naive`].
@@ -41,8 +43,7 @@
 //! - **P11** Capacity with a backfill reservation ([`reservation`]) goes to no task that would
 //!   delay the reserving claim, unless that task has precedence.
 //! - **P12** Progress: if running tasks end, a claim that fits its limits and the agents starts,
-//!   unless owners, higher tiers or higher bands keep using what it needs. Counted resources are
-//!   not reserved, so this does not cover a wait for them.
+//!   unless owners, higher tiers or higher bands keep using what it needs.
 //!
 //! # Cost
 //!
@@ -78,6 +79,7 @@ mod search;
 mod share;
 mod slot_map;
 pub mod unavailable;
+pub mod usage;
 pub mod view;
 
 pub use allocate::allocate;

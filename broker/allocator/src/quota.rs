@@ -138,7 +138,19 @@ impl Targets {
 /// weight. Amounts are rounded by largest remainder, with ties broken by path.
 #[must_use]
 pub fn targets(view: &View) -> Targets {
-    let role_table = RoleTable::of(view);
+    compute_targets(view, false)
+}
+
+/// The targets that rounds follow, if recent usage corrects some weight.
+#[must_use]
+pub fn corrected_targets(view: &View) -> Option<Targets> {
+    let mut all = view.priorities.values();
+    all.any(|it| it.steps != 0 || it.own_steps != 0)
+        .then(|| compute_targets(view, true))
+}
+
+fn compute_targets(view: &View, follows_usage: bool) -> Targets {
+    let role_table = RoleTable::build(view, follows_usage);
     let mut targets = Targets {
         guaranteed: view.kinds_where(|kind| role_table.is_guaranteed(kind)),
         capacity: view.charge_of_amounts(&role_table.capacity),

@@ -8,13 +8,14 @@
 //! An ordinary reservation must fit the role's target. A claim that starves gets one within its
 //! limits, unless it could not start anyway.
 
+mod counted;
 mod depth;
 pub mod idle;
 mod quota;
 mod sets;
 mod starvation;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Band, Charge, RoleQuota};
@@ -223,7 +224,12 @@ struct Head<'a> {
     quota: &'a RoleQuota,
     /// Whether to plan as if [permanent](Self::is_permanent) runs never ended.
     skips_permanent: bool,
+    /// Earlier results of [`Reserver::tasks_that_fit`].
+    fits: &'a RefCell<Fits>,
 }
+
+/// By agent, the number of its runs that have ended, and that of its earlier reservations in force.
+type Fits = BTreeMap<(AgentId, usize, usize), Option<u32>>;
 
 impl Head<'_> {
     fn counts_on(&self, end: &End<'_>, now: Timestamp) -> bool {
@@ -265,6 +271,8 @@ struct Reserver<'a> {
     /// Built on first use.
     role_table: OnceCell<RoleTable>,
     depth: Depth,
+    /// The submission time of a claim of each class that got no reservation.
+    failed: BTreeMap<sets::Class, u64>,
     searches_left: usize,
     extra_searches_left: usize,
     /// Ignore the results of earlier calls.
@@ -305,6 +313,7 @@ impl<'a> Reserver<'a> {
             managed,
             role_table: OnceCell::new(),
             depth: Depth::default(),
+            failed: BTreeMap::new(),
             searches_left: MAX_SEARCHES,
             extra_searches_left: MAX_EXTRA_SEARCHES,
             recompute,
@@ -329,9 +338,9 @@ impl<'a> Reserver<'a> {
             min_tasks: place::min_tasks(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
             skips_permanent: status.is_wide,
+            fits: &RefCell::default(),
         };
-        // It is unknown when counted resources become free, so the reserved agents would idle.
-        if view.tasks_within_counted(entry, &scratch.taken) < head.min_tasks {
+        if !self.may_hold(view, &head, status) {
             return None;
         }
         let Found {
@@ -353,6 +362,11 @@ impl<'a> Reserver<'a> {
         } else {
             Vec::new()
         };
+        let counted = if hold.has_counted {
+            self.counted(view, &head, until)
+        } else {
+            Vec::new()
+        };
         let reserved = |(agent, tasks): (AgentId, u32)| {
             let freed = self.freed_by(agent, until);
             (agent, ReservedSlots { tasks, freed })
@@ -364,6 +378,7 @@ impl<'a> Reserver<'a> {
             start,
             due,
             in_role,
+            counted,
             binds: hold.binds,
             bound: hold.bound,
             owner_grace: self
@@ -559,31 +574,58 @@ impl<'a> Reserver<'a> {
         at: Timestamp,
     ) -> Option<u32> {
         let known = view.agent(agent).filter(|agent| agent.schedulable)?;
+        let ends = || {
+            self.ends_by(agent, at)
+                .filter(|end| head.counts_on(end, view.now))
+        };
+        // Most agents lack the devices, which a sum shows.
+        let shares = known
+            .free
+            .devices
+            .iter()
+            .chain(ends().flat_map(|end| &end.resources.devices));
+        let wants = head
+            .claim
+            .shape
+            .devices
+            .iter()
+            .map(|it| u64::from(it.count).saturating_mul(it.milli.into()));
+        if shares.map(|it| u64::from(it.milli)).sum::<u64>() < wants.sum() {
+            return None;
+        }
+        let role = &head.claim.role;
+        let before = view.reservations_on(agent).filter(|other| {
+            *other != head.key
+                && view.concerns(other, role)
+                && view.goes_before(other, head.key)
+                && view.planned_end(other, role).is_none_or(|end| at < end)
+        });
+        let before: Vec<&Key> = before.collect();
+        let key = (agent, ends().count(), before.len());
+        if let Some(tasks) = head.fits.borrow().get(&key) {
+            return *tasks;
+        }
         let mut free = known.free.clone();
-        for end in self
-            .ends_by(agent, at)
-            .filter(|end| head.counts_on(end, view.now))
-        {
+        for end in ends() {
             free.add(end.resources);
             // Unlike CPUs, a port does not accumulate: the agent would idle behind a service.
             if end.at == NEVER && !end.resources.ports().is_empty() {
                 free.set_ports(free.ports().difference(end.resources.ports()));
             }
         }
-        let before = view.reservations_on(agent);
-        let before = before.filter(|other| view.concerns(other, &head.claim.role));
-        for other in before.filter(|other| view.goes_before(other, head.key)) {
-            let end = view.planned_end(other, &head.claim.role);
-            if end.is_none_or(|end| at < end) {
-                view.subtract_reserved(other, agent, &mut free);
-            }
+        for other in before {
+            view.subtract_reserved(other, agent, &mut free);
         }
         let free = std::borrow::Cow::Owned(free);
         let free = view.suitable(&head.claim.terms, agent, free);
         let topology = view.topology_to_count(&head.claim.shape, agent);
         let mut budget = self.budget(view, head, agent, &free);
         let (_, tasks) = budget.carve(&head.claim.shape, (&free, topology), head.min_tasks);
-        (tasks > 0).then_some(tasks)
+        *head
+            .fits
+            .borrow_mut()
+            .entry(key)
+            .or_insert((tasks > 0).then_some(tasks))
     }
 
     /// What the limits of device subclasses may leave to a claim once `then` is free on an agent.

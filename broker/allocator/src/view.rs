@@ -13,6 +13,7 @@ pub(crate) mod free;
 pub(crate) mod kinds;
 mod numbered;
 mod patch;
+pub(crate) mod priorities;
 mod queues;
 mod reservations;
 mod roles;

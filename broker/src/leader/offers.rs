@@ -22,7 +22,9 @@ pub mod reasons;
 mod rescind;
 pub(crate) mod round;
 pub(crate) mod slots;
+pub(crate) mod starts;
 pub mod targets;
+mod usage;
 pub mod view;
 
 use mete_allocator::View;
@@ -41,7 +43,9 @@ use grants::Grants;
 use pacing::Pacing;
 use penalties::Penalties;
 use reasons::Reasons;
+use starts::Starts;
 use targets::PublishedTargets;
+use usage::UsageReading;
 use view::{Stale, ViewCache, ViewSources};
 
 /// What [`Offers`] reads from the rest of the leader.
@@ -83,6 +87,8 @@ pub(crate) struct Offers {
     stale: Stale,
     published: PublishedTargets,
     reasons: Reasons,
+    starts: Starts,
+    usage: UsageReading,
     last_full_round: Option<Monotonic>,
     /// The replicated state may be corrupt, so no new offers are made.
     stopped: bool,
@@ -115,6 +121,8 @@ impl Offers {
             stale: Stale::default(),
             published: PublishedTargets::begin(),
             reasons: Reasons::default(),
+            starts: Starts::default(),
+            usage: UsageReading::default(),
             last_full_round: None,
             stopped: false,
         }
@@ -146,6 +154,10 @@ impl Offers {
 
     pub(crate) fn reasons(&self) -> &Reasons {
         &self.reasons
+    }
+
+    pub(crate) fn starts(&self) -> &Starts {
+        &self.starts
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -8,6 +8,7 @@ mod candidates;
 mod cycles;
 mod domains;
 mod excess;
+mod exemptions;
 mod fair_share;
 mod guarantees;
 mod history;

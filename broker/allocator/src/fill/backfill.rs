@@ -88,9 +88,15 @@ impl Fill<'_> {
                 self.shapes.get(examined.shape)?.entry.charge.as_slice(),
             );
             let lacks_quota = |whole: &Requester<'_>| {
-                self.role_table
-                    .iter()
-                    .any(|it| it.after_reservations(self.view, (whole, &self.served), task) == 0)
+                let counted = self.view.tasks_beside_counted(
+                    (whole, &self.served),
+                    task.1,
+                    &self.scratch.taken,
+                );
+                matches!(counted, Some((0, _)))
+                    || self.role_table.iter().any(|it| {
+                        it.after_reservations(self.view, (whole, &self.served), task) == 0
+                    })
             };
             Some((
                 examined,

@@ -13,6 +13,7 @@ use super::companions::rank;
 use super::divide::{Member, divide};
 use super::reserves::Reserves;
 use crate::view::kinds::{Amounts, amount};
+use crate::view::priorities::corrected;
 use crate::view::{RoleEntry, View, runs_when_empty};
 
 /// The assumed demand of a framework that takes plain offers, in milli-CPU.
@@ -124,6 +125,8 @@ pub(crate) struct RoleTable {
     pub(super) reserves: Vec<Reserves>,
     guaranteed: Vec<bool>,
     managed: Vec<bool>,
+    /// Recent usage corrects the weights.
+    follows_usage: bool,
     /// Usage plus waiting demand, capped at the limit.
     pub(crate) demand: Rows,
     /// Tasks withheld at the end of a pass and not yet moved to `withheld`.
@@ -136,7 +139,12 @@ pub(crate) struct RoleTable {
 
 impl RoleTable {
     pub(crate) fn of(view: &View) -> Self {
+        Self::build(view, true)
+    }
+
+    pub(super) fn build(view: &View, follows_usage: bool) -> Self {
         let mut role_table = Self::tree(view);
+        role_table.follows_usage = follows_usage;
         role_table.load_quotas(view);
         role_table.demand(view);
         role_table.sum_up();
@@ -205,6 +213,7 @@ impl RoleTable {
             reserves: Vec::new(),
             guaranteed: vec![false; kinds],
             managed: vec![false; kinds],
+            follows_usage: false,
             withheld_tasks: Vec::new(),
             withheld: Vec::new(),
             graces: Vec::new(),
@@ -245,6 +254,18 @@ impl RoleTable {
     pub(super) fn entry<'v>(&self, view: &'v View, row: usize) -> Option<&'v RoleEntry> {
         let node = self.nodes.get(row).filter(|node| !node.is_own_work)?;
         view.role_entries.at(node.number)
+    }
+
+    fn weight_milli(&self, view: &View, row: usize) -> u32 {
+        let role = self.number(row).and_then(|it| view.role_entries.at(it));
+        let (weight, steps) = role.map_or((1000, 0), |it| {
+            if self.is_own_work(row) {
+                (1000, it.priority.own_steps)
+            } else {
+                (it.weight.milli, it.priority.steps)
+            }
+        });
+        corrected(weight, if self.follows_usage { steps } else { 0 })
     }
 
     pub(super) fn is_own_work(&self, row: usize) -> bool {
@@ -508,7 +529,7 @@ impl RoleTable {
                 useful,
                 guarantee: self.guarantee.get(row, kind),
                 reserve: self.reserve.get(row, kind),
-                weight_milli: entry.map_or(1000, |entry| entry.weight.milli),
+                weight_milli: self.weight_milli(view, row),
                 tier: settings.map_or(0, |settings| settings.tier),
             });
         }

@@ -33,6 +33,11 @@ pub struct Cluster<'a> {
     /// Pairs of (claimant, victim) roles that preempted each other in turn. Fair-share preemption
     /// between them is paused.
     pub apart: BTreeSet<(usize, usize)>,
+    /// By role: its rank by recent usage. Fair share takes nothing from a role that ranks ahead.
+    pub usage_ranks: Vec<Option<u32>>,
+    /// By unit: ms since its offer, if that is recent. Fair share does not take it for a claim that
+    /// waited then.
+    pub offered_ago: Vec<Option<u64>>,
 }
 
 /// The rate limit on fair-share preemption.
@@ -177,6 +182,8 @@ pub struct Claimant {
     pub min: u32,
     /// The grace `W` of its role, ms: ends that are certain within it are waited for.
     pub grace: u64,
+    /// How long it has competed for capacity, ms.
+    pub waited: u64,
     /// Indexes of the agents that may serve it; `None`: all.
     pub agents: Option<Vec<usize>>,
     /// How many tasks may share a node, a rack or another domain.

@@ -36,14 +36,21 @@ impl Judge<'_> {
         let (
             unit,
             Cluster {
-                settling, apart, ..
+                settling,
+                apart,
+                usage_ranks,
+                offered_ago,
+                ..
             },
         ) = (planner.unit(index), planner.cluster());
         // What a higher band took, fair share does not take back.
         let is_spared = || {
+            let rank = |role: usize| usage_ranks.get(role).copied().flatten();
             unit.band > self.claim.band
                 || settling.contains(&index)
                 || apart.contains(&(self.claim.role, unit.role))
+                || rank(unit.role).is_some_and(|it| Some(it) < rank(self.claim.role))
+                || matches!(offered_ago.get(index), Some(Some(ago)) if *ago <= self.claim.waited)
         };
         let is_out_of_focus = self
             .focus

@@ -82,7 +82,7 @@ impl Depth {
     }
 }
 
-fn shape_of(view: &View, key: &Key) -> Option<usize> {
+pub(super) fn shape_of(view: &View, key: &Key) -> Option<usize> {
     let want = Want::of(view.claim(key.0, &key.1)?);
     view.shapes.find(&want).map(|(_, number)| number)
 }

@@ -18,9 +18,22 @@ pub(super) struct Hold {
     pub(super) due: Timestamp,
     pub(super) has_agents: bool,
     pub(super) has_quota: bool,
+    pub(super) has_counted: bool,
 }
 
 impl<'a> Reserver<'a> {
+    /// Whether some placement could get a hold. This is much cheaper than the search for one.
+    pub(super) fn may_hold(&mut self, view: &View, head: &Head<'_>, status: Status) -> bool {
+        if status.stage != Stage::Waiting {
+            return true;
+        }
+        let after_all_ends = (&BTreeMap::new(), Timestamp(NEVER.0.saturating_sub(1)));
+        !head.lacks_counted(view)
+            && (self.is_permitted(view, head, after_all_ends, QuotaBound::Target)
+                || role_path(view, &head.claim.role)
+                    .any(|(path, ..)| self.of_roles.get(path).is_some_and(Option::is_none)))
+    }
+
     /// The hold of a claim within its role's target. Reserved quota holds up the role's other
     /// claims, so it needs a known start, within the grace unless the claim asked for it.
     pub(super) fn ordinary_hold(
@@ -30,7 +43,7 @@ impl<'a> Reserver<'a> {
         (placement, at): (&BTreeMap<AgentId, u32>, Timestamp),
     ) -> Option<Hold> {
         let bound = QuotaBound::Target;
-        if !self.is_permitted(view, head, (placement, at), bound) {
+        if head.lacks_counted(view) || !self.is_permitted(view, head, (placement, at), bound) {
             return None;
         }
         let is_requested = head.claim.terms.reserve_after.is_some();
@@ -46,6 +59,7 @@ impl<'a> Reserver<'a> {
             bound,
             due,
             has_agents: true,
+            has_counted: false,
             has_quota: start < NEVER && (is_requested || start <= view.now.after(head.quota.grace)),
         })
     }
@@ -60,6 +74,7 @@ impl<'a> Reserver<'a> {
     ) -> Option<Hold> {
         let head = &Head {
             skips_permanent: true,
+            fits: &std::cell::RefCell::default(),
             ..*head
         };
         let fits = |(agent, tasks): (&AgentId, &u32)| {
@@ -69,21 +84,25 @@ impl<'a> Reserver<'a> {
             return None;
         }
         let mut permits = |bound| self.is_permitted(view, head, (placement, at), bound);
-        // While a limit is in the way, agents would idle for nothing.
-        let has_agents = permits(QuotaBound::Limit);
+        // While a limit or a licence is in the way, agents would idle for nothing.
+        let is_within_limits = permits(QuotaBound::Limit);
+        let has_agents = is_within_limits && !head.lacks_counted(view);
         let (binds, bound) = match (status.stage == Stage::Starving, status.is_wide) {
             (true, true) => (Binds::Peers, QuotaBound::Limit),
             (true, false) => (Binds::PeersAndBorrowers, QuotaBound::Target),
             (false, false) if permits(QuotaBound::Target) => (Binds::Borrowers, QuotaBound::Target),
-            (false, false) if !has_agents => (Binds::Role, QuotaBound::Target),
+            (false, false) if !is_within_limits => (Binds::Role, QuotaBound::Target),
             (false, _) => (Binds::Role, QuotaBound::Limit),
         };
         Some(Hold {
             binds,
             bound,
-            due: self.due_at(view, head, bound)?,
+            due: self
+                .due_at(view, head, bound)?
+                .max(self.counted_at(view, head)?),
             has_agents,
             has_quota: true,
+            has_counted: true,
         })
     }
 
@@ -133,7 +152,7 @@ impl<'a> Reserver<'a> {
     }
 
     /// The runs of a role and its descendants, sorted by end time.
-    fn ends_of(&mut self, role: &RolePath) -> Option<&Vec<End<'a>>> {
+    pub(super) fn ends_of(&mut self, role: &RolePath) -> Option<&Vec<End<'a>>> {
         if !self.of_roles.contains_key(role) {
             let mut ends = (self.input.of_role)(role);
             if let Some(ends) = &mut ends {

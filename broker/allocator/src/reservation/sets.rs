@@ -3,14 +3,35 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::AgentId;
-use mete_model::quota::RoleQuota;
+use mete_model::quota::{Band, RoleQuota};
+use mete_model::{AgentId, FrameworkId, RolePath};
 
-use super::depth::Holder;
+use super::depth::{Holder, shape_of};
+use super::starvation::Status;
 use super::{Key, Reserver, Scope, depth_of, put, role_path};
 use crate::place;
 use crate::view::kinds::add;
 use crate::view::{View, rank_in_role};
+
+/// Claims whose search has the same inputs. The number is that of their shape.
+pub(super) type Class = (FrameworkId, RolePath, usize, Band, Status);
+
+/// A claim's class and submission time, unless a reservation, members or sets make it unique.
+fn class_of(view: &View, key: &Key, status: Status) -> Option<(Class, u64)> {
+    let claim = view.claim(key.0, &key.1)?;
+    let is_plain = claim.terms.sets.is_none()
+        && claim.remaining >= claim.terms.min
+        && view.members(key.0, &key.1).is_none()
+        && view.reservation(key.0, &key.1).is_none();
+    let class = (
+        key.0,
+        claim.role.clone(),
+        shape_of(view, key)?,
+        claim.terms.band,
+        status,
+    );
+    is_plain.then_some((class, claim.submitted))
+}
 
 /// The claim, or its super-gang's sets in order, and how many of them need a reservation.
 fn with_sets(view: &View, (framework, id): Key) -> (Vec<Key>, usize) {
@@ -58,6 +79,13 @@ impl Reserver<'_> {
         let status = self
             .assess(view, (&sets, missing), quota)
             .unwrap_or_default();
+        let class = sets.first().and_then(|key| class_of(view, key, status));
+        // A longer wait counts on more ends, so only an older claim's failure is conclusive.
+        if let Some((class, submitted)) = &class
+            && self.failed.get(class).is_some_and(|it| it <= submitted)
+        {
+            return Vec::new();
+        }
         let held = (missing > 1).then(|| self.held.clone());
         let mut reserved = Vec::new();
         for (key, open) in sets.into_iter().zip(open) {
@@ -76,6 +104,7 @@ impl Reserver<'_> {
             }
         }
         if reserved.len() < missing {
+            self.failed.extend(class);
             for key in reserved.drain(..) {
                 put(view, key, None, released);
             }

@@ -20,7 +20,7 @@ const MAX_COOLDOWN_FACTOR: u64 = 16;
 const MAX_CHARGED_GAP: Span = Span::minutes(1);
 
 /// What a claim's wait entitles it to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     /// An ordinary reservation, if its quota permits one.
     #[default]
@@ -31,7 +31,7 @@ pub(super) enum Stage {
     Starving,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Status {
     pub(super) stage: Stage,
     /// It is past [`Stage::Waiting`], and needs more than its role's target.

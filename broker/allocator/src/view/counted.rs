@@ -24,6 +24,7 @@ impl View {
     }
 
     pub(super) fn patch_counted(&mut self, now: CountedView) {
+        self.invalidate_counted();
         let before = std::mem::replace(&mut self.counted, now.clone());
         let (had, has) = (self.pairs_of(&before.total), self.pairs_of(&now.total));
         for sums in [&mut self.capacity, &mut self.active] {

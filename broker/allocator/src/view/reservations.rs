@@ -1,6 +1,8 @@
 //! Stores backfill reservations, and checks whether a placement would delay one.
 //! [`crate::reservation`] computes them.
 
+mod counted;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +31,8 @@ pub struct Reservation {
     pub(crate) due: Timestamp,
     /// The role quota that is reserved in addition to the agents.
     pub(crate) in_role: Vec<QuotaReservation>,
+    /// The same for the cluster's counted resources.
+    pub(crate) counted: Vec<QuotaReservation>,
     /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
     /// backfill.
     pub owner_grace: Option<Span>,
@@ -128,6 +132,7 @@ pub(crate) struct Reservations {
     /// By agent, earliest first.
     by_agent: BTreeMap<AgentId, BTreeSet<(Timestamp, Key)>>,
     by_role: BTreeMap<RolePath, BTreeSet<Key>>,
+    with_counted: BTreeSet<Key>,
     /// The total reserved quota of each role's subtree, if it has any.
     in_roles: BTreeMap<RolePath, Amounts>,
     /// Roles whose reservations may be out of date.
@@ -177,6 +182,21 @@ impl View {
             return None;
         }
         self.reservations.by_claim.get(&(framework, claim.clone()))
+    }
+
+    /// A claim's reservation, if it binds other roles and one of them waits.
+    #[must_use]
+    pub fn contested_reservation(
+        &self,
+        framework: FrameworkId,
+        id: &ClaimId,
+    ) -> Option<&Reservation> {
+        let reservation = self.reservation(framework, id)?;
+        let mut queues = self.queues.values().flatten();
+        let is_contested = reservation.binds != Binds::Role
+            && self.binds_others_since(self.claim(framework, id)?) <= self.now
+            && queues.any(|it| it.served && it.path != reservation.role);
+        is_contested.then_some(reservation)
     }
 
     pub(crate) fn has_reservations(&self) -> bool {
@@ -364,6 +384,7 @@ impl View {
             by_claim,
             by_agent,
             by_role,
+            with_counted,
             in_roles,
             ..
         } = &mut self.reservations;
@@ -373,6 +394,7 @@ impl View {
             }
             remove_from(by_role, &old.role, &key);
             count_quota(in_roles, &old, false);
+            with_counted.remove(&key);
         }
         if let Some(reservation) = reservation {
             for agent in reservation.places.keys() {
@@ -382,6 +404,9 @@ impl View {
             let of_role = by_role.entry(reservation.role.clone()).or_default();
             of_role.insert(key.clone());
             count_quota(in_roles, &reservation, true);
+            if !reservation.counted.is_empty() {
+                with_counted.insert(key.clone());
+            }
             by_claim.insert(key, reservation);
         }
     }
@@ -525,8 +550,8 @@ impl View {
             .flatten();
         let top = |role: &RolePath| role.as_str().split('/').next().map(str::to_owned);
         let in_role = all.filter(|(key, it)| {
-            !it.in_role.is_empty()
-                && top(&it.role) == top(requester.role)
+            (!it.in_role.is_empty() && top(&it.role) == top(requester.role)
+                || !it.counted.is_empty() && !claim.shape.counted.is_empty())
                 && !self.may_ignore(&requester, key, it)
         });
         let in_role = in_role.map(|(_, reservation)| reservation);

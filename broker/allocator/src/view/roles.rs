@@ -11,6 +11,7 @@ use crate::share::Weight;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoleEntry {
     pub(crate) weight: Weight,
+    pub(crate) priority: super::priorities::UsagePriority,
     /// `None` if it sets nothing but a weight.
     pub(crate) settings: Option<Box<QuotaSettings>>,
     /// The parent's index.
@@ -70,7 +71,7 @@ pub(crate) fn tier(entry: Option<&RoleEntry>) -> Option<i32> {
 
 impl View {
     /// Compares the tiers of two roles where their paths part.
-    pub(super) fn compare_tiers(&self, one: &RolePath, other: &RolePath) -> std::cmp::Ordering {
+    pub(crate) fn compare_tiers(&self, one: &RolePath, other: &RolePath) -> std::cmp::Ordering {
         let branch = |role: &RolePath, other: &RolePath| {
             let first = self.role_entries.find(role).map(|(_, number)| number);
             let path = std::iter::successors(first, |it| self.role_entries.at(*it)?.parent);
@@ -143,6 +144,7 @@ impl View {
         let weight = Weight::new(self.weight_milli(path));
         self.role_entries.number(path, || RoleEntry {
             weight,
+            priority: self.priorities.get(path).copied().unwrap_or_default(),
             parent,
             ..RoleEntry::default()
         })

@@ -34,6 +34,7 @@ pub struct View {
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
     pub(super) reservations: Reservations,
     pub(crate) waits: super::waits::Waits,
+    pub(crate) priorities: BTreeMap<RolePath, super::priorities::UsagePriority>,
     pub(super) counted: CountedView,
     pub(crate) promised: super::Promised,
     /// The time of the last clock patch.

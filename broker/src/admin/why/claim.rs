@@ -1,8 +1,9 @@
 //! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
 use mete_allocator::explain::{Explanation, ahead, explain};
+use mete_allocator::usage::role_ahead;
 use mete_allocator::{Reservation, Short};
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, Span, TaskPhase, Timestamp};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
 
@@ -49,6 +50,8 @@ struct ClaimDetails {
     position: Option<(usize, usize)>,
     /// An earlier claim of its queue that waits for the same nodes.
     ahead: Option<ClaimId>,
+    /// A role that recent usage puts before it.
+    role_ahead: Option<RolePath>,
     /// The claim's backfill reservation, unless the claim ahead may take that capacity.
     shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
@@ -123,6 +126,9 @@ async fn details(
                 .collect(),
             position: view.position(framework, &claim),
             ahead,
+            role_ahead: waits_for_capacity(code)
+                .then(|| role_ahead(view, framework, &claim).cloned())
+                .flatten(),
             shadow: view
                 .reservation(framework, &claim)
                 .filter(|_| !is_overtaken)
@@ -237,6 +243,9 @@ fn build_response(
     }
     if let Some(ahead) = &details.ahead {
         first.detail += &format!("; {name}/{ahead} is ahead in the queue for freed capacity");
+    }
+    if let Some(other) = &details.role_ahead {
+        first.detail += &format!("; role '{other}' goes first because of its lower recent usage");
     }
     first.amounts = quota::arithmetic(short.as_ref(), bound);
     first.since_ms = details.record.as_ref().map_or(0, |record| record.since.0);

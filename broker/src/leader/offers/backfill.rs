@@ -59,7 +59,7 @@ impl Offers {
             )
         };
         self.cache.update_reservations(ReservationInput {
-            targets: &self.published.targets,
+            targets: self.published.for_rounds(),
             ends: &ends,
             of_role: &of_role,
         });

@@ -42,7 +42,7 @@ impl Offers {
         let times = (0..rounds)
             .rev()
             .map(|ago| Timestamp(last.at.0 - ago * interval));
-        idle::charge_rounds(view, &self.published.targets, times);
+        idle::charge_rounds(view, self.published.for_rounds(), times);
         if view.reservations().next().is_none() {
             return;
         }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mete_allocator::{Bound, Short, Waiting};
 use mete_common::metrics::{Histogram, start_timer};
-use mete_model::{ClaimId, Code, FrameworkId, Timestamp};
+use mete_model::{ClaimId, Code, FrameworkId, Span, Timestamp};
 
 /// Earlier decisions kept, over all claims.
 const MAX_HISTORY: usize = 20_000;
@@ -47,6 +47,8 @@ pub struct Record {
 pub struct Reasons {
     now: BTreeMap<(FrameworkId, ClaimId), Record>,
     ring: VecDeque<Record>,
+    /// Since when each claim could have taken an offer.
+    competes_since: BTreeMap<(FrameworkId, ClaimId), Timestamp>,
     timers: BTreeMap<(FrameworkId, ClaimId), Instant>,
 }
 
@@ -67,6 +69,14 @@ impl Reasons {
                 at
             }
         };
+        if matches!(
+            waiting.reason,
+            Code::FrameworkAway | Code::Declined | Code::Infeasible | Code::NoAgents
+        ) {
+            self.competes_since.remove(&key);
+        } else if since == at {
+            self.competes_since.entry(key.clone()).or_insert(at);
+        }
         let record = Record {
             framework: waiting.framework,
             claim: waiting.claim,
@@ -84,6 +94,7 @@ impl Reasons {
     /// Moves the claim's reason to the history, because it has stopped waiting.
     pub fn served(&mut self, framework: FrameworkId, claim: &ClaimId) {
         let key = (framework, claim.clone());
+        self.competes_since.remove(&key);
         if let Some(start) = self.timers.remove(&key) {
             WAIT_DURATION.observe(&[], start.elapsed());
         }
@@ -96,6 +107,12 @@ impl Reasons {
     #[must_use]
     pub fn get(&self, framework: FrameworkId, claim: &ClaimId) -> Option<&Record> {
         self.now.get(&(framework, claim.clone()))
+    }
+
+    /// How long the claim has been ready for an offer without a break.
+    pub(crate) fn waited(&self, framework: FrameworkId, claim: &ClaimId, now: Timestamp) -> Span {
+        let since = self.competes_since.get(&(framework, claim.clone()));
+        since.map_or(Span::ZERO, |since| now.since(*since))
     }
 
     /// Earlier decisions about a claim, newest first.

@@ -54,6 +54,7 @@ impl Offers {
         // Earmarks go first, so that their claims are not offered other resources.
         self.offer_earmarks(cx);
         self.patch(cx, PatchMode::MarkDirty);
+        let has_changes = self.cache.is_dirty();
         let full_is_due = self
             .last_full_round
             .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
@@ -69,6 +70,9 @@ impl Offers {
             self.publish_targets(cx.state, cx.now);
             return RoundEnd::Partial;
         }
+        self.starts
+            .note_launches(cx.state, cx.now.at, self.timing.offer_lifetime);
+        self.update_usage(cx.state, cx.now, has_changes);
         self.update_reservations(cx.state, cx.now);
         let dirty = self.cache.take_dirty();
         if dirty.all {
@@ -79,6 +83,7 @@ impl Offers {
         counters.rounds = counters.rounds.saturating_add(1);
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
         counters.agents_examined = counters.agents_examined.saturating_add(examined);
+        self.starts.note_round(&round, self.cache.view(), cx.now.at);
         let unfinished = round.unfinished;
         let waiting = self.apply_round(round, cx);
         self.patch(cx, PatchMode::Quiet);
@@ -110,6 +115,9 @@ impl Offers {
         self.stale.declined(self.declines.take_touched());
         let stale = std::mem::take(&mut self.stale);
         self.published.is_stale |= !stale.is_empty();
+        if stale.changes_quota(self.cache.view(), cx.state) {
+            self.starts.roles_changed = cx.now.at;
+        }
         let (penalties, earmarks) = (&self.penalties, &self.earmarks);
         let sources = ViewSources {
             state: cx.state,

@@ -1,6 +1,7 @@
 //! Caches the roles' targets (their current entitlements) for the admin API, backfill and
 //! preemption. They are recomputed after changes, at a limited rate.
 
+use mete_allocator::quota::corrected_targets;
 use mete_allocator::{Targets, targets};
 use mete_model::Span;
 use mete_state::State;
@@ -18,6 +19,8 @@ pub struct PublishedTargets {
     pub targets: Targets,
     /// The revision at which the targets last changed.
     pub revision: u64,
+    /// The same with weights that recent usage has corrected, if any.
+    corrected: Option<Targets>,
     at: Option<Monotonic>,
     /// An input of the targets has changed.
     pub(super) is_stale: bool,
@@ -30,6 +33,11 @@ impl PublishedTargets {
             is_stale: true,
             ..Self::default()
         }
+    }
+
+    /// The targets that rounds and reservations follow. Preemption never does.
+    pub(super) fn for_rounds(&self) -> &Targets {
+        self.corrected.as_ref().unwrap_or(&self.targets)
     }
 
     fn is_due(&self, now: Now) -> bool {
@@ -73,6 +81,7 @@ impl Offers {
         self.published.is_stale = false;
         let targets = targets(self.cache.view());
         self.cache.caught_up(&targets);
+        self.published.corrected = corrected_targets(self.cache.view());
         self.published.put(targets, state.revision());
     }
 }

@@ -107,6 +107,13 @@ impl Stale {
         self.declines.extend(keys);
     }
 
+    /// Whether a role's quota differs from the view's.
+    pub(super) fn changes_quota(&self, view: &View, state: &State) -> bool {
+        self.roles
+            .iter()
+            .any(|path| view.role(path).map(|it| &it.quota) != state.role(path).map(|it| &it.quota))
+    }
+
     pub(crate) fn agents(&self) -> &BTreeSet<AgentId> {
         &self.agents
     }

@@ -122,6 +122,16 @@ impl<'a> Planning<'a> {
                 count: candidate.tasks(),
                 min: candidate.together.max(1),
                 grace: candidate.grace.0,
+                waited: self
+                    .sources
+                    .offers
+                    .reasons()
+                    .waited(
+                        candidate.record.framework,
+                        &candidate.record.claim.id,
+                        self.sources.now,
+                    )
+                    .0,
                 ..claimant
             };
             match plan(self.planner(), &mut claimant) {

@@ -11,6 +11,7 @@ use mete_state::limits::EVICTION_GRACE;
 use mete_state::{AgentCondition, PlacePlan, Run, SHARING_LEVEL, State, Ticket};
 
 use super::Preemption;
+use super::exemptions::restrict_fair_share;
 use super::fair_share::pace;
 use super::roles::Roles;
 use crate::leader::offers::Offers;
@@ -71,7 +72,12 @@ impl<'a> Snapshot<'a> {
             }
         }
         snapshot.add_groups(&mut cluster);
-        snapshot.restrict_fair_share(sources, &mut cluster);
+        restrict_fair_share(
+            &mut cluster,
+            (&snapshot.roles, &snapshot.runs),
+            (state, offers, &preemption.past),
+            now,
+        );
         snapshot.roles.protect_own_work(targets, &mut cluster);
         for (path, credit) in preemption.lacking.credits() {
             if let Some(role) = snapshot.roles.leaf(path) {
@@ -189,25 +195,6 @@ impl<'a> Snapshot<'a> {
                 cluster.gangs.resize(groups.len(), 0);
                 cluster.gangs[index] = stated.map_or(run.terms.min, |_| cluster.gangs[index] + 1);
                 unit.gang = Some(index);
-            }
-        }
-    }
-
-    /// Marks the runs that fair share spares, and the roles between which it is paused.
-    fn restrict_fair_share(&self, sources: Sources<'a>, cluster: &mut Cluster<'a>) {
-        let (state, past) = (sources.state, &sources.preemption.past);
-        let spared = past.spared();
-        for (index, (run, unit)) in self.runs.iter().zip(&cluster.units).enumerate() {
-            if quota_of(state, run).is_some_and(|quota| unit.age < quota.min_runtime.0)
-                || unit.protected && state.protect_for().is_none_or(|max| unit.age < max.0)
-                || !spared.is_empty() && spared.contains(&(run.framework, run.id.task.clone()))
-            {
-                cluster.settling.insert(index);
-            }
-        }
-        for (by, from) in past.thrashing(sources.now) {
-            if let Some((by, from)) = self.roles.leaf(by).zip(self.roles.leaf(from)) {
-                cluster.apart.extend([(by, from), (from, by)]);
             }
         }
     }

@@ -16,6 +16,7 @@ use mete_state::{Run, State};
 use super::LeaderTerm;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
+use crate::leader::offers::starts::SETTLE_TIME;
 use crate::leader::preemption::{MOVE_AFTER, TICKET_WINDOWS};
 
 #[derive(Debug, Default)]
@@ -107,6 +108,10 @@ impl LeaderTerm {
             && let Some(idle) = &mut self.idle
         {
             let threshold = next_threshold(self.offers.view(), state, now.at);
+            let threshold = self
+                .offers
+                .usage_expires()
+                .map_or(threshold, |at| at.min(threshold));
             idle.until = Some((threshold, (state.revision(), self.counters.rounds)));
         }
     }
@@ -146,6 +151,7 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
     for run in state.all_runs() {
         let started = run.started.unwrap_or(run.launched);
         min_runtimes.iter().for_each(|it| add(started.after(*it)));
+        add(run.launched.after(SETTLE_TIME));
         match stop_time(run, started) {
             Some(at) => ends.extend([at, at.after(run.kill_grace())]),
             None => unlimited.push(started),
