@@ -5,7 +5,7 @@
 //! for that long without a start.
 
 use mete_model::quota::{Charge, Kind, RoleQuota};
-use mete_model::{Span, Timestamp};
+use mete_model::{RolePath, Span, Timestamp};
 
 use super::{End, Head, Key, NEVER, Reserver, times};
 use crate::place;
@@ -78,6 +78,18 @@ pub(super) fn advance(view: &mut View, targets: &Targets) {
     view.waits = waits;
 }
 
+/// Whether usage puts a role before all others that wait. Its excess is then paid back.
+fn ranks_first(view: &View, role: &RolePath) -> bool {
+    view.usage_rank(role).is_some_and(|own| {
+        let mut others = view
+            .queues
+            .values()
+            .flatten()
+            .filter(|it| it.served && it.path != *role);
+        others.all(|it| view.usage_rank(&it.path) > Some(own))
+    })
+}
+
 impl Head<'_> {
     /// Whether it is pointless to idle capacity until a run ends: more work of a higher band may
     /// follow it, or it looks like a service. The age for that grows with the claim's wait, so
@@ -128,7 +140,8 @@ impl Reserver<'_> {
                 held.get(kind).saturating_add(more) > target.get(kind)
             });
             let has_turn = width.is_none()
-                || !view.waits.cooldowns.contains_key(&claim.role)
+                || (!view.waits.cooldowns.contains_key(&claim.role)
+                    || ranks_first(view, &claim.role))
                     && kinds().all(|(kind, _)| target.get(kind) > 0);
             // The role's backfilled tasks must not cost the claim its turn.
             if has_turn && (!is_above || starving_since.is_some()) {
