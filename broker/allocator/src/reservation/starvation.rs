@@ -5,7 +5,7 @@
 //! for that long without a start.
 
 use mete_model::quota::{Charge, Kind, RoleQuota};
-use mete_model::{Span, Timestamp};
+use mete_model::{RolePath, Span, Timestamp};
 
 use super::{End, Head, Key, NEVER, Reserver, times};
 use crate::place;
@@ -20,7 +20,7 @@ const MAX_COOLDOWN_FACTOR: u64 = 16;
 const MAX_CHARGED_GAP: Span = Span::minutes(1);
 
 /// What a claim's wait entitles it to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     /// An ordinary reservation, if its quota permits one.
     #[default]
@@ -31,7 +31,7 @@ pub(super) enum Stage {
     Starving,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Status {
     pub(super) stage: Stage,
     /// It is past [`Stage::Waiting`], and needs more than its role's target.
@@ -76,6 +76,18 @@ pub(super) fn advance(view: &mut View, targets: &Targets) {
         now < cooldown.until
     });
     view.waits = waits;
+}
+
+/// Whether usage puts a role before all others that wait. Its excess is then paid back.
+fn ranks_first(view: &View, role: &RolePath) -> bool {
+    view.usage_rank(role).is_some_and(|own| {
+        let mut others = view
+            .queues
+            .values()
+            .flatten()
+            .filter(|it| it.served && it.path != *role);
+        others.all(|it| view.usage_rank(&it.path) > Some(own))
+    })
 }
 
 impl Head<'_> {
@@ -128,7 +140,8 @@ impl Reserver<'_> {
                 held.get(kind).saturating_add(more) > target.get(kind)
             });
             let has_turn = width.is_none()
-                || !view.waits.cooldowns.contains_key(&claim.role)
+                || (!view.waits.cooldowns.contains_key(&claim.role)
+                    || ranks_first(view, &claim.role))
                     && kinds().all(|(kind, _)| target.get(kind) > 0);
             // The role's backfilled tasks must not cost the claim its turn.
             if has_turn && (!is_above || starving_since.is_some()) {

@@ -192,12 +192,20 @@ mod tests {
         let mut lacking = BelowTarget::default();
         for round in [1, 2, 3] {
             assert!(!lacking.is_settled(&role, round), "round {round}");
-            lacking.note(BTreeSet::from([role.clone()]), round);
+            lacking.note(
+                BTreeSet::from([&role]),
+                &Targets::default(),
+                (round, Timestamp(0)),
+            );
         }
         assert!(lacking.is_settled(&role, 4));
 
-        lacking.note(BTreeSet::new(), 5);
-        lacking.note(BTreeSet::from([role.clone()]), 6);
+        lacking.note(BTreeSet::new(), &Targets::default(), (5, Timestamp(0)));
+        lacking.note(
+            BTreeSet::from([&role]),
+            &Targets::default(),
+            (6, Timestamp(0)),
+        );
 
         assert!(!lacking.is_settled(&role, 8));
         assert!(lacking.is_settled(&role, 9));
