@@ -31,6 +31,11 @@ fn gpu_alternatives_respect_quotas() {
 }
 
 #[test]
+fn owners_get_their_room() {
+    simulate_all("tests/e2e/scenarios/owners", 15);
+}
+
+#[test]
 fn no_job_starves() {
     simulate_all("tests/e2e/scenarios/progress", 6);
 }

@@ -2,14 +2,14 @@
 //! reservations as a round.
 //!
 //! A task with a claim may use what the claim would get in any pass. One without a claim may use
-//! only what no other role is entitled to. The caller checks that the resources are free on the
-//! agent.
+//! only its role's nodes and what no other role is entitled to. The caller checks that the
+//! resources are free on the agent.
 
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Resources, RolePath};
 
 use crate::order::Scale;
-use crate::quota::RoleTable;
+use crate::quota::{Models, Nodes, Reach, RoleTable};
 use crate::round::{Bound, Pass, Short};
 use crate::view::kinds::Sums;
 use crate::view::{Requester, View};
@@ -56,7 +56,7 @@ impl Direct {
     /// Computes every role's entitlement.
     #[must_use]
     pub fn of(view: &View) -> Self {
-        let mut role_table = (view.roles_with_quota > 0).then(|| RoleTable::of(view));
+        let mut role_table = view.has_quota().then(|| RoleTable::of(view));
         if let Some(role_table) = &mut role_table {
             for pass in [Pass::Owned, Pass::Shared] {
                 withhold_entitlement(view, role_table, pass);
@@ -90,11 +90,10 @@ impl Direct {
         if let Some(short) = self.counted_shortage(view, taking.charge) {
             return Err(Withheld::Short(short));
         }
-        let task = task(view, taking.charge);
+        let task: Vec<_> = view.pairs(taking.charge).collect();
         let number = view.role_entries.find(taking.role);
         let number = number.map(|(_, number)| number);
-        let terms = taking.claim.map(|(_, terms)| terms);
-        let pass = self.pass(view, (number, &task), terms)?;
+        let pass = self.pass(view, (number, &task), taking)?;
         let claim = taking.claim.and_then(|(id, _)| {
             let known = view.claim(taking.framework, id)?;
             Some((id, known))
@@ -117,23 +116,51 @@ impl Direct {
         if let Some((framework, claim)) = blocker {
             return Err(Withheld::For(*framework, claim.clone()));
         }
+        if let Some(role_table) = &mut self.role_table {
+            role_table.place(
+                view,
+                (number.unwrap_or(usize::MAX), &task),
+                (taking.agent, 1),
+            );
+        }
         self.taken.add(&task);
         Ok(pass)
     }
 
-    /// The first pass that would admit a task of a role. `terms` are those of its claim.
+    /// The first pass that would admit a task of a role.
     fn pass(
-        &self,
+        &mut self,
         view: &View,
         (number, task): (Option<usize>, &[(usize, u64)]),
-        terms: Option<&ClaimTerms>,
+        taking: DirectRequest<'_>,
     ) -> Result<Pass, Withheld> {
-        let Some(role_table) = &self.role_table else {
+        let Some(role_table) = &mut self.role_table else {
             return Ok(Pass::Spill);
         };
-        let (passes, terms) = match terms {
-            Some(terms) => (&Pass::ALL[..], terms),
+        let (passes, terms) = match taking.claim {
+            Some((_, terms)) => (&Pass::ALL[..], terms),
             None => (&[Pass::Spill][..], &ClaimTerms::default()),
+        };
+        let (request, owner) = (
+            (number.unwrap_or(usize::MAX), task),
+            view.owner(taking.agent),
+        );
+        let is_own_node = view.is_own_node(taking.role, taking.agent)
+            && (!terms.no_reclaim || owner == Some(taking.role));
+        if is_own_node && role_table.tasks_on_own_nodes(view, &self.taken, request) > 0 {
+            return Ok(Pass::Owned);
+        }
+        let reach = Reach::of(terms.no_reclaim);
+        let is_owned = owner.is_none()
+            && role_table.owned_tasks(request.0, (task, Models::Charged), reach) > 0;
+        let may_borrow = !role_table.depends_on_agent(view) || {
+            role_table.locate_reserves(view);
+            let outside = role_table.spare_outside(view, &self.taken, task);
+            role_table
+                .access(taking.role, Nodes::All, outside)
+                .tasks_on(view, taking.agent)
+                > 0
+                && role_table.move_reserves(view, request, &[(taking.agent, 1)].into())
         };
         let mut tightest = None;
         for pass in passes {
@@ -148,20 +175,18 @@ impl Direct {
                 continue;
             }
             tightest = None;
-            let request = (number.unwrap_or(usize::MAX), task);
-            if role_table.spare((view, &self.taken), request, terms, *pass) > 0 {
+            let is_open = if *pass == Pass::Owned {
+                is_owned
+            } else {
+                may_borrow
+            };
+            if is_open && role_table.spare((view, &self.taken), request, terms, *pass) > 0 {
                 return Ok(*pass);
             }
         }
         let bound = tightest.and_then(|tightest| role_table.bound(view, tightest));
         Err(bound.map_or(Withheld::Due, Withheld::Limit))
     }
-}
-
-/// Converts a charge to the view's kind indexes.
-fn task(view: &View, charge: &Charge) -> Vec<(usize, u64)> {
-    let known = |(kind, amount)| Some((view.number(kind)?, amount));
-    charge.iter().filter_map(known).collect()
 }
 
 /// Withholds what is due in a pass to frameworks at their offer cap, until they answer. Nothing is
@@ -185,11 +210,9 @@ fn withhold_entitlement(view: &View, role_table: &mut RoleTable, pass: Pass) {
                 else {
                     continue;
                 };
-                let due = role_table.allowance(queue.role, &shape.charge, pass).tasks;
-                let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                role_table.withhold(queue.role, &shape.charge, due.min(waiting));
+                role_table.withhold_due(view, (queue.role, &shape.charge), source.remaining, pass);
             }
         }
     }
-    role_table.commit_withheld(view);
+    role_table.commit_withheld(view, pass);
 }

@@ -5,6 +5,7 @@
 //! fixed grid, or the framework's does if the role has several. The end of a turn never depends on
 //! whether other claims fit, so unplaceable claims do not affect the order of other roles.
 
+mod access;
 mod backfill;
 mod booking;
 mod elastic;
@@ -48,6 +49,8 @@ pub(crate) struct ExaminedClaim<'a> {
     pub(crate) blocked_by_reservation: bool,
     /// It would fit, but exceeds the quota of a device subclass.
     pub(crate) over_budget: bool,
+    /// Its tasks would fit together, but only on room that is kept for other roles.
+    pub(crate) is_kept_off: bool,
     /// Its placements start together or not at all.
     pub(crate) bundle: bool,
     /// Its bundle may grow during the round.
@@ -98,6 +101,7 @@ pub(crate) struct Fill<'a> {
     /// The contender and examined claim of each elastic bundle.
     elastic: Vec<(usize, usize)>,
     pass: Pass,
+    stage: passes::Stage,
     pub(crate) examined: Vec<ExaminedClaim<'a>>,
     /// Claims with a reservation that were served in this round, so their reservation is stale.
     pub(crate) served: Vec<(FrameworkId, &'a ClaimId)>,
@@ -134,10 +138,11 @@ impl<'a> Fill<'a> {
             role_numbers: vec![None; view.role_entries.end()],
             order: BinaryHeap::new(),
             outstanding: Vec::new(),
-            role_table: (view.roles_with_quota > 0).then(|| RoleTable::of(view)),
+            role_table: view.has_quota().then(|| RoleTable::of(view)),
             targets: OnceCell::new(),
             elastic: Vec::new(),
             pass: Pass::Spill,
+            stage: passes::Stage::Main,
             examined: Vec::new(),
             served: Vec::new(),
             limits,
@@ -360,6 +365,7 @@ impl<'a> Fill<'a> {
             shortfall: None,
             blocked_by_reservation: false,
             over_budget: false,
+            is_kept_off: false,
             bundle: false,
             is_elastic: false,
             inactive,
@@ -662,7 +668,9 @@ impl<'a> Fill<'a> {
         let Some(examined) = self.examined.get_mut(examined) else {
             return permitted;
         };
-        let requester = examined.exclusions(self.view, self.pass).requester;
+        let requester = examined
+            .exclusions(self.view, self.stage.precedence(self.pass))
+            .requester;
         let shape = self.shapes.get(examined.shape);
         let Some((requester, shape)) = requester.filter(|_| permitted > 0).zip(shape) else {
             return permitted;
@@ -675,32 +683,6 @@ impl<'a> Fill<'a> {
             contender.failed.insert(examined.shape, occupancy);
         }
         permitted.min(unreserved)
-    }
-
-    /// How many tasks of a claim the quota and the free counted resources permit in this pass.
-    fn permitted_tasks(&self, index: usize, examined: usize) -> u32 {
-        let (contender, examined) = (self.contenders.get(index), self.examined.get(examined));
-        let (Some(contender), Some(examined)) = (contender, examined) else {
-            return u32::MAX;
-        };
-        let Some(shape) = self.shapes.get(examined.shape) else {
-            return 0;
-        };
-        let taken = &self.scratch.taken;
-        let by_counted = self.view.tasks_within_counted(shape.entry, taken);
-        let Some(role_table) = &self.role_table else {
-            return by_counted;
-        };
-        let task = shape.entry.charge.as_slice();
-        let permitted = role_table.allowance(contender.queue.role, task, self.pass);
-        let request = (contender.queue.role, task);
-        let spare = role_table.spare(
-            (self.view, taken),
-            request,
-            &examined.claim.terms,
-            self.pass,
-        );
-        permitted.tasks.min(spare).min(by_counted)
     }
 }
 

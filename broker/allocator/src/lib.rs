@@ -88,5 +88,5 @@ pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
     AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, RefusalView, Reservation,
-    ReservedSlots, RoleView, Site, View,
+    ReservedSlots, RoleView, Site, Tenancy, View,
 };

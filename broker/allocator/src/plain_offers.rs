@@ -8,6 +8,7 @@ use mete_model::{AgentId, Bytes, FrameworkId, MilliCpu, Resources, RolePath, Ter
 use crate::contend::add_times;
 use crate::fill::{Fill, outstanding_of};
 use crate::order::Scale;
+use crate::quota::Nodes;
 use crate::round::{Dirty, Pass};
 use crate::share::{Share, Weight};
 use crate::view::kinds::{Amounts, add, amount};
@@ -168,7 +169,12 @@ impl<'a> Fill<'a> {
             }
             takers.enter(&self.scale, index);
         }
-        for agent in agents {
+        // Owned nodes go to their owners first, and to others last.
+        let (owned, unowned): (Vec<_>, Vec<_>) = agents
+            .into_iter()
+            .partition(|it| self.view.owner(*it).is_some());
+        let to_anyone = unowned.iter().chain(&owned).map(|it| (*it, Nodes::All));
+        for (agent, nodes) in owned.iter().map(|it| (*it, Nodes::Own)).chain(to_anyone) {
             if self.is_at_work_limit() {
                 self.unfinished = true;
                 return;
@@ -177,14 +183,17 @@ impl<'a> Fill<'a> {
                 return;
             }
             self.scratch.agents_examined = self.scratch.agents_examined.saturating_add(1);
-            self.offer_agent(takers, agent, (&changed, base));
+            if let Some(role_table) = &mut self.role_table {
+                role_table.locate_reserves(self.view);
+            }
+            self.offer_agent(takers, (agent, nodes), (&changed, base));
         }
     }
 
     fn offer_agent(
         &mut self,
         takers: &mut Takers<'a>,
-        agent: AgentId,
+        (agent, nodes): (AgentId, Nodes<'_>),
         (changed, base): (&BTreeSet<AgentId>, usize),
     ) {
         let Some(found) = self.scratch.find(agent) else {
@@ -204,15 +213,21 @@ impl<'a> Fill<'a> {
         let chosen = takers.in_order().find_map(|index| {
             let taker = takers.list.get(index)?;
             let is_eligible = taker.everywhere || changed.contains(&agent);
+            let is_closed = self
+                .role_table
+                .iter()
+                .any(|it| it.access(taker.role, nodes, 1).tasks_on(self.view, agent) == 0);
             if !is_eligible
+                || is_closed
                 || self
                     .view
                     .is_refused((taker.framework, taker.role), agent, None, &free)
             {
                 return None;
             }
-            let part = self.offerable(taker, &free);
-            if part.is_none() {
+            let part = self.offerable(taker, agent, &free);
+            let has_reserves = || self.role_table.iter().any(|it| it.has_reserve_on(agent));
+            if part.is_none() && !has_reserves() {
                 full.push(index);
             }
             part.map(|part| (index, part))
@@ -231,6 +246,13 @@ impl<'a> Fill<'a> {
         let to = base.saturating_add(index);
         let charge = self.scratch.take_named(found, left, (to, 0, part));
         self.scratch.move_agents();
+        if let Some((role_table, taker)) = self.role_table.as_mut().zip(takers.list.get(index)) {
+            role_table.place(
+                self.view,
+                (taker.entry.unwrap_or(usize::MAX), &charge),
+                (agent, 1),
+            );
+        }
         self.charge_taker(takers, index, &charge);
         takers.enter(&self.scale, index);
     }
@@ -290,12 +312,15 @@ impl<'a> Fill<'a> {
 
     /// The part of an agent that the framework's cap and its role's quota permit; `None` if it is
     /// too small.
-    fn offerable(&self, taker: &Taker<'_>, free: &Resources) -> Option<Resources> {
+    fn offerable(&self, taker: &Taker<'_>, agent: AgentId, free: &Resources) -> Option<Resources> {
         let outstanding = self.outstanding.get(taker.outstanding)?;
         let quota = self.role_table.as_ref().zip(taker.entry);
         let under_quota = |index| {
             quota.map_or(u64::MAX, |(role_table, role)| {
-                role_table.left(self.view, &self.scratch.taken, (role, index))
+                let is_own_node = self.view.is_own_node(taker.role, agent);
+                role_table
+                    .left(self.view, &self.scratch.taken, (role, index), is_own_node)
+                    .min(role_table.beside_reserves(self.view, agent, (role, index)))
             })
         };
         let headroom = |kind: &Kind| {

@@ -80,6 +80,7 @@ pub fn preview(
 /// Books a placement as a grant.
 fn accept(view: &mut View, placement: &Placement) {
     let framework = placement.framework;
+    view.add_tenant(placement);
     view.take_counted(&placement.resources.counted);
     if let Some(mut agent) = view.agent(placement.agent).cloned() {
         agent.free.saturating_subtract(&placement.resources);

@@ -6,10 +6,12 @@
 mod budget;
 mod ceiling;
 mod classes;
-pub(crate) mod companions;
 mod divide;
+mod guarantees;
+mod owned_nodes;
 pub mod ownership;
 mod pass_bounds;
+mod reserved_room;
 pub(crate) mod reserves;
 mod role_table;
 
@@ -20,7 +22,9 @@ use mete_model::quota::{Charge, Kind};
 
 pub(crate) use budget::{Budget, subclass_of};
 pub(crate) use classes::Classes;
-pub(crate) use pass_bounds::{Allowance, PassKey};
+pub(crate) use guarantees::{Models, Reach};
+pub(crate) use owned_nodes::{Access, Nodes};
+pub(crate) use pass_bounds::{Allowance, PassKey, RoleTask};
 pub(crate) use role_table::RoleTable;
 
 use crate::view::View;
@@ -58,6 +62,16 @@ pub struct RoleTargets {
     pub demand: Charge,
     /// The part of its reserve that is idle.
     pub kept: Charge,
+    /// The capacity of its owned nodes. It counts in `target`, but not in `guarantee` or `owned`.
+    pub nodes: Charge,
+    /// What their owners hold of `nodes`.
+    pub nodes_used: Charge,
+    /// What it does not hold of the nodes that it owns itself.
+    pub node_room: Charge,
+    /// The part of `held` on owned or unreachable nodes, which uses up no guaranteed amount.
+    pub uncounted: Charge,
+    /// The part of `uncounted` on nodes of the user's role or its ancestors.
+    pub resident: Charge,
 }
 
 impl RoleTargets {
@@ -65,14 +79,13 @@ impl RoleTargets {
     #[must_use]
     pub fn effective_guarantee(&self) -> Charge {
         let amounts = self.guarantee.iter().map(|(kind, amount)| {
-            let is_reduced = self.owned.get(kind) < amount.min(self.demand.get(kind));
+            let demand = self
+                .demand
+                .get(kind)
+                .saturating_sub(self.resident.get(kind));
             (
                 kind.clone(),
-                if is_reduced {
-                    self.owned.get(kind)
-                } else {
-                    amount
-                },
+                guarantees::effective(amount, self.owned.get(kind), demand),
             )
         });
         amounts.collect()
@@ -86,16 +99,17 @@ impl Targets {
         self.own_work.get(role).or_else(|| self.roles.get(role))
     }
 
-    /// Whether the role or an ancestor stays within its effective guarantee of some kind after
-    /// adding `more`.
+    /// Whether the guaranteed amounts or the nodes of the role or an ancestor cover `more`.
     #[must_use]
     pub fn owns(&self, role: &RolePath, more: &Charge) -> bool {
-        let is_owned = |role: &RoleTargets, kind: &Kind, more: u64| {
-            self.guaranteed.contains(kind)
-                && role.held.get(kind).saturating_add(more) <= role.owned.get(kind)
-        };
-        self.path(role)
-            .any(|role| more.iter().any(|(kind, more)| is_owned(role, kind, more)))
+        self.path(role).any(|role| {
+            let usage = |kind: &Kind| role.held.get(kind).saturating_sub(role.uncounted.get(kind));
+            let has_room = |(kind, more): (&Kind, u64)| {
+                matches!(kind, Kind::Counted(_)) || more <= role.node_room.get(kind)
+            };
+            ownership::owned_tasks(&role.effective_guarantee(), more, &usage) > 0
+                || !role.node_room.is_zero() && more.iter().all(has_room)
+        })
     }
 
     /// Whether the role stays within its own target after adding `more`. Its ancestors are ignored,
@@ -163,7 +177,15 @@ pub fn targets(view: &View) -> Targets {
             held: of(&role_table.held),
             demand: of(&role_table.demand),
             kept: of(&role_table.idle_reserve),
+            nodes: of(&role_table.tenancy.capacity),
+            nodes_used: of(&role_table.tenancy.used),
+            node_room: Charge::default(),
+            uncounted: of(&role_table.tenancy.uncounted),
+            resident: of(&role_table.tenancy.resident),
         };
+        if !role.nodes.is_zero() {
+            role.node_room = view.charge_of(|kind| role_table.node_room(row, kind));
+        }
         if role_table.parent(row).is_some() {
             role.inherited = of(&role_table.inherited);
             role.inherited.subtract(&role.owned);

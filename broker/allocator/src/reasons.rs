@@ -77,10 +77,11 @@ impl<'a> Fill<'a> {
                 entry.reason = Code::Order;
                 (entry.short, entry.behind) = (None, Some(first));
             }
-            self.add_quota(examined, shape, verdict.fits, &mut entry);
+            self.add_quota(examined, shape, (verdict.fits, false), &mut entry);
             if verdict.fits && (may_be_reserved(entry.reason) || entry.reason == Code::Order) {
                 self.add_budget(index, &mut entry);
             }
+            self.add_kept_room(index, &mut entry);
             waiting.push(entry);
         }
         waiting
@@ -93,7 +94,7 @@ impl Fill<'_> {
         &self,
         examined: &ExaminedClaim<'_>,
         shape: &ShapeState<'_>,
-        fits: bool,
+        (fits, is_kept_off): (bool, bool),
         entry: &mut Waiting,
     ) {
         let (view, task) = (self.view, shape.entry.charge.as_slice());
@@ -104,6 +105,9 @@ impl Fill<'_> {
         let min_tasks = min_tasks_of(view, examined);
         let (terms, taken) = (&*examined.claim.terms, &self.scratch.taken);
         entry.pass = role_table.pass((role, task), terms, min_tasks);
+        if !terms.no_reclaim && role_table.has_node_room(view, (role, task), min_tasks) {
+            entry.pass = Pass::Owned;
+        }
         let final_reasons = [Code::FrameworkAway, Code::NoAgents, Code::Infeasible];
         if final_reasons.contains(&entry.reason) {
             return;
@@ -113,7 +117,7 @@ impl Fill<'_> {
             (Code::QuotaLimit, under_limit.tightest)
         } else {
             let spare = role_table.spare((view, taken), (role, task), terms, entry.pass);
-            let mut is_withheld = fits && spare < min_tasks;
+            let mut is_withheld = is_kept_off || fits && spare < min_tasks;
             // Reserves are to blame only if the cluster has enough without them.
             let free = |kind| view.free.get(kind).saturating_sub(taken.get(kind));
             if is_withheld
@@ -140,6 +144,10 @@ impl Fill<'_> {
                             |kind| role_table.unreserved(view, taken, (role, kind), entry.pass);
                         entry.reason = Code::NoCapacity;
                         entry.short = self.shortage((task, min_tasks), left);
+                        if entry.short.is_none() {
+                            // Its guarantee does not cover the nodes or models that are free.
+                            (entry.reason, entry.short) = (Code::NoShape, Some(no_eligible_node()));
+                        }
                     }
                     return;
                 }
@@ -161,6 +169,23 @@ impl Fill<'_> {
         (entry.short, entry.behind) = (None, None);
         entry.bound =
             tightest.and_then(|tightest| role_table.bound(view, tightest.times(min_tasks)));
+    }
+
+    /// Gives a quota reason to a claim that fits only where it may not go: into a reserve, onto a
+    /// waiting owner's nodes or, with `no_reclaim`, where it would borrow.
+    fn add_kept_room(&mut self, index: usize, entry: &mut Waiting) -> Option<()> {
+        let table = self
+            .role_table
+            .as_ref()
+            .filter(|_| may_be_reserved(entry.reason))?;
+        let examined = self.examined.get(index)?;
+        let shape = self.shapes.get(examined.shape)?;
+        let exclusions = examined.exclusions(self.view, Pass::Spill);
+        let is_kept_off = examined.is_kept_off
+            || entry.reason == Code::Declined
+                && (table.depends_on_agent(self.view) || examined.claim.terms.no_reclaim)
+                && self.scratch.search(shape, exclusions).is_some();
+        is_kept_off.then(|| self.add_quota(examined, shape, (true, true), entry))
     }
 
     /// Names the limit or reserve of a device subclass, if it keeps the claim off idle devices.

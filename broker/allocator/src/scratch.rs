@@ -10,7 +10,7 @@ use mete_model::fit::fit_on;
 use mete_model::{AgentId, ClassPath, Resources, Shape};
 
 use crate::exhausted::Exhausted;
-use crate::quota::{Budget, Classes};
+use crate::quota::{Access, Budget, Classes};
 use crate::slot_map::SlotMap;
 use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
@@ -23,14 +23,15 @@ const TENTH: i64 = 100;
 /// A framework's declines in one role.
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
-/// What excludes a claim from agents where it fits: declines, backfill reservations and the quota
-/// of device subclasses.
+/// What excludes a claim from agents where it fits: declines, backfill reservations, the quota
+/// of device subclasses, owned nodes and reserves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
     /// Set if the view has reservations.
     pub(crate) requester: Option<Requester<'a>>,
     pub(crate) budget: Option<&'a Budget>,
+    pub(crate) access: Option<&'a Access<'a>>,
 }
 
 impl Exclusions<'_> {
@@ -38,10 +39,14 @@ impl Exclusions<'_> {
         refused: None,
         requester: None,
         budget: None,
+        access: None,
     };
 
     pub(crate) fn is_nothing(&self) -> bool {
-        self.refused.is_none() && self.requester.is_none() && self.budget.is_none()
+        self.refused.is_none()
+            && self.requester.is_none()
+            && self.budget.is_none()
+            && self.access.is_none()
     }
 }
 
@@ -321,8 +326,8 @@ impl<'a> Scratch<'a> {
         Some(refusal.hides(Some(shape.shape), current.as_ref(), topology))
     }
 
-    /// How many tasks, up to `max_tasks`, fit on an agent within the budget and without delaying
-    /// its reservations. Returns `max_tasks` if there are neither.
+    /// How many tasks, up to `max_tasks`, fit on an agent within the access and the budget, and
+    /// without delaying its reservations. Returns `max_tasks` if there are none of these.
     pub(crate) fn tasks_admitted(
         &self,
         shape: &ShapeState<'_>,
@@ -330,9 +335,12 @@ impl<'a> Scratch<'a> {
         exclusions: Exclusions<'_>,
         max_tasks: u32,
     ) -> u32 {
+        let max_tasks = exclusions.access.map_or(max_tasks, |it| {
+            max_tasks.min(it.tasks_on(self.view, entry.agent))
+        });
         let has_reservation_on = |_: &Requester<'_>| self.view.has_reservation_on(entry.agent);
         let requester = exclusions.requester.filter(has_reservation_on);
-        if requester.is_none() && exclusions.budget.is_none() {
+        if max_tasks == 0 || requester.is_none() && exclusions.budget.is_none() {
             return max_tasks;
         }
         let Some(current) = self.resources(entry) else {

@@ -19,6 +19,7 @@ mod roles;
 mod site;
 mod store;
 mod taints;
+mod tenancy;
 pub(crate) mod waits;
 
 pub use counted::CountedView;
@@ -34,6 +35,7 @@ pub use site::Site;
 pub(crate) use site::Want;
 pub(crate) use store::AgentEntry;
 pub use store::View;
+pub use tenancy::Tenancy;
 
 use std::collections::BTreeMap;
 
@@ -186,6 +188,8 @@ pub enum Change {
     Refusal(FrameworkId, RolePath, AgentId, Option<RefusalView>),
     /// An agent's labels and devices. They are removed with the agent.
     Site(AgentId, Option<Site>),
+    /// Sets or removes the record of an owned or unreachable agent.
+    Tenancy(AgentId, Option<Tenancy>),
     /// A claim's tasks per agent, including offered ones, for claims with gang, affinity or spread
     /// terms. An empty map removes the entry.
     Members(FrameworkId, ClaimId, BTreeMap<AgentId, u32>),

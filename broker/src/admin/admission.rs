@@ -79,6 +79,17 @@ fn borrows(state: &State, view: &View, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
     // The published targets lag behind a change of the quota.
     let targets = targets(view);
+    let gang = task
+        .iter()
+        .map(|(kind, each)| (kind.clone(), each.saturating_mul(claim.terms.min.into())));
+    if targets
+        .roles
+        .get(role)
+        .is_some_and(|it| !it.nodes.is_zero())
+        && targets.owns(role, &gang.collect())
+    {
+        return None;
+    }
     let used = state.used_by_role(role);
     targets.guaranteed.iter().find_map(|kind| {
         let owned = targets

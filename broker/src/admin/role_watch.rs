@@ -186,7 +186,12 @@ fn of_all(state: &State, targets: &Targets, capacity: &Charge) -> BTreeMap<Kind,
         .filter(|(path, _)| !path.as_str().contains('/'));
     for (_, role) in top {
         for (kind, numbers) in &mut kinds {
-            let (guarantee, demand) = (role.guarantee.get(kind), role.demand.get(kind));
+            let (guarantee, demand) = (
+                role.guarantee
+                    .get(kind)
+                    .saturating_add(role.nodes.get(kind)),
+                role.demand.get(kind),
+            );
             let waiting = demand.saturating_sub(role.held.get(kind));
             numbers.guarantee = numbers.guarantee.saturating_add(guarantee);
             numbers.demand = numbers.demand.saturating_add(demand);

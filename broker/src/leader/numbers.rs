@@ -12,7 +12,7 @@ use mete_state::State;
 /// The figures of one role for one resource kind, including its descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
-    /// The role's guarantee.
+    /// The role's guaranteed amount plus its owned nodes.
     pub guarantee: u64,
     /// Granted.
     pub used: u64,
@@ -78,8 +78,16 @@ fn of_role(state: &State, targets: &Targets, path: &RolePath) -> BTreeMap<Kind, 
     for (kind, limit) in limits.into_iter().flatten() {
         kinds.entry(kind.clone()).or_default().limit = Some(*limit);
     }
-    for numbers in kinds.values_mut() {
-        numbers.borrowed = numbers.used.saturating_sub(numbers.guarantee);
+    let role = targets.roles.get(path);
+    for (kind, numbers) in &mut kinds {
+        let owned = numbers
+            .guarantee
+            .saturating_add(role.map_or(0, |it| it.nodes_used.get(kind)));
+        numbers.borrowed = numbers.used.saturating_sub(owned);
+    }
+    for (kind, amount) in role.into_iter().flat_map(|it| it.nodes.iter()) {
+        let numbers = kinds.entry(kind.clone()).or_default();
+        numbers.guarantee = numbers.guarantee.saturating_add(amount);
     }
     kinds
 }

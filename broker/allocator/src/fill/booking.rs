@@ -1,5 +1,6 @@
 //! Places a claim's tasks on agents during a turn, and charges them to the role and framework.
 
+use super::passes::Stage;
 use super::{ExaminedClaim, Fill};
 use crate::contend::{Domain, Occupancy, add_times};
 use crate::place::{self, GangShortfall, PlacementRequest};
@@ -31,6 +32,7 @@ impl<'a> ExaminedClaim<'a> {
             refused: view.refusals_of(self.framework, &self.claim.role),
             requester: view.has_reservations().then_some(requester),
             budget: None,
+            access: None,
         }
     }
 }
@@ -41,28 +43,43 @@ impl Fill<'_> {
         let (role_table, claim) = (self.role_table.as_ref()?, self.examined.get(head)?.claim);
         claim.shape.devices.first()?;
         let (_, role) = self.view.role_entries.find(&claim.role)?;
+        let (view, taken) = (self.view, &self.scratch.taken);
+        let task = &self
+            .shapes
+            .get(self.examined.get(head)?.shape)?
+            .entry
+            .charge;
         role_table.budget(
-            (self.view, &self.scratch.taken),
-            (role, &claim.shape),
-            self.pass,
+            view,
+            ((role, task), &claim.shape),
+            self.reach(claim),
+            |kind| {
+                if self.stage == Stage::OwnNodes {
+                    role_table.unreserved_on_own_nodes(view, taken, (role, kind))
+                } else {
+                    role_table.unreserved(view, taken, (role, kind), self.pass)
+                }
+            },
         )
     }
 
     /// Books up to `max_tasks` tasks, agent by agent. Returns their number, and whether the next
     /// one did not fit.
     pub(super) fn place_tasks(&mut self, index: usize, head: usize, max_tasks: u32) -> (u32, bool) {
+        let is_restricted = self.is_restricted(index);
         let (Some(examined), mut placed) = (self.examined.get(head), 0) else {
             return (0, true);
         };
         let Some(shape) = self.shapes.get(examined.shape).cloned() else {
             return (0, true);
         };
-        let exclusions = examined.exclusions(self.view, self.pass);
+        let exclusions = examined.exclusions(self.view, self.stage.precedence(self.pass));
         // A role whose quota has opened up may fit on agents that did not change.
         let everywhere = examined.domain == Domain::All || self.role_table.is_some();
         // Reservations and budgets are checked again for each task.
         let has_budget = self.budget(head).is_some();
-        let is_simple = everywhere && exclusions.requester.is_none() && !has_budget;
+        let is_simple =
+            everywhere && exclusions.requester.is_none() && !has_budget && !is_restricted;
         let mut search = std::mem::take(&mut self.search);
         search.begin(&self.scratch, (&shape, exclusions));
         let mut is_full = false;
@@ -72,16 +89,23 @@ impl Fill<'_> {
                 budget: budget.as_ref(),
                 ..exclusions
             };
-            let found = if is_simple {
+            let mut left = max_tasks.saturating_sub(placed);
+            let found = if is_restricted {
+                let found = self.search_in_steps((index, head), &shape, exclusions);
+                left = found.map_or(0, |(_, tasks)| tasks.min(left));
+                found.map(|(found, _)| found)
+            } else if is_simple {
                 search.next(&mut self.scratch, (&shape, exclusions))
             } else {
                 self.search_from_start(&shape, (exclusions, everywhere))
             };
-            let left = max_tasks.saturating_sub(placed);
             let booked = found.map_or(0, |found| {
                 self.book((index, head), (found, exclusions), left)
             });
             placed = placed.saturating_add(booked);
+            if is_restricted && !shape.has_names() {
+                self.count_unnamed(index, &shape.entry.charge, booked);
+            }
             is_full = booked == 0;
             if !is_simple || is_full {
                 self.scratch.move_agents();
@@ -92,14 +116,14 @@ impl Fill<'_> {
         }
         self.search = search;
         self.scratch.move_agents();
-        if !shape.has_names() {
+        if !is_restricted && !shape.has_names() {
             self.count_unnamed(index, &shape.entry.charge, placed);
         }
         (placed, is_full)
     }
 
     /// Finds the best agent for one task without resuming an earlier search.
-    fn search_from_start(
+    pub(super) fn search_from_start(
         &mut self,
         shape: &ShapeState<'_>,
         (exclusions, everywhere): (Exclusions<'_>, bool),
@@ -127,6 +151,7 @@ impl Fill<'_> {
         (index, head): (usize, usize),
         (exclusions, everywhere): (Exclusions<'_>, bool),
     ) {
+        let is_restricted = self.is_restricted(index);
         let (Some(contender), Some(examined)) =
             (self.contenders.get_mut(index), self.examined.get(head))
         else {
@@ -143,10 +168,14 @@ impl Fill<'_> {
                 let found = scratch.search_among(dirty, shape, Exclusions::NOTHING);
                 found.is_some()
             };
+        if is_restricted && examined.claim.terms.no_reclaim {
+            // Other claims of its shape may use more agents.
+            return;
+        }
         if is_reserved {
             let occupancy = Occupancy::of(examined.claim);
             contender.failed.insert(examined.shape, occupancy);
-        } else if exclusions.refused.is_some() || exclusions.budget.is_some() {
+        } else if is_restricted || exclusions.refused.is_some() || exclusions.budget.is_some() {
             contender.failed.insert(examined.shape, Occupancy::NONE);
         } else {
             shape.dead_dirty = true;
@@ -192,6 +221,12 @@ impl Fill<'_> {
             .is_some()
         {
             self.served.push((examined.framework, examined.id));
+        }
+        if let Some(role_table) = &mut self.role_table {
+            let (task, tasks) = named
+                .as_ref()
+                .map_or((&shape.entry.charge, count), |sum| (sum, 1));
+            role_table.place(self.view, (role, task), (found.entry.agent, tasks));
         }
         if let Some(charge) = named {
             self.count(index, &charge, 1);
@@ -262,6 +297,30 @@ impl Fill<'_> {
         Some((min_tasks, max_tasks))
     }
 
+    /// Records that too few tasks fit together, and which exclusion is the cause.
+    fn record_shortfall(
+        &mut self,
+        (index, head): (usize, usize),
+        mut request: PlacementRequest<'_>,
+        shortfall: GangShortfall,
+    ) {
+        let is_restricted = self.is_restricted(index);
+        let Some(examined) = self.examined.get_mut(head) else {
+            return;
+        };
+        examined.shortfall = Some(shortfall);
+        examined.is_kept_off = is_restricted && place::choose(&mut self.scratch, &request).is_ok();
+        if examined.is_kept_off {
+            return;
+        }
+        if request.exclusions.requester.take().is_some() {
+            examined.blocked_by_reservation = place::choose(&mut self.scratch, &request).is_ok();
+        }
+        if !examined.blocked_by_reservation && request.exclusions.budget.take().is_some() {
+            examined.over_budget = place::choose(&mut self.scratch, &request).is_ok();
+        }
+    }
+
     /// Places a claim with gang, affinity or spread terms. It gets a single turn per round, unless
     /// its bundle can grow.
     pub(super) fn place_together(&mut self, index: usize, head: usize, part: Part) {
@@ -273,10 +332,12 @@ impl Fill<'_> {
         };
         let (budget, grown) = (self.budget(head), self.members_with_drafts(head));
         let within_limits = self.tasks_within_limits(index, head).unwrap_or(u32::MAX);
-        let Some(examined) = self.examined.get_mut(head) else {
+        // A later pass may open more agents or models to it.
+        let is_final = self.pass == Pass::Spill || !self.is_restricted(index) && budget.is_none();
+        let Some(examined) = self.examined.get(head) else {
             return;
         };
-        let Some(shape) = self.shapes.get(examined.shape) else {
+        let Some(shape) = &self.shapes.get(examined.shape).cloned() else {
             return;
         };
         let view = self.view;
@@ -288,9 +349,9 @@ impl Fill<'_> {
         let has_goal = examined.is_elastic && matches!(part, Part::All | Part::Growth(_));
         let exclusions = Exclusions {
             budget: budget.as_ref(),
-            ..examined.exclusions(view, self.pass)
+            ..examined.exclusions(view, self.stage.precedence(self.pass))
         };
-        let mut request = PlacementRequest {
+        let request = PlacementRequest {
             shape,
             exclusions,
             members,
@@ -298,25 +359,18 @@ impl Fill<'_> {
             max_tasks: remaining.min(max_tasks).min(permitted_tasks),
             goal: has_goal.then(|| examined.room_in_bundle().min(within_limits)),
         };
-        let chosen = match place::choose(&mut self.scratch, &request) {
+        let chosen = match self.choose_in_steps((index, head), &request) {
             Ok(chosen) => chosen,
-            Err(_) if grown.is_some() => return,
-            Err(shortfall) => {
-                examined.shortfall = Some(shortfall);
-                if request.exclusions.requester.take().is_some() {
-                    examined.blocked_by_reservation =
-                        place::choose(&mut self.scratch, &request).is_ok();
-                }
-                if !examined.blocked_by_reservation && request.exclusions.budget.take().is_some() {
-                    examined.over_budget = place::choose(&mut self.scratch, &request).is_ok();
-                }
-                return;
-            }
+            Err(_) if grown.is_some() || !is_final => return,
+            Err(shortfall) => return self.record_shortfall((index, head), request, shortfall),
+        };
+        let Some(examined) = self.examined.get_mut(head) else {
+            return;
         };
         examined.bundle = min_tasks > 1 || part != Part::All;
         let all = chosen.iter().map(|(_, tasks)| *tasks);
         let all = all.fold(0, u32::saturating_add);
-        examined.shortfall = (all < request.max_tasks).then_some(GangShortfall::ONE);
+        examined.shortfall = (is_final && all < request.max_tasks).then_some(GangShortfall::ONE);
         // The rest waits for the answer to this offer.
         examined.capped = examined.shortfall.is_none() && all < remaining;
         if examined.is_elastic && grown.is_none() {

@@ -10,16 +10,45 @@ use crate::quota::Allowance;
 use crate::round::Pass;
 use crate::view::Queue;
 
+/// A part of a pass. Two stages serve owned work that siblings share, and so take their turns as
+/// the fair-share pass does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Before the guaranteed amounts: work on the nodes of its role or an ancestor.
+    OwnNodes,
+    Main,
+    /// After them: what ancestors' amounts still cover, since their children's parts did not fit.
+    Ancestors,
+}
+
+impl Stage {
+    /// The pass that decides which reservations bind a claim. A role that exceeds its part must not
+    /// delay its siblings.
+    pub(super) fn precedence(self, pass: Pass) -> Pass {
+        if self == Self::Ancestors {
+            Pass::Spill
+        } else {
+            pass
+        }
+    }
+}
+
 impl<'a> Fill<'a> {
     /// Runs the passes in order. Without guarantees or limits, only spill runs.
     pub(crate) fn run(&mut self) {
         self.gather();
         self.gathered = self.scratch.agents_examined;
         if self.role_table.is_some() {
-            for pass in [Pass::Owned, Pass::Shared] {
-                self.run_pass(pass);
-                self.withhold_entitlement(pass);
+            if self.view.has_owned_nodes() {
+                self.run_stage(Stage::OwnNodes);
             }
+            self.run_pass(Pass::Owned);
+            self.withhold_entitlement(Pass::Owned);
+            if self.role_table.iter().any(|it| it.has_unused_ancestor()) {
+                self.run_stage(Stage::Ancestors);
+            }
+            self.run_pass(Pass::Shared);
+            self.withhold_entitlement(Pass::Shared);
         }
         self.run_pass(Pass::Spill);
         if !self.unfinished {
@@ -28,6 +57,12 @@ impl<'a> Fill<'a> {
         if self.role_table.is_some() && !self.unfinished {
             self.finish_served();
         }
+    }
+
+    fn run_stage(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.run_pass(Pass::Shared);
+        self.stage = Stage::Main;
     }
 
     fn run_pass(&mut self, pass: Pass) {
@@ -63,7 +98,18 @@ impl<'a> Fill<'a> {
     pub(super) fn allowance(&self, role: usize, shape: usize) -> Allowance {
         let known = self.role_table.as_ref().zip(self.shapes.get(shape));
         known.map_or(Allowance::UNLIMITED, |(role_table, shape)| {
-            role_table.allowance(role, &shape.entry.charge, self.pass)
+            let task = &shape.entry.charge;
+            if self.stage == Stage::Main {
+                return role_table.allowance(role, task, self.pass);
+            }
+            let tasks = match self.tasks_in_stage((role, task)) {
+                0 => 0,
+                tasks => tasks.min(role_table.allowance(role, task, Pass::Spill).tasks),
+            };
+            Allowance {
+                tasks,
+                tightest: None,
+            }
         })
     }
 
@@ -83,7 +129,7 @@ impl<'a> Fill<'a> {
             }
         }
         if let Some(role_table) = &mut self.role_table {
-            role_table.commit_withheld(view);
+            role_table.commit_withheld(view, pass);
         }
     }
 
@@ -114,9 +160,7 @@ impl<'a> Fill<'a> {
             }
             if let Some(role_table) = &mut self.role_table {
                 let task = &shape.entry.charge;
-                let due = role_table.allowance(queue.role, task, pass).tasks;
-                let waiting = u32::try_from(source.remaining).unwrap_or(u32::MAX);
-                role_table.withhold(queue.role, task, due.min(waiting));
+                role_table.withhold_due(self.view, (queue.role, task), source.remaining, pass);
             }
         }
     }

@@ -140,7 +140,8 @@ pub(crate) fn choose(
             Some(scratch.tasks_admitted(shape, entry, request.exclusions, tasks))
         };
         let trees = trees.map(|(group, _, tree)| (group, tree));
-        let (candidates, agents_examined) = candidates(trees, shape, tasks);
+        let (mut candidates, agents_examined) = candidates(trees, shape, tasks);
+        limit_unowned(scratch.view, request, &mut candidates);
         let chosen = match request.exclusions.budget {
             Some(budget) => budgeted::choose(scratch, request, &candidates, budget),
             None => choose_among(scratch.view, request, &candidates)
@@ -153,6 +154,35 @@ pub(crate) fn choose(
         }
     }
     Err(shortfall)
+}
+
+/// Keeps only as much room on unowned agents as the claim may use, the largest first.
+fn limit_unowned(view: &View, request: &PlacementRequest<'_>, candidates: &mut Vec<Candidate>) {
+    let Some(access) = request
+        .exclusions
+        .access
+        .filter(|it| (1..request.max_tasks).contains(&it.outside))
+    else {
+        return;
+    };
+    let constraints = &request.shape.want.terms.constraints;
+    let spread = constraints
+        .spread
+        .as_ref()
+        .map(|it| it.most)
+        .filter(|it| *it > 0);
+    let together = constraints.together.iter().find(|level| level.required);
+    let mut by_domain = BTreeMap::new();
+    candidates.sort_by_key(|it| std::cmp::Reverse(it.tasks));
+    candidates.retain_mut(|Candidate { found, tasks }| {
+        if view.owner(found.entry.agent).is_none() {
+            let domain = together.and_then(|it| view.label(found.entry.agent, &it.label));
+            let left = by_domain.entry(domain).or_insert(access.outside);
+            *tasks = spread.unwrap_or(u32::MAX).min(*tasks).min(*left);
+            *left = left.saturating_sub(*tasks);
+        }
+        *tasks > 0
+    });
 }
 
 /// Chooses among agents, given the number of tasks that fit on each.

@@ -1,4 +1,4 @@
-//! Keeps a task that accepts several device subclasses within the limits and reserves of each.
+//! Keeps a task that accepts several device subclasses within the quota of each.
 //!
 //! A request for any `gpu` is charged to `gpu/a100` only once it has its devices, so the bounds of
 //! subclasses are applied while the devices are picked.
@@ -8,12 +8,12 @@ use std::borrow::Cow;
 use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
 
-use super::RoleTable;
+use super::{Reach, RoleTable, RoleTask};
 use crate::round::Pass;
 use crate::view::View;
-use crate::view::kinds::Sums;
 
-/// The thousandths of devices that a role may still take, by subclass. Every entry must hold.
+/// The thousandths of devices that a role may still take, by subclass. Every entry must hold. A
+/// top-level class stands for its devices without a model.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Budget(pub(crate) Vec<(ClassPath, u64)>);
 
@@ -29,24 +29,37 @@ pub(crate) fn subclass_of<'a>(shape: &Shape, kind: &'a Kind) -> Option<&'a Class
 }
 
 impl RoleTable {
-    /// A role's budget for a shape; `None` if it may take all that is free.
+    /// A role's budget for a shape; `None` if it may take all that is free. With `reach`, it gets only
+    /// the models that those guarantees cover.
     pub(crate) fn budget(
         &self,
-        (view, taken): (&View, &Sums),
-        (role, shape): (usize, &Shape),
-        pass: Pass,
+        view: &View,
+        ((role, task), shape): (RoleTask<'_>, &Shape),
+        reach: Option<Reach>,
+        unreserved: impl Fn(usize) -> u64,
     ) -> Option<Budget> {
         shape.devices.first()?;
         let bounds = view.numbered_kinds().filter_map(|(kind, number)| {
             let class = subclass_of(shape, kind)?;
             let below_limits = self.allowance(role, &[(number, 1)], Pass::Spill).tasks;
-            let left = self
-                .unreserved(view, taken, (role, number), pass)
-                .min(below_limits.into());
+            let left = unreserved(number).min(below_limits.into());
             (left < view.free.get(number)).then(|| (class.clone(), left))
         });
-        Some(Budget(bounds.collect())).filter(|budget| !budget.0.is_empty())
+        let owned = reach
+            .into_iter()
+            .flat_map(|it| self.owned_models(role, task, it));
+        let owned = owned.filter_map(|(kind, left)| {
+            let Kind::Device(class) = view.kind_name(kind)? else {
+                return None;
+            };
+            Some((class.clone(), left))
+        });
+        Some(Budget(bounds.chain(owned).collect())).filter(|budget| !budget.0.is_empty())
     }
+}
+
+fn is_charged_to(device: &ClassPath, entry: &ClassPath) -> bool {
+    device == entry || device.is_within(entry) && entry.as_str().contains('/')
 }
 
 impl Budget {
@@ -55,7 +68,7 @@ impl Budget {
         let shares = resources
             .devices
             .iter()
-            .filter(|it| it.class.is_within(class));
+            .filter(|it| is_charged_to(&it.class, class));
         shares.map(|share| u64::from(share.milli)).sum()
     }
 
@@ -73,7 +86,7 @@ impl Budget {
             let each = wants.map(|want| want.milli).min().unwrap_or(0);
             let mut shares = left.checked_div(each.into()).unwrap_or(0);
             free.to_mut().devices.retain(|device| {
-                if !device.class.is_within(class) || device.milli < each {
+                if !is_charged_to(&device.class, class) || device.milli < each {
                     return true;
                 }
                 let is_within_budget = shares > 0;

@@ -2,6 +2,7 @@
 
 use mete_model::ClaimTerms;
 
+use super::guarantees::Models;
 use super::pass_bounds::RoleTask;
 use super::role_table::RoleTable;
 use crate::view::View;
@@ -19,18 +20,21 @@ impl RoleTable {
         let Some(row) = self.row(role) else {
             return false;
         };
-        let is_within = |counts: fn(&Self, usize) -> bool, max: &dyn Fn(usize) -> u64| {
-            let mut kinds = need
-                .iter()
-                .filter(|(kind, _)| counts(self, *kind))
-                .peekable();
-            kinds.peek().is_some() && kinds.all(|(kind, need)| *need <= max(*kind))
-        };
         let terms_permit = if terms.no_reclaim {
-            is_within(Self::is_guaranteed, &|kind| self.protected(row, kind))
+            self.covered_tasks(
+                (need, Models::Best),
+                |kind| self.protected(row, kind),
+                |_| 0,
+            ) > 0
+                || view
+                    .role_entries
+                    .key(role)
+                    .is_some_and(|it| view.tenancies.owners.contains_key(it))
         } else {
+            let mut kinds = need.iter().filter(|it| self.is_managed(it.0)).peekable();
             self.stops_in_time(terms, need)
-                || is_within(Self::is_managed, &|kind| self.target.get(row, kind))
+                || kinds.peek().is_some()
+                    && kinds.all(|(kind, need)| *need <= self.target.get(row, *kind))
         };
         terms_permit
             && need
@@ -51,7 +55,9 @@ impl RoleTable {
             let max = if tier(other) > own {
                 u64::MAX
             } else {
-                self.owned.get(other, kind)
+                self.owned
+                    .get(other, kind)
+                    .saturating_add(self.tenancy.used.get(other, kind))
             };
             self.held
                 .get(other, kind)

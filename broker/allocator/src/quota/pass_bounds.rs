@@ -3,9 +3,9 @@
 
 use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
-use super::companions::{brings, is_in_proportion};
+use super::guarantees::{Lead, Models, Reach};
 use super::reserves::Reserves;
-use super::role_table::RoleTable;
+use super::role_table::{RoleTable, Rows};
 use crate::round::{Bound, Pass};
 use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
@@ -83,7 +83,12 @@ impl RoleTable {
         }
         let path = self.row(role).into_iter();
         let owned = self.row(role).filter(|_| pass == Pass::Owned);
-        let mut tightest = owned.map_or((u64::MAX, None), |row| self.owned_tasks(row, task));
+        let mut tightest = owned.map_or((u64::MAX, None), |row| {
+            (
+                self.owned_tasks(role, (task, Models::Best), Reach::Inherited),
+                self.guarantee_bound(row, task),
+            )
+        });
         for row in path.flat_map(|row| self.path(row)) {
             for (kind, want) in task {
                 let (kind, want) = (*kind, *want);
@@ -110,43 +115,25 @@ impl RoleTable {
         }
     }
 
-    /// Tasks within the guarantee of a row or its ancestors, and the tightest bound.
-    fn owned_tasks(&self, row: usize, task: &[(usize, u64)]) -> (u64, Option<TightestBound>) {
-        let tasks = |(kind, want): (usize, u64)| {
-            let left = |row, max: u64| max.saturating_sub(self.held.get(row, kind));
-            let levels = self.path(row);
-            let owned = levels.map(|row| left(row, self.owned.get(row, kind)));
-            let part = left(row, self.inherited.get(row, kind));
-            let left = owned.max().unwrap_or(0).min(part);
-            left.checked_div(want).unwrap_or(u64::MAX)
-        };
-        let guaranteed = task.iter().copied();
-        let guaranteed = guaranteed.filter(|(kind, _)| self.is_guaranteed(*kind));
-        let mut tightest = (u64::MAX, None);
-        for (kind, want) in guaranteed.clone() {
-            let leads = guaranteed.clone();
-            let leads = leads.filter(|lead| self.covers(*lead, (kind, want)));
-            let tasks = leads.map(tasks).fold(tasks((kind, want)), u64::max);
-            if tasks < tightest.0 {
-                let max = self.inherited.get(row, kind);
-                let bound = TightestBound {
-                    row,
-                    kind,
-                    want,
-                    max,
-                };
-                tightest = (tasks, Some(bound));
-            }
-        }
-        tightest
-    }
-
-    /// Whether the guarantee of `lead` implies `other`. No node is chosen yet, so the ratio is the
-    /// cluster's.
-    fn covers(&self, lead: (usize, u64), other: (usize, u64)) -> bool {
-        let rank = |(kind, _): (usize, u64)| *self.ranks.get(kind)?;
-        let part = |(kind, want)| (want, amount(&self.capacity, kind));
-        brings(rank(lead), rank(other)) && is_in_proportion(part(lead), part(other))
+    /// The guarantee that has the least left for a task.
+    fn guarantee_bound(&self, row: usize, task: &[(usize, u64)]) -> Option<TightestBound> {
+        let gpu = self.gpu_of(task);
+        let kinds = task.iter().filter(|(kind, _)| {
+            gpu == Some(*kind)
+                || self.is_guaranteed(*kind)
+                    && (gpu.is_none() || self.leads.get(*kind) == Some(&Lead::Model))
+        });
+        let bounds = kinds.map(|&(kind, want)| TightestBound {
+            row,
+            kind,
+            want,
+            max: self.inherited.get(row, kind),
+        });
+        bounds.min_by_key(|it| {
+            it.max
+                .saturating_sub(self.held.get(row, it.kind))
+                .checked_div(it.want)
+        })
     }
 
     /// How many tasks a requester may get within its role's target and limits, after the
@@ -251,13 +238,7 @@ impl RoleTable {
 
     /// Tasks that no other role could reclaim.
     fn protected_tasks(&self, (role, task): RoleTask<'_>) -> u64 {
-        let kinds = task.iter().filter(|(kind, _)| self.is_guaranteed(*kind));
-        let tasks = kinds.filter_map(|(kind, want)| {
-            let row = self.row(role)?;
-            let left = (self.protected(row, *kind)).saturating_sub(self.held.get(row, *kind));
-            left.checked_div(*want)
-        });
-        tasks.min().unwrap_or(0)
+        self.owned_tasks(role, (task, Models::Best), Reach::Own)
     }
 
     /// The bound of a role that has no guarantee of the kinds that it requests.
@@ -278,7 +259,9 @@ impl RoleTable {
         self.row(role).is_some_and(|row| {
             let mut kinds = task.iter().map(|(kind, _)| *kind);
             kinds.any(|kind| {
-                self.is_managed(kind) && self.target.get(row, kind) < amount(&self.capacity, kind)
+                self.is_managed(kind)
+                    && self.has_rival(row, kind)
+                    && self.target.get(row, kind) < amount(&self.capacity, kind)
             })
         })
     }
@@ -296,19 +279,25 @@ impl RoleTable {
 
     /// How much of one kind a role may take without claims, given the limits on its path and idle
     /// reserves.
-    pub(crate) fn left(&self, view: &View, taken: &Sums, (role, kind): (usize, usize)) -> u64 {
+    pub(crate) fn left(
+        &self,
+        view: &View,
+        taken: &Sums,
+        (role, kind): (usize, usize),
+        is_own_node: bool,
+    ) -> u64 {
         let path = self.row(role).into_iter();
         let left = |row| {
             let limit = self.limit(row, kind);
             limit.saturating_sub(self.held.get(row, kind))
         };
         let under_limits = path.flat_map(|row| self.path(row)).map(left).min();
-        under_limits.unwrap_or(u64::MAX).min(self.unreserved(
-            view,
-            taken,
-            (role, kind),
-            Pass::Spill,
-        ))
+        let unreserved = if is_own_node {
+            self.unreserved_on_own_nodes(view, taken, (role, kind))
+        } else {
+            self.unreserved(view, taken, (role, kind), Pass::Spill)
+        };
+        under_limits.unwrap_or(u64::MAX).min(unreserved)
     }
 
     /// How much of one kind a role may take in a pass, after other roles' reserves and withheld
@@ -359,9 +348,41 @@ impl RoleTable {
         }
     }
 
+    /// Withholds what a pass owes to the waiting tasks of a framework at its offer cap.
+    pub(crate) fn withhold_due(
+        &mut self,
+        view: &View,
+        (role, task): RoleTask<'_>,
+        waiting: u64,
+        pass: Pass,
+    ) {
+        let due = self
+            .allowance(role, task, pass)
+            .tasks
+            .min(u32::try_from(waiting).unwrap_or(u32::MAX));
+        if pass == Pass::Owned {
+            self.close_nodes(view, (role, task));
+            for (model, left) in self.owned_models(role, task, Reach::Inherited) {
+                let asked = self
+                    .with_parents(model)
+                    .find_map(|kind| task.iter().find(|it| it.0 == kind));
+                if let Some((_, want)) =
+                    asked.filter(|it| it.0 != model && self.is_guaranteed(model))
+                {
+                    self.withhold(
+                        role,
+                        &[(model, left.min(want.saturating_mul(due.into())))],
+                        1,
+                    );
+                }
+            }
+        }
+        self.withhold(role, task, due);
+    }
+
     /// Withholds tasks that a role will get later. They count as held until
     /// [`Self::commit_withheld`], so nothing is withheld twice.
-    pub(crate) fn withhold(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
+    fn withhold(&mut self, role: usize, task: &[(usize, u64)], times: u32) {
         if times > 0 {
             self.hold(role, task, times);
             self.withheld_tasks.push((role, task.to_vec(), times));
@@ -369,22 +390,28 @@ impl RoleTable {
     }
 
     /// Hides the withheld tasks' resources from later passes.
-    pub(crate) fn commit_withheld(&mut self, view: &View) {
+    pub(crate) fn commit_withheld(&mut self, view: &View, pass: Pass) {
         if self.withheld_tasks.is_empty() {
             return;
         }
+        let mut due = Rows::new(self.rows().len(), self.kinds);
         for (role, task, times) in std::mem::take(&mut self.withheld_tasks) {
             for (kind, amount) in task {
                 let amount = amount.saturating_mul(u64::from(times));
                 add(&mut self.withheld, kind, amount);
                 let mut next = self.row(role);
                 while let Some(row) = next {
+                    due.add(row, kind, amount);
                     if let Some(held) = self.held.cell(row, kind) {
                         *held = held.saturating_sub(amount);
                     }
                     next = self.parent(row);
                 }
             }
+        }
+        if pass == Pass::Owned {
+            self.due = due;
+            self.withheld_guarantees.clone_from(&self.withheld);
         }
         self.reserves = Reserves::of(self, view);
     }

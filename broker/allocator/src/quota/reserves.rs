@@ -1,7 +1,7 @@
 //! Idle reserves, and how much they leave to each role.
 //!
-//! A reserve is an amount, not a location. A role may use the reserves on its own path. All others
-//! stay free, both in the cluster and under every limit above them.
+//! A role may use the reserves on its own path. The amounts of all others stay free, both in the
+//! cluster and under every limit above them. [`super::reserved_room`] chooses their agents.
 
 use super::role_table::{RoleTable, Rows};
 use crate::view::View;
@@ -11,11 +11,11 @@ use crate::view::kinds::{Amounts, add, amount};
 #[derive(Clone, Debug)]
 pub(super) struct Reserves {
     /// The part of the role's own reserve that is neither used nor reserved further down.
-    unused: Rows,
+    pub(super) unused: Rows,
     /// The sum of `unused` over the role's subtree.
     idle: Rows,
     /// The sum of `unused` over all roles.
-    total: Amounts,
+    pub(super) total: Amounts,
 }
 
 /// What a role may take of `available`, of which `idle` is reserved and `own` of that for the role.
@@ -69,6 +69,20 @@ impl Reserves {
             }
         }
         reserves
+    }
+
+    /// The idle reserves below `level` that its descendant `row` may not use.
+    pub(super) fn of_others(
+        &self,
+        tree: &RoleTable,
+        (row, level): (usize, usize),
+        kind: usize,
+    ) -> u64 {
+        let own = tree
+            .path(row)
+            .take_while(|it| *it >= level)
+            .map(|it| self.unused.get(it, kind));
+        own.fold(self.idle.get(level, kind), u64::saturating_sub)
     }
 
     /// Charges an amount to a row, which uses up the reserves on its path from the bottom.

@@ -9,10 +9,13 @@ use std::collections::BTreeMap;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{RolePath, Span};
 
-use super::companions::rank;
 use super::divide::{Member, divide};
+use super::guarantees::{Lead, leads};
+use super::owned_nodes::TenancySums;
+use super::ownership::is_gpu;
+use super::reserved_room::ReservedRoom;
 use super::reserves::Reserves;
-use crate::view::kinds::{Amounts, amount};
+use crate::view::kinds::{Amounts, add, amount};
 use crate::view::{RoleEntry, View, runs_when_empty};
 
 /// The assumed demand of a framework that takes plain offers, in milli-CPU.
@@ -119,8 +122,14 @@ pub(crate) struct RoleTable {
     pub(super) capacity: Amounts,
     /// By kind: what is free on tainted nodes that no waiting claim tolerates.
     pub(super) untolerated: Amounts,
-    /// By kind: see [`rank`].
-    pub(super) ranks: Vec<Option<u8>>,
+    /// By kind.
+    pub(super) leads: Vec<Lead>,
+    /// Each device class with its parent.
+    pub(super) classes: Vec<(usize, usize)>,
+    pub(super) tenancy: TenancySums,
+    pub(super) reserved_room: ReservedRoom,
+    /// By kind: the sum of `own` and of the reserves.
+    wanted: Amounts,
     pub(super) reserves: Vec<Reserves>,
     guaranteed: Vec<bool>,
     managed: Vec<bool>,
@@ -130,6 +139,10 @@ pub(crate) struct RoleTable {
     pub(super) withheld_tasks: Vec<WithheldTasks>,
     /// By kind: what is due to frameworks that must answer their offers first.
     pub(super) withheld: Amounts,
+    /// The part of `withheld` that guarantees cover.
+    pub(super) withheld_guarantees: Amounts,
+    /// The same by row; empty if there is none.
+    pub(super) due: Rows,
     /// By kind: the shortest grace of a role that has idle guarantee to lend.
     pub(super) graces: Vec<Option<Span>>,
 }
@@ -140,7 +153,12 @@ impl RoleTable {
         role_table.load_quotas(view);
         role_table.demand(view);
         role_table.sum_up();
-        role_table.divide_top_down(view);
+        role_table.load_tenancies(view);
+        role_table.divide_top_down(view, Self::divide_amounts);
+        if view.has_owned_nodes() {
+            role_table.manage_node_kinds(view);
+            role_table.divide_top_down(view, Self::divide_with_nodes);
+        }
         if view.roles_with_quota > 0 {
             role_table.find_lender_graces(view);
             role_table.reserves = Reserves::of(&role_table, view);
@@ -201,7 +219,13 @@ impl RoleTable {
             own: zeros,
             capacity: (0..kinds).map(capacity).collect(),
             untolerated,
-            ranks: (0..kinds).map(|kind| rank(view.kind_name(kind)?)).collect(),
+            leads: leads(view),
+            classes: Vec::new(),
+            tenancy: TenancySums::default(),
+            reserved_room: ReservedRoom::default(),
+            wanted: Amounts::new(),
+            withheld_guarantees: Amounts::new(),
+            due: Rows::default(),
             reserves: Vec::new(),
             guaranteed: vec![false; kinds],
             managed: vec![false; kinds],
@@ -255,7 +279,7 @@ impl RoleTable {
     /// the part of the role's guarantee that its children do not own.
     pub(super) fn protected(&self, row: usize, kind: usize) -> u64 {
         let Some(role) = self.parent(row).filter(|_| self.is_own_work(row)) else {
-            return self.owned.get(row, kind);
+            return self.effective(row, kind);
         };
         let children = self.children(Some(role));
         let children = children.map(|child| self.guarantee.get(child, kind));
@@ -343,9 +367,42 @@ impl RoleTable {
                 if let Some(parent) = self.parent(row) {
                     self.guarantee.add(parent, kind, guarantee);
                     self.reserve.add(parent, kind, reserve);
+                } else {
+                    add(&mut self.wanted, kind, reserve);
                 }
             }
         }
+        for (model, class) in &classes {
+            if self.is_guaranteed(*model)
+                && let Some(guaranteed) = self.guaranteed.get_mut(*class)
+            {
+                *guaranteed = true;
+            }
+        }
+        self.classes = classes;
+    }
+
+    /// Owned nodes make CPUs and GPUs subject to targets, as guaranteed amounts do.
+    fn manage_node_kinds(&mut self, view: &View) {
+        for (_, kind) in view
+            .numbered_kinds()
+            .filter(|it| *it.0 == Kind::Cpu || is_gpu(it.0))
+        {
+            if self.node_capacity(kind) > 0
+                && let Some(managed) = self.managed.get_mut(kind)
+            {
+                *managed = true;
+            }
+        }
+    }
+
+    /// Whether another role holds, wants or reserves a kind.
+    pub(super) fn has_rival(&self, row: usize, kind: usize) -> bool {
+        amount(&self.wanted, kind)
+            > self
+                .own
+                .get(row, kind)
+                .saturating_add(self.reserve.get(row, kind))
     }
 
     /// Loads the usage, and the demand of waiting claims that could run.
@@ -420,6 +477,7 @@ impl RoleTable {
     fn sum_up(&mut self) {
         for row in self.rows().rev() {
             for kind in 0..self.kinds {
+                add(&mut self.wanted, kind, self.own.get(row, kind));
                 let wanted = self.useful.get(row, kind);
                 let wanted = wanted.saturating_add(self.own.get(row, kind));
                 let limit = self.limit(row, kind);
@@ -469,30 +527,84 @@ impl RoleTable {
     }
 
     /// Divides the capacity among the top-level roles, and each role's target among its children.
-    fn divide_top_down(&mut self, view: &View) {
+    fn divide_top_down(
+        &mut self,
+        view: &View,
+        divide: impl Fn(&mut Self, &View, Option<usize>, usize),
+    ) {
         for kind in 0..self.kinds {
-            self.divide_among(view, None, kind);
+            divide(self, view, None, kind);
         }
         for row in self.rows() {
             if !self.is_leaf(row) {
                 for kind in 0..self.kinds {
-                    self.divide_among(view, Some(row), kind);
+                    divide(self, view, Some(row), kind);
                 }
             }
         }
     }
 
-    fn divide_among(&mut self, view: &View, parent: Option<usize>, kind: usize) {
+    /// Divides the capacity outside owned nodes.
+    fn divide_amounts(&mut self, view: &View, parent: Option<usize>, kind: usize) {
         let (all, inherited) = match parent {
             Some(parent) => (
                 self.target.get(parent, kind),
                 self.inherited.get(parent, kind),
+            ),
+            None if view.has_owned_nodes() => (
+                amount(&self.capacity, kind).saturating_sub(self.node_capacity(kind)),
+                0,
             ),
             None => (amount(&self.capacity, kind), 0),
         };
         if all == 0 {
             return;
         }
+        let (member_rows, mut members) = self.members(view, parent, kind);
+        if view.has_owned_nodes() {
+            for (row, member) in member_rows.iter().zip(&mut members) {
+                member.useful = member
+                    .useful
+                    .saturating_sub(self.tenancy.resident.get(*row, kind));
+            }
+        }
+        let mut owned: u64 = 0;
+        for (row, part) in member_rows.iter().zip(divide(all, &members)) {
+            self.target.set(*row, kind, part.target);
+            self.owned.set(*row, kind, part.owned);
+            self.inherited.set(*row, kind, part.owned);
+            owned = owned.saturating_add(part.owned);
+        }
+        if inherited > owned {
+            for (row, part) in member_rows.iter().zip(divide(inherited, &members)) {
+                self.inherited.set(*row, kind, part.target);
+            }
+        }
+    }
+
+    /// Raises the targets to the whole capacity, with each role's nodes added to what it owns.
+    fn divide_with_nodes(&mut self, view: &View, parent: Option<usize>, kind: usize) {
+        let all = parent.map_or(amount(&self.capacity, kind), |it| self.target.get(it, kind));
+        let (rows, mut members) = self.members(view, parent, kind);
+        for (row, member) in rows.iter().zip(&mut members) {
+            member.guarantee = self
+                .owned
+                .get(*row, kind)
+                .max(member.reserve)
+                .saturating_add(self.tenancy.capacity.get(*row, kind));
+        }
+        for (row, part) in rows.iter().zip(divide(all, &members)) {
+            self.target.set(*row, kind, part.target);
+        }
+    }
+
+    /// The children that want or reserve a kind, with their rows.
+    fn members(
+        &self,
+        view: &View,
+        parent: Option<usize>,
+        kind: usize,
+    ) -> (Vec<usize>, Vec<Member>) {
         let mut member_rows: Vec<usize> = Vec::new();
         let mut members: Vec<Member> = Vec::new();
         for row in self.children(parent) {
@@ -512,18 +624,7 @@ impl RoleTable {
                 tier: settings.map_or(0, |settings| settings.tier),
             });
         }
-        let mut owned: u64 = 0;
-        for (row, part) in member_rows.iter().zip(divide(all, &members)) {
-            self.target.set(*row, kind, part.target);
-            self.owned.set(*row, kind, part.owned);
-            self.inherited.set(*row, kind, part.owned);
-            owned = owned.saturating_add(part.owned);
-        }
-        if inherited > owned {
-            for (row, part) in member_rows.iter().zip(divide(inherited, &members)) {
-                self.inherited.set(*row, kind, part.target);
-            }
-        }
+        (member_rows, members)
     }
 }
 

@@ -167,7 +167,7 @@ impl Reserver<'_> {
     }
 
     fn is_attainable(&self, view: &View, key: &Key, need: &Charge) -> Option<bool> {
-        if view.roles_with_quota == 0 {
+        if !view.has_quota() {
             return Some(true);
         }
         let claim = view.claim(key.0, &key.1)?;

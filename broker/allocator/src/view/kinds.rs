@@ -63,6 +63,13 @@ impl Kinds {
 }
 
 impl View {
+    /// A charge by kind index, without unknown kinds.
+    pub(crate) fn pairs(&self, charge: &Charge) -> impl Iterator<Item = (usize, u64)> {
+        charge
+            .iter()
+            .filter_map(|(kind, amount)| Some((self.number(kind)?, amount)))
+    }
+
     /// The charge of named resources, by kind index.
     pub(crate) fn charge_of_named(&self, resources: &Resources) -> Vec<(usize, u64)> {
         let amounts = [

@@ -16,7 +16,12 @@ impl View {
     /// Applies one change. It replaces an existing entry, and removing a missing one does nothing.
     pub fn patch(&mut self, change: Change) {
         match change {
-            Change::Agent(id, agent) => self.patch_agent(id, agent),
+            Change::Agent(id, agent) => {
+                self.count_tenancy(id, false);
+                self.patch_agent(id, agent);
+                self.count_tenancy(id, true);
+            }
+            Change::Tenancy(id, tenancy) => self.patch_tenancy(id, tenancy),
             Change::Framework(id, framework) => self.patch_framework(id, framework),
             Change::Counted(counted) => self.patch_counted(counted),
             Change::Role(path, role) => self.patch_role(path, role),

@@ -403,13 +403,21 @@ impl View {
         left: &Resources,
     ) -> Option<&(FrameworkId, ClaimId)> {
         let reservations = self.reservations.by_agent.get(&agent)?;
+        // Outsiders' reservations do not bind the agent's owner.
+        let owner = self.owner(agent).filter(|it| requester.role.is_within(it));
+        let is_outsider = |key: &Key| {
+            owner.is_some_and(|owner| {
+                self.claim(key.0, &key.1)
+                    .is_some_and(|it| !it.role.is_within(owner))
+            })
+        };
         let mut count: usize = 0;
         for (_, key) in reservations {
             count = count.saturating_add(1);
             let Some(reservation) = self.reservations.by_claim.get(key) else {
                 continue;
             };
-            if self.may_ignore(requester, key, reservation) {
+            if is_outsider(key) || self.may_ignore(requester, key, reservation) {
                 continue;
             }
             let mut rest = left.clone();
@@ -422,7 +430,8 @@ impl View {
                 self.planned_end(other, &reservation.role)
                     .is_some_and(|end| end <= reservation.until)
             };
-            let others = others.filter(|other| self.concerns(other, requester.role));
+            let others =
+                others.filter(|other| self.concerns(other, requester.role) && !is_outsider(other));
             let mut others = others.filter(|other| !requester.is(other) && !has_ended(*other));
             if others.any(|other| !self.leaves_reserved(requester, other, (agent, &mut rest))) {
                 return Some(key);

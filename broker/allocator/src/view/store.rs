@@ -31,6 +31,7 @@ pub struct View {
     pub(crate) claims: BTreeMap<FrameworkId, BTreeMap<ClaimId, ClaimView>>,
     pub(super) refusals: BTreeMap<(FrameworkId, RolePath), BTreeMap<AgentId, RefusalView>>,
     pub(super) sites: BTreeMap<AgentId, Site>,
+    pub(crate) tenancies: super::tenancy::Tenancies,
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
     pub(super) reservations: Reservations,
     pub(crate) waits: super::waits::Waits,
@@ -306,6 +307,7 @@ impl View {
         );
         let _ = writeln!(text, "promised {:?}", self.promised);
         text += &(self.audit_of_sites() + &self.audit_of_reservations());
+        let _ = writeln!(text, "{:?}", self.tenancies);
         for (id, entry) in &self.frameworks {
             let _ = writeln!(text, "framework {id} {:?}", entry.view);
         }

@@ -2,6 +2,7 @@
 
 mod closed;
 mod load;
+mod owned_nodes;
 mod properties;
 mod quota;
 mod seeds;

@@ -413,6 +413,12 @@ impl OfferBook {
         Monotonic(made.max().unwrap_or_default())
     }
 
+    /// An agent's outstanding offers, including those whose accept is in flight.
+    pub(super) fn on_agent(&self, agent: AgentId) -> impl Iterator<Item = &Offer> {
+        let numbers = self.by_agent.get(&agent).into_iter().flat_map(|it| &it.0);
+        numbers.filter_map(|it| Some(&self.booked.get(it)?.offer))
+    }
+
     /// Open offers of an agent.
     #[must_use]
     pub fn open_of_agent(&self, agent: AgentId) -> Vec<OfferId> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_allocator::quota::Targets;
 use mete_allocator::{
     AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, RefusalView,
-    RoleView, Site, View, reservation,
+    RoleView, Site, Tenancy, View, reservation,
 };
 use mete_model::quota::{Band, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
@@ -203,6 +203,8 @@ impl ViewCache {
                 better.agents.push(agent);
             }
             self.view.patch(Patch::Agent(agent, value));
+            self.view
+                .patch(Patch::Tenancy(agent, tenancy(sources, agent)));
             self.settle_site(agent, sources);
             if overcommit::needs_planning(sources.state, agent) {
                 self.overcommitted.insert(agent);
@@ -383,6 +385,7 @@ pub fn all_patches(sources: ViewSources<'_>) -> Vec<Patch> {
             patches.push(Patch::Agent(agent.id, value));
             let site = Site::of(&agent.node_name, &agent.inventory);
             patches.push(Patch::Site(agent.id, Some(site)));
+            patches.extend(tenancy(sources, agent.id).map(|it| Patch::Tenancy(agent.id, Some(it))));
         }
     }
     let keys: BTreeSet<&Key> = sources.declines.iter().map(|(key, _)| key).collect();
@@ -439,6 +442,27 @@ fn agent_view(sources: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
         schedulable: is_active && (sources.agent_is_connected)(id),
         active: is_active,
     })
+}
+
+/// `None` unless the agent is owned or unreachable.
+fn tenancy(ViewSources { state, book, .. }: ViewSources<'_>, id: AgentId) -> Option<Tenancy> {
+    let (owner, condition) = (state.node_owner(id).cloned(), state.agent(id)?.condition);
+    let is_lost = condition == AgentCondition::Unreachable;
+    if condition == AgentCondition::Gone || owner.is_none() && !is_lost {
+        return None;
+    }
+    let runs = state
+        .runs_on(id)
+        .filter(|it| !it.is_overhead() && (is_lost || state.host_of(it).is_some()));
+    let offers = book.on_agent(id).map(|it| (&it.role, &it.resources));
+    let mut uncounted: BTreeMap<RolePath, Charge> = BTreeMap::new();
+    for (role, resources) in runs.map(|it| (&it.role, &it.resources)).chain(offers) {
+        uncounted
+            .entry(role.clone())
+            .or_default()
+            .add(&Charge::of(resources));
+    }
+    Some(Tenancy { owner, uncounted })
 }
 
 /// The agent's free resources less ticket earmarks. Earmarks that are already offered are not

@@ -251,6 +251,7 @@ impl Model {
             }
             // These are not generated here; `gangs.rs` covers them.
             Change::Site(..)
+            | Change::Tenancy(..)
             | Change::Members(..)
             | Change::Clock(_)
             | Change::Promised(_)

@@ -55,6 +55,7 @@ fn dirtied(change: &Change) -> Dirty {
         Change::Counted(_)
         | Change::Role(..)
         | Change::Site(..)
+        | Change::Tenancy(..)
         | Change::Members(..)
         | Change::Clock(_)
         | Change::Promised(_)
