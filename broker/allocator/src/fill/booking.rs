@@ -333,7 +333,8 @@ impl Fill<'_> {
         let (budget, grown) = (self.budget(head), self.members_with_drafts(head));
         let within_limits = self.tasks_within_limits(index, head).unwrap_or(u32::MAX);
         // A later pass may open more agents or models to it.
-        let is_final = self.pass == Pass::Spill || !self.is_restricted(index) && budget.is_none();
+        let is_final = self.pass == Pass::Spill
+            || self.stage == Stage::Main && !self.is_restricted(index) && budget.is_none();
         let Some(examined) = self.examined.get(head) else {
             return;
         };
