@@ -82,7 +82,10 @@ impl<'a> Fill<'a> {
     /// The bound of a stage other than the main one, before limits.
     pub(super) fn tasks_in_stage(&self, (role, task): RoleTask<'_>) -> u32 {
         if self.stage == Stage::OwnNodes {
-            return self.view.owners_above(role).next().map_or(0, |_| u32::MAX);
+            return self
+                .role_table
+                .as_ref()
+                .map_or(0, |it| it.part_of_nodes(self.view, (role, task)));
         }
         let table = self.role_table.as_ref();
         let tasks = table.map_or(0, |it| {

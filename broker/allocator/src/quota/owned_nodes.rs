@@ -222,6 +222,34 @@ impl RoleTable {
         tasks.min(self.allowance(role, task, Pass::Spill).tasks)
     }
 
+    /// How many tasks go to the nodes on a role's path before any other work. On an ancestor's nodes, a
+    /// role stops at its target while a sibling is below its own.
+    pub(crate) fn part_of_nodes(&self, view: &View, (role, task): RoleTask<'_>) -> u32 {
+        let Some(row) = self
+            .row(role)
+            .filter(|_| view.owners_above(role).next().is_some())
+        else {
+            return 0;
+        };
+        let due = |row| {
+            tasks_within(task, |kind| {
+                self.target
+                    .get(row, kind)
+                    .saturating_sub(self.held.get(row, kind))
+            })
+        };
+        let is_owner = task.iter().any(|(kind, _)| self.node_room(row, *kind) > 0);
+        let mut siblings = self
+            .parent(row)
+            .into_iter()
+            .flat_map(|it| self.children(Some(it)));
+        if is_owner || siblings.all(|it| it == row || due(it) == 0) {
+            u32::MAX
+        } else {
+            due(row)
+        }
+    }
+
     /// How many tasks may borrow on unowned nodes, where withheld guarantees must find room.
     pub(crate) fn spare_outside(&self, view: &View, taken: &Sums, task: &[(usize, u64)]) -> u32 {
         tasks_within(task, |kind| match amount(&self.withheld_guarantees, kind) {

@@ -143,6 +143,12 @@ impl<'a> Schedule<'a> {
         old
     }
 
+    /// Changes what is idle on an agent before any booking.
+    pub fn change_idle(&mut self, agent: usize, change: impl FnOnce(&mut Resources)) {
+        change(&mut self.account(agent).idle);
+        self.balance(agent);
+    }
+
     /// Whether a booking's agents and limits have room for all that is booked there.
     #[must_use]
     pub fn fits(&self, index: usize) -> bool {

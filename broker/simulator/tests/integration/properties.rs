@@ -2,12 +2,13 @@
 //!
 //! `violations.txt` there lists the faults that the master still has. A test fails on any other
 //! violation, and on a listed one that is gone. `METE_SCENARIOS` sets the number of seeds.
+//! The timeline of a failure is written to `target/tmp`.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mete_simulator::properties::{Property, Workload, check, generate};
+use mete_simulator::properties::{Property, Workload, check, generate, trace};
 use mete_simulator::scenario::file;
 use mete_test_support::env_number;
 
@@ -29,7 +30,15 @@ fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
                 path.file_stem().expect("a name").display()
             );
             match (findings.get(property), listed.lines().any(|it| it == line)) {
-                (Some(why), false) => differences.push(format!("{line}: {why}, in {path:?}")),
+                (Some(why), false) => {
+                    let timeline = trace(&scenario).expect("the cluster runs");
+                    fs::write(
+                        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{line}.txt")),
+                        timeline,
+                    )
+                    .expect("a writable directory");
+                    differences.push(format!("{line}: {why}, in {path:?}"));
+                }
                 (None, true) => differences.push(format!("{line} holds; remove it from the list")),
                 (Some(_), true) | (None, false) => {}
             }

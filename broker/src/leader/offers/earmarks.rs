@@ -35,7 +35,7 @@ impl Earmarks {
     }
 
     /// Whether the offer is of an earmark.
-    pub(super) fn is_earmarked(&self, offer: OfferId) -> bool {
+    pub(crate) fn is_earmarked(&self, offer: OfferId) -> bool {
         self.offers.values().any(|it| it.offer == offer)
     }
 

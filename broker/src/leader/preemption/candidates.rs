@@ -103,7 +103,7 @@ impl Entitlement {
         let (role, task) = (&record.claim.role, Charge::of_shape(&record.claim.shape));
         let targets = &offers.published().targets;
         Self {
-            is_owned: guarantees.has_room(role, &task),
+            is_owned: guarantees.has_room(role, &task) || guarantees.has_node_room(role, &task),
             is_due: targets.is_due(role, &task),
             is_below: targets.is_below(role, &task),
             is_in_pace: is_within(pace, &task),

@@ -1,6 +1,6 @@
 //! How much of its guarantee each role uses, without a snapshot of the whole cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mete_allocator::Targets;
 use mete_allocator::quota::ownership::{leading_kinds, owned, owned_tasks};
@@ -18,7 +18,7 @@ pub(super) fn path_of(role: &RolePath) -> impl Iterator<Item = RolePath> {
 pub(super) struct Guarantees<'a> {
     state: &'a State,
     targets: &'a Targets,
-    hosts: BTreeSet<&'a RolePath>,
+
     /// By role: its guarantee and what counts against it. Filled on first use.
     roles: BTreeMap<RolePath, (Charge, Charge)>,
 }
@@ -28,11 +28,9 @@ impl<'a> Guarantees<'a> {
     /// that are being killed or reach their time limit before any ticket is due, which takes a pass over
     /// all runs.
     pub(super) fn of(state: &'a State, targets: &'a Targets, scans_runs: bool) -> Self {
-        let hosts = state.owned_nodes().map(|(_, role)| role).collect();
         let mut guarantees = Self {
             state,
             targets,
-            hosts,
             roles: BTreeMap::new(),
         };
         let deadline = state
@@ -84,13 +82,23 @@ impl<'a> Guarantees<'a> {
         path_of(role).for_each(|path| apply(&mut self.role(path).1, amounts));
     }
 
-    /// Whether a role or an ancestor may own one more such task.
+    /// Whether the nodes of a role or an ancestor would hold a task without their borrowers, by amounts.
+    pub(super) fn has_node_room(&self, role: &RolePath, task: &Charge) -> bool {
+        path_of(role)
+            .filter_map(|path| self.targets.roles.get(&path))
+            .any(|it| {
+                !it.node_room.is_zero()
+                    && task.iter().all(|(kind, need)| {
+                        matches!(kind, Kind::Counted(_)) || need <= it.node_room.get(kind)
+                    })
+            })
+    }
+
+    /// Whether the amounts of a role or an ancestor may cover one more such task.
     pub(super) fn has_room(&mut self, role: &RolePath, task: &Charge) -> bool {
         path_of(role).any(|path| {
-            self.hosts.contains(&path) || {
-                let (guarantee, used) = self.role(path);
-                owned_tasks(guarantee, task, &|kind| used.get(kind)) > 0
-            }
+            let (guarantee, used) = self.role(path);
+            owned_tasks(guarantee, task, &|kind| used.get(kind)) > 0
         })
     }
 

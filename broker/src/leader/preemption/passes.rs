@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::{Booking, NoPlan, Rules};
-use mete_model::Span;
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
+use mete_model::{RolePath, Span};
 use mete_state::{State, Ticket};
 
 use super::candidates::{Candidate, Class};
@@ -25,6 +25,18 @@ enum Reach {
     Own,
     Inherited,
     All,
+}
+
+impl Reach {
+    /// Whether another role lies outside all the guarantees that a role invokes.
+    fn excludes(self, role: &RolePath, other: &RolePath) -> bool {
+        match self {
+            Self::Own => other != role,
+            Self::Inherited | Self::All => other
+                .with_ancestors()
+                .all(|it| role.with_ancestors().all(|own| own != it)),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -222,14 +234,29 @@ impl<'a> Passes<'a> {
         }
     }
 
-    /// Plans blocked claims again without the open tickets whose tasks they would preempt at once: as
+    /// Plans blocked claims again without the tickets and offers whose tasks they would preempt: as
     /// owners with some reach, or else by band. Tickets that no longer fit are cancelled.
     fn displace(&mut self, queue: &mut [Candidate<'a>], reach: Option<Reach>) {
         let (state, mut failed) = (self.planning.sources.state, BTreeSet::new());
+        let mut lent = None;
         for candidate in queue.iter_mut().filter(|it| it.tasks() > 0 && !it.is_set) {
             let is_blocked = reach.is_none() || self.verdict(candidate).as_owner.obstacle.is_some();
             if !is_blocked || self.searches_left == 0 || failed.contains(&candidate.class) {
                 continue;
+            }
+            let mut offers = Vec::new();
+            if let Some(reach) = reach {
+                let all: &Vec<_> = lent.get_or_insert_with(|| self.planning.lent_offers());
+                offers.extend(
+                    all.iter()
+                        .copied()
+                        .filter(|it| reach.excludes(&candidate.record.claim.role, it.0)),
+                );
+            }
+            for (_, agent, resources) in &offers {
+                self.planning
+                    .schedule
+                    .change_idle(*agent, |idle| idle.add(resources));
             }
             let mut suspended = Vec::new();
             for (index, ticket) in self.planning.open.iter().enumerate() {
@@ -241,7 +268,7 @@ impl<'a> Passes<'a> {
                 }
             }
             let (tasks, verdict) = (candidate.tasks(), std::mem::take(self.verdict(candidate)));
-            if !suspended.is_empty() {
+            if !(suspended.is_empty() && offers.is_empty()) {
                 self.serve_owners([&mut *candidate].into_iter(), reach.unwrap_or(Reach::Own));
                 if reach.is_none() {
                     self.serve_bands(std::slice::from_mut(candidate));
@@ -256,6 +283,11 @@ impl<'a> Passes<'a> {
                         .cancelled
                         .insert(index, "an owner or a higher band needs its room");
                 }
+            }
+            for (_, agent, resources) in offers {
+                self.planning
+                    .schedule
+                    .change_idle(agent, |idle| idle.saturating_subtract(resources));
             }
             failed.extend((candidate.tasks() > 0).then_some(candidate.class));
         }
@@ -369,15 +401,7 @@ fn gives_way(
         !is_for_guarantee(ticket.cause),
     );
     match reach {
-        Some(Reach::Own) => is_borrower && other.claim.role != *role,
-        Some(_) => {
-            is_borrower
-                && other
-                    .claim
-                    .role
-                    .with_ancestors()
-                    .all(|it| role.with_ancestors().all(|own| own != it))
-        }
+        Some(reach) => is_borrower && reach.excludes(role, &other.claim.role),
         None => {
             (is_borrower || other.claim.role == *role)
                 && state.terms_of(&other.claim).band < candidate.band

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::{self, Booking, NoPlan, Plan, Planner, Schedule, over_limit};
 use mete_model::quota::{Cause, Charge, TicketId};
-use mete_model::{AgentId, RolePath, Span};
+use mete_model::{AgentId, Resources, RolePath, Span};
 use mete_state::command::TicketRevision;
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
 use mete_state::{ClaimRecord, Claimant, Command, OpenTicket, QuotaKinds, Ticket};
 
 use super::candidates::Candidate;
 use super::domains::groups;
+use super::guarantees::Guarantees;
 use super::overcommit::Overcommit;
 use super::snapshot::{Snapshot, Sources};
 use super::super_gangs::enough_or_none;
@@ -192,6 +193,45 @@ impl<'a> Planning<'a> {
             || plan.tasks >= reclaim::MAX_TASKS;
         candidate.claims.retain(|(_, tasks)| *tasks > 0 && !is_done);
         ending
+    }
+
+    /// The role, agent and resources of the unanswered offers that would be borrowed. A ticket that needs
+    /// them has them rescinded.
+    pub(super) fn lent_offers(&self) -> Vec<(&'a RolePath, usize, &'a Resources)> {
+        let Sources { state, offers, .. } = self.sources;
+        let mut guarantees = None;
+        let open = offers
+            .book()
+            .iter()
+            .filter(|it| !it.accepted && !offers.earmarks().is_earmarked(it.offer.id));
+        let lent = open
+            .map(|it| &it.offer)
+            .filter(|offer| match state.node_owner(offer.agent) {
+                Some(owner) => !offer.role.is_within(owner),
+                None => {
+                    let claim = offer
+                        .claim
+                        .as_ref()
+                        .and_then(|it| state.claim(offer.framework, it));
+                    let task = claim.map_or_else(
+                        || Charge::of(&offer.resources),
+                        |it| Charge::of_shape(&it.claim.shape),
+                    );
+                    !guarantees
+                        .get_or_insert_with(|| {
+                            Guarantees::of(state, &offers.published().targets, false)
+                        })
+                        .has_room(&offer.role, &task)
+                }
+            });
+        lent.filter_map(|it| {
+            Some((
+                &it.role,
+                self.snapshot.agents.binary_search(&it.agent).ok()?,
+                &it.resources,
+            ))
+        })
+        .collect()
     }
 
     /// Withdraws the bookings from this index on.
