@@ -241,6 +241,16 @@ impl RoleTable {
         self.owned_tasks(role, (task, Models::Best), Reach::Own)
     }
 
+    /// Where no role owns GPUs, a task with GPUs is safe within the guarantees of its other kinds.
+    fn protected_without_gpus(&self, (role, task): RoleTask<'_>) -> u64 {
+        self.gpu_of(task)
+            .filter(|gpu| !self.is_guaranteed(*gpu))
+            .map_or(0, |gpu| {
+                let others: Vec<_> = task.iter().copied().filter(|it| it.0 != gpu).collect();
+                self.protected_tasks((role, &others))
+            })
+    }
+
     /// The bound of a role that has no guarantee of the kinds that it requests.
     pub(crate) fn owns_nothing(&self, role: usize, task: &[(usize, u64)]) -> Option<TightestBound> {
         let (kind, want) = *task.iter().find(|(kind, _)| self.is_managed(*kind))?;
@@ -478,7 +488,9 @@ impl RoleTable {
     ) -> u32 {
         let permitted = match pass {
             Pass::Owned if terms.no_reclaim => self.protected_tasks((role, task)),
-            Pass::Shared | Pass::Spill if terms.no_reclaim => return 0,
+            Pass::Shared | Pass::Spill if terms.no_reclaim => {
+                self.protected_without_gpus((role, task))
+            }
             Pass::Spill if !self.stops_in_time(terms, task) => return 0,
             Pass::Owned | Pass::Shared | Pass::Spill => u64::MAX,
         };

@@ -24,6 +24,8 @@ const MAX_REEVALUATIONS: u32 = 1024;
 /// If the task-by-task search fails for a gang of at most this size, whole layouts are tried.
 const SMALL_GANG: u32 = 16;
 const MAX_LAYOUTS: u32 = 64;
+/// Fair share is no promise, and searches again and again while a backlog waits.
+const MAX_FAIR_LAYOUTS: u32 = 4;
 
 /// One more task on an agent, and who would leave for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,18 +147,30 @@ impl<'a> AgentSearch<'a> {
         }
         let is_hopeless =
             !self.failure.has_eligible && close.is_empty() && !idle.contest.takes_owned;
+        // Fair share tries again when it has more credit.
+        let is_deferred = self
+            .victim_search
+            .refusals
+            .iter()
+            .any(|it| matches!(it, Refusal::Credit | Refusal::Pace));
         if self.is_plan()
             || is_hopeless
+            || is_deferred
             || idle.placed >= claim.min
             || !(2..=SMALL_GANG).contains(&claim.min)
         {
             return self.is_plan();
         }
+        let mut layouts = if idle.contest.rule.is_fair() {
+            MAX_FAIR_LAYOUTS
+        } else {
+            MAX_LAYOUTS
+        };
         self.trial = idle;
         for agent in self.trial.tasks.clone().into_keys() {
             self.trial.set_tasks(self.judge, agent, 0);
         }
-        self.lay_out(&self.rooms(&close), &mut { MAX_LAYOUTS })
+        self.lay_out(&self.rooms(&close), &mut layouts)
     }
 
     /// Agents for a gang, with their room if all units left that might. What is short, and so who may be
@@ -373,7 +387,7 @@ impl<'a> AgentSearch<'a> {
         self.trial.set_tasks(judge, agent, tasks.saturating_add(1));
         let choice = self.clear(&[agent], before.short.clone()).then(|| Choice {
             cost: cost(judge, &self.trial, mark)
-                .per_task(self.served_on(agent), is_off_own_nodes(judge, agent)),
+                .per_task(self.served_on(agent, mark), is_off_own_nodes(judge, agent)),
             agent,
             picks: self.trial.picks[mark..].to_vec(),
             at,
@@ -385,14 +399,24 @@ impl<'a> AgentSearch<'a> {
         choice
     }
 
-    /// The task that was just placed on an agent, and the waiting ones that fit beside it.
-    fn served_on(&self, agent: usize) -> u32 {
+    /// The task that was just placed on an agent, and the waiting ones that fit beside it with the
+    /// picks from `mark` on.
+    fn served_on(&self, agent: usize, mark: usize) -> u32 {
         let (judge, trial, placed) = (self.judge, &self.trial, self.trial.tasks_on(agent));
         // The rate limit of fair share may stop after this task.
         if trial.contest.rule.is_fair() {
             return 1;
         }
         let waiting = max_tasks(judge.claim, trial.contest.rule).saturating_sub(trial.placed);
+        let limited = (0..judge.shape.len()).filter(|kind| judge.room_in(*kind) < trial.placed);
+        let by_quota = limited.map(|kind| {
+            let freed = trial.picks[mark..]
+                .iter()
+                .flatten()
+                .map(|unit| judge.amount(*unit, kind));
+            judge.tasks_in(kind, freed.sum()).saturating_sub(1)
+        });
+        let waiting = by_quota.fold(waiting, u32::min);
         let max = placed.saturating_add(waiting.min(trial.allowed_on(judge, agent)));
         judge
             .count(agent, &trial.free(judge, agent), max)

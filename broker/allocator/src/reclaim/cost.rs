@@ -189,6 +189,12 @@ pub(super) fn rank(
         size.saturating_sub(useful),
         trial.tasks_on(unit.agent) == 0,
         Reverse(judge.saturation(trial, unit.role)),
-        (unit.unsaved, members, Reverse(size), unit.restarts),
+        (
+            unit.unsaved,
+            unit.age,
+            members,
+            Reverse(size),
+            unit.restarts,
+        ),
     )
 }

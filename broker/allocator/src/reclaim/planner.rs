@@ -388,7 +388,8 @@ impl<'a> Planner<'a> {
         sharers.filter(|it| it.unit.is_none_or(|unit| !self.unit(unit).leaving))
     }
 
-    /// Whether `no_reclaim` holds for a unit. It does for the oldest that fit their role's guarantee.
+    /// Whether `no_reclaim` holds for a unit. It does for the oldest that fit their role's guarantee,
+    /// and for all in a cluster without guarantees.
     pub(super) fn is_exempt(&self, index: usize) -> bool {
         let role = self.unit(index).role;
         let find = || {
@@ -409,6 +410,7 @@ impl<'a> Planner<'a> {
         };
         self.unit(index).no_reclaim
             && (matches!(self.tenure(index), Tenure::Resident(_))
+                || self.guaranteed.is_empty() && self.hosts.is_empty()
                 || self.exempt[role].get_or_init(find).contains(&index))
     }
 

@@ -259,12 +259,20 @@ impl<'a> Passes<'a> {
                     .change_idle(*agent, |idle| idle.add(resources));
             }
             let mut suspended = Vec::new();
-            for (index, ticket) in self.planning.open.iter().enumerate() {
+            for (index, ticket) in self.planning.open.clone().into_iter().enumerate() {
                 if gives_way(state, ticket, candidate, reach) {
-                    suspended.push((
-                        index,
-                        self.planning.schedule.replace(index, Booking::default()),
-                    ));
+                    // An owner's own borrowed tasks would end anyway, so it may count on them.
+                    let Planning {
+                        schedule, snapshot, ..
+                    } = &mut self.planning;
+                    let mut rest = Booking {
+                        slots: Vec::new(),
+                        ..schedule.bookings()[index].clone()
+                    };
+                    rest.victims.retain(|it| {
+                        reach.is_some() && snapshot.runs[*it].role == candidate.record.claim.role
+                    });
+                    suspended.push((index, schedule.replace(index, rest)));
                 }
             }
             let (tasks, verdict) = (candidate.tasks(), std::mem::take(self.verdict(candidate)));

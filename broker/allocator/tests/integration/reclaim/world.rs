@@ -161,7 +161,7 @@ pub(crate) fn plan_fairly(
     claim: &Claimant,
     rules: Rules,
 ) -> Result<Plan, NoPlan> {
-    let planner = Planner::new(cluster.clone()).expect("a cluster");
+    let planner = Planner::new(cluster.clone())?;
     planner.plan(claim, rules)
 }
 
