@@ -6,6 +6,7 @@ pub mod change;
 mod edits;
 pub(crate) mod export;
 pub(crate) mod history;
+mod models;
 pub(crate) mod plan;
 pub mod scenario;
 pub mod settings;
@@ -208,6 +209,17 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     };
     let call = |channel| async { admin(channel).change_roles(request.clone()).await };
     let response = client.cluster.call(call).await?;
+    if flags.sharing_flags.sets_nodes()
+        && !request.dry_run
+        && let Ok((_, object)) = client.cluster.get(Kind::Role, &path).await
+    {
+        warnings::print(
+            role_of(object)
+                .iter()
+                .filter_map(warnings::of_nodes)
+                .collect(),
+        );
+    }
     text += client.word(" ", " would be ");
     text += if response.created { "created" } else { "set" };
     let weight = flags.setting_flags.0.settings.patch.weight_milli;

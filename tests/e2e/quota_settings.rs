@@ -174,7 +174,9 @@ fn sharing_settings_are_reported() {
         "reclaim inherited -> own",
     );
 
-    quota(&site, "set team/a --pool-nodes 1 --nodes later").done();
+    let set = quota(&site, "set team/a --pool-nodes 1 --nodes later");
+    set.done();
+    set.stderr_has("lacks 1 node");
     let role = || site.json(&["quota", "show", "team/a"]).one().clone();
     let shown = role();
     assert_eq!(shown["missing_nodes"], 1);

@@ -6,6 +6,7 @@
 
 mod claim;
 pub(super) mod constraints;
+mod fair_share;
 mod others;
 mod overhead;
 pub(super) mod preemption;
@@ -251,7 +252,11 @@ fn quota_helps(
         (wait, "limit", plan)
     } else if code == Code::FairWait || code == Code::QuotaBorrowExhausted {
         let plan = bound.and_then(|bound| quota::raise_guarantee(state, role, bound));
-        let wait = "other tasks end, or are preempted for fair share";
+        let wait = if fair_share::applies(state, role) {
+            "other tasks end, or are preempted for fair share"
+        } else {
+            "other tasks end"
+        };
         (help("wait", wait, "mete quota tree"), "guarantee", plan)
     } else {
         return None;

@@ -105,11 +105,18 @@ pub async fn request(
     let (changes, mut written_root) = write_tree_change(&roles, &root, &extras);
     written_root.sharing = write_sharing_patch(&root_sharing);
     // Ask for the cluster's kinds only if some kind may be unknown.
-    if !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
+    let weights = &root_sharing.set.usage_weights;
+    if !weights.is_empty() || !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
         let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));
         let counted = root.counted.keys().map(Kind::to_string);
         known.iter_mut().for_each(|it| it.extend(counted.clone()));
         warnings::print(warnings::of_changes(&changes, known.as_ref()));
+        let unknown = weights
+            .keys()
+            .map(Kind::to_string)
+            .filter(|kind| known.as_ref().is_some_and(|it| !it.contains(kind)));
+        let text = |kind: String| format!("the usage weights name {kind}, which the cluster lacks");
+        warnings::print(unknown.map(text).collect());
     }
     Ok((changes, Some(written_root)))
 }

@@ -12,19 +12,23 @@ use mete_cli::client::{admin, completions};
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome, exit};
+use mete_cli::objects::role_of;
 use mete_cli::output::display::{self, count};
 use mete_cli::output::shared::ResourcesView;
 use mete_cli::output::view::Time;
 use mete_cli::output::{View, view};
 use mete_model::Code;
+use mete_model::quota::ReclaimPolicy;
 use mete_proto::admin::v1::{
-    ApplyPlanRequest, PlanRolesRequest, PlannedReclaim, PlannedTasks, RoleEdit, RoleNumbers,
-    RoleOutlook, RolePlan,
+    ApplyPlanRequest, Filter, Kind, PlanRolesRequest, PlannedReclaim, PlannedTasks, Role, RoleEdit,
+    RoleNumbers, RoleOutlook, RolePlan,
 };
+use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
 
 use super::change::RoleFlags;
 use super::edits;
+use super::models::cover_models;
 use super::views::{RoleEditView, RoleNumbersView};
 
 /// Maximum lines per section in text output; JSON output has all.
@@ -75,7 +79,7 @@ pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
         };
         error.exit(exit)
     })?;
-    print(client, &plan)?;
+    print(client, &plan).await?;
     if !check || plan.edits.is_empty() {
         return Ok(());
     }
@@ -85,7 +89,12 @@ pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
 
 async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
     let call = |channel| async { admin(channel).plan_roles(request.clone()).await };
-    Ok(client.cluster.read(call).await?.plan.unwrap_or_default())
+    let mut plan = client.cluster.read(call).await?.plan.unwrap_or_default();
+    for role in &mut plan.roles {
+        cover_models(&mut role.before);
+        cover_models(&mut role.after);
+    }
+    Ok(plan)
 }
 
 /// Plans a roles file and applies that plan.
@@ -138,15 +147,17 @@ async fn replan(client: &Client, stale: &str, error: CliError) -> CliError {
     let Ok(plan) = request_plan(client, request).await else {
         return error;
     };
-    if print(client, &plan).is_err() {
+    if print(client, &plan).await.is_err() {
         return error;
     }
     let command = format!("mete quota apply --plan {}", plan.id);
     error.next(command, "apply the new plan")
 }
 
-fn print(client: &Client, plan: &RolePlan) -> Outcome {
-    QuotaPlanView::new(plan).print(&client.style, plan.revision, &text(plan))
+async fn print(client: &Client, plan: &RolePlan) -> Outcome {
+    let (_, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
+    let current: Vec<Role> = objects.into_iter().filter_map(role_of).collect();
+    QuotaPlanView::new(plan).print(&client.style, plan.revision, &text(plan, &current))
 }
 
 view! {
@@ -201,7 +212,7 @@ view! {
 }
 
 /// Formats a plan as text.
-fn text(plan: &RolePlan) -> String {
+fn text(plan: &RolePlan, current: &[Role]) -> String {
     let mut text = format!(
         "plan {} of revision {} (a forecast; actual results may differ)\n",
         plan.id, plan.revision
@@ -214,7 +225,7 @@ fn text(plan: &RolePlan) -> String {
     text += &section("starts", plan.starts.iter().map(starts).collect());
     text += &section("then waits", plan.waits.iter().map(waits).collect());
     text += &section("roles", plan.roles.iter().filter_map(used).collect());
-    let surplus = above_target(&plan.roles);
+    let surplus = above_target(plan, current);
     if !surplus.is_empty() {
         text += &section("fair share", surplus);
         text += "fair share may gradually preempt tasks that this plan does not list\n";
@@ -315,10 +326,27 @@ fn waits(tasks: &PlannedTasks) -> String {
     )
 }
 
-/// The roles that would stay above their targets while others wait below theirs.
-fn above_target(roles: &[RoleOutlook]) -> Vec<String> {
-    let below = deepest(roles, |it| it.waiting > 0 && it.used < it.target);
-    let above = deepest(roles, |it| it.used > it.target);
+/// The roles that would stay above their targets while others wait below theirs and may preempt.
+fn above_target(plan: &RolePlan, current: &[Role]) -> Vec<String> {
+    // A plan lists only what changes.
+    let (mut roles, mut quotas) = (BTreeMap::new(), BTreeMap::new());
+    for role in current {
+        roles.insert(role.path.as_str(), role.numbers.as_slice());
+        quotas.insert(role.path.as_str(), role.quota.as_ref());
+    }
+    for role in &plan.roles {
+        roles.insert(role.path.as_str(), role.after.as_slice());
+    }
+    for edit in &plan.edits {
+        quotas.insert(edit.path.as_str(), edit.after.as_ref());
+    }
+    let mut below = deepest(&roles, |it| it.waiting > 0 && it.used < it.target);
+    below.retain(|(path, _)| {
+        let quota = quotas.get(*path).copied().flatten();
+        let policy = quota.and_then(|it| read_scalar_settings(it).patch.reclaim);
+        policy.is_none_or(|it| it == ReclaimPolicy::Fair)
+    });
+    let above = deepest(&roles, |it| it.used > it.target);
     let lines = above.into_iter().filter_map(|(role, numbers)| {
         let (other, _) = below.iter().find(|(_, it)| it.kind == numbers.kind)?;
         let kind = numbers.kind.parse::<mete_model::quota::Kind>().ok()?;
@@ -331,11 +359,13 @@ fn above_target(roles: &[RoleOutlook]) -> Vec<String> {
 }
 
 /// The selected figures after the change, except where a descendant's are selected too.
-fn deepest(roles: &[RoleOutlook], selects: fn(&RoleNumbers) -> bool) -> Vec<(&str, &RoleNumbers)> {
+fn deepest<'a>(
+    roles: &BTreeMap<&'a str, &'a [RoleNumbers]>,
+    selects: fn(&RoleNumbers) -> bool,
+) -> Vec<(&'a str, &'a RoleNumbers)> {
     let (mut selected, mut ancestors) = (Vec::new(), BTreeSet::new());
-    for role in roles {
-        let path = role.path.as_str();
-        for numbers in role.after.iter().filter(|it| selects(it)) {
+    for (&path, &kinds) in roles {
+        for numbers in kinds.iter().filter(|it| selects(it)) {
             selected.push((path, numbers));
             for (end, _) in path.match_indices('/') {
                 ancestors.insert((&path[..end], numbers.kind.as_str()));

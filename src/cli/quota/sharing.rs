@@ -39,6 +39,10 @@ pub struct SharingFlags {
 }
 
 impl SharingFlags {
+    pub(super) fn sets_nodes(&self) -> bool {
+        !self.nodes.is_empty() || self.pool_nodes.is_some() || !self.pool.is_empty()
+    }
+
     pub(super) fn add_to(&self, patch: &mut SharingPatch) -> Outcome {
         for (key, values) in [
             ("defaults", self.defaults.as_slice()),

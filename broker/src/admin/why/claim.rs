@@ -10,8 +10,8 @@ use mete_state::{ClaimRecord, Run, State};
 use super::others::unavailable_nodes;
 use super::preemption::{self, Finding};
 use super::{
-    constraints, detail_of, help, helps, layer, overhead, present, quota, reason, reason_message,
-    response, task,
+    constraints, detail_of, fair_share, help, helps, layer, overhead, present, quota, reason,
+    reason_message, response, task,
 };
 use crate::admin::ReadError;
 use crate::admin::list::each_run;
@@ -244,7 +244,12 @@ fn build_response(
     if let Some(ahead) = &details.ahead {
         first.detail += &format!("; {name}/{ahead} is ahead in the queue for freed capacity");
     }
-    if let Some(other) = &details.role_ahead {
+    if let Some(text) = fair_share::obstacle((state, now), &record.claim, code, &details.numbers) {
+        first.detail += &format!("; {text}");
+    }
+    if let Some(other) = &details.role_ahead
+        && !record.claim.terms.no_reclaim
+    {
         first.detail += &format!("; role '{other}' goes first because of its lower recent usage");
     }
     first.amounts = quota::arithmetic(short.as_ref(), bound);

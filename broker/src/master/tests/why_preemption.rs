@@ -125,6 +125,21 @@ async fn never_policy_forecasts_no_preemption() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn never_policy_is_named() {
+    let mut cluster = Cluster::new();
+    let patch = RolePatch {
+        reclaim: Some(mete_model::quota::ReclaimPolicy::Never),
+        guarantee: cores(0),
+        ..RolePatch::default()
+    };
+    cluster.world.change_role("b", patch);
+    cluster.want(claim("back", "b", 1000, 1));
+    cluster.seconds(5);
+    let (reason, _) = cluster.why(Subject::Claim, "owner/back").await;
+    assert!(reason.contains("reclaim = never"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn both_sides_name_ticket_and_rule() {
     let ticket = "ticket t-1: guarantee (R1) for role b, claim back";
     let mut cluster = Cluster::new();

@@ -86,7 +86,7 @@ fn preemptions_are_summed_per_job() {
         reclaims_total: 2,
         ..RolePlan::default()
     };
-    let text = text(&plan);
+    let text = text(&plan, &[]);
     let line = "batch/bert-7  2 tasks of ml/nlp, 8 cpu   grace 30s   for batch/train-41";
     assert!(text.contains(line), "{text}");
     assert!(text.contains("mete quota apply --plan p-3-1"), "{text}");
@@ -95,7 +95,7 @@ fn preemptions_are_summed_per_job() {
 
 #[test]
 fn empty_plan_prints_no_changes() {
-    let text = text(&RolePlan::default());
+    let text = text(&RolePlan::default(), &[]);
     assert!(text.contains("no changes"), "{text}");
     assert!(!text.contains("apply"), "{text}");
 }
@@ -123,13 +123,24 @@ fn warns_of_fair_share() {
         ..RolePlan::default()
     };
     let line = "ml/lab  uses 4 cpu, above its target of 1 cpu, while web waits";
-    assert_eq!(above_target(&plan.roles), [line]);
-    let shown = text(&plan);
+    assert_eq!(above_target(&plan, &[]), [line]);
+    let shown = text(&plan, &[]);
     assert!(
         shown.contains(line) && !shown.contains("no task"),
         "{shown}"
     );
 
-    plan.roles.pop();
-    assert!(text(&plan).contains("no task would be preempted"));
+    let web = plan.roles.pop().expect("a role");
+    let unchanged = [Role {
+        path: web.path,
+        numbers: web.after,
+        ..Role::default()
+    }];
+    assert_eq!(above_target(&plan, &unchanged), [line]);
+
+    plan.edits[0].path = "web".to_owned();
+    let quota = plan.edits[0].after.insert(types::RoleQuota::default());
+    quota.set_reclaim(types::ReclaimPolicy::Guarantee);
+    assert!(above_target(&plan, &unchanged).is_empty());
+    assert!(text(&plan, &[]).contains("no task would be preempted"));
 }
