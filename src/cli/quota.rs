@@ -6,7 +6,6 @@ pub mod change;
 mod edits;
 pub(crate) mod export;
 pub(crate) mod history;
-mod models;
 pub(crate) mod plan;
 pub mod scenario;
 pub mod settings;

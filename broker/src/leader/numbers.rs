@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_allocator::quota::ownership;
 use mete_allocator::{Targets, View, targets};
 use mete_model::RolePath;
 use mete_model::quota::numbers::{Held, lent};
@@ -52,7 +53,34 @@ pub fn numbers_by(state: &State, targets: &Targets, capacity: &Charge) -> ByRole
             .map_or(capacity, |above| &above.target);
         lend(state, amounts, &siblings, &mut numbers);
     }
+    numbers.values_mut().for_each(cover_models);
     numbers
+}
+
+/// A role borrows no more of a model than its guarantee of the whole class leaves uncovered.
+fn cover_models(kinds: &mut BTreeMap<Kind, Numbers>) {
+    let guarantee: Charge = kinds
+        .iter()
+        .map(|(kind, it)| (kind.clone(), it.guarantee))
+        .collect();
+    let used: Charge = kinds
+        .iter()
+        .map(|(kind, it)| (kind.clone(), it.used))
+        .collect();
+    for (kind, numbers) in kinds {
+        if let Kind::Device(model) = kind
+            && let Some(class) = model
+                .as_str()
+                .split_once('/')
+                .and_then(|it| it.0.parse().ok())
+                .map(Kind::Device)
+        {
+            let covered = ownership::owned(&guarantee, &class, &|kind| used.get(kind));
+            numbers.borrowed = numbers
+                .borrowed
+                .min(used.get(&class).saturating_sub(covered));
+        }
+    }
 }
 
 fn of_role(state: &State, targets: &Targets, path: &RolePath) -> BTreeMap<Kind, Numbers> {

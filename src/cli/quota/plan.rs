@@ -28,7 +28,6 @@ use mete_proto::types::v1 as types;
 
 use super::change::RoleFlags;
 use super::edits;
-use super::models::cover_models;
 use super::views::{RoleEditView, RoleNumbersView};
 
 /// Maximum lines per section in text output; JSON output has all.
@@ -89,12 +88,7 @@ pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
 
 async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
     let call = |channel| async { admin(channel).plan_roles(request.clone()).await };
-    let mut plan = client.cluster.read(call).await?.plan.unwrap_or_default();
-    for role in &mut plan.roles {
-        cover_models(&mut role.before);
-        cover_models(&mut role.after);
-    }
-    Ok(plan)
+    Ok(client.cluster.read(call).await?.plan.unwrap_or_default())
 }
 
 /// Plans a roles file and applies that plan.

@@ -66,7 +66,6 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
         client.cluster.list(Kind::Role, Filter::default()).await?
     };
     let mut role = find_role(objects.clone(), path)?;
-    super::models::cover_models(&mut role.numbers);
     // Lists omit the recent usage, and only the leader serves single objects.
     if path != ROOT && !client.globals.local {
         let (_, object) = client.cluster.get(Kind::Role, &role.path).await?;

@@ -19,9 +19,6 @@ const MAX_LENDERS: usize = 3;
 #[must_use]
 pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> Listing {
     let mut roles: Vec<Role> = objects.into_iter().filter_map(role_of).collect();
-    for role in &mut roles {
-        super::models::cover_models(&mut role.numbers);
-    }
     roles.sort_by_cached_key(|role| {
         let parts = role.path.split('/').map(str::to_owned);
         (role.path != ROOT, parts.collect::<Vec<String>>())

@@ -85,7 +85,7 @@ impl Planning<'_> {
     }
 }
 
-/// The open tickets with a victim that an older ticket of another role or rule has spared since.
+/// The open tickets with a victim that a ticket of another role or rule has spared since.
 fn heirs(state: &State) -> BTreeSet<TicketId> {
     let oldest = state.open_tickets().map(|it| it.opened).min();
     let closed = state
@@ -99,8 +99,7 @@ fn heirs(state: &State) -> BTreeSet<TicketId> {
         spared
             .filter_map(|(_, it)| state.ticket_of_run(it.framework, &it.run))
             .filter(move |heir| {
-                heir.id > first.id
-                    && (&heir.role, heir.cause) != (&first.role, first.cause)
+                (&heir.role, heir.cause) != (&first.role, first.cause)
                     && first.ended.is_none_or(|ended| heir.opened < ended)
                     && (is_for_guarantee(heir.cause) || heir.cause == Cause::R0)
             })

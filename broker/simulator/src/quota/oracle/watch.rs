@@ -6,7 +6,7 @@ use mete_state::{State, Ticket};
 
 use super::model::{Event, Layout, World, all_kinds};
 use super::notice::fault;
-use super::observe::{Observation, Task, Usage, notice};
+use super::observe::{Notice, Observation, Task, Usage, notice};
 use super::promise::{Witness, witness};
 use crate::Violation;
 use crate::quota::SeedResult;
@@ -166,7 +166,25 @@ impl<'a> Watch<'a> {
             }
             self.setbacks[notice.job].0 = true;
             self.counts_on_stopping = true;
+            // Either of two tickets may be the one that justifies a shared victim.
+            let own = state
+                .ticket(notice.id)
+                .into_iter()
+                .flat_map(Ticket::victims)
+                .collect::<Vec<_>>();
+            let sharers = tickets().filter(|it| it.victims().any(|victim| own.contains(&victim)));
+            let is_justified = sharers
+                .filter_map(|it| super::observe::notice(state, it))
+                .any(|other| {
+                    let other = Notice {
+                        victims: notice.victims.clone(),
+                        preempted: notice.preempted.clone(),
+                        ..other
+                    };
+                    fault(world, &other, [&self.observed, &observed]).is_none()
+                });
             if world.has_one_kind()
+                && !is_justified
                 && let Some(fault) = fault(world, &notice, [&self.observed, &observed])
             {
                 self.violated("owned", format!("{fault}: {notice:?}"));
@@ -275,6 +293,9 @@ impl<'a> Watch<'a> {
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
         let witness = witness.filter(|it| may_preempt || it.victims.is_empty());
+        // A reserve is kept on particular nodes, which this model does not know.
+        let has_reserve = self.world.roles.iter().any(|role| role.reserve != [0; 3]);
+        let witness = witness.filter(|it| !(has_reserve && it.victims.is_empty()));
         self.owed[job] = witness.map(|witness| (since, witness));
     }
 }
