@@ -539,7 +539,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
     let (sender, ended) = oneshot::channel();
     let Opened { master, inlet, .. } = opened;
     tokio::spawn(async move {
-        let result = run_loop(master, inlet, clocks).await;
+        let result = Box::pin(run_loop(master, inlet, clocks)).await;
         // The caller may have dropped the receiver.
         drop(sender.send(result));
     });
@@ -551,7 +551,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
 pub async fn drive(opened: Opened, clocks: Clocks) -> Result<Ended, Fault> {
-    run_loop(opened.master, opened.inlet, clocks).await
+    Box::pin(run_loop(opened.master, opened.inlet, clocks)).await
 }
 
 /// Aborts the process if the loop panics, because memory may then disagree with the disk.
