@@ -28,12 +28,12 @@ pub(crate) async fn run(shared: &Shared) {
         shared
             .session
             .for_each_run(|info| runs.push((info.run.clone(), info.claim.clone())));
-        let mut costs = Vec::new();
-        for (run, claim) in runs {
-            if let Some(pod) = shared.pods.get(run.task.as_str()) {
-                costs.push((run, shared.cost_of(&pod, claim.as_ref())));
-            }
-        }
+        let pods = runs
+            .into_iter()
+            .filter_map(|(run, claim)| Some((shared.pods.get(run.task.as_str())?, claim, run)));
+        let pods = pods.collect();
+        let budgets = shared.budgets.lock().clone();
+        let costs = budgets.preemption_costs(pods);
         if let Err(error) = shared.session.sync_preemption_costs(costs).await {
             tracing::info!(%error, "cannot state preemption costs; retrying");
             sleep(REFUSED_RETRY).await;

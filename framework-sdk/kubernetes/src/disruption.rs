@@ -60,6 +60,23 @@ impl Budgets {
         cost
     }
 
+    /// The costs of all running pods, by key. The youngest use up the evictions that a budget allows, and
+    /// it protects the rest.
+    pub(crate) fn preemption_costs<K>(
+        mut self,
+        mut pods: Vec<(Arc<Pod>, Option<ClaimId>, K)>,
+    ) -> Vec<(K, PreemptionCost)> {
+        pods.sort_by_cached_key(|(pod, ..)| {
+            std::cmp::Reverse((pod.creation_timestamp(), pod.uid()))
+        });
+        let costs = pods.into_iter().map(|(pod, claim, key)| {
+            let cost = self.preemption_cost(&pod, claim.as_ref());
+            self.spend(&[pod]);
+            (key, cost)
+        });
+        costs.collect()
+    }
+
     /// Counts evictions, and returns how many of them violate a budget.
     pub(crate) fn spend(&mut self, pods: &[Arc<Pod>]) -> usize {
         let mut violations = 0;
@@ -113,6 +130,15 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn budget_protects_the_rest() {
+        let budgets =
+            json!([{ "spec": { "selector": {} }, "status": { "disruptionsAllowed": 1 } }]);
+        let budgets = Budgets::new(from_value(budgets).expect("budgets"));
+        let costs = budgets.preemption_costs(vec![(Arc::new(pod(true)), None, ()); 3]);
+        assert_eq!(costs.iter().filter(|it| it.1.protected).count(), 2);
     }
 
     #[test]

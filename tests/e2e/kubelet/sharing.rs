@@ -133,6 +133,12 @@ fn pods_reclaim_from_batch(bed: &Bed) {
 
 /// The borrowers ignore SIGTERM, ask for an hour to stop, and their budget lets only two go.
 fn batch_reclaims_from_pods(bed: &Bed) {
+    // Unprotected pods would go before those that a budget protects.
+    for app in ["db", "front"] {
+        bed.kubectl(&format!(
+            "-n web create pdb {app} --selector=app={app} --min-available=2"
+        ));
+    }
     let mut slow = deployment("web", "slow", 4, "trap '' TERM; sleep 10000");
     slow["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 3600.into();
     slow["spec"]["template"]["metadata"]["finalizers"] = json!(["example.com/keep"]);
@@ -160,6 +166,7 @@ fn batch_reclaims_from_pods(bed: &Bed) {
         [["EvictionByEvictionAPI"; 2], ["TerminationByMete"; 2]].concat()
     );
     until_served(bed, "-n web db-0");
+    bed.kubectl("-n web delete pdb db front");
     bed.kubectl("-n web scale deployment/slow --replicas=0");
     bed.until("-n web deployment/slow", "to be empty", |it| {
         it["status"]["replicas"].is_null()
