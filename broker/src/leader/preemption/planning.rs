@@ -343,6 +343,11 @@ impl<'a> Planning<'a> {
         commands
     }
 
+    fn cause(&self, index: usize) -> Option<Cause> {
+        let open = self.open.get(index).map(|it| it.cause);
+        open.or_else(|| Some(self.drafts.get(&index)?.cause))
+    }
+
     fn ticket(&self, index: usize, draft: &Draft<'_>) -> Option<OpenTicket> {
         let (
             Sources {
@@ -364,19 +369,13 @@ impl<'a> Planning<'a> {
             });
         let mut places = self.snapshot.placements(booking);
         places.retain(|it| is_whole || !it.victims.is_empty());
-        // The review may have moved it to the indivisible victim of a later plan.
+        // All tickets that share an indivisible victim name that rule.
         let mut sharers = booking
             .victims
             .iter()
             .flat_map(|unit| self.schedule.bookings_of(*unit));
-        let is_indivisible = draft.cause == Cause::R1
-            && sharers.any(|it| {
-                it > index
-                    && self
-                        .drafts
-                        .get(&it)
-                        .is_some_and(|it| it.cause == Cause::R1L)
-            });
+        let is_indivisible =
+            draft.cause == Cause::R1 && sharers.any(|it| self.cause(it) == Some(Cause::R1L));
         Some(OpenTicket {
             cause: if is_indivisible {
                 Cause::R1L
