@@ -14,11 +14,14 @@ use super::review::is_revisable;
 
 impl Planning<'_> {
     pub(super) fn recheck(&mut self) {
-        let (heirs, mut checked) = (heirs(self.sources.state), BTreeSet::new());
+        let (inheriting, mut checked) = (
+            tickets_with_inherited_victims(self.sources.state),
+            BTreeSet::new(),
+        );
         for (index, ticket) in self.open.clone().into_iter().enumerate() {
             if !is_revisable(ticket)
                 || checked.contains(&index)
-                || ticket.cause != Cause::R1L && !heirs.contains(&ticket.id)
+                || ticket.cause != Cause::R1L && !inheriting.contains(&ticket.id)
             {
                 continue;
             }
@@ -86,23 +89,23 @@ impl Planning<'_> {
 }
 
 /// The open tickets with a victim that a ticket of another role or rule has spared since.
-fn heirs(state: &State) -> BTreeSet<TicketId> {
+fn tickets_with_inherited_victims(state: &State) -> BTreeSet<TicketId> {
     let oldest = state.open_tickets().map(|it| it.opened).min();
     let closed = state
         .closed_tickets()
         .rev()
         .take_while(|it| it.ended >= oldest);
-    let heirs = closed.chain(state.open_tickets()).flat_map(|first| {
+    let inheriting = closed.chain(state.open_tickets()).flat_map(|first| {
         let spared = first
             .victims()
             .filter(|(_, it)| it.end == VictimEnd::Spared);
         spared
             .filter_map(|(_, it)| state.ticket_of_run(it.framework, &it.run))
-            .filter(move |heir| {
-                (&heir.role, heir.cause) != (&first.role, first.cause)
-                    && first.ended.is_none_or(|ended| heir.opened < ended)
-                    && (is_for_guarantee(heir.cause) || heir.cause == Cause::R0)
+            .filter(move |next| {
+                (&next.role, next.cause) != (&first.role, first.cause)
+                    && first.ended.is_none_or(|ended| next.opened < ended)
+                    && (is_for_guarantee(next.cause) || next.cause == Cause::R0)
             })
     });
-    heirs.map(|it| it.id).collect()
+    inheriting.map(|it| it.id).collect()
 }
