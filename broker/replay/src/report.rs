@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_cli::output::display::natural;
 use mete_cli::view;
 use mete_model::ClassPath;
-use mete_model::quota::Kind;
+use mete_model::quota::{Cause, Kind};
 
 use crate::owners::{self, Ownership};
 use crate::schedule::{End, History, Schedule};
@@ -49,6 +49,7 @@ view! {
         total: ReplayGroupView = ReplayGroupView::new("total", &jobs, &resources),
         roles: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| job.role.as_str()),
         users: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| &job.user),
+        rules: Vec<ReplayRuleView> = rules(&jobs, &resources),
         warnings: Vec<String> = [&trace.warnings[..], &schedule.warnings].concat(),
     }
 
@@ -60,8 +61,8 @@ view! {
     where
         capacity = schedule.capacity.get(&resource.kind) as f64 / resource.unit;
         available = capacity * duration.max(1) as f64 / HOUR_MS;
-        useful = resource.hours(jobs, false);
-        lost = resource.hours(jobs, true);
+        useful = resource.hours(jobs, |it| it.is_none());
+        lost = resource.hours(jobs, |it| it.is_some());
     {
         name: String = resource.name.to_owned(),
         capacity: f64 = rounded(capacity),
@@ -80,7 +81,16 @@ view! {
         preemptions: usize = jobs.iter().map(|it| it.history.preemptions()).sum(),
         lost_hours: BTreeMap<String, f64> = resources
             .iter()
-            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, true))))
+            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |it| it.is_some()))))
+            .collect(),
+    }
+
+    struct ReplayRuleView(cause: Cause, count: usize, jobs: &[Replayed<'_>], resources: &[Resource]) {
+        name: String = cause.to_string(),
+        preemptions: usize = count,
+        lost_hours: BTreeMap<String, f64> = resources
+            .iter()
+            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |by| by == Some(cause)))))
             .collect(),
     }
 
@@ -93,14 +103,14 @@ view! {
 }
 
 impl Resource {
-    /// The resource-hours of the attempts that were preempted, or of the others.
-    fn hours(&self, jobs: &[Replayed<'_>], is_preempted: bool) -> f64 {
+    /// The resource-hours of the attempts that are selected by the rule that preempted them.
+    fn hours(&self, jobs: &[Replayed<'_>], selects: impl Fn(Option<Cause>) -> bool) -> f64 {
         let work = jobs.iter().map(|it| {
             let attempts = it
                 .history
                 .attempts
                 .iter()
-                .filter(|it| it.is_preempted == is_preempted);
+                .filter(|it| selects(it.preempted_by));
             let time: u64 = attempts.map(|it| it.ended.0 - it.started.0).sum();
             u128::from(time) * u128::from(owners::amount(&it.job.size, &self.kind))
         });
@@ -161,6 +171,21 @@ fn not_completed(trace: &Trace, schedule: &Schedule) -> Vec<ReplayOutcomeView> {
     counts
         .into_iter()
         .map(|((outcome, reason), jobs)| ReplayOutcomeView::new(outcome, reason, jobs))
+        .collect()
+}
+
+fn rules(jobs: &[Replayed<'_>], resources: &[Resource]) -> Vec<ReplayRuleView> {
+    let mut counts: BTreeMap<Cause, usize> = BTreeMap::new();
+    for cause in jobs
+        .iter()
+        .flat_map(|it| &it.history.attempts)
+        .filter_map(|it| it.preempted_by)
+    {
+        *counts.entry(cause).or_default() += 1;
+    }
+    counts
+        .into_iter()
+        .map(|(cause, count)| ReplayRuleView::new(cause, count, jobs, resources))
         .collect()
 }
 

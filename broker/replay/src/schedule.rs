@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::Charge;
+use mete_model::quota::{Cause, Charge};
 use mete_model::{Code, RolePath, Span};
 
 /// What happened in a replay.
@@ -35,8 +35,8 @@ pub struct Attempt {
     pub started: Span,
     /// When they ended, or the replay did.
     pub ended: Span,
-    /// A preemption ended it, and its work is lost.
-    pub is_preempted: bool,
+    /// The rule of the preemption that ended it, if any. Its work is then lost.
+    pub preempted_by: Option<Cause>,
 }
 
 /// How a job ended.
@@ -77,6 +77,9 @@ impl History {
     /// How often it was preempted.
     #[must_use]
     pub fn preemptions(&self) -> usize {
-        self.attempts.iter().filter(|it| it.is_preempted).count()
+        self.attempts
+            .iter()
+            .filter(|it| it.preempted_by.is_some())
+            .count()
     }
 }

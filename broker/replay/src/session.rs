@@ -9,7 +9,8 @@ use mete_broker::session::OUTBOX_BYTES;
 use mete_broker::session::framework::{FrameworkOutbox, FrameworkQueue};
 use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_cli::error::{CliError, Outcome};
-use mete_model::{Claim, ClaimId, Code, RolePath, Span};
+use mete_model::quota::Cause;
+use mete_model::{Claim, ClaimId, Code, RolePath, RunId, Span};
 use mete_proto::framework::v1::event;
 use mete_simulator::scenario::Testbed;
 use mete_state::Caller;
@@ -116,6 +117,20 @@ impl Session {
                 Popped::End => return Err(internal("the master closed the event stream")),
             }
         }
+    }
+
+    /// The rule that preempted a run, until its end is acknowledged.
+    pub(crate) fn cause(&self, run: &RunId) -> Option<Cause> {
+        self.testbed.master().read_state(|state| {
+            Some(
+                state
+                    .run(self.caller.framework, run)?
+                    .kill
+                    .as_ref()?
+                    .reclaimed?
+                    .cause,
+            )
+        })
     }
 
     /// Why a claim waits, if it does.

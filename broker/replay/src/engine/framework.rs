@@ -295,7 +295,7 @@ impl Framework {
             self.histories[job.index].attempts.push(Attempt {
                 started: now,
                 ended: now,
-                is_preempted: false,
+                preempted_by: None,
             });
         }
     }
@@ -314,8 +314,9 @@ impl Framework {
             job.live_tasks = job.live_tasks.saturating_sub(1);
             job.reason = job.reason.or(status.reason);
             attempt.ended = status.at.since(self.start);
-            attempt.is_preempted |=
-                status.phase == TaskPhase::Killed && status.reason == Some(Code::Evicted);
+            if status.phase == TaskPhase::Killed && status.reason == Some(Code::Evicted) {
+                attempt.preempted_by = attempt.preempted_by.or(self.session.cause(&status.run));
+            }
         }
     }
 

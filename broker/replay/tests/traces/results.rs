@@ -57,6 +57,12 @@ fn preemption_loses_work() {
         (1, Some(600_500))
     );
     assert_eq!((total.preemptions, total.late_returns), (1, 0));
+    let rules: Vec<_> = report
+        .rules
+        .iter()
+        .map(|it| (it.name.as_str(), it.preemptions, &it.lost_hours))
+        .collect();
+    assert_eq!(rules, [("R1", 1, &total.lost_hours)]);
     assert_eq!(report.roles[0].lost_hours["gpu"], 8.0011);
     assert_eq!(report.roles[0].wait.mean_ms, Some(7_200_000));
     let gpus = &report.resources[0];
