@@ -1,11 +1,13 @@
 //! Computes why each examined claim still waits, from what is free at the end of the round.
 
-use std::borrow::Cow;
+mod blockers;
+
 use std::ops::ControlFlow;
 
 use mete_model::quota::Kind;
-use mete_model::{ClaimId, Code, FrameworkId, Miss, Resources, fit_on};
+use mete_model::{Code, Miss, Resources, fit_on};
 
+use self::blockers::Blockers;
 use crate::fill::{ExaminedClaim, Fill};
 use crate::nearest::nearest_when_empty;
 use crate::place;
@@ -30,7 +32,7 @@ struct Verdict {
 impl<'a> Fill<'a> {
     pub(crate) fn reasons(&mut self) -> Vec<Waiting> {
         let mut verdicts: Vec<Option<Verdict>> = vec![None; self.shapes.len()];
-        let mut waiting = Vec::new();
+        let (mut waiting, mut blockers) = (Vec::new(), Blockers::default());
         for index in 0..self.examined.len() {
             let Some(examined) = self.examined.get(index) else {
                 continue;
@@ -47,12 +49,6 @@ impl<'a> Fill<'a> {
             let verdict =
                 &*verdict.get_or_insert_with(|| evaluate(self.view, &mut self.scratch, shape));
             let exclusions = examined.exclusions(self.view, Pass::Spill);
-            let blocking_claim = blocking_claim(
-                &mut self.scratch,
-                shape,
-                (examined, verdict.fits),
-                exclusions,
-            );
             let mut entry = Waiting {
                 framework: examined.framework,
                 claim: examined.id.clone(),
@@ -73,7 +69,14 @@ impl<'a> Fill<'a> {
             entry.behind = behind
                 .and_then(|behind| self.examined.get(behind))
                 .map(|behind| (behind.framework, behind.id.clone()));
-            if let Some(first) = blocking_claim.filter(|_| may_be_reserved(entry.reason)) {
+            if may_be_reserved(entry.reason)
+                && let Some(first) = blockers.find(
+                    &mut self.scratch,
+                    shape,
+                    (examined, verdict.fits),
+                    exclusions,
+                )
+            {
                 entry.reason = Code::Order;
                 (entry.short, entry.behind) = (None, Some(first));
             }
@@ -264,28 +267,6 @@ fn multiply(task: &[(usize, u64)], tasks: u32) -> Vec<(usize, u64)> {
 /// Whether another claim's reservation could be the real cause.
 fn may_be_reserved(reason: Code) -> bool {
     matches!(reason, Code::Declined | Code::NoShape)
-}
-
-/// The claim that has reserved the capacity on which this one would fit.
-fn blocking_claim(
-    scratch: &mut Scratch<'_>,
-    shape: &ShapeState<'_>,
-    (examined, fits): (&ExaminedClaim<'_>, bool),
-    mut exclusions: Exclusions<'_>,
-) -> Option<(FrameworkId, ClaimId)> {
-    let requester = exclusions.requester.take()?;
-    let view = scratch.view;
-    if examined.blocked_by_reservation {
-        return view.any_delayed_reservation(&requester).cloned();
-    }
-    let found = scratch.search(shape, exclusions).filter(|_| fits)?;
-    let free = scratch.resources(&found.entry)?;
-    let agent = found.entry.agent;
-    let suitable = view.suitable(&shape.want.terms, agent, Cow::Borrowed(&*free));
-    let task = fit_on(shape.shape, &suitable, view.topology(agent)).ok()?;
-    let mut left = free.into_owned();
-    left.saturating_subtract(&task);
-    view.delayed_reservation(&requester, agent, &left).cloned()
 }
 
 /// Sets the reason and shortage. For `ORDER`, returns the index of the claim that went first.

@@ -20,6 +20,7 @@
 mod agent_search;
 mod booking;
 mod cost;
+mod credit;
 mod entitlement;
 mod holdings;
 mod judge;

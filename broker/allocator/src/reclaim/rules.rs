@@ -90,7 +90,10 @@ impl Planner<'_> {
             .filter(|it| it.is_fair() || self.runs_below(claim.band))
         {
             idle.contest.rule = rule;
-            let failure = match search(&mut judge, &agents, &idle) {
+            let failure = match judge
+                .check_supply(&agents, &idle)
+                .and_then(|()| search(&mut judge, &agents, &idle))
+            {
                 Ok(trial) => return Ok(to_plan(&judge, &trial)),
                 Err(failure) => failure,
             };

@@ -10,7 +10,7 @@ use mete_model::quota::{Cause, Charge};
 use super::entitlement::Contest;
 use super::judge::{Judge, Loss, Refusal};
 use super::planner::Tenure;
-use super::problem::{Cluster, Credit};
+use super::problem::Cluster;
 use super::trial::Trial;
 use crate::quota::ownership::is_within;
 
@@ -39,7 +39,6 @@ impl Judge<'_> {
                 settling,
                 apart,
                 usage_ranks,
-                offered_ago,
                 ..
             },
         ) = (planner.unit(index), planner.cluster());
@@ -50,7 +49,7 @@ impl Judge<'_> {
                 || settling.contains(&index)
                 || apart.contains(&(self.claim.role, unit.role))
                 || rank(unit.role).is_some_and(|it| Some(it) < rank(self.claim.role))
-                || matches!(offered_ago.get(index), Some(Some(ago)) if *ago <= self.claim.waited)
+                || self.has_just_won(index)
         };
         let is_out_of_focus = self
             .focus
@@ -79,6 +78,11 @@ impl Judge<'_> {
                     || self.yields(index, contest, |role, kind| self.borrows(role, kind))
             }
         }
+    }
+
+    /// Whether a unit has started recently, while the claim was waiting already.
+    fn has_just_won(&self, index: usize) -> bool {
+        matches!(self.planner.cluster().offered_ago.get(index), Some(Some(ago)) if *ago <= self.claim.waited)
     }
 
     /// Whether a unit has started while the claim waited, on a guarantee that the claim cannot use. The
@@ -206,7 +210,7 @@ impl Judge<'_> {
             }
         }
         if rule.is_fair() {
-            self.check_credit(trial)?;
+            self.check_credit(self.planner.price(trial.taken.iter().copied()))?;
             if !self.keeps_pace(trial) {
                 return Err(Refusal::Pace);
             }
@@ -247,24 +251,6 @@ impl Judge<'_> {
     /// What the claim gains. A gang counts whole from its first member on.
     pub(super) fn gain(&self, trial: &Trial, kind: usize) -> u64 {
         self.want(kind, trial.placed.max(self.claim.min_tasks()))
-    }
-
-    /// Whether the role's credit pays for the work that the victims lose. If not, notes when it will.
-    fn check_credit(&self, trial: &Trial) -> Result<(), Refusal> {
-        let Credit { balance, rate } = self.planner.cluster().roles[self.claim.role].credit;
-        let price = self.planner.price(trial.taken.iter().copied());
-        if price.balance <= balance {
-            return Ok(());
-        }
-        let wait = price
-            .balance
-            .saturating_sub(balance)
-            .checked_div(rate.saturating_sub(price.rate));
-        let wait = wait
-            .and_then(|wait| u64::try_from(wait).ok())
-            .unwrap_or(u64::MAX);
-        self.credit_wait.set(self.credit_wait.get().min(wait));
-        Err(Refusal::Credit)
     }
 
     /// Whether the rate limit holds. After a pause it admits one task or gang, however large.

@@ -471,6 +471,17 @@ impl View {
         reservation.is_some_and(|reservation| !self.may_ignore(requester, key, reservation))
     }
 
+    /// For each reservation: whether it is the requester's own, and whether it binds the requester.
+    /// Reservations treat claims of one shape and role alike if they agree in this.
+    pub(crate) fn relations<'k>(
+        &self,
+        requester: &Requester<'_>,
+        keys: impl Iterator<Item = &'k Key>,
+    ) -> Vec<[bool; 2]> {
+        keys.map(|key| [requester.is(key), self.would_delay(requester, key)])
+            .collect()
+    }
+
     /// Whether any reservation holds role quota.
     pub(crate) fn has_reserved_quota(&self) -> bool {
         !self.reservations.in_roles.is_empty()
