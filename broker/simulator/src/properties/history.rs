@@ -128,6 +128,8 @@ pub(super) struct Frame {
     /// In queue order.
     pub(super) waiting: Vec<Waiting>,
     pub(super) tickets: Vec<Ticket>,
+    /// Some ticket is open, perhaps one without a claim.
+    pub(super) is_preempting: bool,
     /// The tasks of the previous frame that a ticket has signalled since.
     pub(super) preempted: Vec<(Rc<Task>, mete_state::Reclaimed)>,
 }
@@ -137,14 +139,18 @@ impl Frame {
         self.waiting.iter().any(|it| it.job.id() == job.id())
     }
 
-    /// A ticket without the victims that an older one had already chosen.
+    /// A ticket without the victims that an older one had already chosen, or that its own role gives up
+    /// for another.
     pub(super) fn own_part(&self, ticket: &Ticket) -> Ticket {
         let mut own = ticket.clone();
         own.victims.retain(|victim| {
-            !self
-                .tickets
-                .iter()
-                .any(|it| it.id < ticket.id && it.victims.contains(victim))
+            !self.tickets.iter().any(|it| {
+                (it.id < ticket.id
+                    || it.cause == Cause::R0
+                        && ticket.is_for_guarantee()
+                        && victim.job.role() == ticket.job.role())
+                    && it.victims.contains(victim)
+            })
         });
         own
     }

@@ -161,6 +161,7 @@ impl Recorder {
             .open_tickets()
             .filter_map(|it| self.ticket(it, &frame));
         frame.tickets = tickets.collect();
+        frame.is_preempting = state.open_tickets().next().is_some();
         frame.epoch = self.epoch;
         frame
     }

@@ -61,7 +61,10 @@ fn contradiction(frame: &Frame, Waiting { job, reason, .. }: &Waiting) -> Option
     let unless = |codes: &[Code], holds: &dyn Fn() -> bool, fact| {
         (codes.contains(reason) && !holds()).then_some(fact)
     };
-    let is_full = || !all.clone().has_room_for(job);
+    let is_full = || {
+        let tasks = Allocation::of(frame).next_size(job);
+        all.clone().start(job, tasks, &|_, _| true).len() < tasks
+    };
     let never_fits = || !Allocation::empty(site).has_room_for(job);
     [
         unless(&[Code::NoCapacity, Code::NoShape], &is_full, "it fits now"),
@@ -119,7 +122,7 @@ fn wrong_plan(history: &History, index: usize, planned: &BTreeSet<RunId>) -> Opt
         || first.at.0 - before.at.0 <= SLACK.0
         || [before, last]
             .iter()
-            .any(|it| !it.tickets.is_empty() || !it.stopping.is_empty())
+            .any(|it| it.is_preempting || !it.stopping.is_empty())
         || tickets.any(|ticket| ticket.cause.is_fair())
     {
         return None;

@@ -76,6 +76,10 @@ pub(super) fn check_order(history: &History) -> Option<String> {
         let all = Allocation::after(frame, |other| {
             other.id != ticket.id && !other.victims.iter().any(|it| ticket.victims.contains(it))
         });
+        // Its victims are then needed only together with those tickets, which Necessity judges.
+        if serve(&mut all.clone(), ticket).is_some() {
+            return None;
+        }
         let (why, better) =
             better_victims(&all, ticket).or_else(|| cheaper_victims(&all, ticket))?;
         Some(format!(
