@@ -20,6 +20,7 @@ mod pacing;
 mod penalties;
 pub mod reasons;
 mod rescind;
+mod rivals;
 pub(crate) mod round;
 pub(crate) mod slots;
 pub(crate) mod starts;
@@ -43,6 +44,7 @@ use grants::Grants;
 use pacing::Pacing;
 use penalties::Penalties;
 use reasons::Reasons;
+use rivals::{Hold, PlanBudget};
 use starts::Starts;
 use targets::PublishedTargets;
 use usage::UsageReading;
@@ -88,6 +90,8 @@ pub(crate) struct Offers {
     published: PublishedTargets,
     reasons: Reasons,
     starts: Starts,
+    hold: Hold,
+    extra_plans: PlanBudget,
     usage: UsageReading,
     last_full_round: Option<Monotonic>,
     /// The replicated state may be corrupt, so no new offers are made.
@@ -122,6 +126,8 @@ impl Offers {
             published: PublishedTargets::begin(),
             reasons: Reasons::default(),
             starts: Starts::default(),
+            hold: Hold::None,
+            extra_plans: PlanBudget::default(),
             usage: UsageReading::default(),
             last_full_round: None,
             stopped: false,

@@ -10,7 +10,6 @@ mod domains;
 mod excess;
 mod exemptions;
 mod fair_share;
-mod guarantees;
 mod history;
 mod lapses;
 mod overcommit;
@@ -136,14 +135,42 @@ impl Preemption {
 
     /// Plans tickets for entitled claims, for overcommitted nodes, and for roles that have exceeded
     /// their limit for too long.
-    pub(crate) fn plan(&mut self, offers: &Offers, state: &State, now: Now) -> Vec<Command> {
+    pub(crate) fn plan_round(&mut self, offers: &Offers, state: &State, now: Now) -> Vec<Command> {
+        self.plan(
+            offers,
+            state,
+            now,
+            self.rounds.is_multiple_of(ROUND_INTERVAL),
+        )
+    }
+
+    /// The same without fair share.
+    pub(crate) fn plan_between_rounds(
+        &mut self,
+        offers: &Offers,
+        state: &State,
+        now: Now,
+    ) -> Vec<Command> {
+        let forecast = self.forecast.take().and(Some(Forecast::NextRound));
+        let commands = self.plan(offers, state, now, false);
+        self.forecast = forecast;
+        commands
+    }
+
+    fn plan(
+        &mut self,
+        offers: &Offers,
+        state: &State,
+        now: Now,
+        is_fair_round: bool,
+    ) -> Vec<Command> {
         let limits = self.limits_passed(state, now);
         let overcommitted = overcommit::unresolved(offers, state);
         let needs_review = std::mem::replace(&mut self.reviewed, state.revision())
             != state.revision()
             && state.open_tickets().any(review::is_revisable);
         let mut candidates = self.candidates(offers, state, now.at);
-        let (round, is_fair_round) = (self.rounds, self.rounds.is_multiple_of(ROUND_INTERVAL));
+        let round = self.rounds;
         let soon = candidates
             .iter()
             .map(|it| it.grace)

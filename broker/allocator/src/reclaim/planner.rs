@@ -420,16 +420,24 @@ impl<'a> Planner<'a> {
         if self.hosts.contains(&index) {
             return u32::MAX;
         }
-        let role = &self.cluster.roles[index];
-        let usage = |kind: &Kind| {
-            let held = [self.used(index), &role.offered, &role.promised].map(|it| it.get(kind));
-            held.into_iter()
-                .fold(0, u64::saturating_add)
-                .saturating_sub(self.uncounted(index, kind, true))
-        };
-        let mut guarantee = role.guarantee.clone();
+        let mut guarantee = self.cluster.roles[index].guarantee.clone();
         guarantee.add(more);
-        owned_tasks(&guarantee, task, &usage)
+        owned_tasks(&guarantee, task, &|kind| self.counted(index, kind))
+    }
+
+    /// Whether a role's guarantee covers amounts that it was promised.
+    pub(super) fn owns_promised(&self, index: usize, amounts: &Charge) -> bool {
+        let before = |kind: &Kind| self.counted(index, kind).saturating_sub(amounts.get(kind));
+        owned_tasks(&self.cluster.roles[index].guarantee, amounts, &before) > 0
+    }
+
+    /// What counts against a role's guarantee, with its offers and slots.
+    fn counted(&self, index: usize, kind: &Kind) -> u64 {
+        let role = &self.cluster.roles[index];
+        let held = [self.used(index), &role.offered, &role.promised].map(|it| it.get(kind));
+        held.into_iter()
+            .fold(0, u64::saturating_add)
+            .saturating_sub(self.uncounted(index, kind, true))
     }
 
     /// The idle reserves below `top` that a role may not use.

@@ -169,6 +169,13 @@ impl<'a> Schedule<'a> {
             })
     }
 
+    /// Whether a booking's role stays within its own guarantee with all its bookings.
+    #[must_use]
+    pub fn is_owned(&self, index: usize) -> bool {
+        let booking = &self.bookings[index];
+        self.planner.owns_promised(booking.role, &booking.charge())
+    }
+
     /// The victims that could perhaps stay, because as much as they hold is idle or left over. Each
     /// set stays together, and the most valuable comes first.
     #[must_use]

@@ -84,6 +84,20 @@ impl View {
         queues.get(at)
     }
 
+    /// The first claim of each shape in each queue that is served, and the waiting tasks of that shape.
+    pub fn first_claims(&self) -> impl Iterator<Item = (FrameworkId, &ClaimId, &ClaimView, u64)> {
+        self.queues.iter().flat_map(move |(&framework, queues)| {
+            let sources = queues
+                .iter()
+                .filter(|it| it.served)
+                .flat_map(|it| &it.sources);
+            sources.filter_map(move |source| {
+                let id = &source.keys.first()?.claim;
+                Some((framework, id, self.claim(framework, id)?, source.remaining))
+            })
+        })
+    }
+
     /// What a framework holds in a role, as amounts.
     pub(super) fn held_by(&self, framework: FrameworkId, role: &RolePath) -> Amounts {
         let mut held = Amounts::new();

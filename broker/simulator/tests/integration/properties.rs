@@ -1,10 +1,8 @@
 //! Runs the property judges on the scenarios in `tests/properties` and on random ones.
 //!
-//! `violations.txt` there lists the faults that the master still has. A test fails on any other
-//! violation, and on a listed one that is gone. `METE_SCENARIOS` sets the number of seeds.
+//! `METE_SCENARIOS` sets the number of seeds.
 //! The timeline of a failure is written to `target/tmp`.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -17,34 +15,26 @@ fn directory() -> PathBuf {
 }
 
 fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
-    let listed = fs::read_to_string(directory().join("violations.txt")).expect("the list");
-    let mut differences = Vec::new();
+    let mut violations = Vec::new();
     for path in files {
         let text = fs::read_to_string(&path).expect("a file");
         let scenario = file::read(&text).expect("a valid scenario").scenario;
         let findings = check(&scenario, properties).expect("the cluster runs");
-        let findings = BTreeMap::from_iter(findings);
-        for property in properties {
-            let line = format!(
+        for (property, why) in findings {
+            let name = format!(
                 "{} {property:?}",
                 path.file_stem().expect("a name").display()
             );
-            match (findings.get(property), listed.lines().any(|it| it == line)) {
-                (Some(why), false) => {
-                    let timeline = trace(&scenario).expect("the cluster runs");
-                    fs::write(
-                        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{line}.txt")),
-                        timeline,
-                    )
-                    .expect("a writable directory");
-                    differences.push(format!("{line}: {why}, in {path:?}"));
-                }
-                (None, true) => differences.push(format!("{line} holds; remove it from the list")),
-                (Some(_), true) | (None, false) => {}
-            }
+            let timeline = trace(&scenario).expect("the cluster runs");
+            fs::write(
+                Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.txt")),
+                timeline,
+            )
+            .expect("a writable directory");
+            violations.push(format!("{name}: {why}, in {path:?}"));
         }
     }
-    assert!(differences.is_empty(), "\n{}", differences.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 fn judge_seeds(workload: Workload, seeds: u64) {

@@ -100,7 +100,15 @@ impl Offers {
         } else {
             self.earmarks_of(ticket, record, cx)
         };
-        let (tickets, parts): (Vec<TicketId>, Vec<OfferSpec>) = parts.into_iter().unzip();
+        let (tickets, mut parts): (Vec<TicketId>, Vec<Placement>) = parts.into_iter().unzip();
+        self.hold_contested(&mut parts, cx);
+        if parts.len() < tickets.len() {
+            return self.wake_ticket(ticket.id);
+        }
+        let parts: Vec<OfferSpec> = parts
+            .into_iter()
+            .map(|it| round::offer_spec(it, cx.state))
+            .collect();
         let earmarked = parts.iter().zip(tickets).map(|(part, ticket)| {
             let key = (ticket, part.agent);
             (key, part.resources.clone(), part.slots)
@@ -131,7 +139,7 @@ impl Offers {
         ticket: &Ticket,
         record: &ClaimRecord,
         cx: Context<'_>,
-    ) -> Vec<(TicketId, OfferSpec)> {
+    ) -> Vec<(TicketId, Placement)> {
         let (framework, claim, role) = (record.framework, &record.claim.id, &record.claim.role);
         // A gang is offered as a whole, so it waits while any of its agents is disconnected.
         let is_unavailable = |(agent, _): &(AgentId, _)| !cx.agents.is_available(*agent);
@@ -165,7 +173,7 @@ impl Offers {
                 resources,
                 slots,
             };
-            parts.push((ticket.id, round::offer_spec(placement, cx.state)));
+            parts.push((ticket.id, placement));
         }
         parts
     }
@@ -175,7 +183,7 @@ impl Offers {
         &self,
         record: &ClaimRecord,
         cx: Context<'_>,
-    ) -> Vec<(TicketId, OfferSpec)> {
+    ) -> Vec<(TicketId, Placement)> {
         let ready = cx.state.waiting_sets(record).filter_map(|set| {
             let ticket = cx
                 .state

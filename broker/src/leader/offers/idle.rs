@@ -6,6 +6,7 @@ use mete_state::State;
 
 use super::Offers;
 use super::balance::above_limit;
+use super::rivals::Hold;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
 
@@ -14,6 +15,7 @@ impl Offers {
     pub(crate) fn is_busy(&self, state: &State) -> bool {
         self.published.is_stale
             || self.cache.is_dirty()
+            || self.hold != Hold::None
             || !self.stale.is_empty()
             || !self.book.is_empty()
             || self.declines.iter().any(|(_, it)| it.until.is_some())

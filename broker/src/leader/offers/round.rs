@@ -14,6 +14,7 @@ use prost::Message as _;
 
 use super::balance::above_limit;
 use super::book::OfferSpec;
+use super::rivals::Hold;
 use super::view::ViewSources;
 use super::{Context, Offers, slots};
 use crate::leader::counters::Counters;
@@ -35,12 +36,33 @@ pub(crate) enum RoundEnd {
     Full,
     /// It reached its work limit. Another round should follow at once.
     Unfinished,
+    /// It has held back offers. The planner should run, and then the round again.
+    Contested,
 }
 
 impl Offers {
     /// Updates the view and makes offers. `explain` refines the reason of each claim that still
     /// waits, given the targets, the view and the free capacity after this round's offers.
     pub(crate) fn round(
+        &mut self,
+        cx: Context<'_>,
+        explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
+        counters: &mut Counters,
+    ) -> RoundEnd {
+        if self.is_holding() {
+            self.hold = Hold::None;
+        }
+        let end = self.make_offers(cx, explain, counters);
+        if !self.is_holding() {
+            self.hold = Hold::None;
+            return end;
+        }
+        self.extra_plans.used += 1;
+        self.renew_targets(cx.state, cx.now);
+        RoundEnd::Contested
+    }
+
+    fn make_offers(
         &mut self,
         cx: Context<'_>,
         explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
@@ -79,7 +101,11 @@ impl Offers {
             self.last_full_round = Some(cx.now.monotonic);
             counters.full_rounds = counters.full_rounds.saturating_add(1);
         }
-        let round = allocate(self.cache.view(), &dirty, LIMITS);
+        let mut round = allocate(self.cache.view(), &dirty, LIMITS);
+        self.hold_contested(&mut round.placements, cx);
+        if self.is_holding() {
+            self.cache.restore_dirty(dirty.clone());
+        }
         counters.rounds = counters.rounds.saturating_add(1);
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
         counters.agents_examined = counters.agents_examined.saturating_add(examined);

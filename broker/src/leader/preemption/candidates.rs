@@ -13,8 +13,8 @@ use mete_state::{ClaimRecord, QuotaKinds, SHARING_LEVEL, State, Ticket};
 use super::Preemption;
 use super::cycles::Pause;
 use super::fair_share::{self, is_within};
-use super::guarantees::Guarantees;
 use super::lapses::RecentLapses;
+use crate::leader::guarantees::Guarantees;
 use crate::leader::offers::Offers;
 
 /// Identifies claims that the planner cannot tell apart.

@@ -9,7 +9,7 @@ use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Timestamp};
 use mete_state::{Command, Run, State, Ticket, TicketPhase};
 
-use super::guarantees::Guarantees;
+use crate::leader::guarantees::Guarantees;
 use crate::leader::offers::balance::net_needs;
 
 /// The reason recorded in the ticket.

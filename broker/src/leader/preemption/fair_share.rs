@@ -173,7 +173,12 @@ pub(super) fn fair_wait(
     let held = view.held(&claim.role);
     let is_due =
         wanted().all(|(kind, want)| held.get(kind).saturating_add(want) <= role.target.get(kind));
-    is_due.then(|| Bound {
+    let mut others = targets.roles.keys().filter(|it| {
+        **it != claim.role && (!claim.role.is_within(it) || targets.own_work.contains_key(*it))
+    });
+    let is_contested =
+        is_due && others.any(|it| targets.of_work(it).is_some_and(|it| it.held.get(kind) > 0));
+    is_contested.then(|| Bound {
         role: claim.role.clone(),
         kind: kind.clone(),
         held: held.get(kind),

@@ -260,7 +260,9 @@ impl<'a> Passes<'a> {
             }
             let mut suspended = Vec::new();
             for (index, ticket) in self.planning.open.clone().into_iter().enumerate() {
-                if gives_way(state, ticket, candidate, reach) {
+                let is_owned =
+                    is_for_guarantee(ticket.cause) || self.planning.schedule.is_owned(index);
+                if gives_way(state, (ticket, is_owned), candidate, reach) {
                     // An owner's own borrowed tasks would end anyway, so it may count on them.
                     let Planning {
                         schedule, snapshot, ..
@@ -393,7 +395,7 @@ impl<'a> Passes<'a> {
 /// Whether a candidate could preempt the tasks of a ticket, once they run.
 fn gives_way(
     state: &State,
-    ticket: &Ticket,
+    (ticket, is_owned): (&Ticket, bool),
     candidate: &Candidate<'_>,
     reach: Option<Reach>,
 ) -> bool {
@@ -404,14 +406,11 @@ fn gives_way(
     else {
         return false;
     };
-    let (role, is_borrower) = (
-        &candidate.record.claim.role,
-        !is_for_guarantee(ticket.cause),
-    );
+    let role = &candidate.record.claim.role;
     match reach {
-        Some(reach) => is_borrower && reach.excludes(role, &other.claim.role),
+        Some(reach) => !is_owned && reach.excludes(role, &other.claim.role),
         None => {
-            (is_borrower || other.claim.role == *role)
+            (!is_owned || other.claim.role == *role)
                 && state.terms_of(&other.claim).band < candidate.band
                 && !other.claim.terms.no_reclaim
         }

@@ -12,10 +12,10 @@ use mete_state::{ClaimRecord, Claimant, Command, OpenTicket, QuotaKinds, Ticket}
 
 use super::candidates::Candidate;
 use super::domains::groups;
-use super::guarantees::Guarantees;
 use super::overcommit::Overcommit;
 use super::snapshot::{Snapshot, Sources};
 use super::super_gangs::enough_or_none;
+use crate::leader::guarantees::Guarantees;
 
 /// A request to the planner, and its plan.
 pub(super) type Planned = (reclaim::Claimant, Plan);

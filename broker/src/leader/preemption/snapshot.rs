@@ -179,6 +179,10 @@ impl<'a> Snapshot<'a> {
     fn add_groups(&self, cluster: &mut Cluster<'a>) {
         let mut groups = BTreeMap::new();
         for (run, unit) in self.runs.iter().zip(&mut cluster.units) {
+            // A killed run on an unreachable node keeps no gang at its minimum.
+            if unit.is_lost && unit.is_stopping {
+                continue;
+            }
             let stated = run
                 .preemption_cost()
                 .and_then(|it| it.group.as_deref())

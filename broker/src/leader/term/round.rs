@@ -18,6 +18,9 @@ static ROUND_DURATION: Histogram = Histogram::latency(
 impl LeaderTerm {
     /// Updates the view and makes offers. Returns whether another round should follow at once.
     pub fn round(&mut self, state: &State, now: Now) -> bool {
+        if self.offers.is_holding() && self.is_planning() {
+            return false;
+        }
         for ticket in self.offers.take_declined_earmarks() {
             self.log_preemption(preemption::cancel_declined(ticket, state), state, now);
         }
@@ -39,14 +42,34 @@ impl LeaderTerm {
                 self.plan_preemption(state, now);
                 self.end_idle_check(inputs, state, now);
             }
+            RoundEnd::Contested => {
+                self.plan_before_lending(state, now);
+                return true;
+            }
             RoundEnd::Unfinished => return true,
         }
         false
     }
 
+    /// A plan must see the tickets of the previous one.
+    fn is_planning(&self) -> bool {
+        self.pending.in_flight().preemption > 0
+    }
+
+    fn plan_before_lending(&mut self, state: &State, now: Now) {
+        if !self.is_planning() {
+            let commands = self
+                .preemption
+                .plan_between_rounds(&self.offers, state, now);
+            self.log_plan(commands, state, now);
+        }
+        if !self.is_planning() {
+            self.offers.release_hold();
+        }
+    }
+
     fn plan_preemption(&mut self, state: &State, now: Now) {
-        // A plan must see the tickets of the previous one.
-        if self.pending.in_flight().preemption > 0 {
+        if self.is_planning() {
             return;
         }
         self.preemption.begin_round(&mut self.offers, state, now);
@@ -54,9 +77,14 @@ impl LeaderTerm {
         for cancel in preemption::cancel_useless(state) {
             self.log_preemption(cancel, state, now);
         }
+        let commands = self.preemption.plan_round(&self.offers, state, now);
+        self.log_plan(commands, state, now);
+    }
+
+    fn log_plan(&mut self, commands: Vec<Command>, state: &State, now: Now) {
         // A ticket may count on an earlier command, so it is checked only when it applies.
         let mut is_dependent = false;
-        for command in self.preemption.plan(&self.offers, state, now) {
+        for command in commands {
             if is_dependent {
                 self.pending.propose(command, now, Waiting::Preemption);
             } else {

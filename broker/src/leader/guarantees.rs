@@ -104,13 +104,16 @@ impl<'a> Guarantees<'a> {
 
     /// Whether a role or an ancestor owns a task that is part of its usage.
     pub(super) fn covers(&mut self, role: &RolePath, task: &Charge) -> bool {
-        path_of(role).any(|path| {
-            let (guarantee, used) = &*self.role(path);
-            let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));
-            leading_kinds(guarantee, task).into_iter().any(|lead| {
-                let all = owned(guarantee, lead, &|kind| used.get(kind));
-                all.saturating_sub(owned(guarantee, lead, &without)) >= task.get(lead)
-            })
+        path_of(role).any(|path| self.owns(path, task))
+    }
+
+    /// The same for the role's own guarantee.
+    pub(super) fn owns(&mut self, role: RolePath, task: &Charge) -> bool {
+        let (guarantee, used) = &*self.role(role);
+        let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));
+        leading_kinds(guarantee, task).into_iter().any(|lead| {
+            let all = owned(guarantee, lead, &|kind| used.get(kind));
+            all.saturating_sub(owned(guarantee, lead, &without)) >= task.get(lead)
         })
     }
 }
