@@ -58,6 +58,8 @@ impl<'a> Rivals<'a> {
             let (role, reason) = (&claim.role, offers.reasons.get(framework, id));
             if placed.get(&(framework, role, &claim.shape)) >= Some(&tasks)
                 || reason.is_some_and(|it| it.reason == Code::Infeasible)
+                // An early ticket would let it take the quota that its role has reserved.
+                || !offers.view().reserved_before(framework, id).is_zero()
                 || state
                     .role(role)
                     .is_some_and(|it| it.quota.reclaim == ReclaimPolicy::Never)
