@@ -3,15 +3,13 @@
 //! It watches the real master from outside: which tasks run where, which wait, and which tickets
 //! are open. It uses no target, reason or code of the allocator. Whether a waiting job is owed a
 //! start is decided by trying every placement with every set of victims.
-//!
-//! With several kinds it checks only that limits and reserves hold and that preemption stops.
-//! [`crate::properties`] judges who owns such tasks.
 
 mod generate;
 mod model;
 mod notice;
 mod observe;
 mod promise;
+mod reserve;
 mod watch;
 
 use super::SeedResult;

@@ -13,7 +13,7 @@ use mete_model::{
 
 use crate::scenario::{ScenarioAction, Work};
 
-/// GPUs, CPUs and GiB of memory. A guarantee of one kind implies those after it.
+/// GPUs, CPUs and GiB of memory. A reserve of one kind keeps a share of those after it.
 pub(super) type Amounts = [u64; 3];
 
 pub(super) const GPU: usize = 0;
@@ -117,16 +117,26 @@ impl World {
         self.roles[role].guarantee[kind].unwrap_or_else(sum)
     }
 
-    /// Whether all tasks need only CPUs.
-    pub(super) fn has_one_kind(&self) -> bool {
-        self.jobs
-            .iter()
-            .all(|job| job.task[GPU] + job.task[MEMORY] == 0)
+    /// The kind by which a role's guarantee can own a job's tasks.
+    pub(super) fn lead(&self, role: usize, job: &Job) -> Option<usize> {
+        let mut kinds = if job.task[GPU] > 0 {
+            GPU..=GPU
+        } else {
+            CPU..=MEMORY
+        };
+        kinds.find(|kind| job.task[*kind] > 0 && self.guarantee(role, *kind) > 0)
     }
 
-    pub(super) fn is_guaranteed(&self, kind: usize) -> bool {
-        self.children(None)
-            .any(|role| self.guarantee(role, kind) > 0)
+    /// Whether a task takes a larger part of a node in `kind` than in `lead`.
+    pub(super) fn exceeds_proportion(
+        &self,
+        job: &Job,
+        node: usize,
+        kind: usize,
+        lead: usize,
+    ) -> bool {
+        let capacity = self.nodes[node].capacity;
+        job.task[kind] * capacity[lead] > job.task[lead] * capacity[kind]
     }
 
     pub(super) fn insists(&self, role: usize) -> bool {

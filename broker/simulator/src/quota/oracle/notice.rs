@@ -1,9 +1,26 @@
 //! Checks that a new preemption ticket respects the guarantees of its victims' roles.
+//!
+//! The state in which the leader planned cannot be observed, so every doubt favours the ticket.
 
 use mete_model::quota::Cause;
 
-use super::model::{World, all_kinds};
+use super::model::{Job, World, all_kinds};
 use super::observe::{Notice, Observation, Task, Usage};
+use super::promise::borrowed_victims;
+
+/// A ticket and the cluster around its opening.
+struct Opening<'a> {
+    world: &'a World,
+    notice: &'a Notice,
+    job: &'a Job,
+    earlier: &'a Observation,
+    observed: &'a Observation,
+    victims: Vec<Task>,
+    /// The usage with the victims.
+    before: Usage,
+    /// The usage without the victims.
+    after: Usage,
+}
 
 /// A ticket's violation, if any, given the cluster just before and after it opened.
 pub(super) fn fault(
@@ -20,75 +37,172 @@ pub(super) fn fault(
     let newer = newer.flat_map(|it| &it.victims);
     let after = Usage::of(world, observed.staying.iter().chain(newer));
     let before = after.with(world, &victims, []);
-
-    // A kind counts as short only if it would be even after all tasks under notice had left.
-    let is_short = |kind: usize| {
-        let now = Usage::of(
-            world,
-            observed.staying.iter().chain(&victims).chain(&notice.slots),
-        );
-        let then = Usage::of(world, earlier.staying.iter().chain(&notice.slots));
-        let overfills =
-            |node| now.overfills(world, node, kind) && then.overfills(world, node, kind);
-        world.is_guaranteed(kind) && notice.slots.iter().any(|slot| overfills(slot.node))
-    };
-    let is_by_guarantee = matches!(notice.cause, Cause::R1 | Cause::R1L);
-    let stable = Usage::of(
+    let opening = Opening {
         world,
-        earlier
-            .staying
-            .iter()
-            .filter(|it| observed.staying.contains(it)),
-    );
-    let owns = |role: usize, kind: usize| {
-        let used = |usage: &Usage| {
-            usage
-                .with(world, &notice.slots, [])
-                .committed(world, Some(role), kind)
-        };
-        job.task[kind] > 0 && used(&stable).min(used(&after)) <= world.guarantee(role, kind)
+        notice,
+        job,
+        earlier,
+        observed,
+        victims,
+        before,
+        after,
     };
+    opening.victims.iter().find_map(|it| opening.fault(*it))
+}
 
-    for victim in &victims {
-        let victim = &world.jobs[victim.job];
-        let branch = world.branch(victim.role, job.role);
-        let outside = world
-            .path(job.role)
-            .take_while(|it| !world.is_under(victim.role, *it));
-        let is_owned =
-            |kind: usize| is_by_guarantee && outside.clone().any(|role| owns(role, kind));
-        if is_by_guarantee && !all_kinds().any(is_owned) {
+impl Opening<'_> {
+    fn fault(&self, task: Task) -> Option<String> {
+        let (world, victim) = (self.world, &self.world.jobs[task.job]);
+        if self.is_by_guarantee() && self.leads(victim).is_empty() {
             return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
+        if self.notice.cause == Cause::R0 && victim.band >= self.job.band {
+            return Some(format!("{victim:?} is not in a lower band"));
+        }
         let may_lose = |kind: usize| {
-            let is_strict = world.roles[victim.role].strict_owner;
-            let gain = job.task[kind] * u64::from(job.count);
-            let is_lump = notice.cause == Cause::R1L && is_owned(kind);
-            let max_loss = match is_lump && world.insists(job.role) {
-                _ if is_strict || !(is_lump || notice.cause == Cause::R0) => 0,
-                true => u64::MAX,
-                false => gain,
-            };
-            branch.clone().all(|role| {
-                let used = |usage: &Usage| usage.committed(world, Some(role), kind);
-                let owned = world.guarantee(role, kind);
-                used(&before) > owned && owned.saturating_sub(used(&after)) <= max_loss
-            })
+            world
+                .branch(victim.role, self.job.role)
+                .filter(|role| world.lead(*role, victim) == Some(kind))
+                .all(|role| self.loss(role, kind) <= self.max_loss(victim, kind))
         };
-        let shared = all_kinds().filter(|kind| victim.task[*kind] > 0 && job.task[*kind] > 0);
-        let mut short = shared.clone().filter(|kind| is_short(*kind));
-        // A task that borrows one kind of the claimant's cannot keep it by owning another.
-        let borrows = shared.clone().any(|kind| is_owned(kind) && may_lose(kind));
-        if !shared.clone().any(may_lose)
-            || short.any(|it| !(may_lose(it) || is_owned(it) && borrows))
-        {
+        if self.before.is_borrowed(world, task.job, self.job.role) && all_kinds().all(may_lose) {
+            return None;
+        }
+        if !all_kinds().any(|kind| self.may_yield(task, kind) && may_lose(kind)) {
             return Some(format!(
                 "preempting {victim:?} violates its role's guarantee"
             ));
         }
-        if notice.cause == Cause::R0 && victim.band >= job.band {
-            return Some(format!("{victim:?} is not in a lower band"));
+        if !self.is_isolated() {
+            return None;
         }
+        let others = borrowed_victims(world, self.observed, self.notice.job)?;
+        Some(format!(
+            "{victim:?} is owned, and the borrowed {others:?} would do"
+        ))
     }
-    None
+
+    fn is_by_guarantee(&self) -> bool {
+        matches!(self.notice.cause, Cause::R1 | Cause::R1L)
+    }
+
+    /// Whether the ticket is for one task, and nothing else is changing.
+    fn is_isolated(&self) -> bool {
+        let mut running = self.observed.running();
+        running.sort_unstable();
+        self.notice.slots.len() == 1
+            && self.observed.notices.len() == 1
+            && self.observed.stopping.is_empty()
+            && self.earlier.notices.is_empty()
+            && self.earlier.stopping.is_empty()
+            && self.earlier.staying == running
+    }
+
+    /// Whether a role's guarantee of a kind covers so many of the ticket's tasks.
+    fn covers(&self, role: usize, kind: usize, tasks: usize) -> bool {
+        let (world, earlier) = (self.world, self.earlier.staying.iter());
+        let stable = Usage::of(
+            world,
+            earlier.filter(|it| self.observed.staying.contains(it)),
+        );
+        [&stable, &self.after].into_iter().any(|usage| {
+            let slots = self.notice.slots.iter().take(tasks);
+            !usage.with(world, slots, []).borrows(world, role, kind)
+        })
+    }
+
+    /// The kinds by which the ticket's tasks are owned against a victim.
+    fn leads(&self, victim: &Job) -> Vec<usize> {
+        let roles = self.world.branch(self.job.role, victim.role);
+        let leads = roles.filter_map(|role| {
+            let lead = self.world.lead(role, self.job)?;
+            self.covers(role, lead, self.notice.slots.len())
+                .then_some(lead)
+        });
+        leads.collect()
+    }
+
+    /// Whether the claimant owns a kind against a victim, for one task at least.
+    fn owns(&self, victim: &Job, kind: usize) -> bool {
+        let mut roles = self.world.branch(self.job.role, victim.role);
+        self.job.task[kind] > 0 && roles.any(|role| self.covers(role, kind, 1))
+    }
+
+    /// Whether the ticket may lack a kind: on a node, under a limit or beside a reserve.
+    fn may_lack(&self, kind: usize) -> bool {
+        let (world, notice) = (self.world, self.notice);
+        let overfills = |observed: &Observation| {
+            let others = observed.notices.iter().filter(|it| it.id != notice.id);
+            let slots = others.flat_map(|it| &it.slots).chain(&notice.slots);
+            let usage = Usage::of(world, &observed.running()).with(world, slots, []);
+            (0..world.nodes.len()).any(|node| usage.overfills(world, node, kind))
+        };
+        // A ticket that is partly served no longer shows what it lacked.
+        !notice.preempted.is_empty()
+            || overfills(self.earlier)
+            || overfills(self.observed)
+            || world
+                .path(self.job.role)
+                .any(|it| world.roles[it].limit[kind].is_some())
+            || world.roles.iter().any(|it| it.reserve[kind] > 0)
+    }
+
+    /// Whether a task may be taken for a kind even if it is owned.
+    fn may_yield(&self, task: Task, kind: usize) -> bool {
+        let (world, victim) = (self.world, &self.world.jobs[task.job]);
+        let branch = || world.branch(victim.role, self.job.role);
+        // A gang ends whole for one of its members.
+        let hoards = self
+            .victims
+            .iter()
+            .filter(|it| it.job == task.job)
+            .any(|it| {
+                let exceeds =
+                    |job: &Job, lead: usize| world.exceeds_proportion(job, it.node, kind, lead);
+                let mut leads = branch().filter_map(|role| world.lead(role, victim));
+                leads.any(|lead| exceeds(victim, lead))
+                    && self
+                        .leads(victim)
+                        .into_iter()
+                        .any(|lead| !exceeds(self.job, lead))
+            });
+        self.is_by_guarantee()
+            && victim.task[kind].min(self.job.task[kind]) > 0
+            && branch().all(|role| self.before.borrows(world, role, kind))
+            && (hoards || self.owns(victim, kind))
+            && self.may_lack(kind)
+    }
+
+    /// What a role loses of its guarantee through victims that a kind leads, and that yield for no other.
+    fn loss(&self, role: usize, kind: usize) -> u64 {
+        let world = self.world;
+        let led = self.victims.iter().filter(|task| {
+            world.lead(role, &world.jobs[task.job]) == Some(kind)
+                && !all_kinds().any(|other| other != kind && self.may_yield(**task, other))
+        });
+        let left = self
+            .before
+            .with(world, [], led)
+            .committed(world, Some(role), kind);
+        world.guarantee(role, kind).saturating_sub(left)
+    }
+
+    /// What an indivisible victim may cost its role: all that the claimant's waiting jobs can gain.
+    fn max_loss(&self, victim: &Job, kind: usize) -> u64 {
+        let (world, cause) = (self.world, self.notice.cause);
+        if world.roles[victim.role].strict_owner || !matches!(cause, Cause::R1L | Cause::R0) {
+            return 0;
+        }
+        if cause == Cause::R1L && world.insists(self.job.role) && self.owns(victim, kind) {
+            return u64::MAX;
+        }
+        let waiting = world.jobs.iter().enumerate().filter(|(number, job)| {
+            let waits = |it: &Observation| it.waiting.get(*number).is_some_and(|tasks| *tasks > 0);
+            *number == self.notice.job
+                || job.role == self.job.role && (waits(self.earlier) || waits(self.observed))
+        });
+        waiting
+            .map(|(_, job)| job.task[kind] * u64::from(job.count))
+            .sum()
+    }
 }

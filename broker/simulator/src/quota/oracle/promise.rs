@@ -2,12 +2,15 @@
 
 use super::model::{Amounts, Job, Layout, World, all_kinds};
 use super::observe::{Observation, Task, Usage};
+use super::reserve::leaves_room;
 
 /// A placement and victims with which a job could start.
 #[derive(Clone, Debug)]
 pub(super) struct Witness {
     pub(super) tasks: Vec<Task>,
     pub(super) victims: Vec<Task>,
+    /// The job's earlier starts may be what permits these victims.
+    pub(super) is_stepwise: bool,
 }
 
 /// The cluster as one waiting job finds it.
@@ -25,14 +28,18 @@ struct Query<'a> {
     /// The usage that counts against the guarantees of victims.
     charged: Usage,
     capacity: Amounts,
+    /// Only wholly borrowed tasks may be victims.
+    spares_owners: bool,
 }
 
 /// One placement with the guarantee that it invokes.
 struct Contest<'a> {
     tasks: &'a [Task],
     scope: usize,
+    /// The kind by which `scope` owns the tasks.
+    lead: usize,
     short: [bool; 3],
-    /// Short, and within the guarantee of `scope`.
+    /// Within the guarantee of `scope`.
     owned: [bool; 3],
 }
 
@@ -52,6 +59,20 @@ pub(super) fn witness(world: &World, observed: &Observation, number: usize) -> O
         observed.stopping.is_empty() && observed.notices.iter().all(|it| it.job == number);
     let holds = |_: &Witness| is_alone || search(Stage::Both).and(search(Stage::After)).is_some();
     search(Stage::Before).filter(holds)
+}
+
+/// Wholly borrowed victims that would start a job's next task in place of its tickets.
+pub(super) fn borrowed_victims(
+    world: &World,
+    observed: &Observation,
+    number: usize,
+) -> Option<Vec<Task>> {
+    let query = Query {
+        spares_owners: true,
+        ..Query::new(world, observed, number, Stage::Before)
+    };
+    let victims = search(&query, observed, number)?.victims;
+    (!victims.is_empty()).then_some(victims)
 }
 
 /// Which side holds the capacity that other jobs' tickets transfer.
@@ -80,8 +101,7 @@ fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Wi
         });
         placements = longer.filter(|tasks| query.is_allowed(tasks)).collect();
     }
-    let mut idle = placements.iter();
-    let idle = idle.find(|it| query.short(it, &[]) == [false; 3] && !query.is_used_up(it));
+    let idle = placements.iter().find(|it| query.fits_idle(it));
     let idle = idle.map(|tasks| (tasks, Vec::new()));
     let reclaimed = || {
         placements
@@ -89,8 +109,11 @@ fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Wi
             .find_map(|it| Some((it, query.victims(it)?)))
     };
     let (tasks, victims) = idle.or_else(reclaimed)?;
-    let tasks = tasks.clone();
-    Some(Witness { tasks, victims })
+    Some(Witness {
+        tasks: tasks.clone(),
+        is_stepwise: victims.iter().any(|it| query.is_stepwise(it.job)),
+        victims,
+    })
 }
 
 impl<'a> Query<'a> {
@@ -140,6 +163,7 @@ impl<'a> Query<'a> {
             occupied,
             charged,
             capacity,
+            spares_owners: false,
         }
     }
 
@@ -202,33 +226,40 @@ impl<'a> Query<'a> {
         is_elsewhere && path.any(|role| all_kinds().any(|kind| exceeds(role, kind)))
     }
 
-    /// Victims that some guarantee on the job's path entitles these tasks to.
-    fn victims(&self, tasks: &[Task]) -> Option<Vec<Task>> {
+    /// Whether tasks can start without victims. Owned ones may split a reserve.
+    fn fits_idle(&self, tasks: &[Task]) -> bool {
+        if self.short(tasks, &[]) != [false; 3] || self.is_used_up(tasks) {
+            return false;
+        }
+        let usage = self.occupied.with(self.world, &self.slots, []);
+        leaves_room(self.world, &usage, self.job.role, tasks) || !self.contests(tasks).is_empty()
+    }
+
+    /// One contest for each guarantee on the job's path that covers these tasks.
+    fn contests<'t>(&self, tasks: &'t [Task]) -> Vec<Contest<'t>> {
         let (world, job) = (self.world, self.job);
         let (short, after) = (self.short(tasks, &[]), self.occupied.with(world, tasks, []));
-        world.path(job.role).find_map(|scope| {
-            let owns = |kind: usize| {
-                job.task[kind] > 0
-                    && after.committed(world, Some(scope), kind) <= world.guarantee(scope, kind)
-            };
-            let comes_with = |kind: usize, lead: usize| {
-                let mut nodes = tasks.iter().map(|task| world.nodes[task.node].capacity);
-                nodes.all(|capacity| {
-                    job.task[kind] * capacity[lead] <= job.task[lead] * capacity[kind]
-                })
-            };
-            let is_due = |kind| owns(kind) || (0..kind).any(|it| owns(it) && comes_with(kind, it));
-            let mut kinds = all_kinds().filter(|kind| short[*kind]);
-            let is_entitled = kinds.clone().any(is_due)
-                && kinds.all(|kind| is_due(kind) || !world.is_guaranteed(kind));
-            let contest = Contest {
+        let contests = world.path(job.role).filter_map(|scope| {
+            let lead = world.lead(scope, job)?;
+            let owned = [0, 1, 2]
+                .map(|kind: usize| job.task[kind] > 0 && !after.borrows(world, scope, kind));
+            owned[lead].then_some(Contest {
                 tasks,
                 scope,
+                lead,
                 short,
-                owned: [0, 1, 2].map(|kind| short[kind] && owns(kind)),
-            };
-            is_entitled.then(|| self.try_all(&contest))?
-        })
+                owned,
+            })
+        });
+        contests.collect()
+    }
+
+    /// Victims that some guarantee on the job's path entitles these tasks to.
+    fn victims(&self, tasks: &[Task]) -> Option<Vec<Task>> {
+        self.contests(tasks)
+            .iter()
+            .filter(|it| it.short != [false; 3])
+            .find_map(|it| self.try_all(it))
     }
 
     /// Tries every number of victims of each job on each node.
@@ -239,7 +270,12 @@ impl<'a> Query<'a> {
             .filter(|group| {
                 let role = world.jobs[group[0].job].role;
                 !world.is_under(role, contest.scope)
-                    && self.protected(contest, group[0].job, None).is_some()
+                    && (self.is_borrowed(group[0].job)
+                        || self.yields(
+                            contest,
+                            group[0],
+                            &self.charged.with(world, [], &group[..1]),
+                        ))
             })
             .collect();
         if self.short(contest.tasks, &groups.concat()) != [false; 3] {
@@ -261,85 +297,77 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// The kinds in which a job's role must keep its guarantee if the job is a victim; `None` if it
-    /// does not borrow them.
-    fn protected(
-        &self,
-        contest: &Contest<'_>,
-        victim: usize,
-        after: Option<&Usage>,
-    ) -> Option<Vec<usize>> {
-        let (world, victim) = (self.world, &self.world.jobs[victim]);
-        let branch = world.branch(victim.role, self.job.role);
-        let exceeds = |usage: &Usage, kind: usize, by: u64| {
-            let mut roles = branch.clone();
-            roles.all(|it| usage.committed(world, Some(it), kind) >= world.guarantee(it, kind) + by)
+    fn is_borrowed(&self, victim: usize) -> bool {
+        self.charged.is_borrowed(self.world, victim, self.job.role)
+    }
+
+    /// Whether a job may be a victim after others though not together with them. An owned task
+    /// yields only as a last resort, and ending a task with another leading kind can make one owned.
+    fn is_stepwise(&self, victim: usize) -> bool {
+        let (world, job) = (self.world, &self.world.jobs[victim]);
+        let is_mixed = |role: usize| {
+            let mut jobs = world.jobs.iter().filter(|it| world.is_under(it.role, role));
+            jobs.any(|it| world.lead(role, it) != world.lead(role, job))
         };
-        let held = all_kinds().filter(|kind| victim.task[*kind] > 0 && world.is_guaranteed(*kind));
-        let is_unowned = |kind: usize| contest.short[kind] && !contest.owned[kind];
-        let mut kinds: Vec<usize> = held.clone().filter(|kind| is_unowned(*kind)).collect();
-        let owned: Vec<usize> = held.clone().filter(|kind| contest.owned[*kind]).collect();
-        if owned.is_empty() {
-            // A kind implied by one that the victim owns yields only to its own owner.
-            kinds.extend(held.filter(|lead| (lead + 1..all_kinds().end).any(is_unowned)));
-        } else if !after.is_some_and(|after| owned.iter().any(|kind| exceeds(after, *kind, 0))) {
-            let borrowed = owned
-                .into_iter()
-                .filter(|kind| exceeds(&self.charged, *kind, 1));
-            let borrowed: Vec<usize> = borrowed.collect();
-            borrowed.first()?;
-            kinds.extend(borrowed);
-        }
-        kinds
-            .iter()
-            .all(|kind| exceeds(&self.charged, *kind, 1))
-            .then_some(kinds)
+        !self.is_borrowed(victim) || world.branch(job.role, self.job.role).any(is_mixed)
+    }
+
+    /// Whether a task must yield even if it is owned. Its role borrows each short kind that it holds,
+    /// and the job owns that kind or stays within the node's proportions where the task does not.
+    fn yields(&self, contest: &Contest<'_>, task: Task, after: &Usage) -> bool {
+        let (world, victim) = (self.world, &self.world.jobs[task.job]);
+        let branch = || world.branch(victim.role, self.job.role);
+        let hoards = |kind: usize| {
+            let mut leads = branch().filter_map(|role| world.lead(role, victim));
+            contest.tasks.iter().any(|it| it.node == task.node)
+                && leads.all(|lead| world.exceeds_proportion(victim, task.node, kind, lead))
+                && !world.exceeds_proportion(self.job, task.node, kind, contest.lead)
+        };
+        let gives = |kind: usize| {
+            branch().all(|role| {
+                self.charged.borrows(world, role, kind)
+                    && after.committed(world, Some(role), kind) >= world.guarantee(role, kind)
+            })
+        };
+        let held = || all_kinds().filter(|kind| contest.short[*kind] && victim.task[*kind] > 0);
+        !self.spares_owners
+            && held().next().is_some()
+            && held().all(|kind| gives(kind) && (contest.owned[kind] || hoards(kind)))
     }
 
     fn is_permitted(&self, contest: &Contest<'_>, victims: &[Task]) -> bool {
-        let (world, before) = (self.world, &self.occupied);
+        let world = self.world;
         let Some(units) = self.units(victims) else {
             return false;
         };
         if self.short(contest.tasks, victims) != [false; 3] {
             return false;
         }
-        let after = before.with(world, contest.tasks, victims);
-        // Within a family that borrows, the siblings pay.
-        let grows = |role: usize, kind: usize| {
-            let max = before
-                .committed(world, Some(role), kind)
-                .max(world.guarantee(role, kind));
-            contest.owned[kind] && after.committed(world, Some(role), kind) > max
-        };
-        if world
-            .path(contest.scope)
-            .any(|role| all_kinds().any(|kind| grows(role, kind)))
-        {
-            return false;
-        }
         let after = self.charged.with(world, [], victims);
         let mut lost = vec![[0; 3]; world.roles.len()];
-        for &(job, _) in &units {
-            let branch = world.branch(world.jobs[job].role, self.job.role);
-            for kind in self
-                .protected(contest, job, Some(&after))
-                .unwrap_or_default()
-            {
-                let mut is_strict = false;
-                for role in branch.clone() {
-                    is_strict |= world.roles[role].strict_owner;
-                    let left = after.committed(world, Some(role), kind);
-                    let loss = world.guarantee(role, kind).saturating_sub(left);
-                    let is_indivisible = units.iter().any(|&(job, tasks)| {
-                        let job = &world.jobs[job];
-                        world.is_under(job.role, role) && job.task[kind] * tasks > loss
-                    });
-                    if loss > 0 && (is_strict || !contest.owned[kind] || !is_indivisible) {
-                        return false;
-                    }
-                    lost[role][kind] = loss;
+        for task in victims
+            .iter()
+            .filter(|it| !self.yields(contest, **it, &after))
+        {
+            if !self.is_borrowed(task.job) {
+                return false;
+            }
+            let (victim, mut is_strict) = (&world.jobs[task.job], self.spares_owners);
+            for role in world.branch(victim.role, self.job.role) {
+                is_strict |= world.roles[role].strict_owner;
+                let Some(kind) = world.lead(role, victim) else {
+                    continue;
+                };
+                let left = after.committed(world, Some(role), kind);
+                let loss = world.guarantee(role, kind).saturating_sub(left);
+                let is_indivisible = units.iter().any(|&(job, tasks)| {
+                    let job = &world.jobs[job];
+                    world.is_under(job.role, role) && job.task[kind] * tasks > loss
+                });
+                if loss > 0 && (is_strict || !contest.owned[kind] || !is_indivisible) {
+                    return false;
                 }
+                lost[role][kind] = loss;
             }
         }
         let gain = |kind: usize| self.job.task[kind] * contest.tasks.len() as u64;

@@ -54,7 +54,6 @@ impl<'a> Watch<'a> {
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
             setbacks: vec![(false, 0); world.jobs.len()],
-
             counts_on_stopping: false,
             last_change: Span::ZERO,
             tickets: 0,
@@ -128,7 +127,7 @@ impl<'a> Watch<'a> {
                 .zip(&world.jobs)
                 .enumerate()
                 .find_map(|(number, (owed, job))| {
-                    let (since, Witness { tasks, victims }) = owed.as_ref()?;
+                    let (since, Witness { tasks, victims, .. }) = owed.as_ref()?;
                     let allowed = world.roles[job.role].grace.0 + SLACK.0;
                     let checker = if victims.is_empty() {
                         "idle"
@@ -183,9 +182,7 @@ impl<'a> Watch<'a> {
                     };
                     fault(world, &other, [&self.observed, &observed]).is_none()
                 });
-            if world.has_one_kind()
-                && !is_justified
-                && let Some(fault) = fault(world, &notice, [&self.observed, &observed])
+            if !is_justified && let Some(fault) = fault(world, &notice, [&self.observed, &observed])
             {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
@@ -213,7 +210,7 @@ impl<'a> Watch<'a> {
         });
         self.last_change = at;
         self.check_bounds(&observed);
-        for job in (0..world.jobs.len()).filter(|_| world.has_one_kind()) {
+        for job in 0..world.jobs.len() {
             self.update_debt(job, &observed, at);
         }
         self.observed = observed;
@@ -255,7 +252,7 @@ impl<'a> Watch<'a> {
 
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
-    /// the start itself can: with a gang or a layout.
+    /// the start itself can: with a gang, a layout or victims that depend on earlier ones.
     fn update_debt(&mut self, job: usize, observed: &Observation, at: Span) {
         let tasks = |observed: &Observation, own: bool| {
             let staying = observed
@@ -282,7 +279,9 @@ impl<'a> Watch<'a> {
         let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
         if tasks(observed, true) != tasks(&self.observed, true) {
             let own = &self.world.jobs[job];
-            let is_plain = own.min == 1 && own.layout == Layout::Anywhere;
+            let is_plain = own.min == 1
+                && own.layout == Layout::Anywhere
+                && witness.as_ref().is_none_or(|it| !it.is_stepwise);
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
         // A gang that loses its running tasks needs a new ticket.
@@ -293,9 +292,6 @@ impl<'a> Watch<'a> {
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
         let witness = witness.filter(|it| may_preempt || it.victims.is_empty());
-        // A reserve is kept on particular nodes, which this model does not know.
-        let has_reserve = self.world.roles.iter().any(|role| role.reserve != [0; 3]);
-        let witness = witness.filter(|it| !(has_reserve && it.victims.is_empty()));
         self.owed[job] = witness.map(|witness| (since, witness));
     }
 }
