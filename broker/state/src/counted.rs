@@ -6,7 +6,7 @@ use mete_model::{Counts, Resources};
 
 use crate::shared_victims::Leftovers;
 use crate::state::State;
-use crate::ticket::Ticket;
+use crate::ticket::{Place, Ticket};
 
 impl State {
     /// The totals set at the root of the role tree.
@@ -90,6 +90,28 @@ impl State {
             free.subtract(&earmarked);
         }
         free
+    }
+
+    /// What a ticket would have with the victims of `placements`, once all other tickets are served.
+    pub(crate) fn counted_left_for(&self, id: TicketId, placements: &[Place]) -> Counts {
+        let mut leftovers = Leftovers::default();
+        for other in self.open_tickets().filter(|it| it.id != id) {
+            let need = Resources {
+                counted: other.counted_need(),
+                ..Resources::default()
+            };
+            leftovers.draw(self, other.live().map(|(_, it)| it), need);
+        }
+        let victims = placements.iter().flat_map(Place::live);
+        let mut left = self.counted_total();
+        left.add(&leftovers.draw(self, victims, Resources::default()).counted);
+        left.subtract(&self.used_in_all().counted());
+        for (other, earmarked) in self.counted_earmarked() {
+            if other.id != id {
+                left.subtract(&earmarked);
+            }
+        }
+        left
     }
 
     /// The free amounts that no ticket in the state holds.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, Resources, RunId};
 
 use crate::state::State;
@@ -55,8 +56,23 @@ impl Ticket {
 }
 
 impl State {
+    /// What victims on an agent leave for a ticket once the other tickets have drawn on them.
+    pub(crate) fn left_for<'a>(
+        &'a self,
+        ticket: TicketId,
+        agent: AgentId,
+        victims: impl Iterator<Item = &'a Victim>,
+    ) -> Resources {
+        let mut leftovers = Leftovers::default();
+        let others = self.tickets_on(agent).filter(|it| it.id != ticket);
+        for placement in others.filter_map(|it| it.placement(agent)) {
+            leftovers.uncovered(self, placement);
+        }
+        leftovers.draw(self, victims, Resources::default())
+    }
+
     /// Whether another ticket names a live victim of this one too.
-    pub(crate) fn is_shared(&self, ticket: mete_model::quota::TicketId, victim: &Victim) -> bool {
+    pub(crate) fn is_shared(&self, ticket: TicketId, victim: &Victim) -> bool {
         let tickets = self
             .tickets
             .index

@@ -3,7 +3,7 @@
 //! The framework may choose other victims, on the same or on other agents, as long as the claim
 //! still gets what it needs. Otherwise the original victims stand.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::constraints::NODE;
@@ -18,7 +18,8 @@ use super::freed_quota::shortfall;
 use super::settle::{finish, reconcile_ticket};
 use super::tickets::victims;
 use super::validate::Faults;
-use super::{ApplyContext, Plan, launch};
+use super::{ApplyContext, Plan, launch, shared_answer};
+use crate::counted::counted_of;
 use crate::effect::Verdict;
 use crate::limits::ITEMS_OF_A_CALL;
 use crate::record::Run;
@@ -29,12 +30,15 @@ use crate::ticket::{Answer, AnswerKind, Place, Ticket, Victim, VictimEnd};
 /// The feature level from which answers respect device constraints, links and subclass limits.
 const DEVICES_LEVEL: u32 = 3;
 
-/// A validated answer, with the ticket's new placements.
+/// The new placements of the tickets that an answer changes.
+pub(super) type Placements = BTreeMap<TicketId, Vec<Place>>;
+
+/// A validated answer.
 #[derive(Debug)]
 pub(crate) struct Answering {
     framework: FrameworkId,
     ticket: TicketId,
-    placements: Vec<Place>,
+    placements: Placements,
     kind: AnswerKind,
 }
 
@@ -70,25 +74,29 @@ pub(crate) fn answer(
             format!("the framework has no victims in an open ticket {id}"),
         ));
     };
-    // Other tickets count on a shared victim, so the original victims stand.
-    let is_fixed = ticket.live().any(|(_, it)| state.is_shared(id, it));
+    let is_shared = ticket.live().any(|(_, it)| state.is_shared(id, it));
     let placements = match kind {
-        AnswerKind::Accept(runs) if !runs.is_empty() => chosen(state, framework, ticket, runs)?,
-        AnswerKind::Counter(agents) if ticket.frees_quota.is_empty() => {
-            relocate(state, framework, ticket, agents)
+        AnswerKind::Accept(runs) if !runs.is_empty() => {
+            let runs = named_runs(state, framework, ticket, runs)?;
+            if is_shared {
+                shared_answer::accept(state, framework, ticket, &runs)?
+            } else {
+                Placements::from([(id, substitute(state, framework, ticket, &runs)?)])
+            }
         }
-        AnswerKind::Accept(_) | AnswerKind::Counter(_) | AnswerKind::Decline(_) => {
-            ticket.places.clone()
+        AnswerKind::Counter(agents) if is_shared => {
+            shared_answer::counter(state, framework, ticket, agents)
         }
+        AnswerKind::Counter(agents) => Placements::from([(
+            id,
+            relocate(state, framework, (ticket.as_ref(), &[]), agents),
+        )]),
+        AnswerKind::Accept(_) | AnswerKind::Decline(_) => Placements::new(),
     };
     Ok(Answering {
         framework,
         ticket: id,
-        placements: if is_fixed {
-            ticket.places.clone()
-        } else {
-            placements
-        },
+        placements,
         kind: kind.clone(),
     })
 }
@@ -136,12 +144,12 @@ fn keep_suitable(state: &State, ticket: &Ticket, agent: AgentId, pool: &mut Reso
         .retain(|share| constraints.admit_share(share, &agent.inventory.devices));
 }
 
-/// Checks that a run may be a victim: it is live, in no other ticket, and in a role being
-/// preempted.
+/// Checks that a run may be a victim: it is live and in a role being preempted. A new victim must be
+/// in no other ticket than `peers`.
 fn eligible<'a>(
     state: &'a State,
     (framework, id): (FrameworkId, &RunId),
-    ticket: TicketId,
+    (ticket, peers): (&Ticket, &[TicketId]),
     roles: &BTreeSet<&RolePath>,
 ) -> Result<&'a Run, Rejection> {
     let fault = |fault: String| Err(Rejection::field("victims", fault));
@@ -152,7 +160,11 @@ fn eligible<'a>(
         return fault(format!("{id} is not running"));
     };
     let other = state.ticket_of_run(framework, id);
-    if let Some(other) = other.filter(|other| other.id != ticket) {
+    if let Some(other) = other.filter(|other| other.id != ticket.id && !peers.contains(&other.id))
+        && !ticket
+            .live()
+            .any(|(_, it)| it.framework == framework && it.run == *id)
+    {
         return fault(format!("{id} is already a victim of {}", other.id));
     }
     if !roles.contains(&run.role) {
@@ -165,7 +177,7 @@ fn eligible<'a>(
 }
 
 /// The roles of the framework's victims.
-fn victim_roles<'a>(
+pub(super) fn victim_roles<'a>(
     state: &'a State,
     framework: FrameworkId,
     ticket: &Ticket,
@@ -176,25 +188,25 @@ fn victim_roles<'a>(
 }
 
 /// Whether the framework's choice replaces this victim. One that is already stopping stays.
-fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim) -> bool {
+pub(super) fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim) -> bool {
     let run = state.run(victim.framework, &victim.run);
     victim.framework == framework
         && victim.end == VictimEnd::Live
         && run.is_some_and(|run| run.kill.is_none())
 }
 
-/// Substitutes the framework's own choice of victims on the same agents.
-fn chosen(
-    state: &State,
+/// Validates the runs that a framework names as victims.
+fn named_runs<'a>(
+    state: &'a State,
     framework: FrameworkId,
     ticket: &Ticket,
     runs: &[RunId],
-) -> Result<Vec<Place>, Rejection> {
+) -> Result<Vec<&'a Run>, Rejection> {
     let roles = victim_roles(state, framework, ticket);
     let mut chosen: Vec<&Run> = Vec::new();
     let mut named = BTreeSet::new();
     for id in runs.iter().filter(|id| named.insert(*id)) {
-        let run = eligible(state, (framework, id), ticket.id, &roles)?;
+        let run = eligible(state, (framework, id), (ticket, &[]), &roles)?;
         if !ticket
             .places
             .iter()
@@ -208,6 +220,16 @@ fn chosen(
         }
         chosen.push(run);
     }
+    Ok(chosen)
+}
+
+/// Substitutes the framework's own choice of victims on the same agents.
+pub(super) fn substitute(
+    state: &State,
+    framework: FrameworkId,
+    ticket: &Ticket,
+    chosen: &[&Run],
+) -> Result<Vec<Place>, Rejection> {
     let shape = shape_of(state, ticket);
     let mut placements = ticket.places.clone();
     for placement in &mut placements {
@@ -221,17 +243,32 @@ fn chosen(
             .filter(|(_, run)| !placement.victims.iter().any(|it| it.run == *run))
             .collect();
         placement.victims.extend(victims(&on_agent));
-        let after = state.held_by_live(placement);
         match shape.filter(|_| !placement.slots.is_empty()) {
-            Some(shape) => refit(state, ticket, placement, (shape, &after))?,
-            None => check_frees_enough(placement.agent, &before, &after)?,
+            Some(shape) => refit(state, ticket, placement, shape)?,
+            None => check_frees_enough(placement.agent, &before, &state.held_by_live(placement))?,
         }
     }
     if let Some((role, kind)) = shortfall(state, ticket, &placements) {
         let fault = format!("free less {kind} of role {role} than the ticket needs");
         return Err(Rejection::field("victims", fault));
     }
+    check_counted(state, ticket.id, &placements)?;
     Ok(placements)
+}
+
+/// Checks that the new victims free enough counted resources, beyond what other tickets take.
+fn check_counted(state: &State, id: TicketId, placements: &[Place]) -> Result<(), Rejection> {
+    let need = counted_of(placements.iter().flat_map(|it| &it.slots));
+    if need.is_empty() || state.level() < crate::SHARING_LEVEL {
+        return Ok(());
+    }
+    let supply = state.counted_left_for(id, placements);
+    let Some((name, want, have)) = supply.shortage(&need) else {
+        return Ok(());
+    };
+    let name = name.as_str();
+    let fault = format!("leave {have} of count/{name} for {id}, which needs {want}");
+    Err(Rejection::field("victims", fault))
 }
 
 /// Fits a placement's slots again into the resources that the new victims will free.
@@ -239,11 +276,11 @@ fn refit(
     state: &State,
     ticket: &Ticket,
     placement: &mut Place,
-    (shape, held): (&Shape, &Resources),
+    shape: &Shape,
 ) -> Result<(), Rejection> {
     let mut pool = state.available_to(ticket.id, placement.agent);
     let topology = topology(state, placement.agent);
-    pool.add(held);
+    pool.add(&state.left_for(ticket.id, placement.agent, placement.live()));
     keep_suitable(state, ticket, placement.agent, &mut pool);
     for slot in &mut placement.slots {
         let found = rules(state)
@@ -290,15 +327,15 @@ fn check_frees_enough(
 }
 
 /// Moves placements to the agents that the framework proposes. One stays if it has other
-/// frameworks' victims or no alternative fits.
-fn relocate(
+/// frameworks' victims or no alternative fits. It may share the victims of `peers`.
+pub(super) fn relocate(
     state: &State,
     framework: FrameworkId,
-    ticket: &Ticket,
+    (ticket, peers): (&Ticket, &[TicketId]),
     agents: &[AgentId],
 ) -> Vec<Place> {
     let mut placements = ticket.places.clone();
-    let Some(shape) = shape_of(state, ticket) else {
+    let Some(shape) = shape_of(state, ticket).filter(|_| ticket.frees_quota.is_empty()) else {
         return placements;
     };
     let constraints = constraints_of(state, ticket).filter(|it| !it.mind_others());
@@ -319,9 +356,15 @@ fn relocate(
             .iter()
             .filter(|agent| !taken.contains(agent) && admits(state, constraints, **agent));
         let slots = placement.slots.len();
-        let other = candidates
-            .copied()
-            .find_map(|agent| plan_on(state, ticket, (framework, agent), &roles, (shape, slots)));
+        let other = candidates.copied().find_map(|agent| {
+            plan_on(
+                state,
+                (ticket, peers),
+                (framework, agent),
+                &roles,
+                (shape, slots),
+            )
+        });
         if let Some(other) = other {
             taken.insert(other.agent);
             found.push(other);
@@ -333,6 +376,9 @@ fn relocate(
         }
     }
     placements.extend(found);
+    if check_counted(state, ticket.id, &placements).is_err() {
+        return ticket.places.clone();
+    }
     placements.sort_by_key(|placement| placement.agent);
     placements
 }
@@ -340,7 +386,7 @@ fn relocate(
 /// Plans `slots` tasks on one agent by preempting the framework's newest runs there.
 fn plan_on(
     state: &State,
-    ticket: &Ticket,
+    (ticket, peers): (&Ticket, &[TicketId]),
     (framework, agent): (FrameworkId, AgentId),
     roles: &BTreeSet<&RolePath>,
     (shape, slots): (&Shape, usize),
@@ -352,27 +398,27 @@ fn plan_on(
     let mut own: Vec<&Run> = state
         .runs_on(agent)
         .filter(|run| run.framework == framework && run.kill.is_none())
-        .filter(|run| eligible(state, (framework, &run.id), ticket.id, roles).is_ok())
+        .filter(|run| eligible(state, (framework, &run.id), (ticket, peers), roles).is_ok())
         .collect();
     own.sort_by_key(|run| (run.launched_at, run.grant));
     let mut pool = state.available_to(ticket.id, agent);
     keep_suitable(state, ticket, agent, &mut pool);
     let topology = topology(state, agent);
-    let mut ending: Vec<(FrameworkId, RunId)> = Vec::new();
+    let mut ending: Vec<Victim> = Vec::new();
     while rules(state)
         .carve_on(shape, &pool, topology.as_deref(), wanted)
         .1
         < wanted
     {
-        let run = own.pop()?;
-        pool.add(&run.resources);
+        let victim = victims(&[(framework, own.pop()?.id.clone())]);
+        pool.add(&state.left_for(ticket.id, agent, victim.iter()));
         keep_suitable(state, ticket, agent, &mut pool);
-        ending.push((framework, run.id.clone()));
+        ending.extend(victim);
     }
     let mut placement = Place {
         agent,
         slots: Vec::new(),
-        victims: victims(&ending),
+        victims: ending,
         freed: Resources::default(),
     };
     for _ in 0..slots {
@@ -390,15 +436,29 @@ impl Plan for Answering {
         Preview::Change
     }
 
-    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+    fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let (framework, id) = (self.framework, self.ticket);
+        let placements = self.placements.remove(&id);
+        // The other tickets are reconciled after the command, once all have their new victims.
+        for (other, places) in self.placements {
+            if let Some(before) = state.tickets.take(other) {
+                let ticket = Ticket {
+                    places,
+                    revision: ctx.revision,
+                    ..before.clone()
+                };
+                finish(state, ctx, ticket, &before);
+            }
+        }
         let Some(before) = state.tickets.open.get(&id).cloned() else {
             return Verdict::Done;
         };
         let Some(mut ticket) = state.tickets.take(id) else {
             return Verdict::Done;
         };
-        ticket.places = self.placements;
+        if let Some(placements) = placements {
+            ticket.places = placements;
+        }
         ticket
             .answers
             .retain(|answer| answer.framework != framework);

@@ -32,6 +32,7 @@ pub(crate) mod role_tree;
 pub(crate) mod roles;
 pub(crate) mod runs;
 pub(crate) mod settle;
+mod shared_answer;
 pub(crate) mod status;
 pub(crate) mod store;
 mod successor;

@@ -1,6 +1,6 @@
 //! Tickets that share a victim, move to another agent, or pass to another claim.
 
-use mete_model::quota::{Cause, TicketId};
+use mete_model::quota::{Cause, Kind, TicketId};
 use mete_model::{Claim, Code, Resources, RunId, Span, TaskPhase, Timestamp};
 use mete_state::command::{Launch, TicketRevision};
 use mete_state::{
@@ -197,7 +197,7 @@ fn one_eviction_serves_both() {
 }
 
 #[test]
-fn answer_keeps_shared_victim() {
+fn counter_moves_all_tickets() {
     let cluster = &mut full(SHARING_LEVEL);
     let counter = || Command::AnswerReclaim {
         caller: unnumbered(framework_id(1), 1),
@@ -205,12 +205,17 @@ fn answer_keeps_shared_victim() {
         response: AnswerKind::Counter(vec![agent_id(2)]),
     };
     pass(cluster, open("c1", 1, 1000));
-    pass(cluster, open("c2", 1, 1000));
+    // A ticket that frees quota cannot move.
+    let mut fixed = plan("c2", 1, 1000);
+    fixed.frees_quota = QuotaKinds(vec![Kind::Cpu]);
+    pass(cluster, Command::OpenTicket(fixed));
     pass(cluster, counter());
     assert_eq!(evictors(cluster), [Some(1), None]);
     pass(cluster, cancel(2));
+    pass(cluster, open("c2", 1, 1000));
     pass(cluster, counter());
     assert_eq!(evictors(cluster), [None, Some(1)]);
+    assert_eq!(ticket(cluster, 3).places, ticket(cluster, 1).places);
 }
 
 #[test]
