@@ -159,8 +159,13 @@ impl Direct {
         let may_borrow = !role_table.depends_on_agent(view) || {
             role_table.locate_reserves(view);
             let outside = role_table.spare_outside(view, &self.taken, task);
+            let nodes = if terms.no_reclaim {
+                Nodes::Of(taking.role)
+            } else {
+                Nodes::All
+            };
             role_table
-                .access(taking.role, Nodes::All, outside)
+                .access(taking.role, nodes, outside)
                 .tasks_on(view, taking.agent)
                 > 0
                 && role_table.move_reserves(view, request, &[(taking.agent, 1)].into())

@@ -205,7 +205,16 @@ impl<'a> Fill<'a> {
         let Some(free) = self.scratch.resources(&found.entry) else {
             return;
         };
-        if free.cpu < MIN_CPU || free.memory < MIN_MEMORY {
+        let is_withheld = |kind: &Kind, min: u64| {
+            self.view
+                .number(kind)
+                .is_some_and(|it| self.beside_guarantees(agent, it) < min)
+        };
+        if free.cpu < MIN_CPU
+            || free.memory < MIN_MEMORY
+            || is_withheld(&Kind::Cpu, MIN_CPU.0)
+            || is_withheld(&Kind::Memory, MIN_MEMORY.0)
+        {
             return;
         }
         // Takers at their cap leave the order, since outstanding offers only grow within a round.
@@ -310,6 +319,16 @@ impl<'a> Fill<'a> {
         }
     }
 
+    /// How much of a kind may be lent on an agent. Withheld guarantees need room on unowned nodes.
+    fn beside_guarantees(&self, agent: AgentId, kind: usize) -> u64 {
+        self.role_table
+            .as_ref()
+            .filter(|_| self.view.has_owned_nodes() && self.view.owner(agent).is_none())
+            .map_or(u64::MAX, |it| {
+                it.left_outside(self.view, &self.scratch.taken, kind)
+            })
+    }
+
     /// The part of an agent that the framework's cap and its role's quota permit; `None` if it is
     /// too small.
     fn offerable(&self, taker: &Taker<'_>, agent: AgentId, free: &Resources) -> Option<Resources> {
@@ -327,7 +346,11 @@ impl<'a> Fill<'a> {
             let index = self.view.number(kind)?;
             let cap = self.scale.cap(index, outstanding.halvings);
             let headroom = cap.saturating_sub(amount(&outstanding.amounts, index));
-            Some(headroom.min(under_quota(index)))
+            Some(
+                headroom
+                    .min(under_quota(index))
+                    .min(self.beside_guarantees(agent, index)),
+            )
         };
         let cpu = free.cpu.min(MilliCpu(headroom(&Kind::Cpu)?));
         let memory = free.memory.min(Bytes(headroom(&Kind::Memory)?));

@@ -252,12 +252,17 @@ impl RoleTable {
 
     /// How many tasks may borrow on unowned nodes, where withheld guarantees must find room.
     pub(crate) fn spare_outside(&self, view: &View, taken: &Sums, task: &[(usize, u64)]) -> u32 {
-        tasks_within(task, |kind| match amount(&self.withheld_guarantees, kind) {
+        tasks_within(task, |kind| self.left_outside(view, taken, kind))
+    }
+
+    /// Like [`Self::spare_outside`], as an amount of one kind.
+    pub(crate) fn left_outside(&self, view: &View, taken: &Sums, kind: usize) -> u64 {
+        match amount(&self.withheld_guarantees, kind) {
             0 => u64::MAX,
             withheld => [withheld, taken.get(kind), amount(&self.tenancy.free, kind)]
                 .into_iter()
                 .fold(view.free.get(kind), u64::saturating_sub),
-        })
+        }
     }
 
     /// Keeps borrowers off the nodes on which a role at its offer cap has room for a task.

@@ -5,5 +5,6 @@
 mod cases;
 mod examples;
 mod order;
+mod owned_nodes;
 mod properties;
 mod tree;
