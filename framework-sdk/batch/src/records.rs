@@ -29,6 +29,10 @@ const MAX_NODE_BYTES: usize = 100 << 10;
 /// The largest job record; the store takes 256 KiB.
 pub(crate) const MAX_JOB_BYTES: usize = 240 << 10;
 
+/// In a record above [`MAX_JOB_BYTES`], earlier attempts' messages are cut to this many bytes to fit
+/// the store.
+const SHORT_PAST_MESSAGE: usize = 100;
+
 /// How many leading deletes and puts one write contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Part {
@@ -175,7 +179,14 @@ pub(crate) fn job_bytes(job: &Job) -> usize {
 }
 
 pub(crate) fn job(job: &Job) -> (Vec<u8>, Vec<u8>) {
-    (job_key(job.number), record(job).encode_to_vec())
+    let mut record = record(job);
+    if record.encoded_len() > MAX_JOB_BYTES {
+        for past in &mut record.past {
+            let end = past.message.floor_char_boundary(SHORT_PAST_MESSAGE);
+            past.message.truncate(end);
+        }
+    }
+    (job_key(job.number), record.encode_to_vec())
 }
 
 /// A record of a job's elements.

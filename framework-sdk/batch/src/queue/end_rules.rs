@@ -17,7 +17,7 @@ const MAX_RULES: usize = 300;
 const MAX_PAST: usize = 40;
 
 /// Their messages are truncated to this many bytes.
-const MAX_PAST_MESSAGE: usize = 100;
+const MAX_PAST_MESSAGE: usize = 512;
 
 /// Decides whether an element ends or is retried.
 pub(super) fn judge(

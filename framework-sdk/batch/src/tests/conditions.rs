@@ -386,6 +386,23 @@ fn warning_follows_a_new_ticket() {
 }
 
 #[test]
+fn long_past_messages() {
+    let (mut queue, name) = queue_with("", 0);
+    let run = start(&mut queue, &name).expect("a run");
+    queue.update(&began(&run), NOW);
+    let mut end = ended(&run, TaskPhase::Killed, Some(Code::Evicted), None);
+    end.message = "x".repeat(512);
+    queue.update(&end, NOW);
+    let mut job = queue.find(&name).expect("the job").clone();
+    assert_eq!(job.past[0].message, end.message);
+
+    // The largest job still fits the store.
+    job.key = "k".repeat(crate::records::MAX_JOB_BYTES);
+    job.past = vec![job.past[0].clone(); 40];
+    assert!(crate::records::job(&job).1.len() <= 256 << 10);
+}
+
+#[test]
 fn recent_usage_lowers_priority() {
     let mut queue = Queue::new();
     let of = |user: &str| wire::JobSpec {
