@@ -203,10 +203,28 @@ pub(super) fn of_waiting(
     let bound = waiting.bound.as_ref();
     first.amounts = quota::arithmetic(short, bound);
     let name = framework_name(state, framework);
-    (
-        first,
-        helps(state, code, (short, bound), &name, claim.role.as_str()),
-    )
+    let advice = if fair_share::excludes(claim, code) {
+        no_reclaim_helps(state, claim.role.as_str(), bound)
+    } else {
+        helps(state, code, (short, bound), &name, claim.role.as_str())
+    };
+    (first, advice)
+}
+
+/// Advice for a `no_reclaim` claim that would have to borrow.
+fn no_reclaim_helps(state: &State, role: &str, bound: Option<&Bound>) -> Vec<wire::Help> {
+    let wait = "waiting helps only if its role's own guarantee or nodes can cover it";
+    let mut advice = vec![
+        help(
+            "change",
+            "submit it without no_reclaim, so that it may borrow",
+            "",
+        ),
+        help("wait", wait, format!("mete quota show {role}")),
+    ];
+    let plan = bound.and_then(|bound| quota::raise_guarantee(state, role, bound));
+    advice.extend(plan.map(|plan| help("admin", "see what a higher guarantee would do", plan)));
+    advice
 }
 
 /// Advice for a claim that the quota holds back.

@@ -10,8 +10,8 @@ use mete_state::{ClaimRecord, Run, State};
 use super::others::unavailable_nodes;
 use super::preemption::{self, Finding};
 use super::{
-    constraints, detail_of, fair_share, help, helps, layer, overhead, present, quota, reason,
-    reason_message, response, task,
+    constraints, detail_of, fair_share, help, helps, layer, no_reclaim_helps, overhead, present,
+    quota, reason, reason_message, response, task,
 };
 use crate::admin::ReadError;
 use crate::admin::list::each_run;
@@ -273,6 +273,8 @@ fn build_response(
             reasons.push(reason);
             advice.extend(helps);
         }
+    } else if fair_share::excludes(&record.claim, code) {
+        advice = no_reclaim_helps(state, role, bound);
     } else if details.ahead.is_some() && bound.is_none() {
         advice = vec![
             help("wait", "the claims ahead of it are served first", ""),

@@ -17,6 +17,11 @@ pub(super) fn applies(state: &State, role: &str) -> bool {
     RolePath::new(role).is_ok_and(|it| policy(state, &it) == ReclaimPolicy::Fair)
 }
 
+/// Whether a claim with this reason would have to borrow, which its terms forbid.
+pub(super) fn excludes(claim: &Claim, code: Code) -> bool {
+    claim.terms.no_reclaim && matches!(code, Code::FairWait | Code::QuotaBorrowExhausted)
+}
+
 /// The rule that holds back a claim with this reason, if one is evident.
 pub(super) fn obstacle(
     (state, now): (&State, Timestamp),
@@ -24,7 +29,7 @@ pub(super) fn obstacle(
     code: Code,
     numbers: &ByRole,
 ) -> Option<&'static str> {
-    if claim.terms.no_reclaim && matches!(code, Code::FairWait | Code::QuotaBorrowExhausted) {
+    if excludes(claim, code) {
         return Some("with no_reclaim it starts only within its role's guarantee or nodes");
     }
     if code != Code::FairWait {

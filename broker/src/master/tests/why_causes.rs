@@ -144,3 +144,29 @@ async fn gang_lacks_ready_node() {
         "NO_AGENTS: 3 tasks must start together, but only 2 would fit on the ready nodes"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_reclaim_lacks_guarantee() {
+    let mut world = World::new();
+    let mut agent = world.agent("n1", 4000);
+    let patch = RolePatch {
+        guarantee: cores(1000),
+        ..RolePatch::default()
+    };
+    world.change_role("b", patch);
+    let mut framework = world.framework("f", &["a"]);
+    let terms = ClaimTerms {
+        no_reclaim: true,
+        ..ClaimTerms::default()
+    };
+    let fixed = Claim {
+        terms: terms.into(),
+        ..claim("c", "a", 1000, 1)
+    };
+    world.demand(&mut framework, vec![fixed]);
+    world.pass_alive(4000, &mut [&mut agent]);
+
+    let (_, advice) = why(&mut world, "f/c").await;
+    assert!(advice.contains("without no_reclaim"), "{advice}");
+    assert!(!advice.contains("fair share"), "{advice}");
+}
