@@ -1,9 +1,6 @@
-//! Later role settings, owned nodes and recent usage in the log and in snapshots.
+//! Later role settings in the log and in snapshots.
 
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
 use mete_model::quota::{ExtrasChange, ExtrasPatch, Insist, Percentages, RoleExtras};
-use mete_state::NodeOwner;
-use mete_state::recent_usage::{RoleUsage, UsageDecay};
 
 use super::*;
 
@@ -68,53 +65,4 @@ fn extras_round_trip() {
     let bytes = encode_command(&command());
     assert_eq!(decode_command(&bytes).unwrap(), command());
     assert_eq!(read(&written(&records())).unwrap(), records());
-}
-
-#[test]
-fn sharing_round_trips() {
-    let role = Generator::new(3).role();
-    let sharing = Sharing {
-        default_grace: Some(Span::ZERO),
-        nodes: ["n1".to_owned()].into(),
-        pool_nodes: 2,
-        pool: vec!["rack=a|b".parse().unwrap()],
-        usage_half_life: Some(Span::ZERO),
-        usage_weights: [(Kind::Cpu, 500)].into(),
-        inherited: [Inheritable::Grace].into(),
-        ..Sharing::default()
-    };
-    let mut stamped = command();
-    if let Command::ChangeRoles(change) = &mut stamped.command {
-        change.root_sharing.unset.insert(SharingKey::ProtectFor);
-        change.extras.roles.get_mut(&role).unwrap().sharing.set = sharing.clone();
-    }
-    assert_eq!(decode_command(&encode_command(&stamped)).unwrap(), stamped);
-
-    let mut parts = records();
-    if let [Part::Meta(meta), Part::Role(record), ..] = &mut parts[..] {
-        meta.root_extras.sharing = sharing.clone().into();
-        let explicit = [Inheritable::Reclaim].into();
-        record.extras.sharing = Sharing {
-            explicit,
-            ..sharing
-        }
-        .into();
-    }
-    let mut usage = Box::<RoleUsage>::default();
-    usage.own.held.insert(Kind::Cpu, 1000);
-    usage.below.mean.0.insert(Kind::Memory, u128::MAX);
-    let agent = mete_model::AgentId(uuid::Uuid::from_u128(1));
-    parts.extend([
-        Part::NodeOwner(NodeOwner {
-            agent,
-            role,
-            revision: 4,
-        }),
-        Part::UsageDecay(UsageDecay {
-            since: Timestamp(1),
-            half_life: Span(2),
-        }),
-        Part::RoleUsage(usage),
-    ]);
-    assert_eq!(read(&written(&parts)).unwrap(), parts);
 }

@@ -9,6 +9,7 @@ mod accounting;
 mod details;
 mod directory;
 mod extras;
+mod sharing;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -261,16 +262,6 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             targets: rng.next_u64(),
             frees_quota: quota_kinds(rng),
         }),
-        Command::ReviseTickets(rng.list(3, |rng| mete_state::command::TicketRevision {
-            ticket: TicketId(rng.next_u64()),
-            basis: rng.next_u64(),
-            places: rng.list(3, |rng| PlacePlan {
-                agent: rng.agent(),
-                slots: rng.list(3, Generator::resources),
-                victims: rng.list(3, |rng| (rng.framework(), rng.run())),
-            }),
-            frees_quota: quota_kinds(rng),
-        })),
         Command::AnswerReclaim {
             caller: caller(rng),
             ticket: TicketId(rng.next_u64()),
@@ -311,6 +302,16 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
         },
         access::command(),
         accounting::command(),
+        Command::ReviseTickets(rng.list(3, |rng| mete_state::command::TicketRevision {
+            ticket: TicketId(rng.next_u64()),
+            basis: rng.next_u64(),
+            places: rng.list(3, |rng| PlacePlan {
+                agent: rng.agent(),
+                slots: rng.list(3, Generator::resources),
+                victims: rng.list(3, |rng| (rng.framework(), rng.run())),
+            }),
+            frees_quota: quota_kinds(rng),
+        })),
         Command::SetPreemptionCost {
             caller: caller(rng),
             runs: rng.list(3, Generator::run),
@@ -962,6 +963,12 @@ fn corpus_decodes_unchanged() {
         add("snapshot", "extras", &bytes, &dump_parts(&bytes));
         let bytes = written(&details::records());
         add("snapshot", "details", &bytes, &dump_parts(&bytes));
+        for (name, stamped) in sharing::samples() {
+            let bytes = encode_command(&stamped);
+            add("log", name, &bytes, &dump_commands(&bytes));
+        }
+        let bytes = written(&sharing::records());
+        add("snapshot", "sharing", &bytes, &dump_parts(&bytes));
     }
     let mut found = 0;
     for (kind, dump) in [
