@@ -153,6 +153,22 @@ impl Judge<'_> {
         amount
     }
 
+    /// Counts what other roles give up and are promised again, as when a higher band replaces a lower.
+    pub(super) fn count_replacements(&mut self) {
+        let (planner, roles) = (self.planner, &self.planner.cluster().roles);
+        self.padding = Grid::new(roles.len(), &self.kinds, |role, kind| {
+            let padding = self.index(kind).map_or(0, |it| self.padding.at(role, it));
+            if self.is_on_path(role) {
+                return padding;
+            }
+            let leaving = roles[role]
+                .used
+                .get(kind)
+                .saturating_sub(planner.used(role).get(kind));
+            padding.saturating_add(leaving.min(roles[role].promised.get(kind)))
+        });
+    }
+
     /// By role and kind: the idle parts of the devices that the role alone occupies.
     pub(super) fn find_padding(&self) -> Grid {
         let planner = self.planner;

@@ -111,10 +111,10 @@ impl Planner<'_> {
         Err(reason)
     }
 
-    /// Whether a claim may take the victims of a booking that is not entered, as an owner or by band. Its
-    /// `other_demand` is all that its role gains.
+    /// Whether a claim may take the victims of a booking that is not entered. Its `other_demand` is all
+    /// that its role gains. Fair share has paid already, so only the victims' guarantees bind it.
     #[must_use]
-    pub fn may_take(&self, claim: &Claimant, booking: &Booking, as_owner: bool) -> bool {
+    pub fn may_take(&self, claim: &Claimant, booking: &Booking, cause: Cause) -> bool {
         let Ok(mut judge) = Judge::new(self, claim) else {
             return true;
         };
@@ -125,8 +125,11 @@ impl Planner<'_> {
                 .or_default()
                 .push(unit);
         }
+        let as_owner = matches!(cause, Cause::R1 | Cause::R1L);
+        let scopes = scopes(&mut judge, as_owner);
+        judge.count_replacements();
         picks.is_empty()
-            || scopes(&mut judge, as_owner).into_iter().any(|scope| {
+            || scopes.into_iter().any(|scope| {
                 judge.scope = scope;
                 let mut trial = Trial::new(&judge, if as_owner { Cause::R1L } else { Cause::R0 });
                 let mut short = trial.contest.short.clone();
@@ -149,7 +152,8 @@ impl Planner<'_> {
                     .map(|it| claim.other_demand.get(it))
                     .collect();
                 trial.take_all(&judge, picks.values().cloned().collect());
-                trial.victims_are_eligible(&judge) && judge.may_be_taken(&trial).is_ok()
+                (cause.is_fair() || trial.victims_are_eligible(&judge))
+                    && judge.may_be_taken(&trial).is_ok()
             })
     }
 

@@ -277,23 +277,22 @@ impl<'a> Passes<'a> {
                     suspended.push((index, schedule.replace(index, rest)));
                 }
             }
-            let (tasks, verdict) = (candidate.tasks(), std::mem::take(self.verdict(candidate)));
+            let verdict = std::mem::take(self.verdict(candidate));
             if !(suspended.is_empty() && offers.is_empty()) {
+                let (claims, first) = (
+                    candidate.claims.clone(),
+                    self.planning.schedule.bookings().len(),
+                );
                 self.serve_owners([&mut *candidate].into_iter(), reach.unwrap_or(Reach::Own));
                 if reach.is_none() {
                     self.serve_bands(std::slice::from_mut(candidate));
                 }
-            }
-            *self.verdict(candidate) = verdict;
-            for (index, booking) in suspended {
-                self.planning.schedule.replace(index, booking);
-                if candidate.tasks() < tasks && !self.planning.schedule.fits(index) {
-                    self.planning.schedule.replace(index, Booking::default());
-                    self.planning
-                        .cancelled
-                        .insert(index, "an owner or a higher band needs its room");
+                let owner = reach.and(Some(&candidate.record.claim.role));
+                if !self.planning.resume(suspended, first, owner) {
+                    candidate.claims = claims;
                 }
             }
+            *self.verdict(candidate) = verdict;
             for (_, agent, resources) in offers {
                 self.planning
                     .schedule

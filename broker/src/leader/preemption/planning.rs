@@ -41,6 +41,8 @@ pub(super) struct Planning<'a> {
     pub(super) revised: BTreeSet<usize>,
     /// Open tickets whose booking was withdrawn, and why.
     pub(super) cancelled: BTreeMap<usize, &'static str>,
+    /// By victim: the rule that chose it. It can pass to a booking of another rule.
+    rules: BTreeMap<usize, Cause>,
 }
 
 pub(super) fn is_for_guarantee(cause: Cause) -> bool {
@@ -50,7 +52,13 @@ pub(super) fn is_for_guarantee(cause: Cause) -> bool {
 impl<'a> Planning<'a> {
     pub(super) fn of(sources: Sources<'a>) -> Self {
         let (snapshot, schedule) = Snapshot::take(sources);
-        let open = sources.state.open_tickets().collect();
+        let open: Vec<&Ticket> = sources.state.open_tickets().collect();
+        let rules = open
+            .iter()
+            .zip(schedule.bookings())
+            .filter(|(ticket, _)| ticket.cause == Cause::R1L)
+            .flat_map(|(_, it)| it.victims.iter().map(|unit| (*unit, Cause::R1L)))
+            .collect();
         Self {
             sources,
             snapshot,
@@ -59,6 +67,7 @@ impl<'a> Planning<'a> {
             drafts: BTreeMap::new(),
             revised: BTreeSet::new(),
             cancelled: BTreeMap::new(),
+            rules,
         }
     }
 
@@ -162,6 +171,9 @@ impl<'a> Planning<'a> {
         if self.needs_all_victims(candidate, &plan) {
             let task = Charge::of_shape(&claimant.shape);
             plan.frees_quota = task.iter().map(|(kind, _)| kind.clone()).collect();
+        }
+        if let Some(rule) = plan.rule {
+            self.rules.extend(plan.victims.iter().map(|it| (*it, rule)));
         }
         let indexes = self
             .schedule
@@ -343,7 +355,73 @@ impl<'a> Planning<'a> {
         commands
     }
 
-    fn cause(&self, index: usize) -> Option<Cause> {
+    /// The purpose of an open ticket or a draft.
+    pub(super) fn purpose(&self, index: usize) -> Option<Draft<'a>> {
+        let Some(&ticket) = self.open.get(index) else {
+            return self.drafts.get(&index).copied();
+        };
+        let claimant = ticket.claimant.as_ref();
+        Some(Draft {
+            cause: ticket.cause,
+            role: ticket.role.as_ref(),
+            record: claimant.and_then(|it| self.sources.state.claim(it.framework, &it.claim)),
+        })
+    }
+
+    /// The rule that a ticket names. An owner's ticket names the one that chose its victims.
+    fn stated_cause(&self, booking: &Booking, draft: &Draft<'_>) -> Cause {
+        let Some(record) = draft.record.filter(|_| draft.cause == Cause::R1) else {
+            return draft.cause;
+        };
+        let has = |rule: Cause| {
+            booking
+                .victims
+                .iter()
+                .any(|it| self.rules.get(it) == Some(&rule))
+        };
+        let is_outranked = |unit: &usize| {
+            self.snapshot.runs[*unit].terms.band < self.sources.state.terms_of(&record.claim).band
+        };
+        if has(Cause::R1L) {
+            Cause::R1L
+        } else if has(Cause::R0) && booking.victims.iter().all(is_outranked) {
+            Cause::R0
+        } else {
+            Cause::R1
+        }
+    }
+
+    /// A booking without the tasks that would only replace a victim of their own claim.
+    fn without_restarts(&self, index: usize, record: Option<&ClaimRecord>) -> Booking {
+        let mut booking = self.schedule.bookings()[index].clone();
+        let Some(record) = record else {
+            return booking;
+        };
+        let is_own = |unit: &usize| {
+            let run = self.snapshot.runs[*unit];
+            run.framework == record.framework
+                && run.claim.as_ref() == Some(&record.claim.id)
+                && run.kill.is_none()
+                && self.schedule.bookings_of(*unit).eq([index])
+        };
+        if booking.victims.iter().filter(|it| is_own(it)).count() >= booking.slots.len() {
+            return Booking::default();
+        }
+        booking.victims.retain(|unit| {
+            if record.claim.terms.min > 1 || !is_own(unit) {
+                return true;
+            }
+            let unit = &self.planner().cluster().units[*unit];
+            let same = booking
+                .slots
+                .iter()
+                .position(|it| it.0 == unit.agent && it.1 == *unit.resources);
+            same.map(|at| booking.slots.remove(at)).is_none()
+        });
+        booking
+    }
+
+    pub(super) fn cause(&self, index: usize) -> Option<Cause> {
         let open = self.open.get(index).map(|it| it.cause);
         open.or_else(|| Some(self.drafts.get(&index)?.cause))
     }
@@ -354,9 +432,9 @@ impl<'a> Planning<'a> {
                 state, offers, now, ..
             },
             booking,
-        ) = (self.sources, &self.schedule.bookings()[index]);
+        ) = (self.sources, &self.without_restarts(index, draft.record));
         let is_set = draft.record.is_some_and(|it| state.missing_sets(it) > 1);
-        if booking.victims.is_empty() && !is_set {
+        if booking.victims.is_empty() && (!is_set || booking.slots.is_empty()) {
             return None;
         }
         let mut frees_quota = QuotaKinds(booking.frees_quota.clone());
@@ -369,19 +447,8 @@ impl<'a> Planning<'a> {
             });
         let mut places = self.snapshot.placements(booking);
         places.retain(|it| is_whole || !it.victims.is_empty());
-        // All tickets that share an indivisible victim name that rule.
-        let mut sharers = booking
-            .victims
-            .iter()
-            .flat_map(|unit| self.schedule.bookings_of(*unit));
-        let is_indivisible =
-            draft.cause == Cause::R1 && sharers.any(|it| self.cause(it) == Some(Cause::R1L));
         Some(OpenTicket {
-            cause: if is_indivisible {
-                Cause::R1L
-            } else {
-                draft.cause
-            },
+            cause: self.stated_cause(booking, draft),
             claimant: draft.record.map(|it| Claimant {
                 framework: it.framework,
                 claim: it.claim.id.clone(),

@@ -1,20 +1,22 @@
 //! Cancels the tickets that have lost the right to their victims.
 //!
 //! An indivisible victim was justified by a gain that may have shrunk. A shared victim was chosen for
-//! another ticket, which may have ended.
+//! another ticket, which may have ended. A claim that displaces a ticket may take what the victims'
+//! role borrowed.
 
 use std::collections::BTreeSet;
 
-use mete_allocator::reclaim::{Booking, Claimant};
-use mete_model::quota::{Cause, Charge, TicketId};
+use mete_allocator::reclaim::Booking;
+use mete_model::RolePath;
+use mete_model::quota::{Cause, TicketId};
 use mete_state::{State, VictimEnd};
 
-use super::planning::{Planning, is_for_guarantee};
+use super::planning::{Draft, Planning, is_for_guarantee};
 use super::review::is_revisable;
 
 impl Planning<'_> {
     pub(super) fn recheck(&mut self) {
-        let (inheriting, mut checked) = (
+        let (mut inheriting, mut checked) = (
             tickets_with_inherited_victims(self.sources.state),
             BTreeSet::new(),
         );
@@ -27,64 +29,142 @@ impl Planning<'_> {
             }
             let mut victims = self.schedule.bookings()[index].victims.clone();
             victims.retain(|unit| self.schedule.bookings_of(*unit).min() == Some(index));
-            let sharers: BTreeSet<usize> = victims
-                .iter()
-                .flat_map(|it| self.schedule.bookings_of(*it))
-                .collect();
-            let mut gain = Charge::default();
-            for (other, booking) in self.open.iter().zip(self.schedule.bookings()) {
-                if other.role == ticket.role && is_for_guarantee(other.cause) {
-                    gain.add(&booking.charge());
-                }
+            if self.may_take(index, &victims) {
+                continue;
             }
-            let old: Vec<_> = sharers
-                .iter()
-                .map(|it| (*it, self.schedule.replace(*it, Booking::default())))
-                .collect();
-            let stands = old.first().is_none_or(|(_, own)| {
-                self.may_take(
-                    index,
-                    &Booking {
-                        victims,
-                        ..own.clone()
-                    },
-                    gain,
-                )
-            });
-            for (other, booking) in old {
-                if stands || other != index && self.open[other].role != ticket.role {
-                    self.schedule.replace(other, booking);
-                } else {
+            for other in self.sharers(&victims) {
+                if self.open[other].role == ticket.role {
+                    self.schedule.replace(other, Booking::default());
                     self.cancelled
                         .insert(other, "its claim may no longer take these victims");
                     checked.insert(other);
+                } else {
+                    inheriting.insert(self.open[other].id);
                 }
             }
         }
     }
 
-    fn may_take(&self, index: usize, booking: &Booking, other_demand: Charge) -> bool {
-        let (state, ticket) = (self.sources.state, self.open[index]);
-        let record = ticket
-            .claimant
-            .as_ref()
-            .and_then(|it| state.claim(it.framework, &it.claim));
-        let claimant = record.and_then(|record| {
-            let (band, claimant) = (
-                state.terms_of(&record.claim).band,
-                self.claimants(record, Some(ticket.id)).pop()?,
-            );
-            Some(Claimant {
-                band,
-                count: 1,
-                other_demand,
-                ..claimant
-            })
+    /// Puts back the tickets that were suspended for the bookings from `first` on, and cancels those
+    /// that have lost their room or their victims. If that would leave a victim that no booking may
+    /// take, it withdraws the new bookings instead and returns false. Tasks of `owner` pass to it.
+    pub(super) fn resume(
+        &mut self,
+        suspended: Vec<(usize, Booking)>,
+        first: usize,
+        owner: Option<&RolePath>,
+    ) -> bool {
+        let new = &self.schedule.bookings()[first..];
+        let has_new = !new.is_empty();
+        let losers: BTreeSet<usize> = new
+            .iter()
+            .flat_map(|it| &it.victims)
+            .flat_map(|it| self.owners(*it))
+            .collect();
+        let (mut lost, mut kept) = (Vec::new(), Vec::new());
+        for (index, booking) in suspended {
+            self.schedule.replace(index, booking);
+            if has_new && !self.schedule.fits(index) {
+                lost.push((index, self.schedule.replace(index, Booking::default())));
+            } else if has_new && is_revisable(self.open[index]) {
+                kept.push(index);
+            }
+        }
+        for index in kept.into_iter().rev() {
+            let mut victims = self.schedule.bookings()[index].victims.clone();
+            victims.retain(|unit| {
+                self.schedule.bookings_of(*unit).min() == Some(index)
+                    && self.owners(*unit).any(|it| losers.contains(&it))
+            });
+            if !self.may_take(index, &victims) {
+                lost.push((index, self.schedule.replace(index, Booking::default())));
+            }
+        }
+        let mut orphans: BTreeSet<usize> = lost
+            .iter()
+            .flat_map(|(_, it)| it.victims.iter().copied())
+            .collect();
+        orphans.retain(|unit| {
+            self.schedule.bookings_of(*unit).any(|it| it < first)
+                && Some(&self.snapshot.runs[*unit].role) != owner
         });
-        claimant.is_none_or(|it| {
-            self.planner()
-                .may_take(&it, booking, is_for_guarantee(ticket.cause))
-        })
+        for heir in self.sharers(&orphans) {
+            let mut victims = self.schedule.bookings()[heir].victims.clone();
+            victims.retain(|it| orphans.contains(it));
+            if self.purpose(heir).is_some() && self.may_take(heir, &victims) {
+                orphans.retain(|it| !victims.contains(it));
+            }
+        }
+        if !orphans.is_empty() {
+            self.withdraw(first);
+        }
+        for (index, booking) in lost {
+            if orphans.is_empty() {
+                self.cancelled
+                    .insert(index, "an owner or a higher band needs its room");
+            } else {
+                self.schedule.replace(index, booking);
+            }
+        }
+        orphans.is_empty()
+    }
+
+    /// The roles with a guarantee that a unit counts against.
+    fn owners(&self, unit: usize) -> impl Iterator<Item = usize> {
+        let cluster = self.planner().cluster();
+        self.planner()
+            .up(cluster.units[unit].role)
+            .filter(|it| !cluster.roles[*it].guarantee.is_zero())
+    }
+
+    /// The bookings that name any of these victims.
+    fn sharers<'v>(&self, victims: impl IntoIterator<Item = &'v usize>) -> BTreeSet<usize> {
+        victims
+            .into_iter()
+            .flat_map(|it| self.schedule.bookings_of(*it))
+            .collect()
+    }
+
+    /// Whether a booking's claim could take some of its victims, were they not under notice.
+    fn may_take(&mut self, index: usize, victims: &[usize]) -> bool {
+        let purpose = self
+            .purpose(index)
+            .filter(|it| !victims.is_empty() && it.cause != Cause::Move);
+        let Some(Draft {
+            cause,
+            record: Some(record),
+            ..
+        }) = purpose
+        else {
+            return true;
+        };
+        let Some(mut claimant) = self
+            .claimants(record, self.open.get(index).map(|it| it.id))
+            .pop()
+        else {
+            return true;
+        };
+        claimant.band = self.sources.state.terms_of(&record.claim).band;
+        claimant.count = 1;
+        for (other, booking) in self.schedule.bookings().iter().enumerate() {
+            if booking.role == claimant.role && self.cause(other).is_some_and(is_for_guarantee) {
+                claimant.other_demand.add(&booking.charge());
+            }
+        }
+        let booking = Booking {
+            victims: victims.to_vec(),
+            ..self.schedule.bookings()[index].clone()
+        };
+        let old: Vec<_> = self
+            .sharers(victims)
+            .into_iter()
+            .map(|it| (it, self.schedule.replace(it, Booking::default())))
+            .collect();
+        let stands = self.planner().may_take(&claimant, &booking, cause);
+        for (other, booking) in old {
+            self.schedule.replace(other, booking);
+        }
+        stands
     }
 }
 
