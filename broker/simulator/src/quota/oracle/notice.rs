@@ -22,35 +22,91 @@ struct Opening<'a> {
     after: Usage,
 }
 
-/// A ticket's violation, if any, given the cluster just before and after it opened.
+/// A ticket's violation, if any, given the cluster just before and after it opened. Each victim must
+/// be justified by the ticket or by one of its `peers`, with which it shares or may have swapped victims.
 pub(super) fn fault(
     world: &World,
     notice: &Notice,
-    [earlier, observed]: [&Observation; 2],
+    peers: &[Notice],
+    states: [&Observation; 2],
 ) -> Option<String> {
-    let job = &world.jobs[notice.job];
-    if notice.grace < world.roles[job.role].grace {
+    if notice.grace < world.roles[world.jobs[notice.job].role].grace {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
-    let victims: Vec<Task> = [notice.victims.as_slice(), &notice.preempted].concat();
-    let newer = observed.notices.iter().filter(|it| it.id > notice.id);
-    let newer = newer.flat_map(|it| &it.victims);
-    let after = Usage::of(world, observed.staying.iter().chain(newer));
-    let before = after.with(world, &victims, []);
-    let opening = Opening {
-        world,
-        notice,
-        job,
-        earlier,
-        observed,
-        victims,
-        before,
-        after,
+    let opening = Opening::new(world, notice, states);
+    let justifies = |peer: &Notice, task: Task| {
+        let peer = Notice {
+            victims: notice.victims.clone(),
+            preempted: notice.preempted.clone(),
+            ..peer.clone()
+        };
+        Opening::new(world, &peer, states).fault(task).is_none()
     };
-    opening.victims.iter().find_map(|it| opening.fault(*it))
+    opening
+        .victims
+        .iter()
+        .filter(|it| !opening.is_taken_over(**it))
+        .find_map(|task| {
+            opening
+                .fault(*task)
+                .filter(|_| !peers.iter().any(|it| justifies(it, *task)))
+        })
 }
 
-impl Opening<'_> {
+impl<'a> Opening<'a> {
+    fn new(
+        world: &'a World,
+        notice: &'a Notice,
+        [earlier, observed]: [&'a Observation; 2],
+    ) -> Self {
+        let job = &world.jobs[notice.job];
+        let victims: Vec<Task> = [notice.victims.as_slice(), &notice.preempted].concat();
+        let newer = observed.notices.iter().filter(|it| it.id > notice.id);
+        let newer = newer.flat_map(|it| &it.victims);
+        let after = Usage::of(world, observed.staying.iter().chain(newer));
+        // A role that replaces its own tasks gives nothing up.
+        let older = observed.notices.iter().filter(|it| it.id < notice.id);
+        let replaced = older.flat_map(|other| {
+            other.victims.iter().filter(|task| {
+                world
+                    .branch(world.jobs[task.job].role, job.role)
+                    .any(|role| world.is_under(world.jobs[other.job].role, role))
+            })
+        });
+        let before = after.with(world, victims.iter().chain(replaced), []);
+        Self {
+            world,
+            notice,
+            job,
+            earlier,
+            observed,
+            victims,
+            before,
+            after,
+        }
+    }
+
+    /// Whether a victim was judged with an earlier ticket. That one still stands, or else it has given
+    /// way to an owned job of the victim's role, which would have preempted its task at once.
+    fn is_taken_over(&self, task: Task) -> bool {
+        let (world, role) = (self.world, self.job.role);
+        let count = |tasks: &[Task]| tasks.iter().filter(|it| **it == task).count();
+        let is_own = self.is_by_guarantee()
+            && task.job != self.notice.job
+            && world.jobs[task.job].role == role;
+        let passed = self.earlier.notices.iter().map(|old| {
+            match self.observed.notices.iter().find(|it| it.id == old.id) {
+                Some(new) => (count(&old.victims) + count(&old.preempted))
+                    .saturating_sub(count(&new.victims) + count(&new.preempted)),
+                None if is_own && !self.leads(&world.jobs[old.job]).is_empty() => {
+                    count(&old.victims)
+                }
+                None => 0,
+            }
+        });
+        passed.sum::<usize>() >= count(&self.victims)
+    }
+
     fn fault(&self, task: Task) -> Option<String> {
         let (world, victim) = (self.world, &self.world.jobs[task.job]);
         if self.is_by_guarantee() && self.leads(victim).is_empty() {

@@ -151,7 +151,7 @@ impl<'a> Watch<'a> {
         let (world, observed) = (self.world, Observation::of(self.world, state));
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
-        for notice in new.into_iter().filter_map(|ticket| notice(state, ticket)) {
+        for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
             self.last_ticket = self.last_ticket.max(notice.id);
             self.result.tickets += 1;
             self.tickets += 1;
@@ -165,25 +165,17 @@ impl<'a> Watch<'a> {
             }
             self.setbacks[notice.job].0 = true;
             self.counts_on_stopping = true;
-            // Either of two tickets may be the one that justifies a shared victim.
             let own = state
                 .ticket(notice.id)
                 .into_iter()
                 .flat_map(Ticket::victims)
                 .collect::<Vec<_>>();
             let sharers = tickets().filter(|it| it.victims().any(|victim| own.contains(&victim)));
-            let is_justified = sharers
+            let peers: Vec<Notice> = sharers
+                .chain(new.iter().copied())
                 .filter_map(|it| super::observe::notice(state, it))
-                .any(|other| {
-                    let other = Notice {
-                        victims: notice.victims.clone(),
-                        preempted: notice.preempted.clone(),
-                        ..other
-                    };
-                    fault(world, &other, [&self.observed, &observed]).is_none()
-                });
-            if !is_justified && let Some(fault) = fault(world, &notice, [&self.observed, &observed])
-            {
+                .collect();
+            if let Some(fault) = fault(world, &notice, &peers, [&self.observed, &observed]) {
                 self.violated("owned", format!("{fault}: {notice:?}"));
             }
         }
