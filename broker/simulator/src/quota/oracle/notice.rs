@@ -161,10 +161,23 @@ impl<'a> Opening<'a> {
             world,
             earlier.filter(|it| self.observed.staying.contains(it)),
         );
-        [&stable, &self.after].into_iter().any(|usage| {
-            let slots = self.notice.slots.iter().take(tasks);
-            !usage.with(world, slots, []).borrows(world, role, kind)
-        })
+        // A task that has just started may have taken the place of an equal one that ended.
+        let jobs = self
+            .observed
+            .staying
+            .chunk_by(|one, other| one.job == other.job);
+        let started = jobs.flat_map(|tasks| {
+            let waiting = |it: &Observation| it.waiting.get(tasks[0].job).copied().unwrap_or(0);
+            tasks
+                .iter()
+                .take(waiting(self.earlier).saturating_sub(waiting(self.observed)) as usize)
+        });
+        [stable, self.after.with(world, [], started)]
+            .into_iter()
+            .any(|usage| {
+                let slots = self.notice.slots.iter().take(tasks);
+                !usage.with(world, slots, []).borrows(world, role, kind)
+            })
     }
 
     /// The kinds by which the ticket's tasks are owned against a victim.
