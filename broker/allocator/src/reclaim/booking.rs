@@ -185,7 +185,7 @@ impl Schedule<'_> {
         let Some(limit) = role.limit.get(kind) else {
             return;
         };
-        let reserved = planner.reserved_by_others(booking.role, top, kind);
+        let reserved = planner.reserved_by_others((booking.role, top), kind, false);
         let held = [
             role.used.get(kind),
             role.offered.get(kind),

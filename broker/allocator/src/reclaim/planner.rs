@@ -440,8 +440,13 @@ impl<'a> Planner<'a> {
             .saturating_sub(self.uncounted(index, kind, true))
     }
 
-    /// The idle reserves below `top` that a role may not use.
-    pub(super) fn reserved_by_others(&self, role: usize, top: usize, kind: &Kind) -> u64 {
+    /// The idle reserves below `top` that a role may not use, optionally once the slots are filled.
+    pub(super) fn reserved_by_others(
+        &self,
+        (role, top): (usize, usize),
+        kind: &Kind,
+        with_slots: bool,
+    ) -> u64 {
         if !self.has_reserves {
             return 0;
         }
@@ -452,7 +457,12 @@ impl<'a> Planner<'a> {
                 let held = self
                     .used(index)
                     .get(kind)
-                    .saturating_add(other.offered.get(kind));
+                    .saturating_add(other.offered.get(kind))
+                    .saturating_add(if with_slots {
+                        other.promised.get(kind)
+                    } else {
+                        0
+                    });
                 let idle = other
                     .reserve
                     .get(kind)

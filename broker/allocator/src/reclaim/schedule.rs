@@ -149,7 +149,8 @@ impl<'a> Schedule<'a> {
         self.balance(agent);
     }
 
-    /// Whether a booking's agents and limits have room for all that is booked there.
+    /// Whether a booking's agents and limits have room for all that is booked there, beside the
+    /// reserves of other roles.
     #[must_use]
     pub fn fits(&self, index: usize) -> bool {
         let booking = &self.bookings[index];
@@ -160,11 +161,17 @@ impl<'a> Schedule<'a> {
             && self.planner.up(booking.role).all(|role| {
                 let promised = &self.planner.cluster().roles[role].promised;
                 charge.iter().all(|(kind, _)| {
-                    self.planner
+                    let limit = self.planner.limit(role, kind);
+                    let held = self
+                        .planner
                         .used(role)
                         .get(kind)
-                        .saturating_add(promised.get(kind))
-                        <= self.planner.limit(role, kind)
+                        .saturating_add(promised.get(kind));
+                    let reserved = || {
+                        self.planner
+                            .reserved_by_others((booking.role, role), kind, true)
+                    };
+                    limit == u64::MAX || held.saturating_add(reserved()) <= limit
                 })
             })
     }

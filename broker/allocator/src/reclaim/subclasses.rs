@@ -45,8 +45,12 @@ impl Judge<'_> {
         let reserved = planner.guaranteed.iter().filter(|_| planner.has_reserves());
         bounds.extend(reserved.filter_map(|kind| {
             let class = subclass_of(shape, kind)?.clone();
-            let used = Some(planner.reserved_by_others(self.claim.role, *self.path.last()?, kind))
-                .filter(|idle| *idle > 0)?;
+            let used = Some(planner.reserved_by_others(
+                (self.claim.role, *self.path.last()?),
+                kind,
+                false,
+            ))
+            .filter(|idle| *idle > 0)?;
             let (level, max) = (usize::MAX, planner.idle(kind));
             Some(SubclassBound {
                 class,
