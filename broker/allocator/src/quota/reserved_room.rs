@@ -22,6 +22,8 @@ use crate::view::kinds::{Amounts, add, amount, set};
 #[derive(Clone, Debug)]
 struct Piece {
     row: usize,
+    /// The kind that brings the others along.
+    kind: usize,
     amounts: Amounts,
 }
 
@@ -96,8 +98,8 @@ impl RoleTable {
         }
     }
 
-    /// Locates one kind of a row's reserve, and subtracts the pieces from `rest`.
-    fn locate(&mut self, view: &View, (row, kind): (usize, usize), rest: &mut Amounts) {
+    /// The kinds of which a reserve of `kind` keeps a share.
+    fn companions(&self, view: &View, kind: usize) -> Vec<usize> {
         let is_gpu = self
             .with_parents(kind)
             .any(|it| self.leads.get(it) == Some(&Lead::Gpu));
@@ -105,7 +107,12 @@ impl RoleTable {
         let memory = view
             .number(&Kind::Memory)
             .filter(|_| is_gpu || cpu == Some(kind));
-        let companions: Vec<usize> = cpu.filter(|_| is_gpu).into_iter().chain(memory).collect();
+        cpu.filter(|_| is_gpu).into_iter().chain(memory).collect()
+    }
+
+    /// Locates one kind of a row's reserve, and subtracts the pieces from `rest`.
+    fn locate(&mut self, view: &View, (row, kind): (usize, usize), rest: &mut Amounts) {
+        let companions = self.companions(view, kind);
         let (room, wanted) = (&self.reserved_room, amount(rest, kind));
         // An agent's room with its companions, and without.
         let size = |agent| {
@@ -152,7 +159,7 @@ impl RoleTable {
                 .pieces
                 .entry(agent)
                 .or_default()
-                .push(Piece { row, amounts });
+                .push(Piece { row, kind, amounts });
         }
     }
 
@@ -244,19 +251,49 @@ impl RoleTable {
             room.spare(view, agent, kind)
                 .saturating_sub(each.saturating_mul(tasks.into()))
         };
-        let (index, to) = room
+        let (index, (to, amounts)) = room
             .pieces_on(from)
             .enumerate()
             .filter(|it| self.is_foreign(role, it.1))
             .find_map(|(index, piece)| {
-                let need: Vec<_> = piece.amounts.iter().copied().enumerate().collect();
-                let fits =
-                    |agent| agent != from && tasks_within(&need, |kind| left(agent, kind)) > 0;
-                Some((index, find_agent(view, &need, fits)?))
+                Some((index, self.destination(view, (from, piece), left)?))
             })?;
         let piece = self.reserved_room.pieces.get_mut(&from)?.remove(index);
-        self.reserved_room.pieces.entry(to).or_default().push(piece);
+        self.reserved_room
+            .pieces
+            .entry(to)
+            .or_default()
+            .push(Piece { amounts, ..piece });
         Some(())
+    }
+
+    /// Another agent that has enough `left` for a piece, and the piece's amounts there. Its shares
+    /// follow the new agent's proportions, but one that is incomplete need not grow.
+    fn destination(
+        &self,
+        view: &View,
+        (from, piece): (AgentId, &Piece),
+        left: impl Fn(AgentId, usize) -> u64,
+    ) -> Option<(AgentId, Amounts)> {
+        let lead = (piece.kind, amount(&piece.amounts, piece.kind));
+        let share = |agent, kind| in_proportion(view, agent, lead, kind).unwrap_or(0);
+        let mut companions = self.companions(view, piece.kind);
+        companions.retain(|it| self.reserve.get(piece.row, *it) == 0);
+        let mut amounts = piece.amounts.clone();
+        let to = find_agent(view, &[lead], |agent| {
+            for &kind in &companions {
+                let (old, new) = (amount(&piece.amounts, kind), share(agent, kind));
+                let is_complete = old >= share(from, kind);
+                set(
+                    &mut amounts,
+                    kind,
+                    if is_complete { new } else { new.min(old) },
+                );
+            }
+            let mut needs = amounts.iter().enumerate().filter(|it| *it.1 > 0);
+            agent != from && needs.all(|(kind, need)| *need <= left(agent, kind))
+        })?;
+        Some((to, amounts))
     }
 }
 
