@@ -146,6 +146,11 @@ impl Offers {
         if record.claim.terms.is_gang() && cx.state.earmarks(ticket).iter().any(is_unavailable) {
             return Vec::new();
         }
+        // A gang declines less than its minimum, which would close the agent to its whole role.
+        let tickets = cx.state.tickets_of_claim(framework, claim);
+        if tickets.map(Ticket::slots).sum::<usize>() < cx.state.start_together(record) as usize {
+            return Vec::new();
+        }
         let offered = self.book.slots_of(framework, claim);
         let mut wanted = record.remaining().saturating_sub(offered);
         let mut parts = Vec::new();
