@@ -12,11 +12,14 @@ use mete_model::{Span, Timestamp};
 use mete_state::{Run, State, Ticket};
 
 use super::ClaimKey;
+use super::recheck::DISPLACED;
 
 /// How often a claim may lose tasks after a win by band or fair share.
 const MAX_LOSSES: u32 = 2;
 /// How many tickets in a row a claim may lose whole.
 const MAX_WASTED: u32 = 4;
+/// How often in a row a claim's tickets for a band or fair share may give way.
+const MAX_DISPLACED: u32 = 4;
 pub(super) const MEMORY: Span = Span::minutes(60);
 /// The shortest pause. Preemption itself moves the targets until it has settled.
 pub(super) const MIN_PAUSE: Span = Span::minutes(10);
@@ -36,6 +39,8 @@ struct ClaimHistory {
     /// When its last ticket was open, and how many of the tasks launched then were not preempted.
     last_win: Option<(RangeInclusive<Timestamp>, u32)>,
     wasted: u32,
+    displaced: u32,
+    last_displaced: Option<Timestamp>,
     changed: Timestamp,
     /// The revision of the targets at the end of the shortest pause.
     targets: u64,
@@ -44,6 +49,7 @@ struct ClaimHistory {
 impl ClaimHistory {
     fn win(&mut self, ticket: &Ticket, at: Timestamp) {
         self.has_won |= ticket.cause == Cause::R0 || ticket.cause.is_fair();
+        self.displaced = 0;
         let win = (ticket.opened..=at, ticket.launched);
         if self.last_win.replace(win).is_some() {
             self.wasted = 0;
@@ -70,11 +76,21 @@ impl ClaimHistory {
         }
     }
 
+    /// Tickets that were open together count once.
+    fn give_way(&mut self, ticket: &Ticket, at: Timestamp) {
+        if self.last_displaced < Some(at) && self.last_displaced <= Some(ticket.opened) {
+            self.displaced = self.displaced.saturating_add(1);
+            self.last_displaced = Some(at);
+            self.changed = at;
+        }
+    }
+
     fn pause(&self) -> Option<Pause> {
         if self.wasted >= MAX_WASTED {
             return Some(Pause::All);
         }
-        (self.losses >= MAX_LOSSES).then_some(Pause::BandAndFairShare)
+        (self.losses >= MAX_LOSSES || self.displaced >= MAX_DISPLACED)
+            .then_some(Pause::BandAndFairShare)
     }
 }
 
@@ -94,9 +110,14 @@ impl Cycles {
                 history.lose(run, at);
             }
         }
-        if let Some(by) = ticket.claimant.as_ref().filter(|_| ticket.launched > 0) {
-            let history = self.0.entry((by.framework, by.claim.clone())).or_default();
-            history.win(ticket, at);
+        let Some(by) = &ticket.claimant else { return };
+        let history = self.0.entry((by.framework, by.claim.clone()));
+        if ticket.launched > 0 {
+            history.or_default().win(ticket, at);
+        } else if ticket.reason == DISPLACED
+            && (ticket.cause == Cause::R0 || ticket.cause.is_fair())
+        {
+            history.or_default().give_way(ticket, at);
         }
     }
 

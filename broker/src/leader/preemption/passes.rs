@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_allocator::quota::ownership::leading_kinds;
 use mete_allocator::reclaim::{Booking, NoPlan, Rules};
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Span};
-use mete_state::{State, Ticket};
 
 use super::candidates::{Candidate, Class};
 use super::fair_share::{MOVE_AFTER, is_within, moves};
@@ -237,7 +237,7 @@ impl<'a> Passes<'a> {
     /// Plans blocked claims again without the tickets and offers whose tasks they would preempt: as
     /// owners with some reach, or else by band. Tickets that no longer fit are cancelled.
     fn displace(&mut self, queue: &mut [Candidate<'a>], reach: Option<Reach>) {
-        let (state, mut failed) = (self.planning.sources.state, BTreeSet::new());
+        let mut failed = BTreeSet::new();
         let mut lent = None;
         for candidate in queue.iter_mut().filter(|it| it.tasks() > 0 && !it.is_set) {
             let is_blocked = reach.is_none() || self.verdict(candidate).as_owner.obstacle.is_some();
@@ -259,10 +259,8 @@ impl<'a> Passes<'a> {
                     .change_idle(*agent, |idle| idle.add(resources));
             }
             let mut suspended = Vec::new();
-            for (index, ticket) in self.planning.open.clone().into_iter().enumerate() {
-                let is_owned =
-                    is_for_guarantee(ticket.cause) || self.planning.schedule.is_owned(index);
-                if gives_way(state, (ticket, is_owned), candidate, reach) {
+            for index in 0..self.planning.open.len() {
+                if gives_way(&self.planning, index, candidate, reach) {
                     // An owner's own borrowed tasks would end anyway, so it may count on them.
                     let Planning {
                         schedule, snapshot, ..
@@ -393,27 +391,38 @@ impl<'a> Passes<'a> {
 
 /// Whether a candidate could preempt the tasks of a ticket, once they run.
 fn gives_way(
-    state: &State,
-    (ticket, is_owned): (&Ticket, bool),
+    planning: &Planning<'_>,
+    index: usize,
     candidate: &Candidate<'_>,
     reach: Option<Reach>,
 ) -> bool {
-    let Some(other) = ticket
-        .claimant
-        .as_ref()
-        .and_then(|it| state.claim(it.framework, &it.claim))
-    else {
+    let (claim, planner) = (&candidate.record.claim, planning.planner());
+    let other = planning
+        .purpose(index)
+        .and_then(|it| Some(&it.record?.claim));
+    let Some((other, role)) = other.zip(planning.snapshot.roles.leaf(&claim.role)) else {
         return false;
     };
-    let role = &candidate.record.claim.role;
-    match reach {
-        Some(reach) => !is_owned && reach.excludes(role, &other.claim.role),
-        None => {
-            (!is_owned || other.claim.role == *role)
-                && state.terms_of(&other.claim).band < candidate.band
-                && !other.claim.terms.no_reclaim
-        }
+    let is_owned =
+        || is_for_guarantee(planning.open[index].cause) || planning.schedule.is_owned(index);
+    if let Some(reach) = reach {
+        return reach.excludes(&claim.role, &other.role) && !is_owned();
     }
+    // Otherwise the band would only turn a guarantee into borrowed work.
+    let uses_guarantee = || {
+        let [own, theirs] = [claim, other].map(|it| Charge::of_shape(&it.shape));
+        candidate.is_owned
+            || planner.up(role).all(|role| {
+                let guarantee = &planner.cluster().roles[role].guarantee;
+                let leads = leading_kinds(guarantee, &own);
+                leading_kinds(guarantee, &theirs)
+                    .iter()
+                    .all(|it| leads.contains(it))
+            })
+    };
+    planning.sources.state.terms_of(other).band < candidate.band
+        && !other.terms.no_reclaim
+        && (!is_owned() || other.role == claim.role && uses_guarantee())
 }
 
 /// Plans for an owner; `None` if the guarantees in reach cannot cover the claim's minimum.

@@ -8,7 +8,7 @@ use mete_model::quota::{Cause, Charge, TicketId};
 use mete_model::{AgentId, Resources, RolePath, Span};
 use mete_state::command::TicketRevision;
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
-use mete_state::{ClaimRecord, Claimant, Command, OpenTicket, QuotaKinds, Ticket};
+use mete_state::{ClaimRecord, Claimant, Command, OpenTicket, QuotaKinds, SHARING_LEVEL, Ticket};
 
 use super::candidates::Candidate;
 use super::domains::groups;
@@ -41,6 +41,8 @@ pub(super) struct Planning<'a> {
     pub(super) revised: BTreeSet<usize>,
     /// Open tickets whose booking was withdrawn, and why.
     pub(super) cancelled: BTreeMap<usize, &'static str>,
+    /// Drafts that have taken a ticket's room. They earmark all of it, or a third claim could get it.
+    pub(super) displacing: BTreeSet<usize>,
     /// By victim: the rule that chose it. It can pass to a booking of another rule.
     rules: BTreeMap<usize, Cause>,
 }
@@ -67,6 +69,7 @@ impl<'a> Planning<'a> {
             drafts: BTreeMap::new(),
             revised: BTreeSet::new(),
             cancelled: BTreeMap::new(),
+            displacing: BTreeSet::new(),
             rules,
         }
     }
@@ -433,14 +436,15 @@ impl<'a> Planning<'a> {
             },
             booking,
         ) = (self.sources, &self.without_restarts(index, draft.record));
-        let is_set = draft.record.is_some_and(|it| state.missing_sets(it) > 1);
-        if booking.victims.is_empty() && (!is_set || booking.slots.is_empty()) {
+        let keeps_idle = draft.record.is_some_and(|it| state.missing_sets(it) > 1)
+            || self.displacing.contains(&index) && state.level() >= SHARING_LEVEL;
+        if booking.victims.is_empty() && (!keeps_idle || booking.slots.is_empty()) {
             return None;
         }
         let mut frees_quota = QuotaKinds(booking.frees_quota.clone());
         frees_quota.0.retain(|_| state.level() >= QuotaKinds::LEVEL);
         // Tasks that need no victim, not even for quota or a licence, are left to ordinary offers.
-        let is_whole = is_set
+        let is_whole = keeps_idle
             || !frees_quota.is_empty()
             || draft.record.is_some_and(|it| {
                 state.start_together(it) > 1 || !it.claim.shape.counted.is_empty()

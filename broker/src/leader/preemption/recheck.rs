@@ -14,6 +14,9 @@ use mete_state::{State, VictimEnd};
 use super::planning::{Draft, Planning, is_for_guarantee};
 use super::review::is_revisable;
 
+/// The reason of a ticket that gave way. It is stored and compared, so it must not change.
+pub(super) const DISPLACED: &str = "an owner or a higher band needs its room";
+
 impl Planning<'_> {
     pub(super) fn recheck(&mut self) {
         let (mut inheriting, mut checked) = (
@@ -97,13 +100,18 @@ impl Planning<'_> {
         }
         if !orphans.is_empty() {
             self.withdraw(first);
+        } else if !lost.is_empty() {
+            self.displacing
+                .extend(first..self.schedule.bookings().len());
         }
         for (index, booking) in lost {
-            if orphans.is_empty() {
-                self.cancelled
-                    .insert(index, "an owner or a higher band needs its room");
-            } else {
+            if !orphans.is_empty() {
                 self.schedule.replace(index, booking);
+            } else if self.keep_part(index, &booking) {
+                self.revised.insert(index);
+            } else {
+                self.revised.remove(&index);
+                self.cancelled.insert(index, DISPLACED);
             }
         }
         orphans.is_empty()
@@ -126,7 +134,7 @@ impl Planning<'_> {
     }
 
     /// Whether a booking's claim could take some of its victims, were they not under notice.
-    fn may_take(&mut self, index: usize, victims: &[usize]) -> bool {
+    pub(super) fn may_take(&mut self, index: usize, victims: &[usize]) -> bool {
         let purpose = self
             .purpose(index)
             .filter(|it| !victims.is_empty() && it.cause != Cause::Move);

@@ -130,6 +130,41 @@ impl<'a> Planning<'a> {
         fits
     }
 
+    /// Books as many tasks of an owner's displaced ticket as still fit by its deadline. Returns whether
+    /// any do.
+    pub(super) fn keep_part(&mut self, index: usize, old: &Booking) -> bool {
+        let (state, ticket) = (self.sources.state, self.open[index]);
+        if state.level() < SHARING_LEVEL || !is_for_guarantee(ticket.cause) {
+            return false;
+        }
+        let Some(purpose) = self.movable().remove(&index) else {
+            return false;
+        };
+        let part = |tasks: usize| Booking {
+            slots: old.slots[..tasks].to_vec(),
+            ..old.clone()
+        };
+        let mut best = None;
+        let counts: Vec<usize> = (state.min_slots(ticket).max(1)..=old.slots.len()).collect();
+        let fitting = counts.partition_point(|tasks| {
+            self.schedule.replace(index, part(0));
+            let Some(new) = self.place_again(index, &part(*tasks), purpose) else {
+                return false;
+            };
+            let mut own = new.victims.clone();
+            own.retain(|it| self.schedule.bookings_of(*it).eq([index]));
+            let is_notified = new.victims.iter().all(|it| old.victims.contains(it));
+            self.schedule.replace(index, new.clone());
+            let fits = is_notified && self.schedule.fits(index) && self.may_take(index, &own);
+            if fits {
+                best = Some(new);
+            }
+            fits
+        });
+        self.schedule.replace(index, best.unwrap_or_default());
+        fitting > 0
+    }
+
     fn place_again(
         &self,
         index: usize,

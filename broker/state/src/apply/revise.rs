@@ -1,4 +1,4 @@
-//! Moves the slots of open tickets so that a victim can stay. Their deadlines do not change.
+//! Moves or drops slots of open tickets. Their deadlines do not change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub(crate) fn revise(state: &State, revisions: &[TicketRevision]) -> Result<Revi
         let id = revision.ticket;
         let ticket = state.tickets.open.get(&id).filter(|it| {
             it.revision == revision.basis
-                && it.slots() == slots
+                && (it.slots() == slots || (state.min_slots(it)..it.slots()).contains(&slots))
                 && it.phase < TicketPhase::Releasing
         });
         let ticket = revised(

@@ -30,8 +30,10 @@ pub(crate) struct Open<'a> {
 }
 
 pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, Rejection> {
-    // One set's idle capacity is earmarked while the other sets preempt.
-    let may_be_idle = state.is_for_a_set(open.claimant.as_ref());
+    // Idle capacity is earmarked for one set while the others preempt, or for a claim that has
+    // displaced a ticket.
+    let may_be_idle = state.is_for_a_set(open.claimant.as_ref())
+        || open.claimant.is_some() && state.level() >= crate::SHARING_LEVEL;
     let slots = check_form(&open.places, open.claimant.is_some(), may_be_idle)?;
     roles::require_quota_level(state)?;
     if !open.frees_quota.is_empty() {

@@ -242,6 +242,30 @@ impl<'a> Watch<'a> {
         }
     }
 
+    /// Whether a higher band of a job's role has taken its slot on some node. Stability comes before
+    /// return: the task would have been preempted at once, and then waited for another grace.
+    fn has_given_way(&self, job: usize, observed: &Observation) -> bool {
+        let held = |observed: &Observation, job: usize, node: usize| {
+            let slots = observed.notices.iter().flat_map(|it| &it.slots);
+            slots
+                .chain(&observed.running())
+                .filter(|it| **it == Task { job, node })
+                .count()
+        };
+        let change = |job, node| held(observed, job, node).cmp(&held(&self.observed, job, node));
+        let jobs = &self.world.jobs;
+        let outranks =
+            |it: &usize| jobs[*it].role == jobs[job].role && jobs[*it].band > jobs[job].band;
+        let mut slots = self.observed.notices.iter().flat_map(|it| &it.slots);
+        slots.any(|slot| {
+            slot.job == job
+                && change(job, slot.node).is_lt()
+                && (0..jobs.len())
+                    .filter(outranks)
+                    .any(|it| change(it, slot.node).is_gt())
+        })
+    }
+
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
     /// the start itself can: with a gang, a layout or victims that depend on earlier ones.
@@ -280,6 +304,9 @@ impl<'a> Watch<'a> {
         let members =
             |observed: &Observation| observed.running().iter().filter(|it| it.job == job).count();
         if self.world.jobs[job].min > 1 && members(observed) < members(&self.observed) {
+            since = at;
+        }
+        if self.has_given_way(job, observed) {
             since = at;
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
