@@ -176,11 +176,16 @@ impl<'a> Schedule<'a> {
             })
     }
 
-    /// Whether a booking's role stays within its own guarantee with all its bookings.
+    /// Whether a booking's role, or an ancestor that does not contain `rival`, stays within its guarantee
+    /// with all its bookings.
     #[must_use]
-    pub fn is_owned(&self, index: usize) -> bool {
-        let booking = &self.bookings[index];
-        self.planner.owns_promised(booking.role, &booking.charge())
+    pub fn is_owned(&self, index: usize, rival: usize) -> bool {
+        let (planner, booking) = (&self.planner, &self.bookings[index]);
+        let charge = booking.charge();
+        planner
+            .up(booking.role)
+            .take_while(|it| *it == booking.role || !planner.is_below(rival, *it))
+            .any(|it| planner.owns_promised(it, &charge))
     }
 
     /// The victims that could perhaps stay, because as much as they hold is idle or left over. Each

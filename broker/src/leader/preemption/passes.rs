@@ -404,7 +404,7 @@ fn gives_way(
         return false;
     };
     let is_owned =
-        || is_for_guarantee(planning.open[index].cause) || planning.schedule.is_owned(index);
+        || is_for_guarantee(planning.open[index].cause) || planning.schedule.is_owned(index, role);
     if let Some(reach) = reach {
         return reach.excludes(&claim.role, &other.role) && !is_owned();
     }
