@@ -123,12 +123,13 @@ impl Judge<'_> {
 
 /// The cost of the picks from the one at `mark` on.
 pub(super) fn cost(judge: &Judge<'_>, trial: &Trial, mark: usize) -> Cost {
-    let mut cost = Cost::default();
+    // What is short differs between agents, whose costs must compare.
+    let (mut cost, all_kinds) = (Cost::default(), vec![true; judge.shape.len()]);
     for pick in trial.picks.iter().skip(mark) {
         cost.gangs = cost.gangs.saturating_add(usize::from(pick.len() > 1));
         for &index in pick {
             let (unit, share) = (judge.planner.unit(index), judge.planner.share(index));
-            let size = judge.size(&trial.contest.short, |kind| judge.amount(index, kind));
+            let size = judge.size(&all_kinds, |kind| judge.amount(index, kind));
             let severity = &mut cost.severity;
             match judge.ownership(trial, index) {
                 Ownership::Owned => severity.owned = severity.owned.saturating_add(share),
