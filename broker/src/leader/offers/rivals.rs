@@ -38,6 +38,8 @@ pub(super) struct PlanBudget {
 struct Rivals<'a> {
     guarantees: Guarantees<'a>,
     owners: BTreeSet<&'a RolePath>,
+    /// The owners for which the planner has found no victims.
+    blocked: BTreeSet<&'a RolePath>,
     band: Option<Band>,
 }
 
@@ -53,7 +55,7 @@ impl<'a> Rivals<'a> {
                 guarantees.change(&it.role, &Charge::of(&it.resources), Charge::add);
             }
         }
-        let (mut owners, mut band) = (BTreeSet::new(), None);
+        let (mut owners, mut blocked, mut band) = (BTreeSet::new(), BTreeSet::new(), None);
         for (framework, id, claim, tasks) in offers.view().first_claims() {
             let (role, reason) = (&claim.role, offers.reasons.get(framework, id));
             if placed.get(&(framework, role, &claim.shape)) >= Some(&tasks)
@@ -70,11 +72,15 @@ impl<'a> Rivals<'a> {
             let task = Charge::of_shape(&claim.shape);
             if guarantees.has_room(role, &task) || guarantees.has_node_room(role, &task) {
                 owners.insert(role);
+                if reason.is_some_and(|it| matches!(it.reason, Code::NoShape | Code::LumpBlocked)) {
+                    blocked.insert(role);
+                }
             }
         }
         Self {
             guarantees,
             owners,
+            blocked,
             band,
         }
     }
@@ -129,6 +135,39 @@ impl Offers {
                     .all(|(_, claim)| !contested.contains(&(claim.role.clone(), claim.terms.band)))
             });
         }
+    }
+
+    /// Leaves the placements that follow a role's first borrowed one to a later round. Once the role
+    /// borrows, a blocked owner may take one of its tasks, and would need the room beside that.
+    pub(super) fn defer_borrowing(&self, placements: &mut Vec<Placement>, state: &State) {
+        if self.hold != Hold::Released || placements.len() < 2 {
+            return;
+        }
+        let Rivals {
+            mut guarantees,
+            blocked,
+            ..
+        } = Rivals::of(self, state, &[]);
+        let mut borrowers = BTreeSet::new();
+        placements.retain(|it| {
+            with_claims(state, std::slice::from_ref(it)).all(|(_, claim)| {
+                let (role, terms) = (&claim.role, &claim.terms);
+                if blocked.iter().all(|owner| *owner == role)
+                    || state.node_owner(it.agent).is_some()
+                {
+                    return true;
+                }
+                let task = Charge::of_shape(&claim.shape);
+                let was_owned = guarantees.owns(role.clone(), &task);
+                guarantees.change(role, &Charge::of(&it.resources), Charge::add);
+                let is_owned = guarantees.owns(role.clone(), &task);
+                let is_deferred = !is_owned && borrowers.contains(role);
+                if was_owned && !is_owned {
+                    borrowers.insert(role.clone());
+                }
+                !is_deferred || terms.is_gang() || terms.sets.is_some()
+            })
+        });
     }
 
     fn can_afford_plan(&mut self, Context { state, now, .. }: Context<'_>) -> bool {

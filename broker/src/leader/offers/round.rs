@@ -103,6 +103,7 @@ impl Offers {
         }
         let mut round = allocate(self.cache.view(), &dirty, LIMITS);
         self.hold_contested(&mut round.placements, cx);
+        self.defer_borrowing(&mut round.placements, cx.state);
         if self.is_holding() {
             self.cache.restore_dirty(dirty.clone());
         }
