@@ -42,6 +42,7 @@ pub(super) fn put_revisions(revisions: &[TicketRevision]) -> stored::StoredRevis
         basis: it.basis,
         places: it.places.iter().map(put_plan).collect(),
         frees_quota: put_kinds(&it.frees_quota),
+        by_band: it.by_band,
     });
     stored::StoredReviseTickets {
         revisions: revisions.collect(),
@@ -62,6 +63,7 @@ pub(super) fn read_revisions(
                 basis: it.basis,
                 places: each(it.places, at.field("places"), faults, read_plan)?,
                 frees_quota: read_kinds(it.frees_quota, at.field("frees_quota"), faults)?,
+                by_band: it.by_band,
             })
         },
     )

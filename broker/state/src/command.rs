@@ -342,6 +342,8 @@ pub struct TicketRevision {
     pub places: Vec<PlacePlan>,
     /// Kinds in which the victims free quota.
     pub frees_quota: crate::ticket::QuotaKinds,
+    /// Whether the ticket's rule becomes that of a higher band.
+    pub by_band: bool,
 }
 
 /// A plan's slots and victims on one agent.

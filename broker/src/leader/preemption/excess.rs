@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use mete_allocator::Targets;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Timestamp};
-use mete_state::{Command, Run, State, Ticket, TicketPhase};
+use mete_state::command::TicketRevision;
+use mete_state::{Command, PlacePlan, Run, SHARING_LEVEL, State, Ticket, TicketPhase};
 
 use crate::leader::guarantees::Guarantees;
 use crate::leader::offers::balance::net_needs;
@@ -123,6 +124,9 @@ fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
                     keep -= 1;
                 }
             }
+            if keep == 0 && outranks_victims(state, ticket, &mut guarantees) {
+                return Some(continue_by_band(ticket));
+            }
             (keep < ticket.slots()).then(|| shrink(ticket, keep, SERVED))
         });
         commands.collect::<Vec<_>>()
@@ -132,6 +136,50 @@ fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
         return Vec::new();
     }
     shrunk(true)
+}
+
+/// Whether the band of a ticket's claim would take the same victims, after another grace.
+fn outranks_victims(state: &State, ticket: &Ticket, guarantees: &mut Guarantees<'_>) -> bool {
+    let claimant = ticket
+        .claimant
+        .as_ref()
+        .filter(|_| ticket.cause == Cause::R1 && state.level() >= SHARING_LEVEL);
+    let Some(record) = claimant.and_then(|it| state.claim(it.framework, &it.claim)) else {
+        return false;
+    };
+    let terms = state.terms_of(&record.claim);
+    let mut victims = ticket
+        .live()
+        .filter_map(|(_, it)| state.run(it.framework, &it.run));
+    !terms.no_reclaim
+        && (!record.claim.terms.is_gang() || ticket.slots() <= state.min_slots(ticket))
+        && victims.all(|run| {
+            // The smallest part of the victim tells whether a guarantee covers any of it.
+            let part = Charge::of(&run.resources)
+                .iter()
+                .map(|(kind, _)| (kind.clone(), 1))
+                .collect();
+            run.terms.band < terms.band && !guarantees.has_room(&run.role, &part)
+        })
+}
+
+fn continue_by_band(ticket: &Ticket) -> Command {
+    let places = ticket.places.iter().map(|place| PlacePlan {
+        agent: place.agent,
+        slots: place.slots.clone(),
+        victims: ticket
+            .live()
+            .filter(|(agent, _)| *agent == place.agent)
+            .map(|(_, it)| (it.framework, it.run.clone()))
+            .collect(),
+    });
+    Command::ReviseTickets(vec![TicketRevision {
+        ticket: ticket.id,
+        basis: ticket.revision,
+        places: places.collect(),
+        frees_quota: ticket.frees_quota.clone(),
+        by_band: true,
+    }])
 }
 
 /// A ticket's slots outside the nodes that its role owns.

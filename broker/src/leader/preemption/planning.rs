@@ -344,6 +344,7 @@ impl<'a> Planning<'a> {
                 basis: ticket.revision,
                 places: self.snapshot.placements(booking),
                 frees_quota: QuotaKinds(booking.frees_quota.clone()),
+                by_band: false,
             }
         });
         let (mut commands, revisions): (Vec<_>, Vec<_>) =

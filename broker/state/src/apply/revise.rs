@@ -1,8 +1,8 @@
-//! Moves or drops slots of open tickets. Their deadlines do not change.
+//! Moves or drops slots of open tickets, or changes their rule. Their deadlines do not change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::TicketId;
+use mete_model::quota::{Cause, TicketId};
 use mete_model::{AgentId, Resources};
 
 use super::settle::finish;
@@ -94,6 +94,11 @@ fn revised(ticket: &Ticket, revision: &TicketRevision) -> Ticket {
     Ticket {
         places: placements.into_values().collect(),
         frees_quota: revision.frees_quota.clone(),
+        cause: if revision.by_band {
+            Cause::R0
+        } else {
+            ticket.cause
+        },
         ..ticket.clone()
     }
 }

@@ -137,6 +137,7 @@ fn move_to(cluster: &Cluster, id: u64, agent: u128) -> Command {
         basis: ticket(cluster, id).revision,
         places: placements(agent),
         frees_quota: QuotaKinds::default(),
+        by_band: false,
     }])
 }
 

@@ -311,6 +311,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
                 victims: rng.list(3, |rng| (rng.framework(), rng.run())),
             }),
             frees_quota: quota_kinds(rng),
+            by_band: false,
         })),
         Command::SetPreemptionCost {
             caller: caller(rng),

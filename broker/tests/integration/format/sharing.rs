@@ -55,6 +55,7 @@ pub(super) fn samples() -> [(&'static str, Stamped); 3] {
             victims: vec![(rng.framework(), rng.run())],
         }],
         frees_quota: mete_state::QuotaKinds(vec![Kind::Cpu]),
+        by_band: true,
     }]);
     let at = Timestamp(1);
     [
