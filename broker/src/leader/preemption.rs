@@ -6,6 +6,7 @@
 
 mod candidates;
 mod cycles;
+mod displacement;
 mod domains;
 mod excess;
 mod exemptions;

@@ -21,6 +21,7 @@ mod agent_search;
 mod booking;
 mod cost;
 mod credit;
+mod displacement;
 mod entitlement;
 mod holdings;
 mod judge;

@@ -432,7 +432,7 @@ impl<'a> Planner<'a> {
     }
 
     /// What counts against a role's guarantee, with its offers and slots.
-    fn counted(&self, index: usize, kind: &Kind) -> u64 {
+    pub(super) fn counted(&self, index: usize, kind: &Kind) -> u64 {
         let role = &self.cluster.roles[index];
         let held = [self.used(index), &role.offered, &role.promised].map(|it| it.get(kind));
         held.into_iter()

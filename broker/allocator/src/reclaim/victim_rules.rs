@@ -106,9 +106,22 @@ impl Judge<'_> {
         contest: &Contest,
         can_give: impl Fn(usize, usize) -> bool,
     ) -> bool {
-        if !contest.takes_owned {
-            return false;
-        }
+        let unit = self.planner.unit(index);
+        contest.takes_owned
+            && self.task_yields(
+                (unit.role, unit.agent, self.planner.charge(index)),
+                contest,
+                can_give,
+            )
+    }
+
+    /// The same for any task, given by its role, agent and charge.
+    pub(super) fn task_yields(
+        &self,
+        task @ (role, _, charge): (usize, usize, &Charge),
+        contest: &Contest,
+        can_give: impl Fn(usize, usize) -> bool,
+    ) -> bool {
         let held = || {
             let is_short = |kind: usize| {
                 contest
@@ -116,23 +129,19 @@ impl Judge<'_> {
                     .any(|it| is_within(&self.kinds[kind], &self.kinds[it]))
             };
             (0..self.kinds.len())
-                .filter(move |kind| is_short(*kind) && self.amount(index, *kind) > 0)
+                .filter(move |kind| is_short(*kind) && charge.get(&self.kinds[*kind]) > 0)
         };
-        let gives = |kind| {
-            self.branch(self.planner.unit(index).role)
-                .all(|role| can_give(role, kind))
-        };
+        let gives = |kind| self.branch(role).all(|role| can_give(role, kind));
         held().all(|kind| contest.owns[kind] || gives(kind))
-            && held().any(|kind| gives(kind) && (contest.owns[kind] || self.hoards(index, kind)))
+            && held().any(|kind| gives(kind) && (contest.owns[kind] || self.hoards(task, kind)))
     }
 
     /// Whether a unit holds more of a kind than its agent has for its leading kinds, and the claim
     /// does not.
-    fn hoards(&self, index: usize, kind: usize) -> bool {
-        let (unit, held) = (self.planner.unit(index), self.planner.charge(index));
+    fn hoards(&self, (role, agent, held): (usize, usize, &Charge), kind: usize) -> bool {
         let Some(total) = self
             .planner
-            .total(unit.agent)
+            .total(agent)
             .filter(|_| self.is_on_agents(kind))
         else {
             return false;
@@ -144,9 +153,7 @@ impl Judge<'_> {
             let leads = leads.into_iter().filter(|it| self.is_on_agents(*it));
             leads.map(part).max().map(|lead| part(kind) > lead)
         };
-        let of_unit = self
-            .branch(unit.role)
-            .flat_map(|role| self.leads(role, held));
+        let of_unit = self.branch(role).flat_map(|role| self.leads(role, held));
         let of_claim = self.leads(self.path[self.level()], &self.task);
         exceeds(held, of_unit.collect()) == Some(true)
             && exceeds(&self.task, of_claim.collect()) == Some(false)

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::quota::ownership::leading_kinds;
-use mete_allocator::reclaim::{Booking, NoPlan, Rules};
+use mete_allocator::reclaim::{NoPlan, Rules};
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Span};
 
 use super::candidates::{Candidate, Class};
+use super::displacement::Displaced;
 use super::fair_share::{MOVE_AFTER, is_within, moves};
-use super::planning::{Planned, Planning, is_for_guarantee};
+use super::planning::{Planned, Planning};
 use super::verdicts::{Outcome, Verdict};
 use super::{domains, super_gangs};
 
@@ -21,7 +21,7 @@ const SEARCHES_PER_CLASS: usize = 4;
 /// The guarantees that an owner invokes. Children divide a parent's guarantee by weight before any
 /// of them takes more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reach {
+pub(super) enum Reach {
     Own,
     Inherited,
     All,
@@ -29,7 +29,7 @@ enum Reach {
 
 impl Reach {
     /// Whether another role lies outside all the guarantees that a role invokes.
-    fn excludes(self, role: &RolePath, other: &RolePath) -> bool {
+    pub(super) fn excludes(self, role: &RolePath, other: &RolePath) -> bool {
         match self {
             Self::Own => other != role,
             Self::Inherited | Self::All => other
@@ -77,10 +77,11 @@ impl<'a> Passes<'a> {
                 self.serve_owners(queue.iter_mut(), reach);
             }
             self.serve_jointly(&mut queue);
-            self.displace(&mut queue, Some(Reach::Own));
-            self.displace(&mut queue, Some(Reach::All));
+            self.displace(&mut queue, Displaced::Borrowed(Reach::Own));
+            self.displace(&mut queue, Displaced::Borrowed(Reach::All));
+            self.displace(&mut queue, Displaced::Yielding);
             self.serve_bands(&mut queue);
-            self.displace(&mut queue, None);
+            self.displace(&mut queue, Displaced::LowerBands);
             if is_fair_round {
                 let is_settled = |it: &&mut Candidate<'_>| {
                     preemption
@@ -235,9 +236,9 @@ impl<'a> Passes<'a> {
     }
 
     /// Plans blocked claims again without the tickets and offers whose tasks they would preempt: as
-    /// owners with some reach, or else by band. Tickets that no longer fit are cancelled.
-    fn displace(&mut self, queue: &mut [Candidate<'a>], reach: Option<Reach>) {
-        let mut failed = BTreeSet::new();
+    /// owners with some reach, or else by band. Tickets that no longer fit shrink or are cancelled.
+    fn displace(&mut self, queue: &mut [Candidate<'a>], displaced: Displaced) {
+        let (reach, mut failed) = (displaced.reach(), BTreeSet::new());
         let mut lent = None;
         for candidate in queue.iter_mut().filter(|it| it.tasks() > 0 && !it.is_set) {
             let is_blocked = reach.is_none() || self.verdict(candidate).as_owner.obstacle.is_some();
@@ -245,7 +246,7 @@ impl<'a> Passes<'a> {
                 continue;
             }
             let mut offers = Vec::new();
-            if let Some(reach) = reach {
+            if let Displaced::Borrowed(reach) = displaced {
                 let all: &Vec<_> = lent.get_or_insert_with(|| self.planning.lent_offers());
                 offers.extend(
                     all.iter()
@@ -258,23 +259,7 @@ impl<'a> Passes<'a> {
                     .schedule
                     .change_idle(*agent, |idle| idle.add(resources));
             }
-            let mut suspended = Vec::new();
-            for index in 0..self.planning.open.len() {
-                if gives_way(&self.planning, index, candidate, reach) {
-                    // An owner's own borrowed tasks would end anyway, so it may count on them.
-                    let Planning {
-                        schedule, snapshot, ..
-                    } = &mut self.planning;
-                    let mut rest = Booking {
-                        slots: Vec::new(),
-                        ..schedule.bookings()[index].clone()
-                    };
-                    rest.victims.retain(|it| {
-                        reach.is_some() && snapshot.runs[*it].role == candidate.record.claim.role
-                    });
-                    suspended.push((index, schedule.replace(index, rest)));
-                }
-            }
+            let suspended = self.planning.suspend(candidate, displaced);
             let verdict = std::mem::take(self.verdict(candidate));
             if !(suspended.is_empty() && offers.is_empty()) {
                 let (claims, first) = (
@@ -303,20 +288,77 @@ impl<'a> Passes<'a> {
     /// A set of a super-gang also books idle room here.
     fn serve_bands(&mut self, queue: &mut [Candidate<'a>]) {
         let mut failed = BTreeSet::new();
-        for candidate in queue.iter_mut().filter(|it| it.outranks || it.is_set) {
+        for index in 0..queue.len() {
+            let candidate = &mut queue[index];
+            if !(candidate.outranks || candidate.is_set) || failed.contains(&candidate.class) {
+                continue;
+            }
+            let (class, first) = (candidate.class, self.planning.schedule.bookings().len());
             let search = |planning: &Planning<'a>, it: &Candidate<'a>| {
                 Some(planning.search(it, |planner, claimant| {
                     planner.plan_by(claimant, &[Cause::R0])
                 }))
             };
-            if !failed.contains(&candidate.class)
-                && self
-                    .serve(candidate, (|it| &mut it.by_band, Some(Cause::R0)), search)
-                    .is_some()
-            {
-                failed.insert(candidate.class);
+            let claims = candidate.claims.clone();
+            let obstacle = self.serve(candidate, (|it| &mut it.by_band, Some(Cause::R0)), search);
+            failed.extend(obstacle.map(|_| class));
+            if self.backfires(queue, &queue[index], first) {
+                self.planning.withdraw(first);
+                queue[index].claims = claims;
+                failed.insert(class);
             }
         }
+    }
+
+    /// Whether the bookings from `first` on end a task of their own role that is in an owner's way, and
+    /// that owner would then take as many of the candidate's running tasks as they start.
+    fn backfires(
+        &mut self,
+        queue: &[Candidate<'a>],
+        candidate: &Candidate<'a>,
+        first: usize,
+    ) -> bool {
+        let (planning, claim) = (&self.planning, &candidate.record.claim);
+        let (new, runs) = (
+            &planning.schedule.bookings()[first..],
+            &planning.snapshot.runs,
+        );
+        if candidate.is_owned
+            || !new
+                .iter()
+                .flat_map(|it| &it.victims)
+                .any(|it| runs[*it].role == claim.role)
+        {
+            return false;
+        }
+        let (gain, task) = (
+            new.iter().map(|it| it.slots.len()).sum::<usize>(),
+            Charge::of_shape(&claim.shape),
+        );
+        let is_equal = |unit: &&usize| {
+            let run = runs[**unit];
+            run.role == claim.role && run.terms.band == candidate.band && {
+                let held = Charge::of(&run.resources);
+                task.iter().all(|(kind, need)| held.get(kind) == need)
+            }
+        };
+        let blocked = queue.iter().filter(|it| {
+            it.tasks() > 0
+                && it.record.claim.role != claim.role
+                && self
+                    .verdicts
+                    .get(&it.class)
+                    .is_some_and(|it| it.as_owner.obstacle.is_some())
+        });
+        blocked
+            .take(SEARCHES_PER_CLASS.min(self.searches_left))
+            .any(|owner| {
+                self.searches_left -= 1;
+                let found = search_owned(planning, owner, Reach::Own, &Charge::default());
+                found
+                    .and_then(Result::ok)
+                    .is_some_and(|(_, plan)| plan.victims.iter().filter(is_equal).count() >= gain)
+            })
     }
 
     /// The role that has the least of its target goes first.
@@ -387,42 +429,6 @@ impl<'a> Passes<'a> {
             }
         }
     }
-}
-
-/// Whether a candidate could preempt the tasks of a ticket, once they run.
-fn gives_way(
-    planning: &Planning<'_>,
-    index: usize,
-    candidate: &Candidate<'_>,
-    reach: Option<Reach>,
-) -> bool {
-    let (claim, planner) = (&candidate.record.claim, planning.planner());
-    let other = planning
-        .purpose(index)
-        .and_then(|it| Some(&it.record?.claim));
-    let Some((other, role)) = other.zip(planning.snapshot.roles.leaf(&claim.role)) else {
-        return false;
-    };
-    let is_owned =
-        || is_for_guarantee(planning.open[index].cause) || planning.schedule.is_owned(index, role);
-    if let Some(reach) = reach {
-        return reach.excludes(&claim.role, &other.role) && !is_owned();
-    }
-    // Otherwise the band would only turn a guarantee into borrowed work.
-    let uses_guarantee = || {
-        let [own, theirs] = [claim, other].map(|it| Charge::of_shape(&it.shape));
-        candidate.is_owned
-            || planner.up(role).all(|role| {
-                let guarantee = &planner.cluster().roles[role].guarantee;
-                let leads = leading_kinds(guarantee, &own);
-                leading_kinds(guarantee, &theirs)
-                    .iter()
-                    .all(|it| leads.contains(it))
-            })
-    };
-    planning.sources.state.terms_of(other).band < candidate.band
-        && !other.terms.no_reclaim
-        && (!is_owned() || other.role == claim.role && uses_guarantee())
 }
 
 /// Plans for an owner; `None` if the guarantees in reach cannot cover the claim's minimum.

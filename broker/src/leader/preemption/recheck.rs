@@ -69,7 +69,7 @@ impl Planning<'_> {
             self.schedule.replace(index, booking);
             if has_new && !self.schedule.fits(index) {
                 lost.push((index, self.schedule.replace(index, Booking::default())));
-            } else if has_new && is_revisable(self.open[index]) {
+            } else if has_new && self.open.get(index).copied().is_some_and(is_revisable) {
                 kept.push(index);
             }
         }
@@ -107,6 +107,8 @@ impl Planning<'_> {
         for (index, booking) in lost {
             if !orphans.is_empty() {
                 self.schedule.replace(index, booking);
+            } else if index >= self.open.len() {
+                self.drafts.remove(&index);
             } else if self.keep_part(index, &booking) {
                 self.revised.insert(index);
             } else {

@@ -130,11 +130,13 @@ impl<'a> Planning<'a> {
         fits
     }
 
-    /// Books as many tasks of an owner's displaced ticket as still fit by its deadline. Returns whether
+    /// Books as many tasks of a displaced ticket as still fit by its deadline. Returns whether
     /// any do.
     pub(super) fn keep_part(&mut self, index: usize, old: &Booking) -> bool {
         let (state, ticket) = (self.sources.state, self.open[index]);
-        if state.level() < SHARING_LEVEL || !is_for_guarantee(ticket.cause) {
+        if state.level() < SHARING_LEVEL
+            || !(is_for_guarantee(ticket.cause) || ticket.cause == Cause::R0)
+        {
             return false;
         }
         let Some(purpose) = self.movable().remove(&index) else {

@@ -1,0 +1,169 @@
+//! Takes slots from the tickets whose tasks a blocked claim would preempt as soon as they ran.
+
+use mete_allocator::quota::ownership::leading_kinds;
+use mete_allocator::reclaim::{Booking, Claimant};
+use mete_model::Resources;
+use mete_model::quota::{Cause, Charge};
+
+use super::candidates::Candidate;
+use super::lapses::MEMORY;
+use super::passes::Reach;
+use super::planning::{Planning, is_for_guarantee};
+use super::recheck::DISPLACED;
+
+type Slots = Vec<(usize, Resources)>;
+
+/// The slots that give way to a claim.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Displaced {
+    Borrowed(Reach),
+    /// Owned ones, for a kind that their role borrows.
+    Yielding,
+    LowerBands,
+}
+
+impl Displaced {
+    /// `None` if the claim does not ask as an owner.
+    pub(super) fn reach(self) -> Option<Reach> {
+        match self {
+            Self::Borrowed(reach) => Some(reach),
+            Self::Yielding => Some(Reach::Own),
+            Self::LowerBands => None,
+        }
+    }
+}
+
+impl Planning<'_> {
+    /// Takes those slots out of the schedule. Returns their bookings as they were.
+    pub(super) fn suspend(
+        &mut self,
+        candidate: &Candidate<'_>,
+        displaced: Displaced,
+    ) -> Vec<(usize, Booking)> {
+        let reach = displaced.reach();
+        let reduce = |planning: &mut Self, index: usize, slots: Slots| {
+            let mut rest = Booking {
+                slots,
+                ..planning.schedule.bookings()[index].clone()
+            };
+            if rest.slots.is_empty() {
+                // An owner's own borrowed tasks would end anyway, so it may count on them.
+                rest.victims.retain(|it| {
+                    reach.is_some()
+                        && planning.snapshot.runs[*it].role == candidate.record.claim.role
+                });
+            }
+            (index, planning.schedule.replace(index, rest))
+        };
+        if matches!(displaced, Displaced::Yielding) {
+            let yielding = self.yielding(candidate).into_iter();
+            return yielding
+                .map(|(index, slots)| reduce(self, index, slots))
+                .collect();
+        }
+        let suspended = (0..self.open.len()).filter_map(|index| {
+            let slots = self.firm_slots(index, candidate, reach)?;
+            Some(reduce(self, index, slots))
+        });
+        suspended.collect()
+    }
+
+    /// The slots that an open ticket keeps against a candidate; `None` if it keeps all.
+    fn firm_slots(
+        &self,
+        index: usize,
+        candidate: &Candidate<'_>,
+        reach: Option<Reach>,
+    ) -> Option<Slots> {
+        let (state, ticket, claim) = (
+            self.sources.state,
+            self.open[index],
+            &candidate.record.claim,
+        );
+        let other = &self.purpose(index)?.record?.claim;
+        let is_in_reach = match reach {
+            Some(reach) => reach.excludes(&claim.role, &other.role),
+            None => state.terms_of(other).band < candidate.band && !other.terms.no_reclaim,
+        };
+        if !is_in_reach {
+            return None;
+        }
+        let (planner, role) = (self.planner(), self.snapshot.roles.leaf(&claim.role)?);
+        // Otherwise the band would only turn a guarantee into borrowed work.
+        let uses_guarantee = || {
+            let [own, theirs] = [claim, other].map(|it| Charge::of_shape(&it.shape));
+            candidate.is_owned
+                || planner.up(role).all(|role| {
+                    let guarantee = &planner.cluster().roles[role].guarantee;
+                    let leads = leading_kinds(guarantee, &own);
+                    leading_kinds(guarantee, &theirs)
+                        .iter()
+                        .all(|it| leads.contains(it))
+                })
+        };
+        if other.role == claim.role && uses_guarantee() {
+            return Some(Vec::new());
+        }
+        if is_for_guarantee(ticket.cause) || self.schedule.is_owned(index, role) {
+            return None;
+        }
+        let mut slots = self.schedule.owned_slots(index, role);
+        if slots.len() < state.min_slots(ticket) {
+            slots.clear();
+        }
+        (slots.len() < self.schedule.bookings()[index].slots.len()).then_some(slots)
+    }
+
+    /// The tickets and drafts of other owners that yield to a candidate, and the slots that they keep.
+    fn yielding(&self, candidate: &Candidate<'_>) -> Vec<(usize, Slots)> {
+        let (state, role) = (self.sources.state, &candidate.record.claim.role);
+        let drafts = self
+            .drafts
+            .keys()
+            .copied()
+            .filter(|it| !self.schedule.bookings()[*it].victims.is_empty());
+        let may_yield = |index: &usize| {
+            let purpose = self.purpose(*index).filter(|it| it.cause != Cause::R1L);
+            purpose.and_then(|it| it.record).is_some_and(|it| {
+                it.claim.role != *role && !it.claim.terms.no_reclaim && state.missing_sets(it) <= 1
+            })
+        };
+        let indexes: Vec<usize> = (0..self.open.len())
+            .chain(drafts)
+            .filter(may_yield)
+            .collect();
+        if indexes.is_empty() {
+            return Vec::new();
+        }
+        let tasks = candidate.together.max(1);
+        let domains = self.claimants(candidate.record, None).into_iter();
+        let found = domains
+            .map(|it| {
+                self.schedule.yielding(
+                    &Claimant {
+                        count: tasks,
+                        min: tasks,
+                        grace: candidate.grace.0,
+                        levels: Some(1),
+                        shortens_notices: true,
+                        ..it
+                    },
+                    &indexes,
+                )
+            })
+            .find(|it| !it.is_empty());
+        // Owners of different kinds could otherwise cancel each other's tickets in a ring.
+        let was_displaced = || {
+            state
+                .closed_tickets()
+                .rev()
+                .take_while(|it| it.ended.unwrap_or_default().after(MEMORY) > self.sources.now)
+                .any(|it| {
+                    it.role.as_ref() == Some(role)
+                        && is_for_guarantee(it.cause)
+                        && it.reason == DISPLACED
+                })
+        };
+        found.filter(|_| !was_displaced()).unwrap_or_default()
+    }
+}
