@@ -54,11 +54,17 @@ pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
     run(nextest, "gate")
 }
 
-/// The quota oracle on fresh trees. Optimizing it takes less time than it saves.
+/// The quota oracle on fresh trees, and the property judges on fixed owner scenarios. Optimizing them
+/// takes less time than it saves.
 pub(crate) fn run_oracle() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
-    nextest.args(["--test=oracle", "--config=broker/simulator/fast.toml"]);
-    nextest.env("METE_TREES", "20000");
+    nextest.args([
+        "--test=oracle",
+        "--test=properties",
+        "--config=broker/simulator/fast.toml",
+    ]);
+    nextest.arg("--filterset=binary(oracle) | test(=owners)");
+    nextest.envs([("METE_TREES", "20000"), ("METE_SCENARIOS", "400")]);
     run(nextest, "gate")
 }
 

@@ -3,7 +3,6 @@
 mod closed;
 mod load;
 mod owned_nodes;
-mod properties;
 mod quota;
 mod seeds;
 mod variants;

@@ -1,7 +1,8 @@
 //! Runs the property judges on the scenarios in `tests/properties` and on random ones.
 //!
 //! `METE_SCENARIOS` sets the number of seeds.
-//! The timeline of a failure is written to `target/tmp`.
+//! The timeline of a failure is written to `target/tmp`. This is a binary of its own so that the long
+//! suite can optimize it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,8 +38,10 @@ fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
-fn judge_seeds(workload: Workload, seeds: u64) {
-    let files = (0..env_number("METE_SCENARIOS").unwrap_or(seeds)).map(|seed| {
+fn judge_seeds(workload: Workload, count: u64, known: &[u64]) {
+    let count = env_number("METE_SCENARIOS").unwrap_or(count);
+    let seeds = (0..count).chain(known.iter().copied().filter(|it| *it >= count));
+    let files = seeds.map(|seed| {
         let name = format!("{workload:?}-{seed}.toml").to_lowercase();
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         fs::write(&path, generate(workload, seed)).expect("a writable directory");
@@ -57,15 +60,17 @@ fn written_scenarios() {
 
 #[test]
 fn owners() {
-    judge_seeds(Workload::Owners, 60);
+    // Seeds that once violated a property.
+    let known = [77, 107, 112, 119, 120, 132, 207, 224, 234, 395];
+    judge_seeds(Workload::Owners, 60, &known);
 }
 
 #[test]
 fn large_clusters() {
-    judge_seeds(Workload::Large, 4);
+    judge_seeds(Workload::Large, 4, &[]);
 }
 
 #[test]
 fn backlogs() {
-    judge_seeds(Workload::Backlogs, 12);
+    judge_seeds(Workload::Backlogs, 12, &[]);
 }
