@@ -1,13 +1,14 @@
 //! Finds the waiting claims that may preempt, and joins equal ones so that they are planned like one
 //! array.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use mete_allocator::reclaim::{Pace, Rules};
 use mete_model::quota::{Band, Charge, ReclaimPolicy, RoleQuota};
-use mete_model::{Code, RolePath, Span, Timestamp};
+use mete_model::{ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
 use mete_state::{ClaimRecord, QuotaKinds, SHARING_LEVEL, State, Ticket};
 
 use super::Preemption;
@@ -127,6 +128,14 @@ impl Preemption {
             RecentLapses::of(state, now),
         );
         let (mut candidates, mut classes, mut lacking) = (Vec::new(), BTreeMap::new(), Vec::new());
+        let victims = LazyCell::new(|| victims_by_claim(state));
+        // More tasks are of no use to a gang that is about to end.
+        let is_ending = |record: &ClaimRecord| {
+            let (framework, claim) = (record.framework, &record.claim);
+            claim.terms.is_gang()
+                && victims.get(&(framework, &claim.id))
+                    == Some(&state.members(framework, &claim.id))
+        };
         for waiting in offers.reasons().iter().filter(|it| wants_room(it.reason)) {
             let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
                 continue;
@@ -148,6 +157,7 @@ impl Preemption {
                 || pause == Some(Pause::All)
                 || quota.reclaim == ReclaimPolicy::Never
                 || waiting.reason == Code::QuotaLimit && state.level() < QuotaKinds::LEVEL
+                || is_ending(record)
                 || goes_later(offers, record, &entitlement.task)
             {
                 continue;
@@ -202,6 +212,17 @@ impl Preemption {
             joined(candidates)
         }
     }
+}
+
+fn victims_by_claim(state: &State) -> BTreeMap<(FrameworkId, &ClaimId), u32> {
+    let mut counts = BTreeMap::new();
+    let victims = state.open_tickets().flat_map(|it| state.notified_by(it));
+    for run in victims.filter_map(|it| state.run(it.framework, &it.run)) {
+        if let Some(claim) = &run.claim {
+            *counts.entry((run.framework, claim)).or_default() += 1;
+        }
+    }
+    counts
 }
 
 fn joined(candidates: Vec<Candidate<'_>>) -> Vec<Candidate<'_>> {

@@ -103,9 +103,13 @@ fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Wi
     }
     let idle = placements.iter().find(|it| query.fits_idle(it));
     let idle = idle.map(|tasks| (tasks, Vec::new()));
+    // Victims would end in vain for a gang that is itself about to end.
+    let is_ending =
+        query.job.min > 1 && running > 0 && query.staying.iter().all(|it| it.job != number);
     let reclaimed = || {
         placements
             .iter()
+            .filter(|_| !is_ending)
             .find_map(|it| Some((it, query.victims(it)?)))
     };
     let (tasks, victims) = idle.or_else(reclaimed)?;
