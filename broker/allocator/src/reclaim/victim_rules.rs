@@ -132,20 +132,24 @@ impl Judge<'_> {
                 .filter(move |kind| is_short(*kind) && charge.get(&self.kinds[*kind]) > 0)
         };
         let gives = |kind| self.branch(role).all(|role| can_give(role, kind));
-        held().all(|kind| contest.owns[kind] || gives(kind))
-            && held().any(|kind| gives(kind) && (contest.owns[kind] || self.hoards(task, kind)))
+        let task_hoards = |kind| self.hoarding(task, kind) == Some((true, false));
+        // The task would take such a kind straight back.
+        let claim_hoards = |kind| self.hoarding(task, kind) == Some((false, true));
+        held().any(|kind| gives(kind) && (contest.owns[kind] || task_hoards(kind)))
+            && held().all(|kind| contest.owns[kind] || gives(kind) && !claim_hoards(kind))
     }
 
-    /// Whether a unit holds more of a kind than its agent has for its leading kinds, and the claim
-    /// does not.
-    fn hoards(&self, (role, agent, held): (usize, usize, &Charge), kind: usize) -> bool {
-        let Some(total) = self
+    /// For a task and for the claim: whether it holds more of a kind than the agent has for its leading
+    /// kinds.
+    fn hoarding(
+        &self,
+        (role, agent, held): (usize, usize, &Charge),
+        kind: usize,
+    ) -> Option<(bool, bool)> {
+        let total = self
             .planner
             .total(agent)
-            .filter(|_| self.is_on_agents(kind))
-        else {
-            return false;
-        };
+            .filter(|_| self.is_on_agents(kind))?;
         let exceeds = |task: &Charge, leads: Vec<usize>| {
             let part = |kind: usize| {
                 Fraction::new(task.get(&self.kinds[kind]), total.get(&self.kinds[kind]))
@@ -155,8 +159,7 @@ impl Judge<'_> {
         };
         let of_unit = self.branch(role).flat_map(|role| self.leads(role, held));
         let of_claim = self.leads(self.path[self.level()], &self.task);
-        exceeds(held, of_unit.collect()) == Some(true)
-            && exceeds(&self.task, of_claim.collect()) == Some(false)
+        exceeds(held, of_unit.collect()).zip(exceeds(&self.task, of_claim.collect()))
     }
 
     /// What roles lose of their guarantees in the victims' leading kinds, and the first
