@@ -76,10 +76,11 @@ impl ClaimHistory {
         }
     }
 
-    /// Tickets that were open together count once.
+    /// Tickets that were open together count once. One that has preempted already loses what it won.
     fn give_way(&mut self, ticket: &Ticket, at: Timestamp) {
         if self.last_displaced < Some(at) && self.last_displaced <= Some(ticket.opened) {
             self.displaced = self.displaced.saturating_add(1);
+            self.losses = self.losses.saturating_add((ticket.reclaimed() > 0).into());
             self.last_displaced = Some(at);
             self.changed = at;
         }

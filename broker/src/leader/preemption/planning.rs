@@ -350,9 +350,16 @@ impl<'a> Planning<'a> {
         let (mut commands, revisions): (Vec<_>, Vec<_>) =
             (cancelled.collect(), revisions.collect());
         commands.extend((!revisions.is_empty()).then_some(Command::ReviseTickets(revisions)));
-        let tickets = self
-            .drafts
-            .iter()
+        // Displacing drafts go first where they can. Another would spare its victims and take their room.
+        let mut drafts: Vec<_> = self.drafts.iter().collect();
+        drafts.sort_by_cached_key(|&(&index, _)| {
+            let victims = self.schedule.bookings()[index].victims.iter();
+            let mut sharers = victims.flat_map(|it| self.schedule.bookings_of(*it));
+            !self.displacing.contains(&index)
+                || sharers.any(|it| (self.open.len()..index).contains(&it))
+        });
+        let tickets = drafts
+            .into_iter()
             .filter_map(|(index, draft)| Some((draft.record, self.ticket(*index, draft)?)));
         commands
             .extend(enough_or_none(tickets.collect(), self.sources.state).map(Command::OpenTicket));
