@@ -68,6 +68,14 @@ impl Planning<'_> {
         suspended.collect()
     }
 
+    /// Whether the quota that a ticket has freed is already on offer. The offer would outlive the
+    /// ticket, so a claim on another agent could use that quota a second time.
+    fn has_offered_quota(&self, index: usize) -> bool {
+        self.open.get(index).is_some_and(|it| {
+            !it.frees_quota.is_empty() && self.sources.offers.earmarks().slots_of(&[*it]) > 0
+        })
+    }
+
     /// The slots that an open ticket keeps against a candidate; `None` if it keeps all.
     fn firm_slots(
         &self,
@@ -85,7 +93,7 @@ impl Planning<'_> {
             Some(reach) => reach.excludes(&claim.role, &other.role),
             None => state.terms_of(other).band < candidate.band && !other.terms.no_reclaim,
         };
-        if !is_in_reach {
+        if !is_in_reach || self.has_offered_quota(index) {
             return None;
         }
         let (planner, role) = (self.planner(), self.snapshot.roles.leaf(&claim.role)?);
@@ -130,7 +138,7 @@ impl Planning<'_> {
         };
         let indexes: Vec<usize> = (0..self.open.len())
             .chain(drafts)
-            .filter(may_yield)
+            .filter(|it| may_yield(it) && !self.has_offered_quota(*it))
             .collect();
         if indexes.is_empty() {
             return Vec::new();
