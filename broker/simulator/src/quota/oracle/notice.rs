@@ -109,7 +109,8 @@ impl<'a> Opening<'a> {
 
     fn fault(&self, task: Task) -> Option<String> {
         let (world, victim) = (self.world, &self.world.jobs[task.job]);
-        if self.is_by_guarantee() && self.leads(victim).is_empty() {
+        if self.is_by_guarantee() && self.leads(victim).is_empty() && !self.replaces_borrowed(task)
+        {
             return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
         if self.notice.cause == Cause::R0 && victim.band >= self.job.band {
@@ -136,6 +137,19 @@ impl<'a> Opening<'a> {
         Some(format!(
             "{victim:?} is owned, and the borrowed {others:?} would do"
         ))
+    }
+
+    /// Whether the ticket's tasks are owned, and a task is one that their own role borrows for another job.
+    fn replaces_borrowed(&self, task: Task) -> bool {
+        let (world, role, victim) = (self.world, self.job.role, &self.world.jobs[task.job]);
+        victim.role == role
+            && task.job != self.notice.job
+            && world
+                .lead(role, victim)
+                .is_none_or(|kind| self.before.borrows(world, role, kind))
+            && world
+                .lead(role, self.job)
+                .is_some_and(|kind| self.covers(role, kind, self.notice.slots.len()))
     }
 
     fn is_by_guarantee(&self) -> bool {
