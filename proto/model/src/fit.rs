@@ -505,7 +505,7 @@ fn carve_at_once(
     max: u32,
 ) -> (Resources, u32) {
     let max = count_by_amount(shape, free, topology, max);
-    let (devices, count) = if shape.devices.is_empty() {
+    let (devices, count) = if shape.devices.is_empty() || max == 0 {
         (Vec::new(), max)
     } else {
         carve_devices(shape, &free.devices, max)
@@ -563,6 +563,19 @@ fn count_by_amount(shape: &Shape, free: &Resources, topology: Option<&Topology>,
 
 /// The devices for up to `max` tasks, and the number of tasks that get theirs.
 fn carve_devices(shape: &Shape, free: &[DeviceShare], max: u32) -> (Vec<DeviceShare>, u32) {
+    // Whole devices of one class leave nothing to choose.
+    if let [want] = shape.devices.as_slice()
+        && want.milli == WHOLE
+        && want.count > 0
+    {
+        let unused = free
+            .iter()
+            .filter(|it| it.milli == WHOLE && it.class.is_within(&want.class));
+        let have = u32::try_from(unused.clone().count()).unwrap_or(u32::MAX);
+        let count = have.checked_div(want.count).unwrap_or(0).min(max);
+        let needed = usize::try_from(count.saturating_mul(want.count)).unwrap_or(usize::MAX);
+        return (unused.take(needed).cloned().collect(), count);
+    }
     let mut left: Vec<u32> = free.iter().map(|device| device.milli).collect();
     let candidates = narrowest_first(&shape.devices).into_iter().map(|want| {
         let devices = free.iter().enumerate();
