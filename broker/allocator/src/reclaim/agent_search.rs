@@ -360,10 +360,7 @@ impl<'a> AgentSearch<'a> {
             let tasks = self.trial.tasks_on(choice.agent).saturating_add(1);
             self.trial.set_tasks(judge, choice.agent, tasks);
             self.trial.contest = self.contest(self.trial.placed, choice.short);
-            let agents = choice.picks.iter().flatten();
-            let agents = agents.map(|unit| judge.planner.unit(*unit).agent);
-            let mut changed = BTreeSet::from([choice.agent]);
-            changed.extend(agents.filter(|agent| self.agents.binary_search(agent).is_ok()));
+            let changed = self.freed_agents(choice.agent, &choice.picks);
             self.trial.take_all(judge, choice.picks);
             // An expected gain pays only for the victims of the first tasks.
             if self.trial.placed == judge.claim.min_tasks()
@@ -399,15 +396,17 @@ impl<'a> AgentSearch<'a> {
         choice
     }
 
-    /// The task that was just placed on an agent, and the waiting ones that fit beside it with the
-    /// picks from `mark` on.
+    /// The task that was just placed on an agent, and the waiting ones that fit where the picks from
+    /// `mark` on run.
     fn served_on(&self, agent: usize, mark: usize) -> u32 {
-        let (judge, trial, placed) = (self.judge, &self.trial, self.trial.tasks_on(agent));
-        // The rate limit of fair share may stop after this task.
-        if trial.contest.rule.is_fair() {
-            return 1;
-        }
-        let waiting = max_tasks(judge.claim, trial.contest.rule).saturating_sub(trial.placed);
+        let (judge, trial) = (self.judge, &self.trial);
+        // The rate limit of fair share may stop after the minimum.
+        let wanted = if trial.contest.rule.is_fair() {
+            judge.claim.min_tasks()
+        } else {
+            max_tasks(judge.claim, trial.contest.rule)
+        };
+        let waiting = wanted.saturating_sub(trial.placed);
         let limited = (0..judge.shape.len()).filter(|kind| judge.room_in(*kind) < trial.placed);
         let by_quota = limited.map(|kind| {
             let freed = trial.picks[mark..]
@@ -417,11 +416,31 @@ impl<'a> AgentSearch<'a> {
             judge.tasks_in(kind, freed.sum()).saturating_sub(1)
         });
         let waiting = by_quota.fold(waiting, u32::min);
-        let max = placed.saturating_add(waiting.min(trial.allowed_on(judge, agent)));
-        judge
-            .count(agent, &trial.free(judge, agent), max)
+        let more = self
+            .freed_agents(agent, &trial.picks[mark..])
+            .into_iter()
+            .map(|agent| {
+                let placed = trial.tasks_on(agent);
+                let max = placed.saturating_add(waiting.min(trial.allowed_on(judge, agent)));
+                judge
+                    .count(agent, &trial.free(judge, agent), max)
+                    .saturating_sub(placed)
+            });
+        more.fold(0, u32::saturating_add)
+            .min(waiting)
             .saturating_add(1)
-            .saturating_sub(placed)
+    }
+
+    /// An agent, and the other eligible ones on which these picks run.
+    fn freed_agents(&self, agent: usize, picks: &[Vec<usize>]) -> BTreeSet<usize> {
+        let agents = picks
+            .iter()
+            .flatten()
+            .map(|unit| self.judge.planner.unit(*unit).agent);
+        agents
+            .filter(|it| self.agents.binary_search(it).is_ok())
+            .chain([agent])
+            .collect()
     }
 
     /// Makes room for the tasks on some agents, if that is legal. `short` is what others lack.
