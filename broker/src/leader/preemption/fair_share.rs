@@ -32,12 +32,15 @@ pub(crate) const MOVE_AFTER: Span = Span::minutes(1);
 const BUDGET_DIVISOR: u64 = 50;
 
 /// Roles that wait below their targets. Each earns its shortfall as credit, with which it pays for the
-/// work that it destroys.
+/// work that it destroys. The credit starts again whenever a borrower returns some of what is short:
+/// where tasks keep ending, a short wait gains as much as ending an old one.
 #[derive(Debug, Default)]
 pub(super) struct BelowTarget {
     /// The first round of each role's unbroken streak, and its credit at `updated`.
     roles: BTreeMap<RolePath, (u64, Credit)>,
     updated: Timestamp,
+    /// What roles held then of the kinds in which they exceeded their targets.
+    borrowers: Vec<(RolePath, Charge)>,
     is_left_out: bool,
 }
 
@@ -51,20 +54,48 @@ impl BelowTarget {
     ) {
         let before = std::mem::take(&mut self.roles);
         let elapsed = now.since(std::mem::replace(&mut self.updated, now));
+        let returned = self.note_borrowers(targets);
         for role in roles.into_iter().filter(|_| !self.is_left_out) {
             let (since, Credit { balance, rate }) = before
                 .get(role)
                 .copied()
                 .unwrap_or((round, Credit::default()));
-            let balance = balance.saturating_add(rate.saturating_mul(elapsed.0.into()));
-            let rate = targets.of_work(role).map_or(0, |it| {
+            let shortfall = targets.of_work(role).map_or_else(Charge::default, |it| {
                 let mut shortfall = it.target.clone();
                 shortfall.subtract(&it.held);
-                share(&shortfall, &targets.capacity)
+                shortfall
             });
+            let balance = if returned.iter().any(|(kind, _)| shortfall.get(kind) > 0) {
+                0
+            } else {
+                balance.saturating_add(rate.saturating_mul(elapsed.0.into()))
+            };
+            let rate = share(&shortfall, &targets.capacity);
             self.roles
                 .insert(role.clone(), (since, Credit { balance, rate }));
         }
+    }
+
+    /// Returns what the roles above their targets have given back since the last round.
+    fn note_borrowers(&mut self, targets: &Targets) -> Charge {
+        let mut returned = Charge::default();
+        for (role, mut held) in self.borrowers.drain(..) {
+            if let Some(now) = targets.of_work(&role) {
+                held.subtract(&now.held);
+            }
+            returned.add(&held);
+        }
+        self.borrowers
+            .extend(targets.roles.keys().filter_map(|role| {
+                let it = targets.of_work(role)?;
+                let above = it
+                    .held
+                    .iter()
+                    .filter(|(kind, held)| *held > it.target.get(kind));
+                let above: Charge = above.map(|(kind, held)| (kind.clone(), held)).collect();
+                (!above.is_zero()).then(|| (role.clone(), above))
+            }));
+        returned
     }
 
     pub(super) fn credits(&self) -> impl Iterator<Item = (&RolePath, Credit)> {
