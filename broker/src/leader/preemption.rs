@@ -202,7 +202,7 @@ impl Preemption {
             passes.run(candidates, is_fair_round);
             passes.planning.review(needs_review);
             commands = passes.planning.commands();
-            let spent = passes.planning.spent();
+            let (spent, displaced) = (passes.planning.spent(), passes.planning.displaced());
             if self.forecast.is_some() {
                 let after = (is_complete && commands.is_empty())
                     .then(|| passes.fair_share_wait(is_fair_round));
@@ -216,6 +216,9 @@ impl Preemption {
             }
             self.verdicts = passes.verdicts;
             self.lacking.spend(spent);
+            self.past
+                .displaced
+                .extend(displaced.into_iter().map(|it| (it, now.at)));
         }
         self.forecast = self.forecast.and(Some(forecast));
         commands

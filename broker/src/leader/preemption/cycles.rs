@@ -12,7 +12,6 @@ use mete_model::{Span, Timestamp};
 use mete_state::{Run, State, Ticket};
 
 use super::ClaimKey;
-use super::recheck::DISPLACED;
 
 /// How often a claim may lose tasks after a win by band or fair share.
 const MAX_LOSSES: u32 = 2;
@@ -100,7 +99,7 @@ pub(super) struct Cycles(BTreeMap<ClaimKey, ClaimHistory>);
 
 impl Cycles {
     /// Records a ticket that has ended.
-    pub(super) fn add(&mut self, ticket: &Ticket, state: &State) {
+    pub(super) fn add(&mut self, ticket: &Ticket, was_displaced: bool, state: &State) {
         let at = ticket.ended.unwrap_or_default();
         for (_, victim) in ticket.victims().filter(|(_, it)| it.end.is_reclaimed()) {
             let live = state.run(victim.framework, &victim.run);
@@ -115,9 +114,7 @@ impl Cycles {
         let history = self.0.entry((by.framework, by.claim.clone()));
         if ticket.launched > 0 {
             history.or_default().win(ticket, at);
-        } else if ticket.reason == DISPLACED
-            && (ticket.cause == Cause::R0 || ticket.cause.is_fair())
-        {
+        } else if was_displaced && (ticket.cause == Cause::R0 || ticket.cause.is_fair()) {
             history.or_default().give_way(ticket, at);
         }
     }

@@ -9,7 +9,6 @@ use super::candidates::Candidate;
 use super::lapses::MEMORY;
 use super::passes::Reach;
 use super::planning::{Planning, is_for_guarantee};
-use super::recheck::DISPLACED;
 
 type Slots = Vec<(usize, Resources)>;
 
@@ -169,7 +168,7 @@ impl Planning<'_> {
                 .any(|it| {
                     it.role.as_ref() == Some(role)
                         && is_for_guarantee(it.cause)
-                        && it.reason == DISPLACED
+                        && self.sources.preemption.past.displaced.contains_key(&it.id)
                 })
         };
         found.filter(|_| !was_displaced()).unwrap_or_default()

@@ -46,6 +46,8 @@ pub(super) struct History {
     /// Thrashing pairs that were already logged.
     logged: BTreeSet<(RolePath, RolePath)>,
     pub(super) cycles: Cycles,
+    /// The tickets that gave way to other claims under this leader, and when.
+    pub(super) displaced: BTreeMap<TicketId, Timestamp>,
 }
 
 impl History {
@@ -70,8 +72,10 @@ impl History {
         let is_news = !new.is_empty() || !self.logged.is_empty();
         for ticket in new.into_iter().rev() {
             self.add(ticket, state);
-            self.cycles.add(ticket, state);
+            self.cycles
+                .add(ticket, self.displaced.contains_key(&ticket.id), state);
         }
+        self.displaced.retain(|_, at| at.after(MEMORY) > now);
         self.last = newest.or(self.last);
         let surplus = self.taken.len().saturating_sub(MAX_ENTRIES);
         self.taken.drain(..surplus);

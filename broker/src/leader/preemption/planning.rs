@@ -28,6 +28,22 @@ pub(super) struct Draft<'a> {
     pub(super) record: Option<&'a ClaimRecord>,
 }
 
+/// Why a plan cancels a ticket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cancellation {
+    Displaced,
+    NotEntitled,
+}
+
+impl Cancellation {
+    fn message(self) -> &'static str {
+        match self {
+            Self::Displaced => "an owner or a higher band needs its room",
+            Self::NotEntitled => "its claim may no longer take these victims",
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Planning<'a> {
     pub(super) sources: Sources<'a>,
@@ -40,7 +56,7 @@ pub(super) struct Planning<'a> {
     /// Open tickets whose booking has changed.
     pub(super) revised: BTreeSet<usize>,
     /// Open tickets whose booking was withdrawn, and why.
-    pub(super) cancelled: BTreeMap<usize, &'static str>,
+    pub(super) cancelled: BTreeMap<usize, Cancellation>,
     /// Drafts that have taken a ticket's room. They earmark all of it, or a third claim could get it.
     pub(super) displacing: BTreeSet<usize>,
     /// By victim: the rule that chose it. It can pass to a booking of another rule.
@@ -332,11 +348,19 @@ impl<'a> Planning<'a> {
         spent.collect()
     }
 
+    pub(super) fn displaced(&self) -> Vec<TicketId> {
+        let displaced = self
+            .cancelled
+            .iter()
+            .filter(|it| *it.1 == Cancellation::Displaced);
+        displaced.map(|(index, _)| self.open[*index].id).collect()
+    }
+
     pub(super) fn commands(&self) -> Vec<Command> {
         let cancelled = self
             .cancelled
             .iter()
-            .map(|(index, reason)| super::excess::shrink(self.open[*index], 0, reason));
+            .map(|(index, reason)| super::excess::shrink(self.open[*index], 0, reason.message()));
         let revisions = self.revised.iter().map(|&index| {
             let (ticket, booking) = (self.open[index], &self.schedule.bookings()[index]);
             TicketRevision {

@@ -11,11 +11,8 @@ use mete_model::RolePath;
 use mete_model::quota::{Cause, TicketId};
 use mete_state::{State, VictimEnd};
 
-use super::planning::{Draft, Planning, is_for_guarantee};
+use super::planning::{Cancellation, Draft, Planning, is_for_guarantee};
 use super::review::is_revisable;
-
-/// The reason of a ticket that gave way. It is stored and compared, so it must not change.
-pub(super) const DISPLACED: &str = "an owner or a higher band needs its room";
 
 impl Planning<'_> {
     pub(super) fn recheck(&mut self) {
@@ -38,8 +35,7 @@ impl Planning<'_> {
             for other in self.sharers(&victims) {
                 if self.open[other].role == ticket.role {
                     self.schedule.replace(other, Booking::default());
-                    self.cancelled
-                        .insert(other, "its claim may no longer take these victims");
+                    self.cancelled.insert(other, Cancellation::NotEntitled);
                     checked.insert(other);
                 } else {
                     inheriting.insert(self.open[other].id);
@@ -113,7 +109,7 @@ impl Planning<'_> {
                 self.revised.insert(index);
             } else {
                 self.revised.remove(&index);
-                self.cancelled.insert(index, DISPLACED);
+                self.cancelled.insert(index, Cancellation::Displaced);
             }
         }
         orphans.is_empty()
