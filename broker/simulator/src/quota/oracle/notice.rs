@@ -273,10 +273,10 @@ impl<'a> Opening<'a> {
     /// What an indivisible victim may cost its role: all that the claimant's waiting jobs can gain.
     fn max_loss(&self, victim: &Job, kind: usize) -> u64 {
         let (world, cause) = (self.world, self.notice.cause);
-        if world.roles[victim.role].strict_owner || !matches!(cause, Cause::R1L | Cause::R0) {
+        if world.roles[victim.role].strict_owner || cause != Cause::R1L {
             return 0;
         }
-        if cause == Cause::R1L && world.insists(self.job.role) && self.owns(victim, kind) {
+        if world.insists(self.job.role) && self.owns(victim, kind) {
             return u64::MAX;
         }
         let waiting = world.jobs.iter().enumerate().filter(|(number, job)| {
