@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 
 use mete_allocator::reclaim::Rules;
 use mete_model::{FrameworkId, RolePath, Span, Timestamp};
-use mete_state::{Command, State};
+use mete_state::{Command, Effect, State};
 
 use crate::leader::clock::Now;
 use crate::leader::offers::Offers;
@@ -120,6 +120,22 @@ impl Preemption {
         let skipped = max.min(due - next);
         self.rounds += skipped;
         skipped
+    }
+
+    /// Notes a run's end, if that is what an effect reports.
+    pub(crate) fn note_effect(&mut self, effect: &Effect, offers: &Offers, state: &State) {
+        if let Effect::NotifyStatus {
+            framework,
+            run,
+            sequence,
+        } = effect
+            && !self.lacking.is_empty()
+            && let Some(run) = state.run(*framework, run)
+            && run.sequence == *sequence
+            && run.kill.as_ref().is_none_or(|it| it.reclaimed.is_none())
+        {
+            self.lacking.note_finished(run, &offers.published().targets);
+        }
     }
 
     /// Starts a planning round: reads the tickets that have ended, and wakes the open ones.

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::reclaim::{Credit, Pace, share};
 use mete_allocator::{Bound, Targets, View};
-use mete_model::quota::{Cause, Charge};
+use mete_model::quota::{Cause, Charge, Kind};
 use mete_model::{RolePath, Span, Timestamp};
-use mete_state::{ClaimRecord, State, Ticket};
+use mete_state::{ClaimRecord, Run, State, Ticket};
 
 /// Rounds for which a role must have been below its target.
 const SETTLE_ROUNDS: u64 = 3;
@@ -31,16 +31,19 @@ pub(crate) const MOVE_AFTER: Span = Span::minutes(1);
 /// Each budget is the cluster's capacity divided by this.
 const BUDGET_DIVISOR: u64 = 50;
 
+/// A borrower's finished task takes so many times its cost off the credit. No credit builds up while
+/// a tenth of the shortfall keeps becoming free by itself, because waiting is then cheaper.
+const TURNOVER_FACTOR: u128 = 10;
+
 /// Roles that wait below their targets. Each earns its shortfall as credit, with which it pays for the
-/// work that it destroys. The credit starts again whenever a borrower returns some of what is short:
-/// where tasks keep ending, a short wait gains as much as ending an old one.
+/// work that it destroys.
 #[derive(Debug, Default)]
 pub(super) struct BelowTarget {
     /// The first round of each role's unbroken streak, and its credit at `updated`.
     roles: BTreeMap<RolePath, (u64, Credit)>,
     updated: Timestamp,
-    /// What roles held then of the kinds in which they exceeded their targets.
-    borrowers: Vec<(RolePath, Charge)>,
+    /// By kind: the cost of the tasks that roles above their targets have finished since then.
+    finished: BTreeMap<Kind, u128>,
     is_left_out: bool,
 }
 
@@ -54,7 +57,7 @@ impl BelowTarget {
     ) {
         let before = std::mem::take(&mut self.roles);
         let elapsed = now.since(std::mem::replace(&mut self.updated, now));
-        let returned = self.note_borrowers(targets);
+        let finished = std::mem::take(&mut self.finished);
         for role in roles.into_iter().filter(|_| !self.is_left_out) {
             let (since, Credit { balance, rate }) = before
                 .get(role)
@@ -65,37 +68,39 @@ impl BelowTarget {
                 shortfall.subtract(&it.held);
                 shortfall
             });
-            let balance = if returned.iter().any(|(kind, _)| shortfall.get(kind) > 0) {
-                0
-            } else {
-                balance.saturating_add(rate.saturating_mul(elapsed.0.into()))
-            };
+            let relief = shortfall
+                .iter()
+                .filter_map(|(kind, _)| finished.get(kind))
+                .max();
+            let balance = balance
+                .saturating_add(rate.saturating_mul(elapsed.0.into()))
+                .saturating_sub(relief.map_or(0, |it| it.saturating_mul(TURNOVER_FACTOR)));
             let rate = share(&shortfall, &targets.capacity);
             self.roles
                 .insert(role.clone(), (since, Credit { balance, rate }));
         }
     }
 
-    /// Returns what the roles above their targets have given back since the last round.
-    fn note_borrowers(&mut self, targets: &Targets) -> Charge {
-        let mut returned = Charge::default();
-        for (role, mut held) in self.borrowers.drain(..) {
-            if let Some(now) = targets.of_work(&role) {
-                held.subtract(&now.held);
-            }
-            returned.add(&held);
+    /// Counts a run that has ended without preemption against the waiting roles' credit.
+    pub(super) fn note_finished(&mut self, run: &Run, targets: &Targets) {
+        let Some(((role, started), ended)) =
+            targets.of_work(&run.role).zip(run.started).zip(run.ended)
+        else {
+            return;
+        };
+        let task = Charge::of(&run.resources);
+        let cost = share(&task, &targets.capacity).saturating_mul(ended.since(started).0.into());
+        for (kind, _) in task
+            .iter()
+            .filter(|(kind, _)| role.held.get(kind) > role.target.get(kind))
+        {
+            let sum = self.finished.entry(kind.clone()).or_default();
+            *sum = sum.saturating_add(cost);
         }
-        self.borrowers
-            .extend(targets.roles.keys().filter_map(|role| {
-                let it = targets.of_work(role)?;
-                let above = it
-                    .held
-                    .iter()
-                    .filter(|(kind, held)| *held > it.target.get(kind));
-                let above: Charge = above.map(|(kind, held)| (kind.clone(), held)).collect();
-                (!above.is_zero()).then(|| (role.clone(), above))
-            }));
-        returned
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.roles.is_empty()
     }
 
     pub(super) fn credits(&self) -> impl Iterator<Item = (&RolePath, Credit)> {

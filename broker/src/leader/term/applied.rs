@@ -36,6 +36,7 @@ impl LeaderTerm {
             if let Ok(outcome) = &done.result {
                 for effect in &outcome.effects {
                     dispatched.add(state, done.revision, effect);
+                    self.preemption.note_effect(effect, &self.offers, state);
                 }
                 // A framework's key-value store has no influence on its offers.
                 let is_store_write = matches!(done.command, Command::WriteStore { .. });
