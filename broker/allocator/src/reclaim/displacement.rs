@@ -1,17 +1,50 @@
-//! Which slots of a booking a claim could not preempt, once their tasks run.
+//! What a claim takes from a booking that it displaces, and what that booking keeps.
 
 use mete_model::Resources;
 use mete_model::quota::{Cause, Charge, Kind};
 
 use super::agent_search::agents_for;
 use super::judge::Judge;
+use super::planner::Tenure;
 use super::problem::Claimant;
 use super::schedule::Schedule;
 use super::shortage::short_at;
 use super::trial::Trial;
 use crate::quota::ownership::{leading_kinds, unused};
 
+impl Judge<'_> {
+    /// Whether an owned claim may keep a victim of its own role that another ticket chose.
+    pub(super) fn takes_over(&self, index: usize) -> bool {
+        let (planner, role) = (self.planner, self.claim.role);
+        planner.unit(index).role == role
+            && planner.unit(index).band <= self.claim.band
+            && !matches!(planner.tenure(index), Tenure::Resident(_))
+            && self
+                .leads(role, planner.charge(index))
+                .all(|kind| self.borrows(role, kind))
+    }
+}
+
 impl Schedule<'_> {
+    /// Whether the victims that a booking names first make all its room.
+    #[must_use]
+    pub fn frees_own_room(&self, index: usize) -> bool {
+        let booking = &self.bookings[index];
+        booking
+            .slots
+            .chunk_by(|one, other| one.0 == other.0)
+            .all(|slots| {
+                let (agent, mut freed) = (slots[0].0, Resources::default());
+                for &victim in &booking.victims {
+                    let unit = self.planner.unit(victim);
+                    if unit.agent == agent && self.bookings_of(victim).min() == Some(index) {
+                        freed.add(&unit.resources);
+                    }
+                }
+                freed.contains(&booking.need_on(agent))
+            })
+    }
+
     /// The slots that their role's own guarantee covers. One that it covers in part counts too, unless
     /// the role `rival` owns that kind.
     #[must_use]

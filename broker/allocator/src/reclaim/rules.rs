@@ -128,6 +128,9 @@ impl Planner<'_> {
         let as_owner = matches!(cause, Cause::R1 | Cause::R1L);
         let scopes = scopes(&mut judge, as_owner);
         judge.count_replacements();
+        if scopes.iter().flatten().any(|it| it.level == 0) {
+            picks.retain(|_, units| !units.iter().all(|it| judge.takes_over(*it)));
+        }
         picks.is_empty()
             || scopes.into_iter().any(|scope| {
                 judge.scope = scope;

@@ -374,12 +374,14 @@ impl<'a> Planning<'a> {
         let (mut commands, revisions): (Vec<_>, Vec<_>) =
             (cancelled.collect(), revisions.collect());
         commands.extend((!revisions.is_empty()).then_some(Command::ReviseTickets(revisions)));
-        // Displacing drafts go first where they can. Another would spare its victims and take their room.
+        // A new ticket spares its victims if there is idle room, even room that a later draft needs. So
+        // displacing drafts go first where they can, but only if they need such room.
         let mut drafts: Vec<_> = self.drafts.iter().collect();
         drafts.sort_by_cached_key(|&(&index, _)| {
             let victims = self.schedule.bookings()[index].victims.iter();
             let mut sharers = victims.flat_map(|it| self.schedule.bookings_of(*it));
             !self.displacing.contains(&index)
+                || self.schedule.frees_own_room(index)
                 || sharers.any(|it| (self.open.len()..index).contains(&it))
         });
         let tickets = drafts
