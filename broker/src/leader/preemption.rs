@@ -70,6 +70,8 @@ pub(crate) struct Preemption {
     past: History,
     /// Set in a simulated master that skips idle time.
     forecast: Option<Forecast>,
+    /// The round's plan waits for cancellations to apply.
+    pub(crate) is_deferred: bool,
 }
 
 /// When planning could next open a ticket, if the cluster does not change.

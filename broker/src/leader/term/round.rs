@@ -37,6 +37,13 @@ impl LeaderTerm {
             ROUND_DURATION.observe(&[], start.elapsed());
         }
         match end {
+            RoundEnd::Partial
+                if self.preemption.is_deferred
+                    && !self.is_planning()
+                    && !self.offers.is_stopped() =>
+            {
+                self.plan_round(state, now)
+            }
             RoundEnd::Partial => {}
             RoundEnd::Full => {
                 self.plan_preemption(state, now);
@@ -72,11 +79,24 @@ impl LeaderTerm {
         if self.is_planning() {
             return;
         }
-        self.preemption.begin_round(&mut self.offers, state, now);
+        if !self.preemption.is_deferred {
+            self.preemption.begin_round(&mut self.offers, state, now);
+        }
         self.shrink_tickets(state, now);
         for cancel in preemption::cancel_useless(state) {
             self.log_preemption(cancel, state, now);
         }
+        // A plan would share the victims of tickets that are being cancelled. It waits only once, so
+        // that constant cancellations cannot starve it.
+        if self.is_planning() && !self.preemption.is_deferred {
+            self.preemption.is_deferred = true;
+        } else {
+            self.plan_round(state, now);
+        }
+    }
+
+    fn plan_round(&mut self, state: &State, now: Now) {
+        self.preemption.is_deferred = false;
         let commands = self.preemption.plan_round(&self.offers, state, now);
         self.log_plan(commands, state, now);
     }
