@@ -37,6 +37,7 @@ mod schedule;
 mod scope;
 mod shortage;
 mod subclasses;
+mod surplus;
 mod trial;
 mod victim_rules;
 mod victim_search;
@@ -47,6 +48,7 @@ pub use outcome::{IndivisibleLoss, NoPlan, Place, Plan};
 pub use planner::Planner;
 pub use problem::{Agent, Claimant, Cluster, Credit, Ending, Pace, Role, Rules, Spread, Unit};
 pub use schedule::{Booking, Schedule};
+pub use surplus::Surplus;
 
 /// The most tasks that one plan places. The rest of a larger claim is planned next time.
 pub const MAX_TASKS: u32 = 1024;

@@ -12,6 +12,7 @@ use mete_model::quota::{Charge, Kind};
 
 use super::planner::Planner;
 use super::problem::Ending;
+use super::surplus::Surplus;
 use crate::quota::ownership::parent_class;
 
 /// An open or planned ticket.
@@ -153,6 +154,12 @@ impl<'a> Schedule<'a> {
     /// reserves of other roles.
     #[must_use]
     pub fn fits(&self, index: usize) -> bool {
+        self.fits_without(index, &Surplus::default())
+    }
+
+    /// The same without the surplus of victims that the booking does not name.
+    #[must_use]
+    pub fn fits_without(&self, index: usize, surplus: &Surplus) -> bool {
         let booking = &self.bookings[index];
         let has_room =
             |it: &(usize, _)| self.accounts.get(&it.0).is_none_or(|it| !it.is_overbooked);
@@ -170,6 +177,7 @@ impl<'a> Schedule<'a> {
                     let reserved = || {
                         self.planner
                             .reserved_by_others((booking.role, role), kind, true)
+                            .saturating_add(self.withheld(surplus, index, role, kind))
                     };
                     limit == u64::MAX || held.saturating_add(reserved()) <= limit
                 })

@@ -1,6 +1,6 @@
 //! Takes slots from the tickets whose tasks a blocked claim would preempt as soon as they ran.
 
-use mete_allocator::quota::ownership::leading_kinds;
+use mete_allocator::quota::ownership::{leading_kinds, owned};
 use mete_allocator::reclaim::{Booking, Claimant};
 use mete_model::Resources;
 use mete_model::quota::{Cause, Charge};
@@ -46,10 +46,12 @@ impl Planning<'_> {
                 ..planning.schedule.bookings()[index].clone()
             };
             if rest.slots.is_empty() {
-                // An owner's own borrowed tasks would end anyway, so it may count on them.
+                // An owner's own tasks would end anyway, so it may count on them: those that are
+                // under notice, and borrowed ones.
                 rest.victims.retain(|it| {
                     reach.is_some()
                         && planning.snapshot.runs[*it].role == candidate.record.claim.role
+                        && (index < planning.open.len() || planning.is_borrowed(*it))
                 });
             }
             (index, planning.schedule.replace(index, rest))
@@ -65,6 +67,16 @@ impl Planning<'_> {
             Some(reduce(self, index, slots))
         });
         suspended.collect()
+    }
+
+    /// Whether a unit's role exceeds its own guarantee in all kinds that lead the unit.
+    fn is_borrowed(&self, unit: usize) -> bool {
+        let cluster = self.planner().cluster();
+        let unit = &cluster.units[unit];
+        let role = &cluster.roles[unit.role];
+        leading_kinds(&role.guarantee, &Charge::of(&unit.resources))
+            .into_iter()
+            .all(|kind| role.used.get(kind) > owned(&role.guarantee, kind, &|it| role.used.get(it)))
     }
 
     /// Whether the quota that a ticket has freed is already on offer. The offer would outlive the

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use mete_allocator::reclaim::Booking;
+use mete_allocator::reclaim::{Booking, Surplus};
 use mete_model::RolePath;
 use mete_model::quota::{Cause, TicketId};
 use mete_state::{State, VictimEnd};
@@ -60,23 +60,30 @@ impl Planning<'_> {
             .flat_map(|it| &it.victims)
             .flat_map(|it| self.owners(*it))
             .collect();
+        let surplus = if has_new {
+            self.schedule.surplus()
+        } else {
+            Surplus::default()
+        };
         let (mut lost, mut kept) = (Vec::new(), Vec::new());
         for (index, booking) in suspended {
             self.schedule.replace(index, booking);
-            if has_new && !self.schedule.fits(index) {
+            if has_new && !self.schedule.fits_without(index, &surplus) {
                 lost.push((index, self.schedule.replace(index, Booking::default())));
             } else if has_new && self.open.get(index).copied().is_some_and(is_revisable) {
                 kept.push(index);
             }
         }
+        let mut is_safe = kept.is_empty() || self.band_keeps_guarantees(first);
         for index in kept.into_iter().rev() {
             let mut victims = self.schedule.bookings()[index].victims.clone();
             victims.retain(|unit| {
                 self.schedule.bookings_of(*unit).min() == Some(index)
                     && self.owners(*unit).any(|it| losers.contains(&it))
             });
-            if !self.may_take(index, &victims) {
+            if !(victims.is_empty() || is_safe && self.may_take(index, &victims)) {
                 lost.push((index, self.schedule.replace(index, Booking::default())));
+                is_safe = is_safe || self.band_keeps_guarantees(first);
             }
         }
         let mut orphans: BTreeSet<usize> = lost
@@ -105,7 +112,7 @@ impl Planning<'_> {
                 self.schedule.replace(index, booking);
             } else if index >= self.open.len() {
                 self.drafts.remove(&index);
-            } else if self.keep_part(index, &booking) {
+            } else if self.keep_part(index, &booking, first) {
                 self.revised.insert(index);
             } else {
                 self.revised.remove(&index);
@@ -113,6 +120,30 @@ impl Planning<'_> {
             }
         }
         orphans.is_empty()
+    }
+
+    /// Whether the victims that one candidate has chosen by band, from booking `first` on, are still borrowed.
+    pub(super) fn band_keeps_guarantees(&mut self, first: usize) -> bool {
+        let by_band = self
+            .drafts
+            .range(first..)
+            .filter(|(_, it)| it.cause == Cause::R0);
+        let (mut victims, mut last) = (Vec::new(), first);
+        for (&index, _) in by_band {
+            for &unit in &self.schedule.bookings()[index].victims {
+                if self.schedule.bookings_of(unit).min() == Some(index) {
+                    victims.push(unit);
+                    last = index;
+                }
+            }
+        }
+        self.are_borrowed(last, &victims)
+    }
+
+    /// Whether some victims of a booking cost no role any of its guarantee, once all others have ended.
+    pub(super) fn are_borrowed(&mut self, index: usize, victims: &[usize]) -> bool {
+        // Fair share is rechecked against guarantees alone.
+        self.may_take_by(index, victims, Some(Cause::R2))
     }
 
     /// The roles with a guarantee that a unit counts against.
@@ -133,6 +164,11 @@ impl Planning<'_> {
 
     /// Whether a booking's claim could take some of its victims, were they not under notice.
     pub(super) fn may_take(&mut self, index: usize, victims: &[usize]) -> bool {
+        self.may_take_by(index, victims, None)
+    }
+
+    /// The same by a given rule, or else the booking's own.
+    fn may_take_by(&mut self, index: usize, victims: &[usize], rule: Option<Cause>) -> bool {
         let purpose = self
             .purpose(index)
             .filter(|it| !victims.is_empty() && it.cause != Cause::Move);
@@ -166,7 +202,9 @@ impl Planning<'_> {
             .into_iter()
             .map(|it| (it, self.schedule.replace(it, Booking::default())))
             .collect();
-        let stands = self.planner().may_take(&claimant, &booking, cause);
+        let stands = self
+            .planner()
+            .may_take(&claimant, &booking, rule.unwrap_or(cause));
         for (other, booking) in old {
             self.schedule.replace(other, booking);
         }

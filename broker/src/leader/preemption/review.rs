@@ -119,7 +119,9 @@ impl<'a> Planning<'a> {
             new.map(|new| self.schedule.replace(*index, new)).is_some()
         });
         self.withdraw(first);
-        let fits = is_placed && old.iter().all(|(index, _)| self.schedule.fits(*index));
+        let fits = is_placed
+            && old.iter().all(|(index, _)| self.schedule.fits(*index))
+            && self.keeps_guarantees(&old);
         for (index, booking) in old {
             if !fits {
                 self.schedule.replace(index, booking);
@@ -130,9 +132,25 @@ impl<'a> Planning<'a> {
         fits
     }
 
-    /// Books as many tasks of a displaced ticket as still fit by its deadline. Returns whether
-    /// any do.
-    pub(super) fn keep_part(&mut self, index: usize, old: &Booking) -> bool {
+    /// Whether the victims that owners have passed to other bookings since `old` are all borrowed.
+    fn keeps_guarantees(&mut self, old: &[(usize, Booking)]) -> bool {
+        let is_owner = |index: usize| self.cause(index).is_some_and(is_for_guarantee);
+        let passed: BTreeSet<usize> = old
+            .iter()
+            .filter(|it| is_owner(it.0))
+            .flat_map(|it| it.1.victims.iter().copied())
+            .filter(|unit| !self.schedule.bookings_of(*unit).any(is_owner))
+            .collect();
+        old.iter().all(|(index, _)| {
+            let mut victims = self.schedule.bookings()[*index].victims.clone();
+            victims.retain(|it| passed.contains(it));
+            self.are_borrowed(*index, &victims)
+        })
+    }
+
+    /// Books as many tasks of a ticket as still fit by its deadline, after the bookings from `first` on
+    /// have displaced it. Returns whether any do.
+    pub(super) fn keep_part(&mut self, index: usize, old: &Booking, first: usize) -> bool {
         let (state, ticket) = (self.sources.state, self.open[index]);
         if state.level() < SHARING_LEVEL
             || !(is_for_guarantee(ticket.cause) || ticket.cause == Cause::R0)
@@ -157,7 +175,10 @@ impl<'a> Planning<'a> {
             own.retain(|it| self.schedule.bookings_of(*it).eq([index]));
             let is_notified = new.victims.iter().all(|it| old.victims.contains(it));
             self.schedule.replace(index, new.clone());
-            let fits = is_notified && self.schedule.fits(index) && self.may_take(index, &own);
+            let fits = is_notified
+                && self.schedule.fits(index)
+                && self.may_take(index, &own)
+                && (own.is_empty() || self.band_keeps_guarantees(first));
             if fits {
                 best = Some(new);
             }
