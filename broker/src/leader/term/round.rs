@@ -42,7 +42,7 @@ impl LeaderTerm {
                     && !self.is_planning()
                     && !self.offers.is_stopped() =>
             {
-                self.plan_round(state, now)
+                self.plan_round(state, now);
             }
             RoundEnd::Partial => {}
             RoundEnd::Full => {
