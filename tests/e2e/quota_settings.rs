@@ -196,3 +196,19 @@ fn sharing_settings_are_reported() {
         holds(usage["cpu"] == 1000, || usage.to_string())
     });
 }
+
+#[test]
+fn unknown_nodes_warn() {
+    let site = cluster();
+    quota(&site, "set team/a --pool-nodes 1").done();
+    let shown = site.json(&["quota", "show", "team/a"]).one().clone();
+    let node = shown["owned_nodes"][0].as_str().expect("a node");
+    let file = site.arg("roles.toml");
+    let roles = format!("[roles.\"team/a\"]\nnodes = [\"{node}\", \"typo\"]\n");
+    std::fs::write(&file, roles).expect("written");
+    for verb in ["plan", "apply"] {
+        let answer = quota(&site, &format!("{verb} -f {file}"));
+        answer.stderr_has("role team/a names node typo").done();
+        assert_eq!(answer.stderr.matches("names node").count(), 1, "{answer}");
+    }
+}

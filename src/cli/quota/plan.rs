@@ -27,8 +27,8 @@ use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
 
 use super::change::RoleFlags;
-use super::edits;
 use super::views::{RoleEditView, RoleNumbersView};
+use super::{edits, warnings};
 
 /// Maximum lines per section in text output; JSON output has all.
 const MAX_SECTION_LINES: usize = 20;
@@ -122,6 +122,7 @@ pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]
         Err(error) if error.is(Code::Conflict) => return Err(replan(client, plan, error).await),
         response => response?,
     };
+    warnings::print(warnings::of_named_nodes(client, &response.edits).await);
     let word = client.word("applied", "would be applied");
     let mut text = format!("plan {plan} {word}\n");
     if response.edits.is_empty() {
@@ -151,6 +152,7 @@ async fn replan(client: &Client, stale: &str, error: CliError) -> CliError {
 async fn print(client: &Client, plan: &RolePlan) -> Outcome {
     let (_, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
     let current: Vec<Role> = objects.into_iter().filter_map(role_of).collect();
+    warnings::print(warnings::of_named_nodes(client, &plan.edits).await);
     QuotaPlanView::new(plan).print(&client.style, plan.revision, &text(plan, &current))
 }
 
