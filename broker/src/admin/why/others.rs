@@ -8,7 +8,10 @@ use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Times
 use mete_proto::explain::v1 as wire;
 use mete_state::{Agent, AgentCondition, ClaimRecord, Deactivation, Drain, State};
 
-use super::{detail_of, help, helps, layer, preemption, present, quota, reason, response};
+use super::{
+    detail_of, fair_share, help, helps, layer, no_reclaim_helps, preemption, present, quota,
+    reason, response,
+};
 use crate::admin::rows::{self, condition, framework_name};
 use crate::admin::{Feed, ReadError, leader_state};
 use crate::handle::Handle;
@@ -56,6 +59,18 @@ fn reasons_of(by_reason: &[(u64, Record)], state: &State) -> Vec<wire::Reason> {
             entry
         })
         .collect()
+}
+
+/// Advice for a record's claim. `role` applies if the claim is gone.
+fn advice(state: &State, record: &Record, role: &str) -> Vec<wire::Help> {
+    let known = state.claim(record.framework, &record.claim);
+    let role = known.map_or(role, |it| it.claim.role.as_str());
+    let (short, bound) = (record.short.as_ref(), record.bound.as_ref());
+    if known.is_some_and(|it| fair_share::excludes(&it.claim, record.reason)) {
+        return no_reclaim_helps(state, role, bound);
+    }
+    let name = framework_name(state, record.framework);
+    helps(state, record.reason, (short, bound), &name, role)
 }
 
 /// The first of these claims that wait for something.
@@ -162,12 +177,7 @@ pub(super) async fn framework(
         None
     };
     answer.helps = match code {
-        Some(record) => {
-            let numbers = (record.short.as_ref(), record.bound.as_ref());
-            let claim = state.claim(record.framework, &record.claim);
-            let role = claim.map_or(role, |known| known.claim.role.as_str());
-            helps(&state, record.reason, numbers, name, role)
-        }
+        Some(record) => advice(&state, record, role),
         None if !connected => helps(&state, Code::FrameworkAway, (None, None), name, role),
         None => vec![help(
             "change",
@@ -268,9 +278,7 @@ pub(super) async fn role(
     );
     let mut answer = response(state.revision(), title, status, reasons);
     answer.helps = by_reason.first().map_or_else(Vec::new, |(_, record)| {
-        let name = framework_name(&state, record.framework);
-        let numbers = (record.short.as_ref(), record.bound.as_ref());
-        helps(&state, record.reason, numbers, &name, path.as_str())
+        advice(&state, record, path.as_str())
     });
     let tickets = state.open_tickets();
     let tickets = tickets.filter(|it| it.claimant.is_some() && it.role.as_ref() == Some(&path));

@@ -166,7 +166,14 @@ async fn no_reclaim_lacks_guarantee() {
     world.demand(&mut framework, vec![fixed]);
     world.pass_alive(4000, &mut [&mut agent]);
 
-    let (_, advice) = why(&mut world, "f/c").await;
-    assert!(advice.contains("without no_reclaim"), "{advice}");
-    assert!(!advice.contains("fair share"), "{advice}");
+    for (subject, name) in [
+        (Subject::Claim, "f/c"),
+        (Subject::Role, "a"),
+        (Subject::Framework, "f"),
+    ] {
+        let answer = explain_object(&mut world, subject, name).await;
+        let advice: String = answer.helps.iter().map(|it| it.text.as_str()).collect();
+        assert!(advice.contains("without no_reclaim"), "{advice}");
+        assert!(!advice.contains("fair share"), "{advice}");
+    }
 }
