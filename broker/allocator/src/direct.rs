@@ -150,7 +150,10 @@ impl Direct {
         );
         let is_own_node = view.is_own_node(taking.role, taking.agent)
             && (!terms.no_reclaim || owner == Some(taking.role));
-        if is_own_node && role_table.tasks_on_own_nodes(view, &self.taken, request) > 0 {
+        if is_own_node
+            && role_table.part_of_nodes(view, request) > 0
+            && role_table.tasks_on_own_nodes(view, &self.taken, request) > 0
+        {
             return Ok(Pass::Owned);
         }
         let reach = Reach::of(terms.no_reclaim);

@@ -225,12 +225,16 @@ impl RoleTable {
     /// How many tasks go to the nodes on a role's path before any other work. On an ancestor's nodes, a
     /// role stops at its target while a sibling is below its own.
     pub(crate) fn part_of_nodes(&self, view: &View, (role, task): RoleTask<'_>) -> u32 {
-        let Some(row) = self
-            .row(role)
-            .filter(|_| view.owners_above(role).next().is_some())
-        else {
+        if self.row(role).is_none() || view.owners_above(role).next().is_none() {
             return 0;
-        };
+        }
+        self.part_beside_siblings((role, task)).unwrap_or(u32::MAX)
+    }
+
+    /// The tasks within a role's target, if it shares an ancestor's nodes with a sibling that is below
+    /// its own.
+    pub(super) fn part_beside_siblings(&self, (role, task): RoleTask<'_>) -> Option<u32> {
+        let row = self.row(role)?;
         let due = |row| {
             tasks_within(task, |kind| {
                 self.target
@@ -243,11 +247,7 @@ impl RoleTable {
             .parent(row)
             .into_iter()
             .flat_map(|it| self.children(Some(it)));
-        if is_owner || siblings.all(|it| it == row || due(it) == 0) {
-            u32::MAX
-        } else {
-            due(row)
-        }
+        (!is_owner && siblings.any(|it| it != row && due(it) > 0)).then(|| due(row))
     }
 
     /// How many tasks may borrow on unowned nodes, where withheld guarantees must find room.

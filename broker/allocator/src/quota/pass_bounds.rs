@@ -302,7 +302,11 @@ impl RoleTable {
             limit.saturating_sub(self.held.get(row, kind))
         };
         let under_limits = path.flat_map(|row| self.path(row)).map(left).min();
-        let unreserved = if is_own_node {
+        let is_due_to_sibling = || {
+            amount(&self.withheld, kind) > 0
+                && self.part_beside_siblings((role, &[(kind, 1)])).is_some()
+        };
+        let unreserved = if is_own_node && !is_due_to_sibling() {
             self.unreserved_on_own_nodes(view, taken, (role, kind))
         } else {
             self.unreserved(view, taken, (role, kind), Pass::Spill)

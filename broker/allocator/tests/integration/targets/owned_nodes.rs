@@ -69,3 +69,41 @@ fn plain_offers_spare_guarantees() {
         assert!(!offers.is_empty());
     }
 }
+
+#[test]
+fn sibling_keeps_its_part() {
+    let roles = [
+        role("lab", 0),
+        role("lab/a", NODE.try_into().unwrap()),
+        role("lab/b", 0),
+    ];
+    let mut view = cluster(NODE, &[], &roles);
+    let tenancy = Tenancy {
+        owner: RolePath::new("lab").ok(),
+        ..Tenancy::default()
+    };
+    view.patch(Change::Tenancy(agent_id(0), Some(tenancy)));
+    let mut capped = view.framework(framework_id(1)).unwrap().clone();
+    capped.offered = charge(&Kind::Cpu, NODE);
+    view.patch(Change::Framework(framework_id(1), Some(capped)));
+    let mut taker = view.framework(framework_id(2)).unwrap().clone();
+    taker.plain_offers = true;
+    view.patch(Change::Framework(framework_id(2), Some(taker)));
+
+    // Taking plain offers counts as a demand for one CPU.
+    let offers = full_round(&view).placements;
+    let offered: u64 = offers.iter().map(|it| it.resources.cpu.0).sum();
+    assert_eq!(offered, 1000);
+    for (cpu, is_granted) in [(1000, true), (2000, false)] {
+        let request = DirectRequest {
+            framework: framework_id(2),
+            role: &RolePath::new("lab/b").unwrap(),
+            claim: None,
+            charge: &charge(&Kind::Cpu, cpu),
+            agent: agent_id(0),
+            left: &Resources::default(),
+        };
+        let result = Direct::of(&view).take(&view, request);
+        assert_eq!(result.is_ok(), is_granted, "{cpu}");
+    }
+}
