@@ -79,16 +79,18 @@ impl LeaderTerm {
         if self.is_planning() {
             return;
         }
-        if !self.preemption.is_deferred {
-            self.preemption.begin_round(&mut self.offers, state, now);
+        if self.preemption.is_deferred {
+            self.plan_round(state, now);
+            return;
         }
+        self.preemption.begin_round(&mut self.offers, state, now);
         self.shrink_tickets(state, now);
         for cancel in preemption::cancel_useless(state) {
             self.log_preemption(cancel, state, now);
         }
-        // A plan would share the victims of tickets that are being cancelled. It waits only once, so
-        // that constant cancellations cannot starve it.
-        if self.is_planning() && !self.preemption.is_deferred {
+        // A plan would share the victims of tickets that are being cancelled. Further cancellations
+        // wait for it in turn, so that they cannot starve it.
+        if self.is_planning() {
             self.preemption.is_deferred = true;
         } else {
             self.plan_round(state, now);
