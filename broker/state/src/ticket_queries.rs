@@ -112,7 +112,11 @@ impl State {
             };
             let mut wanted = leftovers.uncovered(self, placement);
             if !ticket.earmarks_idle() {
-                wanted = common(&placement.need(), &placement.freed);
+                // A shared victim frees room for other tickets too, so this one keeps only what it lacks.
+                if self.level() < crate::SHARING_LEVEL {
+                    wanted = placement.need();
+                }
+                wanted = common(&wanted, &placement.freed);
             }
             let part = common(&wanted, &free);
             if !part.is_zero() {

@@ -216,11 +216,24 @@ pub(crate) fn shrink(ticket: &mut Ticket, wanted: usize) {
 fn drop_lost_agents(state: &State, ticket: &mut Ticket) {
     let together = state.starts_together(ticket);
     let earmarks_idle = ticket.earmarks_idle();
+    let is_owner =
+        matches!(ticket.cause, Cause::R1 | Cause::R1L) && state.level() >= crate::SHARING_LEVEL;
     let mut lost = false;
     for placement in &mut ticket.places {
         let serves = super::launch::unavailable(state, placement.agent).is_none();
-        let has_capacity = !earmarks_idle
-            || with_stopping(state, placement, ticket.deadline).contains(&placement.need());
+        let has_capacity = !earmarks_idle || {
+            let (need, mut pool) = (
+                placement.need(),
+                with_stopping(state, placement, ticket.deadline),
+            );
+            // Newer tickets earmark an owner's room only because its ticket is taken out.
+            if is_owner && !pool.contains(&need) {
+                let earmarks = state.earmarked_on(placement.agent);
+                let newer = earmarks.iter().filter(|it| it.0.id > ticket.id);
+                newer.for_each(|it| pool.add(&it.1));
+            }
+            pool.contains(&need)
+        };
         if !(placement.slots.is_empty() || serves && has_capacity) {
             placement.slots.clear();
             lost = true;
