@@ -16,6 +16,9 @@ use crate::view::ClaimView;
 /// Up to this many own nodes are checked one by one, instead of searching the cluster.
 const MAX_LISTED_NODES: usize = 64;
 
+/// Placements of one gang or spread that may try to move the reserves.
+const MAX_ATTEMPTS: usize = 6;
+
 #[derive(Clone, Copy, Debug)]
 struct Step<'a> {
     nodes: Nodes<'a>,
@@ -208,18 +211,40 @@ impl<'a> Fill<'a> {
         };
         let mut shortfall = GangShortfall::ONE;
         for step in self.steps(claim, task.0) {
-            let access = self.access((index, head), step);
-            let request = PlacementRequest {
-                exclusions: Exclusions {
-                    access: access.as_ref(),
-                    ..request.exclusions
-                },
-                ..*request
-            };
-            match place::choose(&mut self.scratch, &request) {
-                Ok(chosen) if self.displaces_reserves((claim, task), &chosen) => return Ok(chosen),
-                Ok(_) => {}
-                Err(found) => shortfall = found,
+            let (mut access, mut max_tasks) = (self.access((index, head), step), request.max_tasks);
+            for attempt in 0..MAX_ATTEMPTS {
+                let request = PlacementRequest {
+                    exclusions: Exclusions {
+                        access: access.as_ref(),
+                        ..request.exclusions
+                    },
+                    max_tasks,
+                    ..*request
+                };
+                let chosen = match place::choose(&mut self.scratch, &request) {
+                    Ok(chosen) if self.displaces_reserves((claim, task), &chosen) => {
+                        return Ok(chosen);
+                    }
+                    Ok(chosen) => chosen,
+                    Err(found) => {
+                        if attempt == 0 {
+                            shortfall = found;
+                        }
+                        break;
+                    }
+                };
+                // The reserves may still give way to fewer tasks, or on other agents.
+                if max_tasks > request.min_tasks.max(1) {
+                    max_tasks = request.min_tasks.max(1);
+                } else if let Some((table, access)) = self.role_table.as_ref().zip(access.as_mut())
+                {
+                    let room = table.tasks_beside_reserves(self.view, task);
+                    let blocked = chosen.iter().find_map(|(found, tasks)| {
+                        let agent = found.entry.agent;
+                        (room.get(&agent)? < tasks).then_some((agent, tasks.saturating_sub(1)))
+                    });
+                    access.beside_reserves.extend(blocked);
+                }
             }
         }
         Err(shortfall)
