@@ -111,7 +111,13 @@ impl Planning<'_> {
         // Otherwise the band would only turn a guarantee into borrowed work.
         let uses_guarantee = || {
             let [own, theirs] = [claim, other].map(|it| Charge::of_shape(&it.shape));
-            candidate.is_owned
+            let owns_minimum = |role: usize| {
+                let numbers = &planner.cluster().roles[role];
+                let kinds = numbers.guarantee.iter();
+                let promised = kinds.map(|(kind, _)| (kind.clone(), numbers.promised.get(kind)));
+                planner.owned_tasks(role, &own, &promised.collect()) >= candidate.together
+            };
+            candidate.is_owned && (candidate.together <= 1 || planner.up(role).any(owns_minimum))
                 || planner.up(role).all(|role| {
                     let guarantee = &planner.cluster().roles[role].guarantee;
                     let leads = leading_kinds(guarantee, &own);
