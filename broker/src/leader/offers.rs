@@ -20,6 +20,7 @@ mod pacing;
 mod penalties;
 pub mod reasons;
 mod rescind;
+pub(crate) mod reserves;
 mod rivals;
 pub(crate) mod round;
 pub(crate) mod slots;

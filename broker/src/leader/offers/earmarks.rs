@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::Placement;
-use mete_model::quota::TicketId;
+use mete_model::quota::{Charge, TicketId};
 use mete_model::{AgentId, OfferId, Resources};
 use mete_state::{ClaimRecord, Claimant, Ticket};
 
 use super::book::{OfferBook, OfferOutcome, OfferSpec};
+use super::reserves::Reserves;
 use super::{Context, Offers, round};
 
 /// The offers made for earmarks.
@@ -101,6 +102,9 @@ impl Offers {
             self.earmarks_of(ticket, record, cx)
         };
         let (tickets, mut parts): (Vec<TicketId>, Vec<Placement>) = parts.into_iter().unzip();
+        if !parts.is_empty() && self.uses_reserve(ticket, &parts, cx) {
+            return self.wake_ticket(ticket.id);
+        }
         self.hold_contested(&mut parts, cx);
         if parts.len() < tickets.len() {
             return self.wake_ticket(ticket.id);
@@ -131,6 +135,18 @@ impl Offers {
             self.earmarks.offers.insert(key, earmarked);
         }
         self.send_offers(framework, (&offer_ids, &BTreeMap::new()), cx);
+    }
+
+    /// Whether these offers would use another role's reserve.
+    fn uses_reserve(&self, ticket: &Ticket, parts: &[Placement], cx: Context<'_>) -> bool {
+        Reserves::of(cx.state, self).is_some_and(|mut reserves| {
+            for (role, offered) in self.book.offered_by_role() {
+                reserves.change(role, offered, Charge::add);
+            }
+            !parts
+                .iter()
+                .all(|it| reserves.take(ticket, it.agent, &it.resources))
+        })
     }
 
     /// The ticket's ready earmarks that are not offered yet.

@@ -1,5 +1,5 @@
 //! Shrinks tickets that would give a role too much: more than it or any of its ancestors owns,
-//! because it has found resources elsewhere, or more than a limit allows.
+//! because it has found resources elsewhere, or more than a limit or the reserves of others allow.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -10,22 +10,29 @@ use mete_model::{RolePath, Timestamp};
 use mete_state::command::TicketRevision;
 use mete_state::{Command, PlacePlan, Run, SHARING_LEVEL, State, Ticket, TicketPhase};
 
+use super::planning::is_for_guarantee;
 use crate::leader::guarantees::Guarantees;
+use crate::leader::offers::Offers;
 use crate::leader::offers::balance::net_needs;
+use crate::leader::offers::reserves::Reserves;
 
 /// The reason recorded in the ticket.
 const SERVED: &str = "its role obtained the resources elsewhere";
 
 const NO_QUOTA: &str = "its tasks would now exceed a role's limit";
 
+const RESERVED: &str = "its tasks would now use another role's reserve";
+
 /// The commands that shrink such tickets.
-pub(crate) fn excess(state: &State, targets: &Targets) -> Vec<Command> {
-    let commands = beyond_guarantees(state, targets);
+pub(crate) fn excess(state: &State, offers: &Offers) -> Vec<Command> {
+    let mut commands = beyond_guarantees(state, &offers.published().targets);
     if commands.is_empty() {
-        beyond_limits(state)
-    } else {
-        commands
+        commands = beyond_limits(state);
     }
+    if commands.is_empty() {
+        commands.extend(beyond_reserves(state, offers));
+    }
+    commands
 }
 
 pub(super) fn shrink(ticket: &Ticket, keep: usize, reason: &str) -> Command {
@@ -93,6 +100,30 @@ fn beyond_limits(state: &State) -> Vec<Command> {
     shrunk.collect()
 }
 
+/// Shrinks the first ticket that would use a reserve even once all victims have ended. Owners keep
+/// their slots before others do.
+fn beyond_reserves(state: &State, offers: &Offers) -> Option<Command> {
+    let mut tickets: Vec<&Ticket> = state.open_tickets().collect();
+    tickets.sort_by_key(|it| !is_for_guarantee(it.cause));
+    let last = tickets.iter().map(|it| it.deadline).max()?;
+    let without = |leaving: &mut dyn Iterator<Item = &Run>| {
+        let mut reserves = Reserves::of(state, offers)?;
+        for run in leaving {
+            reserves.change(&run.role, &Charge::of(&run.resources), Charge::subtract);
+        }
+        tickets.iter().find_map(|ticket| {
+            let places = ticket.places.iter();
+            let mut slots = places.flat_map(|it| it.slots.iter().map(|slot| (it.agent, slot)));
+            let keep = slots.position(|(agent, slot)| !reserves.take(ticket, agent, slot))?;
+            let is_useful = keep >= state.min_slots(ticket);
+            Some(shrink(ticket, if is_useful { keep } else { 0 }, RESERVED))
+        })
+    };
+    // Scanning all runs rarely matters.
+    without(&mut victims(state))?;
+    without(&mut leaving_runs(state, Some(last)))
+}
+
 /// Shrinks guarantee tickets, the newest of the lowest band first. Those whose victims are already
 /// stopping stay as they are.
 fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
@@ -100,13 +131,14 @@ fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
         .open_tickets()
         .filter(|it| matches!(it.cause, Cause::R1 | Cause::R1L))
         .collect();
-    tickets.sort_by_cached_key(|ticket| {
+    let band = |ticket: &Ticket| {
         let record = ticket
             .claimant
             .as_ref()
             .and_then(|it| state.claim(it.framework, &it.claim));
-        std::cmp::Reverse(record.map(|it| it.claim.terms.band))
-    });
+        record.map(|it| it.claim.terms.band)
+    };
+    tickets.sort_by_cached_key(|it| std::cmp::Reverse(band(it)));
     let shrunk = |scans_runs| {
         let mut guarantees = Guarantees::of(state, targets, scans_runs);
         for (role, slot) in tickets.iter().flat_map(|it| counted_slots(state, it)) {
@@ -116,10 +148,20 @@ fn beyond_guarantees(state: &State, targets: &Targets) -> Vec<Command> {
             .iter()
             .rev()
             .filter(|it| it.phase < TicketPhase::Releasing);
+        let mut kept = BTreeMap::<_, Charge>::new();
         let commands = waiting.filter_map(|ticket| {
-            let mut keep = ticket.slots();
+            let (mut keep, band) = (ticket.slots(), band(ticket));
             for (role, slot) in counted_slots(state, ticket) {
-                if !guarantees.covers(role, &slot) {
+                // The role's lower bands do not count. The claim would displace them and get its ticket back.
+                let mut lower = Charge::default();
+                kept.range((role, None)..(role, band))
+                    .for_each(|(_, it)| lower.add(it));
+                guarantees.change(role, &lower, Charge::subtract);
+                let is_covered = guarantees.covers(role, &slot);
+                guarantees.change(role, &lower, Charge::add);
+                if is_covered {
+                    kept.entry((role, band)).or_default().add(&slot);
+                } else {
                     guarantees.change(role, &slot, Charge::subtract);
                     keep -= 1;
                 }
@@ -197,19 +239,27 @@ fn counted_slots<'a>(state: &State, ticket: &'a Ticket) -> Vec<(&'a RolePath, Ch
     slots.collect()
 }
 
-/// Sums the runs that are being killed, are victims of an open ticket, or reach their time limit
-/// by `until`.
-fn all_that_leaves(state: &State, until: Option<Timestamp>) -> BTreeMap<RolePath, Charge> {
-    let ends = |run: &&Run| {
+fn victims(state: &State) -> impl Iterator<Item = &Run> {
+    let notified = state.open_tickets().flat_map(|it| state.notified_by(it));
+    notified.filter_map(|victim| state.run(victim.framework, &victim.run))
+}
+
+/// The runs that are being killed, are victims of an open ticket, or reach their time limit by `until`.
+fn leaving_runs(state: &State, until: Option<Timestamp>) -> impl Iterator<Item = &Run> {
+    let ends = move |run: &&Run| {
         let end = run.started.zip(run.spec.time_limit);
         run.kill.is_some() || end.is_some_and(|(at, limit)| Some(at.after(limit)) <= until)
     };
-    let killed = state.all_runs().filter(ends);
-    let asked = state.open_tickets().flat_map(|it| state.notified_by(it));
-    let asked = asked.filter_map(|victim| state.run(victim.framework, &victim.run));
-    let asked = asked.filter(|run| !ends(run));
+    let ending = state.all_runs().filter(ends);
+    ending
+        .chain(victims(state).filter(move |run| !ends(run)))
+        .filter(|run| !run.phase.is_terminal())
+}
+
+/// Sums those runs by role.
+fn all_that_leaves(state: &State, until: Option<Timestamp>) -> BTreeMap<RolePath, Charge> {
     let mut leaving: BTreeMap<RolePath, Charge> = BTreeMap::new();
-    for run in killed.chain(asked).filter(|run| !run.phase.is_terminal()) {
+    for run in leaving_runs(state, until) {
         let charge = Charge::of(&run.resources);
         let above = run.role.with_ancestors();
         for path in above.filter_map(|path| RolePath::new(path).ok()) {

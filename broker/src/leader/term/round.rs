@@ -118,7 +118,7 @@ impl LeaderTerm {
 
     /// Shrinks tickets that would give their roles more than their guarantees or limits.
     pub(super) fn shrink_tickets(&mut self, state: &State, now: Now) {
-        for command in preemption::excess(state, &self.offers.published().targets) {
+        for command in preemption::excess(state, &self.offers) {
             self.log_preemption(command, state, now);
         }
     }
