@@ -4,6 +4,7 @@
 //! allocator's planner chooses the victims. The state validates each ticket again when it applies,
 //! and carries it out.
 
+mod audit;
 mod candidates;
 mod cycles;
 mod displacement;
@@ -163,7 +164,7 @@ impl Preemption {
         )
     }
 
-    /// The same without fair share.
+    /// The same without fair share. Surplus tickets shrink first, or the plan would share their victims.
     pub(crate) fn plan_between_rounds(
         &mut self,
         offers: &Offers,
@@ -171,7 +172,10 @@ impl Preemption {
         now: Now,
     ) -> Vec<Command> {
         let forecast = self.forecast.take().and(Some(Forecast::NextRound));
-        let commands = self.plan(offers, state, now, false);
+        let mut commands = excess(state, offers);
+        if commands.is_empty() {
+            commands = self.plan(offers, state, now, false);
+        }
         self.forecast = forecast;
         commands
     }

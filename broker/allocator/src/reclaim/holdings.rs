@@ -11,6 +11,7 @@ use mete_model::quota::{Charge, Kind};
 
 use super::judge::{Grid, Judge, Reserved};
 use super::planner::{Sharer, Tenure};
+use super::schedule::Booking;
 use super::trial::Trial;
 use crate::quota::ownership::{leading_kinds, owned};
 
@@ -154,8 +155,24 @@ impl Judge<'_> {
     }
 
     /// Counts what other roles give up and are promised again, as when a higher band replaces a lower.
-    pub(super) fn count_replacements(&mut self) {
+    /// What a role ends for its own `open` tickets counts in every kind.
+    pub(super) fn count_replacements(&mut self, open: &[Booking]) {
         let (planner, roles) = (self.planner, &self.planner.cluster().roles);
+        let (mut replaced, mut seen) = (vec![Charge::default(); roles.len()], BTreeSet::new());
+        for booking in open.iter().filter(|it| !it.slots.is_empty()) {
+            for &unit in booking
+                .victims
+                .iter()
+                .filter(|it| planner.tenure(**it) == Tenure::Counted && seen.insert(**it))
+            {
+                for role in planner
+                    .up(planner.unit(unit).role)
+                    .filter(|it| planner.is_below(booking.role, *it))
+                {
+                    replaced[role].add(planner.charge(unit));
+                }
+            }
+        }
         self.padding = Grid::new(roles.len(), &self.kinds, |role, kind| {
             let padding = self.index(kind).map_or(0, |it| self.padding.at(role, it));
             if self.is_on_path(role) {
@@ -165,7 +182,11 @@ impl Judge<'_> {
                 .used
                 .get(kind)
                 .saturating_sub(planner.used(role).get(kind));
-            padding.saturating_add(leaving.min(roles[role].promised.get(kind)))
+            padding.saturating_add(
+                leaving
+                    .min(roles[role].promised.get(kind))
+                    .max(replaced[role].get(kind)),
+            )
         });
     }
 

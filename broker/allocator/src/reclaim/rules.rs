@@ -115,9 +115,43 @@ impl Planner<'_> {
     /// that its role gains. Fair share has paid already, so only the victims' guarantees bind it.
     #[must_use]
     pub fn may_take(&self, claim: &Claimant, booking: &Booking, cause: Cause) -> bool {
-        let Ok(mut judge) = Judge::new(self, claim) else {
-            return true;
-        };
+        Judge::new(self, claim)
+            .ok()
+            .is_none_or(|judge| self.judge_victims(judge, booking, cause, &[]).is_some())
+    }
+
+    /// The same for a booking whose guarantee is settled, so that its role's other slots do not count
+    /// against it. Returns the rule that the victims need after the `open` tickets.
+    #[must_use]
+    pub fn rule_for(
+        &self,
+        claim: &Claimant,
+        booking: &Booking,
+        cause: Cause,
+        open: &[Booking],
+    ) -> Option<Cause> {
+        let mut judge = Judge::new(self, claim).ok()?;
+        for role in self.up(claim.role) {
+            for (index, kind) in judge.kinds.iter().enumerate() {
+                let uncounted = self
+                    .uncounted(role, kind, true)
+                    .saturating_sub(self.uncounted(role, kind, false));
+                let promised = self.cluster().roles[role].promised.get(kind);
+                judge
+                    .uncounted
+                    .add(role, index, promised.saturating_sub(uncounted));
+            }
+        }
+        self.judge_victims(judge, booking, cause, open)
+    }
+
+    fn judge_victims(
+        &self,
+        mut judge: Judge<'_>,
+        booking: &Booking,
+        cause: Cause,
+        open: &[Booking],
+    ) -> Option<Cause> {
         let mut picks: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for &unit in booking.victims.iter().filter(|it| !self.unit(**it).leaving) {
             picks
@@ -127,37 +161,45 @@ impl Planner<'_> {
         }
         let as_owner = matches!(cause, Cause::R1 | Cause::R1L);
         let scopes = scopes(&mut judge, as_owner);
-        judge.count_replacements();
+        judge.count_replacements(open);
         if scopes.iter().flatten().any(|it| it.level == 0) {
             picks.retain(|_, units| !units.iter().all(|it| judge.takes_over(*it)));
         }
-        picks.is_empty()
-            || scopes.into_iter().any(|scope| {
-                judge.scope = scope;
-                let mut trial = Trial::new(&judge, if as_owner { Cause::R1L } else { Cause::R0 });
-                let mut short = trial.contest.short.clone();
-                for slots in booking.slots.chunk_by(|one, other| one.0 == other.0) {
-                    let here = short_at(
-                        &judge,
-                        slots[0].0,
-                        u32::try_from(slots.len()).unwrap_or(u32::MAX),
-                    );
-                    short
-                        .iter_mut()
-                        .zip(here)
-                        .for_each(|(all, here)| *all |= here);
+        let plain = if as_owner { Cause::R1 } else { cause };
+        if picks.is_empty() {
+            return Some(plain);
+        }
+        scopes.into_iter().find_map(|scope| {
+            judge.scope = scope;
+            let mut trial = Trial::new(&judge, if as_owner { Cause::R1L } else { Cause::R0 });
+            let mut short = trial.contest.short.clone();
+            for slots in booking.slots.chunk_by(|one, other| one.0 == other.0) {
+                let tasks = u32::try_from(slots.len()).unwrap_or(u32::MAX);
+                trial.tasks.insert(slots[0].0, tasks);
+                let here = short_at(&judge, slots[0].0, tasks);
+                short
+                    .iter_mut()
+                    .zip(here)
+                    .for_each(|(all, here)| *all |= here);
+            }
+            trial.contest.takes_owned = as_owner;
+            trial.contest = judge.contest(&trial.contest, 1, short);
+            trial.expected_gain = judge
+                .kinds
+                .iter()
+                .map(|it| judge.claim.other_demand.get(it))
+                .collect();
+            trial.take_all(&judge, picks.values().cloned().collect());
+            let stands = (cause.is_fair() || trial.victims_are_eligible(&judge))
+                && judge.may_be_taken(&trial).is_ok();
+            stands.then(|| {
+                if judge.losses(&trial).0.is_empty() {
+                    plain
+                } else {
+                    Cause::R1L
                 }
-                trial.contest.takes_owned = as_owner;
-                trial.contest = judge.contest(&trial.contest, 1, short);
-                trial.expected_gain = judge
-                    .kinds
-                    .iter()
-                    .map(|it| claim.other_demand.get(it))
-                    .collect();
-                trial.take_all(&judge, picks.values().cloned().collect());
-                (cause.is_fair() || trial.victims_are_eligible(&judge))
-                    && judge.may_be_taken(&trial).is_ok()
             })
+        })
     }
 
     /// Places the claim's minimum without a further victim, within a guarantee if `as_owner`.

@@ -162,6 +162,18 @@ impl Judge<'_> {
         exceeds(held, of_unit.collect()).zip(exceeds(&self.task, of_claim.collect()))
     }
 
+    /// The contest for a single unit on an agent that gets no task. It frees only quota.
+    fn remote_contest(&self, trial: &Trial, unit: usize) -> Option<Contest> {
+        let unit = self.planner.unit(unit);
+        (unit.gang.is_none() && trial.tasks_on(unit.agent) == 0).then(|| {
+            self.contest(
+                &trial.contest,
+                trial.tasks.values().sum(),
+                vec![false; self.shape.len()],
+            )
+        })
+    }
+
     /// What roles lose of their guarantees in the victims' leading kinds, and the first
     /// `strict_owner` that this hits.
     pub(super) fn losses(&self, trial: &Trial) -> (Losses, Option<(usize, usize)>) {
@@ -176,7 +188,11 @@ impl Judge<'_> {
             .flatten()
             .chain(trial.samples().filter(|_| !is_by_unit))
         {
-            if self.yields(unit, &trial.contest, |role, kind| loss(role, kind) == 0) {
+            let yields =
+                |contest: &Contest| self.yields(unit, contest, |role, kind| loss(role, kind) == 0);
+            if yields(&trial.contest)
+                && self.remote_contest(trial, unit).as_ref().is_none_or(yields)
+            {
                 continue;
             }
             let mut strict_below = None;

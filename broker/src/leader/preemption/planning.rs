@@ -60,7 +60,9 @@ pub(super) struct Planning<'a> {
     /// Drafts that have taken a ticket's room. They earmark all of it, or a third claim could get it.
     pub(super) displacing: BTreeSet<usize>,
     /// By victim: the rule that chose it. It can pass to a booking of another rule.
-    rules: BTreeMap<usize, Cause>,
+    pub(super) rules: BTreeMap<usize, Cause>,
+    /// The victims of open tickets that have given way to the victims' own role.
+    pub(super) taken_over: BTreeSet<usize>,
 }
 
 pub(super) fn is_for_guarantee(cause: Cause) -> bool {
@@ -87,6 +89,7 @@ impl<'a> Planning<'a> {
             cancelled: BTreeMap::new(),
             displacing: BTreeSet::new(),
             rules,
+            taken_over: BTreeSet::new(),
         }
     }
 
@@ -406,7 +409,7 @@ impl<'a> Planning<'a> {
     }
 
     /// The rule that a ticket names. An owner's ticket names the one that chose its victims.
-    fn stated_cause(&self, booking: &Booking, draft: &Draft<'_>) -> Cause {
+    fn stated_cause(&self, index: usize, booking: &Booking, draft: &Draft<'_>) -> Cause {
         let Some(record) = draft.record.filter(|_| draft.cause == Cause::R1) else {
             return draft.cause;
         };
@@ -416,12 +419,14 @@ impl<'a> Planning<'a> {
                 .iter()
                 .any(|it| self.rules.get(it) == Some(&rule))
         };
-        let is_outranked = |unit: &usize| {
+        let suits_band = |unit: &usize| {
             self.snapshot.runs[*unit].terms.band < self.sources.state.terms_of(&record.claim).band
+                && (self.rules.get(unit) != Some(&Cause::R1)
+                    || self.schedule.bookings_of(*unit).min() != Some(index))
         };
         if has(Cause::R1L) {
             Cause::R1L
-        } else if has(Cause::R0) && booking.victims.iter().all(is_outranked) {
+        } else if has(Cause::R0) && booking.victims.iter().all(suits_band) {
             Cause::R0
         } else {
             Cause::R1
@@ -486,7 +491,7 @@ impl<'a> Planning<'a> {
         let mut places = self.snapshot.placements(booking);
         places.retain(|it| is_whole || !it.victims.is_empty());
         Some(OpenTicket {
-            cause: self.stated_cause(booking, draft),
+            cause: self.stated_cause(index, booking, draft),
             claimant: draft.record.map(|it| Claimant {
                 framework: it.framework,
                 claim: it.claim.id.clone(),

@@ -9,15 +9,16 @@ use std::collections::BTreeSet;
 use mete_allocator::reclaim::{Booking, Surplus};
 use mete_model::RolePath;
 use mete_model::quota::{Cause, TicketId};
-use mete_state::{State, VictimEnd};
+use mete_state::VictimEnd;
 
 use super::planning::{Cancellation, Draft, Planning, is_for_guarantee};
 use super::review::is_revisable;
+use super::snapshot::Sources;
 
 impl Planning<'_> {
     pub(super) fn recheck(&mut self) {
         let (mut inheriting, mut checked) = (
-            tickets_with_inherited_victims(self.sources.state),
+            tickets_with_inherited_victims(self.sources),
             BTreeSet::new(),
         );
         for (index, ticket) in self.open.clone().into_iter().enumerate() {
@@ -53,13 +54,7 @@ impl Planning<'_> {
         first: usize,
         owner: Option<&RolePath>,
     ) -> bool {
-        let new = &self.schedule.bookings()[first..];
-        let has_new = !new.is_empty();
-        let losers: BTreeSet<usize> = new
-            .iter()
-            .flat_map(|it| &it.victims)
-            .flat_map(|it| self.owners(*it))
-            .collect();
+        let has_new = first < self.schedule.bookings().len();
         let surplus = if has_new {
             self.schedule.surplus()
         } else {
@@ -67,6 +62,9 @@ impl Planning<'_> {
         };
         let (mut lost, mut kept) = (Vec::new(), Vec::new());
         for (index, booking) in suspended {
+            self.taken_over.extend(booking.victims.iter().filter(|it| {
+                index < self.open.len() && Some(&self.snapshot.runs[**it].role) == owner
+            }));
             self.schedule.replace(index, booking);
             if has_new && !self.schedule.fits_without(index, &surplus) {
                 lost.push((index, self.schedule.replace(index, Booking::default())));
@@ -74,41 +72,16 @@ impl Planning<'_> {
                 kept.push(index);
             }
         }
-        let mut is_safe = kept.is_empty() || self.band_keeps_guarantees(first);
-        for index in kept.into_iter().rev() {
-            let mut victims = self.schedule.bookings()[index].victims.clone();
-            victims.retain(|unit| {
-                self.schedule.bookings_of(*unit).min() == Some(index)
-                    && self.owners(*unit).any(|it| losers.contains(&it))
-            });
-            if !(victims.is_empty() || is_safe && self.may_take(index, &victims)) {
-                lost.push((index, self.schedule.replace(index, Booking::default())));
-                is_safe = is_safe || self.band_keeps_guarantees(first);
-            }
-        }
-        let mut orphans: BTreeSet<usize> = lost
-            .iter()
-            .flat_map(|(_, it)| it.victims.iter().copied())
-            .collect();
-        orphans.retain(|unit| {
-            self.schedule.bookings_of(*unit).any(|it| it < first)
-                && Some(&self.snapshot.runs[*unit].role) != owner
-        });
-        for heir in self.sharers(&orphans) {
-            let mut victims = self.schedule.bookings()[heir].victims.clone();
-            victims.retain(|it| orphans.contains(it));
-            if self.purpose(heir).is_some() && self.may_take(heir, &victims) {
-                orphans.retain(|it| !victims.contains(it));
-            }
-        }
-        if !orphans.is_empty() {
+        lost.extend(self.withdraw_rivals(&kept, first));
+        let stands = self.pass_victims(&lost, first);
+        if !stands {
             self.withdraw(first);
         } else if !lost.is_empty() {
             self.displacing
                 .extend(first..self.schedule.bookings().len());
         }
         for (index, booking) in lost {
-            if !orphans.is_empty() {
+            if !stands {
                 self.schedule.replace(index, booking);
             } else if index >= self.open.len() {
                 self.drafts.remove(&index);
@@ -119,25 +92,59 @@ impl Planning<'_> {
                 self.cancelled.insert(index, Cancellation::Displaced);
             }
         }
-        orphans.is_empty()
+        self.taken_over
+            .retain(|unit| self.schedule.bookings_of(*unit).min() >= Some(self.open.len()));
+        stands
     }
 
-    /// Whether the victims that one candidate has chosen by band, from booking `first` on, are still borrowed.
-    pub(super) fn band_keeps_guarantees(&mut self, first: usize) -> bool {
-        let by_band = self
-            .drafts
-            .range(first..)
-            .filter(|(_, it)| it.cause == Cause::R0);
-        let (mut victims, mut last) = (Vec::new(), first);
-        for (&index, _) in by_band {
-            for &unit in &self.schedule.bookings()[index].victims {
-                if self.schedule.bookings_of(unit).min() == Some(index) {
-                    victims.push(unit);
-                    last = index;
-                }
+    /// Withdraws the tickets whose victims' roles cannot also lose the victims of the bookings from
+    /// `first` on. Between two bookings for a guarantee, the open one keeps victims that it may take.
+    fn withdraw_rivals(&mut self, tickets: &[usize], first: usize) -> Vec<(usize, Booking)> {
+        let (new, mut lost) = (first..self.schedule.bookings().len(), Vec::new());
+        let losers: BTreeSet<usize> = self.schedule.bookings()[first..]
+            .iter()
+            .flat_map(|it| &it.victims)
+            .flat_map(|it| self.owners(*it))
+            .collect();
+        let by_band = new.clone().any(|it| self.cause(it) == Some(Cause::R0));
+        let mut is_safe = tickets.is_empty() || self.audit(new.clone());
+        for &index in tickets.iter().rev() {
+            let mut victims = self.schedule.bookings()[index].victims.clone();
+            victims.retain(|unit| {
+                self.schedule.bookings_of(*unit).min() == Some(index)
+                    && self.owners(*unit).any(|it| losers.contains(&it))
+            });
+            let may_stay = is_safe || !by_band && is_for_guarantee(self.open[index].cause);
+            if !(victims.is_empty() || may_stay && self.may_take(index, &victims)) {
+                lost.push((index, self.schedule.replace(index, Booking::default())));
+                is_safe = is_safe || self.audit(new.clone());
             }
         }
-        self.are_borrowed(last, &victims)
+        lost
+    }
+
+    /// Whether the bookings from `first` on, and those that shared victims with the `lost` ones, may take
+    /// all that they name.
+    fn pass_victims(&mut self, lost: &[(usize, Booking)], first: usize) -> bool {
+        let mut orphans: BTreeSet<usize> = lost
+            .iter()
+            .flat_map(|(_, it)| it.victims.iter().copied())
+            .collect();
+        let heirs = self.sharers(&orphans);
+        orphans.retain(|unit| {
+            self.schedule
+                .bookings_of(*unit)
+                .any(|it| it < self.open.len())
+                && !self.taken_over.contains(unit)
+        });
+        for &heir in &heirs {
+            let mut victims = self.schedule.bookings()[heir].victims.clone();
+            victims.retain(|it| orphans.contains(it));
+            if self.purpose(heir).is_some() && self.may_take(heir, &victims) {
+                orphans.retain(|it| !victims.contains(it));
+            }
+        }
+        orphans.is_empty() && self.audit((first..self.schedule.bookings().len()).chain(heirs))
     }
 
     /// Whether some victims of a booking cost no role any of its guarantee, once all others have ended.
@@ -155,7 +162,10 @@ impl Planning<'_> {
     }
 
     /// The bookings that name any of these victims.
-    fn sharers<'v>(&self, victims: impl IntoIterator<Item = &'v usize>) -> BTreeSet<usize> {
+    pub(super) fn sharers<'v>(
+        &self,
+        victims: impl IntoIterator<Item = &'v usize>,
+    ) -> BTreeSet<usize> {
         victims
             .into_iter()
             .flat_map(|it| self.schedule.bookings_of(*it))
@@ -213,7 +223,8 @@ impl Planning<'_> {
 }
 
 /// The open tickets with a victim that a ticket of another role or rule has spared since.
-fn tickets_with_inherited_victims(state: &State) -> BTreeSet<TicketId> {
+fn tickets_with_inherited_victims(sources: Sources<'_>) -> BTreeSet<TicketId> {
+    let (state, displaced) = (sources.state, &sources.preemption.past.displaced);
     let oldest = state.open_tickets().map(|it| it.opened).min();
     let closed = state
         .closed_tickets()
@@ -227,7 +238,10 @@ fn tickets_with_inherited_victims(state: &State) -> BTreeSet<TicketId> {
             .filter_map(|(_, it)| state.ticket_of_run(it.framework, &it.run))
             .filter(move |next| {
                 (&next.role, next.cause) != (&first.role, first.cause)
-                    && first.ended.is_none_or(|ended| next.opened < ended)
+                    && first.ended.is_none_or(|ended| {
+                        next.opened < ended
+                            || next.opened == ended && !displaced.contains_key(&first.id)
+                    })
                     && (is_for_guarantee(next.cause) || next.cause == Cause::R0)
             })
     });

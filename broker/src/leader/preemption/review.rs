@@ -119,9 +119,15 @@ impl<'a> Planning<'a> {
             new.map(|new| self.schedule.replace(*index, new)).is_some()
         });
         self.withdraw(first);
+        let moved: Vec<usize> = old
+            .iter()
+            .filter(|it| self.schedule.bookings()[it.0] != it.1)
+            .flat_map(|(index, old)| self.sharers(&old.victims).into_iter().chain([*index]))
+            .collect();
         let fits = is_placed
             && old.iter().all(|(index, _)| self.schedule.fits(*index))
-            && self.keeps_guarantees(&old);
+            && self.keeps_guarantees(&old)
+            && self.audit(moved);
         for (index, booking) in old {
             if !fits {
                 self.schedule.replace(index, booking);
@@ -178,7 +184,7 @@ impl<'a> Planning<'a> {
             let fits = is_notified
                 && self.schedule.fits(index)
                 && self.may_take(index, &own)
-                && (own.is_empty() || self.band_keeps_guarantees(first));
+                && (own.is_empty() || self.audit(first..self.schedule.bookings().len()));
             if fits {
                 best = Some(new);
             }
