@@ -410,7 +410,7 @@ impl<'a> Planning<'a> {
 
     /// The rule that a ticket names. An owner's ticket names the one that chose its victims.
     fn stated_cause(&self, index: usize, booking: &Booking, draft: &Draft<'_>) -> Cause {
-        let Some(record) = draft.record.filter(|_| draft.cause == Cause::R1) else {
+        let Some(record) = draft.record.filter(|_| is_for_guarantee(draft.cause)) else {
             return draft.cause;
         };
         let has = |rule: Cause| {
@@ -429,7 +429,7 @@ impl<'a> Planning<'a> {
         } else if has(Cause::R0) && booking.victims.iter().all(suits_band) {
             Cause::R0
         } else {
-            Cause::R1
+            draft.cause
         }
     }
 

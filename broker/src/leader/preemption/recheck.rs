@@ -1,4 +1,4 @@
-//! Cancels the tickets that have lost the right to their victims.
+//! Shrinks or cancels the tickets that have lost the right to their victims.
 //!
 //! An indivisible victim was justified by a gain that may have shrunk. A shared victim was chosen for
 //! another ticket, which may have ended. A claim that displaces a ticket may take what the victims'
@@ -33,10 +33,17 @@ impl Planning<'_> {
             if self.may_take(index, &victims) {
                 continue;
             }
-            for other in self.sharers(&victims) {
+            let (sharers, bookings) = (self.sharers(&victims), self.schedule.bookings());
+            let (old, end) = (bookings[index].clone(), bookings.len());
+            if sharers.len() == 1 && self.keep_part(index, &old, end) {
+                self.revised.insert(index);
+                continue;
+            }
+            for other in sharers {
                 if self.open[other].role == ticket.role {
                     self.schedule.replace(other, Booking::default());
                     self.cancelled.insert(other, Cancellation::NotEntitled);
+                    self.revised.remove(&other);
                     checked.insert(other);
                 } else {
                     inheriting.insert(self.open[other].id);

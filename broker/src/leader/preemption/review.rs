@@ -126,6 +126,7 @@ impl<'a> Planning<'a> {
             .collect();
         let fits = is_placed
             && old.iter().all(|(index, _)| self.schedule.fits(*index))
+            && old.iter().all(|(index, old)| self.may_revise(*index, old))
             && self.keeps_guarantees(&old)
             && self.audit(moved);
         for (index, booking) in old {
@@ -136,6 +137,23 @@ impl<'a> Planning<'a> {
             }
         }
         fits
+    }
+
+    /// Whether the state would accept an open ticket's new booking, and the next recheck keep it.
+    /// Revisions apply before drafts open, so its victims must be under notice already.
+    fn may_revise(&mut self, index: usize, old: &Booking) -> bool {
+        let new = &self.schedule.bookings()[index];
+        let Some(&ticket) = self.open.get(index).filter(|_| new != old) else {
+            return true;
+        };
+        let is_due = new.victims.iter().all(|unit| {
+            let run = self.snapshot.runs[*unit];
+            let notice = self.sources.state.ticket_of_run(run.framework, &run.id);
+            run.kill.is_some() || notice.is_some_and(|it| it.deadline <= ticket.deadline)
+        });
+        let mut own = new.victims.clone();
+        own.retain(|it| self.schedule.bookings_of(*it).min() == Some(index));
+        is_due && (ticket.cause != Cause::R1L || self.may_take(index, &own))
     }
 
     /// Whether the victims that owners have passed to other bookings since `old` are all borrowed.
