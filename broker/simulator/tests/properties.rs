@@ -61,7 +61,9 @@ fn written_scenarios() {
 #[test]
 fn owners() {
     // Seeds that once violated a property.
-    let known = [77, 107, 112, 119, 120, 132, 207, 224, 231, 234, 305, 395];
+    let known = [
+        77, 107, 112, 119, 120, 132, 165, 207, 224, 231, 234, 305, 395,
+    ];
     judge_seeds(Workload::Owners, 60, &known);
 }
 
