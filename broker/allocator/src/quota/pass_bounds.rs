@@ -409,10 +409,15 @@ impl RoleTable {
             return;
         }
         let mut due = Rows::new(self.rows().len(), self.kinds);
+        // A target includes the guarantee, which an earlier pass has withheld already.
+        let mut earlier = self.due.clone();
         for (role, task, times) in std::mem::take(&mut self.withheld_tasks) {
             for (kind, amount) in task {
                 let amount = amount.saturating_mul(u64::from(times));
-                add(&mut self.withheld, kind, amount);
+                let cell = self.row(role).and_then(|row| earlier.cell(row, kind));
+                let repeated =
+                    cell.map_or(0, |it| std::mem::replace(it, it.saturating_sub(amount)));
+                add(&mut self.withheld, kind, amount.saturating_sub(repeated));
                 let mut next = self.row(role);
                 while let Some(row) = next {
                     due.add(row, kind, amount);
