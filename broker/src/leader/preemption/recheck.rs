@@ -137,21 +137,21 @@ impl Planning<'_> {
             .iter()
             .flat_map(|(_, it)| it.victims.iter().copied())
             .collect();
-        let heirs = self.sharers(&orphans);
+        let sharers = self.sharers(&orphans);
         orphans.retain(|unit| {
             self.schedule
                 .bookings_of(*unit)
                 .any(|it| it < self.open.len())
                 && !self.taken_over.contains(unit)
         });
-        for &heir in &heirs {
-            let mut victims = self.schedule.bookings()[heir].victims.clone();
+        for &other in &sharers {
+            let mut victims = self.schedule.bookings()[other].victims.clone();
             victims.retain(|it| orphans.contains(it));
-            if self.purpose(heir).is_some() && self.may_take(heir, &victims) {
+            if self.purpose(other).is_some() && self.may_take(other, &victims) {
                 orphans.retain(|it| !victims.contains(it));
             }
         }
-        orphans.is_empty() && self.audit((first..self.schedule.bookings().len()).chain(heirs))
+        orphans.is_empty() && self.audit((first..self.schedule.bookings().len()).chain(sharers))
     }
 
     /// Whether some victims of a booking cost no role any of its guarantee, once all others have ended.
