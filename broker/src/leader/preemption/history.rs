@@ -2,6 +2,7 @@
 //! preempt each other in turn.
 //!
 //! The history is built from closed tickets. Those are replicated, so it survives a failover.
+//! Only the record of displaced tickets does not.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
