@@ -151,7 +151,9 @@ impl<'a> Watch<'a> {
         let (world, observed) = (self.world, Observation::of(self.world, state));
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
+        let mut booked = Vec::new();
         for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
+            booked.extend_from_slice(&notice.slots);
             self.last_ticket = self.last_ticket.max(notice.id);
             self.result.tickets += 1;
             self.tickets += 1;
@@ -203,7 +205,7 @@ impl<'a> Watch<'a> {
         self.last_change = at;
         self.check_bounds(&observed);
         for job in 0..world.jobs.len() {
-            self.update_debt(job, &observed, at);
+            self.update_debt(job, &observed, &booked, at);
         }
         self.observed = observed;
     }
@@ -244,7 +246,8 @@ impl<'a> Watch<'a> {
 
     /// Whether a higher band of a job's role has taken its slot on some node. Stability comes before
     /// return: the task would have been preempted at once, and then waited for another grace.
-    fn has_given_way(&self, job: usize, observed: &Observation) -> bool {
+    /// `booked` has the slots of the new tickets, which may have closed already.
+    fn has_given_way(&self, job: usize, observed: &Observation, booked: &[Task]) -> bool {
         let held = |observed: &Observation, job: usize, node: usize| {
             let slots = observed.notices.iter().flat_map(|it| &it.slots);
             slots
@@ -260,16 +263,16 @@ impl<'a> Watch<'a> {
         slots.any(|slot| {
             slot.job == job
                 && change(job, slot.node).is_lt()
-                && (0..jobs.len())
-                    .filter(outranks)
-                    .any(|it| change(it, slot.node).is_gt())
+                && (0..jobs.len()).filter(outranks).any(|it| {
+                    change(it, slot.node).is_gt() || booked.contains(&Task { job: it, ..*slot })
+                })
         })
     }
 
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
     /// the start itself can: with a gang, a layout or victims that depend on earlier ones.
-    fn update_debt(&mut self, job: usize, observed: &Observation, at: Span) {
+    fn update_debt(&mut self, job: usize, observed: &Observation, booked: &[Task], at: Span) {
         let tasks = |observed: &Observation, own: bool| {
             let staying = observed
                 .staying
@@ -306,7 +309,7 @@ impl<'a> Watch<'a> {
         if self.world.jobs[job].min > 1 && members(observed) < members(&self.observed) {
             since = at;
         }
-        if self.has_given_way(job, observed) {
+        if self.has_given_way(job, observed, booked) {
             since = at;
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
