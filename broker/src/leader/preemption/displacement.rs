@@ -1,13 +1,16 @@
 //! Takes slots from the tickets whose tasks a blocked claim would preempt as soon as they ran.
 
+use std::collections::BTreeSet;
+
 use mete_allocator::quota::ownership::{leading_kinds, owned};
 use mete_allocator::reclaim::{Booking, Claimant};
 use mete_model::Resources;
 use mete_model::quota::{Cause, Charge};
+use mete_state::{ClaimRecord, Ticket};
 
-use super::candidates::Candidate;
+use super::candidates::{Candidate, Class};
 use super::lapses::MEMORY;
-use super::passes::Reach;
+use super::passes::OwnerReach;
 use super::planning::{Planning, is_for_guarantee};
 
 type Slots = Vec<(usize, Resources)>;
@@ -15,7 +18,7 @@ type Slots = Vec<(usize, Resources)>;
 /// The slots that give way to a claim.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Displaced {
-    Borrowed(Reach),
+    Borrowed(OwnerReach),
     /// Owned ones, for a kind that their role borrows.
     Yielding,
     LowerBands,
@@ -23,10 +26,10 @@ pub(super) enum Displaced {
 
 impl Displaced {
     /// `None` if the claim does not ask as an owner.
-    pub(super) fn reach(self) -> Option<Reach> {
+    pub(super) fn reach(self) -> Option<OwnerReach> {
         match self {
             Self::Borrowed(reach) => Some(reach),
-            Self::Yielding => Some(Reach::Own),
+            Self::Yielding => Some(OwnerReach::Own),
             Self::LowerBands => None,
         }
     }
@@ -69,6 +72,69 @@ impl Planning<'_> {
         suspended.collect()
     }
 
+    /// Books what the `lost` tickets can keep beside the bookings from `first` on. Returns false if an
+    /// owner of another role could reclaim the rest elsewhere: new victims get a full grace, so it would
+    /// miss its deadline.
+    pub(super) fn keep_deadlines(&mut self, lost: &[(usize, Booking)], first: usize) -> bool {
+        let (open, mut checked) = (self.open.len(), BTreeSet::new());
+        let tickets = || lost.iter().filter(|it| it.0 < open);
+        for (index, old) in tickets() {
+            self.keep_part(*index, old, first);
+        }
+        let mut new = self.schedule.bookings()[first..].iter();
+        let winner = new.find(|it| !it.slots.is_empty()).map(|it| it.role);
+        !tickets().any(|(index, old)| {
+            let record = self.purpose(*index).and_then(|it| it.record);
+            Some(old.role) != winner
+                && self.schedule.bookings()[*index].slots.len() < old.slots.len()
+                && record.is_some_and(|it| {
+                    checked.insert(Class::of(it, self.sources.state))
+                        && self.has_other_place(*index, old, it)
+                })
+        })
+    }
+
+    /// Whether a guarantee entitles a ticket's claim to more than the ticket has kept. The role's
+    /// bookings with a later deadline are no substitute, so they do not count.
+    fn has_other_place(&mut self, index: usize, old: &Booking, record: &ClaimRecord) -> bool {
+        let (state, ticket) = (self.sources.state, self.open[index]);
+        let mut later = Vec::new();
+        for other in 0..self.schedule.bookings().len() {
+            let booking = &self.schedule.bookings()[other];
+            if booking.role == old.role && booking.within > old.within && !booking.slots.is_empty()
+            {
+                later.push((other, self.schedule.replace(other, Booking::default())));
+            }
+        }
+        let tasks = if self.schedule.bookings()[index].slots.is_empty() {
+            state.start_together(record).max(1)
+        } else {
+            1
+        };
+        let (planner, task) = (self.planner(), Charge::of_shape(&record.claim.shape));
+        let owns = |role| planner.owned_tasks(role, &task, &Charge::default()) >= tasks;
+        let has_plan = |domain| {
+            let claimant = Claimant {
+                band: state.terms_of(&record.claim).band,
+                count: tasks,
+                min: tasks,
+                grace: ticket.deadline.since(ticket.opened).0,
+                shortens_notices: true,
+                ..domain
+            };
+            planner.plan_owned(&claimant).is_ok()
+        };
+        let found = planner.up(old.role).any(owns)
+            && self
+                .claimants(record, Some(ticket.id))
+                .into_iter()
+                .any(has_plan);
+        for (other, booking) in later {
+            self.schedule.replace(other, booking);
+        }
+        found
+    }
+
     /// Whether a unit's role exceeds its own guarantee in all kinds that lead the unit.
     fn is_borrowed(&self, unit: usize) -> bool {
         let cluster = self.planner().cluster();
@@ -92,7 +158,7 @@ impl Planning<'_> {
         &self,
         index: usize,
         candidate: &Candidate<'_>,
-        reach: Option<Reach>,
+        reach: Option<OwnerReach>,
     ) -> Option<Slots> {
         let (state, ticket, claim) = (
             self.sources.state,
@@ -177,18 +243,30 @@ impl Planning<'_> {
                 )
             })
             .find(|it| !it.is_empty());
-        // Owners of different kinds could otherwise cancel each other's tickets in a ring.
-        let was_displaced = || {
-            state
-                .closed_tickets()
-                .rev()
-                .take_while(|it| it.ended.unwrap_or_default().after(MEMORY) > self.sources.now)
-                .any(|it| {
-                    it.role.as_ref() == Some(role)
-                        && is_for_guarantee(it.cause)
-                        && self.sources.preemption.past.displaced.contains_key(&it.id)
-                })
+        let Some(mut found) = found else {
+            return Vec::new();
         };
-        found.filter(|_| !was_displaced()).unwrap_or_default()
+        // Owners of different kinds could otherwise cancel each other's tickets forever.
+        let mut claims = BTreeSet::new();
+        for ticket in self.displaced_owners() {
+            if ticket.role.as_ref() == Some(role) {
+                return Vec::new();
+            }
+            claims.extend(ticket.claimant.iter().map(|it| (it.framework, &it.claim)));
+        }
+        found.retain(|(index, _)| {
+            let record = self.purpose(*index).and_then(|it| it.record);
+            record.is_some_and(|it| !claims.contains(&(it.framework, &it.claim.id)))
+        });
+        found
+    }
+
+    /// The tickets for a guarantee that have recently given way.
+    fn displaced_owners(&self) -> impl Iterator<Item = &Ticket> {
+        let displaced = &self.sources.preemption.past.displaced;
+        let closed = self.sources.state.closed_tickets().rev();
+        closed
+            .take_while(|it| it.ended.unwrap_or_default().after(MEMORY) > self.sources.now)
+            .filter(|it| is_for_guarantee(it.cause) && displaced.contains_key(&it.id))
     }
 }

@@ -21,13 +21,13 @@ const SEARCHES_PER_CLASS: usize = 4;
 /// The guarantees that an owner invokes. Children divide a parent's guarantee by weight before any
 /// of them takes more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum OwnerReach {
     Own,
     Inherited,
     All,
 }
 
-impl Reach {
+impl OwnerReach {
     /// Whether another role lies outside all the guarantees that a role invokes.
     pub(super) fn excludes(self, role: &RolePath, other: &RolePath) -> bool {
         match self {
@@ -73,12 +73,12 @@ impl<'a> Passes<'a> {
             }
             // A super-gang is planned whole.
             self.searches_left += queue.iter().filter(|it| it.is_set).count() * SEARCHES_PER_CLASS;
-            for reach in [Reach::Own, Reach::Inherited, Reach::All] {
+            for reach in [OwnerReach::Own, OwnerReach::Inherited, OwnerReach::All] {
                 self.serve_owners(queue.iter_mut(), reach);
             }
             self.serve_jointly(&mut queue);
-            self.displace(&mut queue, Displaced::Borrowed(Reach::Own));
-            self.displace(&mut queue, Displaced::Borrowed(Reach::All));
+            self.displace(&mut queue, Displaced::Borrowed(OwnerReach::Own));
+            self.displace(&mut queue, Displaced::Borrowed(OwnerReach::All));
             self.displace(&mut queue, Displaced::Yielding);
             self.serve_bands(&mut queue);
             self.displace(&mut queue, Displaced::LowerBands);
@@ -153,8 +153,11 @@ impl<'a> Passes<'a> {
         None
     }
 
-    fn serve_owners<'c>(&mut self, queue: impl Iterator<Item = &'c mut Candidate<'a>>, reach: Reach)
-    where
+    fn serve_owners<'c>(
+        &mut self,
+        queue: impl Iterator<Item = &'c mut Candidate<'a>>,
+        reach: OwnerReach,
+    ) where
         'a: 'c,
     {
         let mut failed = BTreeSet::new();
@@ -204,7 +207,7 @@ impl<'a> Passes<'a> {
                         .collect(),
                 );
             }
-            let mut reaches = [Reach::Own, Reach::All]
+            let mut reaches = [OwnerReach::Own, OwnerReach::All]
                 .into_iter()
                 .filter(|_| !demand.is_zero());
             let Some(planned) =
@@ -221,8 +224,8 @@ impl<'a> Passes<'a> {
                 self.planning.schedule.bookings().len(),
                 std::mem::take(&mut self.verdicts),
             );
-            self.serve_owners(copy.iter_mut(), Reach::Own);
-            self.serve_owners(copy.iter_mut(), Reach::All);
+            self.serve_owners(copy.iter_mut(), OwnerReach::Own);
+            self.serve_owners(copy.iter_mut(), OwnerReach::All);
             self.verdicts = verdicts;
             self.planning.schedule.bookings()[others..]
                 .iter()
@@ -266,7 +269,10 @@ impl<'a> Passes<'a> {
                     candidate.claims.clone(),
                     self.planning.schedule.bookings().len(),
                 );
-                self.serve_owners([&mut *candidate].into_iter(), reach.unwrap_or(Reach::Own));
+                self.serve_owners(
+                    [&mut *candidate].into_iter(),
+                    reach.unwrap_or(OwnerReach::Own),
+                );
                 if reach.is_none() {
                     self.serve_bands(std::slice::from_mut(candidate));
                 }
@@ -354,7 +360,7 @@ impl<'a> Passes<'a> {
             .take(SEARCHES_PER_CLASS.min(self.searches_left))
             .any(|owner| {
                 self.searches_left -= 1;
-                let found = search_owned(planning, owner, Reach::Own, &Charge::default());
+                let found = search_owned(planning, owner, OwnerReach::Own, &Charge::default());
                 found
                     .and_then(Result::ok)
                     .is_some_and(|(_, plan)| plan.victims.iter().filter(is_equal).count() >= gain)
@@ -435,7 +441,7 @@ impl<'a> Passes<'a> {
 fn search_owned(
     planning: &Planning<'_>,
     candidate: &Candidate<'_>,
-    reach: Reach,
+    reach: OwnerReach,
     other_demand: &Charge,
 ) -> Option<Result<Planned, NoPlan>> {
     let (planner, claim) = (planning.planner(), &candidate.record.claim);
@@ -446,8 +452,8 @@ fn search_owned(
     let owned = |role| planner.owned_tasks(role, &task, &Charge::default());
     let of_ancestors = planner.up(role).skip(1).map(owned).max().unwrap_or(0);
     let max = match reach {
-        Reach::Own => owned(role),
-        Reach::Inherited => {
+        OwnerReach::Own => owned(role),
+        OwnerReach::Inherited => {
             let targets = planning
                 .sources
                 .offers
@@ -461,12 +467,12 @@ fn search_owned(
             )
             .filter(|it| *it > owned(role))?
         }
-        Reach::All => of_ancestors,
+        OwnerReach::All => of_ancestors,
     };
     (max >= candidate.together.max(1)).then(|| {
         planning.search(candidate, |planner, claimant| {
             claimant.count = claimant.count.min(max);
-            claimant.levels = (reach == Reach::Own).then_some(1).or(claimant.levels);
+            claimant.levels = (reach == OwnerReach::Own).then_some(1).or(claimant.levels);
             claimant.shortens_notices = true;
             claimant.other_demand.clone_from(other_demand);
             planner.plan_owned(claimant)

@@ -54,7 +54,8 @@ impl Planning<'_> {
 
     /// Puts back the tickets that were suspended for the bookings from `first` on, and cancels those
     /// that have lost their room or their victims. If that would leave a victim that no booking may
-    /// take, it withdraws the new bookings instead and returns false. Tasks of `owner` pass to it.
+    /// take, or delay an owner, it withdraws the new bookings instead and returns false. Tasks of `owner`
+    /// pass to it.
     pub(super) fn resume(
         &mut self,
         suspended: Vec<(usize, Booking)>,
@@ -80,7 +81,7 @@ impl Planning<'_> {
             }
         }
         lost.extend(self.withdraw_rivals(&kept, first));
-        let stands = self.pass_victims(&lost, first);
+        let stands = self.pass_victims(&lost, first) && self.keep_deadlines(&lost, first);
         if !stands {
             self.withdraw(first);
         } else if !lost.is_empty() {
@@ -92,11 +93,11 @@ impl Planning<'_> {
                 self.schedule.replace(index, booking);
             } else if index >= self.open.len() {
                 self.drafts.remove(&index);
-            } else if self.keep_part(index, &booking, first) {
-                self.revised.insert(index);
-            } else {
+            } else if self.schedule.bookings()[index].slots.is_empty() {
                 self.revised.remove(&index);
                 self.cancelled.insert(index, Cancellation::Displaced);
+            } else {
+                self.revised.insert(index);
             }
         }
         self.taken_over
