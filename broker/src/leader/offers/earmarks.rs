@@ -163,8 +163,7 @@ impl Offers {
             return Vec::new();
         }
         // A gang declines less than its minimum, which would close the agent to its whole role.
-        let tickets = cx.state.tickets_of_claim(framework, claim);
-        if tickets.map(Ticket::slots).sum::<usize>() < cx.state.start_together(record) as usize {
+        if ticket.slots() < cx.state.start_together(record) as usize {
             return Vec::new();
         }
         let offered = self.book.slots_of(framework, claim);

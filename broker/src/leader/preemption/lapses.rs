@@ -80,15 +80,14 @@ impl<'a> RecentLapses<'a> {
     }
 }
 
-/// Whether a ticket's gang has lost running members, so that its tickets no longer make room for
-/// its minimum.
+/// Whether a ticket's gang has lost running members, so that none of its tickets makes room for
+/// its minimum. Each is offered alone, so their slots do not add up.
 fn is_too_small(ticket: &Ticket, state: &State) -> bool {
     let claimant = ticket.claimant.as_ref();
     let record = claimant.and_then(|it| state.claim(it.framework, &it.claim));
     record.is_some_and(|record| {
         let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
-        let slots: usize = tickets.map(Ticket::slots).sum();
-        u32::try_from(slots).is_ok_and(|slots| slots < state.start_together(record))
+        tickets.map(Ticket::slots).max().unwrap_or(0) < state.start_together(record) as usize
     })
 }
 

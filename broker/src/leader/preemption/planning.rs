@@ -433,7 +433,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// A booking without the tasks that would only replace a victim of their own claim.
+    /// A booking without the tasks that would only replace a victim of their own claim. A gang does
+    /// not grow into the room of its members, whoever chose them.
     fn without_restarts(&self, index: usize, record: Option<&ClaimRecord>) -> Booking {
         let mut booking = self.schedule.bookings()[index].clone();
         let Some(record) = record else {
@@ -444,7 +445,7 @@ impl<'a> Planning<'a> {
             run.framework == record.framework
                 && run.claim.as_ref() == Some(&record.claim.id)
                 && run.kill.is_none()
-                && self.schedule.bookings_of(*unit).eq([index])
+                && (record.claim.terms.is_gang() || self.schedule.bookings_of(*unit).eq([index]))
         };
         if booking.victims.iter().filter(|it| is_own(it)).count() >= booking.slots.len() {
             return Booking::default();
