@@ -62,7 +62,7 @@ fn written_scenarios() {
 fn owners() {
     // Seeds that once violated a property.
     let known = [
-        77, 107, 112, 119, 120, 132, 165, 207, 224, 231, 234, 305, 395,
+        77, 107, 112, 119, 120, 132, 165, 207, 224, 231, 234, 305, 395, 621, 839, 898,
     ];
     judge_seeds(Workload::Owners, 60, &known);
 }

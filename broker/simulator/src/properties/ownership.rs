@@ -112,8 +112,15 @@ impl Allocation<'_> {
             let path = self.site.path(victim.job.role()).map(|it| it.0);
             for role in path.filter(|role| !claimant.is_some_and(|it| it.is_within(role))) {
                 for kind in self.leading_kinds(victim) {
-                    let owned = |it: &Self| it.owned(role, kind, Fractions::Occupied);
-                    let loss = || owned(self).saturating_sub(owned(&after));
+                    let loss = || {
+                        // A role that borrows nothing owns each of its fractions.
+                        let fractions = match self.borrowed(role, kind, Fractions::Occupied) {
+                            0 => Fractions::Exact,
+                            _ => Fractions::Occupied,
+                        };
+                        let owned = |it: &Self| it.owned(role, kind, fractions);
+                        owned(self).saturating_sub(owned(&after))
+                    };
                     losses.entry((role, kind)).or_insert_with(loss);
                 }
             }

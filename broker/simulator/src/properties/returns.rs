@@ -7,7 +7,7 @@ use mete_model::quota::{Cause, Charge, ReclaimPolicy};
 use mete_model::{RolePath, Span};
 
 use super::allocation::Allocation;
-use super::history::{Frame, History, Task, Tasks, Ticket, Waiting, describe, total};
+use super::history::{Frame, History, Job, Task, Tasks, Ticket, Waiting, describe, total};
 use super::ownership::Fractions;
 
 pub(super) fn check(history: &History) -> Option<String> {
@@ -74,7 +74,8 @@ fn late_return(history: &History, owner: &RolePath) -> Option<String> {
 }
 
 /// Tasks within a role's guarantee, of jobs submitted by some time, that could start if borrowed
-/// work ended. The tickets of other owners go first.
+/// work ended. The tickets of other owners go first, and so do those of later jobs that would preempt
+/// these tasks by band.
 fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> {
     let site = &frame.site;
     if site.roles.get(owner)?.guarantee.is_zero() || !site.guarantees_fit(&Charge::default()) {
@@ -86,12 +87,20 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
             && site.roles[job.role()].quota.reclaim != ReclaimPolicy::Never
             && (job.role() == owner || !job.work.claim.terms.no_reclaim)
     };
+    let queue: Vec<&Waiting> = frame.waiting.iter().filter(may_reclaim).collect();
+    let overtakes = |job: &Job| {
+        job.submitted > submitted
+            && queue.iter().all(|it| {
+                it.job.role() == job.role()
+                    && it.job.work.claim.terms.band < job.work.claim.terms.band
+            })
+    };
     let search = Search {
         all: Allocation::after(frame, |it| {
-            it.is_for_guarantee() && !it.job.role().is_within(owner)
+            it.is_for_guarantee() && !it.job.role().is_within(owner) || overtakes(&it.job)
         }),
         owner,
-        queue: frame.waiting.iter().filter(may_reclaim).collect(),
+        queue,
     };
     let mut foreign = search.all.tasks.clone();
     foreign.retain(|task| search.is_foreign(task));

@@ -73,15 +73,25 @@ pub(super) fn check_order(history: &History) -> Option<String> {
         }
         let ticket = &frame.own_part(ticket);
         // Tickets that share its victims could not be carried out without it.
-        let all = Allocation::after(frame, |other| {
-            other.id != ticket.id && !other.victims.iter().any(|it| ticket.victims.contains(it))
-        });
+        let shares = |other: &Ticket| other.victims.iter().any(|it| ticket.victims.contains(it));
+        let all = Allocation::after(frame, |other| other.id != ticket.id && !shares(other));
         // Its victims are then needed only together with those tickets, which Necessity judges.
         if serve(&mut all.clone(), ticket).is_some() {
             return None;
         }
-        let (why, better) =
-            better_victims(&all, ticket).or_else(|| cheaper_victims(&all, ticket))?;
+        // A role's jobs are planned together, so other victims must do for all that share these.
+        let would_do = |victims: &[Rc<Task>]| {
+            let mut peers = frame.tickets.iter().filter(|it| {
+                it.is_for_guarantee() && it.job.role() == ticket.job.role() && shares(it)
+            });
+            let named = peers.clone().flat_map(|it| &it.victims);
+            let others = named.filter(|it| !ticket.victims.contains(it));
+            let mut left = all.without(&others.chain(victims).cloned().collect::<Tasks>());
+            serve(&mut all.without(victims), ticket).is_some()
+                && peers.all(|it| serve(&mut left, it).is_some())
+        };
+        let (why, better) = better_victims(&all, ticket, would_do)
+            .or_else(|| cheaper_victims(&all, ticket, would_do))?;
         Some(format!(
             "at {}, {} preempts {}, although {why} would do, out of {}",
             frame.at,
@@ -93,7 +103,11 @@ pub(super) fn check_order(history: &History) -> Option<String> {
 }
 
 /// Victims that are all borrowed where the ticket's are not, or in lower bands, or unprotected.
-fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str, Tasks)> {
+fn better_victims(
+    all: &Allocation<'_>,
+    ticket: &Ticket,
+    would_do: impl Fn(&[Rc<Task>]) -> bool,
+) -> Option<(&'static str, Tasks)> {
     // A department that stays within its guarantee with the new tasks owns its other tasks too.
     let full = all.with(&ticket.slots);
     let takes_owned = ticket
@@ -107,7 +121,7 @@ fn better_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str
             |it: &Rc<Task>| (takes_owned || band(it) < highest) && may_take(all, ticket, it);
         victims.iter().all(is_better) && full.losses(victims, None).is_empty()
     });
-    let better = sets.find(|it| !it.is_empty() && serve(&mut all.without(it), ticket).is_some())?;
+    let better = sets.find(|it| !it.is_empty() && would_do(it))?;
     Some((
         if takes_owned {
             "borrowed work"
@@ -128,7 +142,11 @@ fn may_take(all: &Allocation<'_>, ticket: &Ticket, task: &Task) -> bool {
 }
 
 /// The ticket's victims, with one replaced by younger work of its role that is no larger.
-fn cheaper_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static str, Tasks)> {
+fn cheaper_victims(
+    all: &Allocation<'_>,
+    ticket: &Ticket,
+    would_do: impl Fn(&[Rc<Task>]) -> bool,
+) -> Option<(&'static str, Tasks)> {
     let started = |task: &Rc<Task>| task.run.as_ref().map(|(_, started)| *started);
     let left = all.without(&ticket.victims);
     let cheaper = ticket.victims.iter().find_map(|victim| {
@@ -162,9 +180,8 @@ fn cheaper_victims(all: &Allocation<'_>, ticket: &Ticket) -> Option<(&'static st
                         .filter(|it| !old.contains(it))
                         .cloned(),
                 );
-                serve(&mut all.without(&victims), ticket)?;
                 let is_borrowed = all.losses(&victims, Some(ticket.job.role())).is_empty();
-                is_borrowed.then_some(victims)
+                (is_borrowed && would_do(&victims)).then_some(victims)
             })
     });
     Some(("younger work", cheaper?))
