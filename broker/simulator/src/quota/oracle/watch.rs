@@ -151,7 +151,7 @@ impl<'a> Watch<'a> {
         let (world, observed) = (self.world, Observation::of(self.world, state));
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
-        let mut booked = Vec::new();
+        let (mut booked, seen) = (Vec::new(), self.last_ticket);
         for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
             booked.extend_from_slice(&notice.slots);
             self.last_ticket = self.last_ticket.max(notice.id);
@@ -179,6 +179,11 @@ impl<'a> Watch<'a> {
                 .collect();
             if let Some(fault) = fault(world, &notice, &peers, [&self.observed, &observed]) {
                 self.violated("owned", format!("{fault}: {notice:?}"));
+            }
+        }
+        for ticket in state.closed_tickets().filter(|it| !it.reason.is_empty()) {
+            if ticket.id > seen || self.observed.notices.iter().any(|it| it.id == ticket.id) {
+                self.log(|| format!("{at}   {} ends: {}", ticket.id, ticket.reason));
             }
         }
         self.result.reclaimed = tickets().map(Ticket::reclaimed).sum();
